@@ -9,9 +9,11 @@ mod outliers;
 mod resets;
 mod udp_sockets;
 
+use std::net::SocketAddr;
+
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 
 use crate::base::metrics::{Counters, metrics};
 use crate::contract::node::Node;
@@ -45,10 +47,18 @@ pub struct LbFeature {
     without_xdp: watch::Sender<Vec<String>>,
     /// The services for whose external frontends those maps have no room.
     incomplete: watch::Sender<Vec<String>>,
+    /// Reports of the proxy. Each repeats with the next refusal, so some may be lost.
+    refusals: broadcast::Sender<(SocketAddr, bool)>,
     metrics: LbMetrics,
 }
 
 impl LbFeature {
+    /// A backend has refused a connection of the proxy. Unless that `is_verified`, a probe decides.
+    pub fn note_refusal(&self, backend: SocketAddr, is_verified: bool) {
+        // The task has ended during the drain.
+        let _ = self.refusals.send((backend, is_verified));
+    }
+
     /// Returns a channel that changes whenever the external frontends have been written.
     #[must_use]
     pub fn written(&self) -> watch::Receiver<bool> {

@@ -4,6 +4,7 @@
 
 mod config;
 mod feature;
+mod health;
 mod rules;
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use tokio::sync::watch;
 use crate::base::metrics::{Counters, metrics};
 use crate::contract::node::Node;
 use crate::endpoints::Endpoints;
+use crate::lb::LbFeature;
 
 metrics! {
     /// Metrics of the node's proxy.
@@ -46,9 +48,13 @@ pub struct ProxyFeature {
     metrics: ProxyMetrics,
     sources: Arc<Sources>,
     rules: Source,
+    health: Source,
+    lb: Arc<LbFeature>,
     subscribers: RwLock<Vec<Subscriber>>,
     /// Why the proxy cannot enforce rules, in its own words.
     fault: Mutex<Option<String>>,
+    /// Why its connections do not fail over, likewise.
+    without_failover: watch::Sender<Option<String>>,
 }
 
 #[derive(Default)]

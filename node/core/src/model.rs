@@ -24,6 +24,7 @@ mod places;
 mod pods;
 mod policies;
 mod problems;
+mod proxy_health;
 mod refusing;
 mod remote_pods;
 mod routing;

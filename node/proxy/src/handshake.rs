@@ -8,18 +8,18 @@
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
-use clustermesh_ebpf_abi::PROXY_MTLS_MARK_BIT;
+use clustermesh_ebpf_abi::{PROXY_MTLS_EGRESS_MARK, PROXY_MTLS_MARK_BIT};
 use clustermesh_netlink::{PacketQueue, Queued};
 use clustermesh_process::permits::Permits;
 use clustermesh_proxy_core::policy::Connection;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
@@ -28,9 +28,10 @@ use crate::http::{HalfOpen, Upstream};
 use crate::link::{REFUSED_MARK, SYN_QUEUE};
 use crate::mtls::{Mtls, Opened};
 use crate::namespace::Namespace;
+use crate::policy::Workloads;
 use crate::telemetry::Fault;
 
-/// Limits of the SYNs that are held: in all, and of one client address.
+/// Limits of the SYNs that are held: in all, and of one local workload.
 const HELD_MAX: (u32, usize) = (4_096, 1_024);
 /// Time for the client's ACK. The kernel delays the proxy's own for 200 ms, so no server accepts a probe or a forged SYN.
 const HALF_OPEN_FOR: Duration = Duration::from_millis(150);
@@ -108,12 +109,14 @@ impl Handshakes {
         namespace: Namespace,
         context: Context,
         mtls: Mtls,
+        workloads: watch::Receiver<Workloads>,
     ) -> io::Result<impl Future<Output = ()> + Send> {
         let queue = Arc::new(namespace.enter(|| PacketQueue::bind(SYN_QUEUE, 2 * HELD_MAX.0))?);
         let holder = Arc::new(Holder {
             handshakes: self,
             queue: Arc::downgrade(&queue),
             permits: Permits::new(HELD_MAX.0 as usize, HELD_MAX.1),
+            workloads,
             namespace,
             context,
             mtls,
@@ -144,7 +147,8 @@ struct Holder {
     handshakes: Handshakes,
     /// A successor can bind the queue only after this proxy has closed it.
     queue: Weak<PacketQueue>,
-    permits: Permits<IpAddr>,
+    permits: Permits<Arc<str>>,
+    workloads: watch::Receiver<Workloads>,
     namespace: Namespace,
     context: Context,
     mtls: Mtls,
@@ -161,7 +165,16 @@ impl Holder {
             // A retransmission.
             return decide(&self.queue, id, is_ready.then_some(mark));
         }
-        let Ok(permit) = self.permits.take(Some(syn.source.ip())) else {
+        let is_outbound = mark & PROXY_MTLS_EGRESS_MARK != 0;
+        let pod = if is_outbound {
+            syn.source.ip()
+        } else {
+            syn.destination.ip()
+        };
+        let workload = self.workloads.borrow().get(&pod).cloned();
+        // A pod without rules has a share of its own.
+        let holder = workload.unwrap_or_else(|| pod.to_string().into());
+        let Ok(permit) = self.permits.take(Some(holder)) else {
             Fault::HeldSynLimit.count();
             return decide(&self.queue, id, Some(mark));
         };

@@ -37,7 +37,7 @@ thread_local! {
 pub fn apply(change: &Change<Item>, events: &Events) {
     if change.changed.contains(HEALTH_KEY) {
         let health = match change.entries.get(HEALTH_KEY).map(|entry| &entry.value) {
-            Some(Item::Telemetry(carrier)) => carrier.sampling.and(None::<&Health>),
+            Some(Item::Telemetry(carrier)) => carrier.health.as_ref(),
             _ => None,
         };
         shared().events = health.map(|_| events.clone());
@@ -76,9 +76,9 @@ pub async fn until_lost(address: IpAddr) {
 pub fn report_refusal(backend: SocketAddr, is_verified: bool) {
     let events = shared().events.clone();
     if let Some(events) = events {
-        events.send(Event::Faults {
-            reason: backend.to_string(),
-            count: is_verified.into(),
+        events.send(Event::Refused {
+            backend,
+            is_verified,
         });
     }
 }

@@ -132,8 +132,13 @@ impl Mtls {
             namespace: Some(namespace),
         };
         let began = Instant::now();
+        let server = call.connection.destination.ip();
         call.reach().await.map_err(|refusal| match refusal {
             Refusal::Unreachable | Refusal::Tunnel if began.elapsed() >= SILENT_AFTER => {
+                Unprepared::Silent
+            }
+            // Its node is dead, so the client's next SYN moves to another backend.
+            Refusal::Tunnel if crate::health::read(|of| of.is_lost(server, 0)) => {
                 Unprepared::Silent
             }
             _ => Unprepared::Refused,

@@ -45,7 +45,7 @@ const RULES_WITHIN: Duration = Duration::from_secs(2);
 const NAMESPACE_KEY: &str = "namespace";
 
 /// The workload of each local pod's address. The limits count by it.
-type Workloads = HashMap<IpAddr, Arc<str>>;
+pub(crate) type Workloads = HashMap<IpAddr, Arc<str>>;
 
 /// The rules, and a listener for each of their ports.
 pub struct Enforcer {
@@ -66,6 +66,7 @@ pub struct Enforcer {
     holding: Duty,
     holding_fault: LastFault,
     resolver: Duty,
+    resolver_fault: LastFault,
     resolver_socket: PathBuf,
 }
 
@@ -107,6 +108,7 @@ impl Enforcer {
             holding: Duty::default(),
             holding_fault: LastFault::default(),
             resolver: Duty::default(),
+            resolver_fault: LastFault::default(),
             resolver_socket: run_dir.join(DIRECTORY_NAME).join(RESOLVER_SOCKET_NAME),
         }
     }
@@ -158,7 +160,11 @@ impl Enforcer {
         }
         if self.context.sockets.is_owner() {
             let fault = self.fault.current().map(str::to_owned);
-            self.context.events.send(Event::Enforcing { fault });
+            let without_failover = self.holding_fault.current().map(str::to_owned);
+            self.context.events.send(Event::Enforcing {
+                fault,
+                without_failover,
+            });
         }
     }
 
@@ -188,8 +194,14 @@ impl Enforcer {
             }
             if self.mtls.is_on() && !self.resolver.is_running(&namespace) {
                 let task = resolver::serve(&self.resolver_socket, namespace.clone());
-                self.resolver =
-                    Duty::start(&namespace, task.context("cannot listen for the resolver")?);
+                match task.context("cannot listen for the resolver") {
+                    Ok(task) => self.resolver = Duty::start(&namespace, task),
+                    Err(error) if self.resolver_fault.raise(&error) => warn!(
+                        error = format!("{error:#}"),
+                        "pods with DNS rules cannot ask name servers that require mTLS; retrying"
+                    ),
+                    Err(_) => {}
+                }
             }
         }
         ensure!(
@@ -206,6 +218,7 @@ impl Enforcer {
                 namespace.clone(),
                 self.context.clone(),
                 self.mtls.clone(),
+                self.workloads.subscribe(),
             );
             self.holding = Duty::start(namespace, task.context("cannot bind the netfilter queue")?);
         }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use clustermesh_api::v1::{AgentStatusResponse, Problem, ReportApplied};
 use clustermesh_ebpf::abi::{CONFIG_BALANCE, CONFIG_DSR};
 use clustermesh_node_core::endpoints::cni::{CniError, code};
+use clustermesh_node_core::lb::outliers::SUSPECTS_MAX;
 use clustermesh_process::Drain;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tracing::warn;
 
 use super::config::LoadBalancer;
@@ -44,6 +45,7 @@ impl Lifecycle for LbFeature {
             is_filled: watch::Sender::new(!replaces_kube_proxy),
             without_xdp: watch::Sender::default(),
             incomplete: watch::Sender::default(),
+            refusals: broadcast::Sender::new(SUSPECTS_MAX),
             metrics: LbMetrics::register(setup.registry),
             node,
         })

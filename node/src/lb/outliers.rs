@@ -43,6 +43,7 @@ struct Detector {
 
 /// Watches failed connections until the drain.
 pub async fn run(lb: Arc<LbFeature>, drain: Drain) {
+    let mut reports = lb.refusals.subscribe();
     let mut task = Detector::new(lb);
     let [mut reads, mut keeps] = [READ_EVERY, KEEP_EVERY].map(ticks::every);
     let mut fault = LastFault::default();
@@ -53,6 +54,7 @@ pub async fn run(lb: Arc<LbFeature>, drain: Drain) {
                 Ok((backend, refused)) => task.note(backend, refused),
                 Err(error) => warn!(%error, "a probe of a backend has failed; this is a bug, please report it"),
             },
+            Ok((backend, is_verified)) = reports.recv() => task.hear(backend, is_verified),
             () = keeps.tick() => task.keep(),
             () = reads.tick() => {
                 if let Err(error) = task.read() && fault.raise(&error) {
@@ -94,6 +96,15 @@ impl Detector {
             self.core.suspect(backend, self.clock.now_ms());
         }
         Ok(())
+    }
+
+    fn hear(&mut self, backend: SocketAddr, is_verified: bool) {
+        if !is_verified {
+            self.core.suspect(backend, self.clock.now_ms());
+        } else if self.core.reported(backend, self.clock.now_ms()) {
+            warn!(%backend, "a backend refuses connections with mTLS although it is reported as ready; new ones go to others");
+            self.publish();
+        }
     }
 
     fn probe(&mut self) {

@@ -44,6 +44,7 @@ impl Proxy {
         Telemetry {
             sampling: (!self.traces_otlp.is_empty()).then_some(Sampling { roots_per_million }),
             headers: Vec::from_iter(BTreeSet::from_iter(names)),
+            health: None,
         }
     }
 }

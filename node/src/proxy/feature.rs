@@ -9,7 +9,7 @@ use clustermesh_process::Drain;
 use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Event, Item, SOCKET_NAME, Telemetry};
 
 use super::config::Proxy;
-use super::{ProxyFeature, ProxyMetrics, Source, Sources, rules};
+use super::{ProxyFeature, ProxyMetrics, Source, Sources, health, rules};
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
 use crate::base::metrics::{label, labels};
@@ -49,6 +49,9 @@ impl Lifecycle for ProxyFeature {
             endpoints: Arc::clone(setup.endpoints),
             metrics: ProxyMetrics::register(setup.registry),
             rules: Source::new(&sources, "policy"),
+            health: Source::new(&sources, "health"),
+            lb: setup.node.features.get()?,
+            without_failover: Default::default(),
             sources,
             subscribers: Default::default(),
             fault: Default::default(),
@@ -80,6 +83,7 @@ impl Feature for ProxyFeature {
             self.sources.feed.clone().serve(listener, on_event),
         );
         let input = self.node.inputs.track("proxy", &[Topic::Policies]);
+        drain.spawn("proxy-health", health::run(Arc::clone(&self)));
         drain.spawn("proxy-rules", rules::run(self, input, drain.clone()));
         Ok(())
     }
@@ -92,6 +96,13 @@ impl Feature for ProxyFeature {
 
     fn status(&self, status: &mut AgentStatusResponse) {
         status.policy_faults.extend(self.problem());
+        let why = self.without_failover.borrow().clone();
+        status.warnings.extend(why.map(|why| {
+            format!(
+                "connections under L7 rules or mTLS do not fail over: {why}. Load the kernel modules nfnetlink_queue, nft_queue \
+                 and nft_reject_inet"
+            )
+}));
         let asked = self.node.config.section::<Proxy>().telemetry();
         if self.sources.telemetry.is_none() && asked != Telemetry::default() {
             status.warnings.push(NO_FLOWS.to_owned());
@@ -105,7 +116,7 @@ impl ProxyFeature {
         let is_audited = |item: &Item| matches!(item, Item::Audit(_));
         let has_rules = || self.has_entry(|item| matches!(item, Item::Policy(_)));
         let is_serving = *self.serving().borrow();
-        if !self.has_entry(|item| !is_audited(item)) {
+        if !self.has_entry(|item| !matches!(item, Item::Audit(_) | Item::Telemetry(_))) {
             (!is_serving && self.has_entry(is_audited)).then(|| NOT_AUDITED.to_owned())
         } else if self.node.signals.reduced.borrow().is_some() && has_rules() {
             Some(REDUCED.to_owned())
@@ -168,7 +179,15 @@ impl ProxyFeature {
                     .inc_by(count);
             }
             Event::GatewayWarnings(_) => {}
-            Event::Enforcing { fault } => {
+            Event::Refused {
+                backend,
+                is_verified,
+            } => self.lb.note_refusal(backend, is_verified),
+            Event::Enforcing {
+                fault,
+                without_failover,
+            } => {
+                self.without_failover.send_replace(without_failover);
                 *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
             }
         }

@@ -18,6 +18,8 @@ const DOUBT_MS: u64 = 100;
 const REFUSING_MS: u64 = 1_000;
 /// A backend that has not refused is left alone for so long, whatever fails there, milliseconds.
 const CALM_MS: u64 = 1_000;
+/// A report counts so long if probes get no answer, milliseconds. Then connections try the backend again.
+const REPORTED_MS: u64 = 5_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Suspect {
@@ -27,6 +29,8 @@ struct Suspect {
     refusals: u32,
     /// It did not refuse: it is remembered only to be left alone.
     is_calm: bool,
+    /// Set if only a report says that it refuses.
+    reported_until_ms: Option<u64>,
 }
 
 impl Suspect {
@@ -50,8 +54,23 @@ impl Refusals {
                 due_ms: Some(now_ms),
                 refusals: 0,
                 is_calm: false,
+                reported_until_ms: None,
             });
         }
+    }
+
+    /// A suspect has refused a connection in an mTLS tunnel, which probes cannot enter. True if it is given up now.
+    pub fn reported(&mut self, backend: SocketAddr, now_ms: u64) -> bool {
+        let Some(held) = self
+            .suspects
+            .get_mut(&backend)
+            .filter(|held| !held.refuses())
+        else {
+            return false;
+        };
+        (held.refusals, held.is_calm) = (REFUSALS_MIN, false);
+        held.reported_until_ms = Some(now_ms.saturating_add(REPORTED_MS));
+        true
     }
 
     fn forget_calm(&mut self, now_ms: u64) {
@@ -78,10 +97,11 @@ impl Refusals {
             return false;
         };
         let before = held.refuses();
+        held.reported_until_ms.take_if(|_| refused.is_some());
         match refused {
             Some(true) => held.refusals = held.refusals.saturating_add(1),
             // Silence takes nothing back.
-            None if before => {}
+            None if before && held.reported_until_ms.is_none_or(|until| now_ms < until) => {}
             Some(false) | None => {
                 held.refusals = 0;
                 held.is_calm = true;
@@ -169,6 +189,17 @@ mod tests {
         refusals.take_due(20_000);
         assert!(!refusals.looked(one, None, 20_000));
         assert!(refusals.refusing().is_empty());
+    }
+
+    #[test]
+    fn a_report_stands_in_for_probes_that_get_no_answer_until_it_expires() {
+        let (mut refusals, one) = (Refusals::default(), backend(1));
+        assert!(!refusals.reported(one, 0), "it is no backend of a service");
+        refusals.suspect(one, 0);
+        assert!(refusals.reported(one, 0));
+        assert!(!refusals.looked(one, None, REPORTED_MS - 1));
+        assert_eq!(refusals.refusing(), [one].into());
+        assert!(refusals.looked(one, None, REPORTED_MS));
     }
 
     #[test]

@@ -177,6 +177,7 @@ impl GatewayRules {
         GatewayPolicy {
             clients: is_for(PolicyType::Ingress).then(|| clients.collect()),
             backends: is_for(PolicyType::Egress).then(|| allowed.collect()),
+            ..GatewayPolicy::default()
         }
     }
 

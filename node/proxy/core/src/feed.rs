@@ -63,6 +63,9 @@ pub struct Telemetry {
     pub sampling: Option<Sampling>,
     /// Names of the request's headers that flows show, in lower case.
     pub headers: Vec<String>,
+    /// Only under [`HEALTH_KEY`]. Earlier proxies ignore that key, and would refuse a new kind of item.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<crate::health::Health>,
 }
 
 /// A message from the proxy to the agent.
@@ -78,10 +81,20 @@ pub enum Event {
     Mtls(Box<crate::mtls::Report>),
     /// The network policies of a gateway have denied a connection or a datagram.
     Denied(DeniedConnection),
+    /// A backend has refused a connection. Only an agent that publishes [`HEALTH_KEY`] gets this.
+    Refused {
+        /// Its address.
+        backend: SocketAddr,
+        /// Its own proxy has said so in a tunnel. Otherwise a pod may have caused the refusal.
+        is_verified: bool,
+    },
     /// Sent after each change, and every few seconds.
     Enforcing {
         /// Why connections under HTTP rules are dropped.
         fault: Option<String>,
+        /// Why the proxy accepts connections before their servers do.
+        #[serde(default)]
+        without_failover: Option<String>,
     },
     /// Ports and certificates of gateways that do not work. Sent when they change.
     GatewayWarnings(Vec<String>),

@@ -23,8 +23,14 @@ pub struct Health {
 pub struct Losses {
     epoch: u64,
     died: BTreeMap<IpNetwork, u64>,
+    /// The prefix lengths in `died`.
+    lengths: BTreeSet<u8>,
     egress_digest: u64,
     rerouted: u64,
+}
+
+fn range_of(address: IpAddr, length: u8) -> Option<IpNetwork> {
+    IpNetwork::new(IpNetwork::new(address, length).ok()?.network(), length).ok()
 }
 
 impl Losses {
@@ -38,11 +44,16 @@ impl Losses {
     #[must_use]
     pub fn after(&self, health: &Health) -> Self {
         let epoch = self.epoch + 1;
-        let died = |range: &IpNetwork| (*range, self.died.get(range).copied().unwrap_or(epoch));
+        let dead = health
+            .dead
+            .iter()
+            .filter_map(|of| range_of(of.ip(), of.prefix()));
+        let died = |range: IpNetwork| (range, self.died.get(&range).copied().unwrap_or(epoch));
         let is_rerouted = health.egress_digest != self.egress_digest;
         Self {
             epoch,
-            died: health.dead.iter().map(died).collect(),
+            died: dead.map(died).collect(),
+            lengths: health.dead.iter().map(IpNetwork::prefix).collect(),
             egress_digest: health.egress_digest,
             rerouted: if is_rerouted { epoch } else { self.rerouted },
         }
@@ -51,8 +62,8 @@ impl Losses {
     /// Whether the node of an address has died after that epoch.
     #[must_use]
     pub fn is_lost(&self, address: IpAddr, since: u64) -> bool {
-        let mut died = self.died.iter();
-        self.epoch > since && died.any(|(range, at)| *at > since && range.contains(address))
+        let died = |length: &u8| self.died.get(&range_of(address, *length)?);
+        self.epoch > since && self.lengths.iter().filter_map(died).any(|at| *at > since)
     }
 
     /// Whether egress gateways have changed after that epoch.

@@ -37,7 +37,7 @@ pub(super) fn report(events: &Events, ends: [SocketAddr; 2], transport: Protocol
 
 /// The namespace of the gateway's identity pod; `None` if it connects from the host.
 pub(super) fn identity_pod(policy: Option<&GatewayPolicy>) -> anyhow::Result<Option<Namespace>> {
-    match policy.map(|_| &Sender::Ingress) {
+    match policy.map(|of| &of.sender) {
         None | Some(Sender::Ingress) => Ok(None),
         Some(Sender::Pod {
             ifindex,

@@ -169,7 +169,7 @@ impl Relay {
         drop(state);
         let sender = rules
             .as_ref()
-            .map(|_| Sender::Ingress)
+            .map(|of| of.sender.clone())
             .filter(|of| *of != Sender::Ingress);
         let stays = |flow: &Flow| {
             flow.sender == sender

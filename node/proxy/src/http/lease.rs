@@ -33,7 +33,8 @@ const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 pub(super) const KEPT_BYTES_MAX: usize = 32 << 20;
 /// A client's concurrent requests wait so long for its new connection and that one's SETTINGS, before they open their own.
 const SHARED_WITHIN: Duration = Duration::from_millis(250);
-const SHARED_POLLED_EVERY: Duration = Duration::from_millis(1);
+/// They look again after this, and then after half of the time that they have waited.
+const SHARED_POLLED_AFTER: Duration = Duration::from_millis(1);
 /// Limit of the connections to one backend on which such a request is sent.
 const TRIES_MAX: usize = 3;
 
@@ -195,7 +196,7 @@ async fn lease(
             {
                 break;
             }
-            Box::pin(sleep(SHARED_POLLED_EVERY)).await;
+            Box::pin(sleep(SHARED_POLLED_AFTER.max(began.elapsed() / 2))).await;
         }
     }
     let connection = match unused {

@@ -18,6 +18,8 @@ use super::Body;
 /// Limit of all copies together. Large ones grow only while half of it is free, so uploads leave room for calls.
 const ALL_KEPT_BYTES_MAX: usize = 128 << 20;
 const LARGE_BYTES: usize = 512 << 10;
+/// So much of a body is always kept. The limit of requests bounds that.
+const SMALL_BYTES: usize = 16 << 10;
 static ALL_KEPT_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// A copy that counts against [`ALL_KEPT_BYTES_MAX`].
@@ -29,7 +31,8 @@ impl Kept {
     fn with(mut self, data: &[u8], bytes_max: usize) -> Option<Self> {
         let bytes = self.0.len() + data.len();
         let all_max = ALL_KEPT_BYTES_MAX >> u8::from(bytes > LARGE_BYTES);
-        if bytes > bytes_max || ALL_KEPT_BYTES.load(Ordering::Relaxed) + data.len() > all_max {
+        let is_full = ALL_KEPT_BYTES.load(Ordering::Relaxed) + data.len() > all_max;
+        if bytes > bytes_max || (is_full && bytes > SMALL_BYTES) {
             return None;
         }
         ALL_KEPT_BYTES.fetch_add(data.len(), Ordering::Relaxed);

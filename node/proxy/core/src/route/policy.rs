@@ -20,6 +20,9 @@ pub struct GatewayPolicy {
     pub clients: Option<Vec<(NodePort, Vec<Ipv6Addr>)>>,
     /// `None` allows all.
     pub backends: Option<BTreeSet<(SocketAddr, Protocol)>>,
+    /// The sender of its connections to backends.
+    #[serde(default)]
+    pub sender: Sender,
 }
 
 /// The identity under which a gateway reaches its backends.
