@@ -49,6 +49,8 @@ pub struct ConnectedSocket {
     id: SocketId,
     /// Identifies the socket for as long as it exists.
     pub cookie: u64,
+    /// Its `SO_MARK`.
+    pub mark: u32,
 }
 
 /// An established TCP connection.
@@ -305,7 +307,10 @@ fn receiver(protocol: u8, address: SocketAddr) -> SocketId {
 /// Parses an answer.
 fn connected(protocol: u8, answer: &[u8]) -> Option<ConnectedSocket> {
     let id: SocketId = *answer.get(4..)?.first_chunk()?;
+    // `INET_DIAG_MARK`, behind the `inet_diag_msg`.
+    let mark = answer.get(72..).and_then(|all| crate::raw::find(all, 15));
     Some(ConnectedSocket {
+        mark: crate::raw::number(mark, u32::from_ne_bytes).unwrap_or(0),
         family: *answer.first()?,
         protocol,
         id,

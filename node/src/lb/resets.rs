@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_ebpf::abi::{
-    CONNECTION_MOVED, ConnectionKey, FRONTEND_HOST, FrontendKey, moved_slot,
+    CONNECTION_MOVED, ConnectionKey, FRONTEND_HOST, FrontendKey, INGRESS_MARK,
+    PROXY_ROUTED_MARK_BIT, moved_slot,
 };
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::kernel::tables::{address, ip};
@@ -139,6 +140,12 @@ fn backend_of(
     due: &Resets,
     socket: &ConnectedSocket,
 ) -> Result<Option<IpAddr>, Error> {
+    if matches!(socket.mark, INGRESS_MARK | PROXY_ROUTED_MARK_BIT)
+        && let Some((_, peer)) = socket.ends()
+        && due.has_backend(peer)
+    {
+        return Ok(Some(peer.ip()));
+    }
     let (Some(choice), Some((own, peer))) = (maps.tcp_choices.get(&socket.cookie)?, socket.ends())
     else {
         return Ok(None);

@@ -1,6 +1,7 @@
 //! Decides which established TCP connections are reset because the node of their backend is dead.
 
 use std::collections::HashSet;
+use std::net::SocketAddr;
 
 use clustermesh_ebpf_abi::{FRONTEND_STANDBY, FrontendKey};
 
@@ -13,6 +14,8 @@ use crate::records::PROTOCOL_TCP;
 pub struct Resets {
     frontends: HashSet<FrontendKey>,
     nodes: HashSet<u32>,
+    /// Of the same services. The proxy connects to these without a frontend.
+    backends: HashSet<SocketAddr>,
 }
 
 impl Resets {
@@ -22,6 +25,12 @@ impl Resets {
         let is_covered =
             self.frontends.is_subset(&earlier.frontends) && self.nodes.is_subset(&earlier.nodes);
         !is_covered && !self.frontends.is_empty()
+    }
+
+    /// True if it may have connections of the proxy to this backend.
+    #[must_use]
+    pub fn has_backend(&self, backend: SocketAddr) -> bool {
+        self.backends.contains(&backend)
     }
 
     /// True if it may have connections by this frontend.
@@ -51,8 +60,28 @@ impl Model {
                         !self.is_on_dead_node(self.real_backend(ip(&backend.address)))
                     })
             });
+        let frontends: HashSet<FrontendKey> = frontends.copied().collect();
+        let mut backends = HashSet::new();
+        let due = self
+            .services
+            .declarations()
+            .filter(|(of, _)| of.frontends.iter().any(|key| frontends.contains(key)));
+        for group in due
+            .flat_map(|(of, _)| &of.origins)
+            .flat_map(|of| &of.groups)
+        {
+            for port in &group.ports {
+                backends.extend(
+                    group
+                        .endpoints
+                        .iter()
+                        .map(|of| SocketAddr::new(of.address, port.port)),
+                );
+            }
+        }
         Resets {
-            frontends: frontends.copied().collect(),
+            frontends,
+            backends,
             nodes: HashSet::clone(&self.nodes.dead),
         }
     }
