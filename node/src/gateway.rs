@@ -2,16 +2,18 @@
 
 mod entries;
 mod policies;
+mod senders;
 mod traffic;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use clustermesh_api::v1::AgentStatusResponse;
+use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
 use clustermesh_process::Drain;
 use clustermesh_process::feed::Entries;
 use clustermesh_proxy_core::feed::{self, Event};
 use clustermesh_proxy_core::route::Item;
+use tokio::sync::watch;
 
 use crate::contract::feature::{Feature, Round};
 use crate::contract::inputs::{Input, Topic};
@@ -28,6 +30,8 @@ pub struct GatewayFeature {
     version: AtomicU64,
     /// Network policies select a gateway of this node.
     is_policed: AtomicBool,
+    /// A gateway lacks its identity pod.
+    fault: watch::Sender<Option<String>>,
     /// As the proxy has last reported them.
     warnings: Arc<Mutex<Vec<String>>>,
     traffic: Arc<Mutex<traffic::Traffic>>,
@@ -66,6 +70,7 @@ impl Lifecycle for GatewayFeature {
             source: proxy.source("gateway"),
             version: AtomicU64::new(0),
             is_policed: AtomicBool::new(false),
+            fault: watch::Sender::default(),
             warnings,
             traffic,
         })
@@ -102,7 +107,16 @@ impl Feature for GatewayFeature {
         self.is_policed.load(Ordering::Relaxed)
     }
 
+    fn report(&self, report: &mut ReportApplied) {
+        if let Some(policies) = &mut report.policies
+            && policies.proxy_fault.is_empty()
+        {
+            policies.proxy_fault = self.fault.borrow().clone().unwrap_or_default();
+        }
+    }
+
     fn status(&self, status: &mut AgentStatusResponse) {
+        status.warnings.extend(self.fault.borrow().clone());
         let warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
         status.warnings.extend(warnings.iter().cloned());
     }
@@ -112,13 +126,14 @@ impl GatewayFeature {
     async fn follow(&self, mut input: Input) {
         let (reconciler, name) = (&self.node.reconciler, &self.node.config.node);
         let (mut served, mut last) = (Served::default(), None);
+        let mut senders = senders::Senders::default();
         let mut published = Entries::new();
         let (mut policies, mut pods) =
             (policies::Policies::new(&self.node), self.node.pods.clone());
         loop {
             tokio::select! {
                 () = input.changed() => {}
-                Ok(()) = pods.changed(), if !policies.is_empty() => {}
+                Ok(()) = pods.changed(), if !policies.is_empty() || !senders.is_empty() => {}
             }
             let pass = input.begin();
             let read = reconciler.read(|model| {
@@ -132,6 +147,7 @@ impl GatewayFeature {
                         .set_routes(served.routes());
                 }
                 policies.read(model, is_new);
+                senders.read(&self.node, model);
                 (state, served.backends(model))
             });
             // The end of a listing wakes this task again.
@@ -140,7 +156,10 @@ impl GatewayFeature {
             };
             self.is_policed
                 .store(!policies.is_empty(), Ordering::Relaxed);
-            let allowed = policies.evaluate(&backends);
+            let allowed = senders.add_to(policies.evaluate(&backends));
+            if self.fault.send_replace(senders.fault()) != senders.fault() {
+                self.node.inputs.report_again();
+            }
             let read = (state, backends, allowed);
             if last.as_ref() != Some(&read) {
                 let ((_, is_incomplete), backends, allowed) = &read;

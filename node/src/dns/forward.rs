@@ -18,7 +18,7 @@ use futures_util::stream::FuturesUnordered;
 use nix::net::if_::if_nametoindex;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpSocket, UdpSocket};
+use tokio::net::{TcpSocket, UdpSocket, UnixStream};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::listen::Client;
@@ -271,7 +271,33 @@ async fn ask_by_tcp(resolver: SocketAddr, mark: Option<u32>, query: &[u8]) -> io
     if let Some(mark) = mark {
         SockRef::from(&socket).set_mark(mark)?;
     }
-    let mut stream = socket.connect(resolver).await?;
+    exchange(socket.connect(resolver).await?, query).await
+}
+
+/// Asks over TCP through the node's proxy, which connects from the pod's address and with its SVID.
+pub(super) async fn ask_as_pod(
+    mut proxy: UnixStream,
+    pod: IpAddr,
+    server: SocketAddr,
+    query: &[u8],
+) -> Result<Vec<u8>, ForwardError> {
+    let asked = async move {
+        proxy
+            .write_all(format!("{} {server}\n", pod.to_canonical()).as_bytes())
+            .await?;
+        exchange(proxy, query).await
+    };
+    let answer = timeout(Duration::from_millis(DEADLINE_MS), asked).await;
+    answer
+        .map_err(io::Error::from)
+        .flatten()
+        .map_err(|error| ForwardError::Failed(server, error))
+}
+
+async fn exchange(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    query: &[u8],
+) -> io::Result<Vec<u8>> {
     let (sent, id) = with_new_id(query);
     write_message(&mut stream, &sent).await?;
     let answer = read_message(&mut stream, ANSWER_BYTES_MAX).await?;

@@ -7,14 +7,16 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
 use anyhow::Context as _;
-use clustermesh_ebpf::abi::IDENTITY_WORLD;
+use clustermesh_ebpf::abi::{IDENTITY_WORLD, POLICED_MTLS};
 use clustermesh_node_core::dns::{Names, Reply, answer, failure, hidden};
 use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP, ServiceDeclaration, ServiceName};
 use clustermesh_process::permits::{Permit, Permits};
 use clustermesh_process::{Drain, LastFault, Stopwatch};
+use clustermesh_proxy_core::feed::{DIRECTORY_NAME, RESOLVER_SOCKET_NAME};
 use ipnetwork::IpNetwork;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
@@ -155,6 +157,21 @@ fn led_to_backends(
 }
 
 impl AgentResolver {
+    /// The proxy and the server, for an intercepted TCP query of a pod with mTLS.
+    async fn proxy_for(&self, client: &Client) -> Option<(UnixStream, SocketAddr)> {
+        let Redirected { server, asker } = client.redirected.filter(|_| !client.by_udp)?;
+        if self.node.maps.policed.get(&asker).ok()??.flags & POLICED_MTLS == 0 {
+            return None;
+        }
+        let path = self
+            .node
+            .config
+            .run_dir
+            .join(DIRECTORY_NAME)
+            .join(RESOLVER_SOCKET_NAME);
+        Some((UnixStream::connect(path).await.ok()?, server.address))
+    }
+
     pub fn new(node: Node, metrics: DnsMetrics) -> anyhow::Result<Self> {
         super::raise_file_limit();
         let names = match node.files.read::<Vec<_>>(NAMES_FILE) {
@@ -459,11 +476,17 @@ impl Resolver for AgentResolver {
         };
         let started = Instant::now();
         let prefix = Nat64::dns64(&self.node);
-        match self
-            .forwarder
-            .forward_for(client, upstreams, prefix, query)
-            .await
-        {
+        let answered = match self.proxy_for(client).await {
+            Some((proxy, server)) => {
+                forward::ask_as_pod(proxy, client.address, server, query).await
+            }
+            None => {
+                self.forwarder
+                    .forward_for(client, upstreams, prefix, query)
+                    .await
+            }
+        };
+        match answered {
             Ok(answer) => {
                 let took = started.elapsed().as_secs_f64();
                 self.metrics.forward_seconds.observe(took);

@@ -24,8 +24,9 @@ use crate::kernel::tables;
 use clustermesh_api::manifest::{IpBlock, NetworkPolicySpec, PolicyProtocol, PolicyType};
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, BLOCKS_MAX, BlockKey, BlockValue, DIRECTION_DENIES, DIRECTION_OUTSIDE,
-    IDENTITY_ANY, OTHER_IS_BLOCK, POLICED_BLOCKS, POLICED_DENIES, POLICED_OBSERVED,
-    POLICED_TO_HOST, POLICY_ENTRIES_MAX, PolicedValue, PolicyKey, PolicyValue, V4_MAPPED_BITS,
+    IDENTITY_ANY, OTHER_IS_BLOCK, POLICED_BLOCKS, POLICED_DENIES, POLICED_DNS, POLICED_MTLS,
+    POLICED_OBSERVED, POLICED_PROXIED, POLICED_TO_HOST, POLICY_ENTRIES_MAX, PolicedValue,
+    PolicyKey, PolicyValue, V4_MAPPED_BITS,
 };
 use clustermesh_proxy_core::policy::Grant;
 use ipnetwork::IpNetwork;
@@ -365,6 +366,10 @@ impl PolicyRecords {
             }
             if !dns.is_empty() {
                 flags |= share.add_dns(subject, &dns);
+                // The proxy connects for the resolver, so that queries over TCP get a tunnel.
+                if flags & POLICED_DNS != 0 && flags & POLICED_MTLS != 0 {
+                    flags |= POLICED_PROXIED;
+                }
                 compiled.dns.insert(*identity, dns);
             }
             if !http.is_empty() {

@@ -23,6 +23,23 @@ use crate::nat64::{ALIAS_NETWORK, Translation};
 use crate::records::{PROTOCOL_TCP, PROTOCOL_UDP};
 use crate::shared::SharedMap;
 
+/// A gateway with this label connects from a pod of its namespace that has the same value. So both must agree.
+pub const GATEWAY_IDENTITY_LABEL: &str = "clustermesh.io/gateway-identity";
+
+impl Subject {
+    /// Whether its pods lend their identity to this gateway.
+    #[must_use]
+    pub fn is_identity_of(&self, gateway: &Metadata) -> bool {
+        let wanted = gateway
+            .labels
+            .get(GATEWAY_IDENTITY_LABEL)
+            .map(String::as_str);
+        *self.namespace == *gateway.namespace
+            && wanted.is_some()
+            && super::value(&self.labels, GATEWAY_IDENTITY_LABEL) == wanted
+    }
+}
+
 /// A range of addresses in the form of the maps: the length of its prefix, and its first address.
 type Prefix = (u32, Address);
 
