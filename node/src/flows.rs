@@ -3,6 +3,7 @@
 pub mod config;
 mod epoll;
 mod feature;
+mod host;
 mod http;
 pub(crate) mod hubble;
 mod ring;

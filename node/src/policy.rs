@@ -7,7 +7,7 @@ mod dns;
 mod earlier;
 mod feature;
 mod fqdn;
-mod host;
+pub(crate) mod host;
 mod moved_ports;
 mod mtls;
 mod quota;

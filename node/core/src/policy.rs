@@ -59,7 +59,7 @@ pub use compile::{
     RANGES_PER_IDENTITY_MAX, Room, TooLarge, further_address_key,
 };
 pub use gateway::{GATEWAY_IDENTITY_LABEL, GatewayRules, Identities, Owners};
-pub use host::Host;
+pub use host::{HOST_LOG_AUDITED, HOST_LOG_GROUP, Host, HostMode, OwnTraffic};
 pub use judge::{ALL_PORTS, PolicyEvaluation, Ports};
 pub use machine::Machine;
 pub use names::{API_SERVER_NAME, Answered, FqdnAddress, FqdnCache, Usage, answered};

@@ -50,6 +50,9 @@ impl Lifecycle for FlowsFeature {
 impl Feature for FlowsFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
         hubble::export_process_events(&self, drain)?;
+        if self.outside.is_some() {
+            drain.spawn_finite("flows-host", super::host::run(Arc::clone(&self)));
+        }
         match self.outside.clone() {
             Some(outside) => hubble::start(&self, outside, drain),
             None if self.runtime.is_enabled() => hubble::start_without_flows(&self, drain),

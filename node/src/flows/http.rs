@@ -144,7 +144,7 @@ impl FlowsFeature {
         self.spans.export(url, drain)
     }
 
-    fn queue(&self, flows: impl IntoIterator<Item = Seen>) {
+    pub(super) fn queue(&self, flows: impl IntoIterator<Item = Seen>) {
         for flow in flows {
             if let Err(refused) = self.requests.sender.try_send(flow) {
                 self.metrics.lost_flows.inc();
@@ -153,7 +153,7 @@ impl FlowsFeature {
         }
     }
 
-    fn identity_at(&self, address: IpAddr) -> u32 {
+    pub(super) fn identity_at(&self, address: IpAddr) -> u32 {
         let pods = self.node.pods.borrow().clone();
         let own = pods.iter().find(|pod| pod.addresses.contains(&address));
         let remote = || {

@@ -106,7 +106,13 @@ impl Feature for PolicyFeature {
         for feature in node.features.all() {
             feature.ports(&mut ports);
         }
-        let topics = &[Topic::Policies, Topic::Maps];
+        let topics = &[
+            Topic::Policies,
+            Topic::Maps,
+            Topic::Services,
+            Topic::Announced,
+            Topic::Egress,
+        ];
         let policy = Arc::clone(&self);
         if node.config.machine.is_some() {
             let input = node.inputs.track("machine-policy", &[Topic::Policies]);

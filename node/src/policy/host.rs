@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clustermesh_nftables::{Table, TableId};
 use clustermesh_node_core::Snapshot;
-use clustermesh_node_core::policy::{Host, PolicyRef};
+use clustermesh_node_core::policy::{Host, HostMode, OwnTraffic, PolicyRecords, PolicyRef};
 use clustermesh_process::Drain;
 use futures_util::future::OptionFuture;
 use ipnetwork::IpNetwork;
@@ -59,6 +59,18 @@ struct Compiled {
     names_pods: bool,
     /// Number of such pods beyond the limit.
     left_out: usize,
+    /// Set if the table depends on it.
+    own_traffic: Option<OwnTraffic>,
+}
+
+impl Compiled {
+    fn is_stale(&self, node: &Node) -> bool {
+        let now = || {
+            node.reconciler
+                .read(|snapshot| snapshot.own_traffic(POD_DEVICES))
+        };
+        self.names_pods || (self.own_traffic.is_some() && self.own_traffic != now())
+    }
 }
 
 /// Reconciles the table until the drain. `input` is `None` unless this node enforces host policies.
@@ -86,9 +98,9 @@ pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Port
         let pass = input.as_mut().map(Input::begin);
         let has_changed = policies.has_changed().unwrap_or(false);
         policies.mark_unchanged();
-        let is_due = has_changed || latest.as_ref().is_none_or(|latest| latest.names_pods);
+        let is_due = has_changed || latest.as_ref().is_none_or(|latest| latest.is_stale(&node));
         if is_due {
-            latest = compile(&node, scope, &ports);
+            latest = compile(&node, scope, &ports, HostMode::LogAndDrop);
         }
         let left_out = latest.as_ref().map_or(0, |latest| latest.left_out);
         if !std::mem::replace(&mut has_left_out, left_out > 0) && has_left_out {
@@ -102,7 +114,18 @@ pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Port
             log_ignored(&node, &mut ignored);
         }
         let wanted = latest.as_ref().map(|latest| latest.table.as_ref().into());
-        let outcome = keeper.keep(wanted.unwrap_or(Wanted::Unknown)).await;
+        let mut outcome = keeper.keep(wanted.unwrap_or(Wanted::Unknown)).await;
+        if outcome.is_err()
+            && let Some(plain) = compile(&node, scope, &ports, HostMode::Drop)
+        {
+            outcome = keeper.keep(plain.table.as_ref().into()).await;
+            if outcome.is_ok() {
+                warn!(
+                    "host policies have no flows and no audit mode; load the kernel modules nft_log and nft_limit"
+                );
+                latest = Some(plain);
+            }
+        }
         keeper.report(
             &outcome,
             "cannot write the rules of host policies; those of before stay; retrying",
@@ -134,16 +157,53 @@ fn has_nothing_new(node: &Node) -> bool {
 }
 
 /// Returns `None` until the records are complete. The present rules then stay.
-fn compile(node: &Node, scope: Scope, ports: &Ports) -> Option<Compiled> {
-    let config = &node.config;
+fn compile(node: &Node, scope: Scope, ports: &Ports, mode: HostMode) -> Option<Compiled> {
     let is_own = scope == Scope::OwnNode;
-    if is_own && (!config.host_firewall || config.policy_mode == PolicyMode::Audit) {
+    let audits_all = is_own && node.config.policy_mode == PolicyMode::Audit;
+    if is_own && !node.config.host_firewall {
         return Some(Compiled::default());
     }
+    let snapshot = node.reconciler.snapshot();
+    let Some(model) = snapshot.as_ref().filter(is_complete) else {
+        // Audit mode must end a lock-out, also one from the servers.
+        return audits_all.then(Compiled::default);
+    };
+    let in_mode = |policies: &PolicyRecords, mode| {
+        compile_policies(node, scope, ports, model, policies, mode)
+    };
+    let enforced = if audits_all {
+        Compiled::default()
+    } else {
+        in_mode(model.policies(), mode)?
+    };
+    let mut audited = model
+        .audited_policies()
+        .cilium
+        .values()
+        .flat_map(|rules| rules.iter());
+    if mode == HostMode::Drop || !(audits_all || audited.any(|rule| rule.node_selector.is_some())) {
+        return Some(enforced);
+    }
+    // These include the enforced policies, and have the same sets.
+    let mut all = model.with_audited(|policies| in_mode(policies, HostMode::Audit))?;
+    match (&mut all.table, enforced.table) {
+        (Some(table), Some(enforced)) => table.chains.extend(enforced.chains),
+        (table @ None, enforced) => *table = enforced,
+        (Some(_), None) => {}
+    }
+    Some(all)
+}
+
+fn compile_policies(
+    node: &Node,
+    scope: Scope,
+    ports: &Ports,
+    model: &Snapshot,
+    policies: &PolicyRecords,
+    mode: HostMode,
+) -> Option<Compiled> {
+    let (config, is_own) = (&node.config, scope == Scope::OwnNode);
     let facts = node.signals.facts.borrow().clone()?;
-    let model = node.reconciler.snapshot();
-    let model = model.as_ref().filter(is_complete)?;
-    let policies = model.policies();
     let identities = if is_own && !policies.for_node(&config.cluster, &config.node).is_empty() {
         policies.pods_named_for_node(&config.cluster, &config.node)
     } else if !is_own && !policies.firewalled_addresses().is_empty() {
@@ -174,6 +234,7 @@ fn compile(node: &Node, scope: Scope, ports: &Ports) -> Option<Compiled> {
     server_ports.extend(endpoints.filter_map(|url| port_of(url)));
     server_ports.sort_unstable();
     server_ports.dedup();
+    let own_traffic = is_own.then(|| model.own_traffic(POD_DEVICES));
     let host = Host {
         table: scope.table(),
         cluster: &config.cluster,
@@ -187,6 +248,8 @@ fn compile(node: &Node, scope: Scope, ports: &Ports) -> Option<Compiled> {
         relay_port: config.relay.listen().map(|address| address.port()),
         server_ports: &server_ports,
         dns_port: ports.dns,
+        own_traffic: &own_traffic.clone().unwrap_or_default(),
+        mode,
     };
     let table = match scope {
         Scope::OwnNode => policies.host_rules(&host),
@@ -195,6 +258,7 @@ fn compile(node: &Node, scope: Scope, ports: &Ports) -> Option<Compiled> {
     Some(Compiled {
         table,
         names_pods,
+        own_traffic,
         left_out,
     })
 }
@@ -233,9 +297,7 @@ mod tests {
     use std::net::IpAddr;
     use std::sync::Arc;
 
-    use clustermesh_node_core::policy::{
-        CiliumRules, FqdnCache, PolicyName, PolicyNode, PolicyRecords, Subject,
-    };
+    use clustermesh_node_core::policy::{CiliumRules, FqdnCache, PolicyName, PolicyNode, Subject};
     use clustermesh_node_core::records::NodeRecord;
 
     use super::*;
@@ -277,6 +339,8 @@ mod tests {
             relay_port: Some(443),
             server_ports: &[2_379],
             dns_port: 53,
+            own_traffic: &OwnTraffic::default(),
+            mode: HostMode::Drop,
         })
     }
 

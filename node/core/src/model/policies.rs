@@ -186,10 +186,17 @@ impl Model {
     /// force.
     #[must_use]
     pub fn explain_drop(&self, attempt: &Attempt, is_audited: bool) -> Denial {
+        let explain = |policies: &PolicyRecords| match attempt.own {
+            clustermesh_ebpf_abi::IDENTITY_HOST => Denial {
+                policies: policies.for_node(&self.settings.cluster, &self.settings.node),
+                missing: "the node's host policies do not allow it".to_owned(),
+            },
+            _ => policies.explain(attempt),
+        };
         if is_audited {
-            self.with_audited(|policies| policies.explain(attempt))
+            self.with_audited(explain)
         } else {
-            self.policies().explain(attempt)
+            explain(self.policies())
         }
     }
 

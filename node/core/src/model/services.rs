@@ -8,6 +8,7 @@ mod frontends;
 mod imports;
 mod named;
 mod nat64;
+mod own_traffic;
 mod reached;
 mod resets;
 mod seen;

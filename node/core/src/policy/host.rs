@@ -48,6 +48,76 @@ pub struct Host<'a> {
     pub server_ports: &'a [u16],
     /// Port by which nodes ask each other for names.
     pub dns_port: u16,
+    /// It passes unless a deny rule names it.
+    pub own_traffic: &'a OwnTraffic,
+    /// The effect of a denial.
+    pub mode: HostMode,
+}
+
+/// Matches for the traffic that other features need, by the records.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OwnTraffic {
+    /// To the host.
+    pub coming: Vec<Rule>,
+    /// From the host.
+    pub going: Vec<Rule>,
+}
+
+/// The netfilter log group of denied packets. The prefix is the name of the table, and [`HOST_LOG_AUDITED`] if they pass.
+pub const HOST_LOG_GROUP: u16 = 25_453;
+/// It also ends the names of the chains for audit mode.
+pub const HOST_LOG_AUDITED: &str = "_audited";
+const LOGGED_PER_SECOND_MAX: u32 = 200;
+
+/// The fate of a packet that host policies deny.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostMode {
+    /// It is dropped.
+    Drop,
+    /// It is logged and dropped.
+    LogAndDrop,
+    /// It is logged. Such chains run behind the enforcing ones, and can share their table.
+    Audit,
+}
+
+impl HostMode {
+    fn named(self, name: &str) -> String {
+        [
+            name,
+            if self == Self::Audit {
+                HOST_LOG_AUDITED
+            } else {
+                ""
+            },
+        ]
+        .concat()
+    }
+
+    fn base_chain(self, name: &str, hook: Hook) -> Chain {
+        Chain::filter(
+            &self.named(name),
+            hook,
+            priority::FILTER + i32::from(self == Self::Audit),
+        )
+    }
+
+    fn log_chain(self, table: TableId) -> Option<Chain> {
+        let log = Rule::new().log(
+            LOGGED_PER_SECOND_MAX,
+            &self.named(table.name()),
+            HOST_LOG_GROUP,
+        );
+        (self != Self::Drop).then(|| Chain::regular(&self.named("denied")).with([log]))
+    }
+
+    fn deny(self, packets: Rule, drop: fn(Rule) -> Rule) -> Vec<Rule> {
+        let log = packets.clone().jump(&self.named("denied"));
+        match self {
+            Self::Drop => vec![drop(packets)],
+            Self::LogAndDrop => vec![log, drop(packets)],
+            Self::Audit => vec![log, packets.accept()],
+        }
+    }
 }
 
 /// The sets with the addresses of all nodes, of this cluster's pods, and of everybody in the mesh.
@@ -76,11 +146,35 @@ impl PolicyRecords {
             if !rules.iter().any(|rule| rule.is_for(direction)) {
                 continue;
             }
-            let (name, hook, always) = match direction {
-                PolicyType::Ingress => ("coming", Hook::Input, always_let_in(host)),
-                PolicyType::Egress => ("going", Hook::Output, self.always_let_out(host)),
+            let (name, hook, mut always, own) = match direction {
+                PolicyType::Ingress => (
+                    "coming",
+                    Hook::Input,
+                    always_let_in(host),
+                    &host.own_traffic.coming,
+                ),
+                PolicyType::Egress => (
+                    "going",
+                    Hook::Output,
+                    self.always_let_out(host),
+                    &host.own_traffic.going,
+                ),
             };
-            let mut chain = Chain::filter(name, hook, priority::FILTER)
+            let mut own = own.clone();
+            if direction == PolicyType::Ingress {
+                // Clients of a Service whose backend is this host. Released versions hid them from deny rules, by SNAT.
+                let clients = Rule::new()
+                    .iif(host.pod_devices)
+                    .mark(DNAT_ONLY_MARK_BIT, &[DNAT_ONLY_MARK_BIT]);
+                if self.has_strict_peers {
+                    own.push(clients);
+                } else {
+                    always.push(clients);
+                }
+            }
+            let mut chain = host
+                .mode
+                .base_chain(name, hook)
                 .with(always.into_iter().map(Rule::accept));
             if direction == PolicyType::Ingress
                 && let Some((jumps, target)) = self.chain_for_peers(host, &rules)
@@ -89,12 +183,22 @@ impl PolicyRecords {
                 chains.push(target);
             }
             let others = |side: &CiliumSide<'_>| self.others(host, side);
-            chains.push(chain.with(verdicts(&rules, direction, others, Rule::accept)));
+            chains.push(chain.with(verdicts(
+                &rules,
+                direction,
+                others,
+                own,
+                Rule::accept,
+                host.mode,
+            )));
         }
         (!chains.is_empty()).then(|| Table {
             id: host.table,
             sets: self.sets(host),
-            chains,
+            chains: chains
+                .into_iter()
+                .chain(host.mode.log_chain(host.table))
+                .collect(),
         })
     }
 
@@ -291,21 +395,27 @@ fn verdicts(
     rules: &[&CiliumRule],
     direction: PolicyType,
     others: impl Fn(&CiliumSide<'_>) -> Vec<Rule>,
+    own: Vec<Rule>,
     allow: fn(Rule) -> Rule,
+    mode: HostMode,
 ) -> Vec<Rule> {
-    let (mut denied, mut allowed) = (Vec::new(), Vec::new());
+    let (mut denied, mut allowed) = (Vec::new(), Vec::from_iter(own.into_iter().map(allow)));
     let sides = rules.iter().flat_map(|rule| rule.sides());
     for side in sides.filter(|side| side.direction == direction) {
         let others = others(&side).into_iter();
         let matches = others.flat_map(|other| with_ports(&other, &side));
         match side.is_deny {
-            true => denied.extend(matches.map(Rule::drop)),
+            true => denied.extend(matches.flat_map(|of| mode.deny(of, Rule::drop))),
             false => allowed.extend(matches.map(allow)),
         }
     }
     let is_closed = rules.iter().any(|rule| rule.is_default_deny(direction));
-    let default = is_closed.then(|| Rule::new().counter().drop());
-    denied.into_iter().chain(allowed).chain(default).collect()
+    let default = is_closed.then(|| mode.deny(Rule::new(), |all| all.counter().drop()));
+    denied
+        .into_iter()
+        .chain(allowed)
+        .chain(default.into_iter().flatten())
+        .collect()
 }
 
 /// Answers, and errors about known connections. The side that began a connection is judged with every packet, so that a changed
@@ -335,10 +445,6 @@ fn always_let_in(host: &Host<'_>) -> Vec<Rule> {
         rule().ports(&[Udp], Destination, &[68, 546]),
         rule().ports(&[Udp], Destination, host.udp_ports),
         rule().ports(&[Tcp], Destination, host.relay_port.as_slice()),
-        // Clients of a Service whose backend is this host. With SNAT they count as its pods.
-        rule()
-            .iif(host.pod_devices)
-            .mark(DNAT_ONLY_MARK_BIT, &[DNAT_ONLY_MARK_BIT]),
     ]);
     let from_pods = |pods: &IpNetwork| rule().iif(host.pod_devices).address(Source, *pods);
     all.extend(host.pods.iter().map(from_pods));

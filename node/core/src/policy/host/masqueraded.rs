@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use clustermesh_api::manifest::{CiliumEntity, CiliumRule, CiliumSide, PolicyType};
 use clustermesh_nftables::End::{Destination, Source};
-use clustermesh_nftables::{Chain, Hook, Ip, Rule, Table, priority};
+use clustermesh_nftables::{Chain, Hook, Ip, Rule, Table};
 use ipnetwork::IpNetwork;
 
 use super::{Host, answers, verdicts};
@@ -59,7 +59,7 @@ impl PolicyRecords {
     pub fn rules_for_own_pods(&self, host: &Host<'_>) -> Option<Table> {
         let (mut chains, mut jumps) = (Vec::new(), Vec::new());
         for (number, (rules, addresses)) in self.other_firewalls().into_iter().enumerate() {
-            let name = format!("nodes_{number}");
+            let name = host.mode.named(&format!("nodes_{number}"));
             for pods in host.pods {
                 let from_pods = Rule::new().address(Source, *pods);
                 let to = addresses.iter().copied();
@@ -71,12 +71,20 @@ impl PolicyRecords {
             }
             let others = |side: &CiliumSide<'_>| self.others(host, side);
             let chain = Chain::regular(&name).with(answers().map(Rule::accept));
-            chains.push(chain.with(verdicts(&rules, PolicyType::Ingress, others, Rule::ret)));
+            chains.push(chain.with(verdicts(
+                &rules,
+                PolicyType::Ingress,
+                others,
+                Vec::new(),
+                Rule::ret,
+                host.mode,
+            )));
         }
         if chains.is_empty() {
             return None;
         }
-        chains.push(Chain::filter("forwarded", Hook::Forward, priority::FILTER).with(jumps));
+        chains.extend(host.mode.log_chain(host.table));
+        chains.push(host.mode.base_chain("forwarded", Hook::Forward).with(jumps));
         Some(Table {
             id: host.table,
             sets: self.sets(host),
@@ -106,7 +114,7 @@ impl PolicyRecords {
             Rule::new()
                 .address_not_in(Destination, ip, routed.map(|of| of.ip))
                 .address_in(Source, ip, senders.iter().copied())
-                .jump(PEERS_CHAIN)
+                .jump(&host.mode.named(PEERS_CHAIN))
         });
         let any_pod = |side: &CiliumSide<'_>| {
             let has = |entity| side.entities.is_some_and(|all| all.contains(&entity));
@@ -122,7 +130,17 @@ impl PolicyRecords {
                 || (side.is_deny && self.identities_of(&selectors).iter().any(is_foreign));
             Vec::from_iter(is_meant.then(Rule::new))
         };
-        let rules = verdicts(rules, PolicyType::Ingress, any_pod, Rule::ret);
-        Some((jumps, Chain::regular(PEERS_CHAIN).with(rules)))
+        let rules = verdicts(
+            rules,
+            PolicyType::Ingress,
+            any_pod,
+            Vec::new(),
+            Rule::ret,
+            host.mode,
+        );
+        Some((
+            jumps,
+            Chain::regular(&host.mode.named(PEERS_CHAIN)).with(rules),
+        ))
     }
 }

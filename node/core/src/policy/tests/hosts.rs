@@ -332,6 +332,8 @@ fn a_host_policy_admits_a_vm_by_its_labels_and_not_as_a_node() {
             relay_port: None,
             server_ports: &[],
             dns_port: 53,
+            own_traffic: &Default::default(),
+            mode: crate::policy::HostMode::Drop,
         });
         let table = format!("{table:?}");
         let has = |rule: Rule| table.contains(&format!("{:?}", rule.accept()));

@@ -1,0 +1,107 @@
+//! The traffic of Services, BGP and egress gateways that a host policy need not name.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use clustermesh_ebpf_abi::{MARK_MASK, PROBE_MARK};
+use clustermesh_nftables::End::{Destination, Source};
+use clustermesh_nftables::Protocol::{Tcp, Udp};
+use clustermesh_nftables::{Ip, Rule, tcp};
+
+use super::{Model, OWN};
+use crate::policy::OwnTraffic;
+
+/// Single-hop and multihop (RFC 5881, RFC 5883).
+const BFD_PORTS: [u16; 2] = [3_784, 4_784];
+
+impl Model {
+    /// That traffic of this node. The mesh's packets come by `pod_devices`.
+    #[must_use]
+    pub fn own_traffic(&self, pod_devices: &str) -> OwnTraffic {
+        let mut coming = self.traffic_of_services(pod_devices);
+        let mut going = vec![Rule::new().mark(MARK_MASK, &[PROBE_MARK])];
+        let to = |at: SocketAddr| {
+            Rule::new()
+                .address(Destination, at.ip())
+                .ports(&[Tcp], Destination, &[at.port()])
+        };
+        for neighbor in self
+            .bgp_neighbors(&[], &BTreeSet::new())
+            .into_values()
+            .flatten()
+        {
+            let router = neighbor.settings.address;
+            let at = |end| Rule::new().address(end, router.ip());
+            going.push(to(router));
+            // The session may be older than conntrack, which then takes the router for its client. Such packets are no SYNs.
+            coming.push(
+                at(Source)
+                    .tcp_flags(tcp::SYN, 0)
+                    .ports(&[Tcp], Source, &[router.port()]),
+            );
+            if neighbor.bfd.is_some() {
+                coming.push(at(Source).ports(&[Udp], Destination, &BFD_PORTS));
+                going.push(at(Destination).ports(&[Udp], Destination, &BFD_PORTS));
+            }
+        }
+        let own = (&*self.settings.cluster, &*self.settings.node);
+        for policy in self.egress_policies().values() {
+            if policy
+                .status
+                .gateways
+                .iter()
+                .any(|of| (&*of.cluster, &*of.node) == own)
+            {
+                going.extend(policy.object.spec.checks.iter().copied().map(to));
+            }
+        }
+        OwnTraffic { coming, going }
+    }
+
+    /// Health checks of load balancers, and the clients of other nodes' NodePorts whose backend is this host.
+    fn traffic_of_services(&self, pod_devices: &str) -> Vec<Rule> {
+        let own = self.nodes.get(OWN, &self.settings.node);
+        let (mut health_ports, mut served) = (Vec::new(), BTreeSet::new());
+        for (service, declared) in self.services.declarations() {
+            health_ports.extend(declared.health_port);
+            if declared.node_ports.is_empty() && declared.external_addresses.is_empty() {
+                continue;
+            }
+            let origins = service.origins.iter().filter(|of| of.source == OWN);
+            for group in origins.flat_map(|of| &of.groups) {
+                if group
+                    .endpoints
+                    .iter()
+                    .any(|of| own.is_some_and(|own| own.record.underlay.contains(&of.address)))
+                {
+                    served.extend(group.ports.iter().map(|of| (of.protocol, of.port)));
+                }
+            }
+        }
+        let mut rules = vec![Rule::new().ports(&[Tcp], Destination, &health_ports)];
+        for protocol in [Tcp, Udp] {
+            let ports = Vec::from_iter(
+                served
+                    .iter()
+                    .filter(|of| of.0 == protocol as u8)
+                    .map(|of| of.1),
+            );
+            if ports.is_empty() {
+                continue;
+            }
+            // SNAT gives those clients the health address of their node.
+            let nodes = self
+                .remote_nodes()
+                .filter(|of| of.record.machine_key.is_none());
+            let senders =
+                BTreeSet::from_iter(nodes.flat_map(|of| of.record.health.iter().copied()));
+            rules.extend(Ip::BOTH.map(|ip| {
+                Rule::new()
+                    .iif(pod_devices)
+                    .address_in(Source, ip, senders.iter().copied())
+                    .ports(&[protocol], Destination, &ports)
+            }));
+        }
+        rules
+    }
+}
