@@ -45,6 +45,25 @@ pub fn of_nodes(nodes: &[NodeStatus], is_meant: impl Fn(&Problem) -> bool) -> Ve
     })
 }
 
+/// A section with the features that nodes use and that do not work together. They are warnings, for which nobody waits.
+pub fn exclusions(nodes: &[NodeStatus]) -> String {
+    let lines = grouped(nodes, |node| {
+        node.policies
+            .iter()
+            .flat_map(|of| of.exclusions.clone())
+            .collect()
+    });
+    let mut text = String::from(if lines.is_empty() {
+        ""
+    } else {
+        "\nFeatures that exclude each other\n"
+    });
+    for line in &lines {
+        text += &format!("  {}\n", output::printable(line));
+    }
+    text
+}
+
 /// Lines for everything that has been refused, by a node or by the server.
 fn refusals(status: &MeshStatusResponse, policies: &[Unenforced]) -> Vec<String> {
     let mut lines = of_nodes(&status.nodes, |_| true);

@@ -334,6 +334,7 @@ fn to_text(status: &MeshStatusResponse) -> String {
         text += &format!("\n{heading}\n{}", indent(&table));
     }
     text += &problems::to_text(&problems::of_nodes(&status.nodes, |_| true));
+    text += &problems::exclusions(&status.nodes);
     text.push_str(&old_agents(&status.nodes));
     text.push_str(&unenforced::node_faults(&status.nodes));
     text
@@ -554,6 +555,7 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
                 "tracingFault": report.tracing_fault,
                 "tracingPolicies": report.tracing_policies,
                 "proxyFault": report.proxy_fault,
+                "exclusions": report.exclusions,
             })),
             "ignoredPolicyParts": node.ignored_policy_parts,
         })

@@ -1,7 +1,7 @@
 //! Load balancing beyond the backend lists: external traffic, outlier detection, and connections whose backend is gone.
 
 mod config;
-mod dsr;
+pub(crate) mod dsr;
 mod ejection;
 mod external;
 mod feature;

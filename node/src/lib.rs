@@ -20,6 +20,7 @@ pub mod dns;
 pub mod egress;
 pub mod encryption;
 pub mod endpoints;
+mod exclusions;
 #[cfg(test)]
 mod fixture;
 pub mod flows;

@@ -14,6 +14,7 @@ pub mod dns;
 pub mod egress;
 pub mod encryption;
 pub mod endpoints;
+pub mod exclusions;
 mod fair;
 pub mod health;
 pub mod kernel;

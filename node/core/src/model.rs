@@ -13,6 +13,7 @@ mod egress;
 mod encryption;
 mod ended;
 mod enforcement;
+mod exclusions;
 mod gate;
 mod liveness;
 mod members;

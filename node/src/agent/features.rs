@@ -27,6 +27,7 @@ pub const FEATURES: &[Entry] = &[
     Entry::of::<crate::spiffe::SpiffeFeature>(),
     Entry::of::<crate::mtls::MtlsFeature>(),
     Entry::of::<crate::masquerade::MasqueradeFeature>(),
+    Entry::of::<crate::exclusions::ExclusionsFeature>(),
 ];
 
 fn sections() -> Vec<SectionReader> {
@@ -38,7 +39,7 @@ fn sections() -> Vec<SectionReader> {
 /// # Errors
 /// As [`Config::load`].
 pub fn load_config(path: &Path) -> anyhow::Result<Config> {
-    Config::load(path, &sections())
+    Config::load(path, &sections()).and_then(crate::exclusions::check)
 }
 
 /// Checks the text of such a file.
@@ -46,7 +47,7 @@ pub fn load_config(path: &Path) -> anyhow::Result<Config> {
 /// # Errors
 /// As [`Config::parse`].
 pub fn parse_config(text: &str) -> anyhow::Result<Config> {
-    Config::parse(text, &sections())
+    Config::parse(text, &sections()).and_then(crate::exclusions::check)
 }
 
 /// Returns the file as `--help` shows it.

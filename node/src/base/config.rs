@@ -21,7 +21,6 @@ use serde::Deserialize;
 use toml::de::{DeTable, Deserializer};
 
 pub mod chaining;
-mod cloud;
 pub mod encryption;
 mod help;
 pub mod relay;
@@ -436,8 +435,11 @@ impl Config {
                 config.tunnel_port
             );
         }
-        cloud::check(&config)?;
-        chaining::check(&config)?;
+        if config.cloud_addresses && !config.pod_cidrs.is_empty() {
+            bail!(
+                "cloud_addresses does not work with pod_cidrs, because the machine's subnet decides about the pod CIDR"
+            );
+        }
         srv6::check(&config)?;
         if !config.translates_pods() && !config.masquerade_except.is_empty() {
             bail!(

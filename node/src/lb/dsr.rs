@@ -13,7 +13,7 @@ use crate::base::config::Config;
 const IGNORED_NAMED_MAX: usize = 10;
 
 /// Whether this node may dispatch packets. Other nodes take none from a VM.
-pub(super) fn is_enabled(config: &Config) -> bool {
+pub(crate) fn is_enabled(config: &Config) -> bool {
     config.kube_proxy_replacement
         && config.machine.is_none()
         && config.section::<LoadBalancer>().forwarding().allows_dsr()

@@ -30,11 +30,6 @@ impl Lifecycle for LbFeature {
 
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
         let node = setup.node.clone();
-        anyhow::ensure!(
-            !(node.config.cloud_addresses && dsr::is_enabled(&node.config)),
-            "cloud_addresses does not work with direct server return, whose replies the cloud drops: set load_balancer.mode = \
-             \"snat\" and mode_annotation = false"
-        );
         let replaces_kube_proxy = node.config.kube_proxy_replacement;
         node.settings
             .set_flag(CONFIG_BALANCE, replaces_kube_proxy)?;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use clustermesh_api::manifest::NAT46X64_ANNOTATION;
 use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
 use clustermesh_ebpf::abi::{AliasValue, Nat64Config};
@@ -57,14 +57,6 @@ impl Lifecycle for Nat64Feature {
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
         let node = setup.node.clone();
         let prefix = Nat64::prefix(&node.config);
-        ensure!(
-            prefix.is_none() || !node.config.chaining.enabled,
-            "nat64.enabled does not work with chaining.enabled, because the first CNI plugin delivers to pods: turn one of them off"
-        );
-        ensure!(
-            prefix.is_none() || node.config.srv6_block().is_none(),
-            "nat64.enabled does not work with routing = \"srv6\", whose paths do not translate: turn it off, or choose another routing mode"
-        );
         let prefix = prefix.filter(|_| node.signals.reduced.borrow().is_none());
         Ok(Self {
             node,

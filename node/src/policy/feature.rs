@@ -192,6 +192,7 @@ impl Feature for PolicyFeature {
             tracing_fault: String::new(),
             tracing_policies: Default::default(),
             proxy_fault: String::new(),
+            exclusions: Vec::new(),
         });
     }
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, PoisonError};
 
 use anyhow::Context as _;
 use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
+use clustermesh_node_core::exclusions::{self, Part};
 use clustermesh_process::Drain;
 use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Event, Item, SOCKET_NAME, Telemetry};
 
@@ -27,8 +28,6 @@ const NOT_AUDITED: &str = "policies in audit mode have L7 rules, and no proxy is
      they would refuse. Set the Helm value proxy.enabled=true, or run `systemctl enable --now clustermesh-proxy`";
 const REDUCED: &str = "L7 rules select this machine, and its proxy needs eBPF programs, which reduced mode lacks. Give the \
      agent CAP_SYS_ADMIN, and join again";
-const CHAINED: &str = "L7 rules select pods of this node, and the proxy cannot serve pods of another CNI plugin: connections \
-     to those ports are dropped. Remove `rules.http`, `rules.kafka` and `serverNames` from the policies that select them";
 const NO_FLOWS: &str = "proxy.traces_otlp and proxy.flow_headers have no effect, because this node records no flows. \
      Set hubble.enabled = true";
 
@@ -121,7 +120,7 @@ impl ProxyFeature {
         } else if self.node.signals.reduced.borrow().is_some() && has_rules() {
             Some(REDUCED.to_owned())
         } else if self.node.config.chaining.enabled && has_rules() {
-            Some(CHAINED.to_owned())
+            exclusions::message([Part::Chaining, Part::L7Rules])
         } else if is_serving {
             let fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
             let fault = fault.as_ref()?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clustermesh_api::manifest::{ProxyRouteManifest, StoredManifest};
 use clustermesh_ebpf::abi::CONFIG_ROUTES;
 use clustermesh_node_core::Snapshot;
+use clustermesh_node_core::exclusions::{self, Part};
 use clustermesh_node_core::lb::routed::{Attachment, Consumer, Routed, in_use};
 use clustermesh_node_core::records::ServiceName;
 use clustermesh_process::LastFault;
@@ -30,10 +31,6 @@ use crate::gateway::{Backends, Served};
 /// A VIP without routes is forgotten when two successive scans of conntrack find no connection to it.
 const SCAN_EVERY: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-
-const ON_MACHINE: &str = "routes between Services apply only to pods: this machine's connections go to the Services' own backends";
-const CHAINED: &str = "routes between Services do not apply to pods of another CNI plugin: their connections go to the \
-     Services' own backends";
 
 type Pods = Arc<Vec<StoredEndpoint>>;
 
@@ -109,11 +106,13 @@ impl Follower {
             return Ok(false);
         };
         let mut applied = Applied::default();
-        let unable = config.machine.as_ref().map(|_| ON_MACHINE);
-        if let Some(why) = unable.or(config.chaining.enabled.then_some(CHAINED)) {
+        let unable = config.machine.as_ref().map(|_| Part::Vm);
+        if let Some(why) = unable.or(config.chaining.enabled.then_some(Part::Chaining)) {
             self.attachments.clear();
             let has_routes = !self.routes.is_empty();
-            applied.faults.extend(has_routes.then(|| why.to_owned()));
+            applied
+                .faults
+                .extend(exclusions::message([why, Part::ServiceRoutes]).filter(|_| has_routes));
         }
         let consumers = self.attachments.iter().filter_map(Attachment::consumer);
         applied.consumers = consumers.map(str::to_owned).collect();

@@ -2,10 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::bail;
 use serde::Deserialize;
-
-use super::{Config, Masquerade, Routing};
 
 /// Settings of chaining.
 #[derive(Clone, Debug, Deserialize)]
@@ -27,30 +24,4 @@ impl Default for Chaining {
             results_dir: "/var/lib/cni/results".into(),
         }
     }
-}
-
-/// Refuses settings that a chained node would not enforce.
-pub(super) fn check(config: &Config) -> anyhow::Result<()> {
-    if !config.chaining.enabled {
-        return Ok(());
-    }
-    let encrypts_own = config.encryption.for_model().covers(&config.cluster, true);
-    let masquerades = config.masquerade == Masquerade::On || !config.masquerade_except.is_empty();
-    let conflicts = [
-        (
-            encrypts_own,
-            "encryption within the cluster; use encryption.mode = \"inter-cluster\"",
-        ),
-        (config.routing == Routing::Direct, "routing = \"direct\""),
-        (masquerades, "masquerade = \"on\" or masquerade_except"),
-        (config.kube_proxy_replacement, "kube_proxy_replacement"),
-        (config.host_firewall, "host_firewall"),
-        (config.machine.is_some(), "[machine]"),
-    ];
-    if let Some((_, setting)) = conflicts.iter().find(|(is_set, _)| *is_set) {
-        bail!(
-            "the first plugin forwards packets within the cluster, so chaining does not work with {setting}"
-        );
-    }
-    Ok(())
 }

@@ -62,10 +62,6 @@ pub(super) fn check(config: &Config) -> anyhow::Result<()> {
         return Ok(());
     }
     ensure!(
-        config.machine.is_none() && !config.chaining.enabled,
-        "routing = \"srv6\" works neither on a VM nor with chaining: use \"tunnel\", by which SRv6 nodes reach this one"
-    );
-    ensure!(
         is_block(*block),
         "srv6.block is {block}: name a routable IPv6 prefix of {BLOCK_BITS} bits, such as {BLOCK_DEFAULT}"
     );

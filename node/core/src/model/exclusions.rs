@@ -1,0 +1,25 @@
+//! The features that records turn on for this node.
+
+use clustermesh_api::manifest::StoredManifest;
+
+use super::Model;
+use super::sources::OWN;
+use crate::exclusions::Part;
+
+impl Model {
+    /// False for a feature that a setting or a network policy turns on.
+    #[must_use]
+    pub fn uses(&self, part: Part) -> bool {
+        match part {
+            Part::EgressGateway => self.is_egress_gateway(OWN, &self.settings.node),
+            Part::Overlap => self.remote_nodes().any(|node| node.record.has_stand_ins),
+            Part::ServiceRoutes => self.routing_records().any(|record| match &**record {
+                StoredManifest::ProxyRoute(route) => {
+                    route.spec.parents.iter().any(|of| of.service.is_some())
+                }
+                _ => false,
+            }),
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Finds the [excluded pairs](clustermesh_node_core::exclusions) among this node's features.
+
+use std::sync::Arc;
+
+use anyhow::bail;
+use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
+use clustermesh_node_core::exclusions::{Part, among};
+use clustermesh_process::Drain;
+
+use crate::base::config::{Config, Masquerade, Routing};
+use crate::contract::feature::Feature;
+use crate::contract::lifecycle::{Lifecycle, Setup};
+use crate::contract::node::Node;
+use crate::lb::dsr;
+use crate::nat64::Nat64;
+use crate::policy::PolicyFeature;
+
+fn is_configured(config: &Config, part: Part) -> bool {
+    match part {
+        Part::Chaining => config.chaining.enabled,
+        Part::CloudAddresses => config.cloud_addresses,
+        Part::Encapsulation => config.routing != Routing::Direct,
+        Part::NativeRouting => config.routing == Routing::Direct,
+        Part::Srv6 => config.routing == Routing::Srv6,
+        Part::LocalEncryption => config.encryption.for_model().covers(&config.cluster, true),
+        Part::Masquerading => {
+            config.masquerade == Masquerade::On || !config.masquerade_except.is_empty()
+        }
+        Part::KubeProxyReplacement => config.kube_proxy_replacement,
+        Part::Dsr => dsr::is_enabled(config),
+        Part::HostFirewall => config.host_firewall,
+        Part::Nat64 => Nat64::prefix(config).is_some(),
+        Part::Vm => config.machine.is_some(),
+        Part::MovedSyns => true,
+        // The records decide.
+        Part::L7Rules
+        | Part::DnsRules
+        | Part::Mtls
+        | Part::ServiceRoutes
+        | Part::EgressGateway
+        | Part::Overlap => false,
+    }
+}
+
+/// Refuses a configuration that the agent could not enforce.
+pub(crate) fn check(config: Config) -> anyhow::Result<Config> {
+    if let Some(exclusion) = among(|part| is_configured(&config, part)).find(|of| of.is_refused) {
+        bail!("{exclusion}");
+    }
+    Ok(config)
+}
+
+/// Warns of the others.
+pub struct ExclusionsFeature {
+    node: Node,
+    policy: Arc<PolicyFeature>,
+}
+
+#[tonic::async_trait(?Send)]
+impl Lifecycle for ExclusionsFeature {
+    async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
+        Ok(Self {
+            node: setup.node.clone(),
+            policy: setup.node.features.get()?,
+        })
+    }
+}
+
+impl ExclusionsFeature {
+    fn warnings(&self) -> Vec<String> {
+        let (config, records) = (&self.node.config, &self.node.reconciler);
+        let is_used = |part| match part {
+            Part::L7Rules => self.policy.http_grants().is_some_and(|all| !all.is_empty()),
+            Part::DnsRules => self.policy.has_dns_rules(),
+            Part::Mtls => self.policy.uses_mtls(),
+            _ => {
+                is_configured(config, part)
+                    || records.read(|snapshot| snapshot.uses(part)) == Some(true)
+            }
+        };
+        among(is_used).map(ToString::to_string).collect()
+    }
+}
+
+impl Feature for ExclusionsFeature {
+    fn start(self: Arc<Self>, _: &Drain) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    fn report(&self, report: &mut ReportApplied) {
+        if let Some(policies) = &mut report.policies {
+            policies.exclusions = self.warnings();
+        }
+    }
+
+    fn status(&self, status: &mut AgentStatusResponse) {
+        let mut new = self.warnings();
+        new.retain(|of| !status.warnings.contains(of) && !status.policy_faults.contains(of));
+        status.warnings.extend(new);
+    }
+}
