@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-use clustermesh_integration::lab::host::{ip_batch, run, run_unchecked};
+use clustermesh_integration::lab::host::{command_in, ip_batch, run, run_unchecked};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::scenario::mtls::{lab_with_flows, until_flow};
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -188,4 +189,57 @@ async fn strict_encryption_lets_no_pod_reach_a_further_address_in_clear() {
         .unwrap();
     }
     assert_eq!(lab.remove().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_policy_shows_its_drops_in_audit_mode_and_spares_node_ports() {
+    let mut lab = lab_with_flows(LabConfig::one_cluster(2).unwrap())
+        .await
+        .unwrap();
+    for index in 0..2 {
+        let settings = "host_firewall = true\nkube_proxy_replacement = true";
+        lab.cluster_mut(0)
+            .node_mut(index)
+            .edit_config(|text| format!("{settings}\n{text}"));
+    }
+    lab.start().await.unwrap();
+    let (cluster, drops) = (lab.cluster(0), Drops::of(&lab));
+    let mut serve = cluster.node(1).traffic_command();
+    serve.args(["serve", "--name", "host", "--tcp", "9100"]);
+    let _server = Process::start_ready("host", &mut serve, &lab.folder().join("host.log"))
+        .await
+        .unwrap();
+    let [first, second] =
+        [0, 1].map(|index| cluster.node(index).underlay_addresses().0.to_string());
+    let traffic = cluster.node(0).binaries().join("clustermesh-lab-traffic");
+    let outside = || command_in(cluster.router_netns(), None, &traffic);
+    let mut policy = json!({"apiVersion": "cilium.io/v2", "kind": "CiliumClusterwideNetworkPolicy",
+        "metadata": {"name": "closed"}, "spec": {"nodeSelector": {}, "ingress": [{"toPorts": [{"ports": [{"port": "4244"}]}]}]}});
+    let to = format!("{second}:9100");
+    policy["metadata"]["annotations"] = json!({"clustermesh.io/policy-mode": "audit"});
+    cluster.apply(&policy.to_string()).await.unwrap();
+    cluster.wait_converged().await.unwrap();
+    drops.check(outside(), &to, true).await.unwrap();
+    until_flow(cluster, &[":9100", "audited", "closed"])
+        .await
+        .unwrap();
+
+    policy["metadata"]["annotations"] = json!({});
+    let service = json!({"apiVersion": "clustermesh.io/v1", "kind": "Service", "metadata": {"namespace": NAMESPACE, "name": "host"},
+        "spec": {"ports": [{"port": 80, "nodePort": 30_080}], "endpoints": [{"addresses": [second], "ports": [{"port": 9100}]}]}});
+    cluster
+        .apply(&format!("{policy}\n---\n{service}"))
+        .await
+        .unwrap();
+    cluster.wait_converged().await.unwrap();
+    run_unchecked(outside().args(["probe", "--to", &to, "--attempts", "1"]))
+        .await
+        .unwrap();
+    until_flow(cluster, &[":9100", "dropped", "closed"])
+        .await
+        .unwrap();
+    drops
+        .check(outside(), &format!("{first}:30080"), true)
+        .await
+        .unwrap();
 }

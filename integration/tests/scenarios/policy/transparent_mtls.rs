@@ -1,6 +1,7 @@
 //! Transparent mTLS between the nodes' proxies.
 
 mod domains;
+mod failover;
 
 use std::net::SocketAddr;
 use std::path::Path;
