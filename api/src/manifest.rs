@@ -63,9 +63,9 @@ pub use cilium_policy::{
     CILIUM_API_VERSION, CiliumCidr, CiliumDefaultDeny, CiliumEgress, CiliumEntity,
     CiliumHeaderMatch, CiliumHttpRule, CiliumIcmp, CiliumIcmps, CiliumIngress, CiliumKafkaRule,
     CiliumName, CiliumPolicyManifest, CiliumPort, CiliumPortRule, CiliumProtocol, CiliumProxied,
-    CiliumRule, CiliumService, CiliumServiceName, CiliumServiceSelector, CiliumSide, GATEWAY_LABEL,
-    GATEWAY_NAME_LABEL, KAFKA_API_KEYS, KAFKA_TOPIC_BYTES_MAX, UNNAMED_CLUSTER, cilium_label_key,
-    selects_namespaces,
+    CiliumRule, CiliumService, CiliumServiceName, CiliumServiceSelector, CiliumSide,
+    GATEWAY_IDENTITY_LABEL, GATEWAY_LABEL, GATEWAY_NAME_LABEL, KAFKA_API_KEYS,
+    KAFKA_TOPIC_BYTES_MAX, UNNAMED_CLUSTER, cilium_label_key, selects_namespaces,
 };
 pub use cloud_node::{
     CLOUD_INTERFACES_MAX, CloudInterface, CloudNodeManifest, CloudNodeSpec, CloudNodeStatus,

@@ -25,7 +25,7 @@ use crate::records::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX, json::null_is_def
 pub(super) use authentication::SPIFFE_ID_LABEL;
 pub use http::{CiliumHeaderMatch, CiliumHttpRule, CiliumProxied};
 pub use kafka::{CiliumKafkaRule, KAFKA_API_KEYS, KAFKA_TOPIC_BYTES_MAX};
-pub use lowered::{GATEWAY_LABEL, GATEWAY_NAME_LABEL, UNNAMED_CLUSTER};
+pub use lowered::{GATEWAY_IDENTITY_LABEL, GATEWAY_LABEL, GATEWAY_NAME_LABEL, UNNAMED_CLUSTER};
 pub use name::CiliumName;
 pub use peers::{CiliumCidr, CiliumEntity};
 pub use ports::{CiliumIcmp, CiliumIcmps, CiliumPort, CiliumPortRule, CiliumProtocol};

@@ -58,7 +58,7 @@ pub use compile::{
     Compiled, DnsRules, DnsServer, HOST_ADDRESSES_PER_IDENTITY_MAX, KnownPort, PolicyGateway,
     RANGES_PER_IDENTITY_MAX, Room, TooLarge, further_address_key,
 };
-pub use gateway::{GATEWAY_IDENTITY_LABEL, GatewayRules, Identities, Owners};
+pub use gateway::{GatewayRules, Identities, Owners};
 pub use host::{HOST_LOG_AUDITED, HOST_LOG_GROUP, Host, HostMode, OwnTraffic};
 pub use judge::{ALL_PORTS, PolicyEvaluation, Ports};
 pub use machine::Machine;

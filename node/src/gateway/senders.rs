@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::manifest::StoredManifest;
+use clustermesh_api::manifest::{GATEWAY_IDENTITY_LABEL, StoredManifest};
 use clustermesh_node_core::Snapshot;
-use clustermesh_node_core::policy::GATEWAY_IDENTITY_LABEL;
 use clustermesh_proxy_core::route::{GatewayPolicy, POLICY_PREFIX, Sender};
 
 use crate::contract::node::Node;

@@ -14,6 +14,8 @@ const NAMESPACE_KEY: &str = "k8s:io.kubernetes.pod.namespace";
 pub const GATEWAY_LABEL: &str = "reserved:ingress";
 /// The label with a gateway's name.
 pub const GATEWAY_NAME_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
+/// A gateway with this label connects from a pod of its namespace that has the same value. So both must agree.
+pub const GATEWAY_IDENTITY_LABEL: &str = "clustermesh.io/gateway-identity";
 const NODE_LABEL: &str = "reserved:remote-node";
 const API_SERVER_LABEL: &str = "reserved:kube-apiserver";
 

@@ -17,8 +17,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{
-    GatewayListener, KIND_PROXY_GATEWAY, KIND_PROXY_ROUTE, ListenerProtocol, ProxyGatewaySpec,
-    ProxyRouteSpec, Reference, RouteCertificate, RouteParent,
+    GATEWAY_IDENTITY_LABEL, GatewayListener, KIND_PROXY_GATEWAY, KIND_PROXY_ROUTE,
+    ListenerProtocol, ProxyGatewaySpec, ProxyRouteSpec, Reference, RouteCertificate, RouteParent,
 };
 use clustermesh_api::names::check_dns_label;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
@@ -235,7 +235,9 @@ impl State {
             listeners: listeners.collect::<Option<_>>().ok_or_else(taken)?,
         };
         let name = format!("{INGRESS_PREFIX}{}", class.name_any());
-        let added = plan.add(KIND_PROXY_GATEWAY, &self.namespace, name, gateway);
+        let mut labels = class.labels().clone();
+        labels.retain(|key, _| key == GATEWAY_IDENTITY_LABEL);
+        let added = plan.add_labelled(KIND_PROXY_GATEWAY, (&self.namespace, name), labels, gateway);
         Ok((
             added.map_err(|error| Problem::new("Invalid", error))?,
             exposed,

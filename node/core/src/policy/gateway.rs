@@ -7,7 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use clustermesh_api::manifest::{
-    CiliumRule, GATEWAY_LABEL, GATEWAY_NAME_LABEL, Metadata, PolicyType, Protocol, ProxyGatewaySpec,
+    CiliumRule, GATEWAY_IDENTITY_LABEL, GATEWAY_LABEL, GATEWAY_NAME_LABEL, Metadata, PolicyType,
+    Protocol, ProxyGatewaySpec,
 };
 use clustermesh_api::records::{CLUSTER_LABEL, NAMESPACE_LABELS_PREFIX};
 use clustermesh_ebpf_abi::{
@@ -22,9 +23,6 @@ use crate::kernel::tables::address;
 use crate::nat64::{ALIAS_NETWORK, Translation};
 use crate::records::{PROTOCOL_TCP, PROTOCOL_UDP};
 use crate::shared::SharedMap;
-
-/// A gateway with this label connects from a pod of its namespace that has the same value. So both must agree.
-pub const GATEWAY_IDENTITY_LABEL: &str = "clustermesh.io/gateway-identity";
 
 impl Subject {
     /// Whether its pods lend their identity to this gateway.
