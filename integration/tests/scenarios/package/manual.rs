@@ -8,8 +8,9 @@ use clustermesh_integration::scenario::one_cluster;
 use tokio::process::Command;
 
 /// The first is cert-manager's. Only the controller reads the others, and its own tests take them from the guides.
-const ONLY_IN_KUBERNETES: [&str; 5] = [
+const ONLY_IN_KUBERNETES: [&str; 6] = [
     "Certificate",
+    "DaemonSet",
     "Gateway",
     "HTTPRoute",
     "Ingress",
