@@ -9,6 +9,7 @@ mod addresses;
 mod announce;
 mod claims;
 mod cloud;
+mod deltas;
 mod egress;
 mod encryption;
 mod ended;
@@ -69,6 +70,7 @@ use services::{Drills, Services};
 
 pub use absence::ABSENCE_GRACE_MS;
 pub use addresses::IPCACHE_WANTED_MAX;
+pub use deltas::Delta;
 pub use encryption::{
     KeylessNode, PeerState, Protection, ProvableNode, WireguardPeer, WireguardState,
 };
@@ -111,6 +113,8 @@ pub struct Model {
     retained: Retained,
     refused: Refused,
     listing: bool,
+    /// Each listing numbers the sources anew.
+    listings: u64,
     services_changed: bool,
     workloads_changed: bool,
     policies: Policies,
@@ -169,6 +173,7 @@ impl Model {
             retained: Retained::default(),
             refused: Refused::default(),
             listing: true,
+            listings: 0,
             services_changed: false,
             workloads_changed: false,
             policies: Policies::default(),
@@ -224,6 +229,7 @@ impl Model {
         self.refused = Refused::default();
         self.enforcement.begin_listing();
         self.listing = true;
+        self.listings += 1;
     }
 
     /// The listing is complete.

@@ -35,7 +35,7 @@ pub fn changes() -> Result<watch::Receiver<()>, NetlinkError> {
             if sender.is_closed() {
                 return;
             }
-            if !is_detail(&message.payload) {
+            if !is_detail(&message.payload, message.header.flags) {
                 sender.send_replace(());
             }
         }
@@ -44,7 +44,14 @@ pub fn changes() -> Result<watch::Receiver<()>, NetlinkError> {
 }
 
 /// Returns whether a message is about a route that is neither a default one nor ours. Routing daemons change thousands of them.
-fn is_detail(payload: &NetlinkPayload<RouteNetlinkMessage>) -> bool {
+/// Nor is it news that we have added a route, unless that has replaced one.
+fn is_detail(payload: &NetlinkPayload<RouteNetlinkMessage>, flags: u16) -> bool {
+    if let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)) = payload
+        && route.header.protocol == PROTOCOL
+        && i32::from(flags) & libc::NLM_F_REPLACE == 0
+    {
+        return true;
+    }
     matches!(
         payload,
         NetlinkPayload::InnerMessage(

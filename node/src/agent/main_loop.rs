@@ -16,7 +16,9 @@ use clustermesh_api::IdentitySplit as ApiSplit;
 use clustermesh_ebpf::Datapath;
 use clustermesh_ebpf::abi::{IdentitySplit, LAYOUT_VERSION};
 use clustermesh_node_core::decode::Decoder;
-use clustermesh_node_core::{ABSENCE_GRACE_MS, IPCACHE_WANTED_MAX, Model, Observation, Settings};
+use clustermesh_node_core::{
+    ABSENCE_GRACE_MS, IPCACHE_WANTED_MAX, Model, Observation, Settings, Snapshot,
+};
 use clustermesh_process::{Drain, Heartbeats, ReadyToken, Startup, memory, shutdown_signal};
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;
@@ -46,6 +48,9 @@ const LISTS_AFTER: u32 = (LAYOUT_VERSION % 127) << 24;
 const NETWORK_CHECKED_EVERY: Duration = Duration::from_secs(5);
 /// Shortest time between two checks when the kernel reports changes.
 const NETWORK_CHECKED_APART: Duration = Duration::from_millis(500);
+/// A check lists all routes, so in a large mesh both intervals grow with its duration: these are the factors and the limits.
+const CHECKED_EVERY_SCALED: (u32, Duration) = (300, Duration::from_secs(300));
+const CHECKED_APART_SCALED: (u32, Duration) = (10, Duration::from_secs(10));
 /// Interval for the parts of the host's state whose changes the kernel does not report.
 const HOST_POLLED_EVERY: Duration = Duration::from_millis(500);
 const REPAIR_RETRIED_AFTER: Duration = Duration::from_secs(1);
@@ -92,6 +97,8 @@ pub(super) struct MainLoop {
     routes: Input,
     /// Pod CIDRs of other nodes. They stay during a listing.
     remote_cidrs: host::RemoteCidrs,
+    /// The snapshot that the routes match.
+    routed: Option<Snapshot>,
     /// Routes to pods as they were last written.
     routes_written: BTreeMap<(Table, IpNetwork), Route>,
     /// Rules for the tunnel as they were last written, where the kernel takes no programs.
@@ -138,6 +145,7 @@ impl MainLoop {
             repair_token: None,
             startup: startup.clone(),
             routes_written: BTreeMap::new(),
+            routed: None,
             remote_cidrs: host::RemoteCidrs::default(),
             tunnel_tables: TunnelTables::default(),
         };
@@ -168,6 +176,7 @@ impl MainLoop {
         let mut network = netlink::changes()?;
         let mut checked = Instant::now();
         let mut check_at = checked;
+        let (mut apart, mut is_large) = (NETWORK_CHECKED_APART, false);
         let stop = shutdown_signal();
         tokio::pin!(stop);
         loop {
@@ -177,24 +186,32 @@ impl MainLoop {
                 () = beats.tick() => heartbeat.beat(),
                 () = polls.tick() => {
                     if self.poll_host().await {
-                        check_at = check_at.min(checked + NETWORK_CHECKED_APART);
+                        check_at = check_at.min(checked + apart);
                     }
                 }
                 () = tokio::time::sleep_until(check_at.into()) => {
+                    let begun = Instant::now();
                     self.check_network().await;
                     checked = Instant::now();
+                    is_large = self.routed.as_ref().is_some_and(|now| now.is_large_mesh());
+                    let took = (checked - begun) * u32::from(is_large);
+                    let scaled = |least, (factor, most): (u32, Duration)| (took * factor).clamp(least, most);
+                    apart = scaled(NETWORK_CHECKED_APART, CHECKED_APART_SCALED);
                     check_at = match self.underlay_next {
                         Some((_, due)) => due,
                         None if !self.unrepaired.is_empty() => checked + REPAIR_RETRIED_AFTER,
-                        None => checked + NETWORK_CHECKED_EVERY,
+                        None => checked + scaled(NETWORK_CHECKED_EVERY, CHECKED_EVERY_SCALED),
                     };
                 }
-                Ok(()) = network.changed() => check_at = check_at.min(checked + NETWORK_CHECKED_APART),
-                Ok(()) = nodes.changed() => check_at = check_at.min(checked + NETWORK_CHECKED_APART),
+                Ok(()) = network.changed() => check_at = check_at.min(checked + apart),
+                // Only the MTUs of encrypted host traffic cannot wait for the periodic check.
+                Ok(()) = nodes.changed(), if !is_large || is_reduced || node.config.encryption.nodes => {
+                    check_at = check_at.min(checked + apart);
+                }
                 Ok(()) = gateway.changed() => check_at = checked,
                 // Routes name this machine's identity.
                 Ok(()) = endpoints.changed(), if is_reduced => {
-                    check_at = check_at.min(checked + NETWORK_CHECKED_APART);
+                    check_at = check_at.min(checked + apart);
                 }
                 Ok(()) = facts.changed() => {
                     let new = facts.borrow_and_update().clone();
@@ -215,7 +232,7 @@ impl MainLoop {
                 }
                 () = self.routes.changed() => {
                     let pass = self.routes.begin();
-                    match self.ensure_routes().await {
+                    match self.follow_routes().await {
                         Ok(()) => self.routes.finish(pass),
                         Err(error) => {
                             warn!(error = %format!("{error:#}"), "cannot update the routes to other nodes' pods; retrying");
@@ -429,17 +446,49 @@ impl MainLoop {
         Ok(())
     }
 
+    /// Writes only the routes of nodes that have changed, where that is enough.
+    async fn follow_routes(&mut self) -> anyhow::Result<()> {
+        let now = self
+            .node
+            .reconciler
+            .snapshot()
+            .filter(|now| now.translated().is_none() && !self.is_reduced());
+        if let (Some(before), Some(now), Some(facts)) = (self.routed.take(), now, &self.facts)
+            && before.is_settled()
+            && now.is_settled()
+            && let Some(delta) = now.remote_pod_cidrs_since(&before)
+            && host::change_routes(
+                &self.handles.netlink,
+                self.pair,
+                facts,
+                &self.underlay,
+                &delta,
+                &mut self.routes_written,
+            )
+            .await?
+        {
+            self.routed = Some(now);
+            return Ok(());
+        }
+        self.ensure_routes().await
+    }
+
     async fn ensure_routes(&mut self) -> anyhow::Result<()> {
         let Some(facts) = &self.facts else {
             return Ok(());
         };
-        let remote = self.node.reconciler.read(|now| host::RemoteCidrs {
-            cidrs: now.remote_pod_cidrs(),
-            complete: now.is_settled(),
-            translated: Vec::new(),
-        });
-        if let Some(listed) = remote {
-            self.remote_cidrs = listed;
+        let now = self
+            .node
+            .reconciler
+            .read(Snapshot::clone)
+            .or(self.routed.take());
+        match &now {
+            Some(now) => {
+                (self.remote_cidrs.cidrs, self.remote_cidrs.complete) =
+                    (now.remote_pod_cidrs(), now.is_settled())
+            }
+            // The list may lack the last deltas.
+            None => self.remote_cidrs.complete &= self.is_reduced(),
         }
         let mut remote = self.remote_cidrs.clone();
         if !self.is_reduced() {
@@ -465,6 +514,7 @@ impl MainLoop {
             self.seal(tunnels, remote.complete).await?;
             self.guard_tunnel().await?;
         }
+        self.routed = now;
         Ok(())
     }
 }

@@ -11,6 +11,7 @@ use clustermesh_ebpf::abi::SentValue;
 use clustermesh_encryption::{Backend, DeviceStatus};
 use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::key::PublicKey;
+use clustermesh_node_core::health::reachability::SMALL_MESH_NODES_MAX;
 use clustermesh_node_core::{KeylessNode, Protection, WireguardPeer, WireguardState};
 use clustermesh_process::clock::since_epoch;
 
@@ -288,7 +289,13 @@ impl Report {
             let number = i64::try_from(number).unwrap_or(i64::MAX);
             family.get_or_create(&labels(of)).set(number);
         };
-        for peer in &self.peers {
+        let nodes = self.nodes();
+        // `clustermesh encryption status` has the figures of each node in any mesh.
+        let is_small = nodes.len() <= SMALL_MESH_NODES_MAX;
+        if !is_small {
+            metrics.clear_peers();
+        }
+        for peer in self.peers.iter().take_while(|_| is_small) {
             let key = PublicKey(peer.key.key);
             let Some((_, status)) = statuses.get(&key) else {
                 continue;
@@ -310,7 +317,7 @@ impl Report {
                 }
             }
         }
-        for (index, (cluster, node, _)) in self.nodes() {
+        for (index, (cluster, node, _)) in nodes.into_iter().take_while(|_| is_small) {
             let sent = self.sent_to(index);
             let of = |traffic| [("cluster", cluster), ("node", node), ("traffic", traffic)];
             set(

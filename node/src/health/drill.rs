@@ -2,7 +2,7 @@
 
 use clustermesh_api::v1::DrillReport;
 use clustermesh_node_core::health::reachability::drill::Drill;
-use clustermesh_node_core::health::reachability::{DeadNodes, Reachability, Target};
+use clustermesh_node_core::health::reachability::{DeadNodes, Reachability};
 use clustermesh_node_core::{Observation, Snapshot};
 use clustermesh_process::Stopwatch;
 use tokio::sync::watch;
@@ -37,11 +37,8 @@ impl Drills {
     }
 
     /// Follows the records.
-    pub(super) fn refresh(&mut self, real: &Reachability, targets: &[Target]) {
-        let read = |now: &Snapshot| (now.drill().cloned(), now.new_drill().cloned());
-        let Some((order, new)) = self.node.reconciler.read(read) else {
-            return;
-        };
+    pub(super) fn refresh(&mut self, real: &Reachability, now: &Snapshot) {
+        let (order, new) = (now.drill().cloned(), now.new_drill().cloned());
         if let Some(order) = &new {
             self.node
                 .reconciler
@@ -71,7 +68,7 @@ impl Drills {
             ));
         }
         if let Some(drill) = &mut self.running {
-            drill.set_targets(targets, self.clock.now_ms());
+            drill.set_targets(&now.reachability_targets(), self.clock.now_ms());
             self.publish();
         }
     }

@@ -10,7 +10,7 @@ use crate::base::metrics::{Gauges, Labels, metrics};
 metrics! {
     /// Metrics of the probes of other nodes.
     pub struct HealthMetrics in "clustermesh_node" {
-        /// Path MTU to each node, for packets of pods
+        /// Path MTU to each node, for packets of pods; with more than 256 other nodes, only for paths with a black hole
         path_mtu_bytes: Gauges,
         /// 1 for each node whose path has an MTU black hole, until full-size packets pass again; see the log
         path_black_hole: Gauges,

@@ -1,15 +1,19 @@
 //! Measures the largest packet on the path to each other node. Its echo requests take the same way as pods' packets,
 //! through tunnel and WireGuard.
+//!
+//! A large mesh confirms only a sample of its paths, from each cluster in turn. If a sample finds a black hole or its end, all
+//! paths to that cluster are measured.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::IpAddr;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::PathStatus;
-use clustermesh_node_core::Observation;
 use clustermesh_node_core::health::path_mtu::{ATTEMPTS_MAX, PathMtu};
 use clustermesh_node_core::health::reachability::NodeName;
+use clustermesh_node_core::{Observation, Snapshot};
 use clustermesh_process::{Drain, Stopwatch};
 use tracing::{info, warn};
 
@@ -31,6 +35,11 @@ const REFRESH_EVERY: Duration = Duration::from_secs(5);
 /// Time limit for the first probe of a node.
 const FIRST_WITHIN_MS: u64 = 3_000;
 
+/// Interval of samples in a large mesh, milliseconds.
+const SAMPLE_EVERY_MS: u64 = 500;
+/// Shortest time between two measurements of a whole cluster there, milliseconds.
+const SURVEY_PAUSE_MS: u64 = 60_000;
+
 /// Cluster and node.
 type Name = (Box<str>, Box<str>);
 
@@ -48,8 +57,12 @@ struct Path {
     sent_bytes: u16,
     /// Size that the kernel uses, bytes.
     written_bytes: u16,
-    /// The values that were last published: the usable size, and whether larger packets are lost.
-    shown: Option<(u16, bool)>,
+    /// As it was last published.
+    was_black_hole: bool,
+    /// Its time in the queue.
+    queued_ms: Option<u64>,
+    /// It waits for its first sample, so nothing is known.
+    is_unprobed: bool,
 }
 
 impl Paths {
@@ -62,6 +75,7 @@ impl Paths {
         let paths = self.lock();
         paths
             .iter()
+            .filter(|(_, path)| !path.is_unprobed || path.mtu.is_black_hole())
             .map(|((cluster, node), path)| PathStatus {
                 cluster: cluster.to_string(),
                 node: node.to_string(),
@@ -87,6 +101,8 @@ pub(super) async fn run(node: Node, paths: Arc<Paths>, metrics: HealthMetrics, d
         paths,
         next_sequence: rand::random(),
         waiting: HashMap::new(),
+        plan: Plan::default(),
+        seen: None,
         clock: Stopwatch::start(),
         confirm_every_ms: u64::from(seconds) * 1_000,
     };
@@ -113,7 +129,85 @@ pub(super) async fn run(node: Node, paths: Arc<Paths>, metrics: HealthMetrics, d
     }
 }
 
+/// The order of probes. It names only paths with something to do.
+#[derive(Default)]
+struct Plan {
+    queue: BTreeSet<(u64, Name)>,
+    /// Paths whose findings may have changed since they were published.
+    touched: Vec<Name>,
+    is_sampling: bool,
+    sample_at_ms: u64,
+    /// The last sample of each cluster. The first one's cluster is next.
+    samples: VecDeque<Name>,
+    /// Clusters that were measured whole lately, with the time.
+    surveyed: BTreeMap<Box<str>, u64>,
+}
+
+impl Plan {
+    fn enqueue(&mut self, name: &Name, path: &mut Path) {
+        self.dequeue(name, path);
+        self.queue
+            .insert((*path.queued_ms.insert(path.mtu.due_ms()), name.clone()));
+    }
+
+    fn dequeue(&mut self, name: &Name, path: &mut Path) {
+        if let Some(due_ms) = path.queued_ms.take() {
+            self.queue.remove(&(due_ms, name.clone()));
+        }
+    }
+
+    /// Follows a probe or its answer.
+    fn requeue(&mut self, name: &Name, path: &mut Path, now_ms: u64) {
+        if !self.is_sampling || path.mtu.is_measuring(now_ms) {
+            self.enqueue(name, path);
+        } else {
+            self.dequeue(name, path);
+        }
+    }
+
+    fn sample(&mut self, paths: &mut BTreeMap<Name, Path>, now_ms: u64) {
+        if !self.is_sampling || now_ms < self.sample_at_ms {
+            return;
+        }
+        self.sample_at_ms = now_ms + SAMPLE_EVERY_MS;
+        let Some(last) = self.samples.pop_front() else {
+            return;
+        };
+        let after = |name: Name| {
+            let next = paths.range((Excluded(name), Unbounded)).next();
+            next.map(|(name, _)| name.clone())
+                .filter(|name| name.0 == last.0)
+        };
+        let next = after(last.clone()).or_else(|| after((last.0.clone(), Box::default())));
+        if let Some(name) = next
+            && let Some(path) = paths.get_mut(&name)
+        {
+            self.enqueue(&name, path);
+            self.samples.push_back(name);
+        }
+    }
+
+    /// Paths to one cluster mostly share their narrowest link.
+    fn survey(&mut self, paths: &mut BTreeMap<Name, Path>, cluster: Box<str>, now_ms: u64) {
+        self.surveyed
+            .retain(|_, at_ms| now_ms < *at_ms + SURVEY_PAUSE_MS);
+        if self.is_sampling && !self.surveyed.contains_key(&cluster) {
+            let first: Name = (cluster.clone(), Box::default());
+            for (name, path) in paths
+                .range_mut(first..)
+                .take_while(|(name, _)| name.0 == cluster)
+            {
+                self.enqueue(name, path);
+            }
+            self.surveyed.insert(cluster, now_ms);
+        }
+    }
+}
+
 struct PathProber {
+    plan: Plan,
+    /// The snapshot from which the paths are.
+    seen: Option<Snapshot>,
     node: Node,
     metrics: HealthMetrics,
     paths: Arc<Paths>,
@@ -131,8 +225,7 @@ impl PathProber {
             return PAUSE_MAX;
         }
         let now_ms = self.clock.now_ms();
-        let paths = self.paths.lock();
-        let due_ms = paths.values().map(|path| path.mtu.due_ms()).min();
+        let due_ms = self.plan.queue.first().map(|(due_ms, _)| *due_ms);
         due_ms.map_or(PAUSE_MAX, |due_ms| {
             Duration::from_millis(due_ms.saturating_sub(now_ms)).clamp(TICK, PAUSE_MAX)
         })
@@ -140,16 +233,36 @@ impl PathProber {
 
     /// Reads the present nodes.
     fn refresh(&mut self) {
-        let Some(targets) = self.node.reconciler.read(|model| model.path_targets()) else {
-            return;
-        };
+        let now = self.node.reconciler.read(Snapshot::clone);
+        let before = std::mem::replace(&mut self.seen, now.clone());
+        let Some(now) = now else { return };
         let now_ms = self.clock.now_ms();
         let mut paths = self.paths.lock();
-        let mut gone: BTreeMap<Name, Path> = std::mem::take(&mut *paths);
+        let delta = before.and_then(|before| now.path_targets_since(&before));
+        let is_delta = delta.is_some();
+        let (mut gone, targets): (BTreeMap<Name, Path>, Vec<_>) = match delta {
+            None => (std::mem::take(&mut *paths), now.path_targets()),
+            Some(delta) => (
+                delta
+                    .iter()
+                    .filter_map(|(of, _)| {
+                        paths.remove_entry(&(of.cluster.clone(), of.node.clone()))
+                    })
+                    .collect(),
+                delta.into_iter().filter_map(|(_, target)| target).collect(),
+            ),
+        };
+        let plan = &mut self.plan;
+        plan.is_sampling = now.is_large_mesh();
+        // A node that joins is measured at once. A whole cluster that appears is only sampled, unless it is this node's.
+        let measures_all = !plan.is_sampling || (is_delta && targets.len() <= PROBES_PER_TICK_MAX);
         for target in targets {
             let name: Name = (Box::from(&*target.cluster), target.node.clone());
-            let path = match gone.remove(&name) {
+            let is_wanted = measures_all || *name.0 == *self.node.config.cluster;
+            let mut is_due = is_wanted;
+            let mut path = match gone.remove(&name) {
                 Some(mut path) => {
+                    is_due &= !plan.is_sampling || path.mtu.most_bytes() != target.most_bytes;
                     path.mtu.set_most(target.most_bytes, now_ms);
                     path.address = target.address;
                     path
@@ -163,15 +276,29 @@ impl PathProber {
                         sent: Vec::new(),
                         sent_bytes: 0,
                         written_bytes: target.usable_bytes,
-                        shown: None,
+                        was_black_hole: false,
+                        queued_ms: None,
+                        is_unprobed: !is_wanted,
                     }
                 }
             };
+            if is_due {
+                plan.enqueue(&name, &mut path);
+            } else if !is_delta && path.mtu.due_ms() > now_ms + FIRST_WITHIN_MS {
+                // Its confirmation was planned while the mesh was small.
+                plan.dequeue(&name, &mut path);
+            }
+            if plan.is_sampling && !plan.samples.iter().any(|of| of.0 == name.0) {
+                plan.samples.push_back(name.clone());
+            }
+            plan.touched.push(name.clone());
             paths.insert(name, path);
         }
         drop(paths);
         let mut forgotten = Vec::new();
-        for ((cluster, node), path) in gone {
+        for (name, mut path) in gone {
+            self.plan.dequeue(&name, &mut path);
+            let (cluster, node) = name;
             for sequence in &path.sent {
                 self.waiting.remove(sequence);
             }
@@ -196,14 +323,20 @@ impl PathProber {
         let now_ms = self.clock.now_ms();
         let own = self.node.signals.own_pod_cidrs();
         let mut paths = self.paths.lock();
-        let mut due: Vec<(u64, &Name, &mut Path)> = paths
-            .iter_mut()
-            .filter(|(_, path)| path.mtu.due_ms() <= now_ms)
-            .map(|(name, path)| (path.mtu.due_ms(), name, path))
-            .collect();
-        due.sort_unstable_by_key(|(due_ms, _, _)| *due_ms);
-        for (_, name, path) in due.into_iter().take(PROBES_PER_TICK_MAX) {
-            let Some(size_bytes) = path.mtu.poll(now_ms) else {
+        self.plan.sample(&mut paths, now_ms);
+        let due = self
+            .plan
+            .queue
+            .iter()
+            .take_while(|(due_ms, _)| *due_ms <= now_ms);
+        for (_, name) in Vec::from_iter(due.take(PROBES_PER_TICK_MAX).cloned()) {
+            let Some(path) = paths.get_mut(&name) else {
+                continue;
+            };
+            let size_bytes = path.mtu.poll(now_ms);
+            path.is_unprobed = false;
+            self.plan.requeue(&name, path, now_ms);
+            let Some(size_bytes) = size_bytes else {
                 continue;
             };
             // A late answer counts as long as the size is still the same.
@@ -238,19 +371,22 @@ impl PathProber {
                 self.waiting.remove(&other);
             }
             path.mtu.answered(path.sent_bytes, now_ms);
+            self.plan.requeue(&name, path, now_ms);
+            self.plan.touched.push(name);
         }
     }
 
     /// Makes the kernel follow the findings, and logs those that an operator must know.
-    fn publish(&self) {
-        let mut changes = Vec::new();
-        for ((cluster, node), path) in self.paths.lock().iter_mut() {
-            let now = (path.mtu.usable_bytes(), path.mtu.is_black_hole());
-            if path.shown == Some(now) {
+    fn publish(&mut self) {
+        let (mut changes, mut paths) = (Vec::new(), self.paths.lock());
+        for name in std::mem::take(&mut self.plan.touched) {
+            let Some(path) = paths.get_mut(&name) else {
                 continue;
-            }
-            let was_black_hole = path.shown.is_some_and(|(_, hole)| hole);
-            path.shown = Some(now);
+            };
+            let (cluster, node) = &name;
+            let now = (path.mtu.usable_bytes(), path.mtu.is_black_hole());
+
+            let was_black_hole = std::mem::replace(&mut path.was_black_hole, now.1);
             self.show(cluster, node, path, was_black_hole);
             if path.written_bytes != now.0 {
                 path.written_bytes = now.0;
@@ -262,7 +398,11 @@ impl PathProber {
                     Some(now.0),
                 ));
             }
+            if was_black_hole != now.1 {
+                self.plan.survey(&mut paths, name.0, self.clock.now_ms());
+            }
         }
+        drop(paths);
         if changes.is_empty() {
             return;
         }
@@ -274,12 +414,17 @@ impl PathProber {
         let labels = node_labels(cluster, node);
         let (bytes, most) = (path.mtu.usable_bytes(), path.mtu.most_bytes());
         let is_black_hole = path.mtu.is_black_hole();
-        metrics
-            .path_mtu_bytes
-            .get_or_create(&labels)
-            .set(bytes.into());
-        let hole = metrics.path_black_hole.get_or_create(&labels);
-        hole.set(is_black_hole.into());
+        if is_black_hole || !self.plan.is_sampling {
+            metrics
+                .path_mtu_bytes
+                .get_or_create(&labels)
+                .set(bytes.into());
+            let hole = metrics.path_black_hole.get_or_create(&labels);
+            hole.set(is_black_hole.into());
+        } else {
+            metrics.path_mtu_bytes.remove(&labels);
+            metrics.path_black_hole.remove(&labels);
+        }
         if is_black_hole == was_black_hole {
             return;
         }
@@ -322,6 +467,8 @@ mod tests {
             paths: Arc::default(),
             next_sequence: u16::MAX,
             waiting: HashMap::new(),
+            plan: Plan::default(),
+            seen: None,
             clock: Stopwatch::start(),
             confirm_every_ms: 15_000,
         }
@@ -432,6 +579,43 @@ mod tests {
         let metric = &fixture.health.metrics.path_mtu_bytes;
         assert!(metric.get(&node_labels("a", "n2")).is_none());
         assert!(metric.get(&node_labels("a", "n3")).is_some());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_large_mesh_samples_its_paths_until_one_has_a_black_hole() {
+        let (fixture, mut prober) = with_nodes(&[2, 3, 4]);
+        prober.plan.is_sampling = true;
+        for node in ["n2", "n3", "n4"] {
+            let (sequence, _) = send(&mut prober, node, 10_000).unwrap();
+            prober.take(sequence);
+        }
+        prober.publish();
+        let has_series = |node: &str| {
+            fixture
+                .health
+                .metrics
+                .path_mtu_bytes
+                .get(&node_labels("a", node))
+                .is_some()
+        };
+        let queued = |prober: &PathProber| {
+            BTreeSet::from_iter(prober.plan.queue.iter().map(|(_, name)| name.1.to_string()))
+        };
+        assert!(queued(&prober).is_empty() && !has_series("n2"));
+        prober.plan.samples.push_back(("a".into(), "n4".into()));
+        for _ in 0..2 {
+            prober.plan.sample(&mut prober.paths.lock(), 0);
+        }
+        assert_eq!(Vec::from_iter(queued(&prober)), ["n2"]);
+        for second in 1_000..1_060 {
+            if let Some((sequence, ..=NARROW_BYTES)) =
+                send(&mut prober, "n2", second * ANSWER_WAIT_MS)
+            {
+                prober.take(sequence);
+            }
+            prober.publish();
+        }
+        assert!(has_series("n2") && !has_series("n3") && queued(&prober).contains("n4"));
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -4,17 +4,17 @@
 //! It works without a server, because a lost connection to the server says nothing about a backend. These requests do
 //! not delay a change of WireGuard keys. This node answers the other nodes' requests without a session, too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_SERVICES_NAMED};
 use clustermesh_api::v1::{self, DrillReport, ReachabilityReport};
-use clustermesh_node_core::Observation;
 use clustermesh_node_core::health::reachability::knocks::{TCP_PROBE_WAIT_MS, TcpProbe};
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability};
 use clustermesh_node_core::lb::nearest::Nearest;
+use clustermesh_node_core::{Observation, Snapshot};
 use clustermesh_process::{Drain, Stopwatch};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use ipnetwork::IpNetwork;
@@ -32,7 +32,7 @@ use crate::contract::reconciler::Reconciler;
 use crate::kernel::mesh_echo::{MeshEcho, leads_into_the_mesh};
 use crate::kernel::sockets::half_open;
 
-/// Shortest interval at which due requests are sent: at most 1,000 a second. While all nodes answer, it is longer.
+/// Shortest interval at which due requests are sent. While all nodes answer, it is longer.
 const TICK: Duration = Duration::from_millis(50);
 /// Interval at which the list of nodes is read again, even without a notice of changes.
 const REFRESH_EVERY: Duration = Duration::from_secs(2);
@@ -42,6 +42,7 @@ const REFRESH_PAUSE_MIN: Duration = Duration::from_millis(300);
 const REFRESH_SHARE: u32 = 50;
 /// Shortest time between two writes of the state of nodes to disk.
 const STORE_EVERY: Duration = Duration::from_secs(1);
+const LARGE_MESH_STORE_EVERY: Duration = Duration::from_secs(30);
 /// Any port will do, because a living node refuses connections to all.
 const DISCARD_PORT: u16 = 9;
 /// Number of nodes that one log line names.
@@ -175,6 +176,9 @@ struct Task {
     core: Reachability,
     drills: Drills,
     nearest: Nearest,
+    /// The snapshot from which `core` has its targets, and the indexes of its needed nodes.
+    seen: Option<Snapshot>,
+    needed: Option<HashSet<u32>>,
     clock: Stopwatch,
     /// Time since which there is a change that is not stored.
     unstored: Option<Instant>,
@@ -194,6 +198,8 @@ impl Task {
             metrics,
             clock,
             unstored: None,
+            seen: None,
+            needed: None,
             nearest: Nearest::default(),
             refresh_from: Instant::now(),
         }
@@ -208,17 +214,26 @@ impl Task {
     }
 
     fn read_nodes(&mut self) {
-        let Some(targets) = self
-            .node
-            .reconciler
-            .read(|model| model.reachability_targets())
-        else {
+        let now = self.node.reconciler.read(Snapshot::clone);
+        let before = std::mem::replace(&mut self.seen, now.clone());
+        let Some(now) = now else {
+            self.needed = None;
             return;
         };
-        self.drills.refresh(&self.core, &targets);
+        self.drills.refresh(&self.core, &now);
         let now_ms = self.clock.now_ms();
-        self.core.set_targets(targets, now_ms);
-        // The model may have been replaced.
+        match before.and_then(|before| now.reachability_targets_since(&before, &mut self.needed)) {
+            None => self.core.set_targets(now.reachability_targets(), now_ms),
+            Some(delta) => {
+                for (name, target) in delta {
+                    match target {
+                        Some(target) => self.core.set_target(&target, now_ms),
+                        None => self.core.remove_target(&name),
+                    }
+                }
+            }
+        }
+
         self.publish();
         let gone = self.core.gone(GONE_AFTER_MS, now_ms);
         send_if_new(&self.liveness.gone_nodes, gone);
@@ -257,13 +272,18 @@ impl Task {
             echo.ask(probe.address, probe.sequence, own);
         }
         let due = self.core.take_tcp_probes(now_ms);
+        let store_every = if self.seen.as_ref().is_some_and(|of| of.is_large_mesh()) {
+            LARGE_MESH_STORE_EVERY
+        } else {
+            STORE_EVERY
+        };
         if self.core.take_news() {
             self.unstored.get_or_insert_with(Instant::now);
             self.publish();
         }
         if self
             .unstored
-            .is_some_and(|since| since.elapsed() >= STORE_EVERY)
+            .is_some_and(|since| since.elapsed() >= store_every)
         {
             self.store();
         }

@@ -121,6 +121,12 @@ impl PathMtu {
         self.has_answered
     }
 
+    /// False while the path only waits for its next confirmation.
+    #[must_use]
+    pub const fn is_measuring(&self, now_ms: u64) -> bool {
+        self.question.is_some() || self.due_ms <= now_ms
+    }
+
     /// Time of the next call of [`PathMtu::poll`], milliseconds.
     #[must_use]
     pub const fn due_ms(&self) -> u64 {

@@ -7,8 +7,9 @@
 //! with our programs also refuse connections to addresses that no pod has. One that was never heard is dead if it does
 //! not do that either: see [`knocks`].
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +17,11 @@ pub mod drill;
 pub mod gateways;
 pub mod knocks;
 mod round_trips;
+mod schedule;
 
 use knocks::TcpProbeState;
 use round_trips::Samples;
+use schedule::{Schedule, Slot};
 
 /// Default time between two requests to a node that hosts backends, milliseconds.
 pub const INTERVAL_MS_DEFAULT: u64 = 300;
@@ -58,10 +61,10 @@ const _: () = assert!(PAUSE_MS_MAX < STALL_MS);
 const WAITING_PER_NODE_MAX: usize = 16;
 /// Nodes out of sight that are remembered: as many as the largest mesh has, and some more.
 const KNOWN_MAX: usize = 50_000;
-/// Requests that one call of [`Reachability::poll`] gives at most.
+/// Requests that one call of [`Reachability::poll`] gives at most, unless thousands of nodes are needed.
 pub const PROBES_PER_POLL_MAX: usize = 50;
-/// So many of them at most are for nodes that nobody needs here. In a large mesh, those are nearly all nodes.
-const SPARE_PROBES_PER_POLL_MAX: usize = 10;
+/// Up to this number of other nodes, each is probed all the time and has metric series of its own.
+pub const SMALL_MESH_NODES_MAX: usize = 256;
 
 /// A node of the mesh.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -191,6 +194,10 @@ impl Life {
 
 #[derive(Clone, Debug)]
 struct Node {
+    name: Arc<NodeName>,
+    /// A unique number. Its order mixes the clusters, so that a sample covers all of them.
+    rank: u64,
+    slot: Option<Slot>,
     address: IpAddr,
     is_needed: bool,
     life: Life,
@@ -210,13 +217,16 @@ struct Node {
 }
 
 impl Node {
-    fn new(address: IpAddr, is_needed: bool, life: Life, now_ms: u64) -> Self {
+    fn new(target: &Target, number: u64, life: Life, now_ms: u64) -> Self {
         Self {
+            name: Arc::new(target.name.clone()),
+            rank: number.wrapping_mul(0x9e37_79b9_7f4a_7c15),
+            slot: None,
             heard_ms: now_ms,
             is_proven: life != Life::Unproven,
             knocking: TcpProbeState::default(),
-            address,
-            is_needed,
+            address: target.address,
+            is_needed: target.is_needed,
             life,
             due_ms: now_ms,
             unanswered: VecDeque::new(),
@@ -337,11 +347,16 @@ impl Node {
 pub struct Reachability {
     interval_ms: u64,
     patience: Patience,
-    nodes: BTreeMap<NodeName, Node>,
+    nodes: HashMap<Arc<NodeName>, Box<Node>>,
+    /// Nodes that were added so far.
+    added: u64,
+    schedule: Schedule,
+    /// The latest round trips to any node of each cluster.
+    samples: BTreeMap<Box<str>, Samples>,
     /// Nodes out of sight.
     known: BTreeMap<NodeName, KnownNode>,
     /// By sequence number; [`WAITING_PER_NODE_MAX`] for each node at most.
-    waiting: HashMap<u16, NodeName>,
+    waiting: HashMap<u16, Arc<NodeName>>,
     next_sequence: u16,
     polled_ms: Option<u64>,
     has_news: bool,
@@ -354,7 +369,10 @@ impl Reachability {
         Self {
             interval_ms,
             patience: Patience::WITH_NODES,
-            nodes: BTreeMap::new(),
+            nodes: HashMap::new(),
+            added: 0,
+            schedule: Schedule::default(),
+            samples: BTreeMap::new(),
             known: known
                 .into_iter()
                 .map(|known| (known.name.clone(), known))
@@ -366,51 +384,64 @@ impl Reachability {
         }
     }
 
-    /// These are the nodes now. One with another address has to prove itself again.
+    /// These are the nodes now.
     pub fn set_targets(&mut self, targets: impl IntoIterator<Item = Target>, now_ms: u64) {
-        let mut gone = std::mem::take(&mut self.nodes);
+        let mut gone: HashSet<Arc<NodeName>> = self.nodes.keys().cloned().collect();
         for target in targets {
-            let held = gone.remove(&target.name);
-            let node = match held {
-                Some(mut node) if node.address == target.address => {
-                    if target.is_needed && !node.is_needed {
-                        node.due_ms = now_ms;
-                    }
-                    node.is_needed = target.is_needed;
-                    node.knocking.door = target.door;
-                    node
-                }
-                held => {
-                    self.has_news |= held.is_some_and(|node| node.life != Life::Unproven);
-                    let known = self.known.remove(&target.name);
-                    let known = known.filter(|known| known.address == target.address);
-                    let life = match &known {
-                        None => Life::Unproven,
-                        Some(known) if !known.is_dead => Life::Alive,
-                        Some(_) => Life::JUST_DIED,
-                    };
-                    self.has_news |= life != Life::Unproven;
-                    let mut node = Node::new(target.address, target.is_needed, life, now_ms);
-                    node.is_proven = known.is_some_and(|known| !known.is_unheard);
-                    node.knocking.door = target.door;
-                    node
-                }
-            };
-            self.nodes.insert(target.name, node);
+            gone.remove(&target.name);
+            self.set_target(&target, now_ms);
         }
-        // A node may be out of sight for a moment only.
-        for (name, node) in gone {
-            if node.life != Life::Unproven && self.known.len() < KNOWN_MAX {
-                self.known.insert(name.clone(), known(&name, &node));
-                self.has_news = true;
+        for name in gone {
+            self.remove_target(&name);
+        }
+    }
+
+    /// Adds or updates a node. One with another address has to prove itself again.
+    pub fn set_target(&mut self, target: &Target, now_ms: u64) {
+        if let Some(node) = self
+            .nodes
+            .get_mut(&target.name)
+            .filter(|node| node.address == target.address)
+        {
+            if target.is_needed && !node.is_needed {
+                node.due_ms = node.due_ms.min(now_ms);
             }
+            (node.is_needed, node.knocking.door) = (target.is_needed, target.door);
+            return self.schedule.update(node, now_ms);
         }
-        // Forgets the requests to nodes that are gone, or have another address.
-        let nodes = &self.nodes;
-        self.waiting.retain(|sequence, name| {
-            let node = nodes.get(name);
-            node.is_some_and(|node| node.unanswered.iter().any(|(held, _)| held == sequence))
-        });
+        self.remove_target(&target.name);
+        let known = self.known.remove(&target.name);
+        let known = known.filter(|known| known.address == target.address);
+        let life = match &known {
+            None => Life::Unproven,
+            Some(known) if !known.is_dead => Life::Alive,
+            Some(_) => Life::JUST_DIED,
+        };
+        self.has_news |= life != Life::Unproven;
+        self.added += 1;
+        let mut node = Box::new(Node::new(target, self.added, life, now_ms));
+        node.is_proven = known.is_some_and(|known| !known.is_unheard);
+        node.knocking.door = target.door;
+        self.schedule.update(&mut node, now_ms);
+        self.nodes.insert(Arc::clone(&node.name), node);
+    }
+
+    /// Removes a node. Its state is remembered, because it may be out of sight for a moment only.
+    pub fn remove_target(&mut self, name: &NodeName) {
+        let Some(mut node) = self.nodes.remove(name) else {
+            return;
+        };
+        self.schedule.place(&mut node, None);
+        for (sequence, _) in &node.unanswered {
+            forget(&mut self.waiting, *sequence, name);
+        }
+        if !self.schedule.answering.contains_key(&name.cluster) {
+            self.samples.remove(&name.cluster);
+        }
+        self.has_news |= node.life != Life::Unproven;
+        if node.life != Life::Unproven && self.known.len() < KNOWN_MAX {
+            self.known.insert(name.clone(), known(name, &node));
+        }
     }
 
     /// To be called several times in each interval, after the answers that have come: what to send now.
@@ -419,16 +450,22 @@ impl Reachability {
         // Nobody listened while this process was held up: that time is no silence.
         let held_up_ms = passed_ms.saturating_sub(STALL_MS);
         self.polled_ms = Some(now_ms);
-        for node in self.nodes.values_mut() {
+        for node in self.nodes.values_mut().take_while(|_| held_up_ms != 0) {
             for (_, sent_ms) in &mut node.unanswered {
                 *sent_ms += held_up_ms;
             }
             node.heard_ms += held_up_ms;
+        }
+        for name in Vec::from_iter(self.schedule.watched.values().cloned()) {
+            let Some(node) = self.nodes.get_mut(&name) else {
+                continue;
+            };
             self.has_news |= node.evaluate(now_ms, self.interval_ms, self.patience);
             node.hurry(now_ms, self.interval_ms);
+            self.schedule.update(node, now_ms);
         }
         self.gather(now_ms);
-        let due = self.due(now_ms);
+        let due = self.schedule.due(now_ms, passed_ms);
         let mut probes = Vec::with_capacity(due.len());
         for name in due {
             let Some(node) = self.nodes.get_mut(&name) else {
@@ -443,6 +480,7 @@ impl Reachability {
             }
             node.unanswered.push_back((sequence, now_ms));
             node.due_ms = now_ms.saturating_add(node.wait_ms(self.interval_ms));
+            self.schedule.update(node, now_ms);
             probes.push(Probe {
                 address: node.address,
                 sequence,
@@ -456,20 +494,21 @@ impl Reachability {
     /// waits so long wakes up seldom.
     #[must_use]
     pub fn pause_ms(&self, now_ms: u64) -> u64 {
-        // An answer that is missing by then makes the next request come sooner.
-        let mut pause_ms = (self.interval_ms / 2).min(PAUSE_MS_MAX);
-        for node in self.nodes.values() {
-            let is_changing = match node.life {
-                Life::Alive => node.has_overdue(now_ms),
-                Life::Dead { answers, .. } => answers > 0,
-                Life::Unproven => false,
-            };
-            if is_changing {
-                return PAUSE_MS_MIN;
-            }
-            pause_ms = pause_ms.min(node.due_ms.saturating_sub(now_ms));
+        let mut watched = self
+            .schedule
+            .watched
+            .values()
+            .filter_map(|name| self.nodes.get(name));
+        let due_in_ms = self.schedule.next_ms(now_ms).saturating_sub(now_ms);
+        if due_in_ms <= PAUSE_MS_MIN
+            || watched.any(|node| node.is_dead() || node.has_overdue(now_ms))
+        {
+            return PAUSE_MS_MIN;
         }
-        pause_ms.max(PAUSE_MS_MIN)
+        // An answer that is missing by then makes the next request come sooner.
+        due_in_ms
+            .min(self.interval_ms / 2)
+            .clamp(PAUSE_MS_MIN, PAUSE_MS_MAX)
     }
 
     /// Probes living nodes a little early if another one is due. From then on they are probed together, and the process wakes up
@@ -477,29 +516,15 @@ impl Reachability {
     fn gather(&mut self, now_ms: u64) {
         let is_calm = |node: &Node| node.life == Life::Alive && node.unanswered.is_empty();
         let is_due = |node: &Node| is_calm(node) && node.is_needed && node.due_ms <= now_ms;
-        if self.nodes.len() > PROBES_PER_POLL_MAX || !self.nodes.values().any(is_due) {
+        if self.nodes.len() > PROBES_PER_POLL_MAX || !self.nodes.values().any(|node| is_due(node)) {
             return;
         }
         for node in self.nodes.values_mut() {
             if is_calm(node) && node.due_ms <= now_ms + self.interval_ms / 2 {
                 node.due_ms = node.due_ms.min(now_ms);
+                self.schedule.update(node, now_ms);
             }
         }
-    }
-
-    /// The nodes to probe now. If more are due than can be probed, those that are needed do not wait for the others.
-    fn due(&self, now_ms: u64) -> Vec<NodeName> {
-        let due = |is_needed: bool| -> Vec<_> {
-            let nodes = self.nodes.iter();
-            let due =
-                nodes.filter(|(_, node)| node.is_needed == is_needed && node.due_ms <= now_ms);
-            due.map(|(name, node)| (node.due_ms, name)).collect()
-        };
-        let (mut needed, mut spare) = (due(true), due(false));
-        keep_first(&mut spare, SPARE_PROBES_PER_POLL_MAX);
-        keep_first(&mut needed, PROBES_PER_POLL_MAX - spare.len());
-        let due = needed.into_iter().chain(spare);
-        due.map(|(_, name)| name.clone()).collect()
     }
 
     /// The answer to a request has come.
@@ -523,7 +548,19 @@ impl Reachability {
             forget(&mut self.waiting, earlier, &name);
             last_ms = sent_ms;
         }
-        self.has_news |= node.answered(read_ms.saturating_sub(last_ms), now_ms);
+        let (took_ms, was_sampled) = (
+            read_ms.saturating_sub(last_ms),
+            !node.is_needed && !node.is_dead(),
+        );
+        let has_come_to_life = node.answered(took_ms, now_ms);
+        self.schedule.update(node, now_ms);
+        // A large mesh hears some node for the first time with almost every sample.
+        self.has_news |=
+            has_come_to_life && (!was_sampled || self.nodes.len() <= SMALL_MESH_NODES_MAX);
+        self.samples
+            .entry(name.cluster.clone())
+            .or_default()
+            .add(took_ms);
     }
 
     /// True once after [`Self::dead`] or [`Self::known`] may have changed.
@@ -540,22 +577,23 @@ impl Reachability {
     /// The clusters with a living node that has answered since it became a target, sorted.
     #[must_use]
     pub fn answering(&self) -> Vec<String> {
-        let heard = self.nodes.iter().filter(|(_, node)| {
-            !node.is_dead() && (!node.samples.is_empty() || node.knocking.has_refused)
-        });
-        let mut clusters: Vec<&str> = heard.map(|(name, _)| &*name.cluster).collect();
-        clusters.dedup();
-        clusters.into_iter().map(str::to_owned).collect()
+        self.schedule
+            .answering
+            .keys()
+            .map(ToString::to_string)
+            .collect()
     }
 
     /// The dead nodes that have given no sign of life for so long: unlike a path that flaps.
     #[must_use]
     pub fn gone(&self, silence_ms: u64, now_ms: u64) -> DeadNodes {
-        let nodes = self.nodes.iter();
-        let gone = nodes.filter(|(_, node)| {
-            node.is_dead() && now_ms.saturating_sub(node.heard_ms) >= silence_ms
-        });
-        gone.map(|(name, _)| name.clone()).collect()
+        let dead = self
+            .schedule
+            .dead
+            .values()
+            .filter_map(|name| self.nodes.get(name));
+        let gone = dead.filter(|node| now_ms.saturating_sub(node.heard_ms) >= silence_ms);
+        gone.map(|node| NodeName::clone(&node.name)).collect()
     }
 
     /// The nodes about which something is known, for the next run.
@@ -564,22 +602,15 @@ impl Reachability {
         let nodes = self.nodes.iter();
         let proven = nodes.filter(|(_, node)| node.life != Life::Unproven);
         let seen = proven.map(|(name, node)| known(name, node));
-        seen.chain(self.known.values().cloned()).collect()
+        let mut all: Vec<KnownNode> = seen.chain(self.known.values().cloned()).collect();
+        all.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        all
     }
-}
-
-/// Keeps the least items, sorted.
-fn keep_first<T: Ord>(items: &mut Vec<T>, most: usize) {
-    if items.len() > most {
-        items.select_nth_unstable(most);
-        items.truncate(most);
-    }
-    items.sort_unstable();
 }
 
 /// Forgets a request to a node. Sequence numbers begin anew after 65,536 requests, so another node's may have this one.
-fn forget(waiting: &mut HashMap<u16, NodeName>, sequence: u16, name: &NodeName) {
-    if waiting.get(&sequence) == Some(name) {
+fn forget(waiting: &mut HashMap<u16, Arc<NodeName>>, sequence: u16, name: &NodeName) {
+    if waiting.get(&sequence).is_some_and(|asked| **asked == *name) {
         waiting.remove(&sequence);
     }
 }

@@ -69,6 +69,15 @@ impl Addresses {
         self.claims.keys_of(source)
     }
 
+    /// The indexes of the nodes that claim a prefix for themselves.
+    pub(super) fn claiming_nodes(&self, key: &IpcacheKey) -> Vec<u32> {
+        let node = |claim: &AddressClaim| match claim.origin {
+            Origin::Node(index) => Some(index),
+            Origin::Record(_) => None,
+        };
+        self.claims.of(key).iter().filter_map(node).collect()
+    }
+
     fn unlink(&mut self, source: SourceId, host: Option<IpAddr>, key: &IpcacheKey) {
         let Some(host) = host else { return };
         if let Some(keys) = self.by_host.get_mut(&(source, host)) {

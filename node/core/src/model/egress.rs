@@ -8,6 +8,7 @@ use clustermesh_api::manifest::{PlannedGateway, StoredEgressGatewayPolicy};
 use clustermesh_ebpf_abi::{NODE_GATEWAY, NODE_INDEX_LOCAL, NODE_WITHHELD};
 
 use super::Model;
+use super::nodes::RemoteNode;
 use super::sources::{OWN, SourceId};
 use crate::egress::{EgressPolicies, Place, Rank, Sight, hash};
 use crate::health::reachability::Target;
@@ -30,7 +31,7 @@ pub(super) struct Egress {
 }
 
 impl Egress {
-    fn is_gateway(&self, cluster: &str, node: &str) -> bool {
+    pub(super) fn is_gateway(&self, cluster: &str, node: &str) -> bool {
         let of_cluster = self.named.get(cluster);
         of_cluster.is_some_and(|nodes| nodes.contains_key(node))
     }
@@ -216,15 +217,18 @@ impl Model {
     /// Other nodes that are gateways, to be asked whether they live.
     #[must_use]
     pub fn gateway_targets(&self) -> Vec<Target> {
-        if self.egress.named.is_empty() {
-            return Vec::new();
-        }
-        let mut targets = self.reachability_targets();
-        targets.retain(|target| {
-            let name = &target.name;
-            self.egress.is_gateway(&name.cluster, &name.node)
-        });
-        targets
+        self.gateways()
+            .filter_map(|node| self.reachability_target(node, true))
+            .collect()
+    }
+
+    fn gateways(&self) -> impl Iterator<Item = RemoteNode<'_>> {
+        let clusters = self.egress.named.iter();
+        clusters.flat_map(move |(cluster, nodes)| {
+            nodes
+                .keys()
+                .filter_map(move |node| self.remote_node(cluster, node))
+        })
     }
 
     /// New connections are to avoid these gateways, and no others. True if that is news.
@@ -247,9 +251,7 @@ impl Model {
 
     /// Indexes of the other nodes that are gateways.
     pub(super) fn gateway_indexes(&self) -> impl Iterator<Item = u32> + '_ {
-        let nodes = self.remote_nodes();
-        let gateways = nodes.filter(|node| self.is_egress_gateway(node.source, node.name));
-        gateways.map(|node| node.index)
+        self.gateways().map(|node| node.index)
     }
 }
 

@@ -141,9 +141,7 @@ impl Model {
             .filter(|key| !is_same(key))
             .flat_map(|key| self.nodes.keys.of(key).cloned())
             .collect();
-        if !touched.is_empty() {
-            self.renew_nodes(|name| touched.contains(name));
-        }
+        self.renew_named(touched.into_iter().collect());
     }
 
     /// The state of the node's WireGuard devices, as it was last taken.

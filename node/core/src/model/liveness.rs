@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
 
 use super::Model;
-use super::sources::SourceId;
+use super::nodes::RemoteNode;
+use super::sources::{OWN, SourceId};
 use crate::health::reachability::{DeadNodes, NodeName, Target};
 use crate::kernel::tables::host_key;
 use crate::records::ServiceName;
@@ -19,35 +20,49 @@ impl Model {
     #[must_use]
     pub fn reachability_targets(&self) -> Vec<Target> {
         let needed = self.needed_nodes();
-        let targets = self.remote_nodes().filter_map(|node| {
-            // No pod ever has the first address of a pod CIDR.
-            let cidrs = node.record.pod_cidrs.iter().filter(|_| node.record.is_ours);
-            let firsts = cidrs.map(|cidr| cidr.network());
-            let unused = firsts.filter(|ip| !self.wanted.ipcache.contains_key(&host_key(*ip)));
-            // No node refuses a translated connection to an unused address.
-            let (address, door) = match self.translated_health(node.record) {
-                Some(address) => (address, None),
-                None => (self.probe_address(node)?, self.first_routable(node, unused)),
-            };
-            Some(Target {
-                name: NodeName {
-                    cluster: node.cluster.into(),
-                    node: node.name.into(),
-                },
-                address,
-                is_needed: needed.contains(&node.index),
-                door,
-            })
-        });
-        targets.collect()
+        let target =
+            |node: RemoteNode<'_>| self.reachability_target(node, needed.contains(&node.index));
+        self.remote_nodes().filter_map(target).collect()
+    }
+
+    pub(super) fn reachability_target(
+        &self,
+        node: RemoteNode<'_>,
+        is_needed: bool,
+    ) -> Option<Target> {
+        // No pod ever has the first address of a pod CIDR.
+        let cidrs = node.record.pod_cidrs.iter().filter(|_| node.record.is_ours);
+        let firsts = cidrs.map(|cidr| cidr.network());
+        let unused = firsts.filter(|ip| !self.wanted.ipcache.contains_key(&host_key(*ip)));
+        // No node refuses a translated connection to an unused address.
+        let (address, door) = match self.translated_health(node.record) {
+            Some(address) => (address, None),
+            None => (self.probe_address(node)?, self.first_routable(node, unused)),
+        };
+        Some(Target {
+            name: NodeName {
+                cluster: node.cluster.into(),
+                node: node.name.into(),
+            },
+            address,
+            is_needed,
+            door,
+        })
     }
 
     /// Indexes of the nodes whose death has to be known soon: those that host backends, egress gateways, and companions.
-    fn needed_nodes(&self) -> HashSet<u32> {
+    pub(super) fn needed_nodes(&self) -> HashSet<u32> {
+        // A large mesh only samples the others, which is too slow for the election of an address's holder.
+        let elects = self.is_large_mesh() && self.has_pools();
+        let electors = self
+            .remote_nodes()
+            .take_while(|_| elects)
+            .filter(|node| node.source == OWN);
         let backends = self.services.backends_in_use();
         backends
             .filter_map(|ip| self.node_of(ip))
             .chain(self.gateway_indexes())
+            .chain(electors.map(|node| node.index))
             .chain(self.companions().into_iter().map(|(_, index)| index))
             .collect()
     }

@@ -143,16 +143,17 @@ impl Model {
         self.nodes.is_chained && source == OWN && record.is_chained && record.machine_key.is_none()
     }
 
+    /// Whether the host routes a node's pod CIDRs into the mesh. A VPC has no routes to the nodes' router addresses.
+    pub(super) fn is_routed(&self, node: RemoteNode<'_>) -> bool {
+        !self.is_native(node.source, node.record) || !node.record.pod_networks.is_empty()
+    }
+
     /// Pod CIDRs of other nodes with the node's cluster, sorted: what the host must route into the mesh.
     /// A pod with an address of a pod network counts as a CIDR of its own.
     #[must_use]
     pub fn remote_pod_cidrs(&self) -> Vec<(IpNetwork, u16)> {
         let mut cidrs: Vec<(IpNetwork, u16)> = Vec::new();
-        for node in self.remote_nodes() {
-            // A VPC has no routes to the nodes' router addresses.
-            if self.is_native(node.source, node.record) && node.record.pod_networks.is_empty() {
-                continue;
-            }
+        for node in self.remote_nodes().filter(|node| self.is_routed(*node)) {
             let value = self.wanted.nodes.get(&node.index);
             let mtu_bytes = value.map_or(0, |value| value.path_mtu_bytes);
             let ranges = node.record.pod_cidrs.iter().filter(|cidr| routable(cidr));
@@ -183,9 +184,15 @@ impl Model {
     /// Cluster and name of the node that has this index in the kernel's maps.
     #[must_use]
     pub fn node_at(&self, index: u32) -> Option<(&str, &str)> {
-        let mut nodes = self.nodes.by_name.iter();
-        let ((source, name), _) = nodes.find(|(_, node)| node.index == Some(index))?;
-        Some((self.sources.name(*source), &**name))
+        if index == NODE_INDEX_LOCAL {
+            return self
+                .has_node(&self.settings.node)
+                .then_some((&*self.settings.cluster, &*self.settings.node));
+        }
+        let cluster = self
+            .sources
+            .name_of_id(self.wanted.nodes.get(&index)?.cluster_id)?;
+        Some((cluster, &**self.nodes.names.get(&index)?))
     }
 
     /// True once after [`Model::remote_pod_cidrs`] may have changed.

@@ -76,17 +76,20 @@ impl Model {
     /// The paths to all other nodes that packets may be sent to.
     #[must_use]
     pub fn path_targets(&self) -> Vec<PathTarget> {
-        let targets = self.remote_nodes().filter_map(|node| {
-            let most_bytes = self.device_mtu(node.source, node.name, node.record);
-            Some(PathTarget {
-                cluster: node.cluster.into(),
-                node: node.name.into(),
-                address: self.probe_address(node)?,
-                most_bytes: most_bytes.filter(|most| *most != 0)?,
-                usable_bytes: self.wanted.nodes.get(&node.index)?.path_mtu_bytes,
-            })
-        });
-        targets.collect()
+        self.remote_nodes()
+            .filter_map(|node| self.path_target(node))
+            .collect()
+    }
+
+    pub(super) fn path_target(&self, node: RemoteNode<'_>) -> Option<PathTarget> {
+        let most_bytes = self.device_mtu(node.source, node.name, node.record);
+        Some(PathTarget {
+            cluster: node.cluster.into(),
+            node: node.name.into(),
+            address: self.probe_address(node)?,
+            most_bytes: most_bytes.filter(|most| *most != 0)?,
+            usable_bytes: self.wanted.nodes.get(&node.index)?.path_mtu_bytes,
+        })
     }
 
     /// The address at which a node answers probes.
@@ -113,7 +116,7 @@ impl Model {
             return;
         }
         if let Some(source) = self.sources.find(cluster) {
-            self.renew_nodes(|(of, name)| *of == source && **name == *node);
+            self.renew_named(vec![(source, node.into())]);
         }
     }
 
@@ -185,7 +188,11 @@ impl Model {
     /// Looks anew at how each of these nodes is reached.
     pub(super) fn renew_nodes(&mut self, which: impl Fn(&(SourceId, Box<str>)) -> bool) {
         let names = self.nodes.by_name.keys().filter(|name| which(name));
-        for (source, name) in names.cloned().collect::<Vec<_>>() {
+        self.renew_named(names.cloned().collect());
+    }
+
+    pub(super) fn renew_named(&mut self, names: Vec<(SourceId, Box<str>)>) {
+        for (source, name) in names {
             let Some(node) = self.nodes.get(source, &name) else {
                 continue;
             };

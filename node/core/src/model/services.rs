@@ -105,7 +105,7 @@ pub(super) struct Services {
     /// Backends of a UDP port have changed.
     has_new_udp_lists: bool,
     /// Changes with every service.
-    version: u64,
+    pub(super) version: u64,
 }
 
 /// A backend on its way into a list.

@@ -87,6 +87,15 @@ impl Sources {
         self.cluster_id(*self.by_name.get(name)?)
     }
 
+    /// The name of the cluster whose records are accepted under this id.
+    pub(super) fn name_of_id(&self, cluster_id: u16) -> Option<&str> {
+        let found = self
+            .list
+            .iter()
+            .find(|source| source.accepted == Some(cluster_id));
+        found.map(|source| &*source.name)
+    }
+
     /// True if backends of the source are read from slices, not from service records.
     pub(super) fn has_slices(&self, source: SourceId) -> bool {
         let config = self.get(source).and_then(|source| source.config);

@@ -16,6 +16,7 @@ use crate::settings::{EncryptionMode, EncryptionSettings, UnderlayPath};
 mod absence;
 mod api_server;
 mod choice;
+mod deltas;
 mod encryption;
 mod ended;
 mod enforcement;

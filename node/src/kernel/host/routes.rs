@@ -78,19 +78,7 @@ pub async fn ensure_addresses_and_routes(
         }
     }
     let own = [facts.pod_cidr_v4, facts.pod_cidr_v6];
-    let pod_mtu = |destination: &IpNetwork, path_bytes: u16| {
-        let (of_family, least) = match destination.is_ipv4() {
-            true => (underlay.pod_mtu, 0),
-            false => (underlay.pod_mtu_v6, IPV6_LINK_BYTES),
-        };
-        // The difference between the families' MTUs also applies on a narrow path. IPv6 allows no link below its
-        // smallest MTU.
-        let narrower = match path_bytes {
-            0 => 0,
-            bytes => underlay.pod_mtu.saturating_sub(bytes.into()),
-        };
-        of_family.saturating_sub(narrower).max(least.min(of_family))
-    };
+
     let mut wanted: BTreeMap<(Table, IpNetwork), u32> = BTreeMap::new();
     let ranges = facts.cluster_pod_cidrs.iter().map(|cidr| (*cidr, 0));
     let own = own.into_iter().flatten().map(|cidr| (cidr, 0));
@@ -104,7 +92,7 @@ pub async fn ensure_addresses_and_routes(
     let in_main = ranges.chain(of_nodes()).map(|of| (Table::Main, of));
     let first = of_nodes().map(|of| (Table::First, of));
     for (table, (cidr, path_bytes)) in in_main.chain(first) {
-        let mtu = pod_mtu(&cidr, path_bytes);
+        let mtu = pod_mtu(underlay, &cidr, path_bytes);
         let held = wanted.entry((table, cidr)).or_insert(mtu);
         *held = mtu.min(*held);
     }
@@ -153,6 +141,63 @@ pub async fn ensure_addresses_and_routes(
         silence(handle, &[]).await;
     }
     Ok(())
+}
+
+fn pod_mtu(underlay: &Underlay, destination: &IpNetwork, path_bytes: u16) -> u32 {
+    let (of_family, least) = match destination.is_ipv4() {
+        true => (underlay.pod_mtu, 0),
+        false => (underlay.pod_mtu_v6, IPV6_LINK_BYTES),
+    };
+    // The difference between the families' MTUs also applies on a narrow path. IPv6 allows no link below its
+    // smallest MTU.
+    let narrower = match path_bytes {
+        0 => 0,
+        bytes => underlay.pod_mtu.saturating_sub(bytes.into()),
+    };
+    of_family.saturating_sub(narrower).max(least.min(of_family))
+}
+
+/// Applies changes of other nodes' pod CIDRs, without listing the host's routes. Returns false if they concern a route that this
+/// node has for other reasons, too.
+pub async fn change_routes(
+    handle: &Handle,
+    pair: HostPair,
+    facts: &NodeFacts,
+    underlay: &Underlay,
+    delta: &[(IpNetwork, Option<u16>)],
+    written: &mut BTreeMap<(Table, IpNetwork), Route>,
+) -> anyhow::Result<bool> {
+    let routers = ipam_of(facts).routers();
+    for &(cidr, path_bytes) in delta {
+        if facts.cluster_pod_cidrs.contains(&cidr)
+            || [facts.pod_cidr_v4, facts.pod_cidr_v6].contains(&Some(cidr))
+        {
+            return Ok(false);
+        }
+        let source = routers
+            .iter()
+            .copied()
+            .find(|ip| ip.is_ipv4() == cidr.is_ipv4());
+        for table in [Table::Main, Table::First] {
+            let route = source.and(path_bytes).map(|bytes| Route {
+                source,
+                mtu: pod_mtu(underlay, &cidr, bytes),
+                ..Route::on_link(table, cidr)
+            });
+            match route {
+                _ if written.get(&(table, cidr)) == route.as_ref() => {}
+                Some(route) => {
+                    netlink::put_route(handle, pair.host_ifindex, &route).await?;
+                    written.insert((table, cidr), route);
+                }
+                None => {
+                    netlink::delete_route(handle, pair.host_ifindex, table, cidr).await?;
+                    written.remove(&(table, cidr));
+                }
+            }
+        }
+    }
+    Ok(true)
 }
 
 /// Makes the host send nothing from these addresses of its own, and lets all others send again.

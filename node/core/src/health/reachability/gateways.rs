@@ -56,7 +56,9 @@ impl Reachability {
         );
         AvoidedGateways {
             avoided: self.dead(),
-            silent: silent.map(|(name, _)| name.clone()).collect(),
+            silent: silent
+                .map(|(name, _)| super::NodeName::clone(name))
+                .collect(),
         }
     }
 

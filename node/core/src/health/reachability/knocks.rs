@@ -6,14 +6,13 @@
 
 use std::net::IpAddr;
 
-use super::{EAGER_MAX, Life, NodeName, Reachability, SPARE_INTERVALS};
+use super::{Life, NodeName, Reachability, SPARE_INTERVALS};
 
 /// Time limit for a node to refuse the connection, milliseconds.
 pub const TCP_PROBE_WAIT_MS: u64 = 1_000;
 /// TCP probes in a row without a sign of life that make a death.
 const LOST_MIN: u32 = 3;
-/// Unanswered echo requests before the first TCP probe.
-const UNANSWERED_MIN: usize = EAGER_MAX;
+
 /// TCP probes that are under way at most.
 const RUNNING_MAX: usize = 50;
 
@@ -40,25 +39,25 @@ pub(super) struct TcpProbeState {
 impl Reachability {
     /// TCP probes to send now; [`Self::knocked`] wants the outcome of each.
     pub fn take_tcp_probes(&mut self, now_ms: u64) -> Vec<TcpProbe> {
-        let running = self.nodes.values().filter(|node| node.knocking.is_running);
-        let room = RUNNING_MAX.saturating_sub(running.count());
-        let due = self.nodes.iter_mut().filter_map(|(name, node)| {
-            let is_due = !node.is_proven
-                && !node.knocking.is_running
-                && node.knocking.due_ms <= now_ms
-                && node.unanswered.len() >= UNANSWERED_MIN;
-            let address = node.knocking.door.filter(|_| is_due)?;
-            Some((name, node, address))
+        let unheard = self.schedule.unheard.values();
+        let running = unheard.clone().filter(|name| {
+            self.nodes
+                .get(*name)
+                .is_some_and(|node| node.knocking.is_running)
         });
-        due.take(room)
-            .map(|(name, node, address)| {
-                node.knocking.is_running = true;
-                TcpProbe {
-                    name: name.clone(),
-                    address,
-                }
+        let room = RUNNING_MAX.saturating_sub(running.count());
+        let due = unheard.filter_map(|name| {
+            let knocking = &mut self.nodes.get_mut(name)?.knocking;
+            let address = knocking
+                .door
+                .filter(|_| !knocking.is_running && knocking.due_ms <= now_ms)?;
+            knocking.is_running = true;
+            Some(TcpProbe {
+                name: NodeName::clone(name),
+                address,
             })
-            .collect()
+        });
+        due.take(room).collect()
     }
 
     /// Whether the node has refused the connection; `None`: it could not be tried.
@@ -93,6 +92,7 @@ impl Reachability {
             }
             None => {}
         }
+        self.schedule.update(node, now_ms);
     }
 }
 

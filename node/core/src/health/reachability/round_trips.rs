@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Life, Reachability};
+use super::{Life, Reachability, SMALL_MESH_NODES_MAX};
 use crate::lb::nearest::RoundTrips;
 
 /// Answers of a node that count.
@@ -44,9 +44,15 @@ fn median(all: &mut [u16]) -> Option<u16> {
 }
 
 impl Reachability {
-    /// The median of each cluster's living nodes.
+    /// The median of each cluster's living nodes. In a large mesh it is that of the cluster's latest answers.
     #[must_use]
     pub fn round_trips(&self) -> RoundTrips {
+        if self.nodes.len() > SMALL_MESH_NODES_MAX {
+            let clusters = self.schedule.answering.keys();
+            return clusters
+                .filter_map(|of| Some((of.clone(), self.samples.get(of)?.median_ms()?.into())))
+                .collect();
+        }
         let mut clusters: BTreeMap<&str, Vec<u16>> = BTreeMap::new();
         for (name, node) in self
             .nodes

@@ -170,9 +170,9 @@ fn in_a_large_mesh_nodes_that_are_needed_do_not_wait_for_the_others() {
     world.core.set_targets(targets, 0);
     let sent = world.sent;
     world.run(20_000, |_, _| true);
-    // The others are probed, too, but not as many at once as there are.
-    assert_eq!(world.core.known().len(), 3_000);
-    assert!(world.sent - sent < 5_000, "{}", world.sent - sent);
+    // The others are sampled, ten a second.
+    assert_eq!(world.core.known().len(), 10 + 200);
+    assert!(world.sent - sent < 1_000, "{}", world.sent - sent);
     let took_ms = world.until_dead(1, |to, _| to != address(2));
     assert!(took_ms <= 1_500, "{took_ms} ms");
 }
@@ -185,9 +185,9 @@ fn a_reused_number_stays_with_the_node_that_was_asked_last() {
     world.until_dead(1, |to, _| to != address(2));
     let unanswered = world.core.nodes[&name("w2")].unanswered.clone();
     let (oldest, _) = unanswered.front().unwrap();
-    world.core.waiting.insert(*oldest, name("w1"));
+    world.core.waiting.insert(*oldest, name("w1").into());
     world.run(20_000, |to, _| to != address(2));
-    assert_eq!(world.core.waiting.get(oldest), Some(&name("w1")));
+    assert_eq!(world.core.waiting.get(oldest), Some(&Arc::new(name("w1"))));
 }
 
 #[test]
@@ -368,4 +368,31 @@ fn a_drill_finds_a_node_that_never_answered_only_by_tcp_probes() {
         assert!(now_ms > 4_000 || drill.dead().is_empty());
     }
     assert_eq!(Vec::from_iter(drill.dead().iter()), [("west", "w1")]);
+}
+
+#[test]
+fn among_four_thousand_needed_nodes_a_suspect_does_not_wait_for_the_next_sweep() {
+    let mut world = World::new(4_000, 5);
+    world.run(3_000, |_, _| true);
+    let silent = [1, 999, 2_000, 3_001, 4_000].map(address);
+    let took_ms = world.until_dead(silent.len(), |to, _| !silent.contains(&to));
+    assert!(took_ms <= 3_600, "{took_ms} ms");
+}
+
+#[test]
+fn one_dead_sample_leads_to_all_nodes_of_a_cluster_that_nobody_needs() {
+    let mut world = World::new(1_000, 5);
+    world.run(2_000, |_, _| true);
+    world.core.set_targets(
+        (1..=1_000).map(|number| target(number, false)),
+        world.now_ms,
+    );
+    assert_eq!(world.core.round_trips().get("west"), Some(&50));
+    let took_ms = world.until_dead(1_000, |_, _| false);
+    assert!(
+        took_ms <= 10_000 && world.core.answering().is_empty(),
+        "{took_ms} ms"
+    );
+    let took_ms = world.until_dead(0, |_, _| true);
+    assert!(took_ms <= 10_000, "{took_ms} ms");
 }

@@ -1,0 +1,172 @@
+//! The changes of nodes between two snapshots, so that a task's work follows the changes instead of the size of the mesh.
+
+use std::collections::{BTreeSet, HashSet};
+
+use clustermesh_ebpf_abi::{NODE_INDEX_LOCAL, RESERVED_IDENTITY_MAX};
+use ipnetwork::IpNetwork;
+
+use super::nodes::{RemoteNode, routable};
+use super::sources::OWN;
+use super::{Model, PathTarget};
+use crate::health::reachability::{NodeName, SMALL_MESH_NODES_MAX, Target};
+use crate::kernel::tables::ipcache_key;
+
+/// New values by their keys; `None` for one that is gone.
+pub type Delta<K, V> = Vec<(K, Option<V>)>;
+
+impl Model {
+    /// Whether the mesh has too many nodes for periodic work, or a metric series, for each of them.
+    #[must_use]
+    pub fn is_large_mesh(&self) -> bool {
+        self.wanted.nodes.len() > SMALL_MESH_NODES_MAX
+    }
+
+    /// Returns the nodes whose record or path differs from `before`. `None` means that the caller must read all nodes, which in a
+    /// small mesh it always does.
+    fn changed_nodes(&self, before: &Self) -> Option<BTreeSet<NodeName>> {
+        let own = &self.settings.node;
+        let is_comparable = [self, before]
+            .iter()
+            .all(|of| of.is_large_mesh() && of.is_listed())
+            && self.listings == before.listings
+            && self.settings == before.settings
+            && self.nodes.get(OWN, own) == before.nodes.get(OWN, own);
+        is_comparable.then(|| {
+            let recorded = self
+                .nodes
+                .by_name
+                .changed_since(&before.nodes.by_name)
+                .into_iter();
+            let recorded = recorded.map(|(source, name)| (self.sources.name(*source), &**name));
+            let rerouted = self
+                .wanted
+                .nodes
+                .changed_since(&before.wanted.nodes)
+                .into_iter();
+            let all = recorded.chain(rerouted.filter_map(|index| self.node_at(*index)));
+            all.map(|(cluster, node)| NodeName {
+                cluster: cluster.into(),
+                node: node.into(),
+            })
+            .collect()
+        })
+    }
+
+    pub(super) fn remote_node<'a>(
+        &'a self,
+        cluster: &'a str,
+        name: &'a str,
+    ) -> Option<RemoteNode<'a>> {
+        let source = self.sources.find(cluster)?;
+        let node = self.nodes.get(source, name)?;
+        let index = node.index.filter(|index| *index != NODE_INDEX_LOCAL)?;
+        Some(RemoteNode {
+            source,
+            cluster,
+            name,
+            record: &node.record,
+            index,
+        })
+    }
+
+    fn delta<V>(
+        &self,
+        names: BTreeSet<NodeName>,
+        value: impl Fn(RemoteNode<'_>) -> Option<V>,
+    ) -> Delta<NodeName, V> {
+        let with_value = |name: NodeName| {
+            let value = self.remote_node(&name.cluster, &name.node).and_then(&value);
+            (name, value)
+        };
+        names.into_iter().map(with_value).collect()
+    }
+
+    /// The changes of [`Self::path_targets`]; `None` if the caller must read all.
+    #[must_use]
+    pub fn path_targets_since(&self, before: &Self) -> Option<Delta<NodeName, PathTarget>> {
+        Some(self.delta(self.changed_nodes(before)?, |node| self.path_target(node)))
+    }
+
+    /// The changes of [`Self::reachability_targets`], likewise. `needed` is a cache for the next call, with this snapshot as `before`.
+    pub fn reachability_targets_since(
+        &self,
+        before: &Self,
+        needed: &mut Option<HashSet<u32>>,
+    ) -> Option<Delta<NodeName, Target>> {
+        let cached = needed.take();
+        let mut names = self.changed_nodes(before)?;
+        let needed = needed.insert(cached.unwrap_or_else(|| before.needed_nodes()));
+        let has_other_pods = || {
+            let mut keys = self
+                .wanted
+                .ipcache
+                .changed_since(&before.wanted.ipcache)
+                .into_iter();
+            keys.any(|key| {
+                [self, before]
+                    .iter()
+                    .filter_map(|of| of.wanted.ipcache.get(key))
+                    .any(|of| of.identity > RESERVED_IDENTITY_MAX)
+            })
+        };
+        let state = |of: &Self| (of.services.version, of.has_pools(), of.is_distrusted());
+        if state(self) != state(before)
+            || self.egress_policies() != before.egress_policies()
+            || names.iter().any(|of| {
+                *of.cluster == *self.settings.cluster
+                    || self.egress.is_gateway(&of.cluster, &of.node)
+            })
+            || has_other_pods()
+        {
+            let earlier = std::mem::replace(needed, self.needed_nodes());
+            let changed = earlier
+                .symmetric_difference(needed)
+                .filter_map(|index| self.node_at(*index));
+            names.extend(changed.map(|(cluster, node)| NodeName {
+                cluster: cluster.into(),
+                node: node.into(),
+            }));
+        }
+        Some(self.delta(names, |node| {
+            self.reachability_target(node, needed.contains(&node.index))
+        }))
+    }
+
+    /// The changes of [`Self::remote_pod_cidrs`], likewise.
+    #[must_use]
+    pub fn remote_pod_cidrs_since(&self, before: &Self) -> Option<Delta<IpNetwork, u16>> {
+        let both = [self, before];
+        // Routes to single pods change without their node.
+        let names = self
+            .changed_nodes(before)
+            .filter(|_| both.iter().all(|of| of.nodes.routed_by_pod.is_empty()))?;
+        let nodes = names
+            .iter()
+            .flat_map(|name| both.map(|of| of.node_named(&name.cluster, &name.node)));
+        let cidrs = BTreeSet::from_iter(
+            nodes
+                .flatten()
+                .flat_map(|of| &of.record.pod_cidrs)
+                .filter(|cidr| routable(cidr)),
+        );
+        let mtu_bytes = |cidr: &IpNetwork| {
+            let sizes = self
+                .addresses
+                .claiming_nodes(&ipcache_key(*cidr))
+                .into_iter()
+                .filter_map(|index| {
+                    let (cluster, name) = self.node_at(index)?;
+                    let node = self.remote_node(cluster, name)?;
+                    let is_routed = self.is_routed(node) && node.record.pod_cidrs.contains(cidr);
+                    is_routed.then_some(self.wanted.nodes.get(&index)?.path_mtu_bytes)
+                });
+            sizes.min()
+        };
+        Some(
+            cidrs
+                .into_iter()
+                .map(|cidr| (*cidr, mtu_bytes(cidr)))
+                .collect(),
+        )
+    }
+}
