@@ -22,8 +22,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use clustermesh_ebpf::abi::{CONFIG_POLICY, FlowRecord, POLICED_EGRESS};
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::policy::{
-    HOST_ADDRESSES_PER_IDENTITY_MAX, PolicyRecords, PolicyTables, RANGES_PER_IDENTITY_MAX, Room,
-    TooLarge,
+    Compiler, HOST_ADDRESSES_PER_IDENTITY_MAX, PolicyRecords, PolicyTables,
+    RANGES_PER_IDENTITY_MAX, Room, TooLarge,
 };
 use clustermesh_node_core::shared::Shared;
 use clustermesh_proxy_core::feed::DEVICE;
@@ -58,6 +58,8 @@ metrics! {
         fqdn_addresses_left_out: Gauge,
         /// Addresses of DNS names that were evicted from the full cache before their TTL had ended
         fqdn_addresses_evicted: Counter,
+        /// Identities of this node whose policies were compiled, because a change has affected them
+        policy_compilations: Counter,
         /// Time of one pass of the policy compiler, with its map calls
         policy_seconds: Histogram = Histogram::new(exponential_buckets(0.000_05, 4.0, 10)),
     }
@@ -70,7 +72,7 @@ pub struct PolicyFeature {
     /// The result of the last pass. The compiler works on a copy, so readers never wait for it.
     inner: Mutex<Inner>,
     /// Held while the maps and `inner` change.
-    writing: Mutex<()>,
+    compiler: Mutex<Compiler>,
     local: Mutex<worker::Local>,
     worker: worker::Worker,
     names: Names,
@@ -155,7 +157,7 @@ impl PolicyFeature {
             node,
             metrics,
             inner: Mutex::new(inner),
-            writing: Mutex::default(),
+            compiler: Mutex::default(),
             worker: worker::Worker::default(),
             local: Mutex::new(worker::Local {
                 // The proxy keeps its connections while the agent restarts.

@@ -365,7 +365,8 @@ impl Model {
             }
             Change::Identity { identity, subject } => {
                 self.policies.set_subject(identity, subject.map(|s| *s));
-                self.egress.has_changed = true;
+                self.egress.has_changed |=
+                    !self.egress_policies().is_empty() || self.is_distrusted();
             }
             Change::Policy { policy, spec } => {
                 self.policies.set(|of| &mut of.policies, policy, spec)

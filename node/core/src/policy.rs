@@ -55,8 +55,8 @@ pub use cilium::CiliumRules;
 pub use cluster::TierSpec;
 pub use clustermesh_proxy_core::policy::{DryRun, Finding, Grant, HttpSample, Sample};
 pub use compile::{
-    Compiled, DnsRules, DnsServer, HOST_ADDRESSES_PER_IDENTITY_MAX, KnownPort, PolicyGateway,
-    RANGES_PER_IDENTITY_MAX, Room, TooLarge, further_address_key,
+    Compiled, Compiler, DnsRules, DnsServer, HOST_ADDRESSES_PER_IDENTITY_MAX, KnownPort,
+    PolicyGateway, RANGES_PER_IDENTITY_MAX, Room, TooLarge, further_address_key,
 };
 pub use gateway::{GatewayRules, Identities, Owners};
 pub use host::{HOST_LOG_AUDITED, HOST_LOG_GROUP, Host, HostMode, OwnTraffic};
@@ -361,11 +361,14 @@ impl PolicyRecords {
         &'a self,
         subject: &'a Subject,
     ) -> impl Iterator<Item = (&'a PolicyName, &'a NetworkPolicySpec)> {
+        let first = PolicyName {
+            namespace: subject.namespace.clone(),
+            name: "".into(),
+        };
         self.policies
-            .iter()
-            .filter(|(name, spec)| {
-                name.namespace == subject.namespace && subject.is_selected(&spec.pod_selector)
-            })
+            .range(first..)
+            .take_while(|(name, _)| name.namespace == subject.namespace)
+            .filter(|(_, spec)| subject.is_selected(&spec.pod_selector))
             .map(|(name, spec)| (name, &**spec))
     }
 

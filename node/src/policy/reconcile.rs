@@ -71,7 +71,7 @@ impl PolicyFeature {
             "network policies have not arrived from the server; the new pod starts with the kernel's present rules \
              for its identity"
         );
-        let _writing = threads::blocking(|| self.writing.lock());
+        let _writing = threads::blocking(|| self.compiler.lock());
         let mut inner = self.lock();
         let value = PolicedValue {
             flags: flags(&inner),
@@ -89,7 +89,7 @@ impl PolicyFeature {
 
     /// Reconciles the maps with a snapshot; false if they lack some of its policies.
     pub(super) fn enforce(&self, model: &Snapshot) -> bool {
-        let _writing = self.writing.lock();
+        let mut compiler = self.compiler.lock().unwrap_or_else(PoisonError::into_inner);
         let mut inner = self.lock().clone();
         let (job, policies) = (model.policy_job(), model.policies());
         let own = job.own.clone();
@@ -114,8 +114,11 @@ impl PolicyFeature {
         let mut compiled = if self.is_audit() {
             Compiled::default()
         } else {
-            policies.compile(&ready, Room::OF_KERNEL, &inner.tables.blocks)
+            compiler.compile(policies, &ready, Room::OF_KERNEL, &inner.tables.blocks)
         };
+        self.metrics
+            .policy_compilations
+            .inc_by(compiler.compiled_identities as u64);
         compiled.unknown.extend(&waiting);
         if compiled.unknown.remove(&IDENTITY_ORPHAN) {
             let flags = POLICED_INGRESS | POLICED_EGRESS;

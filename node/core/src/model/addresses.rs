@@ -160,6 +160,7 @@ impl Model {
     }
 
     pub(super) fn drop_claim(&mut self, prefix: IpNetwork, source: SourceId, origin: Origin) {
+        self.policies.note_reassigned(ipcache_key(prefix));
         self.drop_key(ipcache_key(prefix), source, origin);
     }
 
@@ -244,8 +245,10 @@ impl Model {
             self.pod_cidrs_changed |= had_route || self.has_own_route(&key);
             // A machine's router address gets the identity of its workload after the node is known.
             let mut claims = self.addresses.claims.of(&key).iter();
-            self.policies.have_nodes_changed |=
-                claims.any(|of| matches!(of.origin, Origin::Node(_)));
+            if claims.any(|of| matches!(of.origin, Origin::Node(_))) {
+                self.policies.have_nodes_changed = true;
+                self.policies.note_reassigned(key);
+            }
             self.dirty.insert(Key::Ipcache(key));
             self.services.mark_address(address);
             self.mark_if_ended(address);

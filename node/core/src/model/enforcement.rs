@@ -165,6 +165,8 @@ impl Model {
             own.insert(IDENTITY_ORPHAN);
         }
         self.note_issuers();
+        // Identities and nodes change most often, and no name or port depends on them.
+        let has_new_names = self.policies.has_changed;
         let (has_changed, is_distrusted) = (self.take_policies_changed(), self.is_distrusted());
         let job = &self.enforcement.job;
         if !has_changed && job.own == own && job.is_distrusted == is_distrusted {
@@ -179,7 +181,9 @@ impl Model {
         records.observed_ports.clone_from(&inputs.observed_ports);
         records.is_enforced_for_node = inputs.is_enforced_for_node;
         records.is_enforced_to_node = inputs.is_enforced_to_node;
-        self.set_known_names(&inputs.names);
+        if has_new_names {
+            self.set_known_names(&inputs.names);
+        }
         let kept = self.kept_identities(&own);
         self.enforcement.job = Shared::new(PolicyJob {
             version,

@@ -1,21 +1,25 @@
 //! Policies of the records, kept for the compiler.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use clustermesh_api::manifest::{CidrGroupManifest, CiliumService, WorkloadManifest};
-use clustermesh_ebpf_abi::{DNS_PORT, NODE_INDEX_LOCAL, RESERVED_IDENTITY_MAX};
+use clustermesh_ebpf_abi::{
+    DNS_PORT, IPCACHE_PREFIX_BASE_BITS, IpcacheKey, NODE_INDEX_LOCAL, RESERVED_IDENTITY_MAX,
+};
 use ipnetwork::IpNetwork;
 
 use super::Model;
-use super::sources::OWN;
+use super::nodes::Node;
+use super::sources::{OWN, SourceId};
+use crate::kernel::tables::address;
 use crate::policy::{
     Attempt, Denial, FqdnCache, PolicyGateway, PolicyName, PolicyNode, PolicyRecords, Rules,
     Subject, names_service,
 };
 use crate::records::{NodeRecord, ServiceDeclaration, ServiceName};
-use crate::shared::Shared;
+use crate::shared::{Shared, SharedMap};
 
 /// Namespace and name of the service by which pods reach Kubernetes' API server.
 const API_SERVER: (&str, &str) = ("default", "kubernetes");
@@ -45,12 +49,29 @@ pub(super) struct Policies {
     ranges: Shared<Vec<IpNetwork>>,
     /// Nodes have changed since the records got them.
     pub(super) have_nodes_changed: bool,
+    /// The nodes as they were then; `None` if all must be read again.
+    known_nodes: Option<SharedMap<(SourceId, Box<str>), Node>>,
+    /// Prefixes of nodes whose owner has changed since.
+    reassigned: Vec<IpcacheKey>,
+    /// Labels of identities have changed since somebody last asked.
+    have_subjects_changed: bool,
 }
 
+/// With more changed prefixes than this, all nodes are read again.
+const REASSIGNED_MAX: usize = 64;
+
 impl Policies {
+    pub(super) fn note_reassigned(&mut self, prefix: IpcacheKey) {
+        if self.reassigned.len() < REASSIGNED_MAX {
+            self.reassigned.push(prefix);
+        } else {
+            self.known_nodes = None;
+        }
+    }
+
     pub(super) fn set_subject(&mut self, identity: u32, subject: Option<Subject>) {
         let subjects = &mut self.records.subjects;
-        self.has_changed |= match subject {
+        self.have_subjects_changed |= match subject {
             Some(subject) if subjects.get(&identity) == Some(&subject) => false,
             Some(subject) => {
                 subjects.insert(identity, subject);
@@ -114,11 +135,12 @@ impl Policies {
         self.records.local_cluster = cluster;
     }
 
-    pub(super) const fn set_strict_peers(&mut self, is_strict: bool) {
+    pub(super) fn set_strict_peers(&mut self, is_strict: bool) {
         if self.records.has_strict_peers != is_strict {
             self.records.has_strict_peers = is_strict;
             self.has_changed = true;
             self.have_nodes_changed = true;
+            self.known_nodes = None;
         }
     }
 
@@ -284,11 +306,85 @@ impl Model {
     /// True once after a policy, the labels of an identity, or a node changed. Nodes count only while there are policies.
     pub fn take_policies_changed(&mut self) -> bool {
         let mut has_changed = std::mem::take(&mut self.policies.has_changed);
+        has_changed |= std::mem::take(&mut self.policies.have_subjects_changed);
         let has_policies = !self.policies.records.is_empty() || !self.policies.audited.is_empty();
         if has_policies && std::mem::take(&mut self.policies.have_nodes_changed) {
-            let nodes: Arc<[PolicyNode]> = self.policy_nodes().into();
-            has_changed |= self.policies.records.nodes != nodes;
-            self.policies.records.nodes = nodes;
+            has_changed |= self.update_policy_nodes();
+        }
+        has_changed
+    }
+
+    /// Reads the nodes that have changed, and those with an address whose owner has. Returns whether policies see a difference.
+    fn update_policy_nodes(&mut self) -> bool {
+        let before = self
+            .policies
+            .known_nodes
+            .replace(self.nodes.by_name.clone());
+        let reassigned = std::mem::take(&mut self.policies.reassigned);
+        let (now, held, own) = (
+            &self.nodes.by_name,
+            &self.policies.records.nodes,
+            (OWN, self.settings.node.clone()),
+        );
+        let nodes = match before
+            .filter(|before| self.is_large_mesh() && before.get(&own) == now.get(&own))
+        {
+            None => self.policy_nodes(),
+            Some(before) => {
+                let bounds = |key: &IpcacheKey| {
+                    let first = u128::from_be_bytes(key.address);
+                    first
+                        ..=first
+                            | u128::MAX
+                                .checked_shr(key.prefix_len_bits - IPCACHE_PREFIX_BASE_BITS)
+                                .unwrap_or(0)
+                };
+                let ranges = Vec::from_iter(reassigned.iter().map(bounds));
+                let is_touched = |of: &NodeRecord| {
+                    let all = [
+                        &of.underlay,
+                        &of.routers,
+                        &of.health,
+                        &of.other_addresses,
+                        &of.virtual_addresses,
+                    ]
+                    .into_iter()
+                    .flatten();
+                    all.map(|ip| u128::from_be_bytes(address(*ip)))
+                        .any(|ip| ranges.iter().any(|range| range.contains(&ip)))
+                };
+                let mut names: HashSet<_> = now.changed_since(&before).into_iter().collect();
+                let touched = now
+                    .iter()
+                    .take_while(|_| !ranges.is_empty())
+                    .filter(|(_, node)| is_touched(&node.record));
+                names.extend(touched.map(|(name, _)| name));
+                let new = self.policy_nodes_among(
+                    names
+                        .iter()
+                        .filter_map(|name| Some((*name, now.get(*name)?))),
+                );
+                let places = names.iter().filter_map(|(source, name)| {
+                    held.binary_search_by(|of| of.key().cmp(&(self.sources.name(*source), &**name)))
+                        .ok()
+                });
+                let old = BTreeSet::from_iter(places);
+                if old.iter().filter_map(|place| held.get(*place)).eq(&new) {
+                    return false;
+                }
+                let kept = held
+                    .iter()
+                    .enumerate()
+                    .filter(|(place, _)| !old.contains(place));
+                let mut all = Vec::from_iter(kept.map(|(_, node)| node.clone()).chain(new));
+                // This sort merges the two sorted parts.
+                all.sort();
+                all
+            }
+        };
+        let has_changed = **held != *nodes;
+        if has_changed {
+            self.policies.records.nodes = nodes.into();
         }
         has_changed
     }
@@ -296,6 +392,13 @@ impl Model {
     /// All nodes as the policies of this one see them, in order.
     #[must_use]
     pub fn policy_nodes(&self) -> Vec<PolicyNode> {
+        self.policy_nodes_among(self.nodes.by_name.iter())
+    }
+
+    fn policy_nodes_among<'a>(
+        &self,
+        nodes: impl Iterator<Item = (&'a (SourceId, Box<str>), &'a Node)>,
+    ) -> Vec<PolicyNode> {
         let is_strict = self.policies.records.has_strict_peers;
         let is_further = |of: &NodeRecord, ip: IpAddr| {
             of.other_addresses.contains(&ip) || of.virtual_addresses.contains(&ip)
@@ -306,7 +409,7 @@ impl Model {
             .get(OWN, &self.settings.node)
             .filter(|_| is_strict);
         let stays_here = |ip| own.is_some_and(|own| is_further(&own.record, ip));
-        let nodes = self.nodes.by_name.iter();
+
         let nodes = nodes.map(|((source, name), node)| {
             let (record, is_local) = (&node.record, node.index == Some(NODE_INDEX_LOCAL));
             // Each address has one owner in the kernel's map, which has none for those of this node.

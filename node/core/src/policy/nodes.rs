@@ -19,22 +19,22 @@ pub const IDENTITY_CLAIMED: u32 = 254;
 /// A node as rules see it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyNode {
-    cluster: Box<str>,
-    name: Box<str>,
+    cluster: Arc<str>,
+    name: Arc<str>,
     /// A machine has chosen its name itself.
     is_machine: bool,
     /// Sorted by key.
     labels: Arc<[(Box<str>, Box<str>)]>,
-    addresses: Box<[HostAddress]>,
+    addresses: Arc<[HostAddress]>,
     /// The identity of the workload that a machine is.
     workload: Option<u32>,
     /// It is the node for which policies are compiled.
     is_local: bool,
     /// Its further addresses, if it enforces host policies.
-    firewalled: Box<[IpAddr]>,
+    firewalled: Arc<[IpAddr]>,
     /// Only a [strict](Self::into_strict) node has these two.
     is_of_peer: bool,
-    pod_ranges: Box<[IpNetwork]>,
+    pod_ranges: Arc<[IpNetwork]>,
 }
 
 /// The use of an address of a host.
@@ -103,7 +103,7 @@ impl PolicyNode {
             workload: None,
             is_local: false,
             is_of_peer: false,
-            pod_ranges: Box::default(),
+            pod_ranges: Arc::default(),
         }
     }
 
@@ -139,7 +139,10 @@ impl PolicyNode {
     /// The same strict host, for a node that believes further addresses only in `networks`.
     #[must_use]
     pub fn believed_within(mut self, networks: &[IpNetwork]) -> Self {
-        for address in self.addresses.iter_mut().filter(|of| of.is_further()) {
+        for address in Arc::make_mut(&mut self.addresses)
+            .iter_mut()
+            .filter(|of| of.is_further())
+        {
             if !networks.iter().any(|network| network.contains(address.ip)) {
                 address.identity = IDENTITY_CLAIMED;
             }
@@ -149,7 +152,7 @@ impl PolicyNode {
 
     /// The same host, as the one for which policies are compiled.
     pub(crate) fn into_local(mut self) -> Self {
-        for address in self.addresses.iter_mut() {
+        for address in Arc::make_mut(&mut self.addresses).iter_mut() {
             if address.identity != IDENTITY_WORLD {
                 address.identity = IDENTITY_HOST;
             }
@@ -162,7 +165,7 @@ impl PolicyNode {
 
     /// The same host, as a machine that is a workload of this identity.
     pub(crate) fn into_workload(mut self, identity: u32) -> Self {
-        for address in self.addresses.iter_mut() {
+        for address in Arc::make_mut(&mut self.addresses).iter_mut() {
             if address.role == Role::Router {
                 address.identity = identity;
             }
@@ -222,6 +225,11 @@ impl PolicyNode {
         let sources = addresses
             .filter(|of| matches!(of.role, Role::Underlay | Role::Router) || of.is_further());
         sources.map(|of| (of.ip, of.is_its_own && of.identity != IDENTITY_CLAIMED))
+    }
+
+    /// Its cluster and its name, by which nodes are sorted.
+    pub(crate) fn key(&self) -> (&str, &str) {
+        (&self.cluster, &self.name)
     }
 
     /// Whether it has this name.

@@ -151,11 +151,7 @@ impl Retained {
             .any(|(name, group)| now.groups.get(name).is_some_and(|new| new != group));
         let is_revised = |identity: &u32| {
             now.subjects.get(identity).is_some_and(|of| {
-                is_regrouped
-                    || old.subjects.get(identity) != Some(of)
-                    || !old.selecting(of).eq(now.selecting(of))
-                    || !old.selecting_of_cilium(of).eq(now.selecting_of_cilium(of))
-                    || old.selecting_in_tiers(of) != now.selecting_in_tiers(of)
+                is_regrouped || old.subjects.get(identity) != Some(of) || !old.selects_like(now, of)
             })
         };
         // If a change is undone, the kernel still has the entries from between.

@@ -19,6 +19,7 @@ mod flows;
 mod gateway;
 mod hosts;
 mod http;
+mod incremental;
 mod model;
 mod mtls;
 mod names;

@@ -68,7 +68,7 @@ impl Model {
                 continue;
             }
             let origins = service.origins.iter().filter(|of| of.source == OWN);
-            for group in origins.flat_map(|of| &of.groups) {
+            for group in origins.flat_map(|of| of.groups.iter()) {
                 if group
                     .endpoints
                     .iter()

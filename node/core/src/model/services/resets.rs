@@ -68,7 +68,7 @@ impl Model {
             .filter(|(of, _)| of.frontends.iter().any(|key| frontends.contains(key)));
         for group in due
             .flat_map(|(of, _)| &of.origins)
-            .flat_map(|of| &of.groups)
+            .flat_map(|of| of.groups.iter())
         {
             for port in &group.ports {
                 backends.extend(

@@ -29,7 +29,7 @@ use crate::policy::nodes::{HostAddress, IDENTITY_CLAIMED, PolicyNode, Role};
 pub const HOST_ADDRESSES_PER_IDENTITY_MAX: usize = RANGES_PER_IDENTITY_MAX / 2;
 
 /// The further addresses of all nodes may take this part of a node's ranges.
-const FURTHER_ADDRESSES_PART: usize = 4;
+pub(super) const FURTHER_ADDRESSES_PART: usize = 4;
 
 /// The key under which the kernel's ranges have the identity of a node's further address.
 #[must_use]
@@ -118,7 +118,7 @@ impl PolicyRecords {
         let is_egress = rule.direction == PolicyType::Egress;
         let has_ranges = !rule.is_for_outside && !rule.blocks.is_empty();
         let (mut implied, mut excepted, mut rules) = (Hosts::new(), Hosts::new(), Vec::new());
-        for node in self.nodes.iter().filter(|_| is_egress || has_ranges) {
+        for node in self.nodes.iter().take_while(|_| is_egress || has_ranges) {
             for address in node.own_addresses() {
                 let is_implied = if has_ranges && rule.has_in_ranges(address.ip) {
                     if address.role != Role::Underlay && rule.excepts(node, address.ip) {

@@ -26,7 +26,10 @@ impl PolicyRecords {
         let all = all.filter_map(|rule| Some((rule.node_selector.as_ref()?, rule)));
         let all = Vec::from_iter(all.filter(|(_, rule)| rule.is_for(PolicyType::Ingress)));
         let mut groups: BTreeMap<Vec<usize>, (Vec<&CiliumRule>, Vec<IpAddr>)> = BTreeMap::new();
-        let nodes = self.nodes.iter().filter(|_| self.has_strict_peers);
+        let nodes = self
+            .nodes
+            .iter()
+            .take_while(|_| self.has_strict_peers && !all.is_empty());
         for node in nodes.filter(|node| !node.is_local() && !node.firewalled().is_empty()) {
             let selecting = all.iter().enumerate();
             let selecting = selecting.filter(|(_, of)| node.is_subject_to(of.0));
