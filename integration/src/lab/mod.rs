@@ -18,6 +18,7 @@ pub mod pod;
 pub mod power;
 pub mod process;
 pub mod proxy;
+pub mod ptrace;
 pub mod replica;
 pub mod requirements;
 mod runtime;

@@ -10,6 +10,7 @@ mod moved;
 mod paths;
 mod ports;
 mod resets;
+mod stalled;
 mod world;
 
 use clustermesh_integration::lab::host::{netns_path, run};

@@ -153,7 +153,7 @@ impl World {
     }
 }
 
-async fn serve(pod: &Pod) -> Process {
+pub async fn serve(pod: &Pod) -> Process {
     let (tcp, udp) = (PORT.to_string(), UDP_PORT.to_string());
     let serve = ["serve", "--name", pod.name(), "--tcp", &tcp, "--udp", &udp];
     pod.start("serve", &serve).await.unwrap()
