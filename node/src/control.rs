@@ -3,6 +3,7 @@
 pub(crate) mod chaining;
 pub(crate) mod cni;
 pub mod command;
+mod ledger;
 mod record_cache;
 pub(crate) mod relabel;
 pub mod servers;

@@ -22,6 +22,7 @@ mod proofs;
 mod replicas;
 mod restores;
 mod revocation;
+mod settling;
 mod slow;
 mod spiffe;
 mod strangers;

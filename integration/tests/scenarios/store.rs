@@ -4,3 +4,4 @@ mod backup;
 mod differential;
 mod etcdctl;
 mod faults;
+mod wiped;

@@ -29,8 +29,11 @@ const WORKLOADS_FILE: &str = "workloads.json";
 const IDENTITIES_FILE: &str = "identities.json";
 /// The store from which the kernel's entries came.
 const STORE_FILE: &str = "store.json";
+/// The allocations of the cluster, for a store that loses them.
+const LEDGER_FILE: &str = "ledger.pb";
 /// The files that belong to no feature.
-pub const FILES: [&str; 5] = [
+pub const FILES: [&str; 6] = [
+    LEDGER_FILE,
     NODE_FILE,
     ENDPOINTS_FILE,
     WORKLOADS_FILE,
@@ -304,6 +307,19 @@ impl StateFiles {
         name: &str,
     ) -> Result<T, StateError> {
         Ok(self.read(name)?.unwrap_or_default())
+    }
+
+    /// Returns the encoded ledger, if it can be read.
+    pub(crate) fn ledger(&self) -> Option<Vec<u8>> {
+        fs::read(self.dir.join(LEDGER_FILE)).ok()
+    }
+
+    /// Stores the encoded ledger without waiting for the disk.
+    pub(crate) fn store_ledger(&self, bytes: Vec<u8>) {
+        self.writer.write_behind(
+            self.dir.join(LEDGER_FILE),
+            Box::new(move || Ok(bytes.clone())),
+        );
     }
 
     /// Replaces a file durably.

@@ -19,6 +19,7 @@ use futures_util::FutureExt as _;
 use tracing::{info, warn};
 
 use super::RECONNECT;
+use super::ledger::KeptLedger;
 use super::record_cache::{self, RecordCache};
 use crate::base::metrics::label;
 use crate::base::ticks;
@@ -57,6 +58,7 @@ pub struct Follower {
     /// Keys whose records cannot be decoded.
     undecodable: HashSet<Vec<u8>>,
     cache: RecordCache,
+    ledger: KeptLedger,
     /// True during the first attempt after a reboot. After a mere restart, the kernel and the proxy have more than the cache.
     may_replay: bool,
     /// Observations for the next round.
@@ -79,6 +81,7 @@ impl Follower {
             pending: Vec::new(),
             cache: RecordCache::start(node.files.dir(), node.metrics.record_cache_fault.clone())?,
             may_replay: !over_entries && record_cache::exists(node.files.dir()),
+            ledger: KeptLedger::load(&node.files),
             undecodable: HashSet::new(),
             cluster: node.config.cluster.as_str().into(),
             held_store: node.files.store_id()?,
@@ -105,8 +108,12 @@ impl Follower {
             self.heartbeat.beat();
             let before = self.revision;
             let ended = tokio::select! {
-                ended = self.follow() => ended,
-                () = drain.draining() => return,
+                ended = self.follow() => Some(ended),
+                () = drain.draining() => None,
+            };
+            self.ledger.store(&self.node.files);
+            let Some(ended) = ended else {
+                return self.node.files.flush();
             };
             self.node.signals.has_records.send_replace(false);
             if self.revision > before {
@@ -154,15 +161,23 @@ impl Follower {
             true => 0,
             false => self.node.config.remote_pods_max(),
         };
-        let watch = self.client.watch_records(AgentWatchRequest {
+        let mut request = AgentWatchRequest {
             store_id: self.store_id,
             resume_after_revision: resume,
             remote_pods_max,
             lacks_remote_pods: self.lacks_remote_pods,
             takes_watermarks: true,
             heartbeat: self.store_heartbeat.clone(),
-            ledger: None,
-        });
+            ledger: Some(self.ledger.report(false)),
+        };
+        let (client, ledger) = (&self.client, &self.ledger);
+        let watch = async move {
+            match client.watch_records(request.clone()).await {
+                Err(error) if error.wants_ledger() => request.ledger = Some(ledger.report(true)),
+                answer => return answer,
+            }
+            client.watch_records(request).await
+        };
         let wait = if self.may_replay {
             ANSWER_WAIT_AT_BOOT
         } else {
@@ -176,6 +191,7 @@ impl Follower {
         let mut trusted = self.node.reconciler.trusted.subscribe();
         let mut policies = self.node.inputs.subscribe(&[Topic::Policies]);
         loop {
+            self.ledger.store_if_due(&self.node.files);
             if !self.listing && self.cache.needs_listing() {
                 self.store_id = 0;
                 return Ok(());
@@ -304,6 +320,7 @@ impl Follower {
 
     fn handle(&mut self, message: AgentWatchResponse) -> anyhow::Result<()> {
         self.cache.note(&message);
+        self.ledger.note(&message);
         self.apply(message)
     }
 
