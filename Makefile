@@ -17,7 +17,7 @@ CARGO := $(SYNCED) cargo
 
 .PHONY: help setup setup-demo setup-test setup-fabric setup-kafka references http-clients peers older build layout-next check scenario demo-programs test-programs reference lint test test-changed test-loaded test-all \
 	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui image \
-	kernels count-policies bench bench-store bench-kube bench-encryption bench-mesh bench-vm bench-proxy bench-runtime bench-fabric soak clean
+	kernels count-policies bench bench-store bench-kube bench-encryption bench-mesh bench-scale bench-vm bench-proxy bench-runtime bench-fabric soak clean
 
 # Targets with a text after `##`, in the order of this file; `#!` instead puts one at the top.
 help: ## Show this list
@@ -324,6 +324,10 @@ bench-store: setup ## The store against etcd, as ratios (REPLICAS=1 or 3, ROUNDS
 bench-mesh: setup-demo ## One server in a mesh of many clusters: lag, memory, processor time (SIZE=small or full, SECONDS=600)
 	$(call optimised,clustermesh-bench-mesh clustermesh-bench-agent)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-mesh --size $(or $(SIZE),small) $(if $(SECONDS),--seconds $(SECONDS))
+
+bench-scale: setup-demo ## One real agent among synthetic nodes, with WireGuard (NODES=330,3300,33000; CLEAR=1: without it)
+	$(call optimised,clustermesh-bench-scale)
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-scale $(if $(NODES),--nodes $(NODES)) $(if $(CLEAR),--clear)
 
 soak: setup ## Disk and memory of the store over many puts on the same keys (PUTS=10000000)
 	$(call optimised,clustermesh-soak)

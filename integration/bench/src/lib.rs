@@ -17,6 +17,7 @@ pub mod propagate;
 pub mod proxy;
 pub mod release;
 pub mod runtime;
+pub mod scale;
 mod services;
 mod site;
 pub mod soak;
