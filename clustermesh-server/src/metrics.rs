@@ -120,6 +120,8 @@ metrics! {
         watches: Gauge,
         /// Open agents' streams
         agent_streams: Gauge,
+        /// Agents that were told to ask for their listing again, because their turn had not come
+        listings_deferred: Counter,
         /// Events sent to watchers and agents
         events_sent: Counter,
     }

@@ -6,6 +6,7 @@ pub mod elsewhere;
 mod fixture;
 pub mod ledgers;
 pub mod listing;
+mod listing_queue;
 pub mod message;
 pub mod node_view;
 pub mod places;

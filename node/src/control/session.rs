@@ -40,6 +40,8 @@ use claims::Claims;
 const REPORT_EVERY: Duration = Duration::from_millis(50);
 /// Interval of the features' statistics.
 const STATISTICS_EVERY: Duration = Duration::from_secs(10);
+/// Shortest time between two reports where thousands of nodes may send one after each change.
+const LARGE_MESH_REPORT_EVERY: Duration = Duration::from_millis(250);
 /// The same for each cluster that a report names. It names all of them, and in a large mesh one changes all the time.
 const REPORT_EVERY_PER_CLUSTER: Duration = Duration::from_millis(2);
 /// Time limit for the server's Welcome.
@@ -376,7 +378,8 @@ async fn talk(
                 applied_waits = false;
                 let applied = applied.borrow_and_update().clone();
                 let report = report(sessions, &claims, applied);
-                next_report = Instant::now() + report_pause(report.sources.len());
+                let is_large = node.reconciler.read(|now| now.is_large_mesh()) == Some(true);
+                next_report = Instant::now() + report_pause(report.sources.len(), is_large);
                 sender.send(Request::ReportApplied(report)).await?;
             }
         }
@@ -384,9 +387,14 @@ async fn talk(
 }
 
 /// Returns the shortest pause after a report that names so many clusters.
-fn report_pause(clusters: usize) -> Duration {
+fn report_pause(clusters: usize, is_large_mesh: bool) -> Duration {
     let clusters = u32::try_from(clusters).unwrap_or(u32::MAX);
-    REPORT_EVERY.max(REPORT_EVERY_PER_CLUSTER.saturating_mul(clusters))
+    let least = if is_large_mesh {
+        LARGE_MESH_REPORT_EVERY
+    } else {
+        REPORT_EVERY
+    };
+    least.max(REPORT_EVERY_PER_CLUSTER.saturating_mul(clusters))
 }
 
 fn report(sessions: &Sessions, claims: &Claims, applied: Applied) -> ReportApplied {
@@ -512,7 +520,8 @@ mod tests {
 
     #[test]
     fn reports_that_name_many_clusters_are_rarer() {
-        assert_eq!(report_pause(2), REPORT_EVERY);
-        assert_eq!(report_pause(250), Duration::from_millis(500));
+        assert_eq!(report_pause(2, false), REPORT_EVERY);
+        assert_eq!(report_pause(2, true), LARGE_MESH_REPORT_EVERY);
+        assert_eq!(report_pause(250, true), Duration::from_millis(500));
     }
 }

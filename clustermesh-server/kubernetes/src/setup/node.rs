@@ -1,6 +1,7 @@
 //! The agent's pod: the node's certificate and settings, and the CNI plugin on the node.
 
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -280,6 +281,7 @@ fn replace_labels(args: &NodeArgs, node: &Node) -> Result<()> {
 /// Changes nothing without need, and leaves the agent its last addresses where there are no others.
 fn replace_endpoints(path: &Path, endpoints: Vec<String>) -> Result<()> {
     let mut table = settings(path)?;
+    let node = table.get("node").and_then(Value::as_str).map(str::to_owned);
     let found: BTreeSet<String> = endpoints.into_iter().collect();
     let server = section(&mut table, "server")?;
     let known = server.get("endpoints").and_then(Value::as_array);
@@ -289,9 +291,28 @@ fn replace_endpoints(path: &Path, endpoints: Vec<String>) -> Result<()> {
         return Ok(());
     }
     info!(?found, ?known, "the servers' addresses have changed");
+    let mut found = Vec::from_iter(found);
+    if let Some(node) = node {
+        found = spread(found, &node);
+    }
     let found = found.into_iter().map(Value::String).collect();
     server.insert("endpoints".to_owned(), Value::Array(found));
     replace(path, table.to_string().as_bytes(), 0o600)
+}
+
+/// An agent begins with its first endpoint, so each node's list starts at a replica of its own. The first address family stays.
+fn spread(mut endpoints: Vec<String>, node: &str) -> Vec<String> {
+    let family = endpoints.first().map(|url| url.contains('['));
+    let starts = endpoints
+        .iter()
+        .enumerate()
+        .filter(|(_, url)| Some(url.contains('[')) == family);
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    let first = starts
+        .max_by_key(|(_, url)| hasher.hash_one((node, url)))
+        .map_or(0, |(place, _)| place);
+    endpoints.rotate_left(first);
+    endpoints
 }
 
 fn tls(args: &NodeArgs) -> PathBuf {
@@ -348,7 +369,7 @@ pub(super) fn configuration(
     let hubble = section(&mut table, "hubble")?;
     hubble.entry("enabled").or_insert(Value::Boolean(true));
     let server = section(&mut table, "server")?;
-    server.insert("endpoints".to_owned(), list(endpoints));
+    server.insert("endpoints".to_owned(), list(spread(endpoints, &args.node)));
     super::set_tls(server, &tls(args), "node")?;
     // Nodes reach the server without encryption, so that they can learn each other's keys. So do its replicas: nobody learns a key
     // before most of them have found each other.
@@ -471,6 +492,21 @@ mod tests {
                 enrolment_port: 12381,
                 token: dir.join("token"),
             },
+        }
+    }
+
+    #[test]
+    fn agents_begin_with_different_replicas() {
+        let all = Vec::from_iter((1..=3).flat_map(|host| {
+            [
+                format!("https://192.0.2.{host}:1"),
+                format!("https://[fd00::{host}]:1"),
+            ]
+        }));
+        for url in all.iter().step_by(2) {
+            let first =
+                (0..900).filter(|number| spread(all.clone(), &format!("node-{number}"))[0] == *url);
+            assert!(first.count() > 240, "{url}");
         }
     }
 

@@ -26,6 +26,7 @@ use crate::config::Config;
 use crate::etcd::status::kv_status;
 use crate::mesh::agents::ledgers::Ledgers;
 use crate::mesh::agents::listing::{ListingPlace, can_resume, is_rolled_back, visible_ranges};
+use crate::mesh::agents::listing_queue::{ListingQueue, Turn};
 use crate::mesh::agents::message::{AgentCodec, AgentMessage, Changes};
 use crate::mesh::agents::node_view::{NodeView, Told};
 use crate::mesh::agents::places::Places;
@@ -65,6 +66,7 @@ pub struct AgentStreamService {
     drain: Drain,
     permits: Permits,
     places: Arc<Places>,
+    listings: ListingQueue,
     ledgers: Arc<Ledgers>,
 }
 
@@ -89,6 +91,7 @@ impl AgentStreamService {
             drain,
             permits: Permits::new(MAX_SESSIONS, MAX_STREAMS_OF_ONE_NODE),
             places: Arc::default(),
+            listings: ListingQueue::default(),
             ledgers,
         }
     }
@@ -154,6 +157,15 @@ impl AgentStreamService {
         let asker = asker.for_user_now();
         asker.permit_records(Access::Read)?;
         self.ledgers.take(&caller, &mut request).await?;
+        let turn = match self.store.read(|state| can_resume(state, &request)) {
+            true => None,
+            false => Some(
+                self.listings
+                    .wait()
+                    .await
+                    .inspect_err(|_| _ = self.metrics.listings_deferred.inc())?,
+            ),
+        };
         let (listing, node, keys, sent_revision) = self.store.read(|state| {
             let keys = KeyAccess::new(&caller, state);
             let resumes = can_resume(state, &request)
@@ -214,7 +226,7 @@ impl AgentStreamService {
                 changed.await.is_ok()
             };
             let ended = tokio::select! {
-                ended = outgoing.run(&store, start, listing) => ended,
+                ended = outgoing.run(&store, start, listing, turn) => ended,
                 refusal = asker.refused(|asker| asker.permit_records(Access::Read)) => Err(refusal),
                 () = messages.closed() => Ok(()),
                 true = other_peers => Err(Status::aborted("the cluster's peers have changed")),
@@ -251,6 +263,7 @@ impl Outgoing {
         store: &Store,
         start: StreamStart,
         listing: Option<ListingPlace>,
+        turn: Option<Turn>,
     ) -> Result<(), Status> {
         self.send(Message::Start(start)).await?;
         if let Some(mut place) = listing {
@@ -264,6 +277,7 @@ impl Outgoing {
                 self.send(Message::Listing(part)).await?;
             }
         }
+        drop(turn);
         let mut watcher = store.watch(WatchSpec {
             ranges: Vec::from_iter(visible_ranges().into_iter().chain(self.keys.range())),
             start_revision: self.sent_revision + 1,
