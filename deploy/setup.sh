@@ -116,7 +116,7 @@ python_client() {
 for_test() {
     for_demo
     packages tshark iptables containernetworking-plugins bpftool wireguard-tools protobuf-compiler libprotobuf-dev python3-venv systemd dbus strace
-    packages runc crun busybox-static
+    packages runc crun busybox-static socat
     for_resolved
     for_haproxy
     for_monitoring

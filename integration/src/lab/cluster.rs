@@ -41,6 +41,7 @@ pub struct Cluster {
     nodes: Vec<Node>,
     same_pod_range: bool,
     server_sections: &'static str,
+    server_edit: fn(String) -> String,
     /// The end of the keys of ranges that the cluster does not have.
     left_out_ranges: Option<&'static str>,
 }
@@ -88,6 +89,7 @@ impl Cluster {
             nodes: Vec::new(),
             same_pod_range: lab.config().same_pod_range,
             server_sections: "",
+            server_edit: std::convert::identity,
             left_out_ranges: None,
         };
         for number in 1..=lab.config().replicas {
@@ -393,7 +395,12 @@ key = "{pki}/{name}/remote.key"
                 endpoints = peer.endpoints,
             )?;
         }
-        Ok(config + self.server_sections)
+        Ok((self.server_edit)(config + self.server_sections))
+    }
+
+    /// Changes the configuration with which the replicas start for the first time.
+    pub const fn set_server_edit(&mut self, edit: fn(String) -> String) {
+        self.server_edit = edit;
     }
 
     /// Adds sections to the configuration with which the replicas start for the first time.

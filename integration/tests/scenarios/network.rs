@@ -30,4 +30,5 @@ mod service_routes;
 mod sidecars;
 mod stale_addresses;
 mod underlay;
+mod vpn;
 mod world;

@@ -1,5 +1,9 @@
-//! Two clusters with the same pod range reach each other's global services.
+//! Clusters with the same pod range reach each other's global services.
 
+use std::path::Path;
+
+use clustermesh_api::stand_in::tunnel_address;
+use clustermesh_integration::lab::host::{ip_batch, run};
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::{all_backends_answer, pods};
 use clustermesh_integration::scenario::{NAMESPACE, until};
@@ -58,4 +62,86 @@ async fn clusters_with_the_same_pod_range_reach_each_others_services() {
 #[tokio::test(flavor = "multi_thread")]
 async fn clusters_with_the_same_pod_range_reach_each_others_services_encrypted() {
     services_work_across_clusters("mode = \"all\"\nstrict = true").await;
+}
+
+fn from_one_template(mut config: String) -> String {
+    for id in 1..=3 {
+        config = config.replace(&format!("\nid = {id}\n"), "\nid = 113\n");
+    }
+    config
+        .replace("10.50.0.0/16", "10.48.0.0/12")
+        .replace("allow_overlap", "relay = true\nallow_overlap")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_clusters_from_one_template_connect_and_policies_tell_them_apart() {
+    let config = LabConfig {
+        clusters: ["a", "b", "c"].map(str::to_owned).into(),
+        encryption: "mode = \"inter-cluster\"\nstrict = true",
+        same_pod_range: true,
+        ..LabConfig::one_cluster(1).unwrap()
+    };
+    let mut lab = Lab::build(config).await.unwrap();
+    for place in 0..3 {
+        lab.cluster_mut(place).set_server_edit(from_one_template);
+    }
+    lab.start().await.unwrap();
+    let (pods, servers) = pods(&lab).await.unwrap();
+    all_backends_answer(&lab, &pods).await.unwrap();
+    let (a, remote) = (lab.cluster(0), lab.cluster(1).node(0));
+    let (private, _) = remote.underlay_addresses();
+    let hidden = tunnel_address("b", private.parse().unwrap()).to_string();
+    until(
+        "a pod and a host reach the node at its tunnel address",
+        || async {
+            run(a
+                .node(0)
+                .command(Path::new("ping"))
+                .args(["-c1", "-W1", &hidden]))
+            .await?;
+            pods[0].ping(&hidden).await.map(Some)
+        },
+    )
+    .await
+    .unwrap();
+
+    // All three pods have the same identity on the wire.
+    let only_b = format!(
+        "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{namespace: {NAMESPACE}, name: only-b}}, spec: \
+         {{podSelector: {{}}, ingress: [{{from: [{{podSelector: {{matchLabels: {{io.cilium.k8s.policy.cluster: b}}}}}}]}}]}}}}"
+    );
+    a.apply(&only_b).await.unwrap();
+    let target = pods[0].address(true).unwrap();
+    until("the policy drops c's pod", || async {
+        let is_silent = pods[2].ping_within(target, 1).await.is_err();
+        Ok((is_silent && a.node(0).drops("policy-denied").await? > 0).then_some(()))
+    })
+    .await
+    .unwrap();
+    until("it admits b's", || async {
+        pods[1].ping(target).await.map(Some)
+    })
+    .await
+    .unwrap();
+
+    // A host beside a has the address of b's node, which itself no longer answers there.
+    let mute = format!(
+        "table ip mute {{ chain in {{ type filter hook input priority 0; ip daddr {private} icmp type echo-request drop; }}; }}"
+    );
+    run(remote.command(Path::new("nft")).arg(mute))
+        .await
+        .unwrap();
+    ip_batch(
+        Some(a.router_netns()),
+        &format!("addr add {private}/32 dev br0\n"),
+    )
+    .await
+    .unwrap();
+    until("that host answers", || async {
+        pods[0].ping(&private).await.map(Some)
+    })
+    .await
+    .unwrap();
+    drop(servers);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
 }
