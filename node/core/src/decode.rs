@@ -159,7 +159,15 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
             .collect()
     };
     let mut underlay = of_type(&AddressType::InternalIP);
-    underlay.extend(of_type(&AddressType::ExternalIP));
+    let mapping = node
+        .extension
+        .as_ref()
+        .filter(|own| own.stand_in)
+        .and_then(|own| own.mapping.clone());
+    // Pods go on reaching the public address of a node in another network by the host's routes.
+    if !mapping.as_ref().is_some_and(|how| how.tunnel_addresses) {
+        underlay.extend(of_type(&AddressType::ExternalIP));
+    }
     for ipv4 in [true, false] {
         // The family has only addresses of other types.
         if let Some(ip) = node.tunnel_endpoint(ipv4)
@@ -206,6 +214,7 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
         device_address: node.extension.as_ref().and_then(|own| own.device_address),
         egress: node.extension.as_ref().and_then(|own| own.egress.clone()),
         has_stand_ins: node.extension.as_ref().is_some_and(|own| own.stand_in),
+        mapping,
         is_chained: node.extension.as_ref().is_some_and(|own| own.chained),
         zone: node.zone().map_or_else(Zone::default, Zone::named),
         machine_key: node.machine().map(|own| own.key_sha256.as_str().into()),

@@ -35,4 +35,4 @@ pub use model::{
     ABSENCE_GRACE_MS, EMPTY_NODE, IPCACHE_WANTED_MAX, KeylessNode, Model, Observation, PathTarget,
     PeerState, Protection, ProvableNode, Snapshot, WireguardPeer, WireguardState,
 };
-pub use settings::{EncryptionMode, EncryptionSettings, Settings, UnderlayPath};
+pub use settings::{EncryptionMode, EncryptionSettings, Settings, UnderlayPath, VpnDevice};

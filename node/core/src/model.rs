@@ -17,6 +17,7 @@ mod enforcement;
 mod exclusions;
 mod gate;
 mod liveness;
+mod mapped;
 mod members;
 mod mesh_prefixes;
 mod nodes;
@@ -34,6 +35,7 @@ mod services;
 mod sources;
 mod srv6;
 mod tracing;
+mod vpn;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;

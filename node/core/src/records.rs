@@ -88,8 +88,10 @@ pub struct NodeRecord {
     pub device_address: Option<IpAddr>,
     /// Its part as an egress gateway, by its own record.
     pub egress: Option<Box<NodeEgress>>,
-    /// Its cluster has the same pod range: its pods are known by mapped addresses.
+    /// Packets to and from it are translated, so they take the tunnel.
     pub has_stand_ins: bool,
+    /// How they are translated; `None`: to the fixed ranges of earlier releases.
+    pub mapping: Option<Box<clustermesh_api::stand_in::NodeMapping>>,
     /// Another CNI plugin attaches its pods.
     pub is_chained: bool,
     /// Its zone.
@@ -98,6 +100,30 @@ pub struct NodeRecord {
     pub labels: Arc<[(Box<str>, Box<str>)]>,
     /// For a machine that has joined by itself: SHA-256 of its certificate's public key, in hex.
     pub machine_key: Option<Box<str>>,
+}
+
+/// Whether it is a single address of 240.0.0.0/4.
+#[must_use]
+pub fn is_tunnel_address(cidr: IpNetwork) -> bool {
+    matches!(cidr, IpNetwork::V4(v4) if v4.prefix() == 32 && v4.ip().octets()[0] >= 240)
+}
+
+impl NodeRecord {
+    /// The prefixes that the host routes to it. Backends in the node's own network have its tunnel address.
+    pub(crate) fn routed(&self) -> impl Iterator<Item = IpNetwork> + '_ {
+        let own = self.underlay.iter().map(|ip| IpNetwork::from(*ip));
+        // A peer can write the mark itself, which must not draw the route to a real host.
+        let own = own.filter(move |cidr| self.has_tunnel_address() && is_tunnel_address(*cidr));
+        self.pod_cidrs.iter().copied().chain(own)
+    }
+
+    /// Whether its IPv4 address in `underlay` is valid only inside WireGuard. `device_address` is its real one.
+    #[must_use]
+    pub fn has_tunnel_address(&self) -> bool {
+        self.mapping
+            .as_ref()
+            .is_some_and(|how| how.tunnel_addresses)
+    }
 }
 
 /// A zone, by a number made of its name: names would cost memory for each backend. The default is that none is known.

@@ -18,6 +18,15 @@ pub struct UnderlayPath {
     pub encrypted_mtu_bytes: u16,
 }
 
+/// Another program's VPN device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VpnDevice {
+    /// Its index.
+    pub ifindex: u32,
+    /// Its MTU, bytes.
+    pub mtu_bytes: u16,
+}
+
 /// Settings of the node that the model needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {

@@ -6,16 +6,20 @@ mod devices;
 mod reduced;
 mod repair;
 mod underlay;
+mod vpn;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clustermesh_api::IdentitySplit as ApiSplit;
+use clustermesh_api::stand_in::tunnel_address;
 use clustermesh_ebpf::Datapath;
 use clustermesh_ebpf::abi::{IdentitySplit, LAYOUT_VERSION};
 use clustermesh_node_core::decode::Decoder;
+use clustermesh_node_core::records::is_tunnel_address;
 use clustermesh_node_core::{
     ABSENCE_GRACE_MS, IPCACHE_WANTED_MAX, Model, Observation, Settings, Snapshot,
 };
@@ -66,6 +70,7 @@ pub(super) struct MainLoop {
     underlay_next: Option<(Underlay, Instant)>,
     /// True if a change of the underlay has failed halfway. The kernel may then have parts of either one.
     is_underlay_mixed: bool,
+    vpn: vpn::Vpn,
     /// Devices by which packets can leave, besides those of the underlay.
     ways_out: Vec<u32>,
     /// Devices that have an address. Only an egress gateway asks.
@@ -127,6 +132,7 @@ impl MainLoop {
             underlay,
             underlay_next: None,
             is_underlay_mixed: false,
+            vpn: vpn::Vpn::default(),
             ways_out: Vec::new(),
             addressed: BTreeSet::new(),
             has_gateway_programs: false,
@@ -318,6 +324,7 @@ impl MainLoop {
                 work_off_queue(queue, endpoints, drain.clone()),
             );
             let bits = split.local_bits();
+            self.find_vpn_routes().await?;
             self.reroute_unlisted_nodes()?;
             let model = self.model(&facts, bits)?;
             let over_entries = self.layout_changed || !model.actual().is_empty();
@@ -390,6 +397,7 @@ impl MainLoop {
         if !self.node.config.kube_proxy_replacement {
             model.set_service_ranges(&facts.service_cidrs);
         }
+        model.set_vpn_routes(self.vpn.routes.clone());
         model.set_wireguard(self.handles.encryption.wireguard_state());
         Ok(model)
     }
@@ -417,6 +425,13 @@ impl MainLoop {
         let bits = split_of(facts).local_bits();
         let mut settings = node_config(facts, &self.underlay, self.pair, bits, &self.node.config);
         self.handles.encryption.add_settings(&mut settings);
+        if let Some(IpAddr::V4(own)) = self.underlay.of_family(true) {
+            let address = tunnel_address(&self.node.config.cluster, own);
+            self.node
+                .maps
+                .tunnel_address
+                .upsert(&[(0, address.to_bits().to_be())])?;
+        }
         Ok(self.node.settings.set_node(settings)?)
     }
 
@@ -491,7 +506,10 @@ impl MainLoop {
             None => self.remote_cidrs.complete &= self.is_reduced(),
         }
         let mut remote = self.remote_cidrs.clone();
-        if !self.is_reduced() {
+        if self.is_reduced() {
+            // A route to a tunnel address would lead the tunnel into itself.
+            remote.cidrs.retain(|(cidr, _)| !is_tunnel_address(*cidr));
+        } else {
             let has_v6 = facts.pod_cidr_v6.is_some();
             remote.translated = nat64::routes(&self.node, &self.underlay, has_v6);
         }

@@ -146,8 +146,8 @@ impl Model {
         let cidrs = BTreeSet::from_iter(
             nodes
                 .flatten()
-                .flat_map(|of| &of.record.pod_cidrs)
-                .filter(|cidr| routable(cidr)),
+                .flat_map(|of| of.record.routed())
+                .filter(routable),
         );
         let mtu_bytes = |cidr: &IpNetwork| {
             let sizes = self
@@ -157,7 +157,8 @@ impl Model {
                 .filter_map(|index| {
                     let (cluster, name) = self.node_at(index)?;
                     let node = self.remote_node(cluster, name)?;
-                    let is_routed = self.is_routed(node) && node.record.pod_cidrs.contains(cidr);
+                    let is_routed =
+                        self.is_routed(node) && node.record.routed().any(|of| of == *cidr);
                     is_routed.then_some(self.wanted.nodes.get(&index)?.path_mtu_bytes)
                 });
             sizes.min()
@@ -165,7 +166,7 @@ impl Model {
         Some(
             cidrs
                 .into_iter()
-                .map(|cidr| (*cidr, mtu_bytes(cidr)))
+                .map(|cidr| (cidr, mtu_bytes(&cidr)))
                 .collect(),
         )
     }

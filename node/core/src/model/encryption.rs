@@ -237,7 +237,9 @@ impl Model {
                 protection: self.protection(node.source, node.name, record),
                 kernel_ifindex: encrypted.map(|value| value.egress_ifindex),
                 keys: record.keys.clone(),
-                endpoint: self.path_to(record).map(|(endpoint, _)| endpoint),
+                endpoint: self
+                    .path_to(record)
+                    .map(|(endpoint, _)| self.device_of(node.source, record).unwrap_or(endpoint)),
             }
         });
         nodes.collect()
@@ -268,7 +270,9 @@ impl Model {
         let has_nat = record.is_behind_nat || self.nodes.is_behind_nat;
         let have_devices = !self.wireguard.own_keys.is_empty() && !record.keys.is_empty();
         let (settings, cluster) = (&self.settings.encryption, self.sources.name(source));
-        (has_nat && have_devices) || settings.covers(cluster, source == OWN)
+        (has_nat && have_devices)
+            || record.has_tunnel_address()
+            || settings.covers(cluster, source == OWN)
     }
 
     /// This node is behind a NAT now, behind another one, or no longer: that concerns the ways to all others.
@@ -286,6 +290,10 @@ impl Model {
     /// NAT, and many NATs let answers in. An address that belongs to a node is no NAT's: that node only passes on
     /// connections to the server.
     fn device_of(&self, source: SourceId, record: &NodeRecord) -> Option<IpAddr> {
+        if record.has_tunnel_address() && !record.is_behind_nat {
+            let is_over_ipv4 = self.path_to(record)?.0.is_ipv4();
+            return record.device_address.filter(|_| is_over_ipv4);
+        }
         if !record.is_behind_nat || !self.nodes.is_behind_nat {
             return None;
         }
@@ -324,7 +332,9 @@ impl Model {
                 ifindex: state.ifindex,
             },
             // It has a key that our devices do not know yet, or no longer, or that others claim too: it encrypts.
-            None if settings.strict || !record.keys.is_empty() => Protection::Withheld,
+            None if settings.strict || record.has_tunnel_address() || !record.keys.is_empty() => {
+                Protection::Withheld
+            }
             None => Protection::Clear,
         }
     }

@@ -2,7 +2,7 @@
 
 mod underlay;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ use super::sources::{OWN, SourceId};
 use crate::kernel::tables;
 use crate::records::{ClusterConfig, ClusterName, NodeRecord, Zone};
 use crate::refused::{Item, Reason};
+use crate::settings::VpnDevice;
 use crate::shared::{Shared, SharedMap};
 pub use underlay::NODE_ADDRESSES_WANTED_MAX;
 use underlay::{AddressClaim, AddressRank};
@@ -54,6 +55,9 @@ pub(super) struct Nodes {
     pub(super) nat_address: Option<IpAddr>,
     /// This node's own record names addresses of one family only: IPv4 or not.
     pub(super) only_ipv4: Option<bool>,
+    /// This node's IPv4 pod CIDR, by its own record.
+    pub(super) own_pod_cidr: Option<IpNetwork>,
+    pub(super) vpn_routes: Arc<BTreeMap<IpAddr, VpnDevice>>,
     /// This node's zone, by its own record.
     pub(super) own_zone: Zone,
     /// Another CNI plugin attaches this node's pods.
@@ -86,6 +90,8 @@ impl Nodes {
         *self = Self {
             is_chained: self.is_chained,
             srv6_block: self.srv6_block,
+            own_pod_cidr: self.own_pod_cidr,
+            vpn_routes: Arc::clone(&self.vpn_routes),
             ..Self::default()
         };
     }
@@ -156,8 +162,8 @@ impl Model {
         for node in self.remote_nodes().filter(|node| self.is_routed(*node)) {
             let value = self.wanted.nodes.get(&node.index);
             let mtu_bytes = value.map_or(0, |value| value.path_mtu_bytes);
-            let ranges = node.record.pod_cidrs.iter().filter(|cidr| routable(cidr));
-            cidrs.extend(ranges.map(|cidr| (*cidr, mtu_bytes)));
+            let ranges = node.record.routed().filter(routable);
+            cidrs.extend(ranges.map(|cidr| (cidr, mtu_bytes)));
             if self.nodes.routed_by_pod.contains(&node.index) {
                 cidrs.extend(self.single_pods(node).map(|ip| (ip.into(), mtu_bytes)));
             }
@@ -267,6 +273,7 @@ impl Model {
                 own.and_then(|of| of.nat_address),
             );
             self.follow_own_record(own);
+            self.follow_own_pod_cidr(own);
             self.set_own_zone(own.map(|of| of.zone).unwrap_or_default());
         }
         let Some(record) = node else {

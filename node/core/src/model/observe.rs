@@ -1,6 +1,6 @@
 //! The model's boundary: observations go in, and snapshots come out.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Deref;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::policy::PolicyRecords;
 use crate::progress::Position;
 use crate::records::ClusterName;
 use crate::refused::Refusal;
-use crate::settings::UnderlayPath;
+use crate::settings::{UnderlayPath, VpnDevice};
 
 /// The model at one moment. It never changes, and shares its memory with the model as far as that has not changed either.
 #[derive(Clone)]
@@ -54,6 +54,8 @@ pub enum Observation {
 
     /// This node's addresses, and its IPv4 and IPv6 paths to other nodes.
     Underlay(Vec<IpAddr>, [Option<UnderlayPath>; 2]),
+    /// The addresses of peers' nodes that the host routes through a VPN device.
+    VpnRoutes(BTreeMap<IpAddr, VpnDevice>),
 
     /// The cluster's own ranges of VIPs.
     ServiceRanges(Vec<IpNetwork>),
@@ -149,6 +151,7 @@ impl Model {
                 }
             }
             Observation::Underlay(addresses, [v4, v6]) => self.change_underlay(addresses, v4, v6),
+            Observation::VpnRoutes(routes) => self.set_vpn_routes(routes),
 
             Observation::ServiceRanges(ranges) => self.set_service_ranges(&ranges),
             Observation::Wireguard(state) => self.set_wireguard(state),

@@ -5,8 +5,7 @@ use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{
     NODE_CLEAR_REFUSED, NODE_DIRECT, NODE_ENCRYPTED, NODE_GATEWAY, NODE_INDEX_LOCAL, NODE_LOCATOR,
-    NODE_MACHINE, NODE_NARROW, NODE_NATIVE, NODE_PRESENT, NODE_SRV6, NODE_STAND_IN, NODE_WITHHELD,
-    NodeValue,
+    NODE_MACHINE, NODE_NARROW, NODE_NATIVE, NODE_PRESENT, NODE_SRV6, NODE_WITHHELD, NodeValue,
 };
 
 use super::Model;
@@ -240,10 +239,9 @@ impl Model {
         let cluster_id = self.sources.cluster_id(source)?;
         let by_srv6 = self.srv6_path(source, name, record);
         let (endpoint, path) = by_srv6.or(self.path_to(record))?;
-        let mut flags = NODE_PRESENT;
-        if record.has_stand_ins {
-            flags |= NODE_STAND_IN;
-        } else if self.settings.direct_routing && record.srv6_block.is_none() {
+        let (mut flags, mapped_pods) = self.mapping_to(record);
+        flags |= NODE_PRESENT;
+        if !record.has_stand_ins && self.settings.direct_routing && record.srv6_block.is_none() {
             flags |= NODE_DIRECT;
         }
         if record.machine_key.is_some() {
@@ -285,7 +283,7 @@ impl Model {
             path_mtu_bytes,
             egress_ifindex,
             tunnel_port_be: record.tunnel_port.to_be_bytes(),
-            srv6_node: srv6_node.unwrap_or(0),
+            srv6_node: srv6_node.unwrap_or(mapped_pods),
             #[cfg(feature = "layout-next")]
             next_layout: 0,
         })
@@ -310,6 +308,12 @@ impl Model {
             let tunnel_bytes = tunnel_bytes(endpoint);
             path.mtu_bytes = path.mtu_bytes.saturating_sub(tunnel_bytes);
             path.encrypted_mtu_bytes = path.encrypted_mtu_bytes.saturating_sub(tunnel_bytes);
+        }
+        if let Some(device) = self.nodes.vpn_routes.get(&endpoint) {
+            path.egress_ifindex = device.ifindex;
+            path.mtu_bytes = path
+                .mtu_bytes
+                .min(device.mtu_bytes.saturating_sub(tunnel_bytes(endpoint)));
         }
         Some((endpoint, path))
     }

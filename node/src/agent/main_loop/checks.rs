@@ -27,7 +27,9 @@ impl MainLoop {
         self.check_underlay().await;
         let mut unrepaired = self.put_back().await;
         let programs = self.check_programs().await;
+        let vpn = self.check_vpn().await;
         for (outcome, what) in [
+            (vpn, "follow the routes through VPN devices"),
             (devices, "restore the agent's devices"),
             (programs, "reattach the eBPF programs"),
         ] {

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use clustermesh_ebpf::abi::{NODE_ENCRYPTED, NODE_PRESENT, is_v4_mapped};
 use clustermesh_node_core::Observation;
+use clustermesh_node_core::kernel::tables::ip;
 use tracing::{error, info};
 
 use super::MainLoop;
@@ -105,7 +106,7 @@ impl MainLoop {
     }
 
     /// Writes the present devices into the node map, which names one for each node.
-    fn reroute_nodes(&self) -> anyhow::Result<()> {
+    pub(super) fn reroute_nodes(&self) -> anyhow::Result<()> {
         let (underlay, reconciler) = (&self.underlay, &self.node.reconciler);
         reconciler.observe(Observation::Underlay(
             underlay.addresses.clone(),
@@ -131,8 +132,9 @@ impl MainLoop {
             // Encrypted nodes are reached by a WireGuard device.
             let is_on_underlay = node.flags & (NODE_PRESENT | NODE_ENCRYPTED) == NODE_PRESENT;
             path.filter(|_| is_on_underlay).is_some_and(|path| {
-                let held = std::mem::replace(&mut node.egress_ifindex, path.egress_ifindex);
-                held != path.egress_ifindex
+                let vpn = self.vpn.routes.get(&ip(&node.endpoint));
+                let device = vpn.map_or(path.egress_ifindex, |of| of.ifindex);
+                std::mem::replace(&mut node.egress_ifindex, device) != device
             })
         });
         self.node.maps.nodes.upsert(&nodes)?;

@@ -1,7 +1,10 @@
 //! Packet sizes that probes find for paths.
 
-use clustermesh_api::stand_in::StandIns;
-use clustermesh_ebpf_abi::{NODE_NARROW, NODE_PRESENT, NODE_STAND_IN, stand_in_half};
+use clustermesh_api::stand_in::{NodeMapping, StandIns};
+use clustermesh_ebpf_abi::{
+    NODE_NARROW, NODE_PRESENT, NODE_RENUMBERED, NODE_STAND_IN, NODE_TUNNEL_ADDRESS, NODE_WITHHELD,
+    stand_in_half,
+};
 
 use super::*;
 
@@ -241,5 +244,45 @@ fn kernel_programs_and_servers_use_the_same_stand_ins() {
         let half = stand_in_half(id).to_be_bytes();
         let expected = [half[2], half[3], 5, 7];
         assert_eq!(all.address(parse("10.1.5.7")), IpAddr::from(expected));
+    }
+}
+
+#[test]
+fn a_twin_gets_the_mapped_pod_cidr_in_either_order_and_no_plaintext() {
+    let mapping = NodeMapping {
+        reader: StandIns(
+            [(
+                "10.0.0.0/12".parse().unwrap(),
+                "244.16.0.0/12".parse().unwrap(),
+            )]
+            .into(),
+        ),
+        tunnel_addresses: true,
+        renumbered: true,
+    };
+    for place in [1, 2] {
+        let twin = Change::Node {
+            cluster: cluster("west"),
+            name: "w1".into(),
+            node: Some(Box::new(NodeRecord {
+                underlay: vec![parse("249.0.0.1")],
+                device_address: Some(parse("192.0.2.21")),
+                has_stand_ins: true,
+                mapping: Some(Box::new(mapping.clone())),
+                ..NodeRecord::default()
+            })),
+        };
+        let mut changes = world();
+        changes.pop();
+        changes.insert(place, twin);
+        let mut model = list(Model::new(settings(), Tables::default()), changes);
+        settle(&mut model);
+        let node = model.actual().nodes.values().next().unwrap();
+        assert_eq!(
+            node.flags,
+            NODE_PRESENT | NODE_STAND_IN | NODE_TUNNEL_ADDRESS | NODE_RENUMBERED | NODE_WITHHELD
+        );
+        assert_eq!(node.srv6_node.to_be_bytes(), [244, 17, 0, 0]);
+        assert_eq!(model.remote_pod_cidrs()[0].0.ip(), parse("249.0.0.1"));
     }
 }
