@@ -1,7 +1,7 @@
 cluster:
   # Name of the cluster, unique in the mesh
   name: main
-  # Cluster ID, unique in the mesh: 1 to 255
+  # Cluster ID: 1 to 255. Peers with the same one lose native routing between them.
   id: 1
   # To rename a cluster: its earlier name and ID, such as `west-2`. The server then begins with an empty store.
   replaces: ""
