@@ -20,6 +20,7 @@ mod operators;
 mod output {
     pub(crate) const fn note(_: &str) {}
 }
+mod packets;
 mod passwords;
 mod paths;
 mod peers;
@@ -46,7 +47,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 31] = [
+pub const TARGETS: [Target; 33] = [
     Target {
         name: "etcd_request",
         run: requests::grpc,
@@ -66,6 +67,11 @@ pub const TARGETS: [Target; 31] = [
         name: "kafka_stream",
         run: kafka::stream,
         seeds: kafka::seeds,
+    },
+    Target {
+        name: "queued_packet",
+        run: packets::headers,
+        seeds: packets::seeds,
     },
     Target {
         name: "client_hello",

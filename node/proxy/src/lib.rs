@@ -19,6 +19,7 @@ mod service;
 pub mod telemetry;
 pub mod workers;
 
+pub use clustermesh_netlink::Headers as QueuedHeaders;
 pub use mtls::read_svid;
 pub use policy::server_name::read_name as read_server_name;
 
