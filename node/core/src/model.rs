@@ -83,6 +83,9 @@ pub use paths::{EMPTY_NODE, PathTarget};
 pub use services::{BACKENDS_WANTED_MAX, FRONTENDS_WANTED_MAX, Resets, SeenBackend};
 use sources::Sources;
 
+/// Values by cluster and node.
+type ByNode<T> = HashMap<Box<str>, HashMap<Box<str>, T>>;
+
 /// Wanted and actual state of the record-driven maps.
 ///
 /// Every round clones it for a [`Snapshot`], so a field that can be large must be [`Shared`] or a [`SharedMap`].
@@ -127,7 +130,7 @@ pub struct Model {
     cloud: cloud::Cloud,
     pod_cidrs_changed: bool,
     /// Largest packets that probes have found for paths, bytes, by cluster and node.
-    measured: Shared<HashMap<Box<str>, HashMap<Box<str>, u16>>>,
+    measured: Shared<ByNode<u16>>,
     /// Sizes that an earlier run has left in the kernel are taken for true.
     keeps_measured: bool,
     /// Nodes that are dead by probes. [`Nodes`] has the indexes of those that have one.

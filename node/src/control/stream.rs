@@ -206,7 +206,7 @@ impl Follower {
                     self.heartbeat.beat();
                     continue;
                 }
-                Ok(()) = trusted.changed() => None,
+                Ok(()) = trusted.changed(), if self.store_id != 0 => None,
                 // A new pod may have policies that need more records.
                 Ok(()) = policies.changed() => continue,
             };

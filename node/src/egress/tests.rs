@@ -177,6 +177,7 @@ async fn this_node_is_a_gateway_once_its_host_translates() {
 async fn a_gateway_that_is_cut_off_has_no_address_that_others_may_take() {
     let fixture = Fixture::new("");
     let address: IpAddr = "198.51.100.7".parse().unwrap();
+    assert!(fixture.round() && !fixture.egress.needs_lease());
     apply_shared(&fixture, address);
     let egress = &fixture.egress;
     let given = || -> Vec<IpAddr> {
@@ -185,7 +186,6 @@ async fn a_gateway_that_is_cut_off_has_no_address_that_others_may_take() {
         assert!(duty.is_gateway);
         duty.addresses.into_keys().flatten().collect()
     };
-    assert!(!egress.needs_lease());
     assert_eq!(given(), [address]);
     assert!(egress.needs_lease());
     assert!(egress.set_fenced(true) && !egress.set_fenced(true));

@@ -1,15 +1,14 @@
 //! The records of egress gateways: policies, and the places of their gateways.
 
-use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use clustermesh_api::manifest::{PlannedGateway, StoredEgressGatewayPolicy};
 use clustermesh_ebpf_abi::{NODE_GATEWAY, NODE_INDEX_LOCAL, NODE_WITHHELD};
 
-use super::Model;
 use super::nodes::RemoteNode;
 use super::sources::{OWN, SourceId};
+use super::{ByNode, Model};
 use crate::egress::{EgressPolicies, Place, Rank, Sight, hash};
 use crate::health::reachability::Target;
 use crate::health::reachability::gateways::AvoidedGateways;
@@ -24,7 +23,7 @@ const COMPANIONS_MAX: usize = 50;
 pub(super) struct Egress {
     policies: Shared<EgressPolicies>,
     /// How many policies name a node, by cluster and node.
-    named: Shared<HashMap<Box<str>, BTreeMap<Box<str>, usize>>>,
+    named: Shared<ByNode<usize>>,
     pub(super) doubts: AvoidedGateways,
     /// Since somebody last asked.
     pub(super) has_changed: bool,
@@ -266,6 +265,8 @@ fn order_on(node: [&str; 2], gateway: [&str; 2]) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     #[test]

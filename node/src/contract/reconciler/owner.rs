@@ -37,7 +37,7 @@ impl Reconciler {
             for observation in requests.iter_mut().flat_map(|of| of.observations.drain(..)) {
                 is_due |= !matches!(
                     observation,
-                    Observation::Record(_) | Observation::Refused(_)
+                    Observation::Record(_) | Observation::Refused(..)
                 );
                 model.observe(observation);
             }
