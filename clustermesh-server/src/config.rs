@@ -60,6 +60,16 @@ pub struct Config {
     /// rights there. Loopback only; absent: none.
     #[serde(default, deserialize_with = "address::deserialize_some")]
     pub listen_client_clear: Option<SocketAddr>,
+    /// TCP and UDP port for an entry point. It admits only peers. Absent: none.
+    #[serde(default, deserialize_with = "address::deserialize_some")]
+    pub listen_entry: Option<SocketAddr>,
+    /// Peers with `relay` may reach each other through this server.
+    #[serde(default)]
+    pub meeting_point: bool,
+    /// Proxy for the connections to peers with `relay`; default: `HTTPS_PROXY`.
+    pub https_proxy: Option<String>,
+    /// Hosts that are dialled without it; default: `NO_PROXY` and loopback.
+    pub no_proxy: Option<String>,
     /// How clients reach this server, for those who go on with the list of replicas; default: `listen_client`, if that
     /// is one address.
     #[serde(default)]
@@ -167,6 +177,11 @@ pub struct PeerConfig {
     /// The servers relay WireGuard between nodes of the two clusters that have no direct path. The peer must say the same.
     #[serde(default)]
     pub relay: bool,
+    /// Both clusters only dial out, and meet at this other peer.
+    pub via: Option<String>,
+    /// The settings of that one. As a part of these, their change also renews the connections through it.
+    #[serde(skip)]
+    pub meeting_point: Option<Box<PeerConfig>>,
     /// The peer's pod CIDRs must lie in these ranges; empty: in any that no other cluster has.
     #[serde(default)]
     pub pod_cidrs: Vec<IpNetwork>,
@@ -176,6 +191,13 @@ pub struct PeerConfig {
 }
 
 impl PeerConfig {
+    /// The peer whose entry point is dialled for this one: itself, or their meeting point.
+    #[must_use]
+    pub fn entry_point(&self) -> Option<&Self> {
+        let dialled = self.meeting_point.as_deref().unwrap_or(self);
+        (dialled.relay && !dialled.endpoints.is_empty()).then_some(dialled)
+    }
+
     /// The addresses that the peer may announce.
     #[must_use]
     pub fn agreed_ranges(&self) -> AgreedRanges {
@@ -313,6 +335,12 @@ impl Config {
                 reason,
             })?;
         config.resolve(path.parent().unwrap_or(Path::new("")));
+        // A missing meeting point is an error of the peer's status. Disconnecting it must not stop this server.
+        let all = config.peers.clone();
+        for peer in &mut config.peers {
+            let found = all.iter().find(|of| Some(&of.name) == peer.via.as_ref());
+            peer.meeting_point = found.cloned().map(Box::new);
+        }
         Ok(config)
     }
 
@@ -539,6 +567,9 @@ impl Config {
                     &key("endpoints"),
                     "give a host:port. A peer that dials in needs `relay = true` and `server_name`, and no `search_nodes`",
                 ));
+            }
+            if peer.via.is_some() && !peer.endpoints.is_empty() {
+                return Err(fault(&key("via"), "it needs `endpoints = []`"));
             }
             if peer.endpoints.len() > MAX_ENDPOINTS_PER_PEER {
                 return Err((

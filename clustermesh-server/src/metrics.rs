@@ -78,6 +78,8 @@ metrics! {
         connections: Gauge,
         /// Connections closed at once because of the limit
         connections_refused: Counter,
+        /// Connections that the entry port closed after their handshake: the client is no peer, or has too many
+        entry_refused: Counter,
         /// TLS handshakes that failed or took too long, and connections that did not begin with HTTP
         handshakes_failed as "clustermesh_server_client_port_tls_handshakes_failed": Counter,
         /// Connections that were closed before their handshake ended, to admit others. Somebody may be flooding the port
@@ -170,7 +172,7 @@ metrics! {
         refused: Counter,
         /// Bytes of the WireGuard datagrams that were forwarded to and from the peer
         forwarded_bytes: Family<ClusterLabels, Counter>,
-        /// Datagrams that were dropped: `malformed`, `no-route` or `full`
+        /// Batches of datagrams that were dropped: `malformed`, `no-route`, `full`, `rate-limit` or `stranger`
         dropped: Family<ReasonLabels, Counter>,
     }
 }

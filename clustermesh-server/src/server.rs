@@ -158,6 +158,7 @@ impl Server {
         let port = ClientPort::bind(
             config.listen_client,
             config.listen_client_clear,
+            config.listen_entry,
             ClientPortParts {
                 tls,
                 services: Services::new(routes.routes(), store.clone(), reading_peers, statuses),

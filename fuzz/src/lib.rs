@@ -184,6 +184,11 @@ pub const TARGETS: [Target; 33] = [
         seeds: routers::bfd_seeds,
     },
     Target {
+        name: "relay_datagram",
+        run: relays::datagram,
+        seeds: relays::datagram_seeds,
+    },
+    Target {
         name: "relay_frame",
         run: relays::frame,
         seeds: relays::seeds,

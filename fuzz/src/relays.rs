@@ -3,8 +3,12 @@
 use std::time::Duration;
 
 use clustermesh_api::v1::{RelayDatagram, RelayMessage};
-use clustermesh_mesh::relay::{Party, Routes};
 use clustermesh_node_core::encryption::relay::{FRAME_BYTES_MAX, Frame, is_data, is_handshake};
+use clustermesh_relay_core::probe::{Keys, Probe, sender_of};
+use clustermesh_relay_core::switch::{Party, Switch};
+use clustermesh_relay_core::wire::{
+    Greeter, Label, binding_request, binding_response, bound_address, runs,
+};
 use prost::Message as _;
 
 pub(crate) fn frame(bytes: &[u8]) -> bool {
@@ -39,14 +43,14 @@ pub(crate) fn message(bytes: &[u8]) -> bool {
     let Some(mut datagram) = message.datagram else {
         return false;
     };
-    let (mut routes, west) = (Routes::default(), Party::Peer("west".to_owned()));
-    let node = routes.open(&Party::Node("n1".to_owned()));
-    routes.open(&Party::Peer("north".to_owned()));
-    let stream = routes.open(&west);
-    let Ok(streams) = routes.route(&west, stream, &mut datagram, Duration::ZERO) else {
+    let mut switch = Switch::new(1);
+    let node = switch.open(Party::Node("n1".to_owned()));
+    switch.open(Party::Peer("north".to_owned()));
+    let west = switch.open(Party::Peer("west".to_owned()));
+    let Ok(receiver) = switch.route(west, &mut datagram, Duration::ZERO) else {
         return false;
     };
-    assert_eq!(streams, [node]);
+    assert_eq!(receiver, node);
     assert_eq!(datagram.cluster, "west");
     true
 }
@@ -58,11 +62,53 @@ pub(crate) fn message_seeds() -> Vec<Vec<u8>> {
         to_node: "n1".to_owned(),
         from_port: 51_871,
         to_port: 51_872,
-        data: vec![4_u8, 0, 0, 0, 9].into(),
+        data: [4_u8, 0, 0, 0].repeat(16).into(),
+        segment: 32,
+        link: 2,
+        udp: false,
     };
     let message = RelayMessage {
         datagram: Some(datagram),
-        peers: Vec::new(),
+        ..RelayMessage::default()
     };
     vec![message.encode_to_vec()]
+}
+
+/// Anything that comes to the relay's UDP port, or to a forwarder's raw socket.
+pub(crate) fn datagram(bytes: &[u8]) -> bool {
+    let segment = bytes.last().copied().map_or(0, usize::from);
+    let mut joined = Vec::new();
+    for (label, run) in runs(bytes, segment, Label::of) {
+        let mut run = run.to_vec();
+        if let Some(label) = label {
+            Label::default().write(&mut run, segment);
+            label.write(&mut run, segment);
+        }
+        joined.extend(run);
+    }
+    assert_eq!(joined, bytes);
+    let response = binding_response(bytes, ([192, 0, 2, 1], 9).into());
+    assert!(response.as_ref().is_none_or(|of| of.len() <= bytes.len()));
+    // No seed has these keys.
+    assert!(sender_of(bytes).is_none() || Keys::agree(&[3; 32], &[9; 32]).open(bytes).is_none());
+    Greeter::new([1; 3], b"key", false).accept(bytes)
+        || bound_address(bytes, [2; 12]).is_some()
+        || response.is_some()
+        || Label::of(bytes).is_some()
+}
+
+pub(crate) fn datagram_seeds() -> Vec<Vec<u8>> {
+    let (request, public) = (binding_request([1; 3], [2; 12]), ([192, 0, 2, 1], 9).into());
+    let probe = Probe {
+        is_pong: false,
+        sent: Duration::ZERO,
+        public: Some(public),
+    };
+    vec![
+        binding_response(&request, public).unwrap_or_default(),
+        request,
+        Greeter::new([1; 3], b"key", true).greet(),
+        Keys::agree(&[1; 32], &[9; 32]).seal(probe, 0),
+        [4, 1, 1, 32].repeat(20),
+    ]
 }

@@ -20,6 +20,7 @@ mod keys;
 mod left_over;
 mod link;
 mod metrics;
+pub(crate) mod paths;
 mod peers;
 mod relay;
 mod report;

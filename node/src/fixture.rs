@@ -90,8 +90,9 @@ impl Fixture {
         let entered = runtime.as_ref().map(|runtime| runtime.handle().enter());
         let dir = tempfile::tempdir().unwrap();
         let bpffs = Bpffs::mount(&dir.path().join("bpf"));
+        let run_dir = dir.path().join("run");
         let config = parse_config(&format!(
-            "node = \"n1\"\ncluster = \"a\"\n[server]\nendpoints = [\"http://127.0.0.1:2379\"]\n[encryption]\n{encryption}\n"
+            "node = \"n1\"\ncluster = \"a\"\nrun_dir = {run_dir:?}\n[server]\nendpoints = [\"http://127.0.0.1:2379\"]\n[encryption]\n{encryption}\n"
         ))
         .unwrap();
         let options = Options {

@@ -53,6 +53,9 @@ enum Command {
     Key,
     /// Run the agent in the foreground; the service does
     Run,
+    /// Carry relayed traffic to other clusters; the agent starts it
+    #[command(hide = true)]
+    Forwarder(agent::program::ForwarderArguments),
     /// Leave the cluster: remove this machine's records, its agent, and all that it made here
     Leave,
     /// Show what the running agent knows
@@ -78,6 +81,10 @@ Example, before this machine is switched off:
 #[must_use]
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    if let Command::Forwarder(arguments) = arguments.command {
+        let ended = agent::program::forward(arguments);
+        return ended.map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS);
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -12,43 +13,52 @@ use clustermesh_process::{Backoff, LastFault};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_stream::{Stream, StreamExt as _};
-use tonic::{Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 use tracing::{info, warn};
 
 use crate::error::status_text;
-use crate::{Client, ClientConfig, ClientError};
+use crate::{Client, ClientConfig, ClientError, Route};
 
-/// Longest message. It holds a datagram of a path with jumbo frames, or the names of 511 peers.
-pub const MESSAGE_BYTES_MAX: usize = 32 << 10;
+/// Longest message. It holds a batch of 64 KiB.
+pub const MESSAGE_BYTES_MAX: usize = 66 << 10;
+/// The same from a server, which also lists its links.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+const LINK_BYTES: usize = 128;
+/// After a larger message, other tasks get their turn.
+const YIELD_BYTES: usize = 4 << 10;
 /// Memory of a queued message besides its data and names.
-const OVERHEAD_BYTES: usize = 256;
+const OVERHEAD_BYTES: usize = 512;
 /// Heartbeats also keep the mappings of NATs and load balancers alive.
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
 /// A stream counts as broken after so many own heartbeats without a message from the other side.
 const SILENT_HEARTBEATS_MAX: u32 = 5;
+/// Pauses after a replica has answered that it has the other link already. It may be the only replica.
+const TRY_ANOTHER: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(30));
+/// A replica dials two links to a peer. Their numbers in this metadata differ only in the lowest bit.
+pub const SLOT_METADATA: &str = "clustermesh-slot";
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// The sending side of a stream, which ends when this is dropped.
 #[derive(Debug)]
 pub struct Queue {
-    /// The shares limit it.
-    sender: mpsc::UnboundedSender<(RelayMessage, Reserved)>,
+    /// The shares limit it. An idle channel keeps blocks of 32 slots, so those are small.
+    sender: mpsc::UnboundedSender<(Box<RelayMessage>, Reserved)>,
     budget: Budget,
-    /// By cluster, so that one peer cannot crowd out another.
-    shares: BTreeMap<String, Share>,
-    heartbeats: Share,
+    /// By cluster, so that one peer cannot crowd out another. Probes have their own, so that a full path does not seem down.
+    shares: BTreeMap<(String, bool), Share>,
+    control: Share,
 }
 
 /// The messages of a [`Queue`].
 #[derive(Debug)]
-pub struct Queued(mpsc::UnboundedReceiver<(RelayMessage, Reserved)>);
+pub struct Queued(mpsc::UnboundedReceiver<(Box<RelayMessage>, Reserved)>);
 
 impl Stream for Queued {
     type Item = RelayMessage;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<RelayMessage>> {
         let polled = self.get_mut().0.poll_recv(cx);
-        polled.map(|next| next.map(|(message, _)| message))
+        polled.map(|next| next.map(|(message, _)| *message))
     }
 }
 
@@ -61,34 +71,29 @@ impl Queue {
             sender,
             budget: budget.clone(),
             shares: BTreeMap::new(),
-            heartbeats: budget.share(),
+            control: budget.share(),
         };
         (queue, Queued(receiver))
     }
 
-    /// Returns false if the datagram is dropped, as on any full link. The caller must have checked that its cluster is a peer.
-    pub fn send(&mut self, datagram: RelayDatagram) -> bool {
-        let share = self.shares.entry(datagram.cluster.clone());
+    /// Returns false if the batch is dropped, as on any full link. The caller must have checked that its cluster is a peer.
+    pub fn send(&mut self, is_probe: bool, batch: RelayDatagram) -> bool {
+        let share = self.shares.entry((batch.cluster.clone(), is_probe));
         let share = share.or_insert_with(|| self.budget.share());
-        let names = datagram.from_node.len() + datagram.to_node.len();
-        let reserved = share.reserve(OVERHEAD_BYTES + names + datagram.data.len());
+        let names = batch.from_node.len() + batch.to_node.len();
+        let reserved = share.reserve(OVERHEAD_BYTES + names + batch.data.len());
         let message = RelayMessage {
-            datagram: Some(datagram),
-            peers: Vec::new(),
+            datagram: Some(batch),
+            ..RelayMessage::default()
         };
-        reserved.is_some_and(|memory| self.sender.send((message, memory)).is_ok())
+        reserved.is_some_and(|memory| self.sender.send((Box::new(message), memory)).is_ok())
     }
 
-    /// Sends a heartbeat.
-    pub fn heartbeat(&self, peers: Vec<String>) {
-        if let Some(memory) = self.heartbeats.reserve(OVERHEAD_BYTES * (1 + peers.len())) {
-            let message = RelayMessage {
-                datagram: None,
-                peers,
-            };
-            // The reading side notices the end of the stream.
-            let _ = self.sender.send((message, memory));
-        }
+    /// Sends a message without datagrams. Returns false if it is dropped.
+    pub fn tell(&self, message: RelayMessage) -> bool {
+        let links = message.links.as_ref().map_or(0, |all| all.links.len());
+        let reserved = self.control.reserve(OVERHEAD_BYTES + LINK_BYTES * links);
+        reserved.is_some_and(|memory| self.sender.send((Box::new(message), memory)).is_ok())
     }
 }
 
@@ -106,9 +111,14 @@ pub async fn receive(
             next = incoming.next() => match next {
                 Some(Ok(message)) => {
                     silent = 0;
+                    let bytes = message.datagram.as_ref().map_or(0, |of| of.data.len());
                     take(message);
                     // HTTP/2 may have megabytes ready, and the task that empties the queue needs its turn.
-                    tokio::task::coop::consume_budget().await;
+                    if bytes > YIELD_BYTES {
+                        tokio::task::yield_now().await;
+                    } else {
+                        tokio::task::coop::consume_budget().await;
+                    }
                 }
                 Some(Err(status)) => return status,
                 None => return Status::aborted("the other side has ended the stream"),
@@ -126,38 +136,49 @@ pub async fn receive(
     }
 }
 
-/// Opens a stream again and again, and gives each to `serve`. It has a connection of its own, so that records never wait behind
+/// Opens a stream again and again, and gives each to `serve` with its endpoint. It has a connection of its own, so that records never wait behind
 /// datagrams. Never returns.
 pub async fn keep<F: Future<Output = Status>>(
-    config: ClientConfig,
+    mut config: ClientConfig,
+    route: Option<Arc<dyn Route>>,
+    slot: Option<u64>,
     budget: Budget,
-    serve: impl Fn(Queue, Streaming<RelayMessage>) -> F,
+    serve: impl Fn(String, Queue, Streaming<RelayMessage>) -> F,
 ) {
     let endpoints = config.endpoints.join(", ");
-    let (mut backoff, mut last) = (RECONNECT, LastFault::default());
-    let mut made = Client::new(&config);
+    let (mut backoff, mut another, mut last) = (RECONNECT, TRY_ANOTHER, LastFault::default());
+    let mut made = Client::new_through(&config, route.clone());
     loop {
-        let fault = match &made {
-            Ok(client) => match client.relay(&budget).await {
+        let client = made.as_ref().cloned().map_err(ToString::to_string);
+        let fault = match client {
+            Ok(client) => match client.relay_in(slot, &budget).await {
                 Ok((queue, incoming)) => {
                     last.clear();
+                    another.reset();
                     info!(endpoint = client.endpoint(), "the relay stream is open");
                     let begun = Instant::now();
-                    let status = serve(queue, incoming).await;
+                    let status = serve(client.endpoint(), queue, incoming).await;
                     backoff.reset_if_stable(begun.elapsed());
                     client.hang_up();
                     status_text(&status)
                 }
+                Err(error) if error.code() == Some(Code::AlreadyExists) => {
+                    // A load balancer chooses anew for each connection.
+                    config.endpoints.rotate_left(1);
+                    made = Client::new_through(&config, route.clone());
+                    sleep(another.jittered_pause()).await;
+                    continue;
+                }
                 Err(error) => error.to_string(),
             },
-            Err(error) => error.to_string(),
+            Err(error) => error,
         };
         if last.raise(&fault) {
             warn!(endpoints, fault, "no relay stream to this server; retrying");
         }
         sleep(backoff.jittered_pause()).await;
         if made.is_err() {
-            made = Client::new(&config);
+            made = Client::new_through(&config, route.clone());
         }
     }
 }
@@ -171,10 +192,22 @@ impl Client {
         &self,
         budget: &Budget,
     ) -> Result<(Queue, Streaming<RelayMessage>), ClientError> {
+        self.relay_in(None, budget).await
+    }
+
+    async fn relay_in(
+        &self,
+        slot: Option<u64>,
+        budget: &Budget,
+    ) -> Result<(Queue, Streaming<RelayMessage>), ClientError> {
         let (queue, queued) = Queue::new(budget);
+        let mut request = Request::new(queued);
+        if let Some(slot) = slot {
+            request.metadata_mut().insert(SLOT_METADATA, slot.into());
+        }
         let mut service =
-            RelayClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let incoming = self.opened(service.open(queued)).await?;
+            RelayClient::new(self.channel()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let incoming = self.opened(service.open(request)).await?;
         Ok((queue, incoming))
     }
 }

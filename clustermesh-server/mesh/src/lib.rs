@@ -20,7 +20,6 @@ pub mod load_balancer;
 pub mod manifests;
 pub mod peering;
 pub mod policy_agents;
-pub mod relay;
 pub mod services;
 pub mod settings;
 pub mod spiffe;

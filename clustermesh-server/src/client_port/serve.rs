@@ -2,6 +2,7 @@
 //! HTTP pages.
 
 mod call_metrics;
+mod entry;
 mod progress;
 mod request_timeout;
 mod write_timeout;
@@ -53,6 +54,7 @@ pub struct ClientPort {
     listener: TcpListener,
     /// On loopback, without certificates.
     clear: Option<TcpListener>,
+    entry: Option<TcpListener>,
     shared: Arc<Shared>,
 }
 
@@ -90,13 +92,14 @@ pub struct ClientPortParts {
 }
 
 impl ClientPort {
-    /// Binds `address`, and `clear` for calls without TLS.
+    /// Binds `address`, `clear` for calls without TLS, and `entry` for peers only.
     ///
     /// # Errors
     /// When an address is taken or not of this machine.
     pub async fn bind(
         address: SocketAddr,
         clear: Option<SocketAddr>,
+        entry: Option<SocketAddr>,
         parts: ClientPortParts,
     ) -> anyhow::Result<Self> {
         let bind = async |key: &str, address: SocketAddr| {
@@ -108,6 +111,10 @@ impl ClientPort {
             listener: bind("listen_client", address).await?,
             clear: match clear {
                 Some(address) => Some(bind("listen_client_clear", address).await?),
+                None => None,
+            },
+            entry: match entry {
+                Some(address) => Some(bind("listen_entry", address).await?),
                 None => None,
             },
             shared: Arc::new(Shared {
@@ -157,7 +164,12 @@ impl ClientPort {
                 serve(socket, Security::Clear).await;
             }
         };
-        tokio::join!(serve(self.listener, Security::Tls), clear);
+        let entry = async {
+            if let Some(socket) = self.entry {
+                entry::accept(socket, &self.shared, &drain).await;
+            }
+        };
+        tokio::join!(serve(self.listener, Security::Tls), clear, entry);
     }
 }
 
@@ -165,6 +177,7 @@ impl ClientPort {
 enum Security {
     Tls,
     Clear,
+    Entry,
 }
 
 /// Counts a connection until it ends, also by a panic.
@@ -202,48 +215,38 @@ async fn accept(
             if let Err(error) = tcp::prepare(&stream) {
                 debug!(%remote, %error, "TCP options");
             }
-            let begun = shared.pending.begin(remote.ip());
-            match security {
-                Security::Tls => serve_tls(&shared, stream, remote, begun, &drain).await,
-                Security::Clear => {
-                    let caller = Arc::new(Caller::local());
-                    serve_http(&shared, stream, remote, caller, security, begun, &drain).await;
-                }
+            let mut begun = shared.pending.begin(remote.ip());
+            if security == Security::Clear {
+                let caller = Arc::new(Caller::local());
+                serve_http(&shared, stream, remote, caller, security, begun, &drain).await;
+            } else if let Some(tls) = shake_hands(&shared, stream, remote, &mut begun.1).await {
+                let caller = Arc::new(caller(&shared, &tls, remote));
+                serve_http(&shared, tls, remote, caller, security, begun, &drain).await;
             }
         }
     };
     listener.serve(drain, connection).await;
 }
 
-async fn serve_tls(
-    shared: &Arc<Shared>,
+async fn shake_hands(
+    shared: &Shared,
     stream: TcpStream,
     remote: SocketAddr,
-    (pending, mut evicted): (PendingConnection, Evicted),
-    drain: &Drain,
-) {
+    evicted: &mut Evicted,
+) -> Option<TlsConnection> {
     let handshake = shared.tls.accept(stream);
     let handshake = tokio::time::timeout(shared.limits.tls_handshake_timeout(), handshake);
     let shaken = tokio::select! {
         shaken = handshake => shaken,
-        () = evicted.told() => return,
+        () = evicted.told() => return None,
     };
-    let tls = match shaken {
-        Ok(Ok(tls)) => tls,
-        Ok(Err(error)) => {
-            shared.metrics.handshakes_failed.inc();
-            shared.tls.refused("client port", &remote, &error);
-            return;
-        }
-        Err(_) => {
-            shared.metrics.handshakes_failed.inc();
-            debug!(%remote, "TLS handshake timed out");
-            return;
-        }
-    };
-    let caller = Arc::new(caller(shared, &tls, remote));
-    let begun = (pending, evicted);
-    serve_http(shared, tls, remote, caller, Security::Tls, begun, drain).await;
+    match shaken {
+        Ok(Ok(tls)) => return Some(tls),
+        Ok(Err(error)) => shared.tls.refused("client port", &remote, &error),
+        Err(_) => debug!(%remote, "TLS handshake timed out"),
+    }
+    shared.metrics.handshakes_failed.inc();
+    None
 }
 
 async fn serve_http<S>(
@@ -264,11 +267,20 @@ async fn serve_http<S>(
             if security == Security::Clear && request.headers().contains_key(header::ORIGIN) {
                 return Ok(from_a_page());
             }
+            if security == Security::Entry && !entry::CALLS.contains(&request.uri().path()) {
+                return Ok(no_such_page());
+            }
             Ok::<_, Infallible>(answer(&shared, caller, request).await)
         }
     });
     let limits = &shared.limits;
-    let builder = builder(limits);
+    let mut builder = builder(limits);
+    if security == Security::Entry {
+        builder
+            .http2()
+            .initial_stream_window_size(entry::WINDOW_BYTES)
+            .initial_connection_window_size(2 * entry::WINDOW_BYTES);
+    }
     let stream = Coalesced::new(WriteTimeout::new(
         stream,
         limits.keepalive(),

@@ -34,6 +34,8 @@ pub struct LimitsConfig {
     pub max_records_per_peer: usize,
     /// Keys and values that are copied of one peer, bytes.
     pub max_bytes_per_peer: usize,
+    /// Traffic that a replica relays for one peer in each direction, Mbit/s.
+    pub max_relay_mbits_per_peer: u32,
 }
 
 impl Default for LimitsConfig {
@@ -49,6 +51,7 @@ impl Default for LimitsConfig {
             request_timeout_ms: 30_000,
             max_records_per_peer: MAX_PEER_COPY_RECORDS,
             max_bytes_per_peer: MAX_PEER_COPY_BYTES,
+            max_relay_mbits_per_peer: 5_000,
         }
     }
 }
@@ -99,6 +102,8 @@ impl LimitsConfig {
             8,
             1 << 20,
         )?;
+        let mbits = self.max_relay_mbits_per_peer as usize;
+        inside("limits.max_relay_mbits_per_peer", mbits, 1, 1_000_000)?;
         for (key, ms) in [
             (
                 "limits.tls_handshake_timeout_ms",

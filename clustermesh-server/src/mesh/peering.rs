@@ -6,9 +6,11 @@ mod error;
 mod history;
 mod link;
 mod listing;
+mod meeting;
 mod moved;
 mod offer;
 mod own_nodes;
+mod proxy;
 mod refusals;
 mod reverse;
 mod status;
@@ -18,12 +20,11 @@ mod timing;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::keys::RecordKey;
-use clustermesh_client::{ClientConfig, ClientError};
+use clustermesh_client::{ClientConfig, ClientError, Route};
 use clustermesh_mesh::peering::{
     CidrOwners, CopyQuota, PeerCopyState, accept_config, aliases, forget,
 };
@@ -68,7 +69,6 @@ struct Shared {
     terms: Mutex<Arc<Terms>>,
     statuses: PeerStatuses,
     offers: Arc<reverse::Offers>,
-    listen_client: SocketAddr,
     metrics: PeeringMetrics,
 }
 
@@ -103,8 +103,9 @@ impl Shared {
         peer: &PeerConfig,
     ) -> Result<link::Link, ClientError> {
         let client = client_config(config, peer);
-        self.statuses.add(peer, &client, self.offers.route(peer))?;
-        link::Link::new(Arc::clone(self), peer, client)
+        let route = route_out(config, peer).or_else(|| self.offers.route(peer));
+        self.statuses.add(peer, &client, route.clone())?;
+        link::Link::new(Arc::clone(self), peer, client, route)
     }
 
     /// Frees the id and the ranges of a former peer. Every replica does that, because each may lead later.
@@ -147,7 +148,6 @@ impl Peering {
             terms: Mutex::new(Terms::of(config, settings)),
             statuses: statuses.clone(),
             offers: reverse::Offers::new(store.clone(), config.server_tls_paths()),
-            listen_client: config.listen_client,
             metrics: metrics.clone(),
         });
         let mut links = Vec::new();
@@ -166,6 +166,7 @@ impl Peering {
     ) -> ReverseTunnelService {
         ReverseTunnelService {
             offers: Arc::clone(&self.shared.offers),
+            paces: Mutex::default(),
             current,
             drain,
         }
@@ -186,12 +187,9 @@ impl Peering {
             forgetting.spawn_finite("former-peers", forget);
             for (peer, link) in links.drain(..) {
                 let mut group = drain.group();
-                if peer.relay && !peer.endpoints.is_empty() {
-                    let (name, client) = (peer.name.clone(), link.client.clone());
-                    group.spawn(
-                        "reverse-tunnels",
-                        offer::keep(name, client, shared.listen_client),
-                    );
+                let offerer = offer::Offerer::new(&current.borrow(), &peer);
+                if let Some(offerer) = offerer {
+                    group.spawn("reverse-tunnels", offerer.keep());
                 }
                 group.spawn("peer-link", link.run());
                 running.push((peer, group));
@@ -285,6 +283,20 @@ pub(crate) fn client_config(config: &Config, peer: &PeerConfig) -> ClientConfig 
         tls: Some(config.peer_tls_paths(peer)),
         server_name: peer.server_name.clone(),
     }
+}
+
+/// Returns the route to a peer that is dialled through a meeting point or a proxy.
+pub(crate) fn route_out(config: &Config, peer: &PeerConfig) -> Option<Arc<dyn Route>> {
+    let proxy = peer.entry_point().and_then(|_| proxy::route(config));
+    let Some(via) = peer.via.clone() else {
+        return proxy;
+    };
+    Some(Arc::new(meeting::Via {
+        peer: peer.name.clone(),
+        via,
+        client: peer.entry_point().map(|of| client_config(config, of)),
+        proxy,
+    }))
 }
 
 /// Removes the copies of clusters that are no peers any more.

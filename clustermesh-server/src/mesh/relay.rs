@@ -3,21 +3,22 @@
 //! Nodes connect only to their own servers, so they need neither a peer's CA nor a route to it. Every replica relays by itself,
 //! also without a leader.
 
+mod streams;
+mod udp;
+
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Instant;
 
-use bytes::Bytes;
+use clustermesh_api::v1::RelayMessage;
 use clustermesh_api::v1::relay_server::{Relay, RelayServer};
-use clustermesh_api::v1::{RelayDatagram, RelayMessage};
-use clustermesh_client::ClientConfig;
-use clustermesh_client::relay::{MESSAGE_BYTES_MAX, Queue, keep, receive};
+use clustermesh_client::relay::{MESSAGE_BYTES_MAX, Queue, SLOT_METADATA, keep, receive};
 use clustermesh_mesh::enrolment::check_certificate;
-use clustermesh_mesh::relay::{Dropped, Party, Routes, StreamId};
 use clustermesh_process::budget::Budget;
 use clustermesh_process::permits::{Full, Permit, Permits};
 use clustermesh_process::{Drain, TaskGroup};
+use clustermesh_relay_core::switch::{Party, StreamId};
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
@@ -26,11 +27,12 @@ use tonic::{Request, Response, Status, Streaming};
 use tracing::debug;
 
 use crate::auth::{Caller, Role};
-use crate::config::Config;
-use crate::mesh::peering::client_config;
+use crate::config::{Config, PeerConfig};
+use crate::mesh::peering::{client_config, route_out};
 use crate::mesh::reader::StateReader;
-use crate::metrics::{ClusterLabels, ReasonLabels, RelayMetrics};
+use crate::metrics::{ClusterLabels, RelayMetrics};
 use crate::store::Store;
+use streams::Streams;
 
 /// Accepted streams of one replica, and those of one node or peer.
 const STREAMS_MAX: usize = 16_384;
@@ -46,21 +48,13 @@ pub struct RelayService {
     streams: Arc<Mutex<Streams>>,
     permits: Arc<Permits>,
     budget: Budget,
-    begun: Instant,
     metrics: RelayMetrics,
     drain: Drain,
 }
 
-#[derive(Default)]
-struct Streams {
-    routes: Routes,
-    queues: HashMap<StreamId, Queue>,
-}
-
-/// A stream that is in the routes until this is dropped.
+/// A stream that is open until this is dropped.
 struct Open {
     relay: RelayService,
-    party: Party,
     id: StreamId,
     counted: Gauge,
 }
@@ -74,13 +68,13 @@ impl RelayService {
         metrics: &RelayMetrics,
         drain: &Drain,
     ) -> Self {
+        let mbits = config.borrow().limits.max_relay_mbits_per_peer;
         Self {
             store: store.clone(),
             config,
-            streams: Arc::default(),
+            streams: Arc::new(Mutex::new(Streams::new(mbits, metrics.clone()))),
             permits: Arc::new(Permits::new(STREAMS_MAX, STREAMS_OF_ONE_MAX)),
             budget: Budget::new(QUEUED_BYTES_MAX),
-            begun: Instant::now(),
             metrics: metrics.clone(),
             drain: drain.clone(),
         }
@@ -92,20 +86,23 @@ impl RelayService {
         RelayServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Keeps a stream to each relayed peer that has endpoints, until the drain.
-    pub async fn dial_peers(mut self) {
-        let mut running: HashMap<String, (ClientConfig, TaskGroup)> = HashMap::new();
+    /// Keeps links to each relayed peer that can be dialled, and the UDP port while any peer is relayed. Ends with the drain.
+    pub async fn run(mut self) {
+        let mut running: HashMap<String, (PeerConfig, TaskGroup)> = HashMap::new();
+        let mut listening: Option<TaskGroup> = None;
         loop {
             let config = Arc::clone(&self.config.borrow_and_update());
+            let address = config.listen_entry.unwrap_or(config.listen_client);
+            let is_relaying = config.peers.iter().any(|peer| peer.relay);
+            listening = is_relaying.then(|| listening.unwrap_or_else(|| self.listen(address)));
             let mut before = std::mem::take(&mut running);
             let peers = config.peers.iter();
-            for peer in peers.filter(|peer| peer.relay && !peer.endpoints.is_empty()) {
-                let client = client_config(&config, peer);
+            for peer in peers.filter(|peer| peer.entry_point().is_some()) {
                 let task = match before.remove(&peer.name) {
-                    Some((used, task)) if used == client => task,
-                    _ => self.dial(&peer.name, client.clone()),
+                    Some((used, task)) if used == *peer => task,
+                    _ => self.dial(&config, peer),
                 };
-                running.insert(peer.name.clone(), (client, task));
+                running.insert(peer.name.clone(), (peer.clone(), task));
             }
             drop(before);
             tokio::select! {
@@ -115,16 +112,36 @@ impl RelayService {
         }
     }
 
-    fn dial(&self, peer: &str, mut client: ClientConfig) -> TaskGroup {
+    fn listen(&self, address: SocketAddr) -> TaskGroup {
+        let mut task = self.drain.group();
+        task.spawn("relay-udp", udp::listen(Arc::clone(&self.streams), address));
+        task
+    }
+
+    fn dial(&self, config: &Config, peer: &PeerConfig) -> TaskGroup {
+        let mut client = client_config(config, peer);
         // Otherwise all replicas would depend on the peer's first one.
         let first = rand::random_range(0..client.endpoints.len());
         client.endpoints.rotate_left(first);
-        let (relay, party) = (self.clone(), Party::Peer(peer.to_owned()));
-        let kept = keep(client, self.budget.clone(), move |queue, incoming| {
-            relay.add(party.clone(), queue).serve(incoming, None)
-        });
-        let mut task = self.drain.group();
-        task.spawn("relay-stream", kept);
+        let (relay, party) = (self.clone(), Party::Peer(peer.name.clone()));
+        let has_udp = peer.via.is_none();
+        let serve = move |endpoint: String, queue, incoming| {
+            let open = relay.add(party.clone(), queue);
+            async move {
+                tokio::select! {
+                    status = open.serve(incoming, None) => status,
+                    never = udp::dial(&open.relay.streams, open.id, &endpoint), if has_udp => match never {},
+                }
+            }
+        };
+        // Two links end at different replicas, so that one is left when a replica fails.
+        let (mut task, number) = (self.drain.group(), rand::random::<u64>());
+        for slot in [number, number ^ 1] {
+            let (route, budget) = (route_out(config, peer), self.budget.clone());
+            let kept = keep(client.clone(), route, Some(slot), budget, serve.clone());
+            task.spawn("relay-stream", kept);
+            client.endpoints.rotate_left(1);
+        }
         task
     }
 
@@ -175,76 +192,39 @@ impl RelayService {
             }
         };
         counted.inc();
-        let mut streams = self.streams.lock();
-        let id = streams.routes.open(&party);
-        streams.queues.insert(id, queue);
         Open {
             relay: self.clone(),
-            party,
-            id,
+            id: self.streams.lock().open(party, queue),
             counted,
         }
+    }
+
+    /// Waits until a change of the peers takes the caller's right away.
+    async fn disconnected(&self, caller: &Caller) {
+        let mut config = self.config.clone();
+        while config.changed().await.is_ok() && self.party(caller).is_ok() {}
     }
 }
 
 impl Open {
     /// Returns why the stream has ended. `caller` is `None` if this replica has dialled.
-    async fn serve(self, incoming: Streaming<RelayMessage>, caller: Option<Arc<Caller>>) -> Status {
-        let take = |message: RelayMessage| {
-            if let Some(Err(dropped)) = message.datagram.map(|datagram| self.forward(datagram)) {
-                let labels = ReasonLabels {
-                    reason: dropped.to_string(),
-                };
-                self.relay.metrics.dropped.get_or_create(&labels).inc();
-            }
-        };
+    async fn serve(&self, incoming: Streaming<RelayMessage>, caller: Option<&Caller>) -> Status {
+        let take = |message| self.relay.streams.lock().take(self.id, message);
         let heartbeat = || -> Result<(), Status> {
             // The port checks callers too, but only while they read their responses.
-            if let Some(caller) = &caller {
+            if let Some(caller) = caller {
                 self.relay.party(caller)?;
             }
-            let streams = self.relay.streams.lock();
-            if let Some(queue) = streams.queues.get(&self.id) {
-                queue.heartbeat(streams.routes.peers_for(&self.party));
-            }
+            self.relay.streams.lock().heartbeat(self.id);
             Ok(())
         };
         receive(incoming, take, heartbeat).await
-    }
-
-    fn forward(&self, mut datagram: RelayDatagram) -> Result<(), Dropped> {
-        // A slice would keep its whole receive buffer alive, which the budget does not count.
-        datagram.data = Bytes::copy_from_slice(&datagram.data);
-        let now = self.relay.begun.elapsed();
-        let mut streams = self.relay.streams.lock();
-        let receivers = streams
-            .routes
-            .route(&self.party, self.id, &mut datagram, now)?;
-        let mut is_sent = false;
-        for receiver in receivers {
-            let queue = streams.queues.get_mut(&receiver);
-            is_sent |= queue.is_some_and(|queue| queue.send(datagram.clone()));
-        }
-        drop(streams);
-        if !is_sent {
-            return Err(Dropped::Full);
-        }
-        let labels = ClusterLabels {
-            cluster: datagram.cluster,
-        };
-        let forwarded = &self.relay.metrics.forwarded_bytes;
-        forwarded
-            .get_or_create(&labels)
-            .inc_by(datagram.data.len() as u64);
-        Ok(())
     }
 }
 
 impl Drop for Open {
     fn drop(&mut self) {
-        let mut streams = self.relay.streams.lock();
-        streams.routes.close(&self.party, self.id);
-        streams.queues.remove(&self.id);
+        self.relay.streams.lock().close(self.id);
         self.counted.dec();
     }
 }
@@ -261,16 +241,24 @@ impl Relay for RelayService {
         let (party, permit) = self.admit(&caller).inspect_err(|_| {
             self.metrics.refused.inc();
         })?;
+        let slot = request.metadata().get(SLOT_METADATA);
+        let slot: Option<u64> = slot.and_then(|slot| slot.to_str().ok()?.parse().ok());
+        if slot.is_some_and(|slot| self.streams.lock().has_slot(slot ^ 1)) {
+            return Err(Status::already_exists("this replica has the other link"));
+        }
         let (queue, queued) = Queue::new(&self.budget);
         let open = self.add(party.clone(), queue);
-        let served = open.serve(request.into_inner(), Some(caller));
+        self.streams.lock().accept(open.id, slot);
+        let incoming = request.into_inner();
         // Either direction may outlive the other, and each holds memory.
         let permit = Arc::new(permit);
         let (reading, drain) = (Arc::clone(&permit), self.drain.clone());
         tokio::spawn(async move {
             let _permit = reading;
+            let served = open.serve(incoming, Some(&caller));
             tokio::select! {
                 status = served => debug!(?party, reason = status.message(), "a relay stream has ended"),
+                () = open.relay.disconnected(&caller) => {}
                 () = drain.draining() => {}
             }
         });

@@ -119,7 +119,7 @@ pub(super) async fn start(
     add_services(routes, &parts, store, metrics, drain);
     let relay = RelayService::new(store, parts.current.clone(), &metrics.relay, drain);
     routes.add_service(relay.clone().server());
-    tasks.spawn("relay", relay.dial_peers());
+    tasks.spawn("relay", relay.run());
     let sessions = &parts.gossip.sessions;
     let of = (store, &parts.planner, &parts.settings, sessions);
     let port = enrolment::start(config, of, routes, &metrics.enrolment).await?;

@@ -1,4 +1,4 @@
-//! Follows `[[peers]]` and `only_listed_peers` in the configuration file, so that connecting a cluster restarts no server.
+//! Follows `[[peers]]`, `only_listed_peers` and `meeting_point` in the configuration file, so that connecting a cluster restarts no server.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -80,7 +80,13 @@ pub(super) async fn follow(
 
 /// Returns `running` with the peers of `read`, if these are others.
 fn changed(running: &Config, read: Config) -> Result<Option<Config>> {
-    if read.peers == running.peers && read.only_listed_peers == running.only_listed_peers {
+    let new = Config {
+        peers: read.peers.clone(),
+        only_listed_peers: read.only_listed_peers,
+        meeting_point: read.meeting_point,
+        ..running.clone()
+    };
+    if new == *running {
         return Ok(None);
     }
     // The new peers were checked against these, and belong to that change.
@@ -92,9 +98,5 @@ fn changed(running: &Config, read: Config) -> Result<Option<Config>> {
         let client = Client::new(&client_config(&read, peer));
         client.map_err(|error| anyhow!("peer {}: {error}", peer.name))?;
     }
-    Ok(Some(Config {
-        peers: read.peers,
-        only_listed_peers: read.only_listed_peers,
-        ..running.clone()
-    }))
+    Ok(Some(new))
 }

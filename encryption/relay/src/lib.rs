@@ -1,3 +1,4 @@
 //! The sockets of the paths between clusters. `clustermesh-relay-core` has the picture and the decisions.
 
+pub mod forwarder;
 pub mod udp;

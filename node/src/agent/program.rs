@@ -11,6 +11,9 @@ use crate::base::config::{Config, DEFAULT_CONFIG};
 use crate::control::{command, uninstall};
 use crate::{agent, dns};
 
+pub use crate::encryption::paths::forward;
+pub use clustermesh_relay::forwarder::Arguments as ForwarderArguments;
+
 /// The Clustermesh node agent: keeps the kernel's state equal to the mesh's records.
 #[derive(Parser)]
 #[command(name = "clustermesh-node", version, after_help = agent::config_help())]
@@ -32,6 +35,8 @@ struct Arguments {
 enum Command {
     #[command(flatten)]
     OfAgent(OfAgent),
+    /// Choose paths to the nodes of peers with `relay`, and carry relayed traffic. The agent configures it, and starts it by default.
+    Forwarder(ForwarderArguments),
     /// Answer the pods' DNS queries while the agent is down, within their policies. It reads no configuration: the agent supplies it.
     Resolver {
         /// The agent's `state_dir`.
@@ -76,6 +81,7 @@ pub fn main() -> ExitCode {
             state_dir,
             ready_socket,
         }) => return exit_code(stand_by(&state_dir, ready_socket)),
+        Some(Command::Forwarder(arguments)) => return exit_code(forward(arguments)),
         Some(Command::OfAgent(command)) => command,
         None => OfAgent::Run,
     };

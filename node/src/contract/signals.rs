@@ -37,7 +37,9 @@ pub struct Signals {
     /// The same for `server.endpoints`.
     pub server_endpoints: watch::Sender<Option<Vec<String>>>,
     /// The peers for which the servers relay. The record stream writes them.
-    pub relayed_peers: watch::Sender<Vec<String>>,
+    pub relayed_peers: watch::Sender<Option<Vec<String>>>,
+    /// The median round trip to each cluster, milliseconds.
+    pub round_trips: watch::Sender<std::collections::BTreeMap<Box<str>, u64>>,
     /// Makes the session reconnect if the features would now send another `Hello`.
     pub hello_changes: watch::Sender<()>,
     /// Warnings about this machine for the operator. The main loop writes them.
@@ -62,7 +64,8 @@ impl Signals {
             is_taking_over: watch::Sender::new(false),
             labels: watch::Sender::new(None),
             server_endpoints: watch::Sender::new(None),
-            relayed_peers: watch::Sender::new(Vec::new()),
+            relayed_peers: watch::Sender::new(None),
+            round_trips: watch::Sender::default(),
             hello_changes: watch::Sender::new(()),
             warnings: watch::Sender::new(Vec::new()),
             chaining_faults: watch::Sender::new(Vec::new()),

@@ -366,7 +366,7 @@ impl Follower {
                 );
                 self.store_id = start.store_id;
                 let relayed = &self.node.signals.relayed_peers;
-                relayed.send_replace(start.relayed_peers.clone());
+                relayed.send_replace(Some(start.relayed_peers.clone()));
                 let names = start.peers.iter().map(|peer| peer.as_str().into());
                 pending.push(Observation::Peers(
                     start.peers_known.then(|| names.collect()),

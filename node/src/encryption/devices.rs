@@ -46,7 +46,7 @@ pub(super) struct OpenDevice {
     pub(super) device: Box<dyn Device>,
     pub(super) ifindex: u32,
     pub(super) key: StoredKey,
-    port: u16,
+    pub(super) port: u16,
 }
 
 /// The device of an old key. It accepts what other nodes still send to it, until it is removed.
@@ -288,7 +288,8 @@ impl Encryption {
 
     /// Makes the device that knows this peer send to `endpoint`, until it hears the peer from another address.
     pub fn send_to(&self, peer: &PublicKey, endpoint: SocketAddr) -> Result<(), DeviceError> {
-        let Some(known) = self.state().peers.get(&peer.0).copied() else {
+        let known = self.lock().report.state.peers.get(&peer.0).copied();
+        let Some(known) = known else {
             return Ok(());
         };
         let change = PeerChange {

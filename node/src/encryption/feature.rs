@@ -8,6 +8,7 @@ use clustermesh_api::v1::{EncryptionStatusResponse, Hello, ReportApplied};
 use clustermesh_ebpf::abi::WireTraffic;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_process::Drain;
+use clustermesh_relay::forwarder::feed::SOCKET;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use tonic::Status;
@@ -18,7 +19,7 @@ use super::metrics::{DeviceMetrics, FaultMetrics};
 use super::relay::{self, RelayMetrics};
 use super::signals::DeviceSignals;
 use super::strict_mode::{self, MESH_FILE, MeshGuard};
-use super::{EncryptionFeature, further_addresses, left_over, task, verify};
+use super::{EncryptionFeature, further_addresses, left_over, paths, task, verify};
 use crate::base::config::Config;
 use crate::base::config::encryption::Switch;
 use crate::contract::feature::{Admission, Feature, Ports};
@@ -65,7 +66,7 @@ impl EncryptionFeature {
         let mut response = report.unwrap_or_default().to_message(&config.encryption);
         response
             .warnings
-            .extend(relay::plaintext_warning(&self.node));
+            .extend(paths::plaintext_warning(&self.node));
         response.node.clone_from(&config.node);
         response.cluster.clone_from(&config.cluster);
         for (traffic, value) in self.node.maps.wire_traffic()? {
@@ -112,9 +113,9 @@ impl Lifecycle for EncryptionFeature {
     }
 
     fn paths(config: &Config) -> Vec<PathBuf> {
-        [KEY_FILE, NEXT_KEY_FILE, MESH_FILE]
-            .map(|name| config.state_dir.join(name))
-            .into()
+        let state = [KEY_FILE, NEXT_KEY_FILE, MESH_FILE].map(|name| config.state_dir.join(name));
+        let run = config.run_dir.join(SOCKET).parent().map(PathBuf::from);
+        state.into_iter().chain(run).collect()
     }
 }
 
@@ -136,6 +137,7 @@ impl Feature for EncryptionFeature {
             let input = node.inputs.track("strict-mode", &[Topic::Mesh]);
             drain.spawn("strict-mode", strict_mode::run(guard, input, drain.clone()));
         }
+        paths::start(Arc::clone(&self), drain)?;
         relay::start(node, self.devices.clone(), &self.relay_metrics, drain)
     }
 
@@ -168,7 +170,10 @@ impl Feature for EncryptionFeature {
     }
 
     fn report(&self, report: &mut ReportApplied) {
-        report.encryption = self.devices.as_ref().map(|of| of.report().summary());
+        report.encryption = self
+            .devices
+            .as_ref()
+            .map(|of| of.report().summary(&self.node.config.cluster));
         let settings = &self.node.config.encryption;
         let sending = report.sending.get_or_insert_default();
         sending.encryption = settings.mode.name().to_owned();

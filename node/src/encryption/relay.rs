@@ -1,7 +1,7 @@
 //! Paths to nodes that cannot be reached directly, for example because both are behind NATs that change ports.
 //!
-//! Within the cluster, a relay is a node with `relay.listen`, to which others keep one TLS connection. Towards a peer, the
-//! servers of both clusters relay. Either kind passes on WireGuard's datagrams unchanged and cannot read them.
+//! A relay is a node of the cluster with `relay.listen`. Others keep one TLS connection to it. It passes on WireGuard's
+//! datagrams unchanged and cannot read them.
 //!
 //! WireGuard does not know of relays. A relayed node has a loopback port as its endpoint, and a task of the agent reads
 //! from that port. If one node begins to use the relay, the other follows, because a device answers to the address from
@@ -12,7 +12,6 @@ mod direct;
 mod ends;
 mod link;
 mod metrics;
-mod replicas;
 mod server;
 mod wire;
 
@@ -24,9 +23,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use clustermesh_api::names::hubble_server_name;
 use clustermesh_encryption_core::key::PublicKey;
-use clustermesh_node_core::encryption::relay::{Frame, PeerCounts, PeerPath};
+use clustermesh_node_core::encryption::relay::{PeerCounts, PeerPath};
 use clustermesh_process::budget::Budget;
-use clustermesh_process::{Backoff, ClientTls, Drain, LastFault, ServerTls, Tasks};
+use clustermesh_process::{Backoff, ClientTls, Drain, LastFault, ServerTls};
 use tracing::{info, warn};
 
 use crate::base::ticks;
@@ -44,8 +43,6 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 const POLL_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Memory for datagrams that wait for connections to relays.
 const WAITING_BYTES_MAX: usize = 16 << 20;
-/// The same for the servers. Each peer gets a share of it.
-const WAITING_FOR_SERVERS_BYTES_MAX: usize = 64 << 20;
 
 /// Starts to relay for others and to use relays, as the configuration says. `encryption` is `None` if nothing is encrypted.
 pub fn start(
@@ -62,60 +59,55 @@ pub fn start(
         let served = server::serve(address, tls, node.clone(), metrics.clone(), drain.clone());
         drain.spawn("relay-server", served);
     }
-    drain.spawn(
-        "relay-warnings",
-        warn_of_plaintext(node.clone(), drain.clone()),
-    );
     let Some(encryption) = encryption else {
         return Ok(());
     };
-    let tls = ClientTls::load(certificates).context("server.tls")?;
-    let followed = follow(
-        node.clone(),
-        encryption,
-        tls,
-        metrics.clone(),
-        drain.clone(),
-    );
-    drain.spawn("relay", followed);
+    let (node, ending) = (node.clone(), drain.clone());
+    if node.config.relay.servers.is_empty() {
+        drain.spawn_finite("relay-cleanup", leave_relays(node, encryption, ending));
+    } else {
+        let tls = ClientTls::load(certificates).context("relay.servers")?;
+        drain.spawn(
+            "relay",
+            follow(node, encryption, tls, metrics.clone(), ending),
+        );
+    }
     Ok(())
 }
 
-/// Names the relayed peers to which this node does not encrypt.
-pub fn plaintext_warning(node: &Node) -> Option<String> {
-    let settings = node.config.encryption.for_model();
-    let mut peers = node.signals.relayed_peers.borrow().clone();
-    peers.retain(|peer| !settings.covers(peer, false));
-    (!peers.is_empty()).then(|| {
-        format!(
-            "traffic to {} is not encrypted, so it cannot use the relay: check encryption.mode and [encryption.clusters]",
-            peers.join(", ")
-        )
-    })
-}
-
-async fn warn_of_plaintext(node: Node, drain: Drain) {
-    let mut relayed = node.signals.relayed_peers.subscribe();
+/// Sends devices back to the direct path if an earlier run used relays and this one does not.
+async fn leave_relays(node: Node, encryption: Arc<Encryption>, drain: Drain) {
+    let mut backoff = Backoff::new(POLL_EVERY, POLL_PAUSE_MAX);
     loop {
-        if let Some(warning) = plaintext_warning(&node) {
-            warn!("{warning}");
-        }
         tokio::select! {
-            Ok(()) = relayed.changed() => {}
+            () = tokio::time::sleep(backoff.pause()) => {}
             () = drain.draining() => return,
+        }
+        // There are none until the records are known.
+        let peers = encryption.report().peers_of(&node.config.cluster);
+        if peers.is_empty() {
+            continue;
+        }
+        backoff.reset();
+        let mut is_done = true;
+        for peer in peers {
+            if let (Some(_), Some(direct)) = (relay_port(&peer), peer.direct) {
+                let sent = tokio::task::block_in_place(|| encryption.send_to(&peer.key, direct));
+                is_done &= sent.is_ok();
+            }
+        }
+        if is_done {
+            return;
         }
     }
 }
 
 /// Returns the loopback port to which this node's device sends what is for the peer; `None` if it sends directly.
 fn relay_port(peer: &RelayablePeer) -> Option<u16> {
-    peer.status
-        .endpoint
-        .filter(is_relayed)
-        .map(|endpoint| endpoint.port())
+    Some(peer.status.endpoint.filter(is_relayed)?.port())
 }
 
-/// Keeps the connections to all relays, and decides for each other node whether to use them.
+/// Keeps the connections to all relays, and decides for each node of the cluster whether to use them.
 async fn follow(
     node: Node,
     encryption: Arc<Encryption>,
@@ -133,7 +125,6 @@ async fn follow(
         })
         .unzip();
     let ends = Ends::new(
-        &config.cluster,
         links.clone(),
         Arc::clone(&encryption),
         metrics.clone(),
@@ -144,58 +135,30 @@ async fn follow(
     let mut connections = drain.group();
     for (number, (link, queue)) in links.into_iter().zip(queues).enumerate() {
         let name = hubble_server_name(&config.cluster, link.node());
-        let (tls, ends, cluster) = (tls.clone(), Arc::clone(&ends), config.cluster.clone());
+        let (tls, ends) = (tls.clone(), Arc::clone(&ends));
         connections.spawn("relay-link", async move {
-            let take = |frame: &[u8]| ends.take(number, &cluster, Frame::decode(frame));
+            let take = |frame: &[u8]| ends.take(number, frame);
             link.keep(queue, tls, name, take).await;
         });
     }
-    let budget = Budget::new(WAITING_FOR_SERVERS_BYTES_MAX);
-    let streams = replicas::follow(
-        node.clone(),
-        Arc::clone(&ends),
-        budget,
-        Tasks::clone(&drain),
-    );
-    connections.spawn("relay-streams", streams);
-    let mut relayed_peers = node.signals.relayed_peers.subscribe();
     let mut follower = Follower {
-        cluster: config.cluster.as_str().into(),
         encryption,
         ends,
         paths: HashMap::new(),
         begun: Instant::now(),
         last_fault: LastFault::default(),
     };
-    let mut idle = Backoff::new(POLL_EVERY, POLL_PAUSE_MAX);
     let mut polls = ticks::every(POLL_EVERY);
     loop {
         tokio::select! {
             () = polls.tick() => {}
             () = drain.draining() => return,
         }
-        let mut clusters = relayed_peers.borrow_and_update().clone();
-        if !config.relay.servers.is_empty() {
-            clusters.push(config.cluster.clone());
-        }
-        let peers = follower.encryption.report().relayable_peers();
-        // There are none until the records are known.
-        let awaits_peers = peers.is_empty();
-        let relayed = tokio::task::block_in_place(|| follower.poll(peers, &clusters));
-        metrics.peers.set(relayed);
-        if clusters.is_empty() && follower.last_fault.current().is_none() {
-            let pause = idle.pause();
-            tokio::select! {
-                () = tokio::time::sleep(pause), if awaits_peers => {}
-                Ok(()) = relayed_peers.changed() => {}
-                () = drain.draining() => return,
-            }
-        }
+        tokio::task::block_in_place(|| follower.poll(&config.cluster));
     }
 }
 
 struct Follower {
-    cluster: Box<str>,
     encryption: Arc<Encryption>,
     ends: Arc<Ends>,
     paths: HashMap<PublicKey, PeerPath>,
@@ -204,28 +167,16 @@ struct Follower {
 }
 
 impl Follower {
-    /// Polls all nodes; only those of `clusters` may use relays. Returns how many do.
-    fn poll(&mut self, peers: Vec<RelayablePeer>, clusters: &[String]) -> i64 {
-        let may_relay = |peer: &RelayablePeer| clusters.iter().any(|name| **name == *peer.cluster);
-        let (peers, others): (Vec<_>, Vec<_>) = peers.into_iter().partition(may_relay);
-        let places = peers.iter().map(place_of);
+    /// Polls all nodes of the cluster.
+    fn poll(&mut self, cluster: &str) {
+        let peers = self.encryption.report().peers_of(cluster);
+        let places = peers.iter().map(|peer| (peer.node.clone(), peer.port));
         self.ends.set_known(places.collect());
         let mut before = std::mem::take(&mut self.paths);
-        let (mut relayed, mut fault) = (0, None);
-        // An earlier run or setting may have left them on a relay.
-        for peer in others {
-            if let (Some(_), Some(direct)) = (relay_port(&peer), peer.direct)
-                && let Err(error) = self.encryption.send_to(&peer.key, direct)
-            {
-                fault = Some(anyhow::Error::from(error));
-            }
-        }
+        let mut fault = None;
         for peer in peers {
             let mut path = before.remove(&peer.key).unwrap_or_default();
-            match self.poll_peer(&peer, &mut path) {
-                Ok(is_relayed) => relayed += i64::from(is_relayed),
-                Err(error) => fault = Some(error),
-            }
+            fault = self.poll_peer(&peer, &mut path).err().or(fault);
             self.paths.insert(peer.key, path);
         }
         match fault {
@@ -236,53 +187,44 @@ impl Follower {
             ),
             Some(_) => {}
         }
-        relayed
     }
 
-    /// Polls one node. Returns whether it is reached through a relay.
-    fn poll_peer(&self, peer: &RelayablePeer, path: &mut PeerPath) -> anyhow::Result<bool> {
+    /// Polls one node.
+    fn poll_peer(&self, peer: &RelayablePeer, path: &mut PeerPath) -> anyhow::Result<()> {
         let status = &peer.status;
         // An agent that was restarted finds the ports that the one before has given to the device.
         let port = relay_port(peer);
-        let mut counts = PeerCounts {
+        let counts = PeerCounts {
             has_answered: status.last_handshake.is_some(),
             received_bytes: status.rx_bytes,
             sent_bytes: status.tx_bytes,
         };
-        let direct = peer.direct.and_then(v4);
-        if direct.is_some() && peer.cluster != self.cluster {
-            counts = counts.with_first_handshake();
-        }
-        let (now, has_relay) = (self.begun.elapsed(), self.ends.has_relay(&peer.cluster));
+        let (now, has_relay) = (self.begun.elapsed(), self.ends.has_relay());
         let verdict = path.judge(now, port.is_some(), has_relay, counts);
         if let Some(direct) = peer.direct.filter(|_| verdict.leaves_relay) {
             self.encryption.send_to(&peer.key, direct)?;
-            return Ok(false);
+            return Ok(());
         }
-        let place = place_of(peer);
+        let place: Place = (peer.node.clone(), peer.port);
+        let direct = peer.direct.and_then(v4);
         if port.is_none() && !verdict.takes_relay {
             if let Some(end) = self.ends.get(&place) {
                 end.set(direct, verdict.refuses_data);
             }
-            return Ok(false);
+            return Ok(());
         }
         let opened = self.ends.open(&place, port.unwrap_or(0));
-        let end = opened.with_context(|| format!("node {}/{}", peer.cluster, peer.node))?;
+        let end = opened.with_context(|| format!("node {}", peer.node))?;
         end.set(direct, false);
         if port != Some(end.address().port()) {
             self.encryption.send_to(&peer.key, end.address())?;
             info!(
-                cluster = &*peer.cluster,
                 node = &*peer.node,
                 "the node does not answer directly; it is now reached through a relay"
             );
         }
-        Ok(true)
+        Ok(())
     }
-}
-
-fn place_of(peer: &RelayablePeer) -> Place {
-    (peer.cluster.clone(), peer.node.clone(), peer.port)
 }
 
 /// Copies of handshakes are sent over IPv4 only, which is where NATs are.

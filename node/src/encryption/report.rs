@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use clustermesh_api::v1::{
-    EncryptionReport, EncryptionStatusResponse, WireguardDevice, WireguardPeerStatus,
+    EncryptionReport, EncryptionStatusResponse, PathReport, WireguardDevice, WireguardPeerStatus,
 };
 use clustermesh_ebpf::abi::SentValue;
 use clustermesh_encryption::{Backend, DeviceStatus};
@@ -14,6 +14,7 @@ use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::health::reachability::SMALL_MESH_NODES_MAX;
 use clustermesh_node_core::{KeylessNode, Protection, WireguardPeer, WireguardState};
 use clustermesh_process::clock::since_epoch;
+use clustermesh_relay::forwarder::feed::Chosen;
 
 use super::handshakes::Handshakes;
 use super::metrics::DeviceMetrics;
@@ -28,6 +29,8 @@ const SESSION_SECONDS_MAX: u64 = 180;
 /// seconds.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(30);
 
+const NO_FORWARDER: &str = "no forwarder is connected, so no path to a peer with `relay` is found: see the agent's log, or the pod clustermesh-forwarder";
+
 /// Devices, peers and nodes without a key.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
@@ -38,6 +41,14 @@ pub struct Report {
     pub fault: String,
     /// Warnings for the operator that are not faults.
     pub warnings: Vec<String>,
+    /// The nodes of the records are known.
+    pub is_listed: bool,
+    /// Peers with `relay`, and the working paths to their nodes.
+    pub relayed: Vec<String>,
+    pub paths: HashMap<PublicKey, Chosen>,
+    pub lacks_forwarder: bool,
+    /// Round trips to clusters by the health probes, milliseconds.
+    pub round_trips: BTreeMap<Box<str>, u64>,
     handshakes: Handshakes,
     peers: Vec<WireguardPeer>,
     without_key: Vec<KeylessNode>,
@@ -65,6 +76,8 @@ pub struct RelayablePeer {
     pub key: PublicKey,
     /// UDP port of its device.
     pub port: u16,
+    /// Epoch of this node's device for it.
+    pub own_epoch: u32,
     /// Address at which it may be reached directly; `None` = only its own datagrams show where it is.
     pub direct: Option<SocketAddr>,
     /// State of this node's device.
@@ -92,6 +105,7 @@ impl Report {
     /// Sets the facts from the records.
     pub fn set_nodes(&mut self, peers: Vec<WireguardPeer>, without_key: Vec<KeylessNode>) {
         self.peers = peers;
+        self.is_listed = true;
         self.without_key = without_key;
     }
 
@@ -124,17 +138,25 @@ impl Report {
         let statuses = self.statuses();
         let known = self.peers.iter().filter_map(|peer| {
             let key = PublicKey(peer.key.key);
-            let (_, status) = statuses.get(&key)?;
+            let (device, status) = statuses.get(&key)?;
             Some(RelayablePeer {
                 cluster: peer.cluster.clone(),
                 node: peer.node.clone(),
                 key,
                 port: peer.key.port,
+                own_epoch: device.epoch,
                 direct: (!peer.dials_in).then(|| super::peers::endpoint(peer)),
                 status: *status,
             })
         });
         known.collect()
+    }
+
+    /// The same for one cluster.
+    pub fn peers_of(&self, cluster: &str) -> Vec<RelayablePeer> {
+        let mut peers = self.relayable_peers();
+        peers.retain(|peer| *peer.cluster == *cluster);
+        peers
     }
 
     /// Returns how long the first handshake under this key has been awaited; `None` if it is not.
@@ -176,6 +198,7 @@ impl Report {
                 None if peer.dials_in => String::new(),
                 None => super::peers::endpoint(peer).to_string(),
             };
+            let (path, round_trip_micros) = self.path_to(peer, &status).unwrap_or_default();
             let sent = self.sent_to(peer.node_index);
             WireguardPeerStatus {
                 cluster: peer.cluster.to_string(),
@@ -183,7 +206,8 @@ impl Report {
                 public_key: key.to_string(),
                 epoch: peer.key.epoch,
                 endpoint,
-                path: path_name(status.endpoint).to_owned(),
+                path: path.to_owned(),
+                round_trip_micros,
                 allowed_ips: peer.allowed_ips.iter().map(ToString::to_string).collect(),
                 device: device.unwrap_or_default(),
                 last_handshake_age_seconds: age.map(|age| age.as_secs()),
@@ -235,7 +259,12 @@ impl Report {
                 .collect(),
             peers: with_key.chain(without).collect(),
             fault: self.fault.clone(),
-            warnings: self.warnings.clone(),
+            warnings: self
+                .warnings
+                .iter()
+                .cloned()
+                .chain(self.lacks_forwarder.then(|| NO_FORWARDER.to_owned()))
+                .collect(),
             ..Default::default()
         }
     }
@@ -268,8 +297,63 @@ impl Report {
         nodes
     }
 
+    /// Returns the kind of path and its round trip in microseconds. Without `relay`, that is the median of the node's cluster.
+    fn path_to(&self, peer: &WireguardPeer, status: &PeerStatus) -> Option<(&str, u32)> {
+        if self.relayed.iter().any(|name| **name == *peer.cluster) {
+            let chosen = self.paths.get(&PublicKey(peer.key.key));
+            let chosen = chosen.filter(|_| !self.lacks_forwarder)?;
+            return Some((chosen.kind.as_str(), chosen.round_trip_micros));
+        }
+        status.last_handshake?;
+        if is_relayed(&status.endpoint?) {
+            return Some(("relay-tcp", 0));
+        }
+        let micros = self
+            .round_trips
+            .get(&peer.cluster)
+            .map_or(0, |ms| (*ms).max(1) * 1_000);
+        Some(("direct", micros.try_into().unwrap_or(u32::MAX)))
+    }
+
+    /// Counts the nodes of other clusters than `own` by their paths.
+    fn path_reports(&self, own: &str) -> Vec<PathReport> {
+        let statuses = self.statuses();
+        // A node has two keys during a rotation.
+        let mut nodes = BTreeMap::new();
+        for peer in self.peers.iter().filter(|peer| *peer.cluster != *own) {
+            if let Protection::Encrypted { .. } = peer.protection
+                && let Some((_, status)) = statuses.get(&PublicKey(peer.key.key))
+                && let Some(path) = self.path_to(peer, status)
+            {
+                nodes.insert(peer.node_index, (&*peer.cluster, path));
+            }
+        }
+        let mut reports = BTreeMap::new();
+        for (cluster, (path, micros)) in nodes.into_values() {
+            let report = reports
+                .entry((cluster, path))
+                .or_insert_with(|| PathReport {
+                    cluster: cluster.to_owned(),
+                    path: path.to_owned(),
+                    ..PathReport::default()
+                });
+            report.nodes += 1;
+            report.round_trip_micros = report.round_trip_micros.max(micros);
+        }
+        reports.into_values().collect()
+    }
+
+    /// Counts the devices of other nodes to which this node sends through a relay.
+    pub fn relayed_devices(&self) -> usize {
+        let peers = self.devices.iter().flat_map(|device| &device.status.peers);
+        peers
+            .filter_map(|(_, status)| status.endpoint)
+            .filter(is_relayed)
+            .count()
+    }
+
     /// Formats the summary for the server.
-    pub fn summary(&self) -> EncryptionReport {
+    pub fn summary(&self, own_cluster: &str) -> EncryptionReport {
         let nodes = self.nodes_by_traffic();
         let of = |name| nodes.get(name).copied().unwrap_or(0);
         let backend = self.devices.first().map(|device| device.backend.name());
@@ -279,6 +363,7 @@ impl Report {
             clear: of("clear"),
             withheld: of("withheld"),
             fault: !self.fault.is_empty(),
+            paths: self.path_reports(own_cluster),
         }
     }
 
@@ -342,14 +427,6 @@ impl Report {
 /// Returns whether a device with this endpoint sends through a relay.
 pub fn is_relayed(endpoint: &SocketAddr) -> bool {
     endpoint.ip().to_canonical().is_loopback()
-}
-
-fn path_name(endpoint: Option<SocketAddr>) -> &'static str {
-    match endpoint {
-        None => "",
-        Some(endpoint) if is_relayed(&endpoint) => "relay",
-        Some(_) => "direct",
-    }
 }
 
 /// Returns the name of the session's state.

@@ -22,6 +22,8 @@ use crate::contract::inputs::Input;
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// Time limit for the eBPF programs of a new device. After it the device gets its peers in any case.
 const PROGRAMS_WAIT: Duration = Duration::from_secs(2);
+/// A round trip that has changed by a millisecond and a tenth causes a report, at most this often.
+const ROUND_TRIPS_EVERY: Duration = Duration::from_secs(15);
 /// Changes of records within this time are handled together.
 const GATHER: Duration = Duration::from_millis(10);
 
@@ -42,6 +44,7 @@ pub async fn run(
         configured: None,
         last_fault: LastFault::default(),
         reported: EncryptionReport::default(),
+        reported_at: Instant::now(),
         silent: None,
         warnings: Warnings::default(),
     };
@@ -59,7 +62,7 @@ pub async fn run(
     }
 }
 
-/// The only task that changes the devices, apart from endpoints of peers that [`crate::encryption::relay`] reaches.
+/// The only task that changes the devices, apart from the endpoints that `relay` and `paths` choose.
 struct Task {
     feature: Arc<EncryptionFeature>,
     encryption: Arc<Encryption>,
@@ -68,6 +71,7 @@ struct Task {
     change: KeyChange,
     last_fault: LastFault,
     reported: EncryptionReport,
+    reported_at: Instant,
     /// Slot of a device that gives no answer, and since when.
     silent: Option<(usize, Instant)>,
     warnings: Warnings,
@@ -128,9 +132,23 @@ impl Task {
 
     /// Makes the session report how packets travel, if that has changed.
     fn report_to_server(&mut self) {
-        let summary = self.encryption.report().summary();
+        let node = &self.feature.node;
+        let round_trips = node.signals.round_trips.borrow().clone();
+        self.encryption.lock().report.round_trips = round_trips;
+        let report = self.encryption.report();
+        let relayed = i64::try_from(report.relayed_devices()).unwrap_or(i64::MAX);
+        self.feature.relay_metrics.peers.set(relayed);
+        let mut summary = report.summary(&node.config.cluster);
+        let is_due = self.reported_at.elapsed() >= ROUND_TRIPS_EVERY;
+        for (path, before) in summary.paths.iter_mut().zip(&self.reported.paths) {
+            let (new, old) = (path.round_trip_micros, before.round_trip_micros);
+            if old != 0 && !(is_due && new.abs_diff(old) > 1_000 + old / 10) {
+                path.round_trip_micros = old;
+            }
+        }
         if summary != self.reported {
-            self.reported = summary;
+            (self.reported, self.reported_at) =
+                (report.summary(&node.config.cluster), Instant::now());
             self.feature.node.inputs.report_again();
         }
     }

@@ -246,6 +246,7 @@ impl Task {
             self.core.round_trips(),
             &self.metrics.cluster_round_trip_seconds,
         );
+        self.node.signals.round_trips.send_replace(measured.clone());
         for cluster in self
             .nearest
             .order()

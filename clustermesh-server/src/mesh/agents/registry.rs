@@ -362,7 +362,13 @@ impl OpenSession {
             })
             .cloned()
             .collect();
-        let encryption = encryption.filter(|told| told.backend.len() <= MAX_REASON_BYTES);
+        let encryption = encryption.filter(|told| {
+            let mut names = told.paths.iter().flat_map(|of| [&of.cluster, &of.path]);
+            // There are four kinds of path.
+            told.backend.len() <= MAX_REASON_BYTES
+                && told.paths.len() <= 4 * MAX_PEERS
+                && names.all(|name| name.len() <= MAX_REASON_BYTES)
+        });
         let reachability = reachability.map(bounded);
         let sending = sending.filter(is_bounded);
         let policies = policies.map(|mut policies| {

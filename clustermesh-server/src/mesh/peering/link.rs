@@ -58,8 +58,8 @@ impl Warnings {
 pub(super) struct Link {
     shared: Arc<Shared>,
     name: String,
-    pub(super) client: ClientConfig,
-    /// `Some` if the peer can only dial out.
+    client: ClientConfig,
+    /// A reverse tunnel, meeting point or proxy.
     route: Option<Arc<dyn Route>>,
     /// `Some` if the peer's server moves between its nodes.
     search: Option<Search>,
@@ -75,11 +75,12 @@ impl Link {
         shared: Arc<Shared>,
         peer: &PeerConfig,
         client: ClientConfig,
+        route: Option<Arc<dyn Route>>,
     ) -> Result<Self, ClientError> {
         // Made anew for each connection; here only to find mistakes at start.
         Client::new(&client)?;
         Ok(Self {
-            route: shared.offers.route(peer),
+            route,
             shared,
             name: peer.name.clone(),
             search: peer.search_nodes.then(Search::default),

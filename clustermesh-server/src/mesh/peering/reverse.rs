@@ -22,6 +22,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use super::meeting::Pace;
 use crate::auth::Caller;
 use crate::config::{Config, PeerConfig};
 use crate::store::Store;
@@ -33,7 +34,7 @@ const OFFERS_PER_PEER_MAX: usize = 128;
 /// A waiting offer checks this often whether it may stay.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PEER_METADATA: &str = "clustermesh-peer";
-const NO_OFFER: &str = "the peer has not dialled in; it needs `relay = true`, and an endpoint that leads to this server";
+const NO_OFFER: &str = "the peer has not dialled in; it needs `relay = true`, and an endpoint or `via` that leads to this server";
 
 type Messages = ReceiverStream<Result<TunnelData, Status>>;
 
@@ -42,6 +43,7 @@ type Messages = ReceiverStream<Result<TunnelData, Status>>;
 pub(super) struct Offers {
     store: Store,
     tls: TlsPaths,
+    /// By the peer that offers, or by `OFFERER/TAKER` at a meeting point.
     waiting: Mutex<BTreeMap<String, Vec<oneshot::Sender<DuplexStream>>>>,
     /// The other replicas, by their client URLs.
     replicas: Mutex<BTreeMap<Vec<String>, Client>>,
@@ -69,7 +71,8 @@ impl Offers {
     }
 
     pub(super) fn forget(&self, peer: &str) {
-        self.waiting.lock().remove(peer);
+        let mut waiting = self.waiting.lock();
+        waiting.retain(|names, _| names.split('/').all(|name| name != peer));
     }
 
     fn add(&self, peer: &str) -> Result<oneshot::Receiver<DuplexStream>, Status> {
@@ -144,15 +147,48 @@ impl Offers {
     }
 }
 
-async fn take_from(replica: Client, peer: String) -> Result<DuplexStream, Status> {
+pub(super) fn request(
+    queued: mpsc::Receiver<TunnelData>,
+    peer: Option<&str>,
+) -> Request<ReceiverStream<TunnelData>> {
+    let mut request = Request::new(ReceiverStream::new(queued));
+    // A cluster's name is always a valid value.
+    if let Some(name) = peer.and_then(|peer| peer.parse().ok()) {
+        request.metadata_mut().insert(PEER_METADATA, name);
+    }
+    request
+}
+
+fn named_peer<T>(request: &Request<T>) -> Option<String> {
+    let name = request.metadata().get(PEER_METADATA)?;
+    Some(name.to_str().unwrap_or_default().to_owned())
+}
+
+fn check_relayed(config: &Config, names: &[String]) -> Result<(), Status> {
+    if names.len() > 1 && !config.meeting_point {
+        return Err(Status::permission_denied(
+            "this server is no meeting point; set `meeting_point = true` in its configuration",
+        ));
+    }
+    let is_relayed = |name: &String| config.peers.iter().any(|of| of.name == *name && of.relay);
+    match names.iter().find(|name| !is_relayed(name)) {
+        None => Ok(()),
+        Some(name) => Err(Status::permission_denied(format!(
+            "cluster {name} needs `relay = true` in [[peers]] of both servers"
+        ))),
+    }
+}
+
+pub(super) async fn take_from(replica: Client, peer: String) -> Result<DuplexStream, Status> {
     let (outgoing, queued) = mpsc::channel(QUEUE_MESSAGES);
-    let mut request = Request::new(ReceiverStream::<TunnelData>::new(queued));
-    let name = peer.parse().map_err(|_| Status::internal("peer name"))?;
-    request.metadata_mut().insert(PEER_METADATA, name);
+    let request = request(queued, Some(&peer));
     let mut client = ReverseTunnelClient::new(replica.channel());
     let incoming = client.take(request).await?.into_inner();
     let (near, far) = duplex(MESSAGE_BYTES_MAX);
-    tokio::spawn(copy(far, incoming, outgoing, |data| data));
+    tokio::spawn(async move {
+        copy(far, incoming, outgoing, |data| data).await;
+        drop(replica);
+    });
     Ok(near)
 }
 
@@ -177,27 +213,41 @@ impl Route for Reverse {
 #[derive(Debug)]
 pub struct ReverseTunnelService {
     pub(super) offers: Arc<Offers>,
+    pub(super) paces: Mutex<BTreeMap<String, Arc<Pace>>>,
     pub(super) current: watch::Receiver<Arc<Config>>,
     pub(super) drain: Drain,
 }
 
 impl ReverseTunnelService {
-    fn check(&self, name: &str) -> Result<(), Status> {
-        let config = Arc::clone(&self.current.borrow());
-        if !config.peers.iter().any(|of| of.name == name && of.relay) {
-            return Err(Status::permission_denied(format!(
-                "cluster {name} needs `relay = true` in [[peers]] of both servers"
-            )));
-        }
+    fn check(&self, names: &[String]) -> Result<(), Status> {
+        check_relayed(&self.current.borrow(), names)?;
         // The other replicas may be unable to take offers from this one, so the peer must dial again.
         self.offers.store.check_leader()
     }
 
-    fn carry(&self, stream: DuplexStream, incoming: Streaming<TunnelData>) -> Response<Messages> {
+    fn pace_of(&self, peer: &str) -> Arc<Pace> {
+        let mbits = self.current.borrow().limits.max_relay_mbits_per_peer;
+        let mut paces = self.paces.lock();
+        let pace = paces.entry(peer.to_owned());
+        Arc::clone(pace.or_insert_with(|| Pace::new(mbits)))
+    }
+
+    /// The tunnel ends when one of `names` is disconnected.
+    fn carry(
+        &self,
+        names: Vec<String>,
+        stream: DuplexStream,
+        incoming: Streaming<TunnelData>,
+    ) -> Response<Messages> {
         let (outgoing, queued) = mpsc::channel(QUEUE_MESSAGES);
-        let drain = self.drain.clone();
+        let (drain, mut current) = (self.drain.clone(), self.current.clone());
+        let disconnected = async move {
+            let refused = current.wait_for(|config| check_relayed(config, &names).is_err());
+            refused.await.is_ok()
+        };
         tokio::spawn(async move {
             tokio::select! {
+                true = disconnected => {}
                 () = copy(stream, incoming, outgoing, Ok) => {}
                 () = drain.draining() => {}
             }
@@ -220,15 +270,18 @@ impl ReverseTunnel for ReverseTunnelService {
         let Some(peer) = caller.peer() else {
             return Err(Status::permission_denied("only peers offer tunnels"));
         };
-        self.check(peer)?;
-        let mut taken = self.offers.add(peer)?;
+        let mut names = vec![peer.to_owned()];
+        names.extend(named_peer(&request));
+        self.check(&names)?;
+        let mut taken = self.offers.add(&names.join("/"))?;
         loop {
             tokio::select! {
                 stream = &mut taken => {
                     let stream = stream.map_err(|_| Status::unavailable("the peer was removed"))?;
-                    return Ok(self.carry(stream, request.into_inner()));
+                    let stream = if names.len() > 1 { self.pace_of(peer).limit(stream) } else { stream };
+                    return Ok(self.carry(names, stream, request.into_inner()));
                 }
-                () = tokio::time::sleep(CHECK_INTERVAL) => self.check(peer)?,
+                () = tokio::time::sleep(CHECK_INTERVAL) => self.check(&names)?,
                 () = self.drain.draining() => return Err(Status::unavailable("the server is shutting down")),
             }
         }
@@ -238,14 +291,22 @@ impl ReverseTunnel for ReverseTunnelService {
         &self,
         request: Request<Streaming<TunnelData>>,
     ) -> Result<Response<Messages>, Status> {
-        if !Caller::of(&request)?.is_replica() {
+        let caller = Caller::of(&request)?;
+        let offerer = named_peer(&request).unwrap_or_default();
+        let stream = if caller.is_replica() {
+            let stream = self.offers.take_here(&offerer);
+            stream.ok_or_else(|| Status::not_found(NO_OFFER))?
+        } else if let Some(taker) = caller.peer() {
+            let names = [offerer, taker.to_owned()];
+            self.check(&names)?;
+            let stream = self.offers.take_anywhere(&names.join("/")).await;
+            stream.map_err(|error| Status::not_found(error.to_string()))?
+        } else {
             return Err(Status::permission_denied(
-                "only this cluster's replicas take tunnels",
+                "only this cluster's replicas and peers take tunnels",
             ));
-        }
-        let peer = request.metadata().get(PEER_METADATA);
-        let stream = peer.and_then(|peer| self.offers.take_here(peer.to_str().ok()?));
-        let stream = stream.ok_or_else(|| Status::not_found(NO_OFFER))?;
-        Ok(self.carry(stream, request.into_inner()))
+        };
+        // The offer's side watches both peers.
+        Ok(self.carry(Vec::new(), stream, request.into_inner()))
     }
 }

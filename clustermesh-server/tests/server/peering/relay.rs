@@ -2,22 +2,23 @@
 
 use std::time::Duration;
 
-use clustermesh_api::v1::{RelayDatagram, RelayMessage};
+use clustermesh_api::v1::{RelayDatagram, RelayDevice, RelayMessage};
 use clustermesh_client::relay::Queue;
 use clustermesh_process::budget::Budget;
+use clustermesh_relay_core::wire::{Greeter, Label};
+use tokio::net::UdpSocket;
 use tonic::{Code, Streaming};
 
 use crate::support::{Cluster, Pki, soon};
 
 type Stream = (Queue, Streaming<RelayMessage>);
 
-/// Cluster c1, which relays for c2. That one's server is down.
+/// Cluster c1, which relays for c2.
 async fn relaying(pki: &Pki) -> Cluster {
-    let mut two = Cluster::start(pki, 2, &[]).await;
-    let mut one = Cluster::start(pki, 1, &[&two]).await;
+    let mut one = Cluster::start(pki, 1, &[]).await;
     one.stop().await;
-    two.stop().await;
-    one.extra_of_peers = "relay = true";
+    one.extra_of_peers = "relay = true\nserver_name = \"127.0.0.1\"";
+    one.add_peer_at("c2", &[]);
     one.restart(pki).await;
     one
 }
@@ -27,7 +28,10 @@ fn datagram(cluster: &str, from: &str, to: &str) -> RelayDatagram {
         cluster: cluster.to_owned(),
         from_node: from.to_owned(),
         to_node: to.to_owned(),
-        data: vec![4_u8, 0, 0, 0, 7].into(),
+        data: [&[4_u8][..], &[0; 31]].concat().into(),
+        segment: 32,
+        // The peer opens the second stream.
+        link: 2,
         ..RelayDatagram::default()
     }
 }
@@ -38,7 +42,7 @@ async fn next((queue, incoming): &mut Stream) -> Option<RelayDatagram> {
         loop {
             match incoming.message().await.ok()??.datagram {
                 Some(datagram) => return Some(datagram),
-                None => queue.heartbeat(Vec::new()),
+                None => _ = queue.tell(RelayMessage::default()),
             }
         }
     })
@@ -53,9 +57,9 @@ async fn senders_are_named_by_their_certificates_until_the_peer_is_removed() {
     let peer = one.client(pki.issue("peer", "c2", "remote"));
     let mut near = node.relay(&budget).await.unwrap();
     let mut far = peer.relay(&budget).await.unwrap();
-    assert!(near.0.send(datagram("c2", "n9", "w1")));
+    assert!(near.0.send(false, datagram("c2", "n9", "w1")));
     assert_eq!(next(&mut far).await, Some(datagram("c2", "n1", "w1")));
-    assert!(far.0.send(datagram("c3", "w1", "n1")));
+    assert!(far.0.send(false, datagram("c3", "w1", "n1")));
     assert_eq!(next(&mut near).await, Some(datagram("c2", "w1", "n1")));
 
     one.forget_peers();
@@ -84,7 +88,7 @@ async fn only_nodes_and_relayed_peers_get_streams_and_each_only_some() {
     for _ in 0..16 {
         open.push(peer.relay(&budget).await.unwrap());
         for (queue, _) in &open {
-            queue.heartbeat(Vec::new());
+            queue.tell(RelayMessage::default());
         }
     }
     let refusal = peer.relay(&budget).await.unwrap_err();
@@ -96,4 +100,49 @@ async fn only_nodes_and_relayed_peers_get_streams_and_each_only_some() {
         }
     })
     .await;
+}
+
+#[tokio::test]
+async fn udp_counts_only_from_the_greeting_address_until_the_certificate_is_revoked() {
+    let (pki, budget) = (Pki::new(), Budget::new(1 << 20));
+    let one = relaying(&pki).await;
+    let tls = pki.issue_with("peer", "c2", "remote", |params| {
+        params.serial_number = Some(7_u64.into());
+    });
+    let (node, peer) = (one.node(&pki, "n1"), one.client(tls.clone()));
+    let mut near = node.relay(&budget).await.unwrap();
+    let mut far = peer.relay(&budget).await.unwrap();
+    let offer = far.1.message().await.unwrap().unwrap().udp_offer.unwrap();
+    for (number, name) in [(0, "w1"), (1, "n1")] {
+        let (node, port) = (name.to_owned(), 0);
+        far.0.tell(RelayMessage {
+            device: Some(RelayDevice { number, node, port }),
+            ..RelayMessage::default()
+        });
+    }
+    // Its arrival shows that the server has the numbers.
+    let mut sent = datagram("c2", "w1", "n1");
+    far.0.send(false, sent.clone());
+    next(&mut near).await.unwrap();
+
+    let own = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let other = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let (tag, devices) = (*offer.tag.first_chunk().unwrap(), [0, 1]);
+    let greeting = Greeter::new(tag, &offer.key, true).greet();
+    let mut labelled = sent.data.to_vec();
+    Label { tag, devices }.write(&mut labelled, 32);
+    let longer = labelled.repeat(2);
+    for (socket, bytes) in [
+        (&own, &greeting),
+        (&other, &greeting),
+        (&other, &longer),
+        (&own, &labelled),
+    ] {
+        socket.send_to(bytes, one.address()).await.unwrap();
+    }
+    sent.udp = true;
+    assert_eq!(next(&mut near).await, Some(sent));
+
+    pki.revoke(7, &tls.ca);
+    assert_eq!(next(&mut far).await, None);
 }

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use clustermesh_api::v1::TunnelData;
 use clustermesh_api::v1::reverse_tunnel_client::ReverseTunnelClient;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
+use tokio::net::{TcpListener, TcpStream};
 use tonic::Code;
 
 use super::*;
@@ -101,4 +103,143 @@ async fn only_listed_peers_offer_tunnels_and_only_replicas_take_them() {
         let status = client(role, of).take(nothing()).await.unwrap_err();
         assert_eq!(status.code(), expected, "{role} of {of}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_entry_port_serves_only_peers_also_while_it_is_full() {
+    let pki = Pki::new();
+    let mut one = reachable(&pki).await;
+    one.stop().await;
+    let entry = std::net::SocketAddr::from(([127, 0, 0, 2], one.address().port()));
+    one.extra = format!(
+        "only_listed_peers = true\nlisten_entry = \"{entry}\"\nlimits.max_connections = 16\nlimits.max_unfinished_connections = 8"
+    ).leak();
+    one.restart(&pki).await;
+    let mut unfinished = Vec::new();
+    for number in 0..100 {
+        let mut stream = TcpStream::connect(entry).await.unwrap();
+        // Every second one begins a TLS record. The server may have closed it already.
+        let _ = stream.write_all(&[22][..number % 2]).await;
+        unfinished.push(stream);
+    }
+    let gate = Gate::before(entry).await;
+    let two = hidden(&pki, |two| two.add_peer_behind(&one, &gate)).await;
+    write(&one.operator(&pki), node(1, "e1", 1)).await;
+    until_there(&one.operator(&pki), "cilium/cache/nodes/v1/c2/w1").await;
+    until_there(&two.operator(&pki), "cilium/cache/nodes/v1/c1/e1").await;
+
+    let client = |role: &str, of: &str| {
+        let config = clustermesh_client::ClientConfig {
+            endpoints: vec![format!("https://{entry}")],
+            tls: Some(pki.issue(role, of, "x")),
+            server_name: Some("127.0.0.1".to_owned()),
+        };
+        Client::new(&config).unwrap()
+    };
+    for (role, of) in [
+        ("operator", "c1"),
+        ("node", "c1"),
+        ("peer", "c3"),
+        ("peer", "c2"),
+    ] {
+        let answer = client(role, of).get("cilium/.heartbeat").await;
+        assert_eq!(answer.is_ok(), of == "c2", "{role} of {of}");
+    }
+    let written = client("peer", "c2").put(put("k", "v")).await;
+    assert!(
+        !matches!(written.unwrap_err().code(), Some(Code::PermissionDenied)),
+        "the call must not reach the store"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_dials_out_through_its_proxy() {
+    let pki = Pki::new();
+    let one = reachable(&pki).await;
+    let (proxy, target) = (
+        TcpListener::bind("127.0.0.1:0").await.unwrap(),
+        one.address(),
+    );
+    let settings = format!(
+        "https_proxy = \"http://u:p@{}\"\nno_proxy = \"\"",
+        proxy.local_addr().unwrap()
+    );
+    // Only the proxy knows that this port stands for the entry point.
+    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let named = closed.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = proxy.accept().await {
+            let expected = format!(
+                "CONNECT {named} HTTP/1.1\r\nHost: {named}\r\nProxy-Authorization: Basic dTpw\r\n\r\n"
+            );
+            let mut head = vec![0; expected.len()];
+            stream.read_exact(&mut head).await.unwrap();
+            assert_eq!(head, expected.as_bytes());
+            stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+            let mut far = TcpStream::connect(target).await.unwrap();
+            tokio::spawn(async move { copy_bidirectional(&mut stream, &mut far).await });
+        }
+    });
+    let two = hidden(&pki, |two| {
+        two.extra = settings.leak();
+        two.add_peer_at("c1", &[named.port()]);
+    })
+    .await;
+    until_there(&one.operator(&pki), "cilium/cache/nodes/v1/c2/w1").await;
+    until_state(&two.operator(&pki), State::Synced).await;
+    until_link(&two, &pki, "c1", true).await;
+}
+
+/// Waits until the cluster's nodes have a link to `peer`, or have none.
+async fn until_link(cluster: &Cluster, pki: &Pki, peer: &str, is_wanted: bool) {
+    let (node, budget) = (
+        cluster.node(pki, "n1"),
+        clustermesh_process::budget::Budget::new(1 << 20),
+    );
+    let (queue, mut incoming) = node.relay(&budget).await.unwrap();
+    soon("the links", async {
+        loop {
+            let listed = incoming.message().await.unwrap().unwrap().links;
+            if listed.is_some_and(|all| all.links.iter().any(|of| of.cluster == peer) == is_wanted)
+            {
+                return;
+            }
+            queue.tell(Default::default());
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_clusters_that_dial_out_meet_at_a_third_until_it_disconnects_one() {
+    let pki = Pki::new();
+    let mut one = reachable(&pki).await;
+    one.stop().await;
+    one.extra = "meeting_point = true";
+    one.add_peer_at("c3", &[]);
+    one.restart(&pki).await;
+    let meets = |peer: &str| -> &'static str {
+        format!("[[peers]]\nname = \"{peer}\"\nendpoints = []\nvia = \"c1\"\n{DIALS_IN}").leak()
+    };
+    let two = hidden(&pki, |two| {
+        two.extra = meets("c3");
+        two.add_peer(&one);
+    })
+    .await;
+    let mut three = Cluster::start_with(&pki, 3, &[], meets("c2")).await;
+    let alone = until_state(&three.operator(&pki), State::Unreachable).await;
+    assert!(alone.last_error.contains("meeting point c1"), "{alone:?}");
+    three.stop().await;
+    three.extra_of_peers = "relay = true";
+    three.add_peer(&one);
+    three.restart(&pki).await;
+    write(&three.operator(&pki), node(3, "s1", 1)).await;
+    until_there(&three.operator(&pki), "cilium/cache/nodes/v1/c2/w1").await;
+    until_there(&two.operator(&pki), "cilium/cache/nodes/v1/c3/s1").await;
+    until_link(&two, &pki, "c3", true).await;
+
+    one.forget_peers();
+    one.add_peer_at("c2", &[]);
+    one.configure(&pki);
+    until_link(&two, &pki, "c3", false).await;
 }

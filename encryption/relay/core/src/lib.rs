@@ -11,4 +11,7 @@
 //! Time comes in as a duration since any fixed moment.
 
 pub mod chooser;
+pub mod probe;
 pub mod rate;
+pub mod switch;
+pub mod wire;

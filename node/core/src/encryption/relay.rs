@@ -95,17 +95,6 @@ pub struct PeerCounts {
     pub sent_bytes: u64,
 }
 
-impl PeerCounts {
-    /// Counts a first handshake as sent. A device counts none if the host has no route to the peer.
-    #[must_use]
-    pub fn with_first_handshake(mut self) -> Self {
-        if !self.has_answered {
-            self.sent_bytes = self.sent_bytes.max(HANDSHAKE_BYTES);
-        }
-        self
-    }
-}
-
 /// The next step for one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
@@ -203,14 +192,6 @@ pub fn relays_for(heard: Option<(usize, Duration)>, connected: &[bool]) -> Vec<u
         .collect()
 }
 
-/// Returns whether a handshake with a peer's node also tries the direct path. `since` is the time since the last one that did.
-///
-/// A retry does not. If UDP passes only one way, the answer to the direct copy is lost, and the relayed one counts as a replay.
-#[must_use]
-pub fn tries_direct(since: Option<Duration>) -> bool {
-    since.is_none_or(|since| since >= ANSWER_MAX)
-}
-
 /// Returns an IPv4 packet with a datagram from the device's own port, for a raw socket. NATs take it for the device's.
 /// The kernel fills in source address, identification and the header's checksum. IPv4 allows UDP without a checksum.
 #[must_use]
@@ -267,16 +248,6 @@ mod tests {
         ] {
             let verdict = way.judge(seconds(second), false, has_relay, asked);
             assert_eq!(verdict.takes_relay, takes_relay, "{second}");
-        }
-    }
-
-    #[test]
-    fn a_peer_without_a_route_is_relayed_and_an_idle_session_is_not() {
-        for has_answered in [false, true] {
-            let (mut way, idle) = (PeerPath::default(), counts(has_answered, 0, 0));
-            way.judge(seconds(0), false, true, idle.with_first_handshake());
-            let verdict = way.judge(seconds(60), false, true, idle.with_first_handshake());
-            assert_eq!(verdict.takes_relay, !has_answered);
         }
     }
 

@@ -37,6 +37,10 @@ pub struct Encryption {
     pub port: u16,
     /// Interval of keepalives on idle connections, seconds; 0 = none. Nodes behind NAT need them.
     pub keepalive_seconds: u16,
+    /// Address that leads to this node's UDP ports from outside, for peers with `relay`; empty = their entry points tell it.
+    pub public_address: String,
+    /// False if something else runs `clustermesh-node forwarder`.
+    pub start_forwarder: bool,
     /// Age at which this node changes its key, hours; 0 = never. The first node to change makes all others change
     /// theirs.
     pub rotate_hours: u32,
@@ -61,6 +65,8 @@ impl Default for Encryption {
             backend: BackendChoice::Auto,
             port: WIREGUARD_PORT_DEFAULT,
             keepalive_seconds: 0,
+            public_address: String::new(),
+            start_forwarder: true,
             rotate_hours: 24,
             program: PathBuf::new(),
             socket_dir: SOCKET_DIR.into(),
@@ -123,6 +129,10 @@ impl Encryption {
     pub(super) fn check(&self) -> anyhow::Result<()> {
         if self.port == 0 || self.port == u16::MAX {
             bail!("encryption.port is not between 1 and {}", u16::MAX - 1);
+        }
+        if !self.public_address.is_empty() {
+            let address = self.public_address.parse::<std::net::IpAddr>();
+            address.context("encryption.public_address")?;
         }
         if self.control_ports.len() > CONTROL_PORTS_MAX {
             bail!(

@@ -67,6 +67,8 @@ Settings that may stand above [server], with their defaults:
   backend = "auto"             # WireGuard implementation: "auto", "kernel" or "userspace"
   port = 51871                 # UDP port; key rotation also uses the next one
   keepalive_seconds = 0        # persistent keepalive, for nodes behind a NAT; 0 = none
+  public_address = ""          # this node's address with 1:1 NAT, for peers with `relay`; "" = discover it
+  start_forwarder = true       # false: something else runs `clustermesh-node forwarder`; see docs/guides/paths.md
   rotate_hours = 24            # age at which keys are rotated; 0 = never
   program = ""                 # path of clustermesh-wireguard; "" = beside the agent
   socket_dir = "/var/run/wireguard" # directory of its control socket, for `wg`

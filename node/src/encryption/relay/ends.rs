@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use clustermesh_node_core::encryption::relay::{self, FRAME_BYTES_MAX, Frame};
@@ -16,18 +16,17 @@ use tracing::debug;
 use super::direct::Direct;
 use super::link::Link;
 use super::metrics::{Outcome, RelayMetrics};
-use super::replicas::Replicas;
 use crate::encryption::devices::Encryption;
 
-/// Nodes of one cluster that are reached through relays at once.
+/// Nodes that are reached through relays at once.
 const ENDS_MAX: usize = 1_024;
 /// Lead of a direct handshake over its copy through the relay. If both ways work, the direct one is used.
 const DIRECT_LEAD: Duration = Duration::from_millis(200);
 /// Pause after a datagram that could not be received.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
-/// A WireGuard device of another node: the node's cluster and name, and the device's port.
-pub type Place = (Box<str>, Box<str>, u16);
+/// A WireGuard device of another node: the node's name and the device's port.
+pub type Place = (Box<str>, u16);
 
 /// The path to one device of another node.
 pub struct End {
@@ -42,8 +41,6 @@ pub struct End {
 struct State {
     /// Address of the other device where it may be reached directly.
     direct: Option<SocketAddrV4>,
-    /// Time of the last handshake that was sent there.
-    tried_direct: Option<Instant>,
     refuses_data: bool,
     /// Number of the relay on which the device was last heard, and the time.
     heard: Option<(usize, Instant)>,
@@ -69,13 +66,9 @@ impl End {
 
 /// All ends, and the relays behind them.
 pub struct Ends {
-    /// This node's cluster, and the relays to its nodes.
-    cluster: Box<str>,
     links: Vec<Arc<Link>>,
-    /// The relays to other clusters.
-    pub replicas: Replicas,
     encryption: Arc<Encryption>,
-    direct: LazyLock<Direct>,
+    direct: Direct,
     metrics: RelayMetrics,
     tasks: Tasks,
     inner: Mutex<Inner>,
@@ -92,18 +85,15 @@ struct Inner {
 impl Ends {
     /// Creates the state without an end.
     pub fn new(
-        cluster: &str,
         links: Vec<Arc<Link>>,
         encryption: Arc<Encryption>,
         metrics: RelayMetrics,
         tasks: &Tasks,
     ) -> Self {
         Self {
-            cluster: cluster.into(),
             links,
-            replicas: Replicas::default(),
             encryption,
-            direct: LazyLock::new(Direct::open),
+            direct: Direct::open(),
             metrics,
             tasks: tasks.clone(),
             inner: Mutex::default(),
@@ -114,11 +104,8 @@ impl Ends {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether any relay to nodes of the cluster is connected.
-    pub fn has_relay(&self, cluster: &str) -> bool {
-        if *cluster != *self.cluster {
-            return self.replicas.reach(cluster);
-        }
+    /// Returns whether any relay is connected.
+    pub fn has_relay(&self) -> bool {
         self.links.iter().any(|link| link.is_connected())
     }
 
@@ -142,10 +129,9 @@ impl Ends {
         if let Some((end, _)) = inner.open.get(place) {
             return Ok(Arc::clone(end));
         }
-        let of_cluster = inner.open.keys().filter(|open| open.0 == place.0);
-        if of_cluster.count() >= ENDS_MAX {
+        if inner.open.len() >= ENDS_MAX {
             return Err(io::Error::other(format!(
-                "{ENDS_MAX} nodes of its cluster are reached through relays already"
+                "{ENDS_MAX} nodes are reached through relays already"
             )));
         }
         let bind = |port: u16| UdpSocket::bind((Ipv4Addr::LOCALHOST, port));
@@ -174,7 +160,7 @@ impl Ends {
             let (bytes, from) = match incoming.recv_from(&mut buffer).await {
                 Ok(received) => received,
                 Err(error) => {
-                    debug!(%error, node = &*end.place.1, "cannot receive what the WireGuard device sends to a relay");
+                    debug!(%error, node = &*end.place.0, "cannot receive what the WireGuard device sends to a relay");
                     sleep(ERROR_PAUSE).await;
                     continue;
                 }
@@ -187,62 +173,51 @@ impl Ends {
         }
     }
 
-    fn send(self: &Arc<Self>, end: &Arc<End>, from_port: u16, datagram: &[u8]) {
-        let direct = relay::is_handshake(datagram).then(|| self.try_direct(end));
-        let Some(direct) = direct.flatten() else {
-            return self.pass_on(end, from_port, datagram);
-        };
-        self.direct.send(from_port, direct, datagram);
-        let (ends, end, datagram) = (Arc::clone(self), Arc::clone(end), datagram.to_vec());
-        tokio::spawn(async move {
-            sleep(DIRECT_LEAD).await;
-            ends.pass_on(&end, from_port, &datagram);
-        });
-    }
-
-    /// Returns the address that gets a direct copy of the next handshake.
-    fn try_direct(&self, end: &End) -> Option<SocketAddrV4> {
-        let mut state = end.lock();
-        let since = state.tried_direct.map(|at| at.elapsed());
-        // VMs of one cluster need every attempt to open their NATs for each other.
-        if end.place.0 != self.cluster && !relay::tries_direct(since) {
-            return None;
-        }
-        state.tried_direct = Some(Instant::now());
-        state.direct
-    }
-
-    fn pass_on(&self, end: &End, from_port: u16, datagram: &[u8]) {
-        let (cluster, node, to_port) = &end.place;
+    fn send(self: &Arc<Self>, end: &End, from_port: u16, datagram: &[u8]) {
+        let (node, to_port) = &end.place;
         let frame = Frame {
             node,
             to_port: *to_port,
             from_port,
             datagram,
         };
-        let heard = end.lock().heard.map(|(relay, at)| (relay, at.elapsed()));
-        if *cluster != self.cluster {
-            return self.replicas.send(cluster, frame, heard, &self.metrics);
-        }
         let Some(frame) = frame.encode() else {
             return self.metrics.count(Outcome::Malformed);
         };
+        let state = *end.lock();
+        match state.direct {
+            Some(direct) if relay::is_handshake(datagram) => {
+                self.direct.send(from_port, direct, datagram);
+                let ends = Arc::clone(self);
+                tokio::spawn(async move {
+                    sleep(DIRECT_LEAD).await;
+                    ends.pass_on(state.heard, &frame);
+                });
+            }
+            _ => self.pass_on(state.heard, &frame),
+        }
+    }
+
+    fn pass_on(&self, heard: Option<(usize, Instant)>, frame: &[u8]) {
         let connected: Vec<bool> = self.links.iter().map(|link| link.is_connected()).collect();
+        let heard = heard.map(|(relay, at)| (relay, at.elapsed()));
         for relay in relay::relays_for(heard, &connected) {
             if let Some(link) = self.links.get(relay) {
-                self.metrics.count(link.send(frame.clone()));
+                self.metrics.count(link.send(frame.to_vec()));
             }
         }
     }
 
-    /// Gives a datagram from a node of `cluster` to this node's device. `None` is a malformed one.
-    pub fn take(self: &Arc<Self>, relay: usize, cluster: &str, frame: Option<Frame<'_>>) {
-        let outcome = frame.map(|frame| self.give(relay, cluster, frame));
-        self.metrics.count(outcome.unwrap_or(Outcome::Malformed));
+    /// Gives a datagram from a relay to this node's device.
+    pub fn take(self: &Arc<Self>, relay: usize, frame: &[u8]) {
+        self.metrics.count(self.give(relay, frame));
     }
 
-    fn give(self: &Arc<Self>, relay: usize, cluster: &str, frame: Frame<'_>) -> Outcome {
-        let place: Place = (cluster.into(), frame.node.into(), frame.from_port);
+    fn give(self: &Arc<Self>, relay: usize, frame: &[u8]) -> Outcome {
+        let Some(frame) = Frame::decode(frame) else {
+            return Outcome::Malformed;
+        };
+        let place: Place = (frame.node.into(), frame.from_port);
         let is_known = self.lock().known.contains(&place);
         if !is_known || !self.encryption.ports().contains(&frame.to_port) {
             return Outcome::Unknown;

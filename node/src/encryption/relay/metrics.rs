@@ -1,5 +1,6 @@
 //! Metrics of relays.
 
+use clustermesh_relay::forwarder::feed::Counts;
 use prometheus_client::metrics::gauge::Gauge;
 
 use crate::base::metrics::{Counters, label, metrics};
@@ -50,6 +51,19 @@ impl Outcome {
 }
 
 impl RelayMetrics {
+    /// Adds the forwarder's datagrams.
+    pub fn add(&self, counts: Counts) {
+        for (outcome, count) in [
+            (Outcome::Sent, counts.sent),
+            (Outcome::Received, counts.received),
+            (Outcome::Unknown, counts.unknown),
+            (Outcome::Full, counts.full),
+        ] {
+            let labels = label("outcome", outcome.name());
+            self.datagrams.get_or_create(&labels).inc_by(count);
+        }
+    }
+
     /// Counts a datagram.
     pub fn count(&self, outcome: Outcome) {
         let labels = label("outcome", outcome.name());

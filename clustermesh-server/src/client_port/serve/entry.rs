@@ -1,0 +1,110 @@
+//! The entry port: the client port as the internet may see it. It admits only peers, and only their calls.
+//!
+//! It shares no limit with the client port. Unfinished handshakes wait in separate pools, and displace only those of the same pool.
+
+use std::collections::VecDeque;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+
+use clustermesh_process::permits::Permits;
+use clustermesh_process::{Drain, Listener};
+use parking_lot::Mutex;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+use tracing::debug;
+
+use super::{Security, Shared, caller, serve_http, shake_hands};
+use crate::connections::pending::PendingConnections;
+use crate::connections::tcp;
+
+/// Five replicas need about 20, and 11 more for each cluster that they meet here.
+const CONNECTIONS_OF_ONE_PEER_MAX: usize = 256;
+const KNOWN_ADDRESSES_MAX: usize = 4_096;
+/// Receive window of a stream. It allows 1.6 Gbit/s at a round trip of 40 ms.
+pub(super) const WINDOW_BYTES: u32 = 8 << 20;
+/// Everything that a peer's server calls.
+pub(super) const CALLS: [&str; 6] = [
+    "/etcdserverpb.KV/Range",
+    "/etcdserverpb.Watch/Watch",
+    "/clustermesh.v1.Mesh/Traffic",
+    "/clustermesh.v1.Relay/Open",
+    "/clustermesh.v1.ReverseTunnel/Offer",
+    "/clustermesh.v1.ReverseTunnel/Take",
+];
+
+struct Entry {
+    shared: Arc<Shared>,
+    /// Addresses from which peers have come, the oldest first.
+    known: Mutex<VecDeque<IpAddr>>,
+    /// For unknown and known addresses. Each has one for silent connections, because all may share a proxy's address.
+    pools: [[PendingConnections; 2]; 2],
+    permits: Permits,
+}
+
+/// One IPv6 host has a whole /64.
+fn host_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & (u128::MAX << 64)).into(),
+        v4 => v4,
+    }
+}
+
+pub(super) async fn accept(socket: TcpListener, shared: &Arc<Shared>, drain: &Drain) {
+    let (limits, evicted) = (&shared.limits, &shared.metrics.unfinished_evicted);
+    let most = limits.max_unfinished_connections;
+    let pool = || PendingConnections::new("entry port", most, evicted.clone());
+    let entry = Arc::new(Entry {
+        shared: Arc::clone(shared),
+        known: Mutex::default(),
+        pools: [[pool(), pool()], [pool(), pool()]],
+        permits: Permits::new(limits.max_connections, CONNECTIONS_OF_ONE_PEER_MAX),
+    });
+    // There is always room for a newcomer, which then displaces another one.
+    let listener = Listener::queueing("the entry port", socket, limits.max_connections + 5 * most);
+    let connection = |stream: TcpStream, remote: SocketAddr| {
+        Arc::clone(&entry).serve(stream, remote, drain.clone())
+    };
+    listener.serve(drain, connection).await;
+}
+
+impl Entry {
+    async fn serve(self: Arc<Self>, stream: TcpStream, remote: SocketAddr, drain: Drain) {
+        let (shared, host) = (&self.shared, host_of(remote.ip()));
+        if let Err(error) = tcp::prepare(&stream) {
+            debug!(%remote, %error, "TCP options");
+        }
+        let is_known = self.known.lock().contains(&host);
+        let [silent, speaking] = &self.pools[usize::from(is_known)];
+        let ((waiting, mut evicted), mut first) = (silent.begin(host), [0]);
+        let limit = shared.limits.tls_handshake_timeout();
+        let has_spoken = tokio::select! {
+            biased;
+            peeked = timeout(limit, stream.peek(&mut first)) => matches!(peeked, Ok(Ok(1))),
+            () = evicted.told() => false,
+        };
+        if !has_spoken {
+            return;
+        }
+        drop(waiting);
+        let mut begun = speaking.begin(host);
+        let Some(tls) = shake_hands(shared, stream, remote, &mut begun.1).await else {
+            return;
+        };
+        let caller = Arc::new(caller(shared, &tls, remote));
+        let caller = shared.services.admitted(caller);
+        let permit = caller.peer().map(|_| self.permits.take(caller.holder()));
+        let Some(Ok(_permit)) = permit else {
+            shared.metrics.entry_refused.inc();
+            debug!(%remote, role = ?caller.role(), "the entry port has refused a connection");
+            return;
+        };
+        if !is_known {
+            let mut known = self.known.lock();
+            if known.len() >= KNOWN_ADDRESSES_MAX {
+                known.pop_front();
+            }
+            known.push_back(host);
+        }
+        serve_http(shared, tls, remote, caller, Security::Entry, begun, &drain).await;
+    }
+}

@@ -1,0 +1,280 @@
+//! The open streams of one replica, and the way of each batch between them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use clustermesh_api::v1::{RelayDatagram, RelayLink, RelayLinks, RelayMessage, RelayUdpOffer};
+use clustermesh_client::relay::Queue;
+use clustermesh_relay::udp::{Batch, Flow, Socket};
+use clustermesh_relay_core::switch::{Dropped, Party, StreamId, Switch, is_probe};
+use clustermesh_relay_core::wire::{Devices, Greeter, Label, Tag, binding_response, runs, tag_of};
+
+use crate::metrics::{ClusterLabels, ReasonLabels, RelayMetrics};
+
+/// A stream to a peer's server.
+#[derive(Default)]
+struct Link {
+    /// As nodes get it.
+    listed: RelayLink,
+    /// Its number at the replica that has dialled.
+    slot: Option<u64>,
+    devices: Devices,
+    greeter: Option<Greeter>,
+    /// The socket and flow of the last greeting. Datagrams from elsewhere are dropped.
+    udp: Option<(Arc<Socket>, Flow)>,
+}
+
+struct Stream {
+    queue: Queue,
+    /// The version of the links that its node has.
+    told: u64,
+}
+
+pub(super) struct Streams {
+    switch: Switch,
+    streams: HashMap<StreamId, Stream>,
+    links: BTreeMap<StreamId, Link>,
+    /// Counts changes of the listed links.
+    version: u64,
+    /// The links that peers have dialled.
+    accepted: HashMap<Tag, StreamId>,
+    begun: Instant,
+    metrics: RelayMetrics,
+}
+
+impl Streams {
+    pub fn new(mbits_per_peer: u32, metrics: RelayMetrics) -> Self {
+        Self {
+            switch: Switch::new(mbits_per_peer),
+            streams: HashMap::new(),
+            links: BTreeMap::new(),
+            version: 0,
+            accepted: HashMap::new(),
+            begun: Instant::now(),
+            metrics,
+        }
+    }
+
+    pub fn open(&mut self, party: Party, queue: Queue) -> StreamId {
+        let id = self.switch.open(party.clone());
+        self.streams.insert(id, Stream { queue, told: 0 });
+        if let Party::Peer(cluster) = party {
+            let link = self.links.entry(id).or_default();
+            (link.listed.id, link.listed.cluster) = (id, cluster);
+            self.version += 1;
+        }
+        id
+    }
+
+    pub fn close(&mut self, id: StreamId) {
+        self.switch.close(id);
+        self.streams.remove(&id);
+        if self.links.remove(&id).is_some() {
+            self.accepted.retain(|_, link| *link != id);
+            self.version += 1;
+        }
+    }
+
+    /// Changed links go to a node with its heartbeat, so a peer that flaps causes one list a second. Peers get none.
+    pub fn heartbeat(&mut self, id: StreamId) {
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return;
+        };
+        let is_news = stream.told != self.version && !self.links.contains_key(&id);
+        let message = RelayMessage {
+            links: is_news.then(|| RelayLinks {
+                links: self.links.values().map(|of| of.listed.clone()).collect(),
+            }),
+            ..RelayMessage::default()
+        };
+        if stream.queue.tell(message) {
+            stream.told = self.version;
+        }
+    }
+
+    pub fn has_slot(&self, slot: u64) -> bool {
+        self.links.values().any(|link| link.slot == Some(slot))
+    }
+
+    /// Offers UDP to the peer that has dialled this link.
+    pub fn accept(&mut self, id: StreamId, slot: Option<u64>) {
+        let mut tags = std::iter::repeat_with(rand::random::<Tag>);
+        if let Some(tag) = tags.find(|tag| !self.accepted.contains_key(tag))
+            && let (Some(link), Some(stream)) = (self.links.get_mut(&id), self.streams.get(&id))
+        {
+            let key: [u8; 32] = rand::random();
+            link.greeter = Some(Greeter::new(tag, &key, false));
+            link.slot = slot;
+            self.accepted.insert(tag, id);
+            let (tag, key) = (Bytes::copy_from_slice(&tag), Bytes::copy_from_slice(&key));
+            stream.queue.tell(RelayMessage {
+                udp_offer: Some(RelayUdpOffer { tag, key }),
+                ..RelayMessage::default()
+            });
+        }
+    }
+
+    /// Returns the next greeting of a link; `None` without an offer.
+    pub fn greet(&mut self, id: StreamId) -> Option<Vec<u8>> {
+        Some(self.links.get_mut(&id)?.greeter.as_mut()?.greet())
+    }
+
+    /// Takes a message of a stream.
+    pub fn take(&mut self, id: StreamId, message: RelayMessage) {
+        let taken = match (message.datagram, self.links.get_mut(&id)) {
+            (Some(batch), _) => {
+                // A slice would keep its whole receive buffer alive, which the budget does not count.
+                let data = Bytes::copy_from_slice(&batch.data);
+                self.forward(id, RelayDatagram { data, ..batch })
+            }
+            (None, Some(link)) => {
+                if let Some(offer) = message.udp_offer
+                    && let Some(tag) = offer.tag.first_chunk()
+                    && link.greeter.is_none()
+                {
+                    link.greeter = Some(Greeter::new(*tag, &offer.key, true));
+                }
+                let fits = message.device.is_none_or(|new| link.devices.learn(new));
+                fits.then_some(()).ok_or(Dropped::Malformed)
+            }
+            (None, None) => Ok(()),
+        };
+        self.count(taken);
+    }
+
+    /// Takes a batch from the socket of the `dialled` link, or from the one for all others. Returns whether it had a greeting.
+    pub fn take_udp(
+        &mut self,
+        dialled: Option<StreamId>,
+        socket: &Arc<Socket>,
+        batch: Batch<'_>,
+    ) -> bool {
+        let mut is_greeted = false;
+        for (label, data) in runs(batch.data, batch.segment, Label::of) {
+            if let Some(label) = label {
+                let id = dialled.or_else(|| self.accepted.get(&label.tag).copied());
+                let taken = self.take_labelled(id, label, Batch { data, ..batch });
+                self.count(taken);
+                continue;
+            }
+            for datagram in data.chunks(batch.segment) {
+                let taken = self.take_control(dialled, socket, batch.flow, datagram);
+                is_greeted |= taken.is_some();
+                self.count(taken.ok_or(Dropped::Stranger));
+            }
+        }
+        is_greeted
+    }
+
+    /// Takes a greeting or a binding request. A stranger gets no answer, and leaves no state.
+    fn take_control(
+        &mut self,
+        dialled: Option<StreamId>,
+        socket: &Arc<Socket>,
+        flow: Flow,
+        datagram: &[u8],
+    ) -> Option<()> {
+        let id = dialled.or_else(|| self.accepted.get(&tag_of(datagram)?).copied())?;
+        let link = self.links.get_mut(&id)?;
+        if let (None, Some(response)) = (dialled, binding_response(datagram, flow.remote)) {
+            socket.send(flow, &response, response.len());
+            return Some(());
+        }
+        let greeter = link.greeter.as_mut()?;
+        greeter.accept(datagram).then_some(())?;
+        let before = link.listed.clone();
+        if dialled.is_some() {
+            link.listed.reflector = flow.remote.to_string();
+            link.listed.tag = Bytes::copy_from_slice(&greeter.tag);
+        } else {
+            let answer = greeter.greet();
+            socket.send(flow, &answer, answer.len());
+        }
+        (link.udp, link.listed.udp) = (Some((Arc::clone(socket), flow)), true);
+        self.version += u64::from(before != link.listed);
+        Some(())
+    }
+
+    fn take_labelled(
+        &mut self,
+        id: Option<StreamId>,
+        label: Label,
+        run: Batch<'_>,
+    ) -> Result<(), Dropped> {
+        let link = id.and_then(|id| self.links.get(&id)).filter(|link| {
+            link.udp.as_ref().is_some_and(|(_, flow)| *flow == run.flow)
+                && link.greeter.as_ref().is_some_and(|of| of.tag == label.tag)
+        });
+        let link = link.ok_or(Dropped::Stranger)?;
+        let [from, to] = link.devices.of(label).ok_or(Dropped::NoRoute)?;
+        let mut data = run.data.to_vec();
+        Label::default().write(&mut data, run.segment);
+        let batch = RelayDatagram {
+            cluster: String::new(),
+            from_node: from.node.clone(),
+            to_node: to.node.clone(),
+            from_port: from.port,
+            to_port: to.port,
+            data: data.into(),
+            segment: u32::try_from(run.segment).unwrap_or(0),
+            link: link.listed.id,
+            udp: true,
+        };
+        self.forward(batch.link, batch)
+    }
+
+    fn forward(&mut self, from: StreamId, mut batch: RelayDatagram) -> Result<(), Dropped> {
+        let to = self.switch.route(from, &mut batch, self.begun.elapsed())?;
+        let queue = &mut self.streams.get_mut(&to).ok_or(Dropped::NoRoute)?.queue;
+        let (cluster, bytes) = (batch.cluster.clone(), batch.data.len() as u64);
+        let is_sent = match self.links.get_mut(&to) {
+            Some(link) if batch.udp && has_room_for_labels(&batch) => {
+                link.send_udp(queue, batch).ok_or(Dropped::NoRoute)?
+            }
+            _ => queue.send(is_probe(&batch), batch),
+        };
+        if !is_sent {
+            return Err(Dropped::Full);
+        }
+        let (forwarded, labels) = (&self.metrics.forwarded_bytes, ClusterLabels { cluster });
+        forwarded.get_or_create(&labels).inc_by(bytes);
+        Ok(())
+    }
+
+    fn count(&self, outcome: Result<(), Dropped>) {
+        if let Err(dropped) = outcome {
+            let labels = ReasonLabels {
+                reason: dropped.to_string(),
+            };
+            self.metrics.dropped.get_or_create(&labels).inc();
+        }
+    }
+}
+
+fn has_room_for_labels(batch: &RelayDatagram) -> bool {
+    let mut datagrams = batch.data.chunks(batch.segment as usize);
+    datagrams.all(|datagram| Label::of(datagram) == Some(Label::default()))
+}
+
+impl Link {
+    /// Returns whether the socket has taken the batch; `None` if the other server could not know it.
+    fn send_udp(&mut self, queue: &Queue, batch: RelayDatagram) -> Option<bool> {
+        let ((socket, flow), tag) = (self.udp.as_ref()?, self.greeter.as_ref()?.tag);
+        let announce = |device| {
+            queue.tell(RelayMessage {
+                device: Some(device),
+                ..RelayMessage::default()
+            })
+        };
+        let numbers = &mut self.devices;
+        let devices = [
+            numbers.number(&batch.from_node, batch.from_port, announce)?,
+            numbers.number(&batch.to_node, batch.to_port, announce)?,
+        ];
+        let (mut data, segment) = (Vec::from(batch.data), batch.segment as usize);
+        Label { tag, devices }.write(&mut data, segment);
+        Some(socket.send(*flow, &data, segment))
+    }
+}

@@ -1,0 +1,94 @@
+//! The UDP sockets of links: one for each that this replica has dialled, and one for all that it has accepted.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clustermesh_process::{Backoff, LastFault};
+use clustermesh_relay::udp::{BATCH_BYTES, Flow, Socket};
+use clustermesh_relay_core::switch::StreamId;
+use parking_lot::Mutex;
+use tokio::net::lookup_host;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tracing::{info, warn};
+
+use super::streams::Streams;
+
+/// A NAT that forgets its mapping interrupts the link for at most this long.
+const GREET_EVERY: Duration = Duration::from_millis(250);
+const UNANSWERED_GREETINGS_MAX: u32 = 4;
+const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+
+/// Serves the links that peers have dialled. Never returns.
+pub(super) async fn listen(streams: Arc<Mutex<Streams>>, address: SocketAddr) {
+    let (mut backoff, mut last) = (RETRY, LastFault::default());
+    let socket = loop {
+        match Socket::bind(address, None) {
+            Ok(socket) => break Arc::new(socket),
+            Err(error) if last.raise(&error) => {
+                warn!(%address, %error, "cannot open the relay's UDP port; relaying by TCP and retrying");
+            }
+            Err(_) => {}
+        }
+        sleep(backoff.pause()).await;
+    };
+    let mut buffer = vec![0; BATCH_BYTES];
+    loop {
+        let batch = socket.receive(&mut buffer).await;
+        streams.lock().take_udp(None, &socket, batch);
+    }
+}
+
+/// Keeps UDP open beside the stream to `endpoint`.
+///
+/// A load balancer may send it to another replica than the stream. Each attempt has a new source port, and so a new chance.
+pub(super) async fn dial(streams: &Mutex<Streams>, link: StreamId, endpoint: &str) -> Infallible {
+    let endpoint = endpoint.trim_start_matches("https://");
+    let (mut backoff, mut last) = (RETRY, LastFault::default());
+    loop {
+        sleep(backoff.jittered_pause()).await;
+        let Err(error) = attempt(streams, link, endpoint, &mut backoff).await;
+        if last.raise(&error) {
+            info!(endpoint, %error, "no UDP to the peer's entry point; relaying by TCP and retrying");
+        }
+    }
+}
+
+async fn attempt(
+    streams: &Mutex<Streams>,
+    link: StreamId,
+    endpoint: &str,
+    backoff: &mut Backoff,
+) -> io::Result<Infallible> {
+    let addresses: Vec<SocketAddr> = lookup_host(endpoint).await?.collect();
+    let remote = addresses.get(rand::random_range(0..addresses.len().max(1)));
+    let (remote, local) = (*remote.ok_or(io::ErrorKind::NotFound)?, None);
+    let any: IpAddr = match remote {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = Arc::new(Socket::bind((any, 0).into(), None)?);
+    let (mut buffer, mut ticks) = (vec![0; BATCH_BYTES], interval(GREET_EVERY));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut unanswered = 0;
+    while unanswered <= UNANSWERED_GREETINGS_MAX {
+        tokio::select! {
+            batch = socket.receive(&mut buffer) => {
+                if batch.flow.remote == remote && streams.lock().take_udp(Some(link), &socket, batch) {
+                    unanswered = 0;
+                    backoff.reset();
+                }
+            }
+            _ = ticks.tick() => {
+                unanswered += 1;
+                let greeting = streams.lock().greet(link);
+                if let Some(greeting) = greeting {
+                    socket.send(Flow { remote, local }, &greeting, greeting.len());
+                }
+            }
+        }
+    }
+    Err(io::ErrorKind::TimedOut.into())
+}

@@ -1,0 +1,267 @@
+//! The process that probes the paths to the nodes of relayed peers, and carries relayed datagrams to and from the servers.
+//!
+//! WireGuard knows nothing of relays: a relayed node's endpoint is an *alias*, a loopback address of the forwarder.
+//! The forwarder chooses paths, and the agent gives the devices their endpoints. It has no WireGuard key, and outlives the agent.
+
+pub mod feed;
+mod ipv6_checksum;
+mod network;
+mod raw;
+mod table;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use clustermesh_api::v1::RelayMessage;
+use clustermesh_client::relay::{Queue, keep, receive};
+use clustermesh_client::{ClientConfig, TlsPaths};
+use clustermesh_process::budget::Budget;
+use clustermesh_process::feed::{Change, follow};
+use clustermesh_process::{
+    LogFormat, Startup, TaskGroup, Tasks, dial, drain, install_crypto_provider, logging, readiness,
+    shutdown_signal,
+};
+use nix::net::if_::if_nametoindex;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio::time::{interval, sleep};
+use tonic::{Status, Streaming};
+use tracing::{info, warn};
+
+use crate::udp::{BATCH_BYTES, Socket};
+use feed::{Event, Item, LOCK, SETTINGS, SOCKET, Settings};
+use network::{Network, Stream};
+use raw::Raw;
+use table::Table;
+
+const TICK: Duration = Duration::from_millis(50);
+/// Memory for datagrams that wait for servers. Each peer gets a share of it.
+const QUEUED_BYTES_MAX: usize = 64 << 20;
+const QUEUED_EVENTS_MAX: usize = 1_024;
+/// A forwarder that the agent has started ends after so long without a relayed peer or a WireGuard device.
+const NEEDLESS_SECONDS_MAX: u32 = 5;
+
+type Shared = Arc<Mutex<Table>>;
+
+/// The forwarder's command line.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Arguments {
+    /// The agent's `run_dir`.
+    #[arg(long, value_name = "DIR", default_value = "/run/clustermesh")]
+    run_dir: PathBuf,
+    /// Answer `clustermesh-kubernetes check-ready` on this Unix socket.
+    #[arg(long, value_name = "PATH")]
+    ready_socket: Option<PathBuf>,
+    /// The agent has started this process, so it ends by itself.
+    #[arg(long, hide = true)]
+    pub detached: bool,
+}
+
+/// Runs the process.
+///
+/// # Errors
+/// Another forwarder runs, or a socket cannot be opened.
+#[tokio::main(flavor = "current_thread")]
+pub async fn run(arguments: Arguments) -> Result<()> {
+    logging::init(LogFormat::Text)?;
+    install_crypto_provider();
+    let socket = arguments.run_dir.join(SOCKET);
+    let path = arguments.run_dir.join(LOCK);
+    let lock = File::create(&path).with_context(|| path.display().to_string())?;
+    lock.try_lock().context("another forwarder is running")?;
+    let ((_trigger, tasks), startup) = (drain(), Startup::new());
+    let mut unconfigured = Some(startup.token("the agent's settings"));
+    tasks.spawn("ready", readiness::serve(arguments.ready_socket, startup));
+    let (events, queued) = mpsc::channel(QUEUED_EVENTS_MAX);
+    let (changes, mut changed) = mpsc::channel::<Change<Item>>(1);
+    let followed = follow(&socket, None, queued, |change| {
+        let sent = changes.send(change);
+        async { drop(sent.await) }
+    });
+    let (mut followed, mut signal) = (Box::pin(followed), Box::pin(shutdown_signal()));
+    let (mut running, mut needless_seconds) = (None::<Running>, 0);
+    let mut seconds = interval(Duration::from_secs(1));
+    loop {
+        tokio::select! {
+            never = &mut followed => match never {},
+            failure = tasks.failed() => return Err(failure.into()),
+            signal = &mut signal => return Ok(signal?),
+            Some(change) = changed.recv() => {
+                if arguments.detached && change.first && !std::env::current_exe()?.exists() {
+                    info!("the forwarder's program was replaced; the agent starts the new one");
+                    return Ok(());
+                }
+                running = apply(running.take(), &change, &events, &tasks)?;
+                drop(unconfigured.take());
+            }
+            _ = seconds.tick(), if arguments.detached => {
+                let is_needed = running.as_ref().is_some_and(Running::has_device);
+                needless_seconds = if is_needed { 0 } else { needless_seconds + 1 };
+                if needless_seconds > NEEDLESS_SECONDS_MAX {
+                    return Ok(());
+                }
+            }
+        }
+    }
+}
+
+fn apply(
+    running: Option<Running>,
+    change: &Change<Item>,
+    events: &mpsc::Sender<Event>,
+    tasks: &Tasks,
+) -> Result<Option<Running>> {
+    let item = |key: &str| change.entries.get(key).map(|entry| &entry.value);
+    let Some(Item::Settings(settings)) = item(SETTINGS) else {
+        return Ok(None);
+    };
+    let kept = running.filter(|of| of.table.lock().network.settings.ports == settings.ports);
+    let (mut running, keys): (_, Vec<&String>) = match kept {
+        Some(running) => (running, change.changed.iter().collect()),
+        None => {
+            let new = Running::start(settings, events.clone(), tasks)?;
+            (new, change.entries.keys().collect())
+        }
+    };
+    running.connect(settings, tasks);
+    let mut table = running.table.lock();
+    table.network.settings = settings.clone();
+    for key in keys {
+        match item(key) {
+            Some(Item::Device(device)) => table.set(key, Some(device)),
+            _ => table.set(key, None),
+        }
+    }
+    drop(table);
+    Ok(Some(running))
+}
+
+/// The sockets and tasks. They exist only while a peer is relayed.
+struct Running {
+    table: Shared,
+    budget: Budget,
+    servers: BTreeMap<String, (ClientConfig, TaskGroup)>,
+    _tasks: TaskGroup,
+}
+
+impl Running {
+    fn start(settings: &Settings, events: mpsc::Sender<Event>, tasks: &Tasks) -> Result<Self> {
+        dial::mark_connections(settings.control_mark);
+        let raw = [false, true].map(|is_v6| {
+            let opened = Raw::open(is_v6, settings.ports, settings.mark).inspect_err(|error| {
+                warn!(%error, is_v6, "cannot probe direct paths of this address family; using relays");
+            });
+            opened.ok().map(Arc::new)
+        });
+        let loopback = Socket::bind((Ipv4Addr::UNSPECIFIED, 0).into(), Some("lo"));
+        let loopback = Arc::new(loopback.context("the forwarder's loopback socket")?);
+        let network = Network::new(settings.clone(), raw.clone());
+        let table = Arc::new(Mutex::new(Table::new(network, Arc::clone(&loopback))?));
+        let mut group = tasks.group();
+        for raw in raw.into_iter().flatten() {
+            group.spawn("probes", read_network(raw, Arc::clone(&table)));
+        }
+        group.spawn("devices", read_devices(loopback, Arc::clone(&table)));
+        group.spawn("paths", tick(events, Arc::clone(&table)));
+        Ok(Self {
+            table,
+            budget: Budget::new(QUEUED_BYTES_MAX),
+            servers: BTreeMap::new(),
+            _tasks: group,
+        })
+    }
+
+    fn has_device(&self) -> bool {
+        let names = self.table.lock().network.settings.interfaces.clone();
+        names.iter().any(|of| if_nametoindex(of.as_str()).is_ok())
+    }
+
+    /// Keeps a stream to each replica, because a peer's link may end at any of them.
+    fn connect(&mut self, settings: &Settings, tasks: &Tasks) {
+        let mut before = std::mem::take(&mut self.servers);
+        for url in &settings.servers {
+            let files = settings.tls.clone();
+            let config = ClientConfig {
+                endpoints: vec![url.clone()],
+                tls: files.map(|[ca, cert, key]| TlsPaths { ca, cert, key }),
+                server_name: settings.server_name.clone(),
+            };
+            let known = before.remove(url).filter(|(used, _)| *used == config);
+            let server = known.unwrap_or_else(|| {
+                let (table, mut group) = (Arc::clone(&self.table), tasks.group());
+                let each = move |_, queue, incoming| serve(Arc::clone(&table), queue, incoming);
+                let kept = keep(config.clone(), None, None, self.budget.clone(), each);
+                group.spawn("relay-stream", kept);
+                (config, group)
+            });
+            self.servers.insert(url.clone(), server);
+        }
+    }
+}
+
+async fn read_network(raw: Arc<Raw>, table: Shared) {
+    let mut buffer = vec![0; BATCH_BYTES];
+    loop {
+        if let Some((from, port, datagram)) = raw.receive(&mut buffer).await {
+            table.lock().take_from_network(from, port, datagram);
+        }
+    }
+}
+
+async fn read_devices(loopback: Arc<Socket>, table: Shared) {
+    let mut buffer = vec![0; BATCH_BYTES];
+    loop {
+        let batch = loopback.receive(&mut buffer).await;
+        table.lock().take_from_device(batch);
+    }
+}
+
+async fn tick(events: mpsc::Sender<Event>, table: Shared) {
+    loop {
+        sleep(TICK).await;
+        table.lock().tick(&events);
+    }
+}
+
+/// A stream that is in the table until this is dropped.
+struct Open(Shared, u64);
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        let mut table = self.0.lock();
+        table.network.streams.remove(&self.1);
+        table.renew_paths();
+    }
+}
+
+async fn serve(table: Shared, queue: Queue, incoming: Streaming<RelayMessage>) -> Status {
+    // Its order among the streams is random, so that nodes spread over equally fast replicas.
+    let (number, links) = (rand::random::<u64>(), Vec::new());
+    let stream = Stream { queue, links };
+    table.lock().network.streams.insert(number, stream);
+    let _open = Open(Arc::clone(&table), number);
+    let take = |message: RelayMessage| {
+        let mut table = table.lock();
+        if let Some(batch) = message.datagram {
+            table.take_from_relay(number, batch);
+        } else if let Some(listed) = message.links
+            && let Some(stream) = table.network.streams.get_mut(&number)
+        {
+            stream.links = listed.links;
+            table.renew_paths();
+        }
+    };
+    let heartbeat = || -> Result<(), Status> {
+        let table = table.lock();
+        if let Some(stream) = table.network.streams.get(&number) {
+            stream.queue.tell(RelayMessage::default());
+        }
+        Ok(())
+    };
+    receive(incoming, take, heartbeat).await
+}

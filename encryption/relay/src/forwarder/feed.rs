@@ -1,0 +1,98 @@
+//! The messages between the agent and the forwarder.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+pub use clustermesh_relay_core::probe::Keys;
+use serde::{Deserialize, Serialize};
+
+/// The feed's socket, below the agent's `run_dir`.
+pub const SOCKET: &str = "forwarder/feed.sock";
+/// The running forwarder locks this file.
+pub const LOCK: &str = "forwarder/lock";
+/// The key of [`Item::Settings`]. Without that entry, no peer is relayed.
+pub const SETTINGS: &str = "settings";
+
+/// One entry.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Item {
+    /// This node.
+    Settings(Settings),
+    /// A device of a peer's node, by its public key.
+    Device(Device),
+}
+
+/// This node.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// URLs of all replicas of its server.
+    pub servers: Vec<String>,
+    /// The name in their certificates, if it is not their host.
+    pub server_name: Option<String>,
+    /// CA, certificate and key.
+    pub tls: Option<[PathBuf; 3]>,
+    /// Names of its WireGuard devices.
+    pub interfaces: Vec<String>,
+    /// Their UDP ports.
+    pub ports: [u16; 2],
+    /// The mark of their datagrams.
+    pub mark: u32,
+    /// The mark of connections to servers.
+    pub control_mark: u32,
+    /// Size of a full-size probe.
+    pub probe_bytes: usize,
+    /// An address that leads to those ports from outside.
+    pub public_address: Option<IpAddr>,
+}
+
+/// A WireGuard device of a peer's node.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Device {
+    /// The peer.
+    pub cluster: String,
+    /// Its node.
+    pub node: String,
+    /// The device's UDP port.
+    pub port: u16,
+    /// The port of this node's device of the same epoch.
+    pub own_port: u16,
+    /// For probes.
+    pub keys: Keys,
+    /// Its endpoint by the node's record.
+    pub direct: Option<SocketAddr>,
+    /// The two devices have exchanged packets lately. The forwarder sees only relayed ones.
+    pub is_busy: bool,
+}
+
+/// A report of the forwarder.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Event {
+    /// The path to the device with this key; `None` if none answers.
+    Path(String, Option<Chosen>),
+    /// Datagrams since the last such report.
+    Counted(Counts),
+}
+
+/// A working path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Chosen {
+    /// `direct`, `public`, `relay-udp` or `relay-tcp`.
+    pub kind: String,
+    /// The endpoint that this node's device must use.
+    pub endpoint: SocketAddr,
+    /// Smoothed.
+    pub round_trip_micros: u32,
+}
+
+/// Numbers of datagrams.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counts {
+    /// Taken from a device and sent on.
+    pub sent: u64,
+    /// Given to a device.
+    pub received: u64,
+    /// Dropped, because the other device or a path to it is unknown.
+    pub unknown: u64,
+    /// Dropped at a full queue.
+    pub full: u64,
+}

@@ -1,0 +1,132 @@
+//! The forwarder's ways out: raw sockets, and a stream to each replica. Also this node's public endpoints.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use clustermesh_api::v1::{RelayDatagram, RelayLink};
+use clustermesh_client::relay::Queue;
+use clustermesh_relay_core::chooser::{Link, Path};
+use clustermesh_relay_core::switch::is_probe;
+use clustermesh_relay_core::wire::{Nonce, binding_request, bound_address};
+
+use super::feed::{Device, Settings};
+use super::raw::Raw;
+
+/// An open stream to a replica, and that replica's links.
+pub struct Stream {
+    pub queue: Queue,
+    pub links: Vec<RelayLink>,
+}
+
+pub struct Network {
+    pub settings: Settings,
+    pub streams: BTreeMap<u64, Stream>,
+    /// For IPv4 and IPv6.
+    raw: [Option<Arc<Raw>>; 2],
+    /// The last binding request to each peer's entry point.
+    asked: BTreeMap<String, Nonce>,
+    /// The endpoints of this node's ports, as those peers see them.
+    seen: BTreeMap<(u16, String), SocketAddr>,
+    rounds: usize,
+}
+
+impl Network {
+    pub fn new(settings: Settings, raw: [Option<Arc<Raw>>; 2]) -> Self {
+        Self {
+            settings,
+            streams: BTreeMap::new(),
+            raw,
+            asked: BTreeMap::new(),
+            seen: BTreeMap::new(),
+            rounds: 0,
+        }
+    }
+
+    /// Returns the relayed paths to a peer.
+    pub fn paths_to(&self, cluster: &str) -> Vec<Path> {
+        let mut paths = Vec::new();
+        for (&stream, open) in &self.streams {
+            for of in open.links.iter().filter(|link| link.cluster == cluster) {
+                let link = Link { stream, id: of.id };
+                paths.extend(of.udp.then_some(Path::RelayUdp(link)));
+                paths.push(Path::RelayTcp(link));
+            }
+        }
+        paths
+    }
+
+    /// Returns false if the batch is dropped.
+    pub fn send(&mut self, to: &Device, path: Path, data: &[u8], segment: usize) -> bool {
+        let (link, udp) = match path {
+            Path::Direct(address) | Path::Public(address) => {
+                let mut datagrams = data.chunks(segment);
+                return datagrams.all(|one| self.send_raw(to.own_port, address, one));
+            }
+            Path::RelayUdp(link) => (link, true),
+            Path::RelayTcp(link) => (link, false),
+        };
+        let batch = RelayDatagram {
+            cluster: to.cluster.clone(),
+            from_node: String::new(),
+            to_node: to.node.clone(),
+            from_port: to.own_port.into(),
+            to_port: to.port.into(),
+            data: Bytes::copy_from_slice(data),
+            segment: u32::try_from(segment).unwrap_or(u32::MAX),
+            link: link.id,
+            udp,
+        };
+        let stream = self.streams.get_mut(&link.stream);
+        stream.is_some_and(|open| open.queue.send(is_probe(&batch), batch))
+    }
+
+    fn send_raw(&self, from_port: u16, to: SocketAddr, datagram: &[u8]) -> bool {
+        let raw = self.raw[usize::from(to.is_ipv6())].as_ref();
+        raw.is_some_and(|raw| raw.send(from_port, to, datagram))
+    }
+
+    /// Asks each peer's entry point for this node's public endpoints.
+    pub fn ask_for_bindings(&mut self) {
+        let mut by_peer: BTreeMap<&String, Vec<&RelayLink>> = BTreeMap::new();
+        let links = self.streams.values().flat_map(|open| &open.links);
+        for link in links.filter(|link| !link.reflector.is_empty()) {
+            by_peer.entry(&link.cluster).or_default().push(link);
+        }
+        self.seen.retain(|(_, peer), _| by_peer.contains_key(peer));
+        self.asked.clear();
+        self.rounds += 1;
+        for (peer, links) in by_peer {
+            // A load balancer picks the replica, which knows only the tags of its own links.
+            let link = links[self.rounds % links.len()];
+            let (Ok(to), Some(tag)) = (link.reflector.parse(), link.tag.first_chunk()) else {
+                continue;
+            };
+            let nonce: Nonce = rand::random();
+            self.asked.insert(peer.clone(), nonce);
+            for port in self.settings.ports {
+                self.send_raw(port, to, &binding_request(*tag, nonce));
+            }
+        }
+    }
+
+    pub fn take_binding(&mut self, port: u16, response: &[u8]) {
+        for (peer, nonce) in &self.asked {
+            if let Some(address) = bound_address(response, *nonce) {
+                self.seen.insert((port, peer.clone()), address);
+            }
+        }
+    }
+
+    /// Returns the endpoint at which that device may reach this node's. A peer without an entry point gets another peer's view.
+    pub fn public_for(&self, device: &Device) -> Option<SocketAddr> {
+        let port = device.own_port;
+        if let Some(address) = self.settings.public_address {
+            return Some(SocketAddr::new(address, port));
+        }
+        let any = || Some(self.seen.iter().find(|(of, _)| of.0 == port)?.1);
+        let own = self.seen.get(&(port, device.cluster.clone()));
+        own.or_else(any).copied()
+    }
+}

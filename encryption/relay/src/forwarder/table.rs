@@ -1,0 +1,329 @@
+//! The devices of peers' nodes, and what happens to each datagram from and to them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use clustermesh_api::v1::RelayDatagram;
+use clustermesh_process::clock::since_epoch;
+use clustermesh_relay_core::chooser::{Chooser, Link, Path};
+use clustermesh_relay_core::probe::{Probe, Sender, sender_of};
+use clustermesh_relay_core::wire::runs;
+use tokio::sync::mpsc;
+
+use super::feed::{Chosen, Counts, Device, Event};
+use super::network::Network;
+use crate::udp::{Batch, Flow, Socket};
+
+/// Each device has an alias in 127.64.0.0/10.
+const ALIASES: u32 = 0x7f40_0000;
+const ALIAS_MASK: u32 = 0x003f_ffff;
+/// Probes to idle devices in one tick. It spreads the first search in a large mesh.
+const IDLE_PROBES_MAX: usize = 64;
+/// Interval of reports that change no path.
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+const BINDINGS_EVERY: Duration = Duration::from_secs(10);
+
+struct Remote {
+    key: String,
+    device: Device,
+    chooser: Chooser,
+    /// Its public endpoint by its own word, and by the source of its last probe.
+    claimed: Option<SocketAddr>,
+    observed: Option<SocketAddr>,
+    /// The times of the probes that have set those two, by its clock. Replays change neither.
+    stamps: [Duration; 2],
+    /// The path of its last relayed datagram. It serves until a probe is answered.
+    heard: Option<Path>,
+    /// `None` until this agent has had a report.
+    reported: Option<Option<(Path, Duration)>>,
+}
+
+impl Remote {
+    fn path_to(&self, address: SocketAddr) -> Path {
+        if self.device.direct == Some(address) {
+            Path::Direct(address)
+        } else {
+            Path::Public(address)
+        }
+    }
+
+    fn renew_paths(&mut self, network: &Network, now: Duration) {
+        // A replayed probe from elsewhere must not displace the endpoint in use.
+        let used = self.chooser.working().and_then(|(path, _)| path.address());
+        let addresses = [self.device.direct, self.claimed, self.observed, used];
+        let mut paths = network.paths_to(&self.device.cluster);
+        paths.extend(addresses.into_iter().flatten().map(|to| self.path_to(to)));
+        self.chooser.set_paths(&paths, now);
+    }
+
+    fn probe(
+        &self,
+        network: &mut Network,
+        path: Path,
+        is_pong: bool,
+        sent: Duration,
+        bytes: usize,
+    ) {
+        let probe = Probe {
+            is_pong,
+            sent,
+            public: network.public_for(&self.device),
+        };
+        let datagram = self.device.keys.seal(probe, bytes);
+        network.send(&self.device, path, &datagram, datagram.len());
+    }
+
+    fn take_probe(&mut self, network: &mut Network, path: Path, datagram: &[u8], now: Duration) {
+        let Some(probe) = self.device.keys.open(datagram) else {
+            return;
+        };
+        let known = (self.claimed, self.observed);
+        // Its clock may have been set back while it was away.
+        if self.chooser.working().is_none() {
+            self.stamps = [Duration::ZERO; 2];
+        }
+        if !probe.is_pong && probe.sent > self.stamps[0] {
+            (self.claimed, self.stamps[0]) = (probe.public, probe.sent);
+        }
+        if let Path::Public(source) = path
+            && !probe.is_pong
+            && probe.sent > self.stamps[1]
+        {
+            (self.observed, self.stamps[1]) = (Some(source), probe.sent);
+        }
+        if known != (self.claimed, self.observed) {
+            self.renew_paths(network, now);
+        }
+        if probe.is_pong {
+            self.chooser.note_pong(path, probe.sent, now);
+        } else {
+            self.chooser.note_ping(path, now);
+            self.probe(network, path, true, probe.sent, datagram.len());
+        }
+    }
+}
+
+pub struct Table {
+    pub network: Network,
+    loopback: Arc<Socket>,
+    loopback_port: u16,
+    /// By alias. The other three maps lead here.
+    remotes: BTreeMap<IpAddr, Remote>,
+    by_key: HashMap<String, IpAddr>,
+    by_sender: HashMap<Sender, IpAddr>,
+    by_name: HashMap<(String, String, u32), IpAddr>,
+    last_alias: u32,
+    /// The first idle device that the last tick had no probes left for.
+    resume_at: Option<IpAddr>,
+    counts: Counts,
+    /// Time continues that of earlier runs, so that their probes count as replays.
+    begun: (Instant, Duration),
+    report_at: Duration,
+    bindings_at: Duration,
+}
+
+fn name_of(device: &Device) -> (String, String, u32) {
+    let port = device.port.into();
+    (device.cluster.clone(), device.node.clone(), port)
+}
+
+impl Table {
+    pub fn new(network: Network, loopback: Arc<Socket>) -> std::io::Result<Self> {
+        Ok(Self {
+            network,
+            loopback_port: loopback.port()?,
+            loopback,
+            remotes: BTreeMap::new(),
+            by_key: HashMap::new(),
+            by_sender: HashMap::new(),
+            by_name: HashMap::new(),
+            last_alias: 0,
+            resume_at: None,
+            counts: Counts::default(),
+            begun: (Instant::now(), since_epoch(SystemTime::now())),
+            report_at: Duration::ZERO,
+            bindings_at: Duration::ZERO,
+        })
+    }
+
+    fn now(&self) -> Duration {
+        self.begun.1 + self.begun.0.elapsed()
+    }
+
+    /// Adds, changes or removes a device. Its path is reported anew.
+    pub fn set(&mut self, key: &str, device: Option<&Device>) {
+        let alias = self.by_key.remove(key);
+        let known = alias.and_then(|alias| self.remotes.remove(&alias));
+        if let Some(known) = &known {
+            self.by_sender.remove(&known.device.keys.other());
+            // The node's new key may have the name already.
+            let name = name_of(&known.device);
+            if self.by_name.get(&name) == alias.as_ref() {
+                self.by_name.remove(&name);
+            }
+        }
+        let Some(device) = device else { return };
+        let mut remote = known.unwrap_or_else(|| Remote {
+            key: key.to_owned(),
+            device: device.clone(),
+            chooser: Chooser::default(),
+            claimed: None,
+            observed: None,
+            stamps: [Duration::ZERO; 2],
+            heard: None,
+            reported: None,
+        });
+        (remote.device, remote.reported) = (device.clone(), None);
+        remote.renew_paths(&self.network, self.now());
+        let alias = alias.unwrap_or_else(|| self.free_alias());
+        self.by_key.insert(key.to_owned(), alias);
+        self.by_sender.insert(device.keys.other(), alias);
+        self.by_name.insert(name_of(device), alias);
+        self.remotes.insert(alias, remote);
+    }
+
+    /// There are far more aliases than two WireGuard devices can have peers.
+    fn free_alias(&mut self) -> IpAddr {
+        loop {
+            self.last_alias = (self.last_alias + 1) & ALIAS_MASK;
+            let alias = IpAddr::V4((ALIASES | self.last_alias).into());
+            if !self.remotes.contains_key(&alias) {
+                return alias;
+            }
+        }
+    }
+
+    /// Call this after a change of streams or links.
+    pub fn renew_paths(&mut self) {
+        let now = self.now();
+        for remote in self.remotes.values_mut() {
+            remote.renew_paths(&self.network, now);
+        }
+        self.bindings_at = now;
+    }
+
+    /// Sends on what a device of this node has sent to an alias.
+    ///
+    /// A device answers where it last heard its peer, so relayed datagrams that are still under way undo a new endpoint.
+    /// After a move up, its datagrams therefore leave here by the raw socket, until both devices have followed.
+    pub fn take_from_device(&mut self, batch: Batch<'_>) {
+        let (now, from) = (self.now(), batch.flow.remote);
+        let remote = batch.flow.local.and_then(|to| self.remotes.get_mut(&to));
+        // Other programs of this machine may send here, too.
+        let remote = remote.filter(|remote| remote.device.own_port == from.port());
+        let is_sent = remote.and_then(|remote| {
+            remote.chooser.note_traffic(now);
+            let path = remote.chooser.current().or(remote.heard)?;
+            let network = &mut self.network;
+            Some(network.send(&remote.device, path, batch.data, batch.segment))
+        });
+        *match is_sent {
+            Some(true) => &mut self.counts.sent,
+            Some(false) => &mut self.counts.full,
+            None => &mut self.counts.unknown,
+        } += batch.data.len().div_ceil(batch.segment) as u64;
+    }
+
+    pub fn take_from_relay(&mut self, stream: u64, batch: RelayDatagram) {
+        let (now, segment, id) = (self.now(), batch.segment.max(1) as usize, batch.link);
+        let path = if batch.udp {
+            Path::RelayUdp(Link { stream, id })
+        } else {
+            Path::RelayTcp(Link { stream, id })
+        };
+        let name = (batch.cluster, batch.from_node, batch.from_port);
+        let alias = self.by_name.get(&name).copied();
+        let Some(remote) = alias.and_then(|alias| self.remotes.get_mut(&alias)) else {
+            self.counts.unknown += batch.data.len().div_ceil(segment) as u64;
+            return;
+        };
+        let flow = Flow {
+            remote: (Ipv4Addr::LOCALHOST, remote.device.own_port).into(),
+            local: alias,
+        };
+        for (are_probes, run) in runs(&batch.data, segment, |one| sender_of(one).is_some()) {
+            if are_probes {
+                for probe in run.chunks(segment) {
+                    remote.take_probe(&mut self.network, path, probe, now);
+                }
+                continue;
+            }
+            remote.heard = Some(path);
+            remote.chooser.note_traffic(now);
+            let count = run.len().div_ceil(segment) as u64;
+            if self.loopback.send(flow, run, segment) {
+                self.counts.received += count;
+            } else {
+                self.counts.full += count;
+            }
+        }
+    }
+
+    /// Takes a probe or a binding response that has come to a device's port.
+    pub fn take_from_network(&mut self, from: SocketAddr, port: u16, datagram: &[u8]) {
+        let Some(sender) = sender_of(datagram) else {
+            return self.network.take_binding(port, datagram);
+        };
+        let (now, alias) = (self.now(), self.by_sender.get(&sender));
+        if let Some(remote) = alias.and_then(|alias| self.remotes.get_mut(alias))
+            && remote.device.own_port == port
+        {
+            let path = remote.path_to(from);
+            remote.take_probe(&mut self.network, path, datagram, now);
+        }
+    }
+
+    /// Sends the probes and reports that are due. A report that finds the queue full is sent later.
+    pub fn tick(&mut self, events: &mpsc::Sender<Event>) {
+        let now = self.now();
+        if now >= self.bindings_at {
+            self.bindings_at = now + BINDINGS_EVERY;
+            self.network.ask_for_bindings();
+        }
+        let reports_all = now >= self.report_at;
+        if reports_all {
+            self.report_at = now + REPORT_EVERY;
+            let none = Counts::default();
+            if self.counts != none && events.try_send(Event::Counted(self.counts)).is_ok() {
+                self.counts = none;
+            }
+        }
+        let (mut idle_probes, full) = (0, self.network.settings.probe_bytes);
+        let first = self.resume_at.take();
+        for (alias, remote) in &mut self.remotes {
+            let is_busy = remote.device.is_busy;
+            if !is_busy && Some(*alias) < first {
+                continue;
+            }
+            if !is_busy && idle_probes >= IDLE_PROBES_MAX {
+                self.resume_at.get_or_insert(*alias);
+                continue;
+            }
+            let current = remote.chooser.current();
+            if is_busy && current.is_none_or(|path| path.address().is_some()) {
+                remote.chooser.note_traffic(now);
+            }
+            for ping in remote.chooser.poll(now) {
+                idle_probes += usize::from(!is_busy);
+                let bytes = if ping.is_full_size { full } else { 0 };
+                remote.probe(&mut self.network, ping.path, false, now, bytes);
+            }
+            let working = remote.chooser.working();
+            let is_news = remote.reported.is_none_or(|before| {
+                before.unzip().0 != working.unzip().0 || (reports_all && before != working)
+            });
+            if is_news && let Ok(place) = events.try_reserve() {
+                let relayed = SocketAddr::new(*alias, self.loopback_port);
+                let chosen = working.map(|(path, round_trip)| Chosen {
+                    kind: path.name().to_owned(),
+                    endpoint: path.address().unwrap_or(relayed),
+                    round_trip_micros: round_trip.as_micros().try_into().unwrap_or(u32::MAX),
+                });
+                place.send(Event::Path(remote.key.clone(), chosen));
+                remote.reported = Some(working);
+            }
+        }
+    }
+}

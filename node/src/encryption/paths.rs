@@ -1,0 +1,275 @@
+//! Paths to the nodes of peers with `relay`. The forwarder, a process of its own, probes and chooses them.
+//! This task starts and feeds it, and gives the devices the chosen endpoints.
+
+use std::collections::HashMap;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use clustermesh_ebpf::abi::{CONTROL_MARK, WIREGUARD_MARK};
+use clustermesh_encryption::close_range::close_inherited;
+use clustermesh_encryption_core::key::PublicKey;
+use clustermesh_encryption_core::message::TRANSPORT_OVERHEAD_BYTES;
+use clustermesh_process::feed::{Entries, Feed};
+use clustermesh_process::{Drain, LastFault};
+use clustermesh_relay::forwarder::feed::{Device, Event, Item, Keys, SETTINGS, SOCKET, Settings};
+use clustermesh_relay::forwarder::{self, Arguments};
+use futures_util::FutureExt as _;
+use tokio::process::{Child, Command};
+use tokio::sync::Notify;
+use tracing::{debug, warn};
+
+use super::EncryptionFeature;
+use super::devices::{DEVICE_NAMES, Encryption};
+use super::report::{RelayablePeer, is_relayed};
+use crate::base::root_socket::listen_for_root;
+use crate::base::ticks;
+use crate::contract::node::Node;
+
+const POLL_EVERY: Duration = Duration::from_secs(1);
+/// A running forwarder finds a new agent within this time.
+const RECONNECTS_WITHIN: Duration = Duration::from_secs(1);
+/// A pair of devices counts as busy for so long after its last datagram.
+const BUSY_FOR: Duration = Duration::from_secs(3);
+
+/// Runs this process as the forwarder. Call it before any file is open.
+///
+/// # Errors
+/// As [`forwarder::run`].
+pub fn forward(arguments: Arguments) -> anyhow::Result<()> {
+    if arguments.detached {
+        close_inherited().context("files of the agent")?;
+        nix::unistd::setsid().context("setsid")?;
+    }
+    forwarder::run(arguments)
+}
+
+/// Names the relayed peers to which this node does not encrypt.
+pub(super) fn plaintext_warning(node: &Node) -> Option<String> {
+    let settings = node.config.encryption.for_model();
+    let mut peers = node.signals.relayed_peers.borrow().clone()?;
+    peers.retain(|peer| !settings.covers(peer, false));
+    (!peers.is_empty()).then(|| {
+        format!(
+            "traffic to {} is not encrypted, so it cannot use the relay: check encryption.mode and [encryption.clusters]",
+            peers.join(", ")
+        )
+    })
+}
+
+pub(super) fn start(feature: Arc<EncryptionFeature>, drain: &Drain) -> anyhow::Result<()> {
+    let socket = feature.node.config.run_dir.join(SOCKET);
+    let listener = listen_for_root("the forwarder's socket", &socket)?;
+    let (feed, moved) = (Feed::default(), Arc::new(Notify::new()));
+    let task = Task {
+        feature: Arc::clone(&feature),
+        feed: feed.clone(),
+        known: HashMap::new(),
+        child: None,
+        start_at: Instant::now() + RECONNECTS_WITHIN,
+    };
+    let (run, ending) = (task.run(Arc::clone(&moved)), drain.clone());
+    let serve = feed.serve(listener, move |event| take(&feature, &moved, event));
+    drain.spawn("paths", async move {
+        tokio::select! {
+            () = ending.draining() => {}
+            () = serve => {}
+            () = run => {}
+        }
+    });
+    Ok(())
+}
+
+fn take(feature: &EncryptionFeature, moved: &Notify, event: Event) {
+    let (key, chosen) = match event {
+        Event::Counted(counts) => return feature.relay_metrics.add(counts),
+        Event::Path(key, chosen) => (PublicKey::from_base64(&key), chosen),
+    };
+    let (Some(devices), Ok(key)) = (&feature.devices, key) else {
+        return;
+    };
+    let paths = &mut devices.lock().report.paths;
+    let before = paths.remove(&key).map(|path| path.endpoint);
+    if let Some(chosen) = chosen {
+        if before != Some(chosen.endpoint) {
+            debug!(%key, ?chosen, "a peer's node has a new path");
+            moved.notify_one();
+        }
+        paths.insert(key, chosen);
+    }
+}
+
+/// A device of a peer's node.
+struct Known {
+    /// The epoch of the own key that `keys` are of.
+    own_epoch: u32,
+    keys: Keys,
+    bytes: (u64, u64),
+    busy_until: Instant,
+}
+
+struct Task {
+    feature: Arc<EncryptionFeature>,
+    feed: Feed<Item>,
+    known: HashMap<PublicKey, Known>,
+    child: Option<Child>,
+    start_at: Instant,
+}
+
+impl Task {
+    async fn run(mut self, moved: Arc<Notify>) {
+        let mut relayed = self.feature.node.signals.relayed_peers.subscribe();
+        let (mut polls, mut last) = (ticks::every(POLL_EVERY), LastFault::default());
+        let mut is_idle = false;
+        loop {
+            tokio::select! {
+                () = polls.tick(), if !is_idle => {}
+                () = moved.notified() => {}
+                Ok(()) = relayed.changed() => {
+                    if let Some(warning) = plaintext_warning(&self.feature.node) {
+                        warn!("{warning}");
+                    }
+                }
+            }
+            let clusters = relayed.borrow().clone();
+            let passed = tokio::task::block_in_place(|| self.pass(clusters));
+            is_idle = matches!(passed, Ok(true));
+            match passed {
+                Ok(_) => _ = last.clear(),
+                Err(error) if last.raise(&error) => {
+                    warn!(
+                        fault = last.current(),
+                        "cannot choose paths to the nodes of peers; retrying"
+                    );
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Returns true if there is nothing to do until the relayed peers change.
+    fn pass(&mut self, clusters: Option<Vec<String>>) -> anyhow::Result<bool> {
+        let Some(devices) = self.feature.devices.clone() else {
+            self.feed.publish(Entries::new()).now_or_never();
+            return Ok(true);
+        };
+        let report = devices.report();
+        // Until then, a running forwarder keeps what the last agent gave it.
+        let Some(clusters) = clusters.filter(|_| report.is_listed) else {
+            return Ok(false);
+        };
+        let mut peers = report.relayable_peers();
+        peers.retain(|peer| *peer.cluster != *self.feature.node.config.cluster);
+        let (peers, others): (Vec<_>, Vec<_>) = peers
+            .into_iter()
+            .partition(|peer| clusters.iter().any(|name| **name == *peer.cluster));
+        let mut entries = self.entries(&devices, &peers);
+        if !clusters.is_empty() {
+            entries.insert(SETTINGS.to_owned(), Item::Settings(self.settings()).into());
+        }
+        // Endpoints must not wait for the confirmation.
+        self.feed.publish(entries).now_or_never();
+        let (is_served, is_idle) = (*self.feed.serving().borrow(), clusters.is_empty());
+        let paths = {
+            let report = &mut devices.lock().report;
+            report.paths.retain(|key, _| self.known.contains_key(key));
+            (report.relayed, report.lacks_forwarder) = (clusters, !is_served && !is_idle);
+            report.paths.clone()
+        };
+        for peer in &peers {
+            let wanted = paths.get(&peer.key).map(|path| path.endpoint);
+            if let Some(wanted) = wanted.filter(|wanted| peer.status.endpoint != Some(*wanted)) {
+                devices.send_to(&peer.key, wanted)?;
+            }
+        }
+        // An earlier setting may have left them on a relay.
+        let mut is_clean = true;
+        for peer in others {
+            if let (Some(_), Some(direct)) = (peer.status.endpoint.filter(is_relayed), peer.direct)
+            {
+                devices.send_to(&peer.key, direct)?;
+                is_clean = false;
+            }
+        }
+        if !is_served && !is_idle {
+            self.start_forwarder()?;
+        }
+        Ok(is_idle && is_clean && !self.has_child())
+    }
+
+    fn entries(&mut self, devices: &Encryption, peers: &[RelayablePeer]) -> Entries<Item> {
+        let (own_devices, now) = (devices.devices(), Instant::now());
+        let (mut before, mut entries) = (std::mem::take(&mut self.known), Entries::new());
+        for peer in peers {
+            let Some(own) = own_devices
+                .iter()
+                .find(|own| own.key.epoch == peer.own_epoch)
+            else {
+                continue;
+            };
+            let bytes = (peer.status.rx_bytes, peer.status.tx_bytes);
+            let known = before.remove(&peer.key);
+            let known = known.filter(|known| known.own_epoch == peer.own_epoch);
+            let mut known = known.unwrap_or_else(|| Known {
+                own_epoch: peer.own_epoch,
+                keys: Keys::agree(own.key.private.bytes(), &peer.key.0),
+                bytes,
+                busy_until: now,
+            });
+            if known.bytes != bytes {
+                (known.bytes, known.busy_until) = (bytes, now + BUSY_FOR);
+            }
+            let device = Device {
+                cluster: peer.cluster.to_string(),
+                node: peer.node.to_string(),
+                port: peer.port,
+                own_port: own.port,
+                keys: known.keys.clone(),
+                direct: peer.direct,
+                is_busy: now < known.busy_until,
+            };
+            entries.insert(peer.key.to_string(), Item::Device(device).into());
+            self.known.insert(peer.key, known);
+        }
+        entries
+    }
+
+    fn settings(&self) -> Settings {
+        let (config, signals) = (&self.feature.node.config, &self.feature.node.signals);
+        let (client, port) = (config.client(), config.encryption.port);
+        let moved = signals.server_endpoints.borrow().clone();
+        let mtu = signals.underlay.borrow().wireguard_mtu as usize;
+        Settings {
+            servers: moved.unwrap_or(client.endpoints),
+            server_name: client.server_name,
+            tls: client.tls.map(|tls| [tls.ca, tls.cert, tls.key]),
+            interfaces: DEVICE_NAMES.map(str::to_owned).into(),
+            ports: [port, port.saturating_add(1)],
+            mark: WIREGUARD_MARK,
+            control_mark: config.machine.as_ref().map_or(0, |_| CONTROL_MARK),
+            probe_bytes: mtu + TRANSPORT_OVERHEAD_BYTES,
+            public_address: config.encryption.public_address.parse().ok(),
+        }
+    }
+
+    fn has_child(&mut self) -> bool {
+        self.child
+            .take_if(|child| !matches!(child.try_wait(), Ok(None)));
+        self.child.is_some()
+    }
+
+    fn start_forwarder(&mut self) -> anyhow::Result<()> {
+        let is_due = !self.has_child() && Instant::now() >= self.start_at;
+        let config = &self.feature.node.config;
+        if is_due && config.encryption.start_forwarder {
+            let mut command = Command::new(std::env::current_exe()?);
+            command
+                .args(["forwarder", "--detached", "--run-dir"])
+                .arg(&config.run_dir);
+            let started = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
+            self.child = Some(started.context("cannot start the forwarder")?);
+        }
+        Ok(())
+    }
+}
