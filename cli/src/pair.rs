@@ -52,6 +52,9 @@ pub struct ConnectArgs {
     /// Use no entry point: the servers and nodes of both clusters reach each other
     #[arg(long)]
     pub direct: bool,
+    /// Meet at this third cluster, to whose entry point both are connected
+    #[arg(long, value_name = "CLUSTER", conflicts_with = "direct")]
+    pub via: Option<String>,
     /// Check both clusters, change nothing
     #[arg(long)]
     pub dry_run: bool,
@@ -255,6 +258,7 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
     let options = Options {
         allow_overlap: args.allow_overlap,
         is_direct: args.direct,
+        via: args.via.as_deref(),
     };
     // A load balancer may have no address yet.
     let check = || connect(&one, &other, options, true);

@@ -23,11 +23,13 @@ use crate::peers::{Clash, Facts, Peer, clashes, earlier_names};
 
 /// How two clusters are connected.
 #[derive(Clone, Copy, Debug)]
-pub struct Options {
+pub struct Options<'a> {
     /// Their pod CIDRs are mapped if need be. Only earlier releases need to be told so.
     pub allow_overlap: bool,
     /// Their entry points are not used.
     pub is_direct: bool,
+    /// They meet at this common peer.
+    pub via: Option<&'a str>,
 }
 
 /// Outcome of [`connect`].
@@ -58,6 +60,7 @@ struct Side {
     pod_networks: Vec<IpNetwork>,
     /// The clusters meet at an entry point, and `facts.endpoints` has only that.
     relay: bool,
+    via: Option<String>,
 }
 
 /// Connects two clusters in both directions. Nothing is written before all is checked.
@@ -67,7 +70,7 @@ struct Side {
 pub async fn connect(
     a: &Installation,
     b: &Installation,
-    options: Options,
+    options: Options<'_>,
     is_dry_run: bool,
 ) -> Result<Connected> {
     let (a, b) = Side::open_both(a, b, options).await?;
@@ -119,7 +122,7 @@ pub struct Declaration {
 pub async fn declare(
     a: &Installation,
     b: &Installation,
-    options: Options,
+    options: Options<'_>,
 ) -> Result<[Declaration; 2]> {
     let allow_overlap = connect(a, b, options, true).await?.allow_overlap;
     let (a, b) = Side::open_both(a, b, options).await?;
@@ -158,23 +161,41 @@ impl Side {
     async fn open_both(
         a: &Installation,
         b: &Installation,
-        options: Options,
+        options: Options<'_>,
     ) -> Result<(Self, Self)> {
         let (mut one, mut other) = (Self::open(a).await?, Self::open(b).await?);
         if options.is_direct {
             return Ok((one, other));
         }
-        let found = [
-            entry_point::endpoints(a).await?,
-            entry_point::endpoints(b).await?,
-        ];
-        if !found.iter().all(Vec::is_empty) {
+        let found = if let Some(via) = options.via {
+            one.meet_at(via)?;
+            other.meet_at(via)?;
+            [Vec::new(), Vec::new()]
+        } else {
+            [
+                entry_point::endpoints(a).await?,
+                entry_point::endpoints(b).await?,
+            ]
+        };
+        if options.via.is_some() || !found.iter().all(Vec::is_empty) {
             entry_point::check_usable(a, &other.facts.name).await?;
             entry_point::check_usable(b, &one.facts.name).await?;
             [one.facts.endpoints, other.facts.endpoints] = found;
             (one.relay, other.relay) = (true, true);
         }
         Ok((one, other))
+    }
+
+    fn meet_at(&mut self, via: &str) -> Result<()> {
+        let third = self.peers.get(via);
+        if third.is_none_or(|third| !third.relay || third.endpoints.is_empty()) {
+            bail!(
+                "{} is not connected to an entry point of {via}; connect these two first",
+                self.facts.name
+            );
+        }
+        self.via = Some(via.to_owned());
+        Ok(())
     }
 
     async fn open(target: &Installation) -> Result<Self> {
@@ -204,6 +225,7 @@ impl Side {
                 .filter_map(|cidr| cidr.trim().parse().ok())
                 .collect(),
             relay: false,
+            via: None,
         })
     }
 
@@ -252,6 +274,7 @@ impl Side {
             peer.id == other.facts.id
                 && peer.allow_overlap == allow_overlap
                 && peer.relay == self.relay
+                && peer.via == self.via
                 && peer.pod_cidrs == other.facts.pod_cidrs
                 && peer.endpoints == other.facts.endpoints
                 && peer.ca == other.ca.certificate
@@ -272,6 +295,7 @@ impl Side {
             key,
             declared: false,
             relay: self.relay,
+            via: self.via.clone(),
             allow_overlap,
         })
     }

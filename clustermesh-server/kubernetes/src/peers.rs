@@ -31,6 +31,9 @@ pub struct Peer {
     /// The clusters meet at an entry point. `endpoints` has that of the other cluster, if it has one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub relay: bool,
+    /// Both clusters only dial out, and meet at this other peer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub via: Option<String>,
 }
 
 /// A name in the certificates of all servers of `cluster`. Peers verify it, because the entry point's address can change.

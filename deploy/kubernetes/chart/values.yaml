@@ -102,18 +102,24 @@ encryption:
   # WireGuard encrypts the traffic to other clusters: docs/guides/encryption.md. Empty: `true` in a new cluster, `false` in an upgraded one.
   # An `encryption.mode` in `node.config` takes precedence.
   interCluster: ""
+  # A second pod on each node carries relayed traffic, which then continues while the agent restarts: docs/guides/paths.md.
+  forwarder: false
 
 # One TCP address at which clusters of other networks connect: docs/guides/entry-point.md. One of two clusters needs it.
 entryPoint:
   # Type of the Service clustermesh-entry-point: LoadBalancer, NodePort or ClusterIP. Empty: there is none.
   type: ""
-  # HOST:PORT that other clusters dial. It must lead to that Service, or to `server.port` of the servers.
+  # HOST:PORT that other clusters dial. It must lead to that Service, or to `targetPort` of the servers.
   # Empty: the load balancer's address, or the nodes' ExternalIPs with the node port.
   address: ""
   # Port of the Service
   port: 443
   # Its node port; 0: Kubernetes chooses one
   nodePort: 0
+  # The Service has the same port for UDP, which relays faster. Some load balancers refuse mixed protocols
+  udp: false
+  # Port on the servers' nodes, TCP and UDP. It admits only peers
+  targetPort: 12382
   # Its annotations, such as those for a cloud's load balancer
   annotations: {}
   # CIDRs that the load balancer admits; empty: all

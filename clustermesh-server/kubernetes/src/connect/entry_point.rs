@@ -150,7 +150,7 @@ mod tests {
         let mut service = rendered(SERVICE, "entryPoint: {type: LoadBalancer}").unwrap();
         assert_eq!(
             service["spec"]["ports"][0],
-            json!({"name": "tls", "port": 443, "targetPort": 12379})
+            json!({"name": "tls", "port": 443, "targetPort": 12382})
         );
         assert_eq!(
             of_load_balancer(&from_value(service.clone()).unwrap()),
@@ -174,6 +174,18 @@ mod tests {
         };
         assert_eq!(found("InternalIP"), None);
         assert_eq!(found("ExternalIP").unwrap(), ["https://192.0.2.1:30443"]);
+    }
+
+    #[test]
+    fn udp_has_the_same_ports_as_tcp() {
+        let service = rendered(
+            SERVICE,
+            "entryPoint: {type: NodePort, nodePort: 30443, udp: true}",
+        );
+        assert_eq!(
+            service.unwrap()["spec"]["ports"][1],
+            json!({"name": "udp", "protocol": "UDP", "port": 443, "targetPort": 12382, "nodePort": 30443})
+        );
     }
 
     #[test]

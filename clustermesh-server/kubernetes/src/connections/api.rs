@@ -45,6 +45,9 @@ pub struct ConnectionSpec {
     /// The clusters meet at an entry point, and the servers relay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub relay: bool,
+    /// Both clusters only dial out, and meet at this other peer.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub via: String,
     /// `https://HOST:PORT` of its servers. Empty with `relay`: it dials in.
     #[schemars(length(max = 16))]
     pub endpoints: Vec<String>,
@@ -70,6 +73,7 @@ pub fn declaration(namespace: &str, name: &str, peer: &Peer) -> Value {
         pod_cidrs: peer.pod_cidrs.iter().map(IpNetwork::to_string).collect(),
         allow_overlap: peer.allow_overlap,
         relay: peer.relay,
+        via: peer.via.clone().unwrap_or_default(),
         endpoints: peer.endpoints.clone(),
         ca: peer.ca.clone(),
         certificate: peer.certificate.clone(),

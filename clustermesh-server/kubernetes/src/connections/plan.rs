@@ -155,6 +155,9 @@ pub fn read(own: &str, key: &str, name: &str, spec: &ConnectionSpec) -> Result<P
             "endpoints: {wrong:?} is not https://HOST:PORT, without a slash at its end"
         )));
     }
+    if !spec.via.is_empty() && !spec.endpoints.is_empty() {
+        return Err(invalid("with via, endpoints must be empty".to_owned()));
+    }
     check_holder(own, &spec.certificate)?;
     Ok(Peer {
         id: spec.cluster_id,
@@ -166,6 +169,7 @@ pub fn read(own: &str, key: &str, name: &str, spec: &ConnectionSpec) -> Result<P
         declared: true,
         allow_overlap: spec.allow_overlap,
         relay: spec.relay,
+        via: (!spec.via.is_empty()).then(|| spec.via.clone()),
     })
 }
 
@@ -223,6 +227,7 @@ mod tests {
             pod_cidrs: vec![cidr.to_owned()],
             allow_overlap: false,
             relay: false,
+            via: String::new(),
             endpoints: vec![format!("https://192.0.2.{}:12379", id + 100)],
             ca: ca.certificate,
             certificate,

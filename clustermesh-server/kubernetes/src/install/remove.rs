@@ -21,8 +21,9 @@ use crate::multicluster::corefile;
 
 const CLEANUP: &str = "clustermesh-cleanup";
 /// Pods that use the programs and maps of a node.
-const USERS: [&str; 4] = [
+const USERS: [&str; 5] = [
     NODE,
+    "clustermesh-forwarder",
     "clustermesh-proxy",
     "clustermesh-resolver",
     "clustermesh-runtime",

@@ -18,8 +18,8 @@ pub(super) const AGENT_SETTINGS: &str = "node.toml";
 /// Settings that must be the same on all nodes, besides `[encryption]`. Machines in reduced mode reach no node with
 /// another `tunnel_port`.
 const SHARED: [&str; 3] = ["policy_mode", "routing", "tunnel_port"];
-/// Settings below `[encryption]` that name files of the agent's pod.
-const FILES: [&str; 2] = ["program", "socket_dir"];
+/// Settings below `[encryption]` that hold only in the agent's pod.
+const OF_POD: [&str; 3] = ["program", "socket_dir", "start_forwarder"];
 
 /// Arguments of `setup server` about machines outside Kubernetes.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -83,7 +83,7 @@ fn shared(agents: &Table, server_port: u16, enrolment_port: u16) -> Result<Table
         relay.insert("servers".to_owned(), relays.clone());
     }
     let encryption = section(&mut shared, "encryption")?;
-    for key in FILES {
+    for key in OF_POD {
         encryption.remove(key);
     }
     // As on the chart's nodes, which reach the server without encryption.

@@ -376,7 +376,30 @@ pub(super) fn configuration(
     let encryption = section(&mut table, "encryption")?;
     let ports = [args.port, args.peer_port];
     super::enrolment::add_control_port(encryption, &ports, args.asking.enrolment_port)?;
+    if let Some(address) = public_address(node) {
+        encryption.insert("public_address".to_owned(), address.to_string().into());
+    }
     Ok(table)
+}
+
+/// Returns the address in the Node's annotation, or its first ExternalIP.
+fn public_address(node: &Node) -> Option<std::net::IpAddr> {
+    let annotations = node.metadata.annotations.as_ref();
+    let given = annotations.and_then(|all| all.get("clustermesh.io/public-address"));
+    let addresses = node
+        .status
+        .iter()
+        .flat_map(|of| of.addresses.iter().flatten());
+    let external = addresses.filter(|of| of.type_ == "ExternalIP");
+    let address = given.or(external.map(|of| &of.address).next())?;
+    let parsed = address.parse().ok();
+    if parsed.is_none() {
+        warn!(
+            address,
+            "the node's public address is no IP address; ignoring it"
+        );
+    }
+    parsed
 }
 
 /// Adds the Node's labels to those of the settings.

@@ -49,6 +49,9 @@ pub struct ServerArgs {
     /// Port for agents, operators and other clusters
     #[arg(long, value_name = "PORT", default_value_t = 12379)]
     pub port: u16,
+    /// Port behind the entry point, which admits only other clusters
+    #[arg(long, value_name = "PORT")]
+    pub entry_port: Option<u16>,
     /// Namespace of the chart
     #[arg(long, value_name = "NAME", env = "NAMESPACE")]
     pub namespace: String,
@@ -245,6 +248,9 @@ fn configuration(args: &ServerArgs, mut table: Table, listen: &str, is_new: bool
         "listen_client".to_owned(),
         Value::String(format!("{listen}:{}", args.port)),
     );
+    if let Some(port) = args.entry_port {
+        table.insert("listen_entry".to_owned(), format!("{listen}:{port}").into());
+    }
     super::set_tls(&mut table, &args.out, "server")?;
     let cluster = section(&mut table, "cluster")?;
     cluster.insert("name".to_owned(), Value::String(args.cluster.clone()));
@@ -306,7 +312,8 @@ pub(super) fn add_peers(
             ("server_name", Value::String(server_name(name))),
         ];
         let relay = relay.into_iter().filter(|_| peer.relay);
-        let entry = entry.into_iter().chain(overlap).chain(relay);
+        let via = peer.via.clone().map(|via| ("via", Value::String(via)));
+        let entry = entry.into_iter().chain(overlap).chain(relay).chain(via);
         let entry = entry.map(|(key, value)| (key.to_owned(), value));
         let is_it = |held: &&mut Value| held.get("name").and_then(Value::as_str) == Some(name);
         match list.iter_mut().find(is_it).and_then(Value::as_table_mut) {
@@ -327,6 +334,7 @@ mod tests {
     #[test]
     fn the_configuration_has_the_operators_settings_and_the_peers() {
         let args = ServerArgs {
+            entry_port: None,
             cloud_node_mask_size: None,
             cluster: "east".to_owned(),
             cluster_id: 1,

@@ -67,6 +67,9 @@ spec:
               relay:
                 description: The clusters meet at an entry point, and the servers relay.
                 type: boolean
+              via:
+                description: Both clusters only dial out, and meet at this other peer.
+                type: string
             required:
             - clusterID
             - podCIDRs
@@ -177,6 +180,9 @@ spec:
               relay:
                 description: The clusters meet at an entry point, and the servers relay.
                 type: boolean
+              via:
+                description: Both clusters only dial out, and meet at this other peer.
+                type: string
             required:
             - clusterID
             - podCIDRs

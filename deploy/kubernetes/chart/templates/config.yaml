@@ -51,6 +51,9 @@ data:
     {{- if .Values.encryption.interCluster }}
     encryption.mode = "inter-cluster"
     {{- end }}
+    {{- if .Values.encryption.forwarder }}
+    encryption.start_forwarder = false
+    {{- end }}
     {{- if .Values.node.routing }}
     routing = {{ .Values.node.routing | quote }}
     {{- end }}

@@ -17,8 +17,17 @@ spec:
   ports:
     - name: tls
       port: {{ .Values.entryPoint.port }}
-      targetPort: {{ .Values.server.port }}
+      targetPort: {{ .Values.entryPoint.targetPort }}
       {{- if .Values.entryPoint.nodePort }}
       nodePort: {{ .Values.entryPoint.nodePort }}
       {{- end }}
+    {{- if .Values.entryPoint.udp }}
+    - name: udp
+      protocol: UDP
+      port: {{ .Values.entryPoint.port }}
+      targetPort: {{ .Values.entryPoint.targetPort }}
+      {{- if .Values.entryPoint.nodePort }}
+      nodePort: {{ .Values.entryPoint.nodePort }}
+      {{- end }}
+    {{- end }}
 {{- end }}

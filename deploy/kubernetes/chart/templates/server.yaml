@@ -73,6 +73,9 @@ spec:
             {{- end }}
             - --port={{ .Values.server.port }}
             - --peer-port={{ .Values.server.peerPort }}
+            {{- if or .Values.entryPoint.type .Values.entryPoint.address }}
+            - --entry-port={{ .Values.entryPoint.targetPort }}
+            {{- end }}
             - --replicas={{ .Values.server.replicas }}
             - --enrolment-port={{ .Values.machines.port }}
             {{- if .Values.clustermesh.policyDefaultLocalCluster }}

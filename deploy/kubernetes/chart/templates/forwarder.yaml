@@ -1,0 +1,55 @@
+{{- if .Values.encryption.forwarder }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: clustermesh-forwarder
+  namespace: {{ .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: clustermesh-forwarder
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: clustermesh-forwarder
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: clustermesh-forwarder
+      annotations: {{ .Values.podAnnotations | toJson }}
+    spec:
+      automountServiceAccountToken: false
+      hostNetwork: true
+      dnsPolicy: Default
+      priorityClassName: system-node-critical
+      imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
+      nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      tolerations: {{ .Values.node.tolerations | toJson }}
+      securityContext:
+        seLinuxOptions: {{ .Values.seLinuxOptions | toJson }}
+      containers:
+        - name: forwarder
+          image: {{ .Values.image | quote }}
+          imagePullPolicy: {{ .Values.imagePullPolicy }}
+          command: [clustermesh-node, forwarder]
+          args: [--ready-socket=/run/pod/ready.sock]
+          readinessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, /run/pod/ready.sock]}
+            periodSeconds: 10
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [NET_RAW, NET_ADMIN]}
+          resources:
+            requests: {cpu: 100m, memory: 32Mi}
+          volumeMounts:
+            - {name: tls, mountPath: /var/lib/clustermesh/node/tls, readOnly: true}
+            - {name: feed, mountPath: /run/clustermesh/forwarder}
+            - {name: pod, mountPath: /run/pod}
+      volumes:
+        - name: pod
+          emptyDir: {medium: Memory}
+        - name: feed
+          hostPath: {path: /run/clustermesh/forwarder, type: DirectoryOrCreate}
+        - name: tls
+          hostPath: {path: /var/lib/clustermesh/node/tls, type: DirectoryOrCreate}
+{{- end }}
