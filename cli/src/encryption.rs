@@ -204,6 +204,7 @@ fn to_json(status: &EncryptionStatusResponse) -> Value {
             json!({
                 "cluster": peer.cluster, "node": peer.node, "traffic": peer.traffic, "session": peer.session,
                 "public_key": peer.public_key, "epoch": peer.epoch, "endpoint": peer.endpoint, "path": peer.path,
+                "round_trip_us": (peer.round_trip_micros > 0).then_some(peer.round_trip_micros),
                 "allowed_ips": peer.allowed_ips, "device": peer.device,
                 "last_handshake_age_seconds": peer.last_handshake_age_seconds,
                 "received_bytes": peer.received_bytes, "sent_bytes": peer.sent_bytes,
@@ -307,6 +308,7 @@ fn to_text(status: &EncryptionStatusResponse) -> String {
         "RECEIVED",
         "SENT",
         "PATH",
+        "ROUND TRIP",
         "ENDPOINT",
         "EPOCH",
         "PUBLIC KEY",
@@ -349,6 +351,10 @@ fn peer_row(peer: &WireguardPeerStatus) -> Vec<String> {
         known(peer.received_bytes.to_string()),
         known(peer.sent_bytes.to_string()),
         peer.path.clone(),
+        match peer.round_trip_micros {
+            0 => String::new(),
+            micros => format!("{:.1} ms", f64::from(micros) / 1e3),
+        },
         peer.endpoint.clone(),
         known(peer.epoch.to_string()),
         peer.public_key.clone(),
@@ -380,6 +386,7 @@ mod tests {
                 WireguardPeerStatus {
                     public_key: "key".to_owned(),
                     last_handshake_age_seconds: Some(7),
+                    round_trip_micros: 40_100,
                     ..peer("n2", "encrypted", "established")
                 },
             ],
@@ -397,6 +404,7 @@ mod tests {
         let cells: Vec<&str> = line.split_whitespace().collect();
         assert_eq!(cells[..6], ["b", "n1", "clear", "25.00", "%", "no-key"]);
         assert!(text.contains("7 s ago"), "{text}");
+        assert!(text.contains("40.1 ms"), "{text}");
         assert_eq!(to_json(&status)["encrypted_percent"], 75.0);
     }
 

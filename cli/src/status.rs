@@ -545,6 +545,9 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
                 "encrypted": report.encrypted,
                 "clear": report.clear,
                 "withheld": report.withheld,
+                "paths": Vec::from_iter(report.paths.iter().map(|of| json!({
+                    "cluster": of.cluster, "path": of.path, "nodes": of.nodes, "roundTripMicros": of.round_trip_micros,
+                }))),
                 "fault": report.fault,
             })),
             "policies": node.policies.as_ref().map(|report| json!({

@@ -116,12 +116,24 @@ function connection(peer) {
   return state(kind, peer.state);
 }
 
+// The pairs of nodes on each kind of path to a peer, with their longest round trip.
+function paths(nodes, cluster) {
+  const all = nodes.flatMap((node) => node.encryption?.paths ?? []).filter((of) => of.cluster === cluster);
+  const texts = [...new Set(all.map((of) => of.path))].sort().map((path) => {
+    const same = all.filter((of) => of.path === path);
+    const pairs = same.reduce((sum, of) => sum + of.nodes, 0);
+    const micros = Math.max(...same.map((of) => of.roundTripMicros));
+    return `${pairs} ${path}${micros ? ` (${(micros / 1000).toFixed(1)} ms)` : ''}`;
+  });
+  return texts.join(', ');
+}
+
 function showClusters(status) {
-  const peers = status.peers ?? [];
   const nodes = status.nodes ?? [];
+  const peers = (status.peers ?? []).map((peer) => ({ ...peer, paths: paths(nodes, peer.cluster) }));
   say('cluster', status.cluster ?? '');
   show('cluster-rows', [status.cluster, nodes.length, peers], () => [
-    make('tr', null, make('th', { scope: 'row' }, status.cluster), ...cells('this cluster', nodes.length, '', '', '', '', '')),
+    make('tr', null, make('th', { scope: 'row' }, status.cluster), ...cells('this cluster', nodes.length, '', '', '', '', '', '')),
     ...peers.map((peer) =>
       make(
         'tr',
@@ -132,6 +144,7 @@ function showClusters(status) {
           peer.nodes,
           peer.endpoints,
           peer.services,
+          peer.paths,
           peer.reconnects,
           peer.lastContactUnixMs ? clock(new Date(peer.lastContactUnixMs)) : 'never',
           peer.lastError || peer.warning || '',
