@@ -3,6 +3,7 @@
 
 mod agents;
 mod latency;
+mod relay;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -73,7 +74,11 @@ pub async fn run_all(
     only: &[String],
     progress: &dyn Fn(&str),
 ) -> Result<Vec<Figure>> {
-    let known: BTreeSet<&str> = DEVICE_IDS.into_iter().chain(agents::IDS).collect();
+    let known: BTreeSet<&str> = DEVICE_IDS
+        .into_iter()
+        .chain(agents::IDS)
+        .chain(relay::IDS)
+        .collect();
     for name in only {
         anyhow::ensure!(known.contains(&**name), "no row is named {name}");
     }
@@ -88,6 +93,7 @@ pub async fn run_all(
     if agents::IDS.into_iter().any(is_wanted) {
         figures.extend(agents::rows(rounds, progress).await?);
     }
+    figures.extend(relay::rows(rounds, &is_wanted, progress).await?);
     figures.retain(|figure| is_wanted(&figure.id));
     Ok(figures)
 }

@@ -273,7 +273,11 @@ impl Cluster {
         &self.binaries
     }
 
-    pub(super) async fn issue(
+    /// Issues `NAME.crt` and `NAME.key` into this cluster's folder below `authority`.
+    ///
+    /// # Errors
+    /// When the command fails.
+    pub async fn issue(
         &self,
         authority: &str,
         role: &str,

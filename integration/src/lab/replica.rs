@@ -114,6 +114,8 @@ impl Replica {
             .arg("--config")
             .arg(self.config_path())
             .args(arguments)
+            .env_remove("HTTPS_PROXY")
+            .env_remove("https_proxy")
             .envs(self.environment.iter().map(|(name, value)| (name, value)));
         Ok(command)
     }

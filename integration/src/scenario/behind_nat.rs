@@ -1,4 +1,4 @@
-//! Two clusters, each behind its own NAT. One TCP port of the first router leads to that cluster's servers.
+//! Clusters, each behind its own NAT. One TCP port of the first router leads to that cluster's servers.
 
 use std::path::Path;
 
@@ -14,6 +14,9 @@ use crate::lab::{Lab, LabConfig};
 
 /// The first router's address on the WAN.
 pub const ENTRY: &str = "172.30.0.1";
+const SECOND: &str = "172.30.0.2";
+const PRIVATE_UDP: &str =
+    "meta l4proto udp ip saddr 172.30.1.0-172.30.2.255 ip daddr 172.30.1.0-172.30.2.255";
 /// Payload of the pods' pings; `ping` takes 16 bytes at most.
 const SECRET: &str = "only-for-pods";
 /// Payload of the plaintext packet that ends a capture.
@@ -54,31 +57,125 @@ pub(crate) async fn hide(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Sets up the NATs, starts the lab, and waits until all nodes talk through the relay.
+/// Makes the first router a load balancer for its cluster's servers.
 ///
 /// # Errors
-/// When they do not.
-pub async fn start(lab: &mut Lab) -> Result<()> {
-    hide(lab).await?;
+/// As [`nft`].
+pub async fn balance(lab: &Lab, address: &str, protocol: &str) -> Result<()> {
     let replicas = lab.cluster(0).replicas().iter().enumerate();
     let targets: Vec<String> = replicas
         .map(|(number, replica)| format!("{number} : {}", replica.address()))
         .collect();
     let (count, targets) = (targets.len(), targets.join(", "));
     let balancer = format!(
-        "add rule inet edge entry ip daddr {ENTRY} tcp dport 2379 dnat ip to numgen inc mod {count} map {{ {targets} }}"
+        "add rule inet edge entry ip daddr {address} {protocol} dport 2379 dnat ip to numgen random mod {count} map {{ {targets} }}"
     );
-    nft(lab.cluster(0), &balancer).await?;
-    lab.start().await?;
-    for (own, endpoints) in [(0, String::new()), (1, format!("\"{ENTRY}:2379\""))] {
-        let routed = format!("endpoints = {:?}", lab.cluster(1 - own).endpoints());
-        // The certificates of all replicas have this name.
-        let relayed =
-            format!("endpoints = [{endpoints}]\nserver_name = \"127.0.0.1\"\nrelay = true");
-        lab.cluster(own)
-            .edit_server_config(|text| text.replace(&routed, &relayed))?;
+    nft(lab.cluster(0), &balancer).await
+}
+
+/// Prepares [`move_to`], for one node in each cluster. The second one gets 1:1 NAT, of which no setting tells it.
+///
+/// # Errors
+/// As [`nft`].
+pub async fn add_paths(lab: &Lab) -> Result<()> {
+    let (node, _) = lab.cluster(1).node(0).underlay_addresses();
+    // Without a fixed port, netfilter would reuse the random one of an earlier flow.
+    let elastic = format!(
+        "add rule inet edge entry ip daddr {SECOND} udp dport 51871 dnat ip to {node}
+        insert rule inet edge leave oifname wan0 udp sport 51871 snat ip to {SECOND}:51871"
+    );
+    nft(lab.cluster(1), &elastic).await?;
+    let routed = format!(
+        "add chain inet edge gate {{ type filter hook prerouting priority -310; }}
+        add chain inet edge early {{ type filter hook prerouting priority -300; }}
+        add rule inet edge early {PRIVATE_UDP} notrack
+        insert rule inet edge pass {PRIVATE_UDP} accept"
+    );
+    for cluster in lab.clusters() {
+        nft(cluster, &routed).await?;
     }
-    until_path(lab, "relay").await
+    balance(lab, ENTRY, "udp").await
+}
+
+/// Silently closes all paths that are better than `path`, opens the others, and waits until the nodes have moved.
+///
+/// # Errors
+/// When they do not.
+pub async fn move_to(lab: &Lab, path: &str) -> Result<()> {
+    let public = format!("ip saddr {SECOND} udp dport != 2379");
+    let kinds = [
+        ("direct", PRIVATE_UDP),
+        ("public", public.as_str()),
+        ("relay-udp", "udp dport 2379"),
+    ];
+    let mut rules = vec!["flush chain inet edge gate".to_owned()];
+    let better = kinds.iter().take_while(|(kind, _)| *kind != path);
+    rules.extend(
+        better.map(|(_, packets)| format!("add rule inet edge gate iifname wan0 {packets} drop")),
+    );
+    nft(lab.cluster(0), &rules.join("\n")).await?;
+    until_path(lab, path).await
+}
+
+/// Waits until each replica of the second cluster has links to two of the first.
+async fn until_two_links(lab: &Lab) -> Result<()> {
+    for replica in lab.cluster(1).replicas() {
+        until("two links", || async {
+            let mut curl = command_in(replica.netns(), None, Path::new("curl"));
+            let page = run(curl.args(["-s", "http://127.0.0.1:9962/metrics"])).await?;
+            let page = String::from_utf8(page.stdout)?;
+            Ok(page
+                .contains("relay_peer_streams{cluster=\"a\"} 2")
+                .then_some(()))
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+/// Freezes each replica in turn, as if its machine had lost power, until pods have talked without it.
+///
+/// # Errors
+/// When they do not.
+pub async fn freeze_each_relay(lab: &Lab, pods: &[Pod]) -> Result<()> {
+    for replica in lab.clusters().iter().flat_map(Cluster::replicas) {
+        until_two_links(lab).await?;
+        replica.process()?.signal(Signal::SIGSTOP)?;
+        let mut ping = pods[0].ping_command();
+        // With a deadline, `ping` waits for that many answers.
+        ping.args(["-n", "-c", "20", "-i", "0.05", "-w", WAIT_SECONDS]);
+        let answered = run(ping.arg(pods[1].address(false)?)).await;
+        replica.process()?.signal(Signal::SIGCONT)?;
+        answered?;
+    }
+    Ok(())
+}
+
+/// Sets up the NATs, starts the lab, and waits until all nodes talk through the relay.
+///
+/// # Errors
+/// When they do not.
+pub async fn start(lab: &mut Lab) -> Result<()> {
+    hide(lab).await?;
+    balance(lab, ENTRY, "tcp").await?;
+    lab.start().await?;
+    for (own, cluster) in lab.clusters().iter().enumerate() {
+        cluster.edit_server_config(|mut text| {
+            for (other, peer) in lab.clusters().iter().enumerate() {
+                let endpoints = match (own, other) {
+                    (0, _) => "[]".to_owned(),
+                    (_, 0) => format!("[\"{ENTRY}:2379\"]"),
+                    _ => format!("[]\nvia = {:?}", lab.cluster(0).name()),
+                };
+                // The certificates of all replicas have this name.
+                let relayed =
+                    format!("endpoints = {endpoints}\nserver_name = \"127.0.0.1\"\nrelay = true");
+                text = text.replace(&format!("endpoints = {:?}", peer.endpoints()), &relayed);
+            }
+            format!("meeting_point = {}\n{text}", own == 0)
+        })?;
+    }
+    until_path(lab, "relay-tcp").await
 }
 
 /// Waits until every node has a session on this path with every node of the other cluster.
@@ -93,8 +190,13 @@ pub async fn until_path(lab: &Lab, path: &str) -> Result<()> {
             let count = peers
                 .filter(|peer| peer["cluster"] != node.cluster())
                 .filter(|peer| peer["path"] == path && peer["session"] == "established")
+                // The device must have followed.
+                .filter(|peer| {
+                    peer["endpoint"].to_string().starts_with("\"127.") == path.starts_with("relay")
+                })
                 .count();
-            ensure!(count == lab.config().nodes_per_cluster, "{status}");
+            let others = lab.clusters().len() - 1;
+            ensure!(count == others * lab.config().nodes_per_cluster, "{status}");
             Ok(Some(()))
         })
         .await?;

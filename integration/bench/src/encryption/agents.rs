@@ -39,10 +39,10 @@ const MESSAGE_EVERY_MS: &str = "5";
 /// A tunnel must work as before within this time after its agent was killed and started again, milliseconds.
 const RESTORED_MS_MAX: f64 = 500.0;
 
-/// A pod that sends and one that receives, on two nodes of one cluster.
-struct Pods {
-    client: Pod,
-    server: Pod,
+/// A pod that sends and one that receives, on two nodes.
+pub struct Pods {
+    pub client: Pod,
+    pub server: Pod,
 }
 
 /// Disturbances while traffic was watched.
@@ -224,7 +224,7 @@ async fn change_keys(lab: &Lab) -> Result<()> {
 }
 
 /// Gbit/s of one stream.
-async fn stream(pods: &Pods, port: usize) -> Result<f64> {
+pub async fn stream(pods: &Pods, port: usize) -> Result<f64> {
     let (port, server) = listening(pods, port).await?;
     let mut command = pods.client.command(Path::new("iperf3"));
     command.args(["-c", pods.server.address(false)?, "-p", &port]);

@@ -1,14 +1,30 @@
 //! Clusters whose nodes reach each other only through the servers' relay.
 
+use anyhow::{Context as _, Result, ensure};
+use clustermesh_integration::lab::host::{ip_batch, run};
+use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::behind_nat::{
-    config, nft, start, until_path, wan_hides_pings,
+    ENTRY, add_paths, balance, config, freeze_each_relay, move_to, nft, start, until_path,
+    wan_hides_pings,
 };
 use clustermesh_integration::scenario::encrypted::{
-    Streams, all_backends_answer, all_reach_all, pods, until_epoch, until_first_reaches_all,
+    PORT, Streams, all_backends_answer, all_reach_all, pods, serve, until_epoch,
+    until_first_reaches_all,
 };
-use clustermesh_integration::scenario::until;
+use clustermesh_integration::scenario::{NAMESPACE, WAIT_SECONDS, until, workload};
 use nix::sys::signal::Signal;
+use serde_json::Value;
+
+use crate::verdict::Drops;
+
+const POLICY: &str = "apiVersion: cilium.io/v2
+kind: CiliumNetworkPolicy
+metadata: {namespace: shop, name: web}
+spec:
+  endpointSelector: {matchLabels: {app: web}}
+  ingress: [{fromEndpoints: [{matchLabels: {app: web, io.cilium.k8s.policy.cluster: a}}]}]
+";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pods_and_services_work_through_one_tcp_port_until_the_relay_is_turned_off() {
@@ -23,7 +39,7 @@ async fn pods_and_services_work_through_one_tcp_port_until_the_relay_is_turned_o
     lab.cluster(1).edit_server_config(off).unwrap();
     until("nothing passes", || async {
         let metrics = lab.cluster(1).node(1).metrics().await?;
-        anyhow::ensure!(
+        ensure!(
             metrics.contains("clustermesh_node_relay_peers 0"),
             "still relayed"
         );
@@ -37,47 +53,151 @@ async fn pods_and_services_work_through_one_tcp_port_until_the_relay_is_turned_o
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_outlast_replicas_agents_and_keys_and_move_to_a_direct_path() {
+async fn nodes_move_up_and_down_under_traffic_and_all_features_hold_on_every_path() -> Result<()> {
+    Lab::within(config(1)?, async |lab| {
+        start(lab).await?;
+        add_paths(lab).await?;
+        let (a, b) = (lab.cluster(0), lab.cluster(1));
+        a.apply(&workload("stranger", "other")).await?;
+        b.apply(&workload("spare", "web")).await?;
+        b.apply(POLICY).await?;
+        let stranger = a.node(0).add_pod(NAMESPACE, "stranger").await?;
+        let spare = b.node(0).add_pod(NAMESPACE, "spare").await?;
+        let (pods, _servers) = pods(lab).await?;
+        let streams = Streams::begin(&pods).await?;
+        for path in ["relay-tcp", "relay-udp", "public", "direct"] {
+            move_to(lab, path).await?;
+            features_hold(lab, &pods, &stranger, &spare)
+                .await
+                .context(path)?;
+            until("path and round trip in the cluster's status", || async {
+                let status = a.status().await?;
+                let shown = &status["nodes"][0]["encryption"]["paths"][0];
+                Ok((shown["path"] == path && shown["roundTripMicros"] != 0).then_some(()))
+            })
+            .await?;
+        }
+        for path in ["public", "relay-udp", "relay-tcp"] {
+            move_to(lab, path).await?;
+            until_first_reaches_all(&pods).await?;
+        }
+        streams.finish().await
+    })
+    .await
+}
+
+async fn features_hold(lab: &Lab, pods: &[Pod], stranger: &Pod, spare: &Pod) -> Result<()> {
+    let (client, far) = (&pods[0], pods[1].address(false)?);
+    all_reach_all(pods).await?;
+    Drops::of(lab)
+        .check_pod(stranger, &format!("{far}:{PORT}"), false)
+        .await?;
+
+    let mut ping = client.ping_command();
+    let largest = "MTU=$(ip route get $0 | grep -o 'mtu [0-9]*' || ip link show eth0 | grep -o 'mtu [0-9]*'); echo $((${MTU#mtu } - 28))";
+    let bytes = run(client.command("sh".as_ref()).args(["-c", largest, far]))
+        .await?
+        .stdout;
+    ping.args(["-c", "1", "-M", "do", "-w", WAIT_SECONDS, "-s"]);
+    run(ping.args([String::from_utf8(bytes)?.trim(), far])).await?;
+
+    let identity = lab
+        .cluster(0)
+        .workload_identity(NAMESPACE, client.name())
+        .await?;
+    let is_ours = |flow: &Value| flow["source_identity"] == identity;
+    let traffic = async || client.ping(far).await.map(drop);
+    lab.cluster(1).node(0).flow_record(is_ours, traffic).await?;
+
+    let backend = serve(spare, "serve").await?;
+    let name = format!("web.{NAMESPACE}.svc.clusterset.local:80");
+    let probe = [
+        "probe",
+        "--to",
+        &name,
+        "--attempts",
+        "30",
+        "--timeout-ms",
+        "60000",
+    ];
+    until("the spare backend answers", || async {
+        Ok(client.traffic(&probe).await?["by_name"]["spare"].as_u64())
+    })
+    .await?;
+    backend.stop(Signal::SIGKILL).await?;
+    let report = client.traffic(&probe).await?;
+    ensure!(report["failed"] == 0, "{report}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_outlast_relays_agents_nat_mappings_addresses_and_keys() -> Result<()> {
     let config = LabConfig {
         replicas: 3,
         encryption: "mode = \"all\"\nstrict = true\nnodes = true",
-        ..config(1).unwrap()
+        ..config(1)?
     };
-    let mut lab = Lab::build(config).await.unwrap();
-    start(&mut lab).await.unwrap();
-    let (pods, servers) = pods(&lab).await.unwrap();
-    let streams = Streams::begin(&pods).await.unwrap();
-    for cluster in 0..2 {
-        for number in 0..3 {
-            let replica = lab.cluster_mut(cluster).replica_mut(number);
-            replica.stop(Signal::SIGKILL).await.unwrap();
-            until_first_reaches_all(&pods).await.unwrap();
-            replica.start().await.unwrap();
-        }
-    }
-    let node = lab.cluster_mut(0).node_mut(0);
-    node.stop_agent(Signal::SIGKILL).await.unwrap();
-    node.start_agent().await.unwrap();
-    until_first_reaches_all(&pods).await.unwrap();
+    Lab::within(config, async |lab| {
+        start(lab).await?;
+        balance(lab, ENTRY, "udp").await?;
+        let (pods, _servers) = pods(lab).await?;
+        until_path(lab, "relay-udp").await?;
+        let streams = Streams::begin(&pods).await?;
+        lab.cluster_mut(0).node_mut(0).stop_agent(Signal::SIGKILL).await?;
+        freeze_each_relay(lab, &pods).await?;
+        lab.cluster_mut(0).node_mut(0).start_agent().await?;
+        until_path(lab, "relay-udp").await?;
+        streams.finish_within(1_500).await?;
 
-    // The second rotation causes the handshake that finds the open path.
-    for (epoch, path) in [(1, "relay"), (2, "direct")] {
-        for cluster in lab.clusters().iter().filter(|_| path == "direct") {
-            let open = "flush chain inet edge pass; flush chain inet edge leave";
-            nft(cluster, open).await.unwrap();
+        let streams = Streams::begin(&pods).await?;
+        for number in 0..3 {
+            let replica = lab.cluster_mut(0).replica_mut(number);
+            replica.stop(Signal::SIGKILL).await?;
+            until_first_reaches_all(&pods).await?;
+            replica.start().await?;
         }
-        for cluster in lab.clusters() {
-            cluster.node(0).rotate_keys().await.unwrap();
+        let (a, b) = (lab.cluster(0), lab.cluster(1));
+        // In a new conntrack zone, the NAT knows none of its mappings.
+        let forget = "table inet forget { chain early { type filter hook prerouting priority -300; ct zone set 1; }; }";
+        nft(b, forget).await?;
+        until_first_reaches_all(&pods).await?;
+
+        let moved = "172.30.0.9";
+        ip_batch(Some(a.router_netns()), &format!("addr add {moved}/24 dev wan0\n")).await?;
+        balance(lab, moved, "tcp").await?;
+        nft(b, &format!("add rule inet forget early ip daddr {ENTRY} drop")).await?;
+        b.edit_server_config(|text| text.replace(ENTRY, moved))?;
+        until_path(lab, "relay-tcp").await?;
+        until_first_reaches_all(&pods).await?;
+
+        for cluster in [a, b] {
+            cluster.node(0).rotate_keys().await?;
         }
-        for cluster in lab.clusters() {
-            until_epoch(cluster.node(0), epoch).await.unwrap();
+        for cluster in [a, b] {
+            until_epoch(cluster.node(0), 1).await?;
         }
-        until_path(&lab, path).await.unwrap();
-        all_reach_all(&pods).await.unwrap();
-    }
-    streams.finish_within(30_000).await.unwrap();
-    drop(servers);
-    assert_eq!(lab.remove().await, Vec::<String>::new());
+        all_reach_all(&pods).await?;
+        streams.finish_within(30_000).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pods_of_two_clusters_that_only_dial_out_talk_through_a_third() -> Result<()> {
+    let clusters = ["a", "b", "c"].map(String::from).into();
+    Lab::within(
+        LabConfig {
+            clusters,
+            ..config(1)?
+        },
+        async |lab| {
+            start(lab).await?;
+            let (pods, _servers) = pods(lab).await?;
+            all_reach_all(&pods).await?;
+            wan_hides_pings(lab, &pods[1..], false).await.map(drop)
+        },
+    )
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
