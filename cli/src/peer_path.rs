@@ -1,9 +1,22 @@
 //! Judges whether packets pass to a peer, by the probes that the agents send along the path of pods' packets. Pure.
 
+use std::collections::BTreeMap;
+
+use clustermesh_api::v1::node_status::State;
 use clustermesh_api::v1::{MeshStatusResponse, SendingReport};
+use serde::Serialize;
 
 /// Nodes that a message names.
 const NAMED_MAX: usize = 5;
+
+/// The pairs of nodes on one kind of path. The JSON field names are an interface.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PathUse {
+    pairs: u64,
+    /// Of the slowest pair; 0 if it is not measured.
+    round_trip_micros: u32,
+}
 
 /// The findings of one cluster's nodes about one peer.
 #[derive(Debug, Default)]
@@ -16,6 +29,8 @@ pub struct PeerPath {
     pub undecided: usize,
     /// All nodes that have reported encrypt to the peer, if that has keys.
     pub encrypts: bool,
+    /// WireGuard's paths, by name.
+    pub paths: BTreeMap<String, PathUse>,
     cluster: String,
     peer: String,
     relay: bool,
@@ -29,7 +44,14 @@ fn encrypts(sending: &SendingReport, peer: &str) -> bool {
 
 impl PeerPath {
     pub fn of(status: &MeshStatusResponse, peer: &str) -> Self {
-        let settings = || status.nodes.iter().filter_map(|node| node.sending.as_ref());
+        // The last report of a node that is gone proves nothing.
+        let nodes = || {
+            status
+                .nodes
+                .iter()
+                .filter(|node| node.state() == State::Connected)
+        };
+        let settings = || nodes().filter_map(|node| node.sending.as_ref());
         let mut path = Self {
             cluster: status.cluster.clone(),
             peer: peer.to_owned(),
@@ -38,13 +60,19 @@ impl PeerPath {
             is_routed: settings().any(|of| of.routing != "tunnel"),
             ..Self::default()
         };
-        for node in &status.nodes {
+        for node in nodes() {
             let Some(report) = &node.reachability else {
                 continue;
             };
             let mut dead = report.dead.iter();
             if report.answering.iter().any(|cluster| cluster == peer) {
                 path.passing += 1;
+                let reports = node.encryption.iter().flat_map(|of| &of.paths);
+                for report in reports.filter(|of| of.cluster == peer) {
+                    let sum = path.paths.entry(report.path.clone()).or_default();
+                    sum.pairs += u64::from(report.nodes);
+                    sum.round_trip_micros = sum.round_trip_micros.max(report.round_trip_micros);
+                }
             } else if dead.any(|of| of.cluster == peer && of.dead_total >= of.nodes_total) {
                 let addresses = node.underlay_addresses.join(" ");
                 path.cut_off.push(format!("{} ({addresses})", node.node));
@@ -72,12 +100,31 @@ impl PeerPath {
             (0, 0) => {
                 format!("not verified: no node of {cluster} has a result of probes to {peer}")
             }
-            (0, _) => format!("{passing} of {total} nodes of {cluster} get answers from {peer}"),
+            (0, _) => format!(
+                "{passing} of {total} nodes of {cluster} get answers from {peer}{}",
+                self.way()
+            ),
             (count, _) => format!(
                 "no packet passes between {peer} and {count} of {total} nodes of {cluster}, such as {}",
                 self.cut_off[..count.min(NAMED_MAX)].join(", ")
             ),
         }
+    }
+
+    fn way(&self) -> String {
+        let paths = self.paths.iter().map(|(name, sum)| {
+            let time = match sum.round_trip_micros {
+                0 => String::new(),
+                micros => format!(", round trip up to {:.1} ms", f64::from(micros) / 1e3),
+            };
+            format!(
+                "; WireGuard path {} (pairs of nodes: {}{time})",
+                crate::output::printable(name),
+                sum.pairs
+            )
+        });
+        let plaintext = (!self.encrypts).then(|| "; NOT encrypted on all nodes".to_owned());
+        paths.chain(plaintext).collect()
     }
 
     /// The remedy for nodes that are cut off.
@@ -108,7 +155,9 @@ impl PeerPath {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{DeadNodes, NodeStatus, ReachabilityReport};
+    use clustermesh_api::v1::{
+        DeadNodes, EncryptionReport, NodeStatus, PathReport, ReachabilityReport,
+    };
 
     use super::*;
 
@@ -132,10 +181,28 @@ mod tests {
                 encryption: encryption.to_owned(),
                 ..SendingReport::default()
             }),
+            encryption: Some(EncryptionReport {
+                paths: ["west", "north"]
+                    .map(|cluster| PathReport {
+                        cluster: cluster.to_owned(),
+                        path: "relay-tcp".to_owned(),
+                        nodes: 2,
+                        round_trip_micros: 40_100,
+                    })
+                    .into(),
+                ..EncryptionReport::default()
+            }),
             ..NodeStatus::default()
         };
         let status = MeshStatusResponse {
-            nodes: vec![node, NodeStatus::default()],
+            nodes: vec![
+                node.clone(),
+                NodeStatus::default(),
+                NodeStatus {
+                    state: State::Stale.into(),
+                    ..node
+                },
+            ],
             ..MeshStatusResponse::default()
         };
         PeerPath::of(&status, "west")
@@ -151,6 +218,16 @@ mod tests {
         assert!(!undecided.is_faulty());
         undecided.relay = true;
         assert!(undecided.is_faulty());
+    }
+
+    #[test]
+    fn a_working_path_is_named_and_so_is_plaintext() {
+        let text = path("west", 0, "all").finding();
+        assert!(
+            text.ends_with("relay-tcp (pairs of nodes: 2, round trip up to 40.1 ms)"),
+            "{text}"
+        );
+        assert!(path("west", 0, "off").finding().contains("NOT encrypted"));
     }
 
     #[test]

@@ -26,11 +26,12 @@ pub(super) async fn check(
 ) -> Result<Value> {
     output::note("waiting for the nodes' probes in both directions");
     let (there, back) = tokio::join!(
-        settled(one, name_of(other), limit),
-        settled(other, name_of(one), limit)
+        settled(one, name_of(other), connected, limit),
+        settled(other, name_of(one), connected, limit)
     );
     let (mut verified, mut encrypted) = (true, Some(true));
-    for found in [there, back] {
+    let mut paths = json!({});
+    for (from, found) in [(one, there), (other, back)] {
         let path = match found {
             Ok(path) => path,
             // A user who may write the Secrets need not be allowed to ask the server.
@@ -49,6 +50,7 @@ pub(super) async fn check(
             );
         }
         output::note(&text);
+        paths[name_of(from)] = json!(path.paths);
         verified &= path.passing > 0 && path.cut_off.is_empty();
         encrypted = encrypted.map(|so_far| so_far && path.encrypts);
     }
@@ -68,11 +70,18 @@ pub(super) async fn check(
         )),
         _ => {}
     }
-    Ok(json!({"verified": verified, "encrypted": encrypted, "entryPoints": entry_points}))
+    Ok(
+        json!({"verified": verified, "encrypted": encrypted, "entryPoints": entry_points, "paths": paths}),
+    )
 }
 
 /// Returns the findings once all nodes get answers, or when waiting no longer helps.
-async fn settled(cluster: &Installation, peer: &str, limit: Duration) -> Result<PeerPath> {
+async fn settled(
+    cluster: &Installation,
+    peer: &str,
+    connected: &Connected,
+    limit: Duration,
+) -> Result<PeerPath> {
     let client = client_of(cluster).await?;
     let begun = Instant::now();
     loop {
@@ -81,6 +90,8 @@ async fn settled(cluster: &Installation, peer: &str, limit: Duration) -> Result<
         let found: Result<PeerPath> = status.and_then(|status| Ok(PeerPath::of(&status?, peer)));
         let patience = match &found {
             Ok(path) if path.is_faulty() => CUT_OFF_WAIT,
+            // The report of the path can follow that of the first answer.
+            Ok(path) if connected.relay && path.paths.is_empty() => UNDECIDED_WAIT,
             Ok(path) if path.passing > 0 && path.undecided == 0 => Duration::ZERO,
             _ => UNDECIDED_WAIT,
         };

@@ -23,15 +23,23 @@ pub async fn nat(scene: &mut Scene) -> Result<Measured> {
     nft(scene.lab.cluster(1), &admit).await?;
     modes::up(scene).await?;
     let ([a, b], tools) = (rows::clusters(scene)?, &scene.tools);
-    let entry = json!({"entryPoint": {"type": "LoadBalancer"}});
+    // With equal ids, `connect` must also turn the mapping on.
+    let entry = json!({"cluster": {"id": 113}, "entryPoint": {"type": "LoadBalancer"}});
     tokio::try_join!(
         with_values(tools, a, "install", entry),
-        with_values(tools, b, "install", json!({}))
+        with_values(tools, b, "install", json!({"cluster": {"id": 113}}))
     )?;
     provide_load_balancer(scene, a).await?;
     let said = run(connect_command(tools, a, b).args(["--output=json", "--timeout=60s"])).await?;
     let said: Value = serde_json::from_slice(&said.stdout)?;
-    let expected = json!({"verified": true, "encrypted": true, "entryPoints": [format!("https://{ENTRY}:443")]});
+    let paths = &said["packets"]["paths"];
+    ensure!(
+        ["a", "b"]
+            .iter()
+            .all(|from| paths[from]["relay-tcp"].is_object()),
+        "{said}"
+    );
+    let expected = json!({"verified": true, "paths": paths, "encrypted": true, "entryPoints": [format!("https://{ENTRY}:443")]});
     ensure!(said["packets"] == expected, "{said}");
     rows::attach(scene).await?;
     let bytes = wan_hides_requests(scene).await?;
@@ -77,8 +85,11 @@ async fn wan_hides_requests(scene: &Scene) -> Result<usize> {
             pods.push(address.parse::<Ipv4Addr>().context("pod address")?.octets());
         }
     }
-    // An IP header has both addresses side by side, whatever encapsulates it.
-    let is_pod = |bytes: &[u8]| pods.iter().any(|pod| pod == bytes);
+    // An IP header has both addresses side by side, whatever encapsulates it. They may be mapped.
+    let is_pod = |bytes: &[u8]| {
+        pods.iter()
+            .any(|pod| pod == bytes || [244, 0, pod[2], pod[3]] == bytes)
+    };
     let clear = captured
         .windows(8)
         .find(|pair| is_pod(&pair[..4]) && is_pod(&pair[4..]));
