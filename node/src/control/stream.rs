@@ -80,7 +80,7 @@ impl Follower {
         Ok(Self {
             pending: Vec::new(),
             cache: RecordCache::start(node.files.dir(), node.metrics.record_cache_fault.clone())?,
-            may_replay: !over_entries && record_cache::exists(node.files.dir()),
+            may_replay: !over_entries && record_cache::is_fresh(node.files.dir()),
             ledger: KeptLedger::load(&node.files),
             undecodable: HashSet::new(),
             cluster: node.config.cluster.as_str().into(),
