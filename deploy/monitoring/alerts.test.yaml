@@ -72,3 +72,21 @@ tests:
             exp_annotations:
               summary: "n1 loses 1k flow records a second"
               description: "Traffic is not affected, but `clustermesh flows` lacks them. The agent needs more processor time."
+
+  # Quarantined identities count. A follower's gauges are 0.
+  - interval: 1m
+    input_series:
+      - {series: 'clustermesh_server_identities_allocated{instance="r1"}', values: "10x10"}
+      - {series: 'clustermesh_server_identities_quarantined{instance="r1"}', values: "75x10"}
+      - {series: 'clustermesh_server_identities_limit{instance="r1"}', values: "100x10"}
+      - {series: 'clustermesh_server_identities_allocated{instance="r2"}', values: "0x10"}
+      - {series: 'clustermesh_server_identities_quarantined{instance="r2"}', values: "0x10"}
+      - {series: 'clustermesh_server_identities_limit{instance="r2"}', values: "0x10"}
+    alert_rule_test:
+      - alertname: ClustermeshIdentitiesNearlyExhausted
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: r1}
+            exp_annotations:
+              summary: 85% of the identities are taken
+              description: "Soon the largest namespace starts no pod with new labels. See Identities in docs/reference/limits.md."

@@ -23,6 +23,27 @@ groups:
         annotations:
           summary: "The store on {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its quota"
           description: "At 100 % it refuses writes. See docs/operations/store.md for quota and compaction."
+      - alert: ClustermeshStoreCompactsEarly
+        expr: increase(clustermesh_server_early_compactions_total[30m]) > 3
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The store on {{ $labels.instance }} keeps dropping history for lack of space"
+          description: "Slow agents and peers must list all records again. Find the busy peer by its rate of changed records, or raise quota_bytes."
+      - alert: ClustermeshIdentitiesNearlyExhausted
+        expr: (clustermesh_server_identities_allocated + clustermesh_server_identities_quarantined) / (clustermesh_server_identities_limit > 0) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the identities are taken"
+          description: "Soon the largest namespace starts no pod with new labels. See Identities in docs/reference/limits.md."
+      - alert: ClustermeshPodCidrsNearlyExhausted
+        expr: clustermesh_server_pod_cidrs_allocated / (clustermesh_server_pod_cidrs_limit > 0) > 0.9
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Nodes have {{ $value | humanizePercentage }} of the pod CIDRs"
+          description: "At 100 % no node or VM can join. See Pod CIDRs in docs/reference/limits.md."
       - alert: ClustermeshStoreDiskLow
         expr: clustermesh_server_disk_free_bytes < clustermesh_server_disk_needed_bytes
         for: 10m
