@@ -76,6 +76,14 @@ fn is_issuer(text: &str) -> bool {
     text.len() <= ISSUER_BYTES_MAX && is_plain && text.parse().is_ok_and(is_https)
 }
 
+fn can_collide(one: &str, other: &str) -> bool {
+    let fits = |(a, b): (&str, &str)| {
+        (a == b || a.starts_with('{') || b.starts_with('{')) && [a, b] != ["{namespace}"; 2]
+    };
+    one.split('.').count() == other.split('.').count()
+        && one.split('.').zip(other.split('.')).all(fits)
+}
+
 impl SpiffeSection {
     /// Returns the trust domains of the cluster and its peers.
     #[must_use]
@@ -120,6 +128,17 @@ impl SpiffeSection {
         if self.dns_names.len() > DNS_NAMES_MAX || !self.dns_names.iter().all(is_valid) {
             let reason = "it takes up to 8 names such as {service_account}.{namespace}.svc; each needs the label {namespace} and a fixed last label";
             return Err(fault("spiffe.dns_names", reason));
+        }
+        for (index, one) in self.dns_names.iter().enumerate() {
+            if let Some(other) = self.dns_names[..index]
+                .iter()
+                .find(|other| can_collide(one, other))
+            {
+                let reason = format!(
+                    "{one} and {other} can give two namespaces the same name; change a fixed label"
+                );
+                return Err(fault("spiffe.dns_names", reason));
+            }
         }
         Ok(())
     }
@@ -205,6 +224,7 @@ mod tests {
             "trust_domain = 'west'",
             "trust_domain = 'a.org'\npeer_trust_domains.b = 'a.org'",
             "dns_names = ['a.org']",
+            "dns_names = ['{namespace}.apps.svc', '{service_account}.{namespace}.svc']",
         ] {
             assert!(check(wrong).is_err(), "{wrong}");
         }

@@ -104,7 +104,7 @@ impl Feature for SpiffeFeature {
             let detail = format!(
                 "its SVIDs are refused, because it signs for {domain:?}; correct spiffe.peer_trust_domains on this cluster's servers"
             );
-            report.problems.push(Problem::new(
+            report.add_problem(Problem::new(
                 "trust-domain",
                 format!("cluster {peer}"),
                 detail,
