@@ -11,7 +11,7 @@ use anyhow::Result;
 use clustermesh_api::runtime::{InspectRequest, Item, Observed, Pod, Report};
 use clustermesh_api::tetragon::{Container, TracingPolicyStats, TracingPolicyStatus};
 use clustermesh_ebpf_runtime::table::{FETCHES_MAX, SELECTORS_MAX};
-use clustermesh_ebpf_runtime::{COUNTER_NAMES, LOST, UNTRACKED};
+use clustermesh_ebpf_runtime::{COUNTER_NAMES, HOOK, LOST, UNTRACKED};
 use clustermesh_process::clock::since_epoch;
 use clustermesh_process::feed::Entries;
 use clustermesh_runtime_core::clients::Clients;
@@ -33,6 +33,8 @@ use containers::Split;
 const GRACE_TICKS: u32 = 10;
 /// Ticks between two searches for containers outside their pods.
 const STRAY_TICKS: u32 = 5;
+/// Beyond so many series of matches, those of namespaces without a pod here are deleted.
+const IDLE_SERIES_MAX: usize = 768;
 /// A smaller change of the clock is ignored, so that a process keeps its start time.
 const CLOCK_STEP_NS: u64 = 50_000_000;
 
@@ -58,6 +60,8 @@ pub struct Tracer {
     /// The search for the containers of those, within one pass.
     found: Option<Found>,
     requests: Requests,
+    /// Matches in containers that still had all policies of their pod.
+    unselected: u64,
     names: Names,
     /// Ticks for which each cgroup and table that is no longer in `traced` stays.
     retired_pods: BTreeMap<u64, u32>,
@@ -90,6 +94,7 @@ impl Tracer {
             splits: BTreeMap::new(),
             found: None,
             requests: Requests::default(),
+            unselected: 0,
             datapath,
             hierarchy,
             host_run,
@@ -284,18 +289,8 @@ impl Tracer {
         selection
             .0
             .retain(|(policy, _)| !plan.left_out.contains(policy));
-        match self.switch(pod, &cgroup, &plan, selection) {
-            Ok(None) => {}
-            Ok(Some(id)) => {
-                let fault = format!(
-                    "its container {id} has all of its policies, because {} has no bundle with its name; containerSelector needs containerd or CRI-O",
-                    self.host_run.display()
-                );
-                self.names.plans.insert(plan.id, plan);
-                policies.retain(|of| of.manifest.container_selector().is_some());
-                blame(policies, pod, &fault);
-                return Some(fault);
-            }
+        let unnamed = match self.switch(pod, &cgroup, &plan, selection) {
+            Ok(unnamed) => unnamed,
             Err(error) => {
                 self.has_garbage = true;
                 let fault = format!(
@@ -304,7 +299,7 @@ impl Tracer {
                 blame(policies, pod, &fault);
                 return Some(fault);
             }
-        }
+        };
         if let Some(path) = self.strays.get(&cgroup.id) {
             let fault = format!(
                 "it is not traced, because its container {} lies outside the pod's cgroup; give kubelet and the container runtime the same cgroup driver",
@@ -320,7 +315,12 @@ impl Tracer {
             None => of.manifest.enforces(),
         });
         self.names.plans.insert(plan.id, plan);
-        let lacking = policies.first()?;
+        let Some(lacking) = policies.first() else {
+            let (id, run) = (unnamed?, self.host_run.display());
+            return Some(format!(
+                "its container {id} has all of its policies, because {run} has no bundle with its name; containerSelector needs containerd or CRI-O"
+            ));
+        };
         let name = &lacking.manifest.metadata.name;
         let fault = match lacking.policy {
             Some(_) => {
@@ -395,6 +395,10 @@ impl Tracer {
                 self.learn_container(&record.process);
                 self.learn_container(&record.parent);
             }
+            let [plan, _] = record.header.table;
+            let own = self.containers.get(&[record.process.facts.cgroup, plan]);
+            self.unselected +=
+                u64::from(record.header.kind == HOOK && own.is_some_and(|own| *own != plan));
             self.names.encode(&record, &mut events);
         }
         self.shared.journal.push(events)?;
@@ -423,7 +427,10 @@ impl Tracer {
         }
         let named = COUNTER_NAMES.into_iter().zip(counters);
         let named = named.chain([("skipped", skipped), ("unreadable", self.names.unreadable)]);
-        let named = named.chain([("request-failed", self.requests.tick())]);
+        let named = named.chain([
+            ("request-failed", self.requests.tick()),
+            ("unselected", self.unselected),
+        ]);
         let named = named.chain(self.shared.journal.counters());
         self.report.counters = named.map(|(name, sum)| (name.to_owned(), sum)).collect();
         let mut tables: BTreeSet<u64> = self.traced.values().copied().collect();
@@ -469,6 +476,13 @@ impl Tracer {
         self.names
             .series
             .retain(|[policy, ..], _| policy.is_empty() || policies.contains(policy.as_str()));
+        // A Job's series must outlast it until the next scrape, so they go only when space is short.
+        if self.names.series.len() > IDLE_SERIES_MAX {
+            let present = BTreeSet::from_iter(self.names.pods.values().map(|of| &of.namespace));
+            self.names
+                .series
+                .retain(|[_, namespace, _], _| namespace.is_empty() || present.contains(namespace));
+        }
         self.report.matches = self.names.series.clone().into_iter().collect();
         let mut before = std::mem::take(&mut self.names.actions);
         for policy in &mut self.policies {

@@ -48,7 +48,8 @@ metrics! {
     pub struct RuntimeMetrics in "clustermesh_node" {
         /// Process events, by `outcome`: `reported`, `killed`, `kill-failed`. Losses in the kernel: `lost` (the ring buffer was full),
         /// `untracked` (the map of processes was full), `skipped` (an eBPF program did not run). Later losses: `missed` (a client
-        /// was too slow), `unreadable` (its policy changed while `clustermesh-runtime` was down). `request-failed`: of `GetUrl` or `DnsLookup`
+        /// was too slow), `unreadable` (its policy changed while `clustermesh-runtime` was down). `request-failed`: of `GetUrl` or `DnsLookup`.
+        /// `unselected`: a match in a container whose `containerSelector` was not yet evaluated
         runtime_events: Counters,
         /// Matches of TracingPolicies, by `policy`, the pod's `namespace`, and `action`: `post`, `sigkill`, `signal`, `override`, or
         /// `monitor` for one that monitor mode has suppressed. Beyond 1,024 series, policy and namespace are empty
@@ -225,6 +226,10 @@ impl Feature for RuntimeFeature {
                 format!("the pod's TracingPolicy {policy} cannot be put in force"),
                 fault,
             )),
+            (Some(policy), Some(fault)) => {
+                warn!(pod = %admission.workload, policy, fault, "a pod starts although its TracingPolicy may not be in force");
+                Ok(())
+            }
             _ => Ok(()),
         }
     }

@@ -161,10 +161,15 @@ impl Filter {
             process.container_name(),
         ];
         let mut expressions = self.expressions.iter().zip(texts);
-        let is_probe = [process, parent].iter().any(|of| {
-            let container = of.pod.as_ref().and_then(|pod| pod.container.as_ref());
-            container.is_some_and(|of| of.maybe_exec_probe)
-        });
+        // Whoever may exec into a pod can imitate its probe. That must hide no kill or denial.
+        let is_harmless = parts
+            .matched
+            .is_none_or(|of| of.action == tetragon::KprobeAction::Post);
+        let is_probe = is_harmless
+            && [process, parent].iter().any(|of| {
+                let container = of.pod.as_ref().and_then(|pod| pod.container.as_ref());
+                container.is_some_and(|of| of.maybe_exec_probe)
+            });
         self.lists
             .health_check
             .is_none_or(|wanted| wanted == is_probe)
