@@ -38,11 +38,18 @@ fn grouped(nodes: &[NodeStatus], texts: impl Fn(&NodeStatus) -> Vec<String>) -> 
 
 /// Lines for the problems that nodes name. Released agents name none, and their counts include past refusals.
 pub fn of_nodes(nodes: &[NodeStatus], is_meant: impl Fn(&Problem) -> bool) -> Vec<String> {
-    grouped(nodes, |node| {
-        let meant = node.problems.iter().filter(|of| is_meant(of));
-        let texts = meant.map(|of| format!("{} ({}): {}", of.object, of.reason, of.detail));
-        texts.collect()
-    })
+    let lines = |is_retained: bool| {
+        grouped(nodes, |node| {
+            let meant = node
+                .problems
+                .iter()
+                .filter(|of| is_meant(of) && (of.reason == "retained") == is_retained);
+            let texts = meant.map(|of| format!("{} ({}): {}", of.object, of.reason, of.detail));
+            texts.collect()
+        })
+    };
+    // Retained addresses are many and end by themselves, so they come last.
+    [false, true].map(lines).concat()
 }
 
 /// A section with the features that nodes use and that do not work together. They are warnings, for which nobody waits.

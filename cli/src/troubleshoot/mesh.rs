@@ -9,6 +9,7 @@ use clustermesh_api::v1::{
 
 use super::judge::Check;
 use crate::peer_path::PeerPath;
+use crate::problems;
 
 /// Applies to clusters whose record does not give the number (Cilium's default).
 const MAX_CONNECTED_CLUSTERS_DEFAULT: u32 = 255;
@@ -56,6 +57,15 @@ const PEER_REMEDIES: &[(&str, &str)] = &[
 pub fn judge(status: &MeshStatusResponse, peer: Option<&str>) -> Vec<Check> {
     let place = format!("cluster {}", status.cluster);
     let mut checks = vec![store(&place, status), versions(&place, status)];
+    let lines = problems::of_nodes(&status.nodes, |_| peer.is_none());
+    if let Some(first) = lines.first() {
+        checks.push(Check::wrong(
+            &place,
+            "in force",
+            first,
+            "`clustermesh status` names all such objects",
+        ));
+    }
     let is_wanted = |known: &&PeerStatus| peer.is_none_or(|peer| known.cluster == peer);
     for known in status.peers.iter().filter(is_wanted) {
         checks.push(connection(known));
@@ -269,6 +279,18 @@ mod tests {
             }],
             ..MeshStatusResponse::default()
         }
+    }
+
+    #[test]
+    fn an_object_that_a_node_refuses_is_wrong() {
+        let mut status = status();
+        status.nodes[0].problems = vec![clustermesh_api::v1::Problem::new(
+            "map-full",
+            "service shop/web",
+            "",
+        )];
+        let is_named = |check: &Check| !check.ok && check.found.contains("w1: service shop/web");
+        assert!(judge(&status, None).iter().any(is_named));
     }
 
     #[test]
