@@ -386,6 +386,9 @@ impl<'a> CopySession<'a> {
             .await?;
         // Its answer comes behind everything that happened before.
         stream.request_progress().await?;
+        // The watch begins after the listing, and the configuration was read before it. A new peer publishes its aliases just then.
+        let config = self.client.get(config_key(self.name)).await?;
+        self.take_config(config.map(|kv| kv.value)).await?;
         let mut heartbeat = self.client.get(HEARTBEAT_KEY).await?;
         let mut note_due = Instant::now();
         let mut caught_up = false;
@@ -451,15 +454,7 @@ impl<'a> CopySession<'a> {
         if batch.relist {
             return Ok(Some(Next::Relist));
         }
-        if let Some(config) = batch.config.filter(|config| *config != self.config) {
-            // A change that concerns only our agents needs no new connection.
-            if accept(self.shared, self.name, Some(&config)).await? != *self.copy.peer() {
-                return Err(LinkError::Reconfigured);
-            }
-            self.config = config;
-            let changes = vec![self.own_config()?];
-            self.writer.write(changes).await?;
-        }
+        self.take_config(batch.config).await?;
         self.update_share();
         let outcome = self
             .copy
@@ -473,6 +468,19 @@ impl<'a> CopySession<'a> {
             return Ok(Some(Next::Relist));
         }
         Ok(None)
+    }
+
+    async fn take_config(&mut self, config: Option<Bytes>) -> Result<(), LinkError> {
+        if let Some(config) = config.filter(|config| *config != self.config) {
+            // A change that concerns only our agents needs no new connection.
+            if accept(self.shared, self.name, Some(&config)).await? != *self.copy.peer() {
+                return Err(LinkError::Reconfigured);
+            }
+            self.config = config;
+            let changes = vec![self.own_config()?];
+            self.writer.write(changes).await?;
+        }
+        Ok(())
     }
 
     /// Refused records may be acceptable since another peer gave something up.
