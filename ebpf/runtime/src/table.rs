@@ -27,6 +27,8 @@ pub const KEY_BYTES: usize = 256;
 pub const KEY_TEXT: usize = 13;
 /// Added to the index: the text is reversed, so that a postfix is a prefix.
 pub const REVERSED: u8 = 128;
+/// Added to the index: an ancestor is unknown. This key has no value, and has the hits by which its conditions fail closed.
+pub const UNKNOWN: u8 = 64;
 
 /// A value of `TABLES`. It has no padding.
 #[repr(C)]

@@ -10,6 +10,7 @@ use aya_ebpf::bindings::{BPF_ANY, BPF_F_NO_PREALLOC, BPF_NOEXIST};
 use aya_ebpf::helpers::generated;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{HashMap, PerCpuArray};
+use clustermesh_ebpf_runtime::table::UNKNOWN;
 use clustermesh_ebpf_runtime::{
     CUT_PATH, EXECUTED, Field, Image, LINEAGE_BYTES, NAME_BYTES_MAX, PROCESSES_MAX, UNTRACKED,
 };
@@ -19,11 +20,11 @@ use crate::kernel::{
 };
 use crate::maps::{ON_EXEC, ON_FORK, PART_MASK, Process, SEED, Scratch, count};
 use crate::path::{self, path_of_text};
-use crate::policy::{GENERATIONS, hash_name, subject, use_value};
+use crate::policy::{GENERATIONS, add_hits, hash_name, subject, use_value};
 use crate::privileges::innermost_pid;
 use crate::process::{append, login_uid, used_bytes};
 
-/// Limits of the different binaries in a lineage. Beyond them it counts as a cut path, and so fails closed.
+/// Limits of the different binaries in a lineage. Further ones are [`UNKNOWN`], and so is a cut path.
 const BINARIES_MAX: usize = 32;
 const NAMES_BYTES: usize = 2_560;
 const NAME_MASK: usize = 1_023;
@@ -56,6 +57,17 @@ struct Lineage {
     /// Start and length of each binary in `names`, which has the used parts of `Name`s.
     places: [[u16; 2]; BINARIES_MAX],
     names: [u8; NAMES_BYTES],
+}
+
+impl Lineage {
+    #[inline(always)]
+    const fn extent(&self, slot: u32) -> Extent {
+        if slot == ON_EXEC {
+            self.before_exec
+        } else {
+            self.now
+        }
+    }
 }
 
 const _: () = assert!(size_of::<Lineage>() == LINEAGE_BYTES);
@@ -163,7 +175,11 @@ pub extern "C" fn add_binary(slot: u32, flags: u32) -> u32 {
     let Some((scratch, draft)) = with_draft(slot) else {
         return 0;
     };
-    draft.is_cut |= flags & CUT_PATH;
+    draft.now.parent = UNKNOWN.into();
+    if flags & CUT_PATH != 0 {
+        draft.is_cut = CUT_PATH;
+        return 0;
+    }
     let hash = hash_name(slot, draft.hash_seed) | 1;
     for place in 0..BINARIES_MAX {
         if fresh(&draft.hashes[place]) == hash {
@@ -268,7 +284,10 @@ pub extern "C" fn take_ancestors(slot: u32, index: usize) -> u32 {
     let Some(lineage) = lineage_of(task) else {
         return 0;
     };
-    scratch.is_cut |= lineage.is_cut;
+    let lacks_parent = lineage.extent(slot).parent == u32::from(UNKNOWN);
+    if lineage.is_cut != 0 && (lacks_parent || scratch.fetch.operands[0] != ONLY_PARENT) {
+        add_hits(slot, index as u32 + u32::from(UNKNOWN));
+    }
     let pid = half(task, Field::TaskTgid);
     for place in 0..BINARIES_MAX {
         if take_ancestor(slot, index, pid, place) == 0 {
@@ -290,11 +309,7 @@ pub extern "C" fn take_ancestor(slot: u32, index: usize, pid: u32, place: usize)
     let Some(lineage) = (unsafe { LINEAGES.get(&pid) }) else {
         return 0;
     };
-    let extent = if slot == ON_EXEC {
-        lineage.before_exec
-    } else {
-        lineage.now
-    };
+    let extent = lineage.extent(slot);
     if place >= extent.binaries as usize {
         return 0;
     }

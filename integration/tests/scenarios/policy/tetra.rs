@@ -82,7 +82,17 @@ async fn getevents_has_the_same_events_and_takes_field_filters() -> Result<()> {
     status_of(&web, &line).await?;
     // Exec, a match of each hook, and exit.
     let seen = received(&whole, 4).await?;
-    assert_eq!(seen, events(cluster, &["--binary", "/bad$"]).await?);
+    let mut ours = events(cluster, &["--binary", "/bad$"]).await?;
+    // Tetragon's messages lack this field, and `sh` is a link.
+    for member in ours
+        .iter_mut()
+        .flat_map(|of| of.as_object_mut().unwrap().values_mut())
+    {
+        if let Some(Value::Object(parent)) = member.get_mut("parent") {
+            parent.remove("resolved_binary");
+        }
+    }
+    assert_eq!(seen, ours);
     assert!(seen.iter().map(Value::to_string).all(|of| {
         ["ancestors", "web:1", "cwd"]
             .iter()

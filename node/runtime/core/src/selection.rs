@@ -8,9 +8,6 @@ use clustermesh_api::tetragon::Container;
 use crate::policy::Policy;
 use crate::table::Plan;
 
-/// The registry that container runtimes assume for a short name.
-const DEFAULT_REGISTRY: &str = "docker.io";
-
 /// The policies of a pod, each with its `containerSelector`.
 #[derive(Clone, Debug, Default)]
 pub struct Selection(pub Vec<(Arc<Policy>, Option<LabelSelector>)>);
@@ -40,46 +37,58 @@ fn selects(selector: &LabelSelector, container: &Container) -> bool {
         .image
         .as_ref()
         .map(|image| repository(&image.name));
-    selector.matches(|key| match key {
-        "name" => Some(container.name.as_str()),
-        _ => repo.as_deref(),
-    })
+    let matches = |repo: Option<&str>| {
+        selector.matches(|key| match key {
+            "name" => Some(container.name.as_str()),
+            _ => repo,
+        })
+    };
+    // Only the container runtime knows the registry of a short name. So the policy applies if it would with any.
+    let values = selector
+        .match_expressions
+        .iter()
+        .flat_map(|term| &term.values);
+    let mut values = values.chain(selector.match_labels.values());
+    matches(repo)
+        || values.any(|full| {
+            repo.is_some_and(|short| may_mean(short, full)) && matches(Some(full.as_str()))
+        })
 }
 
-/// Returns an image's full name without tag and digest, as a pod's `imageID` has it.
-fn repository(image: &str) -> String {
+/// Returns an image's name without tag and digest.
+fn repository(image: &str) -> &str {
     let name = image.split('@').next().unwrap_or(image);
     let tagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
-    let name = tagged.map_or(name, |(name, _)| name);
-    let hosted = name
-        .split_once('/')
-        .filter(|(host, _)| host.contains(['.', ':']) || *host == "localhost");
-    match hosted.unwrap_or((DEFAULT_REGISTRY, name)) {
-        (DEFAULT_REGISTRY, path) if !path.contains('/') => {
-            format!("{DEFAULT_REGISTRY}/library/{path}")
-        }
-        (host, path) => format!("{host}/{path}"),
-    }
+    tagged.map_or(name, |(name, _)| name)
+}
+
+fn may_mean(short: &str, full: &str) -> bool {
+    full.split_once('/')
+        .is_some_and(|(_, path)| path == short || path.strip_prefix("library/") == Some(short))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
-    fn each_spelling_of_an_image_has_the_same_repository() {
-        let full = format!("{DEFAULT_REGISTRY}/library/web");
-        for image in [
-            "web",
-            "web:1",
-            "library/web:1@sha256:00",
-            &format!("{DEFAULT_REGISTRY}/web"),
-            &full,
+    fn a_short_image_name_is_selected_but_never_exempted() {
+        for (image, expected) in [
+            ("host:5000/library/web", [true, false]),
+            ("host:5000/library/web:1@sha256:00", [true, false]),
+            ("web:1", [true, true]),
+            ("other:5000/library/web", [false, true]),
         ] {
-            assert_eq!(repository(image), full);
-        }
-        for image in ["host:5000/web", "host:5000/web:1"] {
-            assert_eq!(repository(image), "host:5000/web");
+            let mut container = Container::default();
+            container.image.get_or_insert_default().name = image.to_owned();
+            let selected = ["In", "NotIn"].map(|operator| {
+let term = json!({"key": "repo", "operator": operator, "values": ["host:5000/library/web"]});
+let selector: LabelSelector = serde_json::from_value(json!({"matchExpressions": [term]})).unwrap();
+selects(&selector, &container)
+});
+            assert_eq!(selected, expected, "{image}");
         }
     }
 }

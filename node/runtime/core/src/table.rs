@@ -8,10 +8,10 @@ use std::sync::Arc;
 use clustermesh_api::manifest::tracing::{
     MAX_SELECTORS, MAX_VALUE_BYTES, RateScope, Selector, TextMatch, Values,
 };
-use clustermesh_ebpf_runtime::fetch::Fetch;
+use clustermesh_ebpf_runtime::fetch::{Fetch, Form};
 use clustermesh_ebpf_runtime::table::{
     Action, FETCHES_MAX, Hits, KEY_BYTES, KEY_TEXT, REVERSED, SILENT, Selectors, TEXTS_MAX, Table,
-    WORDS,
+    UNKNOWN, WORDS,
 };
 
 use crate::policy::{Policy, Site};
@@ -213,7 +213,17 @@ impl Plan {
                         Values::Texts(TextMatch::Postfix, _) => table.reversed |= 1 << index,
                         _ => table.compared |= 1 << index,
                     }
-                    for key in self.keys(point, index, &test.values) {
+                    let mut keys = self.keys(point, index, &test.values);
+                    // An unknown ancestor satisfies a selector that acts, but none that exempts from a later one.
+                    let holds = selector.enforces() || !policy.hooks[site.hook].enforces();
+                    if test.fetch.form == Form::Binary
+                        && test.fetch.operands[0] > 1
+                        && holds != test.is_negated
+                    {
+                        let any = Values::Texts(TextMatch::Prefix, vec![String::new()]);
+                        keys.extend(self.keys(point, index + UNKNOWN, &any));
+                    }
+                    for key in keys {
                         set(&mut paths.entry(key).or_default()[plane], bit);
                     }
                 }

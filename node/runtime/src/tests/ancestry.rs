@@ -50,6 +50,7 @@ fn ancestry_is_inherited_and_outlives_the_ancestor() {
         ),
     ] {
         pod.apply(&policy);
+        assert_eq!(pod.run(&format!("{}true", chain(40))).0, 0, "{policy}");
         assert_eq!(
             lines.each_ref().map(|line| pod.run(line).0),
             expected,
