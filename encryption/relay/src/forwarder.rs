@@ -214,11 +214,9 @@ async fn read_network(raw: Arc<Raw>, table: Shared) {
 }
 
 async fn read_devices(loopback: Arc<Socket>, table: Shared) {
-    let mut buffer = vec![0; BATCH_BYTES];
-    loop {
-        let batch = loopback.receive(&mut buffer).await;
-        table.lock().take_from_device(batch);
-    }
+    loopback
+        .serve(|batch| table.lock().take_from_device(batch))
+        .await;
 }
 
 async fn tick(events: mpsc::Sender<Event>, table: Shared) {

@@ -20,6 +20,9 @@ use tokio::net::UdpSocket;
 /// Room for one batch.
 pub const BATCH_BYTES: usize = 64 << 10;
 const TURN_BATCHES_MAX: usize = 64;
+/// The most that GSO sends in one call.
+const SEGMENTS_MAX: usize = 64;
+const SEND_BYTES_MAX: usize = 65_507;
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// Both ends of a flow. An answer must come from the address that was used, because NATs accept no other.
@@ -120,6 +123,42 @@ impl Socket {
                     data: buffer.get(..bytes).unwrap_or_default(),
                     segment: segment.max(1),
                 };
+            }
+        }
+    }
+
+    /// Gives all batches to `take`, for ever. It joins those of one flow and size that are waiting already.
+    /// A relay's cost is mostly per batch, and the kernel's WireGuard sends single datagrams.
+    pub async fn serve(&self, mut take: impl FnMut(Batch<'_>)) {
+        let (mut buffer, mut joined) = (vec![0_u8; BATCH_BYTES], Vec::<u8>::new());
+        let mut held: Option<(Flow, usize)> = None;
+        loop {
+            let next = tokio::select! {
+                biased;
+                batch = self.receive(&mut buffer) => Some(batch),
+                () = std::future::ready(()), if held.is_some() => None,
+            };
+            if let Some((flow, segment)) = held {
+                let fits = next.is_some_and(|next| {
+                    (next.flow, next.segment) == (flow, segment)
+                        && joined.len().is_multiple_of(segment)
+                        && joined.len() + next.data.len()
+                            <= SEND_BYTES_MAX.min(SEGMENTS_MAX * segment)
+                });
+                if !fits {
+                    take(Batch {
+                        flow,
+                        data: &joined,
+                        segment,
+                    });
+                    joined.clear();
+                }
+            }
+            held = next.map(|next| (next.flow, next.segment));
+            match next {
+                Some(next) => joined.extend_from_slice(next.data),
+                // `receive` may have stopped to give other tasks their turn.
+                None => tokio::task::yield_now().await,
             }
         }
     }
