@@ -29,7 +29,7 @@ use crate::gateway::ServiceRoutes;
 use crate::handover::Ports;
 use crate::handshake::{Handshakes, Prepared};
 use crate::http::{
-    Body, Dedicated, ForwardError, HalfOpen, Protocol, Upstream, Watched, answer, forward, serve,
+    Body, Dedicated, HalfOpen, Protocol, Upstream, Watched, answer, forward_redirected, serve,
 };
 use crate::limits::Limits;
 use crate::mtls::Mtls;
@@ -421,10 +421,7 @@ impl Client {
         let response = match refusal {
             Some(refusal) => refusal,
             None => {
-                let send = || async {
-                    let sent = forward(request, upstream).await;
-                    sent.unwrap_or_else(ForwardError::into_response)
-                };
+                let send = || forward_redirected(request, upstream);
                 let client = connection.source.ip();
                 self.limits.request(client, &self.workload, send).await
             }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use clustermesh_ebpf_abi::PROXY_EGRESS_MARK_BIT;
 use clustermesh_proxy_core::head;
 use clustermesh_proxy_core::policy::Connection;
-use http::header::{HOST, TRANSFER_ENCODING, UPGRADE};
+use http::header::{CONNECTION, HOST, TRANSFER_ENCODING, UPGRADE};
 use http::uri::{Authority, Scheme};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::Body as _;
@@ -18,6 +18,9 @@ use super::{Body, Dedicated, HalfOpen, Replay, Tls, answer, lease, pool};
 use crate::health;
 use crate::namespace::Namespace;
 use crate::telemetry::Fault;
+
+/// Marks the answer on a redirected connection that has outlived its server (RFC 9209).
+const SERVER_GONE: (&str, &str) = ("proxy-status", "clustermesh; error=destination_unavailable");
 
 /// The protocol towards a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -153,6 +156,38 @@ pub async fn forward(
     );
     *request.body_mut() = replay.body();
     forward_kept(request, &replay, upstream).await
+}
+
+/// As [`forward`], for a redirected client. If its server is gone, an HTTP/1 connection ends, so that the next one can fail over.
+pub(crate) async fn forward_redirected(
+    request: Request<Body>,
+    upstream: &Upstream,
+) -> Response<Body> {
+    let mut response = forward(request, upstream).await.unwrap_or_else(|error| {
+        let is_unsent = error.is_unsent();
+        let mut response = error.into_response();
+        if is_unsent {
+            response
+                .headers_mut()
+                .insert(SERVER_GONE.0, HeaderValue::from_static(SERVER_GONE.1));
+        }
+        response
+    });
+    if is_server_gone(&response) {
+        response
+            .headers_mut()
+            .insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
+}
+
+/// Whether a proxy in front of the backend says that it cannot connect to it.
+pub(crate) fn is_server_gone(response: &Response<Body>) -> bool {
+    response.status() == StatusCode::SERVICE_UNAVAILABLE
+        && response
+            .headers()
+            .get(SERVER_GONE.0)
+            .is_some_and(|of| of == SERVER_GONE.1)
 }
 
 /// As [`forward`], for a request whose body comes from `replay`.

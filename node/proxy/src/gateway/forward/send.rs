@@ -14,7 +14,9 @@ use tokio::time::{Instant, sleep};
 
 use super::Shared;
 use crate::gateway::policy;
-use crate::http::{Body, ForwardError, Protocol, Replay, Tls, Upstream, answer, forward_kept};
+use crate::http::{
+    Body, ForwardError, Protocol, Replay, Tls, Upstream, answer, forward_kept, is_server_gone,
+};
 use crate::limits::Limits;
 use crate::namespace::Namespace;
 use crate::telemetry::Fault;
@@ -226,6 +228,16 @@ impl Forwarder {
                 biased;
                 sent = forward_kept(request, &replay, &upstream) => sent.map_err(Failure::Forward),
                 () = replay.timed_out(total, idle) => Err(Failure::TimedOut),
+            };
+            // A backend may only have passed that answer on, so this is a retry like any other.
+            let moves_on = sent.as_ref().is_ok_and(is_server_gone)
+                && head.method.is_idempotent()
+                && replay.is_whole()
+                && balancer.with(|all| all.take_retry(now()));
+            let sent = if moves_on {
+                Err(Failure::Forward(ForwardError::Refused))
+            } else {
+                sent
             };
             attempt.outcome = match &sent {
                 Ok(response) => Outcome::of(response),
