@@ -184,7 +184,7 @@ struct Empty {
     answer: Answer,
     /// How often its nodes were listed.
     listings: Arc<AtomicU32>,
-    /// How often its configuration was read. Every connection begins with that.
+    /// How often its changes were asked for. Unless the history is gone, each connection does so once.
     connections: Arc<AtomicU32>,
 }
 
@@ -244,9 +244,6 @@ impl Kv for Empty {
             ..KeyValue::default()
         };
         let is_config = config.key == "cilium/cluster-config/c1";
-        if is_config {
-            self.connections.fetch_add(1, Ordering::Relaxed);
-        }
         Ok(Response::new(RangeResponse {
             header: header(),
             count: i64::from(is_config),
@@ -295,6 +292,7 @@ impl Watch for Empty {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
+        self.connections.fetch_add(1, Ordering::Relaxed);
         if self.answer == Answer::Never {
             return std::future::pending().await;
         }
