@@ -8,6 +8,7 @@ cd "$(dirname "$0")"
 pinned=(
     "4bbeef8198f4119ca80f0a0708818b9974fd6d5b clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard"
     "b9aafbc694278218c46bf4911511bc074a391d85 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm"
+    "9cff2ab1a096542e356102ea4764585eb0908b64 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh-proxy clustermesh-bgp clustermesh-runtime"
 )
 cache=${CLUSTERMESH_OLDER:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/older}
 target=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/target}
@@ -15,7 +16,7 @@ top=$(git rev-parse --show-toplevel)
 
 say() { printf 'older: %s\n' "$*" >&2; }
 
-# Puts a commit's tree into the folder `older-COMMIT` of a workspace of its own. Both builds share libraries of others in
+# Puts a commit's tree into the folder `older-COMMIT` of a workspace of its own. All builds share libraries of others in
 # one target folder. Crates of the workspace stay apart: cargo names their files by the path below the workspace, too.
 lay_out() {
     local made=$1 commit=$2 inner=older-${2:0:12} file
@@ -30,7 +31,7 @@ lay_out() {
     } >"$made/Cargo.toml"
     rm "$made/$inner/Cargo.toml"
     # Kernel programs have one name in all builds.
-    sed -i 's|join("ebpf")|join("ebpf-older")|' "$made/$inner/ebpf/build.rs"
+    sed -i 's|join("ebpf")|join("ebpf-older")|' "$made/$inner/ebpf/"*.rs
 }
 
 build() {

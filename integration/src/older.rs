@@ -13,8 +13,10 @@ use crate::lab::binaries_folder;
 pub const LAYOUT_4: &str = "4bbeef8198f4";
 /// The release with map layout 6. It has policies, egress gateways and VMs.
 pub const LAYOUT_6: &str = "b9aafbc69427";
+/// The release that added the proxy, BGP and runtime security. Its map layout is 6, too.
+pub const DAEMONS: &str = "9cff2ab1a096";
 /// Everything that worked in one of these must work in every later release, and their data must open.
-pub const RELEASES: [&str; 2] = [LAYOUT_4, LAYOUT_6];
+pub const RELEASES: [&str; 3] = [DAEMONS, LAYOUT_6, LAYOUT_4];
 
 /// Time limit for a build from nothing, on a shared machine.
 const BUILD_SECONDS_MAX: u64 = 1_800;

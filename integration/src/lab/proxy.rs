@@ -29,6 +29,27 @@ impl Node {
         Ok(proxy)
     }
 
+    /// Starts a proxy as the chart does, and waits for the chart's probe. Its log and sockets are called `name`.
+    ///
+    /// # Errors
+    /// When it does not get ready.
+    pub async fn start_probed_proxy(&self, name: &str, more: &[&str]) -> Result<Process> {
+        let file = |extension| self.folder().join(format!("{name}.{extension}"));
+        let program = self.binaries().join("clustermesh-proxy");
+        let mut command = self.command(&program);
+        command.arg("--run-dir").arg(self.folder().join("run"));
+        command.arg("--ready-socket").arg(file("ready")).args(more);
+        command.env("NOTIFY_SOCKET", file("notify"));
+        let proxy = Process::start(name, &mut command, &file("log"))?;
+        let ready = until("the proxy is ready", || async {
+            let mut probe = self.command(&program);
+            run(probe.arg("--check-ready").arg(file("ready"))).await?;
+            Ok(Some(()))
+        });
+        ready.await.with_context(|| proxy.log_tail())?;
+        Ok(proxy)
+    }
+
     /// The agent's status line about a proxy that is missing or failing.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 //! read.
 
 mod agents;
+mod daemons;
 mod interfaces;
 mod node_ports;
 mod peers;

@@ -21,7 +21,11 @@ use tokio::process::Command;
 use super::reports::Reports;
 
 /// The releases, and the layouts of their maps.
-const LAYOUTS: [(&str, u32); 2] = [(older::LAYOUT_4, 4), (older::LAYOUT_6, 6)];
+const LAYOUTS: [(&str, u32); 3] = [
+    (older::DAEMONS, 6),
+    (older::LAYOUT_6, 6),
+    (older::LAYOUT_4, 4),
+];
 /// Maps that must stay the same, because pods and sockets use them while programs are replaced.
 const MAPS_KEPT: [&str; 3] = ["endpoints", "interfaces", "tcp_choices"];
 /// Fields of a pod in the agent's status that must not change.

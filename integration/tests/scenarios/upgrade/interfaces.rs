@@ -11,11 +11,14 @@ use clustermesh_integration::lab::host::run;
 use clustermesh_integration::older;
 use tokio::process::Command;
 
-const PROGRAMS: [&str; 4] = [
+const PROGRAMS: [&str; 7] = [
     "clustermesh",
     "clustermesh-server",
     "clustermesh-node",
     "clustermesh-vm",
+    "clustermesh-proxy",
+    "clustermesh-bgp",
+    "clustermesh-runtime",
 ];
 /// Width at which no line of a help text is wrapped.
 const COLUMNS: &str = "1000";
@@ -199,15 +202,32 @@ fn reference(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// The configurations that a release's docs and help showed, by file name. It begins with the program's name.
-async fn configurations(release: &Path) -> BTreeMap<String, String> {
-    let store = read_to_string(release.join("tree/docs/store.md")).unwrap();
-    let blocks = store.split("```toml\n").skip(1);
-    let blocks: Vec<&str> = blocks.filter_map(|b| b.split("```").next()).collect();
-    assert_eq!(blocks.len(), 4, "{blocks:#?}");
-    let mut server = vec![blocks[0].to_owned()];
-    server.extend(blocks[1..].iter().map(|more| joined(blocks[0], more)));
+/// A page of a release's docs. Before 9cff2ab1 they had no subdirectories.
+fn page(release: &Path, directory: &str, name: &str) -> String {
+    let docs = release.join("tree/docs");
+    let nested = read_to_string(docs.join(directory).join(name));
+    nested.or_else(|_| read_to_string(docs.join(name))).unwrap()
+}
 
+fn toml_blocks(page: &str) -> Vec<&str> {
+    let blocks = page.split("```toml\n").skip(1);
+    blocks.filter_map(|b| b.split("```").next()).collect()
+}
+
+/// A configuration that sets each key of a reference page to its default.
+fn defaults(page: &str) -> String {
+    let lines = page
+        .lines()
+        .filter_map(|line| match Vec::from_iter(line.split('`'))[..] {
+            ["## ", table, ""] => Some(format!("{table}\n")),
+            ["| ", key, " | ", default, ..] => Some(format!("{key} = {default}\n")),
+            _ => None,
+        });
+    lines.collect()
+}
+
+/// The agent's configurations before 9cff2ab1, which has a reference page for them.
+async fn shown_by_help(release: &Path) -> Vec<String> {
     let help = help(&release.join("clustermesh-node"), &[]).await;
     let (_, shown) = help.split_once("A small configuration:\n").unwrap();
     let (shown, _) = shown.split_once("\nExit codes").unwrap();
@@ -220,11 +240,31 @@ async fn configurations(release: &Path) -> BTreeMap<String, String> {
         .lines()
         .take_while(|line| line.is_empty() || line.starts_with("    "));
     let section = dedented(&section.collect::<Vec<_>>().join("\n"), 4);
-    let node = vec![
+    vec![
         least.clone(),
         joined(&least, &dedented(defaults, 2)),
         joined(&least, &format!("[encryption]\n{section}")),
-    ];
+    ]
+}
+
+/// The configurations that a release's docs and help showed, by file name. It begins with the program's name.
+async fn configurations(commit: &str, release: &Path) -> BTreeMap<String, String> {
+    let store = page(release, "operations", "store.md");
+    let blocks = toml_blocks(&store);
+    assert_eq!(blocks.len(), 4, "{blocks:#?}");
+    let mut server = vec![blocks[0].to_owned()];
+    server.extend(blocks[1..].iter().map(|more| joined(blocks[0], more)));
+
+    let node = if commit == older::DAEMONS {
+        let keys = page(release, "reference", "agent.md");
+        let dns = page(release, "guides", "dns.md");
+        let least = toml_blocks(&keys)[0];
+        ["", &defaults(&keys), toml_blocks(&dns)[0]]
+            .map(|more| joined(least, more))
+            .into()
+    } else {
+        shown_by_help(release).await
+    };
     let mut files = BTreeMap::new();
     for (program, texts) in [("clustermesh-server", server), ("clustermesh-node", node)] {
         let name = |number| format!("{program}.{number}.toml");
@@ -278,7 +318,7 @@ async fn configurations_that_the_documents_showed_are_taken() {
 async fn the_recordings_are_what_the_released_programs_show() {
     for commit in older::RELEASES {
         let release = older::programs(commit).await.unwrap();
-        let keys = read_to_string(release.join("tree/docs/server.md")).unwrap();
+        let keys = page(&release, "reference", "server.md");
         let lists = [
             ("commands.txt", commands(&release).await),
             ("messages.txt", messages(&release.join("tree"))),
@@ -286,7 +326,7 @@ async fn the_recordings_are_what_the_released_programs_show() {
         ];
         let text = |lines: BTreeSet<String>| lines.into_iter().map(|line| line + "\n").collect();
         let lists = lists.map(|(name, lines)| (name.to_owned(), text(lines)));
-        let configurations = configurations(&release).await.into_iter();
+        let configurations = configurations(commit, &release).await.into_iter();
         let configurations =
             configurations.map(|(name, text)| (format!("configurations/{name}"), text));
         for (name, text) in configurations.chain(lists) {

@@ -127,6 +127,11 @@ async fn data_of_b9aafbc6_opens_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn data_of_9cff2ab1_opens_whole() {
+    opens(older::DAEMONS).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes the recording of each release that has none"]
 async fn record() {
     for commit in older::RELEASES {
@@ -152,6 +157,10 @@ async fn record() {
         fill(a).await;
         if commit != older::LAYOUT_4 {
             a.apply(LATER_MANIFESTS).await.unwrap();
+        }
+        if commit == older::DAEMONS {
+            let manifests = super::daemons::manifests("/opt/forbidden");
+            a.apply(&manifests).await.unwrap();
         }
         until_known(a, "b", "web").await;
         a.wait_converged().await.unwrap();

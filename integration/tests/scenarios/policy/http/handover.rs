@@ -155,24 +155,6 @@ async fn until_all_are_answered(loads: &[Load]) {
     }
 }
 
-/// Starts a proxy as the chart does, and waits for the chart's probe.
-async fn start(node: &Node, name: &str, more: &[&str]) -> Process {
-    let file = |extension| node.folder().join(format!("{name}.{extension}"));
-    let program = node.binaries().join("clustermesh-proxy");
-    let mut command = node.command(&program);
-    command.arg("--run-dir").arg(node.folder().join("run"));
-    command.arg("--ready-socket").arg(file("ready")).args(more);
-    command.env("NOTIFY_SOCKET", file("notify"));
-    let proxy = Process::start(name, &mut command, &file("log")).unwrap();
-    let probe = || async {
-        let mut probe = node.command(&program);
-        run(probe.arg("--check-ready").arg(file("ready"))).await?;
-        Ok(Some(()))
-    };
-    until("the proxy is ready", probe).await.unwrap();
-    proxy
-}
-
 /// A proxy that another one has started. Dropping this kills it.
 struct Reloaded(Pid);
 
@@ -203,7 +185,7 @@ pub(super) async fn until_counted(node: &Node, reason: &str) {
 async fn replacing_the_proxy_fails_no_request() {
     let lab = lab(RoutingMode::Tunnel).await;
     let (cluster, node) = (lab.cluster(0), lab.cluster(0).node(0));
-    let first = start(node, "first", &[]).await;
+    let first = node.start_probed_proxy("first", &[]).await.unwrap();
     let (api, _server) = add_api(cluster, 0).await.unwrap();
     let web = pod(&lab, 1, "web", "web").await;
     let manifests = format!("{POLICY}{GATEWAY}");
@@ -224,7 +206,10 @@ async fn replacing_the_proxy_fails_no_request() {
 
     // The chart's way: the old proxy gets SIGTERM when the new one is ready.
     let manager = UnixDatagram::bind(node.folder().join("second.notify")).unwrap();
-    let second = start(node, "second", &["--drain-seconds=3"]).await;
+    let second = node
+        .start_probed_proxy("second", &["--drain-seconds=3"])
+        .await
+        .unwrap();
     until_all_are_answered(&loads).await;
     first.signal(Signal::SIGTERM).unwrap();
     let owns = || async { Ok(second.log_tail().contains("now opens").then_some(())) };
@@ -268,13 +253,13 @@ async fn replacing_the_proxy_fails_no_request() {
 async fn status_misses_a_proxy_while_the_last_one_drains() {
     let lab = lab(RoutingMode::Tunnel).await;
     let (cluster, node) = (lab.cluster(0), lab.cluster(0).node(0));
-    let first = start(node, "first", &[]).await;
+    let first = node.start_probed_proxy("first", &[]).await.unwrap();
     let (api, _server) = add_api(cluster, 0).await.unwrap();
     let web = pod(&lab, 1, "web", "web").await;
     apply(&lab, &format!("{POLICY}{GATEWAY}")).await;
     let mut upload = Raw::open(&web, &api).await;
     upload.exchange(UPLOAD, "first").await.unwrap();
-    let second = start(node, "second", &[]).await;
+    let second = node.start_probed_proxy("second", &[]).await.unwrap();
     first.signal(Signal::SIGTERM).unwrap();
     let owns = || async { Ok(second.log_tail().contains("now opens").then_some(())) };
     until("the second proxy has the lock", owns).await.unwrap();
@@ -289,7 +274,10 @@ async fn status_misses_a_proxy_while_the_last_one_drains() {
 async fn a_workload_at_its_limits_is_refused_and_others_are_served() {
     let lab = lab(RoutingMode::Tunnel).await;
     let (cluster, node) = (lab.cluster(0), lab.cluster(0).node(0));
-    let _proxy = start(node, "proxy", &["--workload-connections-max=2"]).await;
+    let _proxy = node
+        .start_probed_proxy("proxy", &["--workload-connections-max=2"])
+        .await
+        .unwrap();
     let (api, _server) = add_api(cluster, 0).await.unwrap();
     let (web, other) = (
         pod(&lab, 1, "web", "web").await,
@@ -337,7 +325,8 @@ async fn a_workload_at_its_limits_is_refused_and_others_are_served() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_reports_a_gateway_only_when_its_running_proxy_has_it() {
     let mut lab = lab(RoutingMode::Tunnel).await;
-    let proxy = start(lab.cluster(0).node(0), "proxy", &[]).await;
+    let proxy = lab.cluster(0).node(0).start_probed_proxy("proxy", &[]);
+    let proxy = proxy.await.unwrap();
     proxy.signal(Signal::SIGSTOP).unwrap();
     let node = lab.cluster_mut(0).node_mut(0);
     node.stop_agent(Signal::SIGKILL).await.unwrap();

@@ -64,6 +64,11 @@ async fn rolling_restart_hands_over_and_loses_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rolling_upgrade_from_9cff2ab1_loses_nothing() -> Result<()> {
+    rolling_upgrade(older::DAEMONS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rolling_upgrade_from_b9aafbc6_loses_nothing() -> Result<()> {
     rolling_upgrade(older::LAYOUT_6).await
 }
