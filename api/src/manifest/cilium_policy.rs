@@ -374,13 +374,18 @@ impl CiliumPolicyManifest {
         dropped
     }
 
-    /// Invalid HTTP and Kafka rules, each as `FIELD (REASON)`. They allow nothing. Earlier releases accepted them, and a refusal
+    /// Invalid HTTP rules, Kafka rules and SPIFFE IDs, each as `FIELD (REASON)`. They allow nothing. Earlier releases accepted them, and a refusal
     /// would leave the policy's pods without its default deny.
     #[must_use]
     pub fn invalid_rules(&self) -> Vec<String> {
         let mut invalid = Vec::new();
         // A policy beyond a limit is refused with its own message.
         let _ = self.check_l7(&mut invalid);
+        for (place, rule) in self.rules() {
+            invalid.extend(rule.ids_of_no_cluster().iter().map(|id| {
+                format!("{id} in {place} (selects nobody; write the cluster's name in place of the trust domain)")
+            }));
+        }
         invalid
     }
 

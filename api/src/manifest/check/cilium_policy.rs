@@ -40,12 +40,6 @@ pub(in crate::manifest) fn check(policy: &CiliumPolicyManifest) -> Checked {
     }
     at_most("specs", policy.specs.len(), MAX_POLICY_TERMS)?;
     for (place, rule) in policy.rules() {
-        if rule.names_custom_trust_domain() {
-            let fault = Fault::Cilium(
-                "a policy names a trust domain by its cluster; write spiffe://CLUSTER/ns/NAMESPACE/sa/ACCOUNT",
-            );
-            return Err((place, fault));
-        }
         let rule = &rule.lowered(UNNAMED_CLUSTER);
         if rule.selects_gateways() && !rule.proxied().is_empty() {
             return Err((format!("{place}.endpointSelector"), GATEWAYS));

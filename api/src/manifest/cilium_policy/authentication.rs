@@ -78,19 +78,21 @@ impl CiliumRule {
         selectors.any(|selector| selector.has_key(SPIFFE_ID_LABEL))
     }
 
-    /// Returns whether an ID has a trust domain that is no cluster's name. It would select nobody.
-    pub(crate) fn names_custom_trust_domain(&self) -> bool {
+    /// Returns the IDs whose trust domain has a dot. No cluster's name has one, so they select nobody.
+    pub(super) fn ids_of_no_cluster(&self) -> Vec<String> {
         let sides = self.sides();
         let selectors = sides.iter().filter_map(|side| side.endpoints).flatten();
         let terms = selectors.flat_map(|of| &of.match_expressions);
-        let mut ids = terms
+        terms
             .filter(|term| cilium_label_key(&term.key) == SPIFFE_ID_LABEL)
-            .flat_map(|term| &term.values);
-        ids.any(|id| {
-            id.split('/')
-                .nth(2)
-                .is_some_and(|domain| domain.contains('.'))
-        })
+            .flat_map(|term| &term.values)
+            .filter(|id| {
+                id.split('/')
+                    .nth(2)
+                    .is_some_and(|domain| domain.contains('.'))
+            })
+            .cloned()
+            .collect()
     }
 
     /// Replaces SPIFFE IDs by the labels that they stand for. Only a certificate proves an ID, so a rule that allows one requires mTLS.
@@ -215,7 +217,6 @@ mod tests {
         for rule in [
             named("In", "web"),
             named("In", "spiffe://west/web"),
-            named("In", "spiffe://example.org/ns/shop/sa/web"),
             named("NotIn", "spiffe://west/ns/shop/sa/web"),
             json!({"fromEndpoints": [{"matchLabels": {SPIFFE_ID_LABEL: "web"}}]}),
         ] {
@@ -224,6 +225,21 @@ mod tests {
                 refusal.contains("spiffe://CLUSTER/ns/"),
                 "{rule}: {refusal}"
             );
+        }
+    }
+
+    #[test]
+    fn an_id_of_no_cluster_is_accepted_and_named() {
+        for field in ["ingress", "ingressDeny"] {
+            for (id, is_named) in [
+                ("spiffe://example.org/ns/shop/sa/web", true),
+                ("spiffe://west/ns/shop/sa/web.v2", false),
+            ] {
+                let Ok(Manifest::CiliumPolicy(policy)) = read(field, &named("In", id)) else {
+                    panic!("{id}");
+                };
+                assert_eq!(policy.invalid_rules().concat().contains(id), is_named);
+            }
         }
     }
 
