@@ -236,6 +236,16 @@ impl Definition for TracingPolicyManifest {
     };
     type Stored = Self;
 
+    /// Kubernetes drops the namespace of a cluster-wide object, so people's files often have one. A policy that enforces stays
+    /// refused with it, because its author may expect it to spare other namespaces.
+    fn read(json: &[u8], kind: &ApiKind, object: String) -> Result<Self, super::ManifestError> {
+        let mut policy: Self = super::check::read_strictly(json, kind, object)?;
+        if policy.limited_to().is_none() && !policy.enforces() {
+            policy.metadata.namespace = super::default_namespace();
+        }
+        Ok(policy)
+    }
+
     fn faults(&self) -> Vec<(String, Fault)> {
         Vec::from_iter(self.hooks().err())
     }

@@ -112,7 +112,7 @@ fn type_of(field: &str, argument: &Argument, hook: &Hook) -> Read<Type> {
     }
 }
 
-/// Adds it to the hook, unless it is a `nop`, which only skips an argument.
+/// Adds it to the hook, unless it is a `nop` or does not fit the call.
 pub(super) fn add_argument(
     field: &str,
     argument: &Argument,
@@ -163,7 +163,13 @@ pub(super) fn add_argument(
         kind,
         label: printable(&argument.label),
     };
-    check_type(&hook.target, &read, &argument.r#type).or_else(|reason| refused(field, reason))?;
+    if let Err(reason) = check_type(&hook.target, &read, &argument.r#type) {
+        if source != Source::Parameter || !read.resolve.is_empty() {
+            return refused(field, reason);
+        }
+        hook.misfits.push((field.to_owned(), reason));
+        return Ok(None);
+    }
     hook.at_return |= is_copied_at_return;
     let place = hook.arguments.len();
     // `raw_syscalls` has all six parameters in one field.

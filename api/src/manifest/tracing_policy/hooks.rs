@@ -204,6 +204,7 @@ fn read_hook(
         target: target.clone(),
         at_return,
         is_optional,
+        misfits: Vec::new(),
         arguments: Vec::new(),
         message: printable(&entry.message),
         tags: entry.tags.iter().map(|tag| printable(tag)).collect(),
@@ -244,7 +245,12 @@ fn read_hook(
     for place in 0..entry.selectors.len().max(1) {
         let selector = entry.selectors.get(place).and_then(Option::as_ref);
         let at = format!("{field}.selectors[{place}]");
-        let mut read = read_selector(&at, selector.unwrap_or(&any), &declared)?;
+        let read = read_selector(&at, selector.unwrap_or(&any), &declared);
+        // A selector cannot use an argument that was left out, and that argument's fault is the clearer one.
+        if let (Err(_), Some((field, reason))) = (&read, hook.misfits.first()) {
+            return refused(field.as_str(), reason.as_str());
+        }
+        let mut read = read?;
         if at_result != 0 {
             let at = format!("{field}.returnArgAction");
             track(&at, at_result == 1, declared.returned, &mut read)?;

@@ -69,6 +69,7 @@ pub(super) fn read_selector(
         ("matchCapabilities", |term| term.capabilities(false)),
         ("matchCapabilityChanges", |term| term.capabilities(true)),
     ];
+    let mut widening = None;
     for (name, reader) in readers {
         let entries: Vec<Match> = match name {
             "matchArgs" => selector.match_args.clone(),
@@ -83,9 +84,20 @@ pub(super) fn read_selector(
                 fields: Fields::new(at, &entry.other),
                 declared,
                 conditions: &mut read.conditions,
+                may_be_empty: false,
             };
             reader(&mut term)?;
             term.fields.finish()?;
+            if entry.values.is_empty()
+                && name.ends_with("Binaries")
+                && !entry.operator.starts_with("Not")
+            {
+                widening = Some(format!("{at}.values"));
+            }
+            if entry.values.is_empty() && !entry.operator.to_ascii_lowercase().ends_with("priv") {
+                read.caveat =
+                    Some("has a condition without values, which matches every call or none");
+            }
             at_most(
                 &format!("{field} (conditions)"),
                 read.conditions.len(),
@@ -102,7 +114,13 @@ pub(super) fn read_selector(
         declared,
         &mut read,
     )?;
-    Ok(read)
+    match widening.filter(|_| read.enforces()) {
+        Some(at) => refused(
+            at,
+            "is empty, so the selector would stop every binary; list some, or remove the condition",
+        ),
+        None => Ok(read),
+    }
 }
 
 /// People write numbers with and without quotes.
@@ -123,6 +141,8 @@ struct Term<'a> {
     fields: Fields<'a>,
     declared: &'a Declared<'a>,
     conditions: &'a mut Vec<Condition>,
+    /// Templates of charts often leave lists of paths or addresses empty.
+    may_be_empty: bool,
 }
 
 impl Term<'_> {
@@ -146,7 +166,7 @@ impl Term<'_> {
     }
 
     fn values<T>(&self, parse: impl Fn(&str) -> Result<T, String>) -> Read<Vec<T>> {
-        if self.entry.values.is_empty() {
+        if self.entry.values.is_empty() && !self.may_be_empty {
             return Err((format!("{}.values", self.at), Fault::Empty));
         }
         let read = |(place, value)| {
@@ -200,6 +220,7 @@ impl Term<'_> {
                 "must name one argument that args declares, an entry of data, or returnArg with return: true",
             );
         };
+        self.may_be_empty = true;
         let whole = Subject::Argument(place, None);
         let names_list = |value: &Value| text(value).starts_with("list:");
         if self.declared.number == Some(place) && self.entry.values.iter().any(names_list) {
@@ -356,6 +377,10 @@ impl Term<'_> {
 
     fn binary(&mut self, first: u8) -> Read<()> {
         let generations = self.generations("followChildren")? << first;
+        // Tetragon ignores this condition, whatever its operator.
+        if self.entry.values.is_empty() {
+            return self.operator(&["In", "Prefix", "Postfix"]).map(drop);
+        }
         self.text(Subject::Binary(generations), "In")
     }
 

@@ -48,6 +48,21 @@ fn a_policy_with_the_defaults_of_tetragons_crd_is_read_and_stored_whole() {
 }
 
 #[test]
+fn only_a_reporting_policy_of_the_cluster_loses_its_namespace() {
+    let namespace = |kind: &str, spec: &Value| {
+        let json = json!({"apiVersion": VERSION, "kind": kind, "metadata": {"namespace": "shop", "name": "a"}, "spec": spec});
+        match Manifest::from_json(json.to_string().as_bytes()) {
+            Ok(Manifest::TracingPolicy(policy)) => policy.metadata.namespace,
+            other => other.unwrap_err().to_string(),
+        }
+    };
+    let reporting = json!({"kprobes": [{"call": "sys_dup"}]});
+    assert_eq!(namespace(KIND_TRACING_POLICY, &reporting), "default");
+    assert_eq!(namespace("TracingPolicyNamespaced", &reporting), "shop");
+    assert!(namespace(KIND_TRACING_POLICY, &forbidding()).contains("remove the namespace"));
+}
+
+#[test]
 fn only_a_cluster_wide_policy_follows_kernel_pointers() {
     let spec = json!({"kprobes": [{"call": "security_file_open", "syscall": false,
         "args": [{"index": 0, "type": "uint32", "resolve": "f_cred.euid.val"}]}]});
@@ -233,9 +248,12 @@ fn everything_else_is_refused_with_its_field_and_reason() {
             "1 of type file",
         ),
         ((selector, "matchPIDs", json!([{}])), "matchPIDs[0].values"),
+        (
+            (selector, "matchBinaries", json!([{"operator": "In"}])),
+            "stop every binary",
+        ),
         ((term, "index", json!(0)), "that args declares"),
         ((term, "operator", json!("Mask")), "\"Mask\" is not"),
-        ((term, "values", json!([])), "must not be empty"),
         ((term, "values", json!(["a\0b"])), "only at its end"),
         ((term, "values", json!([{}])), "must be a text"),
         (actions(json!({"action": "TrackSock"})), "of type sock"),

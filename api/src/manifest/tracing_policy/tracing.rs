@@ -34,6 +34,8 @@ pub struct Hook {
     pub is_optional: bool,
     /// The values that its events show: `args`, `data`, and then the return value.
     pub arguments: Vec<Argument>,
+    /// Field and reason of each parameter that the call lacks, or has with another type. Tetragon shows garbage for those.
+    pub misfits: Vec<(String, String)>,
     /// Copied to its events.
     pub message: String,
     /// Copied to its events.

@@ -189,6 +189,9 @@ impl Policy {
         {
             note(text);
         }
+        for (field, reason) in &hook.misfits {
+            note(&format!("does not show {field}: {reason}"));
+        }
         if hook.enforces() && hook.compares_return() {
             note("has matchReturnArgs, so all its signals come after the call");
         }

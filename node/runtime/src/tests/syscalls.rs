@@ -133,3 +133,29 @@ fn override_denies_a_system_call_before_it_has_an_effect() {
         &["Override sys_symlinkat secret"],
     );
 }
+
+#[test]
+fn empty_values_and_an_argument_of_a_wrong_type_load_with_a_note() {
+    let mut pod = Sandbox::new();
+    for (condition, status) in [
+        ("matchBinaries: [{operator: NotIn, values: []}]", KILLED),
+        ("matchParentBinaries: [{operator: NotPrefix}]", KILLED),
+        (
+            "matchArgs: [{index: 0, operator: NotPrefix, values: []}]",
+            KILLED,
+        ),
+        ("matchArgs: [{index: 0, operator: Postfix, values: []}]", 0),
+    ] {
+        let state = pod.apply(&format!(
+            "kprobes:
+            - call: sys_chdir
+              args: [{{index: 0, type: string}}, {{index: 1, type: sock}}]
+              selectors: [{{{condition}, matchActions: [{{action: Sigkill}}]}}]"
+        ));
+        assert!(
+            state.contains("without values") && state.contains("args[1]"),
+            "{state}"
+        );
+        assert_eq!(pod.run("cd /").0, status, "{condition}");
+    }
+}

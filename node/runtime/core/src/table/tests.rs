@@ -39,6 +39,7 @@ pub(crate) fn policy(namespace: &str, name: &str, hooks: Vec<Vec<Rule>>) -> Poli
             target: Target::Syscall("execve".to_owned()),
             at_return: false,
             is_optional: false,
+            misfits: Vec::new(),
             arguments: Vec::new(),
             message: String::new(),
             tags: Vec::new(),
