@@ -70,6 +70,9 @@ pub struct Pod {
     /// The value of [`DETAILS_ANNOTATION`]; empty without one.
     #[serde(default)]
     pub details: String,
+    /// By `runtime.failure_policy`, its containers wait for their policies. The agent sets it only in the feed.
+    #[serde(default)]
+    pub is_held_back: bool,
 }
 
 /// The state of `clustermesh-runtime`, which it sends after each change.

@@ -9,6 +9,7 @@
 #![no_std]
 
 pub mod fetch;
+pub mod hold;
 pub mod point;
 pub mod table;
 
@@ -106,7 +107,7 @@ pub const EXIT: u32 = 2;
 pub const HOOK: u32 = 4;
 /// A TCP socket is about to send its SYN. This record has no [`Header`]: see [`Connect`].
 pub const CONNECT: u32 = 5;
-/// A pod with a `containerSelector` has a new cgroup. The record is this number and the pod, each in 64 bits.
+/// A pod with a `containerSelector` has a new cgroup, or a process that waits: see [`hold`]. The record is this number alone.
 pub const NEW_CONTAINER: u64 = 6;
 
 /// The start of a record of [`CONNECT`]. Up to [`CLIENT_BYTES_MAX`] bytes of the binary's path follow.

@@ -77,6 +77,7 @@ impl Items {
                 labels: labels.unwrap_or_default(),
                 is_machine: pod.is_machine,
                 details: details.cloned().unwrap_or_default(),
+                ..Pod::default()
             };
             pods.insert(key, pod);
         }

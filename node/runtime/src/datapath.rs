@@ -25,6 +25,7 @@ use tracing::warn;
 
 use crate::bpf::{self, StoredTable};
 use crate::cgroups::Hierarchy;
+use crate::hold::Hold;
 use crate::probes::Probes;
 
 /// Compiled by `build.rs`.
@@ -32,7 +33,9 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("CLUSTERMESH_BPF_OBJECT"
 
 const ERROR_BYTES_MAX: usize = 4_096;
 pub const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
-const PINNED_MAPS: [&str; 15] = [
+const PINNED_MAPS: [&str; 17] = [
+    "HOLD",
+    "HELD",
     "STRAYS",
     "STRAY_NAMES",
     "CONTAINERS",
@@ -56,6 +59,8 @@ const HOOKS: [(&str, &str); 4] = [
     ("on_fork", "sched_process_fork"),
     ("on_mkdir", "cgroup_mkdir"),
 ];
+/// The program that holds new containers back.
+pub const ON_RETURN: &str = "on_return";
 
 /// In `TRACED_SINCE` until the pod is in `PODS`. No mark counts yet, but a running sandbox or monitor is exempt.
 const NOT_YET: u64 = u64::MAX;
@@ -65,6 +70,9 @@ pub type Ring = RingBuf<MapData>;
 /// The attached programs and their maps. Dropping it detaches nothing.
 pub struct Datapath {
     pub probes: Probes,
+    pub hold: Hold,
+    /// This run has attached [`ON_RETURN`].
+    is_holding: bool,
     programs: Ebpf,
     pins: PathBuf,
     pods: HashMap<MapData, u64, u64>,
@@ -117,12 +125,13 @@ impl Datapath {
             .map_err(|error| refused("seed", &error))?;
         // Its first run finds the namespaces of the host, which the other programs compare with.
         iterate(seed)?;
-        for (name, tracepoint) in HOOKS {
+        for (name, tracepoint) in HOOKS.into_iter().chain([(ON_RETURN, "sys_exit")]) {
             let hook: &mut BtfTracePoint = program(&mut programs, name)?.try_into()?;
             hook.load(tracepoint, &btf)
                 .map_err(|error| refused(name, &error))?;
-            let link = hook.attach().with_context(|| format!("attach {name}"))?;
-            replace(hook.take_link(link)?.into(), &pins.join(name))?;
+            if name != ON_RETURN {
+                attach(&mut programs, name, &pins)?;
+            }
         }
         // Socket programs need cgroup v2, which a hybrid host mounts beside the controllers.
         let root = match hierarchy.is_v1 {
@@ -147,6 +156,12 @@ impl Datapath {
             tables: take("TABLES")?.try_into()?,
             paths: take("PATHS")?.try_into()?,
             counters: take("COUNTERS")?.try_into()?,
+            hold: Hold {
+                state: take("HOLD")?.try_into()?,
+                held: take("HELD")?.try_into()?,
+                marks: take("MARKS")?.try_into()?,
+            },
+            is_holding: false,
             probes,
             programs,
             pins,
@@ -238,6 +253,20 @@ impl Datapath {
         if self.traced_since.get(&cgroup, 0).ok() == Some(NOT_YET) {
             self.traced_since.insert(cgroup, monotonic_ns()?, 0)?;
         }
+        Ok(())
+    }
+
+    /// Attaches or detaches the program that holds new containers back. It adds a check to each system call.
+    pub fn set_holding(&mut self, is_wanted: bool) -> Result<()> {
+        // After a rollback, an earlier release removes the links that it does not know only from this directory.
+        let pins = self.pins.join("points");
+        let pin = pins.join(ON_RETURN);
+        if is_wanted && !self.is_holding {
+            attach(&mut self.programs, ON_RETURN, &pins)?;
+        } else if !is_wanted && pin.exists() {
+            fs::remove_file(pin)?;
+        }
+        self.is_holding = is_wanted;
         Ok(())
     }
 
@@ -352,6 +381,8 @@ impl Datapath {
         let fixed = self
             .programs
             .programs()
+            // That one loses no event, and runs again at the next system call.
+            .filter(|(name, _)| *name != ON_RETURN)
             .filter_map(|(_, program)| Some(program.fd().ok()?.as_fd().as_raw_fd()));
         fixed.filter_map(bpf::misses).sum::<u64>() + self.probes.skipped()
     }
@@ -361,6 +392,12 @@ impl Datapath {
 pub fn monotonic_ns() -> Result<u64> {
     let now = std::time::Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC)?);
     Ok(now.as_nanos().try_into()?)
+}
+
+fn attach(programs: &mut Ebpf, name: &'static str, pins: &Path) -> Result<()> {
+    let hook: &mut BtfTracePoint = program(programs, name)?.try_into()?;
+    let link = hook.attach().with_context(|| format!("attach {name}"))?;
+    replace(hook.take_link(link)?.into(), &pins.join(name))
 }
 
 fn iterate(seed: &mut Iter) -> Result<()> {

@@ -9,6 +9,7 @@ mod containers;
 mod datapath;
 mod discovery;
 mod epoll;
+mod hold;
 mod journal;
 mod policies;
 mod probes;

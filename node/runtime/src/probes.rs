@@ -17,6 +17,7 @@ use clustermesh_runtime_core::btf::KernelLayout;
 use tracing::info;
 
 use crate::bpf;
+use crate::datapath::ON_RETURN;
 
 /// Limit of attached programs.
 const PROGRAMS_MAX: usize = 256;
@@ -202,11 +203,12 @@ impl Probes {
         }
         for entry in fs::read_dir(&self.pins)? {
             let entry = entry?;
-            if !entry
-                .file_name()
-                .to_string_lossy()
-                .parse()
-                .is_ok_and(|of: u32| needed.contains(&of))
+            if entry.file_name() != ON_RETURN
+                && !entry
+                    .file_name()
+                    .to_string_lossy()
+                    .parse()
+                    .is_ok_and(|of: u32| needed.contains(&of))
             {
                 fs::remove_file(entry.path())?;
             }

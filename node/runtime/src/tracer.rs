@@ -16,7 +16,7 @@ use clustermesh_process::clock::since_epoch;
 use clustermesh_process::feed::Entries;
 use clustermesh_runtime_core::clients::Clients;
 use clustermesh_runtime_core::events::Names;
-use clustermesh_runtime_core::record::{Process, Record, new_container};
+use clustermesh_runtime_core::record::{Process, Record, is_new_container};
 use clustermesh_runtime_core::selection::Selection;
 use clustermesh_runtime_core::table::Plan;
 use tracing::warn;
@@ -209,6 +209,7 @@ impl Tracer {
         self.keep_containers()?;
         self.datapath
             .keep_points(&self.traced.values().copied().collect())?;
+        self.admit_containers()?;
         if is_first || self.traced.keys().any(|id| !before.contains_key(id)) {
             self.datapath.seed()?;
         }
@@ -353,6 +354,7 @@ impl Tracer {
             cgroup: cgroup.clone(),
             sandbox: pod.sandbox.clone(),
             plan: plan.id,
+            waits: pod.is_held_back && selection.enforces_by_container(),
             selection,
             containers: self
                 .splits
@@ -361,13 +363,18 @@ impl Tracer {
                 .unwrap_or_default(),
         });
         // Containers get their plans first, so that the pod's switch changes all at once.
-        let unknown = split.as_mut().map(|split| self.split(split)).transpose()?;
+        let unknown = split
+            .as_mut()
+            .map(|split| self.split(split, false))
+            .transpose()?;
         if self.traced.get(&cgroup.id) != Some(&plan.id) {
             self.datapath.add_table(plan)?;
+            if split.is_some() {
+                // The kernel may have announced no container since the listing.
+                self.datapath.hold.begin()?;
+            }
             self.datapath.set_pod(cgroup.id, Some(plan.id))?;
             self.traced.insert(cgroup.id, plan.id);
-            // The kernel has announced no container since the listing.
-            split.as_mut().map(|split| self.split(split)).transpose()?;
         }
         match split {
             Some(split) => self.splits.insert(cgroup.id, split),
@@ -383,8 +390,8 @@ impl Tracer {
             && let Some(bytes) = ring.next()
         {
             count += 1;
-            if let Some(pod) = new_container(&bytes) {
-                self.add_containers(pod);
+            if is_new_container(&bytes) {
+                self.admit_containers()?;
                 continue;
             }
             let Some(record) = Record::decode(&bytes) else {
@@ -451,6 +458,8 @@ impl Tracer {
         }
         let has_faults = self.report.pods.values().any(Option::is_some) || !self.strays.is_empty();
         // A full ring buffer loses the announcement of a container.
+        self.admit_containers()?;
+        // Only a full pass deletes the entries of ended containers, and reports those without a bundle.
         let are_containers_due = self.stray_ticks == 0 && !self.splits.is_empty();
         if has_faults || are_containers_due || self.fitted.is_due(Instant::now()) {
             return self.apply(Arc::clone(&self.entries));

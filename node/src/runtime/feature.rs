@@ -193,13 +193,13 @@ impl Feature for RuntimeFeature {
             uid: admission.pod_uid.clone(),
             sandbox: admission.container_id.clone(),
             labels: admission.labels.clone(),
-            is_machine: false,
             details: self
                 .node
                 .reconciler
                 .read(|of| Some(of.workload(&admission.workload)?.details.clone()))
                 .flatten()
                 .unwrap_or_default(),
+            ..Pod::default()
         };
         let key = pod_key(&pod.sandbox);
         let enforcing = self.next_items().enforcing(&pod).map(str::to_owned);
@@ -280,15 +280,24 @@ impl RuntimeFeature {
 
     async fn run(&self, mut input: Input) {
         let (mut pods, mut serving) = (self.node.pods.clone(), self.feed.serving());
-        let redact = self.node.config.section::<Runtime>().redact.clone();
+        let settings = self.node.config.section::<Runtime>();
         loop {
             let pass = input.begin();
             pods.mark_unchanged();
             serving.mark_unchanged();
             let items = self.next_items();
-            let entries = items.entries(&self.node.config.cluster, &self.node.config.node, &redact);
+            let entries = items.entries(
+                &self.node.config.cluster,
+                &self.node.config.node,
+                &settings.redact,
+            );
             let entries = entries
-                .map(|(key, item)| (key, Entry::from(item)))
+                .map(|(key, mut item)| {
+                    if let Item::Pod(pod) = &mut item {
+                        pod.is_held_back = settings.holds_back(&pod.namespace);
+                    }
+                    (key, Entry::from(item))
+                })
                 .collect();
             if std::mem::replace(&mut *lock(&self.items), items.clone()) != items {
                 let stored =

@@ -6,17 +6,17 @@
 use core::ffi::c_void;
 use core::mem::MaybeUninit;
 
-use aya_ebpf::bindings::{BPF_F_NO_PREALLOC, BPF_RB_FORCE_WAKEUP};
+use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
 use aya_ebpf::helpers::generated;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::lpm_trie::Key;
 use aya_ebpf::maps::{HashMap, LpmTrie};
-use clustermesh_ebpf_runtime::{
-    CGROUP_BYTES, CGROUP_LEVEL_MAX, CONTAINERS_MAX, Field, NEW_CONTAINER, PODS_MAX,
-};
+use clustermesh_ebpf_runtime::hold::waiting_key;
+use clustermesh_ebpf_runtime::{CGROUP_BYTES, CGROUP_LEVEL_MAX, CONTAINERS_MAX, Field, PODS_MAX};
 
+use crate::hold::announce;
 use crate::kernel::{cgroup_of, pod_of, word};
-use crate::maps::{PODS, RECORDS, STRAYS};
+use crate::maps::{PODS, STRAYS};
 
 /// The pod for each beginning of a stray's name.
 #[map]
@@ -129,8 +129,38 @@ pub extern "C" fn plan_of(task: u64, pod: u64) -> u64 {
     plan
 }
 
+/// Returns 1 if the task's container lacks a plan of its own, and waits for it. `daemon` is 0 while user space is down.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn must_wait(task: u64, pod: u64, daemon: u64) -> u32 {
+    // SAFETY: the value of a map.
+    let Some(&plan) = (unsafe { PODS.get(&pod) }) else {
+        return 0;
+    };
+    let key = if daemon == 0 {
+        waiting_key(pod, plan)
+    } else {
+        [pod, plan]
+    };
+    if CONTAINERS.get_ptr(&key).is_none() {
+        return 0;
+    }
+    let mut node = word(cgroup_of(task), Field::CgroupNode);
+    if is_container(node, pod) == 0 {
+        // crun adds a level.
+        node = word(node, Field::NodeParent);
+    }
+    if CONTAINERS
+        .get_ptr(&[word(node, Field::NodeId), plan])
+        .is_some()
+    {
+        return 0;
+    }
+    is_container(node, pod)
+}
+
 /// Wakes user space for a new cgroup, so that the container has its plan before its set-up ends. `outer` is the pod around
-/// it, or 0. The cgroup may be of another v1 hierarchy, whose IDs mean nothing here, so this writes no map.
+/// it, or 0. The cgroup may be of another v1 hierarchy, whose IDs mean nothing here, so this stores no ID.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn announce_container(node: u64, outer: u64) -> u32 {
@@ -144,7 +174,7 @@ pub extern "C" fn announce_container(node: u64, outer: u64) -> u32 {
         return 0;
     };
     if CONTAINERS.get_ptr(&[pod, plan]).is_some() {
-        let _ = RECORDS.output::<[u64; 2]>(&[NEW_CONTAINER, pod], BPF_RB_FORCE_WAKEUP.into());
+        announce();
     }
     1
 }

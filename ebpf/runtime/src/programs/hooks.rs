@@ -9,7 +9,8 @@ use aya_ebpf::programs::BtfTracePointContext;
 use clustermesh_ebpf_runtime::{EXEC, EXECUTED, EXIT, Field, NAMESPACES, NO_ARGUMENTS, point};
 
 use crate::containers::{adopt, announce_container, plan_of};
-use crate::kernel::{argument, assign, half, now_ns, pod_around, word};
+use crate::hold::{has_new_containers, hold, note_daemon, note_exit};
+use crate::kernel::{argument, assign, current_task, half, now_ns, pod_around, word};
 use crate::lineage::{forget, inherit_at_exec, inherit_at_fork, seed_lineage};
 use crate::maps::{ON_EXEC, ON_EXIT, ON_FORK, PROCESSES, SEED, Scratch};
 use crate::origin::{cover_shared_sandbox, entered_flag, mark_exec, mark_fork, unmark};
@@ -125,6 +126,7 @@ pub fn on_exit(context: BtfTracePointContext) -> i32 {
         return 0;
     };
     unmark(pid);
+    note_exit(pid);
 
     // Two threads can both seem to be the last. Only one of them deletes the entry.
     if recall(scratch, pid).is_none() || PROCESSES.remove(&pid).is_err() {
@@ -148,11 +150,21 @@ pub fn on_mkdir(context: BtfTracePointContext) -> i32 {
     0
 }
 
+/// Every system call of the host comes here while a pod has a `containerSelector`.
+#[btf_tracepoint(function = "sys_exit")]
+pub fn on_return(_context: BtfTracePointContext) -> i32 {
+    if has_new_containers() {
+        hold(current_task());
+    }
+    0
+}
+
 /// Adds the processes that ran before their pod was traced. User space runs it over all tasks.
 #[unsafe(no_mangle)]
 #[unsafe(link_section = "iter/task")]
 pub fn seed(context: *mut c_void) -> i32 {
     if find_host() != 0 {
+        note_daemon();
         for index in 0..NAMESPACES {
             note_host_namespace(index);
         }

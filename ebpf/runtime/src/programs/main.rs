@@ -1,4 +1,4 @@
-//! The eBPF programs of runtime security. Those in `hooks` and `connect` are always attached, those in `points` on demand.
+//! The eBPF programs of runtime security. Those in `hooks` and `connect` are always attached, `on_return` and those in `points` on demand.
 //!
 //! At `sched_process_exec` the new binary is mapped but has not run. A SIGKILL from there ends the process before its first
 //! instruction. The caller's memory is gone by then, so `PROCESSES` remembers each process's binary from its fork on.
@@ -26,6 +26,7 @@ mod arguments;
 mod connect;
 mod containers;
 mod fetch;
+mod hold;
 mod hooks;
 mod kernel;
 mod lineage;

@@ -4,12 +4,13 @@
 //! container removes the mark, before the policies see that exec. Nothing inside a container creates one. So a full `MARKS`,
 //! a skipped eBPF program and a container from before an upgrade all fail closed.
 
-use core::mem::MaybeUninit;
+use core::mem::{MaybeUninit, offset_of};
 
 use aya_ebpf::Global;
 use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::HashMap;
+use clustermesh_ebpf_runtime::hold::{MARK_TIME, MARK_WORDS};
 use clustermesh_ebpf_runtime::{
     CONTAINER_ID_BYTES, ENTERED, Field, PODS_MAX, PROCESSES_MAX, UNTRACKED, point,
 };
@@ -58,6 +59,9 @@ struct Mark {
     role: u64,
 }
 
+const _: () =
+    assert!(size_of::<Mark>() == 8 * MARK_WORDS && offset_of!(Mark, marked_ns) == 8 * MARK_TIME);
+
 /// By PID.
 #[map]
 static MARKS: HashMap<u32, Mark> = HashMap::with_max_entries(PROCESSES_MAX, BPF_F_NO_PREALLOC);
@@ -92,6 +96,17 @@ fn share(task: u64, other: u64, namespace: u32) -> bool {
 fn starts_with(text: u64, prefix: [u8; 8]) -> bool {
     let prefix = u64::from_le_bytes(prefix);
     word_at(text) & (u64::MAX >> (prefix.leading_zeros() & !7)) == prefix
+}
+
+#[inline(always)]
+pub fn is_marked(task: u64) -> bool {
+    MARKS.get_ptr(&half(task, Field::TaskTgid)).is_some()
+}
+
+/// Returns whether the task is the container runtime's, in the cgroup of a container.
+#[inline(always)]
+pub fn is_setting_up(task: u64, pod: u64) -> bool {
+    marked_role(task, pod, 0) == RUNTIME && cgroup_role(task, pod) == WORKLOAD
 }
 
 #[inline(always)]

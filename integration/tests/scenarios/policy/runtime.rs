@@ -218,6 +218,40 @@ fn container(node: &Node, pod: &Pod, name: &str, digit: &str) -> Result<String> 
     Ok(format!("echo $$ >{}/cgroup.procs;", cgroup.display()))
 }
 
+/// Starts containers while the runtime runs and while it is down. Only `app` must not run `bad`. Returns the next runtime.
+async fn start_new_containers(
+    node: &Node,
+    pod: &Pod,
+    runtime: Process,
+    bad: &str,
+) -> Result<Process> {
+    let start = |entry: &str| {
+        tokio::process::Command::new("sh")
+            .args(["-c", &format!("{entry} exec {bad} {bad}.ran")])
+            .kill_on_drop(true)
+            .spawn()
+    };
+    let known = container(node, pod, "new", "c")?;
+    assert!(start(&known)?.wait().await?.success());
+    runtime.stop(Signal::SIGKILL).await?;
+    let mut side = start(&container(node, pod, "side", "d")?)?;
+    let mut app = start(&container(node, pod, "app", "e")?)?;
+    for pid in [side.id(), app.id()].into_iter().flatten() {
+        let path = format!("/proc/{pid}/status");
+        until("a stopped container", || async {
+            Ok(std::fs::read_to_string(&path)?
+                .contains("(stopped)")
+                .then_some(()))
+        })
+        .await?;
+    }
+    assert!(start(&known)?.wait().await?.success());
+    let runtime = node.start_runtime().await?;
+    assert_eq!(side.wait().await?.code(), Some(0));
+    assert_eq!(app.wait().await?.code(), None);
+    Ok(runtime)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_policy_selects_containers_and_its_failure_spares_the_chosen_pods() -> Result<()> {
     let (mut lab, runtime, web, _) = traced().await?;
@@ -240,17 +274,7 @@ async fn a_policy_selects_containers_and_its_failure_spares_the_chosen_pods() ->
         Ok(node.metrics().await?.contains(series).then_some(()))
     })
     .await?;
-    let new = container(node, &web, "new", "c")?;
-    // A query reads the kernel's announcement first.
-    events(cluster, &[]).await?;
-    assert!(runs(&web, &format!("{new} {bad}")).await?);
-    runtime.stop(Signal::SIGKILL).await?;
-    let unknown = container(node, &web, "unknown", "d")?;
-    assert!(
-        runs(&web, &format!("{new} {bad}")).await?
-            && !runs(&web, &format!("{unknown} {bad}")).await?
-    );
-    let _runtime = node.start_runtime().await?;
+    let _runtime = start_new_containers(node, &web, runtime, &bad).await?;
 
     let refused = json!({"apiVersion": "cilium.io/v1alpha1", "kind": "TracingPolicy", "metadata": {"name": "gone"},
         "spec": {"kprobes": [{"call": "vfs_no_such_call", "selectors": [{"matchActions": [{"action": "Sigkill"}]}]}]}});

@@ -149,12 +149,10 @@ fn cleaned(path: String) -> String {
     format!("/{}", names.join("/"))
 }
 
-/// Returns the pod if this is a record of [`NEW_CONTAINER`].
+/// Returns whether this is a record of [`NEW_CONTAINER`].
 #[must_use]
-pub fn new_container(bytes: &[u8]) -> Option<u64> {
-    let bytes = &mut Bytes(bytes);
-    bytes.u64().filter(|kind| *kind == NEW_CONTAINER)?;
-    bytes.u64()
+pub fn is_new_container(bytes: &[u8]) -> bool {
+    bytes.starts_with(&NEW_CONTAINER.to_ne_bytes())
 }
 
 impl Record {

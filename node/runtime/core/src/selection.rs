@@ -19,6 +19,13 @@ impl Selection {
         self.0.iter().any(|(_, selector)| selector.is_some())
     }
 
+    /// Returns whether the policy of one container could stop another that is still unknown.
+    #[must_use]
+    pub fn enforces_by_container(&self) -> bool {
+        let mut selective = self.0.iter().filter(|(_, selector)| selector.is_some());
+        selective.any(|(policy, _)| !policy.is_monitored && policy.can_enforce())
+    }
+
     /// Returns the plan of a container. An unknown one gets all policies.
     #[must_use]
     pub fn plan(&self, container: Option<&Container>) -> Plan {
@@ -84,10 +91,12 @@ mod tests {
             let mut container = Container::default();
             container.image.get_or_insert_default().name = image.to_owned();
             let selected = ["In", "NotIn"].map(|operator| {
-let term = json!({"key": "repo", "operator": operator, "values": ["host:5000/library/web"]});
-let selector: LabelSelector = serde_json::from_value(json!({"matchExpressions": [term]})).unwrap();
-selects(&selector, &container)
-});
+                let values = ["host:5000/library/web"];
+                let term = json!({"key": "repo", "operator": operator, "values": values});
+                let selector: LabelSelector =
+                    serde_json::from_value(json!({"matchExpressions": [term]})).unwrap();
+                selects(&selector, &container)
+            });
             assert_eq!(selected, expected, "{image}");
         }
     }

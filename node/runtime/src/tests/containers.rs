@@ -2,12 +2,15 @@
 
 use std::fs;
 use std::io::Read as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::process::{Child, Stdio};
 
+use nix::poll::poll;
 use serde_json::json;
 
 use super::KILLED;
 use super::sandbox::Sandbox;
+use crate::datapath::monotonic_ns;
 
 const SANDBOX: &str = "5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a5a";
 const MONITOR: &str = "crio-conmon-c0de.scope";
@@ -52,6 +55,48 @@ fn bundle(pod: &Sandbox, cgroup: &str, command: &[&str]) {
     fs::write(pod.directory().join("config.json"), config.to_string()).unwrap();
 }
 
+/// The runtime takes the pod's cgroup for the root, so it changes no other.
+fn invoke(runtime: &str, line: &str) -> String {
+    format!(
+        "unshare -m sh -c 'mount --bind $POD /sys/fs/cgroup && {runtime} --root $PWD/state {line}' </dev/null"
+    )
+}
+
+/// The container's program is outside the pod's allowlist, so its status shows the plan of its first instruction.
+fn check_hold(pod: &mut Sandbox, runtime: &str) {
+    pod.apply(&format!(
+        "kprobes:{}",
+        allowlist("security_bprm_check", "linux_binprm", "Sigkill")
+    ));
+    let (id, all) = pod.datapath().pods().unwrap().pop_first().unwrap();
+    pod.datapath().set_container([id, all], Some(all)).unwrap();
+    pod.datapath().set_holding(true).unwrap();
+    for (name, plan, status) in [("side", 0, 0), ("main", all, KILLED)] {
+        bundle(pod, name, &["/busybox", "true"]);
+        let mut child = pod.command(&invoke(runtime, "run held")).spawn().unwrap();
+        let mut was_held = false;
+        while child.try_wait().unwrap().is_none() {
+            let waiting = pod.datapath().hold.waiting().unwrap();
+            if !waiting.processes.is_empty() {
+                was_held = true;
+                let cgroup = fs::metadata(pod.cgroup().join(name)).unwrap().ino();
+                let datapath = pod.datapath();
+                datapath.set_container([cgroup, all], Some(plan)).unwrap();
+                datapath
+                    .hold
+                    .release(waiting, monotonic_ns().unwrap())
+                    .unwrap();
+            }
+            let _ = poll(&mut [], 10u8);
+        }
+        assert_eq!(
+            (child.wait().unwrap().code(), was_held),
+            (Some(status), true),
+            "{name}"
+        );
+    }
+}
+
 fn check_runtime(runtime: &str) {
     let mut pod = Sandbox::new();
     let image = "umask 022 && mkdir -p root/app root/etc && echo app:x:7:7::/: >root/etc/passwd \
@@ -60,12 +105,7 @@ fn check_runtime(runtime: &str) {
     let kill = allowlist("security_bprm_check", "linux_binprm", "Sigkill");
     pod.apply(&format!("{NO_PASSWD}{kill}"));
     pod.name_sandbox(SANDBOX);
-    // The runtime takes the pod's cgroup for the root, so it changes no other.
-    let call = |pod: &mut Sandbox, line: &str| {
-        pod.observe(&format!(
-            "unshare -m sh -c 'mount --bind $POD /sys/fs/cgroup && {runtime} --root $PWD/state {line}' </dev/null"
-        ))
-    };
+    let call = |pod: &mut Sandbox, line: &str| pod.observe(&invoke(runtime, line));
     let passed = (0, Vec::<String>::new());
     let killed = |at: &str| (KILLED, vec![format!("Sigkill {at}")]);
     let cases = [
@@ -132,6 +172,7 @@ fn check_runtime(runtime: &str) {
         );
     }
     assert_eq!(call(&mut pod, "delete --force app").0, 0);
+    check_hold(&mut pod, runtime);
 }
 
 #[test]
@@ -274,7 +315,7 @@ fn running_containers_are_covered_after_the_first_start_and_an_upgrade() {
             pod.stop();
             // Release 9cff2ab1 has the same layout without these maps.
             assert_eq!(
-                pod.outside("cd pins/v3 && rm MARKS SANDBOXES TRACED_SINCE LINEAGES CALLERS CONTAINERS STRAYS STRAY_NAMES"),
+                pod.outside("cd pins/v3 && rm MARKS SANDBOXES TRACED_SINCE LINEAGES CALLERS CONTAINERS STRAYS STRAY_NAMES HOLD HELD"),
                 0
             );
             pod.start();

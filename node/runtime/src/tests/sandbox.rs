@@ -87,6 +87,10 @@ impl Sandbox {
         &mut self.running.as_mut().unwrap().0
     }
 
+    pub fn cgroup(&self) -> &Path {
+        &self.hierarchy.root
+    }
+
     /// Returns the cgroup that contains the pod's.
     pub fn outer_cgroup(&self) -> &Path {
         self.hierarchy.root.parent().unwrap()

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use clustermesh_api::tetragon::Container;
+use clustermesh_ebpf_runtime::hold::waiting_key;
 use clustermesh_runtime_core::selection::Selection;
 
 use super::{GRACE_TICKS, Tracer};
 use crate::cgroups::Cgroup;
 use crate::containers::describe;
+use crate::datapath::monotonic_ns;
 
 /// A pod whose containers can differ in their policies.
 pub(super) struct Split {
@@ -16,6 +18,8 @@ pub(super) struct Split {
     pub sandbox: String,
     /// The plan with all of them.
     pub plan: u64,
+    /// New containers wait for their plans even while this process is down.
+    pub waits: bool,
     pub selection: Selection,
     /// By their cgroups.
     pub containers: BTreeMap<u64, Container>,
@@ -23,9 +27,13 @@ pub(super) struct Split {
 
 impl Tracer {
     /// Writes the plans of the pod's containers. Returns the ID of one that has no bundle.
-    pub(super) fn split(&mut self, split: &mut Split) -> Result<Option<String>> {
+    pub(super) fn split(&mut self, split: &mut Split, only_new: bool) -> Result<Option<String>> {
+        self.datapath.set_holding(true)?;
         // This entry makes the kernel look for containers, and announce new ones.
         self.set_container([split.cgroup.id, split.plan], split.plan)?;
+        if split.waits {
+            self.set_container(waiting_key(split.cgroup.id, split.plan), split.plan)?;
+        }
         let listed = self.hierarchy.containers(&split.cgroup, &mut self.found);
         split
             .containers
@@ -33,6 +41,9 @@ impl Tracer {
         let mut unknown = None;
         for (cgroup, id) in listed {
             let container = split.containers.get(&cgroup).cloned();
+            if only_new && container.is_some() {
+                continue;
+            }
             let container = container.unwrap_or_else(|| describe(&self.host_run, &id));
             if container.name.is_empty() {
                 // A sandbox has no name. Only a bundle adds the runtime to the ID.
@@ -50,13 +61,18 @@ impl Tracer {
         Ok(unknown)
     }
 
-    /// Handles the kernel's announcement. A fault shows again at the next full pass, which reports it.
-    pub(super) fn add_containers(&mut self, pod: u64) {
-        if let Some(mut split) = self.splits.remove(&pod) {
-            self.has_garbage |= self.split(&mut split).is_err();
-            self.splits.insert(pod, split);
+    /// Gives new containers their plans, and lets them start. A fault shows again at the next full pass, which reports it.
+    pub(super) fn admit_containers(&mut self) -> Result<()> {
+        let waiting = self.datapath.hold.waiting()?;
+        if waiting.has_new_containers {
+            let mut splits = std::mem::take(&mut self.splits);
+            for split in splits.values_mut() {
+                self.has_garbage |= self.split(split, true).is_err();
+            }
+            self.splits = splits;
             self.found = None;
         }
+        self.datapath.hold.release(waiting, monotonic_ns()?)
     }
 
     fn set_container(&mut self, key: [u64; 2], plan: u64) -> Result<()> {
@@ -75,6 +91,7 @@ impl Tracer {
         self.splits.retain(|pod, _| self.traced.contains_key(pod));
         let mut kept = BTreeSet::new();
         for (pod, split) in &self.splits {
+            kept.extend(split.waits.then_some(waiting_key(*pod, split.plan)));
             kept.extend(
                 split
                     .containers
@@ -87,6 +104,6 @@ impl Tracer {
             self.datapath.set_container(key, None)?;
             self.retired_tables.insert(plan, GRACE_TICKS);
         }
-        Ok(())
+        self.datapath.set_holding(!self.splits.is_empty())
     }
 }
