@@ -53,11 +53,12 @@ const PINNED_MAPS: [&str; 17] = [
     "COUNTERS",
 ];
 /// Programs and their tracepoints. The one that deletes processes is attached first, so that no entry is left behind.
-const HOOKS: [(&str, &str); 4] = [
+const HOOKS: [(&str, &str); 5] = [
     ("on_exit", "sched_process_exit"),
     ("on_exec", "sched_process_exec"),
     ("on_fork", "sched_process_fork"),
     ("on_mkdir", "cgroup_mkdir"),
+    ("on_rename", "task_rename"),
 ];
 /// The program that holds new containers back.
 pub const ON_RETURN: &str = "on_return";

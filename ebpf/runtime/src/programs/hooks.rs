@@ -13,7 +13,9 @@ use crate::hold::{has_new_containers, hold, note_daemon, note_exit};
 use crate::kernel::{argument, assign, current_task, half, now_ns, pod_around, word};
 use crate::lineage::{forget, inherit_at_exec, inherit_at_fork, seed_lineage};
 use crate::maps::{ON_EXEC, ON_EXIT, ON_FORK, PROCESSES, SEED, Scratch};
-use crate::origin::{cover_shared_sandbox, entered_flag, mark_exec, mark_fork, unmark};
+use crate::origin::{
+    cover_shared_sandbox, end_setup, entered_flag, is_marked, mark_exec, mark_fork, unmark,
+};
 use crate::policy::judge;
 use crate::privileges::{find_host, note_host_namespace, note_privileges};
 use crate::process::{describe, locate, read_arguments, recall, remember, report};
@@ -147,6 +149,15 @@ pub fn on_exit(context: BtfTracePointContext) -> i32 {
 pub fn on_mkdir(context: BtfTracePointContext) -> i32 {
     let cgroup = argument(context.as_ptr(), 0);
     announce_container(word(cgroup, Field::CgroupNode), pod_around(cgroup));
+    0
+}
+
+#[btf_tracepoint(function = "task_rename")]
+pub fn on_rename(context: BtfTracePointContext) -> i32 {
+    let task = argument(context.as_ptr(), 0);
+    if is_marked(task) {
+        end_setup(task, argument(context.as_ptr(), 1));
+    }
     0
 }
 

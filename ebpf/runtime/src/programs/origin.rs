@@ -43,7 +43,7 @@ const CAP_SYS_ADMIN: u64 = 1 << 21;
 const PF_FORKNOEXEC: u32 = 0x40;
 const FMODE_EXEC: u32 = 0x20;
 
-/// A WebAssembly workload runs within the runtime's process, so no exec ends its set-up. These limits do. The first is
+/// A WebAssembly workload runs within the runtime's process, so no exec ends its set-up. [`end_setup`] or these limits do. The first is
 /// kubelet's timeout for the runtime. The second holds once the set-up has dropped its privileges, which it does last.
 const SETUP_NS_MAX: u64 = 120_000_000_000;
 const UNPRIVILEGED_SETUP_NS_MAX: u64 = 5_000_000_000;
@@ -228,6 +228,25 @@ pub extern "C" fn is_overdue(task: u64, pod: u64, marked_ns: u64) -> u32 {
         _ => SETUP_NS_MAX,
     };
     (now_ns() > marked_ns.wrapping_add(limit_ns) && cgroup_role(task, pod) == WORKLOAD).into()
+}
+
+/// Ends a set-up that takes a new name within the container's root. crun does that right before it runs a workload in its own
+/// process. The names of runc's and youki's stages only keep a mark that the process has already.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn end_setup(task: u64, name: u64) -> u32 {
+    let pod = pod_of(task);
+    // An exec renames too, after it has replaced the binary.
+    if mark_of(task, pod).is_none_or(|mark| mark.binary != binary_of(task))
+        || starts_with(name, *b"runc:[\0\0")
+        || starts_with(name, *b"youki:[\0")
+        || root_of(task) == root_of(word(task, Field::TaskParent))
+        || !is_setting_up(task, pod)
+    {
+        return 0;
+    }
+    unmark(half(task, Field::TaskTgid));
+    cover_shared_sandbox(task, pod)
 }
 
 /// Ends the exemption of a sandbox for good if this task of a container shares its PID namespace. The task could then

@@ -260,6 +260,23 @@ fn a_workload_that_never_execs_is_covered() {
 }
 
 #[test]
+fn a_workload_within_the_runtime_is_covered_once_it_takes_its_name() {
+    let mut pod = Sandbox::new();
+    pod.apply("kprobes: [{call: sys_chdir, selectors: [{matchActions: [{action: Sigkill}]}]}]");
+    pod.name_sandbox(SANDBOX);
+    for (root, name, status) in [
+        (".", "wasmedge", KILLED),
+        (".", "runc:[2:INIT]", 0),
+        ("/", "wasmedge", 0),
+    ] {
+        let line = format!(
+            r#"perl -e 'open C, ">$ENV{{POD}}/container/cgroup.procs"; print C $$; close C; chroot "{root}"; $0 = "{name}"; chdir "/"'"#
+        );
+        assert_eq!(pod.outside(&line), status, "{line}");
+    }
+}
+
+#[test]
 fn a_sandbox_is_covered_once_a_container_has_shared_its_pid_namespace() {
     let mut pod = Sandbox::new();
     pod.apply(NO_PASSWD);
