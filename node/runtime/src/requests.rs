@@ -15,30 +15,31 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub struct Requests {
-    running: JoinSet<bool>,
-    /// Each request is sent once in a tick.
-    of_tick: HashSet<Request>,
+    running: JoinSet<(Request, bool)>,
+    /// A request stays here until the tick after its end. So a silent server takes only one place.
+    started: HashSet<Request>,
     failed: u64,
 }
 
 impl Requests {
     pub fn start(&mut self, request: Request) {
-        if !self.of_tick.insert(request.clone()) {
+        if self.started.contains(&request) {
             return;
         }
         if self.running.len() >= RUNNING_MAX {
             self.failed += 1;
             return;
         }
+        self.started.insert(request.clone());
         self.running
-            .spawn(async move { send(request).await.is_ok() });
+            .spawn(async move { (request.clone(), send(request).await.is_ok()) });
     }
 
     /// Returns the number of failed and dropped requests so far.
     pub fn tick(&mut self) -> u64 {
-        self.of_tick.clear();
-        while let Some(ended) = self.running.try_join_next() {
-            self.failed += u64::from(!ended.unwrap_or(false));
+        while let Some(Ok((request, is_sent))) = self.running.try_join_next() {
+            self.started.remove(&request);
+            self.failed += u64::from(!is_sent);
         }
         self.failed
     }
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn many_matches_in_a_tick_send_one_request() {
+    async fn matches_send_no_request_that_is_under_way() {
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let request = Request::Get {
             host: "127.0.0.1".to_owned(),
@@ -77,7 +78,10 @@ mod tests {
             path: "/a?b".to_owned(),
         };
         let mut requests = Requests::default();
-        (0..100).for_each(|_| requests.start(request.clone()));
+        for _ in 0..100 {
+            requests.start(request.clone());
+            requests.tick();
+        }
         assert_eq!(requests.running.len(), 1);
         let mut line = [0; 17];
         server
