@@ -145,16 +145,16 @@ impl Subscription {
     async fn next(&mut self) -> Result<Option<DiscoveryResponse>, Status> {
         loop {
             tokio::select! {
-                            request = self.requests.message() => {
-                                let Some(request) = request? else {
-                                    return Ok(None);
-                                };
-                                if let Some(rejection) = request.error_detail {
-                                    debug!(pod = self.holder.name, reason = ?rejection.message, "an SDS client has rejected its secrets");
-                                }
-                                self.names = Some(request.resource_names);
-                            }
-                            Ok(()) = self.cache.changed() => {}
+                request = self.requests.message() => {
+                    let Some(request) = request? else {
+                        return Ok(None);
+                    };
+                    if let Some(rejection) = request.error_detail {
+                        debug!(pod = self.holder.name, reason = ?rejection.message, "an SDS client has rejected its secrets");
+                    }
+                    self.names = Some(request.resource_names);
+                }
+                Ok(()) = self.cache.changed() => {}
             }
             let Some(names) = &self.names else {
                 continue;
