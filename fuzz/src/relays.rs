@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clustermesh_api::v1::{RelayDatagram, RelayMessage};
 use clustermesh_node_core::encryption::relay::{FRAME_BYTES_MAX, Frame, is_data, is_handshake};
+use clustermesh_relay_core::channels::Channels;
 use clustermesh_relay_core::probe::{Keys, Probe, sender_of};
 use clustermesh_relay_core::switch::{Party, Switch};
 use clustermesh_relay_core::wire::{
@@ -77,10 +78,21 @@ pub(crate) fn message_seeds() -> Vec<Vec<u8>> {
 /// Anything that comes to the relay's UDP port, or to a forwarder's raw socket.
 pub(crate) fn datagram(bytes: &[u8]) -> bool {
     let segment = bytes.last().copied().map_or(0, usize::from);
-    let mut joined = Vec::new();
+    let (mut joined, mut channels) = (Vec::new(), Channels::default());
+    channels.greeter = Some(Greeter::new([1; 3], b"key", false));
+    let bulk = RelayDatagram {
+        data: vec![4_u8; 64].into(),
+        ..RelayDatagram::default()
+    };
+    channels.note_received(&bulk, Duration::ZERO);
+    channels.accept(bytes, Duration::ZERO);
     for (label, run) in runs(bytes, segment, Label::of) {
         let mut run = run.to_vec();
         if let Some(label) = label {
+            let restored = channels.restore(label, &run, segment, Duration::ZERO);
+            assert!(
+                restored.is_none_or(|of| of.data.len() == run.len() && label.devices == [0, 1])
+            );
             Label::default().write(&mut run, segment);
             label.write(&mut run, segment);
         }
@@ -109,6 +121,7 @@ pub(crate) fn datagram_seeds() -> Vec<Vec<u8>> {
         request,
         Greeter::new([1; 3], b"key", true).greet(),
         Keys::agree(&[1; 32], &[9; 32]).seal(probe, 0),
+        [&[4_u8, 1, 1, 1][..], &[0; 11], &[1], &[32; 16]].concat(),
         [4, 1, 1, 32].repeat(20),
     ]
 }

@@ -7,7 +7,6 @@ mod streams;
 mod udp;
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -86,15 +85,14 @@ impl RelayService {
         RelayServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Keeps links to each relayed peer that can be dialled, and the UDP port while any peer is relayed. Ends with the drain.
+    /// Keeps links to each relayed peer that can be dialled, and the UDP ports while any peer is relayed. Ends with the drain.
     pub async fn run(mut self) {
         let mut running: HashMap<String, (PeerConfig, TaskGroup)> = HashMap::new();
         let mut listening: Option<TaskGroup> = None;
         loop {
             let config = Arc::clone(&self.config.borrow_and_update());
-            let address = config.listen_entry.unwrap_or(config.listen_client);
             let is_relaying = config.peers.iter().any(|peer| peer.relay);
-            listening = is_relaying.then(|| listening.unwrap_or_else(|| self.listen(address)));
+            listening = is_relaying.then(|| listening.unwrap_or_else(|| self.listen(&config)));
             let mut before = std::mem::take(&mut running);
             let peers = config.peers.iter();
             for peer in peers.filter(|peer| peer.entry_point().is_some()) {
@@ -112,9 +110,15 @@ impl RelayService {
         }
     }
 
-    fn listen(&self, address: SocketAddr) -> TaskGroup {
+    fn listen(&self, config: &Config) -> TaskGroup {
         let mut task = self.drain.group();
-        task.spawn("relay-udp", udp::listen(Arc::clone(&self.streams), address));
+        for address in config
+            .listen_entry
+            .into_iter()
+            .chain([config.listen_client])
+        {
+            task.spawn("relay-udp", udp::listen(Arc::clone(&self.streams), address));
+        }
         task
     }
 

@@ -10,6 +10,7 @@ mod raw;
 mod table;
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::fs::File;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -33,6 +34,7 @@ use tokio::time::{interval, sleep};
 use tonic::{Status, Streaming};
 use tracing::{info, warn};
 
+use crate::hop::Hop;
 use crate::udp::{BATCH_BYTES, Socket};
 use feed::{Event, Item, LOCK, SETTINGS, SOCKET, Settings};
 use network::{Network, Stream};
@@ -194,7 +196,8 @@ impl Running {
             let known = before.remove(url).filter(|(used, _)| *used == config);
             let server = known.unwrap_or_else(|| {
                 let (table, mut group) = (Arc::clone(&self.table), tasks.group());
-                let each = move |_, queue, incoming| serve(Arc::clone(&table), queue, incoming);
+                let each =
+                    move |url, queue, incoming| serve(Arc::clone(&table), url, queue, incoming);
                 let kept = keep(config.clone(), None, None, self.budget.clone(), each);
                 group.spawn("relay-stream", kept);
                 (config, group)
@@ -237,29 +240,63 @@ impl Drop for Open {
     }
 }
 
-async fn serve(table: Shared, queue: Queue, incoming: Streaming<RelayMessage>) -> Status {
+async fn read_channels(table: &Shared, number: u64, url: &str) -> Infallible {
+    let (socket, flow) = match Socket::towards(url).await {
+        Ok((socket, flow)) => (Arc::new(socket), flow),
+        Err(error) => {
+            warn!(url, %error, "no UDP socket for this server; relaying by its stream");
+            return std::future::pending().await;
+        }
+    };
+    let udp = Some((Arc::clone(&socket), flow));
+    table
+        .lock()
+        .network
+        .streams
+        .entry(number)
+        .and_modify(|open| open.hop.udp = udp);
+    let mut buffer = vec![0; BATCH_BYTES];
+    loop {
+        let batch = socket.receive(&mut buffer).await;
+        let mut table = table.lock();
+        let stream = table.network.streams.get_mut(&number);
+        let stream = stream.filter(|_| batch.flow.remote == flow.remote);
+        let batches = stream.map(|open| open.take_udp(batch));
+        for restored in batches.unwrap_or_default() {
+            table.take_from_relay(number, restored);
+        }
+    }
+}
+
+async fn serve(
+    table: Shared,
+    url: String,
+    queue: Queue,
+    incoming: Streaming<RelayMessage>,
+) -> Status {
     // Its order among the streams is random, so that nodes spread over equally fast replicas.
-    let (number, links) = (rand::random::<u64>(), Vec::new());
-    let stream = Stream { queue, links };
+    let (number, stream) = (rand::random::<u64>(), Stream::new(Hop::new(queue)));
     table.lock().network.streams.insert(number, stream);
     let _open = Open(Arc::clone(&table), number);
     let take = |message: RelayMessage| {
-        let mut table = table.lock();
-        if let Some(batch) = message.datagram {
+        let (mut table, has_links) = (table.lock(), message.links.is_some());
+        let stream = table.network.streams.get_mut(&number);
+        if let Some(batch) = stream.and_then(|open| open.take(message)) {
             table.take_from_relay(number, batch);
-        } else if let Some(listed) = message.links
-            && let Some(stream) = table.network.streams.get_mut(&number)
-        {
-            stream.links = listed.links;
+        }
+        if has_links {
             table.renew_paths();
         }
     };
     let heartbeat = || -> Result<(), Status> {
         let table = table.lock();
         if let Some(stream) = table.network.streams.get(&number) {
-            stream.queue.tell(RelayMessage::default());
+            stream.hop.queue.tell(RelayMessage::default());
         }
         Ok(())
     };
-    receive(incoming, take, heartbeat).await
+    tokio::select! {
+        status = receive(incoming, take, heartbeat) => status,
+        never = read_channels(&table, number, &url) => match never {},
+    }
 }

@@ -1,4 +1,5 @@
 //! The sockets of the paths between clusters. `clustermesh-relay-core` has the picture and the decisions.
 
 pub mod forwarder;
+pub mod hop;
 pub mod udp;

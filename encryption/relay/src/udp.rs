@@ -1,7 +1,7 @@
 //! UDP in batches. With GRO and GSO, a relay moves 64 KiB in one system call.
 
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -15,7 +15,7 @@ use rustix::net::sockopt::{
 };
 use socket2::{Domain, Type};
 use tokio::io::Interest;
-use tokio::net::UdpSocket;
+use tokio::net::{UdpSocket, lookup_host};
 
 /// Room for one batch.
 pub const BATCH_BYTES: usize = 64 << 10;
@@ -95,6 +95,24 @@ impl Socket {
         })
     }
 
+    /// Opens a socket for a flow to one of the addresses of a stream's endpoint.
+    ///
+    /// # Errors
+    /// The name cannot be resolved, or this machine lacks the address family.
+    pub async fn towards(endpoint: &str) -> io::Result<(Self, Flow)> {
+        let host = endpoint
+            .trim_start_matches("https://")
+            .trim_end_matches('/');
+        let addresses: Vec<SocketAddr> = lookup_host(host).await?.collect();
+        let remote = addresses.get(rand::random_range(0..addresses.len().max(1)));
+        let (remote, local) = (*remote.ok_or(io::ErrorKind::NotFound)?, None);
+        let any: IpAddr = match remote {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        Ok((Self::bind((any, 0).into(), None)?, Flow { remote, local }))
+    }
+
     /// The bound port.
     ///
     /// # Errors
@@ -156,6 +174,11 @@ impl Socket {
             }
             held = next.map(|next| (next.flow, next.segment));
             match next {
+                // Joining is not worth a copy of a large batch.
+                Some(next) if joined.is_empty() && next.data.len() > BATCH_BYTES / 2 => {
+                    take(next);
+                    held = None;
+                }
                 Some(next) => joined.extend_from_slice(next.data),
                 // `receive` may have stopped to give other tasks their turn.
                 None => tokio::task::yield_now().await,

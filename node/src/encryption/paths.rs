@@ -249,6 +249,8 @@ impl Task {
             mark: WIREGUARD_MARK,
             control_mark: config.machine.as_ref().map_or(0, |_| CONTROL_MARK),
             probe_bytes: mtu + TRANSPORT_OVERHEAD_BYTES,
+            // Only TCP to the servers stays outside node encryption and a VM's policies.
+            has_channels: !config.encryption.nodes && config.machine.is_none(),
             public_address: config.encryption.public_address.parse().ok(),
         }
     }

@@ -7,6 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use clustermesh_api::v1::{RelayDatagram, RelayLink, RelayLinks, RelayMessage, RelayUdpOffer};
 use clustermesh_client::relay::Queue;
+use clustermesh_relay::hop::Hop;
 use clustermesh_relay::udp::{Batch, Flow, Socket};
 use clustermesh_relay_core::switch::{Dropped, Party, StreamId, Switch, is_probe};
 use clustermesh_relay_core::wire::{Devices, Greeter, Label, Tag, binding_response, runs, tag_of};
@@ -27,7 +28,7 @@ struct Link {
 }
 
 struct Stream {
-    queue: Queue,
+    hop: Hop,
     /// The version of the links that its node has.
     told: u64,
 }
@@ -38,7 +39,7 @@ pub(super) struct Streams {
     links: BTreeMap<StreamId, Link>,
     /// Counts changes of the listed links.
     version: u64,
-    /// The links that peers have dialled.
+    /// The streams that peers and nodes have dialled.
     accepted: HashMap<Tag, StreamId>,
     begun: Instant,
     metrics: RelayMetrics,
@@ -59,7 +60,13 @@ impl Streams {
 
     pub fn open(&mut self, party: Party, queue: Queue) -> StreamId {
         let id = self.switch.open(party.clone());
-        self.streams.insert(id, Stream { queue, told: 0 });
+        self.streams.insert(
+            id,
+            Stream {
+                hop: Hop::new(queue),
+                told: 0,
+            },
+        );
         if let Party::Peer(cluster) = party {
             let link = self.links.entry(id).or_default();
             (link.listed.id, link.listed.cluster) = (id, cluster);
@@ -70,7 +77,13 @@ impl Streams {
 
     pub fn close(&mut self, id: StreamId) {
         self.switch.close(id);
-        self.streams.remove(&id);
+        if let Some(tag) = self
+            .streams
+            .remove(&id)
+            .and_then(|of| of.hop.channels.tag())
+        {
+            self.accepted.remove(&tag);
+        }
         if self.links.remove(&id).is_some() {
             self.accepted.retain(|_, link| *link != id);
             self.version += 1;
@@ -89,7 +102,7 @@ impl Streams {
             }),
             ..RelayMessage::default()
         };
-        if stream.queue.tell(message) {
+        if stream.hop.queue.tell(message) {
             stream.told = self.version;
         }
     }
@@ -98,18 +111,21 @@ impl Streams {
         self.links.values().any(|link| link.slot == Some(slot))
     }
 
-    /// Offers UDP to the peer that has dialled this link.
+    /// Offers UDP to the peer or node that has dialled this stream.
     pub fn accept(&mut self, id: StreamId, slot: Option<u64>) {
         let mut tags = std::iter::repeat_with(rand::random::<Tag>);
         if let Some(tag) = tags.find(|tag| !self.accepted.contains_key(tag))
-            && let (Some(link), Some(stream)) = (self.links.get_mut(&id), self.streams.get(&id))
+            && let Some(stream) = self.streams.get_mut(&id)
         {
             let key: [u8; 32] = rand::random();
-            link.greeter = Some(Greeter::new(tag, &key, false));
-            link.slot = slot;
+            let greeter = Some(Greeter::new(tag, &key, false));
+            match self.links.get_mut(&id) {
+                Some(link) => (link.greeter, link.slot) = (greeter, slot),
+                None => stream.hop.channels.greeter = greeter,
+            }
             self.accepted.insert(tag, id);
             let (tag, key) = (Bytes::copy_from_slice(&tag), Bytes::copy_from_slice(&key));
-            stream.queue.tell(RelayMessage {
+            stream.hop.queue.tell(RelayMessage {
                 udp_offer: Some(RelayUdpOffer { tag, key }),
                 ..RelayMessage::default()
             });
@@ -124,7 +140,13 @@ impl Streams {
     /// Takes a message of a stream.
     pub fn take(&mut self, id: StreamId, message: RelayMessage) {
         let taken = match (message.datagram, self.links.get_mut(&id)) {
-            (Some(batch), _) => {
+            (Some(batch), link) => {
+                if let (None, Some(stream)) = (link, self.streams.get_mut(&id)) {
+                    stream
+                        .hop
+                        .channels
+                        .note_received(&batch, self.begun.elapsed());
+                }
                 // A slice would keep its whole receive buffer alive, which the budget does not count.
                 let data = Bytes::copy_from_slice(&batch.data);
                 self.forward(id, RelayDatagram { data, ..batch })
@@ -177,7 +199,13 @@ impl Streams {
         datagram: &[u8],
     ) -> Option<()> {
         let id = dialled.or_else(|| self.accepted.get(&tag_of(datagram)?).copied())?;
-        let link = self.links.get_mut(&id)?;
+        let Some(link) = self.links.get_mut(&id) else {
+            let (hop, now) = (&mut self.streams.get_mut(&id)?.hop, self.begun.elapsed());
+            hop.channels.accept(datagram, now).then_some(())?;
+            hop.udp = Some((Arc::clone(socket), flow));
+            hop.greet(datagram.len(), now);
+            return Some(());
+        };
         if let (None, Some(response)) = (dialled, binding_response(datagram, flow.remote)) {
             socket.send(flow, &response, response.len());
             return Some(());
@@ -203,7 +231,15 @@ impl Streams {
         label: Label,
         run: Batch<'_>,
     ) -> Result<(), Dropped> {
-        let link = id.and_then(|id| self.links.get(&id)).filter(|link| {
+        let id = id.ok_or(Dropped::Stranger)?;
+        if let Some(Stream { hop, .. }) = self.streams.get_mut(&id)
+            && hop.udp.as_ref().is_some_and(|(_, flow)| *flow == run.flow)
+        {
+            let now = self.begun.elapsed();
+            let batch = hop.channels.restore(label, run.data, run.segment, now);
+            return self.forward(id, batch.ok_or(Dropped::NoRoute)?);
+        }
+        let link = self.links.get(&id).filter(|link| {
             link.udp.as_ref().is_some_and(|(_, flow)| *flow == run.flow)
                 && link.greeter.as_ref().is_some_and(|of| of.tag == label.tag)
         });
@@ -226,14 +262,16 @@ impl Streams {
     }
 
     fn forward(&mut self, from: StreamId, mut batch: RelayDatagram) -> Result<(), Dropped> {
-        let to = self.switch.route(from, &mut batch, self.begun.elapsed())?;
-        let queue = &mut self.streams.get_mut(&to).ok_or(Dropped::NoRoute)?.queue;
+        let now = self.begun.elapsed();
+        let to = self.switch.route(from, &mut batch, now)?;
+        let hop = &mut self.streams.get_mut(&to).ok_or(Dropped::NoRoute)?.hop;
         let (cluster, bytes) = (batch.cluster.clone(), batch.data.len() as u64);
         let is_sent = match self.links.get_mut(&to) {
-            Some(link) if batch.udp && has_room_for_labels(&batch) => {
-                link.send_udp(queue, batch).ok_or(Dropped::NoRoute)?
+            Some(link) if batch.udp && Label::fits(&batch.data, batch.segment as usize) => {
+                link.send_udp(&hop.queue, batch).ok_or(Dropped::NoRoute)?
             }
-            _ => queue.send(is_probe(&batch), batch),
+            Some(_) => hop.queue.send(is_probe(&batch), batch),
+            None => hop.send(batch, now),
         };
         if !is_sent {
             return Err(Dropped::Full);
@@ -251,11 +289,6 @@ impl Streams {
             self.metrics.dropped.get_or_create(&labels).inc();
         }
     }
-}
-
-fn has_room_for_labels(batch: &RelayDatagram) -> bool {
-    let mut datagrams = batch.data.chunks(batch.segment as usize);
-    datagrams.all(|datagram| Label::of(datagram) == Some(Label::default()))
 }
 
 impl Link {

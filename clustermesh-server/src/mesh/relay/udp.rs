@@ -2,15 +2,14 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_process::{Backoff, LastFault};
-use clustermesh_relay::udp::{BATCH_BYTES, Flow, Socket};
+use clustermesh_relay::udp::{BATCH_BYTES, Socket};
 use clustermesh_relay_core::switch::StreamId;
 use parking_lot::Mutex;
-use tokio::net::lookup_host;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
@@ -21,7 +20,7 @@ const GREET_EVERY: Duration = Duration::from_millis(250);
 const UNANSWERED_GREETINGS_MAX: u32 = 4;
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
-/// Serves the links that peers have dialled. Never returns.
+/// Serves the links that peers have dialled, and the channels of nodes. Never returns.
 pub(super) async fn listen(streams: Arc<Mutex<Streams>>, address: SocketAddr) {
     let (mut backoff, mut last) = (RETRY, LastFault::default());
     let socket = loop {
@@ -45,7 +44,6 @@ pub(super) async fn listen(streams: Arc<Mutex<Streams>>, address: SocketAddr) {
 ///
 /// A load balancer may send it to another replica than the stream. Each attempt has a new source port, and so a new chance.
 pub(super) async fn dial(streams: &Mutex<Streams>, link: StreamId, endpoint: &str) -> Infallible {
-    let endpoint = endpoint.trim_start_matches("https://");
     let (mut backoff, mut last) = (RETRY, LastFault::default());
     loop {
         sleep(backoff.jittered_pause()).await;
@@ -62,21 +60,15 @@ async fn attempt(
     endpoint: &str,
     backoff: &mut Backoff,
 ) -> io::Result<Infallible> {
-    let addresses: Vec<SocketAddr> = lookup_host(endpoint).await?.collect();
-    let remote = addresses.get(rand::random_range(0..addresses.len().max(1)));
-    let (remote, local) = (*remote.ok_or(io::ErrorKind::NotFound)?, None);
-    let any: IpAddr = match remote {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = Arc::new(Socket::bind((any, 0).into(), None)?);
+    let (socket, flow) = Socket::towards(endpoint).await?;
+    let socket = Arc::new(socket);
     let (mut buffer, mut ticks) = (vec![0; BATCH_BYTES], interval(GREET_EVERY));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut unanswered = 0;
     while unanswered <= UNANSWERED_GREETINGS_MAX {
         tokio::select! {
             batch = socket.receive(&mut buffer) => {
-                if batch.flow.remote == remote && streams.lock().take_udp(Some(link), &socket, batch) {
+                if batch.flow.remote == flow.remote && streams.lock().take_udp(Some(link), &socket, batch) {
                     unanswered = 0;
                     backoff.reset();
                 }
@@ -85,7 +77,7 @@ async fn attempt(
                 unanswered += 1;
                 let greeting = streams.lock().greet(link);
                 if let Some(greeting) = greeting {
-                    socket.send(Flow { remote, local }, &greeting, greeting.len());
+                    socket.send(flow, &greeting, greeting.len());
                 }
             }
         }

@@ -6,10 +6,11 @@
 //! ```
 //!
 //! A *link* is a stream between two servers. Nodes probe every path from end to end, and name the link in each datagram.
-//! So servers learn no routes, and one mechanism notices the failure of any hop.
+//! So servers learn no routes, and one mechanism notices the failure of any hop. Bulk traffic bypasses the outer two TLS hops by [`channels`].
 //!
 //! Time comes in as a duration since any fixed moment.
 
+pub mod channels;
 pub mod chooser;
 pub mod probe;
 pub mod rate;

@@ -28,6 +28,8 @@ pub(crate) const PONG: u8 = 0xd2;
 pub const FOR_FORWARDER: u8 = BINDING_RESPONSE;
 
 pub(crate) const MAC_BYTES: usize = 32;
+/// Without its body.
+pub(crate) const GREETING_BYTES: usize = 12 + MAC_BYTES;
 pub(crate) const NAME_BYTES_MAX: usize = 253;
 const ADDRESS_BYTES: usize = 18;
 const BINDING_BYTES: usize = 4 + size_of::<Nonce>() + ADDRESS_BYTES;
@@ -50,7 +52,7 @@ pub fn tag_of(datagram: &[u8]) -> Option<Tag> {
 pub struct Label {
     /// The link.
     pub tag: Tag,
-    /// Numbers of the sender and the receiver.
+    /// Numbers of the sender and the receiver, or the halves of a channel's number.
     pub devices: [u16; 2],
 }
 
@@ -66,6 +68,13 @@ impl Label {
             tag: [a, b, c],
             devices: [[d, e], [f, g]].map(u16::from_be_bytes),
         })
+    }
+
+    /// Returns whether all datagrams of a batch have a free place.
+    #[must_use]
+    pub fn fits(batch: &[u8], segment: usize) -> bool {
+        let mut datagrams = batch.chunks(segment.max(1));
+        datagrams.all(|datagram| Self::of(datagram) == Some(Self::default()))
     }
 
     /// Writes it into all datagrams of a batch. The default restores them.
@@ -173,32 +182,34 @@ impl Greeter {
 
     /// Returns the next greeting.
     pub fn greet(&mut self) -> Vec<u8> {
+        self.seal(&[])
+    }
+
+    /// Returns whether the datagram is a greeting of the other side, and no replay.
+    pub fn accept(&mut self, datagram: &[u8]) -> bool {
+        self.open(datagram).is_some()
+    }
+
+    pub(crate) fn seal(&mut self, body: &[u8]) -> Vec<u8> {
         self.sent += 1;
-        let mut datagram = [
-            &self.kinds[..1],
-            &self.tag[..],
-            &self.sent.to_be_bytes()[..],
-        ]
-        .concat();
+        let counter = self.sent.to_be_bytes();
+        let mut datagram = [&self.kinds[..1], &self.tag[..], &counter[..], body].concat();
         let mac = hmac::sign(&self.key, &datagram);
         datagram.extend_from_slice(mac.as_ref());
         datagram
     }
 
-    /// Returns whether the datagram is a greeting of the other side, and no replay.
-    pub fn accept(&mut self, datagram: &[u8]) -> bool {
-        let Some((signed, mac)) = datagram.split_first_chunk::<12>() else {
-            return false;
-        };
-        let [kind, _, _, _, counter @ ..] = *signed;
+    pub(crate) fn open<'a>(&mut self, datagram: &'a [u8]) -> Option<&'a [u8]> {
+        let (signed, mac) = datagram.split_last_chunk::<MAC_BYTES>()?;
+        let (head, body) = signed.split_first_chunk::<12>()?;
+        let [kind, _, _, _, counter @ ..] = *head;
         let counter = u64::from_be_bytes(counter);
-        let is_good = kind == self.kinds[1]
-            && counter > self.received
-            && hmac::verify(&self.key, signed, mac).is_ok();
-        if is_good {
-            self.received = counter;
+        if kind != self.kinds[1] || counter <= self.received {
+            return None;
         }
-        is_good
+        hmac::verify(&self.key, signed, mac).ok()?;
+        self.received = counter;
+        Some(body)
     }
 }
 

@@ -41,6 +41,8 @@ pub struct Settings {
     pub control_mark: u32,
     /// Size of a full-size probe.
     pub probe_bytes: usize,
+    /// Bulk traffic may go to the servers by UDP.
+    pub has_channels: bool,
     /// An address that leads to those ports from outside.
     pub public_address: Option<IpAddr>,
 }

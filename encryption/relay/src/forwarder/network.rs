@@ -3,21 +3,63 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
-use clustermesh_api::v1::{RelayDatagram, RelayLink};
-use clustermesh_client::relay::Queue;
+use clustermesh_api::v1::{RelayDatagram, RelayLink, RelayMessage};
 use clustermesh_relay_core::chooser::{Link, Path};
-use clustermesh_relay_core::switch::is_probe;
-use clustermesh_relay_core::wire::{Nonce, binding_request, bound_address};
+use clustermesh_relay_core::wire::{Greeter, Label, Nonce, binding_request, bound_address, runs};
 
 use super::feed::{Device, Settings};
 use super::raw::Raw;
+use crate::hop::Hop;
+use crate::udp::Batch;
 
 /// An open stream to a replica, and that replica's links.
 pub struct Stream {
-    pub queue: Queue,
-    pub links: Vec<RelayLink>,
+    pub hop: Hop,
+    links: Vec<RelayLink>,
+    begun: Instant,
+}
+
+impl Stream {
+    pub fn new(hop: Hop) -> Self {
+        Self {
+            hop,
+            links: Vec::new(),
+            begun: Instant::now(),
+        }
+    }
+
+    /// Takes a message, and returns its batch.
+    pub fn take(&mut self, message: RelayMessage) -> Option<RelayDatagram> {
+        let channels = &mut self.hop.channels;
+        if let Some(listed) = message.links {
+            self.links = listed.links;
+        }
+        if let Some(offer) = message.udp_offer {
+            channels.greeter = Some(Greeter::new(*offer.tag.first_chunk()?, &offer.key, true));
+        }
+        let now = self.begun.elapsed();
+        message
+            .datagram
+            .inspect(|batch| channels.note_received(batch, now))
+    }
+
+    /// Takes the replica's UDP, and returns its batches.
+    pub fn take_udp(&mut self, batch: Batch<'_>) -> Vec<RelayDatagram> {
+        let (channels, now) = (&mut self.hop.channels, self.begun.elapsed());
+        let mut batches = Vec::new();
+        for (label, data) in runs(batch.data, batch.segment, Label::of) {
+            match label {
+                Some(label) => batches.extend(channels.restore(label, data, batch.segment, now)),
+                None => data
+                    .chunks(batch.segment)
+                    .for_each(|one| _ = channels.accept(one, now)),
+            }
+        }
+        batches
+    }
 }
 
 pub struct Network {
@@ -79,7 +121,17 @@ impl Network {
             udp,
         };
         let stream = self.streams.get_mut(&link.stream);
-        stream.is_some_and(|open| open.queue.send(is_probe(&batch), batch))
+        stream.is_some_and(|open| open.hop.send(batch, open.begun.elapsed()))
+    }
+
+    /// Greets the replicas with which there is bulk traffic.
+    pub fn greet(&mut self) {
+        for open in self.streams.values_mut() {
+            let now = open.begun.elapsed();
+            if self.settings.has_channels && open.hop.channels.is_due(now) {
+                open.hop.greet(self.settings.probe_bytes, now);
+            }
+        }
     }
 
     fn send_raw(&self, from_port: u16, to: SocketAddr, datagram: &[u8]) -> bool {

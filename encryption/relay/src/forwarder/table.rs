@@ -278,6 +278,7 @@ impl Table {
     /// Sends the probes and reports that are due. A report that finds the queue full is sent later.
     pub fn tick(&mut self, events: &mpsc::Sender<Event>) {
         let now = self.now();
+        self.network.greet();
         if now >= self.bindings_at {
             self.bindings_at = now + BINDINGS_EVERY;
             self.network.ask_for_bindings();
