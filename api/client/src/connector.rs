@@ -274,6 +274,12 @@ pub(crate) fn channel(connector: &Arc<Connector>) -> Result<Channel, ClientError
     Ok(settings(connector)?.connect_with_connector_lazy(Dial(Arc::clone(connector))))
 }
 
+/// The same for a relay stream.
+pub(crate) fn relay_channel(connector: &Arc<Connector>) -> Result<Channel, ClientError> {
+    let settings = settings(connector)?.max_frame_size(crate::relay::FRAME_BYTES_MAX);
+    Ok(settings.connect_with_connector_lazy(Dial(Arc::clone(connector))))
+}
+
 /// A channel that is connected.
 pub(crate) async fn connected_channel(connector: &Arc<Connector>) -> Result<Channel, ClientError> {
     settings(connector)?

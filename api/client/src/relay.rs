@@ -16,6 +16,7 @@ use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Code, Request, Status, Streaming};
 use tracing::{info, warn};
 
+use crate::connector::{Connector, relay_channel};
 use crate::error::status_text;
 use crate::{Client, ClientConfig, ClientError, Route};
 
@@ -23,6 +24,8 @@ use crate::{Client, ClientConfig, ClientError, Route};
 pub const MESSAGE_BYTES_MAX: usize = 66 << 10;
 /// The same from a server, which also lists its links.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// Longest HTTP/2 frame. Each frame is flushed by itself, so the default of 16 KiB takes eight system calls for a batch.
+pub const FRAME_BYTES_MAX: u32 = 128 << 10;
 const LINK_BYTES: usize = 128;
 /// After a larger message, other tasks get their turn.
 const YIELD_BYTES: usize = 4 << 10;
@@ -147,7 +150,7 @@ pub async fn keep<F: Future<Output = Status>>(
 ) {
     let endpoints = config.endpoints.join(", ");
     let (mut backoff, mut another, mut last) = (RECONNECT, TRY_ANOTHER, LastFault::default());
-    let mut made = Client::new_through(&config, route.clone());
+    let mut made = Client::for_relay(&config, route.clone());
     loop {
         let client = made.as_ref().cloned().map_err(ToString::to_string);
         let fault = match client {
@@ -165,7 +168,7 @@ pub async fn keep<F: Future<Output = Status>>(
                 Err(error) if error.code() == Some(Code::AlreadyExists) => {
                     // A load balancer chooses anew for each connection.
                     config.endpoints.rotate_left(1);
-                    made = Client::new_through(&config, route.clone());
+                    made = Client::for_relay(&config, route.clone());
                     sleep(another.jittered_pause()).await;
                     continue;
                 }
@@ -178,12 +181,21 @@ pub async fn keep<F: Future<Output = Status>>(
         }
         sleep(backoff.jittered_pause()).await;
         if made.is_err() {
-            made = Client::new_through(&config, route.clone());
+            made = Client::for_relay(&config, route.clone());
         }
     }
 }
 
 impl Client {
+    fn for_relay(
+        config: &ClientConfig,
+        route: Option<Arc<dyn Route>>,
+    ) -> Result<Self, ClientError> {
+        let connector = Arc::new(Connector::new(config, route)?);
+        let channel = relay_channel(&connector)?;
+        Ok(Self { channel, connector })
+    }
+
     /// Opens a relay stream.
     ///
     /// # Errors

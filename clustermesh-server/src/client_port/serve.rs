@@ -278,6 +278,7 @@ async fn serve_http<S>(
     if security == Security::Entry {
         builder
             .http2()
+            .max_frame_size(clustermesh_client::relay::FRAME_BYTES_MAX)
             .initial_stream_window_size(entry::WINDOW_BYTES)
             .initial_connection_window_size(2 * entry::WINDOW_BYTES);
     }
