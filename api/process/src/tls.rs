@@ -33,7 +33,7 @@ use revoked::Revoked;
 use validity::Validity;
 pub use validity::{CertificateEnds, CertificateMetrics, check_valid_now};
 
-/// Files are looked at for changes at most this often.
+/// A new connection has the files as they were at most this long ago.
 pub const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between two warnings about a certificate that ends soon.
 const END_TOLD_EVERY: Duration = Duration::from_secs(24 * 3_600);

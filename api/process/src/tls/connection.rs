@@ -16,11 +16,13 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tracing::info;
 
 use super::revoked::Revoked;
-use super::{ClientTls, RELOAD_CHECK_INTERVAL, Reloading, ServerTls};
+use super::{ClientTls, Reloading, ServerTls};
 use crate::CertificateSubject;
 
-/// With [`RELOAD_CHECK_INTERVAL`], a connection ends within five seconds of the change of the CA file.
+/// An idle connection ends within five seconds of the change of the CA file.
 const REVOKED_CHECK_INTERVAL: Duration = Duration::from_secs(4);
+/// A connection that is used checks this often, and so do the lists. Nothing passes later than twice this after the change.
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The source of the current revocation lists, for either side.
 trait Lists: Debug + Send + Sync {
@@ -29,7 +31,7 @@ trait Lists: Debug + Send + Sync {
 
 impl<T: Send + Sync> Lists for Reloading<T> {
     fn latest(&self) -> Arc<Revoked> {
-        self.revoked(RELOAD_CHECK_INTERVAL)
+        self.revoked(BUSY_CHECK_INTERVAL)
     }
 }
 
@@ -40,6 +42,7 @@ pub struct TlsConnection<S = TcpStream> {
     lists: Arc<dyn Lists>,
     /// The lists of the last check. The certificate is parsed again only when they change.
     checked: Option<Arc<Revoked>>,
+    checked_at: Instant,
     next_check: Pin<Box<Sleep>>,
     is_revoked: bool,
 }
@@ -83,6 +86,7 @@ impl<S> TlsConnection<S> {
             stream,
             lists,
             checked: None,
+            checked_at: Instant::now(),
             next_check: Box::pin(sleep(REVOKED_CHECK_INTERVAL)),
             is_revoked: false,
         };
@@ -113,6 +117,7 @@ impl<S> TlsConnection<S> {
     }
 
     fn check(&mut self) {
+        self.checked_at = Instant::now();
         let lists = self.lists.latest();
         let checked = self.checked.as_ref();
         if checked.is_some_and(|checked| Arc::ptr_eq(checked, &lists)) {
@@ -145,6 +150,9 @@ impl<S> TlsConnection<S> {
         while !self.is_revoked && self.next_check.as_mut().poll(context).is_ready() {
             let next = Instant::now() + REVOKED_CHECK_INTERVAL;
             self.next_check.as_mut().reset(next);
+            self.check();
+        }
+        if !self.is_revoked && self.checked_at.elapsed() >= BUSY_CHECK_INTERVAL {
             self.check();
         }
         self.status()?;

@@ -155,6 +155,20 @@ async fn either_side_ends_an_idle_connection_whose_certificate_is_revoked_and_no
     assert_eq!(near.read_u8().await.unwrap(), 7);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_connection_in_use_does_not_wait_for_the_idle_check() {
+    let authority = authority();
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [server, client] = folders.each_ref().map(|dir| write(dir.path(), &authority));
+    let server_tls = ServerTls::load(server.clone()).unwrap();
+    let [mut near, mut far] = connect(&server_tls, &ClientTls::load(client.clone()).unwrap()).await;
+    revoke(&authority, &client.cert, &server.ca);
+    server_tls.0.current(Duration::ZERO);
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    far.write_u8(7).await.unwrap();
+    assert!(near.read_u8().await.is_err());
+}
+
 #[tokio::test]
 async fn changed_files_are_used_and_a_broken_file_keeps_the_old() {
     let dir = tempfile::tempdir().unwrap();

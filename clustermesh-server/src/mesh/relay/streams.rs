@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clustermesh_api::v1::{RelayDatagram, RelayLink, RelayLinks, RelayMessage, RelayUdpOffer};
@@ -13,6 +13,9 @@ use clustermesh_relay_core::switch::{Dropped, Party, StreamId, Switch, is_probe}
 use clustermesh_relay_core::wire::{Devices, Greeter, Label, Tag, binding_response, runs, tag_of};
 
 use crate::metrics::{ClusterLabels, ReasonLabels, RelayMetrics};
+
+/// A connection notices a revocation when it is used. So a stream sends heartbeats this often while it receives UDP.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// A stream to a peer's server.
 #[derive(Default)]
@@ -29,6 +32,7 @@ struct Link {
 
 struct Stream {
     hop: Hop,
+    check_at: Duration,
     /// The version of the links that its node has.
     told: u64,
 }
@@ -64,6 +68,7 @@ impl Streams {
             id,
             Stream {
                 hop: Hop::new(queue),
+                check_at: Duration::ZERO,
                 told: 0,
             },
         );
@@ -232,10 +237,13 @@ impl Streams {
         run: Batch<'_>,
     ) -> Result<(), Dropped> {
         let id = id.ok_or(Dropped::Stranger)?;
-        if let Some(Stream { hop, .. }) = self.streams.get_mut(&id)
-            && hop.udp.as_ref().is_some_and(|(_, flow)| *flow == run.flow)
-        {
-            let now = self.begun.elapsed();
+        let Stream { hop, check_at, .. } = self.streams.get_mut(&id).ok_or(Dropped::Stranger)?;
+        let now = self.begun.elapsed();
+        if now >= *check_at {
+            *check_at = now + CHECK_EVERY;
+            hop.queue.tell(RelayMessage::default());
+        }
+        if hop.udp.as_ref().is_some_and(|(_, flow)| *flow == run.flow) {
             let batch = hop.channels.restore(label, run.data, run.segment, now);
             return self.forward(id, batch.ok_or(Dropped::NoRoute)?);
         }
