@@ -1,9 +1,10 @@
 //! Facts about this node that tasks share. Each channel holds the latest value, and only one task writes it.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Instant;
 
 use clustermesh_node_core::endpoints::ipam::Attachment;
+use clustermesh_node_core::health::reachability::NodeName;
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 
@@ -38,6 +39,8 @@ pub struct Signals {
     pub server_endpoints: watch::Sender<Option<Vec<String>>>,
     /// The peers for which the servers relay. The record stream writes them.
     pub relayed_peers: watch::Sender<Option<Vec<String>>>,
+    /// The nodes of those peers to which the forwarder has chosen a narrow path.
+    pub narrow_paths: watch::Sender<BTreeSet<NodeName>>,
     /// The median round trip to each cluster, milliseconds.
     pub round_trips: watch::Sender<std::collections::BTreeMap<Box<str>, u64>>,
     /// Makes the session reconnect if the features would now send another `Hello`.
@@ -65,6 +68,7 @@ impl Signals {
             labels: watch::Sender::new(None),
             server_endpoints: watch::Sender::new(None),
             relayed_peers: watch::Sender::new(None),
+            narrow_paths: watch::Sender::default(),
             round_trips: watch::Sender::default(),
             hello_changes: watch::Sender::new(()),
             warnings: watch::Sender::new(Vec::new()),

@@ -1,7 +1,7 @@
 //! Paths to the nodes of peers with `relay`. The forwarder, a process of its own, probes and chooses them.
 //! This task starts and feeds it, and gives the devices the chosen endpoints.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,6 +11,7 @@ use clustermesh_ebpf::abi::{CONTROL_MARK, WIREGUARD_MARK};
 use clustermesh_encryption::close_range::close_inherited;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_encryption_core::message::TRANSPORT_OVERHEAD_BYTES;
+use clustermesh_node_core::health::reachability::NodeName;
 use clustermesh_process::feed::{Entries, Feed};
 use clustermesh_process::{Drain, LastFault};
 use clustermesh_relay::forwarder::feed::{Device, Event, Item, Keys, SETTINGS, SOCKET, Settings};
@@ -90,9 +91,11 @@ fn take(feature: &EncryptionFeature, moved: &Notify, event: Event) {
         return;
     };
     let paths = &mut devices.lock().report.paths;
-    let before = paths.remove(&key).map(|path| path.endpoint);
+    let before = paths
+        .remove(&key)
+        .map(|path| (path.endpoint, path.is_narrow));
     if let Some(chosen) = chosen {
-        if before != Some(chosen.endpoint) {
+        if before != Some((chosen.endpoint, chosen.is_narrow)) {
             debug!(%key, ?chosen, "a peer's node has a new path");
             moved.notify_one();
         }
@@ -177,6 +180,18 @@ impl Task {
             (report.relayed, report.lacks_forwarder) = (clusters, !is_served && !is_idle);
             report.paths.clone()
         };
+        let narrow: BTreeSet<NodeName> = peers
+            .iter()
+            .filter(|peer| paths.get(&peer.key).is_some_and(|path| path.is_narrow))
+            .map(|peer| NodeName {
+                cluster: Box::from(&*peer.cluster),
+                node: Box::from(&*peer.node),
+            })
+            .collect();
+        let published = &self.feature.node.signals.narrow_paths;
+        if *published.borrow() != narrow {
+            published.send_replace(narrow);
+        }
         for peer in &peers {
             let wanted = paths.get(&peer.key).map(|path| path.endpoint);
             if let Some(wanted) = wanted.filter(|wanted| peer.status.endpoint != Some(*wanted)) {
@@ -249,6 +264,7 @@ impl Task {
             mark: WIREGUARD_MARK,
             control_mark: config.machine.as_ref().map_or(0, |_| CONTROL_MARK),
             probe_bytes: mtu + TRANSPORT_OVERHEAD_BYTES,
+            can_narrow: config.path_probe_seconds != 0,
             // Only TCP to the servers stays outside node encryption and a VM's policies.
             has_channels: !config.encryption.nodes && config.machine.is_none(),
             public_address: config.encryption.public_address.parse().ok(),

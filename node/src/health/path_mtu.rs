@@ -15,6 +15,7 @@ use clustermesh_node_core::health::path_mtu::{ATTEMPTS_MAX, PathMtu};
 use clustermesh_node_core::health::reachability::NodeName;
 use clustermesh_node_core::{Observation, Snapshot};
 use clustermesh_process::{Drain, Stopwatch};
+use clustermesh_relay::forwarder::feed::NARROW_MTU_BYTES;
 use tracing::{info, warn};
 
 use super::metrics::HealthMetrics;
@@ -107,6 +108,7 @@ pub(super) async fn run(node: Node, paths: Arc<Paths>, metrics: HealthMetrics, d
         confirm_every_ms: u64::from(seconds) * 1_000,
     };
     let mut changes = prober.node.inputs.subscribe(&[Topic::Nodes]);
+    let mut narrowed = prober.node.signals.narrow_paths.subscribe();
     let mut refreshes = ticks::every(REFRESH_EVERY);
     let mut send_at = Instant::now();
     loop {
@@ -122,6 +124,10 @@ pub(super) async fn run(node: Node, paths: Arc<Paths>, metrics: HealthMetrics, d
                 send_at = send_at.min(Instant::now() + TICK);
             }
             Ok(()) = changes.changed() => prober.refresh(),
+            Ok(()) = narrowed.changed() => {
+                prober.seen = None;
+                prober.refresh();
+            }
             () = refreshes.tick() => prober.refresh(),
             () = drain.draining() => return,
         }
@@ -256,7 +262,12 @@ impl PathProber {
         plan.is_sampling = now.is_large_mesh();
         // A node that joins is measured at once. A whole cluster that appears is only sampled, unless it is this node's.
         let measures_all = !plan.is_sampling || (is_delta && targets.len() <= PROBES_PER_TICK_MAX);
-        for target in targets {
+        let narrow = self.node.signals.narrow_paths.borrow().clone();
+        for mut target in targets {
+            let (cluster, node) = (Box::from(&*target.cluster), target.node.clone());
+            if narrow.contains(&NodeName { cluster, node }) {
+                target.most_bytes = target.most_bytes.min(NARROW_MTU_BYTES);
+            }
             let name: Name = (Box::from(&*target.cluster), target.node.clone());
             let is_wanted = measures_all || *name.0 == *self.node.config.cluster;
             let mut is_due = is_wanted;

@@ -20,8 +20,10 @@ const RETRY_SECONDS_MAX_IN_DOUBT: u32 = 2;
 const ANSWERS_TO_MOVE_UP: u32 = 3;
 /// Answers in a row after which earlier failures are forgotten.
 const ANSWERS_TO_FORGET: u32 = 50;
-/// The first probe has full size, and then one in so many. A path that loses large datagrams counts as down.
+/// The first probe has full size, and then one in so many. It comes with a twin of [`NARROW_BYTES`]. A path that loses both counts as down.
 const FULL_SIZE_EVERY: u32 = 16;
+/// Datagrams on a narrow path. They fit an MTU of 1,420 over IPv4, and leave pods the 1,280 bytes that IPv6 needs.
+pub const NARROW_BYTES: usize = 1_392;
 
 /// A link, as a node knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +78,17 @@ impl Path {
     }
 }
 
+/// The size of an answer, which is that of its probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Size {
+    /// Not padded.
+    Small,
+    /// [`NARROW_BYTES`].
+    Narrow,
+    /// That of the device's datagrams.
+    Full,
+}
+
 /// A probe to send now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ping {
@@ -96,6 +109,8 @@ struct Candidate {
     /// Answers since it was last down.
     answers: u32,
     failures: u32,
+    /// Full-size probes in a row of which only the twin was answered.
+    narrow_answers: u32,
     /// The other node's probe has arrived on it, so it may work again.
     is_triggered: bool,
 }
@@ -104,6 +119,10 @@ impl Candidate {
     fn has_waited(&self, now: Duration, limit: Duration) -> bool {
         let limit = limit + 2 * self.round_trip;
         self.waiting_since.is_some_and(|since| now >= since + limit)
+    }
+
+    fn is_measuring(&self) -> bool {
+        (1..ANSWERS_TO_MOVE_UP).contains(&self.narrow_answers)
     }
 
     fn is_sound(&self, now: Duration) -> bool {
@@ -152,6 +171,7 @@ impl Chooser {
                     round_trip: Duration::ZERO,
                     answers: 0,
                     failures: 0,
+                    narrow_answers: 0,
                     is_triggered: false,
                 });
             }
@@ -180,7 +200,13 @@ impl Chooser {
     }
 
     /// Notes the answer to the probe of time `sent`. Replays are ignored.
-    pub fn note_pong(&mut self, path: Path, sent: Duration, now: Duration) {
+    pub fn note_pong(&mut self, path: Path, sent: Duration, size: Size, now: Duration) {
+        // The twin's answer may have come first.
+        if let (Size::Full, Some(candidate)) = (size, self.find(path))
+            && candidate.answered <= Some(sent)
+        {
+            candidate.narrow_answers = 0;
+        }
         let is_new = |of: &&mut Candidate| of.answered < Some(sent) && Some(sent) <= of.sent;
         let sample = now.saturating_sub(sent);
         let Some(candidate) = self.find(path).filter(is_new) else {
@@ -195,6 +221,9 @@ impl Chooser {
         };
         candidate.answered = Some(sent);
         candidate.waiting_since = None;
+        if size == Size::Narrow && candidate.narrow_answers < ANSWERS_TO_MOVE_UP {
+            candidate.narrow_answers += 1;
+        }
         candidate.answers = candidate.answers.saturating_add(1);
         if candidate.answers >= ANSWERS_TO_FORGET {
             candidate.failures = 0;
@@ -218,7 +247,7 @@ impl Chooser {
         for candidate in &mut self.candidates {
             let path = candidate.path;
             let is_wanted = match sound {
-                Some(sound) if sound == path => self.is_used,
+                Some(sound) if sound == path => self.is_used || candidate.is_measuring(),
                 Some(sound) => path.rank() < sound.rank(),
                 None => true,
             };
@@ -229,7 +258,8 @@ impl Chooser {
             self.is_used &= self.current != Some(path);
             (candidate.sent, candidate.is_triggered) = (Some(now), false);
             candidate.waiting_since.get_or_insert(now);
-            let is_full_size = candidate.answers.is_multiple_of(FULL_SIZE_EVERY)
+            let is_full_size = (candidate.is_measuring()
+                || candidate.answers.is_multiple_of(FULL_SIZE_EVERY))
                 && !matches!(path, Path::RelayTcp(_));
             pings.push(Ping { path, is_full_size });
         }
@@ -247,6 +277,13 @@ impl Chooser {
     pub fn working(&self) -> Option<(Path, Duration)> {
         let chosen = self.chosen().filter(|chosen| chosen.answers > 0)?;
         Some((chosen.path, chosen.round_trip))
+    }
+
+    /// Whether the current path takes only [`NARROW_BYTES`]. That is known before traffic moves up to it.
+    #[must_use]
+    pub fn is_narrow(&self) -> bool {
+        self.chosen()
+            .is_some_and(|of| of.narrow_answers == ANSWERS_TO_MOVE_UP)
     }
 
     fn find(&mut self, path: Path) -> Option<&mut Candidate> {

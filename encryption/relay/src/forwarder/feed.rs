@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+use clustermesh_relay_core::chooser::NARROW_BYTES;
 pub use clustermesh_relay_core::probe::Keys;
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +13,10 @@ pub const SOCKET: &str = "forwarder/feed.sock";
 pub const LOCK: &str = "forwarder/lock";
 /// The key of [`Item::Settings`]. Without that entry, no peer is relayed.
 pub const SETTINGS: &str = "settings";
+
+/// The pods' MTU on a narrow path. WireGuard adds 32 bytes, and the tunnel at most 70.
+pub const NARROW_MTU_BYTES: u16 = 1_290;
+const _: () = assert!(NARROW_MTU_BYTES as usize + 32 + 70 == NARROW_BYTES);
 
 /// One entry.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +46,8 @@ pub struct Settings {
     pub control_mark: u32,
     /// Size of a full-size probe.
     pub probe_bytes: usize,
+    /// The agent can lower the MTU to single nodes.
+    pub can_narrow: bool,
     /// Bulk traffic may go to the servers by UDP.
     pub has_channels: bool,
     /// An address that leads to those ports from outside.
@@ -80,6 +87,8 @@ pub enum Event {
 pub struct Chosen {
     /// `direct`, `public`, `relay-udp` or `relay-tcp`.
     pub kind: String,
+    /// It takes only packets of [`NARROW_MTU_BYTES`].
+    pub is_narrow: bool,
     /// The endpoint that this node's device must use.
     pub endpoint: SocketAddr,
     /// Smoothed.

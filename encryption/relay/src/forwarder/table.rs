@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use clustermesh_api::v1::RelayDatagram;
 use clustermesh_process::clock::since_epoch;
-use clustermesh_relay_core::chooser::{Chooser, Link, Path};
+use clustermesh_relay_core::chooser::{Chooser, Link, NARROW_BYTES, Path, Size};
 use clustermesh_relay_core::probe::{Probe, Sender, sender_of};
 use clustermesh_relay_core::wire::runs;
 use tokio::sync::mpsc;
@@ -97,7 +97,16 @@ impl Remote {
             self.renew_paths(network, now);
         }
         if probe.is_pong {
-            self.chooser.note_pong(path, probe.sent, now);
+            let size = match datagram.len() {
+                bytes if bytes >= network.settings.probe_bytes.min(NARROW_BYTES + 1) => Size::Full,
+                NARROW_BYTES => Size::Narrow,
+                _ => Size::Small,
+            };
+            let was_narrow = self.chooser.is_narrow();
+            self.chooser.note_pong(path, probe.sent, size, now);
+            if was_narrow != self.chooser.is_narrow() {
+                self.reported = None;
+            }
         } else {
             self.chooser.note_ping(path, now);
             self.probe(network, path, true, probe.sent, datagram.len());
@@ -310,6 +319,9 @@ impl Table {
                 idle_probes += usize::from(!is_busy);
                 let bytes = if ping.is_full_size { full } else { 0 };
                 remote.probe(&mut self.network, ping.path, false, now, bytes);
+                if bytes > NARROW_BYTES && self.network.settings.can_narrow {
+                    remote.probe(&mut self.network, ping.path, false, now, NARROW_BYTES);
+                }
             }
             let working = remote.chooser.working();
             let is_news = remote.reported.is_none_or(|before| {
@@ -319,6 +331,7 @@ impl Table {
                 let relayed = SocketAddr::new(*alias, self.loopback_port);
                 let chosen = working.map(|(path, round_trip)| Chosen {
                     kind: path.name().to_owned(),
+                    is_narrow: remote.chooser.is_narrow(),
                     endpoint: path.address().unwrap_or(relayed),
                     round_trip_micros: round_trip.as_micros().try_into().unwrap_or(u32::MAX),
                 });

@@ -217,3 +217,32 @@ async fn udp_that_passes_only_one_way_does_not_keep_nodes_from_the_relay() {
     drop(servers);
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paths_that_lose_large_datagrams_are_used_with_a_lower_mtu() -> Result<()> {
+    Lab::within(config(1)?, async |lab| {
+        start(lab).await?;
+        let (pods, _servers) = pods(lab).await?;
+        let narrow = "table inet narrow { chain early { type filter hook prerouting priority -320; iifname wan0 udp length > 1400 drop; }; }";
+        for cluster in lab.clusters() {
+            nft(cluster, narrow).await?;
+        }
+        add_paths(lab).await?;
+        for (path, mtu) in [("direct", 1_290), ("relay-udp", 1_290), ("relay-tcp", 1_390)] {
+            move_to(lab, path).await?;
+            for cluster in lab.clusters() {
+                until("the path's MTU", || async {
+                    let metrics = cluster.node(0).metrics().await?;
+                    let is_it = |line: &str| line.contains("path_mtu_bytes{") && line.ends_with(&format!(" {mtu}"));
+                    Ok(metrics.lines().any(is_it).then_some(()))
+                })
+                .await?;
+            }
+            let mut ping = pods[0].ping_command();
+            ping.args(["-c", "1", "-M", "dont", "-s", "3000", "-w", WAIT_SECONDS]);
+            run(ping.arg(pods[1].address(false)?)).await?;
+        }
+        Ok(())
+    })
+    .await
+}

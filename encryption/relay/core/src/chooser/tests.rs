@@ -33,8 +33,9 @@ struct World {
     now: Duration,
     is_idle: bool,
     loses_large: bool,
-    /// Answers under way: path, and times of probe and arrival.
-    flying: Vec<(Path, Duration, Duration)>,
+    is_narrow: bool,
+    /// Answers under way: path, times of probe and arrival, and size.
+    flying: Vec<(Path, Duration, Duration, Size)>,
 }
 
 impl World {
@@ -45,8 +46,8 @@ impl World {
         for _ in 0..ms / TICK_MS {
             self.now += Duration::from_millis(TICK_MS);
             let (now, before) = (self.now, self.chooser.current());
-            for (path, sent, _) in self.flying.extract_if(.., |pong| pong.2 <= now) {
-                self.chooser.note_pong(path, sent, now);
+            for (path, sent, _, size) in self.flying.extract_if(.., |pong| pong.2 <= now) {
+                self.chooser.note_pong(path, sent, size, now);
             }
             if !self.is_idle {
                 self.chooser.note_traffic(now);
@@ -56,7 +57,13 @@ impl World {
                 let is_lost = ping.is_full_size && self.loses_large;
                 if let Some(ms) = network[place(ping.path)].filter(|_| !is_lost) {
                     let arrival = now + Duration::from_millis(ms);
-                    self.flying.push((ping.path, now, arrival));
+                    let sizes: &[Size] = match (ping.is_full_size, self.is_narrow) {
+                        (false, _) => &[Size::Small],
+                        (true, true) => &[Size::Narrow],
+                        (true, false) => &[Size::Narrow, Size::Full],
+                    };
+                    self.flying
+                        .extend(sizes.iter().map(|size| (ping.path, now, arrival, *size)));
                 }
             }
             moves += usize::from(before != self.chooser.current());
@@ -126,8 +133,25 @@ fn a_slow_path_is_used_and_a_replayed_answer_does_not_revive_it() {
     assert_eq!(world.chooser.working(), Some((direct, slow)));
     world.run([None; 6], 5_000);
     for sent in [Duration::from_millis(TICK_MS), 2 * world.now] {
-        world.chooser.note_pong(direct, sent, world.now);
+        world.chooser.note_pong(direct, sent, Size::Full, world.now);
     }
     assert_eq!(world.kind(), None);
     assert_eq!(world.chooser.current(), Some(direct));
+}
+
+#[test]
+fn a_narrow_path_is_known_before_traffic_moves_up_and_can_widen() {
+    let mut world = World::default();
+    world.run([None, None, None, None, None, Some(10)], 1_000);
+    world.is_narrow = true;
+    for _ in 0..300 {
+        world.run([Some(10); 6], TICK_MS);
+        assert_eq!(world.chooser.is_narrow(), world.kind() != Some("relay-tcp"));
+    }
+    assert_eq!(world.kind(), Some("direct"));
+    for is_narrow in [false, true] {
+        world.is_narrow = is_narrow;
+        assert_eq!(world.run([Some(10); 6], 4_500).1, 0);
+        assert_eq!(world.chooser.is_narrow(), is_narrow);
+    }
 }
