@@ -8,6 +8,7 @@
 pub mod aliases;
 mod config;
 mod copy;
+mod loops;
 mod owners;
 mod rules;
 mod stand_in;
@@ -18,6 +19,7 @@ pub use config::{ConfigRefused, Overlap, Peer, accept_config, copied_config};
 pub use copy::{
     Ingested, MAX_REFUSED_BYTES, MAX_REFUSED_RECORDS, PeerChange, PeerCopyState, forget,
 };
+pub use loops::enters_wireguard;
 pub use owners::{CidrOwners, Conflict};
 pub use rules::Refusal;
 pub use usage::{CopyQuota, StoreShare};

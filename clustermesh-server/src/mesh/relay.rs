@@ -14,6 +14,7 @@ use clustermesh_api::v1::RelayMessage;
 use clustermesh_api::v1::relay_server::{Relay, RelayServer};
 use clustermesh_client::relay::{MESSAGE_BYTES_MAX, Queue, SLOT_METADATA, keep, receive};
 use clustermesh_mesh::enrolment::check_certificate;
+use clustermesh_mesh::peering::enters_wireguard;
 use clustermesh_process::budget::Budget;
 use clustermesh_process::permits::{Full, Permit, Permits};
 use clustermesh_process::{Drain, TaskGroup};
@@ -218,6 +219,14 @@ impl Open {
             // The port checks callers too, but only while they read their responses.
             if let Some(caller) = caller {
                 self.relay.party(caller)?;
+            }
+            let remote = self.relay.streams.lock().udp_remote(self.id);
+            if let Some((peer, address)) = remote {
+                let loops = self
+                    .relay
+                    .store
+                    .read(|state| enters_wireguard(&StateReader(state), &peer, address));
+                self.relay.streams.lock().allow_udp(self.id, !loops);
             }
             self.relay.streams.lock().heartbeat(self.id);
             Ok(())

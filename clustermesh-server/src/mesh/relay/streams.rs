@@ -1,6 +1,7 @@
 //! The open streams of one replica, and the way of each batch between them.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -109,6 +110,23 @@ impl Streams {
         };
         if stream.hop.queue.tell(message) {
             stream.told = self.version;
+        }
+    }
+
+    /// The peer of a link, and the address of its UDP.
+    pub fn udp_remote(&self, id: StreamId) -> Option<(String, IpAddr)> {
+        let link = self.links.get(&id)?;
+        Some((
+            link.listed.cluster.clone(),
+            link.udp.as_ref()?.1.remote.ip(),
+        ))
+    }
+
+    /// A link sends no datagrams by UDP until this allows it.
+    pub fn allow_udp(&mut self, id: StreamId, is_allowed: bool) {
+        if let Some(link) = self.links.get_mut(&id) {
+            self.version += u64::from(link.listed.udp != is_allowed);
+            link.listed.udp = is_allowed;
         }
     }
 
@@ -225,7 +243,7 @@ impl Streams {
             let answer = greeter.greet();
             socket.send(flow, &answer, answer.len());
         }
-        (link.udp, link.listed.udp) = (Some((Arc::clone(socket), flow)), true);
+        link.udp = Some((Arc::clone(socket), flow));
         self.version += u64::from(before != link.listed);
         Some(())
     }
@@ -303,6 +321,7 @@ impl Link {
     /// Returns whether the socket has taken the batch; `None` if the other server could not know it.
     fn send_udp(&mut self, queue: &Queue, batch: RelayDatagram) -> Option<bool> {
         let ((socket, flow), tag) = (self.udp.as_ref()?, self.greeter.as_ref()?.tag);
+        self.listed.udp.then_some(())?;
         let announce = |device| {
             queue.tell(RelayMessage {
                 device: Some(device),
