@@ -103,6 +103,7 @@ impl PeerCopyState {
         owners: &mut CidrOwners,
         reader: &dyn Reader,
     ) -> (Self, Vec<PeerChange>) {
+        owners.reserve(&peer.cluster, super::stand_in::reserved(&peer));
         let mut state = Self::new(peer);
         let mut changes = Vec::new();
         for kv in reader.list(Kind::Nodes.cache_prefix(&state.peer().cluster).as_bytes()) {

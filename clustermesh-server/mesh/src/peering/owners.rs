@@ -2,7 +2,7 @@
 //! claim wins. The earliest claim also decides between peers that name one WireGuard key.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnetwork::IpNetwork;
 
@@ -35,6 +35,8 @@ pub struct CidrOwners {
     node_keys: BTreeMap<Holder, BTreeSet<[u8; 32]>>,
     /// Held keys for which another peer's node was refused.
     contested: BTreeSet<[u8; 32]>,
+    /// First and last addresses that a peer's future nodes and pods will have here.
+    reserved: BTreeMap<String, Vec<[Ipv4Addr; 2]>>,
     releases: u64,
     seizures: u64,
 }
@@ -58,6 +60,7 @@ impl CidrOwners {
             key_holders: BTreeSet::new(),
             node_keys: BTreeMap::new(),
             contested: BTreeSet::new(),
+            reserved: BTreeMap::new(),
             releases: 0,
             seizures: 0,
         }
@@ -105,6 +108,33 @@ impl CidrOwners {
         self.releases
     }
 
+    /// Keeps other peers out of these ranges, except where they have a reservation too.
+    pub(super) fn reserve(&mut self, cluster: &str, ranges: Vec<[Ipv4Addr; 2]>) {
+        let before = self.reserved.remove(cluster);
+        self.releases += u64::from(before.is_some_and(|before| before != ranges));
+        if !ranges.is_empty() {
+            self.reserved.insert(cluster.to_owned(), ranges);
+        }
+    }
+
+    fn reserver(&self, cluster: &str, cidr: IpNetwork) -> Option<&String> {
+        let IpNetwork::V4(cidr) = cidr else {
+            return None;
+        };
+        let (low, high) = (cidr.network(), cidr.broadcast());
+        let mut own = self.reserved.get(cluster).into_iter().flatten();
+        if own.any(|[first, last]| *first <= low && high <= *last) {
+            return None;
+        }
+        let found = self.reserved.iter().find(|(holder, ranges)| {
+            *holder != cluster
+                && ranges
+                    .iter()
+                    .any(|[first, last]| *first <= high && low <= *last)
+        });
+        found.map(|(holder, _)| holder)
+    }
+
     /// The owner of a range that overlaps `cidr`, other than `cluster` itself.
     #[must_use]
     pub fn conflict(&self, cluster: &str, cidr: IpNetwork) -> Option<Conflict> {
@@ -112,6 +142,13 @@ impl CidrOwners {
             return Some(Conflict {
                 claimed: cidr,
                 owned: *owned,
+                owner: owner.clone(),
+            });
+        }
+        if let Some(owner) = self.reserver(cluster, cidr) {
+            return Some(Conflict {
+                claimed: cidr,
+                owned: cidr,
                 owner: owner.clone(),
             });
         }
@@ -201,6 +238,7 @@ impl CidrOwners {
 
     /// Frees all CIDRs and keys of a cluster.
     pub fn release_cluster(&mut self, cluster: &str) {
+        self.reserve(cluster, Vec::new());
         let nodes: Vec<_> = self
             .nodes
             .keys()
@@ -257,8 +295,6 @@ fn block(cidr: IpNetwork) -> Block {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
-
     use proptest::prelude::*;
 
     use super::*;

@@ -3,7 +3,7 @@
 //! That comes before any check, so checks, stored copies and agents know only those. Rewriting a copy again changes nothing.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use bytes::Bytes;
 use clustermesh_api::address::{AddressOrPrefix, parse_address};
@@ -11,10 +11,40 @@ use clustermesh_api::keys::RecordKey;
 use clustermesh_api::records::{
     AddressType, ClusterService, EndpointSlice, IpIdentityPair, Node, Rewriting,
 };
-use clustermesh_api::stand_in::tunnel_address;
+use clustermesh_api::stand_in::{POOL_OCTETS, tunnel_address};
+use ipnetwork::IpNetwork;
 
 use super::config::Peer;
 use crate::keys;
+
+/// The peer's mapped pod ranges, and the tunnel addresses of its `node_cidrs`. Any other peer can compute them, and could claim them first.
+pub(super) fn reserved(peer: &Peer) -> Vec<[Ipv4Addr; 2]> {
+    let mapped = peer.rewriting.iter().flat_map(|how| how.pods.0.values());
+    // Elsewhere, another peer may really have such an address.
+    let mapped = mapped.filter(|range| POOL_OCTETS.contains(&range.ip().octets()[0]));
+    let mut ranges: Vec<_> = mapped
+        .map(|range| [range.network(), range.broadcast()])
+        .collect();
+    for cidr in &peer.ranges.node_cidrs {
+        // A larger range would cover the tunnel addresses of honest peers too often.
+        if let IpNetwork::V4(cidr) = cidr
+            && cidr.prefix() >= 16
+            && peer.has_tunnel_addresses()
+        {
+            let [first, last] =
+                [cidr.network(), cidr.broadcast()].map(|end| tunnel_address(&peer.cluster, end));
+            if first <= last {
+                ranges.push([first, last]);
+            } else {
+                ranges.extend([
+                    [first, Ipv4Addr::BROADCAST],
+                    [Ipv4Addr::new(POOL_OCTETS.end, 0, 0, 0), last],
+                ]);
+            }
+        }
+    }
+    ranges
+}
 
 #[derive(Clone, Copy)]
 pub(super) struct Rewriter<'a> {

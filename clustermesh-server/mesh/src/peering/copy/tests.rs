@@ -541,6 +541,34 @@ fn a_twin_is_copied_with_another_id_and_with_tunnel_addresses() {
 }
 
 #[test]
+fn no_peer_takes_the_future_tunnel_or_mapped_addresses_of_another() {
+    let mut other = peer("c3", 3);
+    other.ranges.node_cidrs = vec!["192.0.2.0/24".parse().unwrap()];
+    other.rewriting = Some(Rewriting {
+        pods: serde_json::from_value(json!({"10.3.0.0/16": "244.0.0.0/16"})).unwrap(),
+        nodes: Some(NodeMapping {
+            tunnel_addresses: true,
+            ..NodeMapping::default()
+        }),
+        ..Rewriting::default()
+    });
+    let future = tunnel_address("c3", [192, 0, 2, 99].into()).to_string();
+    for address in [future.as_str(), "244.0.7.1"] {
+        let (mut state, mut owners) = c2();
+        drop(PeerCopyState::restore(
+            other.clone(),
+            &mut owners,
+            &crate::reader::MapReader::new(),
+        ));
+        state.ingest(&mut owners, &[node("n9", address, "10.2.9.0/24")]);
+        assert_eq!(reasons(&state), ["overlap"]);
+        assert_eq!(owners.conflict("c3", address.parse().unwrap()), None);
+        owners.release_cluster("c3");
+        assert_eq!(owners.conflict("c2", address.parse().unwrap()), None);
+    }
+}
+
+#[test]
 fn ciliums_link_local_router_and_new_kinds_are_left_out_without_a_word() {
     let (mut state, mut owners) = c2();
     let events = [
