@@ -171,9 +171,8 @@ pub struct PeerConfig {
     #[serde(default)]
     pub follow_evacuations: bool,
     /// The peer may have the id or the IPv4 pod range of this cluster or of another peer. It then gets others
-    /// here. The peer must say the same of this cluster.
-    #[serde(default)]
-    pub allow_overlap: bool,
+    /// here. The peer must say the same of this cluster. Default: as `relay`, because any host of ours may have an address of another network's pods.
+    pub allow_overlap: Option<bool>,
     /// The servers relay WireGuard between nodes of the two clusters that have no direct path. The peer must say the same.
     #[serde(default)]
     pub relay: bool,
@@ -335,6 +334,9 @@ impl Config {
                 reason,
             })?;
         config.resolve(path.parent().unwrap_or(Path::new("")));
+        for peer in &mut config.peers {
+            peer.allow_overlap.get_or_insert(peer.relay);
+        }
         // A missing meeting point is an error of the peer's status. Disconnecting it must not stop this server.
         let all = config.peers.clone();
         for peer in &mut config.peers {
@@ -347,7 +349,10 @@ impl Config {
     /// Adds the settings about peers to those of the cluster.
     #[must_use]
     pub fn with_peers(&self, settings: ClusterSettings) -> ClusterSettings {
-        let overlapping = self.peers.iter().filter(|peer| peer.allow_overlap);
+        let overlapping = self
+            .peers
+            .iter()
+            .filter(|peer| peer.allow_overlap == Some(true));
         let relayed = self.peers.iter().filter(|peer| peer.relay);
         let ranges = |peer: &PeerConfig| (peer.name.clone(), peer.agreed_ranges());
         ClusterSettings {

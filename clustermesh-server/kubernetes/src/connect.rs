@@ -255,7 +255,8 @@ impl Side {
         let is_mapped = match self.peers.get(&new.facts.name) {
             Some(known) => known.allow_overlap,
             // Only the server knows the aliases of other peers, and the new one may have such an id.
-            None => self.peers.values().any(|peer| peer.allow_overlap),
+            // Any host of our network may have an address of another network's pods.
+            None => self.relay || self.peers.values().any(|peer| peer.allow_overlap),
         };
         self.has_aliases && new.has_aliases && (is_mapped || !self.clashes(new, false).is_empty())
     }

@@ -146,7 +146,7 @@ fn impossible_values_are_refused_with_their_key() {
 #[test]
 fn pod_ranges_may_overlap_with_any_id_and_size() {
     let allowed = GOOD.replace("[[peers]]\n", "[[peers]]\nallow_overlap = true\n");
-    assert!(load(&allowed).unwrap().peers[0].allow_overlap);
+    assert_eq!(load(&allowed).unwrap().peers[0].allow_overlap, Some(true));
     for (from, to) in [
         ("id = 1", "id = 64"),
         (
@@ -390,5 +390,17 @@ fn the_pod_range_may_be_a_list() {
     for wrong in ["10.1.4.0/22", "fd00:2::/48"] {
         let error = with(wrong).unwrap_err().to_string();
         assert!(error.contains("pod_cidr"), "{error}");
+    }
+}
+
+#[test]
+fn a_relayed_peer_is_mapped_unless_the_operator_refuses() {
+    for (keys, is_mapped) in [
+        ("", false),
+        ("relay = true", true),
+        ("relay = true\nallow_overlap = false", false),
+    ] {
+        let text = GOOD.replace("[[peers]]\n", &format!("[[peers]]\n{keys}\n"));
+        assert_eq!(load(&text).unwrap().peers[0].allow_overlap, Some(is_mapped));
     }
 }

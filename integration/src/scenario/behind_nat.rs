@@ -167,9 +167,9 @@ pub async fn start(lab: &mut Lab) -> Result<()> {
                     (_, 0) => format!("[\"{ENTRY}:2379\"]"),
                     _ => format!("[]\nvia = {:?}", lab.cluster(0).name()),
                 };
-                // The certificates of all replicas have this name.
+                // The certificates of all replicas have this name. The checks use the pods' real addresses.
                 let relayed =
-                    format!("endpoints = {endpoints}\nserver_name = \"127.0.0.1\"\nrelay = true");
+                    format!("endpoints = {endpoints}\nserver_name = \"127.0.0.1\"\nrelay = true\nallow_overlap = false");
                 text = text.replace(&format!("endpoints = {:?}", peer.endpoints()), &relayed);
             }
             format!("meeting_point = {}\n{text}", own == 0)

@@ -305,8 +305,8 @@ pub(super) fn add_peers(
             ("cert", file("crt")),
             ("key", file("key")),
         ];
-        let overlap = ("allow_overlap", Value::Boolean(true));
-        let overlap = peer.allow_overlap.then_some(overlap);
+        let overlap = ("allow_overlap", Value::Boolean(peer.allow_overlap));
+        let overlap = (peer.allow_overlap || peer.relay).then_some(overlap);
         let relay = [
             ("relay", Value::Boolean(true)),
             ("server_name", Value::String(server_name(name))),
