@@ -403,6 +403,7 @@ data:
   server.toml: |
     # Settings of the chart's server.config
   node.toml: |
+    encryption.start_forwarder = false
     # Settings of the chart's node.config
 ---
 apiVersion: apps/v1
@@ -736,6 +737,7 @@ spec:
         # Changed settings need new pods.
         clustermesh.io/settings: ""
         clustermesh.io/encryption: ""
+        clustermesh.io/forwarder: "true"
     spec:
       serviceAccountName: clustermesh-node
       hostNetwork: true
@@ -845,3 +847,59 @@ spec:
           hostPath: {path: /sys/fs/cgroup, type: Directory}
         - name: bpffs
           hostPath: {path: /sys/fs/bpf, type: DirectoryOrCreate}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: clustermesh-forwarder
+  namespace: clustermesh
+  labels:
+    app.kubernetes.io/name: clustermesh-forwarder
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: clustermesh-forwarder
+  updateStrategy:
+    rollingUpdate: {maxUnavailable: 1%}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: clustermesh-forwarder
+      annotations: {}
+    spec:
+      automountServiceAccountToken: false
+      hostNetwork: true
+      dnsPolicy: Default
+      priorityClassName: system-node-critical
+      imagePullSecrets: []
+      nodeSelector: {"kubernetes.io/os":"linux"}
+      tolerations: [{"operator":"Exists"}]
+      securityContext:
+        seLinuxOptions: {"level":"s0","type":"spc_t"}
+      containers:
+        - name: forwarder
+          image: "clustermesh:latest"
+          imagePullPolicy: IfNotPresent
+          command: [clustermesh-node, forwarder]
+          args: [--ready-socket=/run/pod/ready.sock]
+          readinessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, /run/pod/ready.sock]}
+            periodSeconds: 10
+            timeoutSeconds: 10
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [NET_RAW, NET_ADMIN]}
+          resources:
+            requests: {cpu: 50m, memory: 24Mi}
+          volumeMounts:
+            - {name: tls, mountPath: /var/lib/clustermesh/node/tls, readOnly: true}
+            - {name: feed, mountPath: /run/clustermesh/forwarder}
+            - {name: pod, mountPath: /run/pod}
+      volumes:
+        - name: pod
+          emptyDir: {medium: Memory}
+        - name: feed
+          hostPath: {path: /run/clustermesh/forwarder, type: DirectoryOrCreate}
+        - name: tls
+          hostPath: {path: /var/lib/clustermesh/node/tls, type: DirectoryOrCreate}

@@ -306,7 +306,7 @@ mod tests {
                 let toml: toml::Table = toml.parse().unwrap();
                 assert_eq!(toml["log"]["format"].as_str(), Some("json"));
             }
-            if kind == "DaemonSet" {
+            if kind == "DaemonSet" && object["metadata"]["name"] == "clustermesh-node" {
                 let env = &object["spec"]["template"]["spec"]["initContainers"][0]["env"];
                 assert_eq!(env[2]["value"], "192.0.2.1");
             }

@@ -103,7 +103,8 @@ encryption:
   # An `encryption.mode` in `node.config` takes precedence.
   interCluster: ""
   # A second pod on each node carries relayed traffic, which then continues while the agent restarts: docs/guides/paths.md.
-  forwarder: false
+  # It is idle without an entry point, and absent with `interCluster: false`.
+  forwarder: true
 
 # One TCP address at which clusters of other networks connect: docs/guides/entry-point.md. One of two clusters needs it.
 entryPoint:

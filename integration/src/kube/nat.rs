@@ -14,6 +14,7 @@ use super::{Scene, family, install};
 use crate::demo::Measured;
 use crate::lab::host::{run, run_unchecked};
 use crate::scenario::behind_nat::{ENTRY, capture_wan, hide, nft};
+use crate::scenario::until;
 
 pub async fn nat(scene: &mut Scene) -> Result<Measured> {
     hide(&scene.lab).await?;
@@ -23,13 +24,12 @@ pub async fn nat(scene: &mut Scene) -> Result<Measured> {
     nft(scene.lab.cluster(1), &admit).await?;
     modes::up(scene).await?;
     let ([a, b], tools) = (rows::clusters(scene)?, &scene.tools);
-    // With equal ids, `connect` must also turn the mapping on.
-    let entry = json!({"cluster": {"id": 113}, "entryPoint": {"type": "LoadBalancer"}});
+    let entry = json!({"entryPoint": {"type": "LoadBalancer", "udp": true}});
     tokio::try_join!(
         with_values(tools, a, "install", entry),
-        with_values(tools, b, "install", json!({"cluster": {"id": 113}}))
+        with_values(tools, b, "install", json!({}))
     )?;
-    provide_load_balancer(scene, a).await?;
+    provide_load_balancer(scene, a, "tcp", 0).await?;
     let said = run(connect_command(tools, a, b).args(["--output=json", "--timeout=60s"])).await?;
     let said: Value = serde_json::from_slice(&said.stdout)?;
     let paths = &said["packets"]["paths"];
@@ -43,27 +43,68 @@ pub async fn nat(scene: &mut Scene) -> Result<Measured> {
     ensure!(said["packets"] == expected, "{said}");
     rows::attach(scene).await?;
     let bytes = wan_hides_requests(scene).await?;
+    moves_to_udp(scene).await?;
     rows::declare(scene).await?;
     faults_are_named(scene).await?;
     Ok(Measured::statement(format!(
-        "both clusters answer {REQUESTS} requests of each; no pod's packet is readable in {bytes} bytes; closed ports are named"
+        "both clusters answer {REQUESTS} requests of each; no pod's packet is readable in {bytes} bytes; nodes move up to UDP; closed ports are named"
     )))
 }
 
-async fn provide_load_balancer(scene: &Scene, a: &KubeCluster) -> Result<()> {
+async fn provide_load_balancer(
+    scene: &Scene,
+    a: &KubeCluster,
+    protocol: &str,
+    place: usize,
+) -> Result<()> {
     let service = format!("service clustermesh-entry-point -n {PRODUCT_NAMESPACE}");
-    let port = format!("get {service} --output=jsonpath={{.spec.ports[0].nodePort}}");
+    let port = format!("get {service} --output=jsonpath={{.spec.ports[{place}].nodePort}}");
     let host = format!(
         "get pod clustermesh-server-0 -n {PRODUCT_NAMESPACE} --output=jsonpath={{.status.hostIP}}"
     );
     let (host, port) = (a.kubectl(&host).await?, a.kubectl(&port).await?);
-    let rule =
-        format!("add rule inet edge entry ip daddr {ENTRY} tcp dport 443 dnat ip to {host}:{port}");
+    let rule = format!(
+        "add rule inet edge entry ip daddr {ENTRY} {protocol} dport 443 dnat ip to {host}:{port}"
+    );
     nft(scene.lab.cluster(0), &rule).await?;
     let status =
         json!({"status": {"loadBalancer": {"ingress": [{"ip": ENTRY, "ipMode": "Proxy"}]}}});
     let patch = format!("patch {service} --subresource=status --type=merge --patch={status}");
     a.kubectl(&patch).await.map(drop)
+}
+
+/// The load balancer begins to pass UDP. The forwarders have pods of their own.
+async fn moves_to_udp(scene: &Scene) -> Result<()> {
+    let ([a, b], tools) = (rows::clusters(scene)?, &scene.tools);
+    provide_load_balancer(scene, a, "udp", 1).await?;
+    until("the path relay-udp", || async {
+        let said = run(connect_command(tools, a, b).arg("--output=json")).await?;
+        let said = String::from_utf8(said.stdout)?;
+        ensure!(
+            said.contains("relay-udp") && !said.contains("relay-tcp"),
+            "{said}"
+        );
+        Ok(Some(()))
+    })
+    .await?;
+    for cluster in [a, b] {
+        let to = service_address(cluster, "web").await?;
+        until_answered(cluster, &to, &["a", "b"]).await?;
+        let log = cluster
+            .kubectl(&format!(
+                "logs daemonset/clustermesh-forwarder -n {PRODUCT_NAMESPACE}"
+            ))
+            .await?;
+        ensure!(log.contains("the relay stream is open"), "{log}");
+        let nodes = install::json(tools, cluster, "get nodes")
+            .await?
+            .to_string();
+        ensure!(
+            nodes.contains("\"244.0."),
+            "the peer's pods are not mapped: {nodes}"
+        );
+    }
+    Ok(())
 }
 
 /// Returns the size of the capture.

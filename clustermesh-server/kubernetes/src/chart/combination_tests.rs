@@ -60,7 +60,7 @@ fn each_value_in_the_agents_settings_replaces_their_pods() {
         "node.egressPoliciesForNode=true",
         "encryption.interCluster=false",
         "encryption.interCluster=true",
-        "encryption.forwarder=true",
+        "encryption.forwarder=false",
         "node.config=mtu=1400",
         "runtime.enabled=true",
         "runtime.redact=[a]",

@@ -40,8 +40,9 @@ pub(crate) fn parse(text: &str, path: &Path) -> Result<(Table, Vec<String>)> {
     if table
         .get("encryption")
         .is_some_and(|of| of.get("mode").is_some())
+        && let Some(Value::Table(of_chart)) = values.get_mut("encryption")
     {
-        values.remove("encryption");
+        of_chart.remove("mode");
     }
     let overridden = merge(&mut table, values);
     Ok((table, overridden))
@@ -74,10 +75,15 @@ mod tests {
     #[test]
     fn the_operators_encryption_mode_takes_precedence() {
         for (config, expected) in [("strict = true", "inter-cluster"), ("mode = 'all'", "all")] {
-            let text =
-                format!("encryption.mode = 'inter-cluster'\n{NODE_CONFIG}[encryption]\n{config}");
+            let text = format!(
+                "encryption.mode = 'inter-cluster'\nencryption.start_forwarder = false\n{NODE_CONFIG}[encryption]\n{config}"
+            );
             let (table, overridden) = parse(&text, Path::new("x")).unwrap();
             assert_eq!(table["encryption"]["mode"].as_str(), Some(expected));
+            assert_eq!(
+                table["encryption"]["start_forwarder"].as_bool(),
+                Some(false)
+            );
             assert!(overridden.is_empty());
         }
     }
@@ -120,7 +126,7 @@ node:
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, map["data"]["node.toml"].as_str().unwrap()).unwrap();
         let expected = "routing = 'direct'\nkube_proxy_replacement = true\nload_balancer.mode = 'dsr'\n\
-                        nat64 = {enabled = true, dns64 = true}";
+                        nat64 = {enabled = true, dns64 = true}\nencryption.start_forwarder = false";
         assert_eq!(settings(file.path()).unwrap(), expected.parse().unwrap());
         assert_eq!(
             overridden(file.path()).unwrap(),

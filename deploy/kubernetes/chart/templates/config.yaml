@@ -52,7 +52,9 @@ data:
     encryption.mode = "inter-cluster"
     {{- end }}
     {{- if .Values.encryption.forwarder }}
+    {{- if eq (toString .Values.encryption.interCluster) "" "true" }}
     encryption.start_forwarder = false
+    {{- end }}
     {{- end }}
     {{- if .Values.node.routing }}
     routing = {{ .Values.node.routing | quote }}

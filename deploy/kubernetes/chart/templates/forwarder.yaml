@@ -1,4 +1,5 @@
 {{- if .Values.encryption.forwarder }}
+{{- if eq (toString .Values.encryption.interCluster) "" "true" }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -10,6 +11,8 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: clustermesh-forwarder
+  updateStrategy:
+    rollingUpdate: {maxUnavailable: 1%}
   template:
     metadata:
       labels:
@@ -40,7 +43,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL], add: [NET_RAW, NET_ADMIN]}
           resources:
-            requests: {cpu: 100m, memory: 32Mi}
+            requests: {cpu: 50m, memory: 24Mi}
           volumeMounts:
             - {name: tls, mountPath: /var/lib/clustermesh/node/tls, readOnly: true}
             - {name: feed, mountPath: /run/clustermesh/forwarder}
@@ -52,4 +55,5 @@ spec:
           hostPath: {path: /run/clustermesh/forwarder, type: DirectoryOrCreate}
         - name: tls
           hostPath: {path: /var/lib/clustermesh/node/tls, type: DirectoryOrCreate}
+{{- end }}
 {{- end }}
