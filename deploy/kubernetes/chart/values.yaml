@@ -123,6 +123,10 @@ entryPoint:
   targetPort: 12382
   # Its annotations, such as those for a cloud's load balancer
   annotations: {}
+  # Selects the load balancer's implementation; empty: the default one
+  loadBalancerClass: ""
+  # A reserved address, for clouds that have no annotation for it
+  loadBalancerIP: ""
   # CIDRs that the load balancer admits; empty: all
   loadBalancerSourceRanges: []
 

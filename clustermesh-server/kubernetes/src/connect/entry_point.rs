@@ -232,4 +232,14 @@ mod tests {
             assert_eq!(encrypts(settings, "west", by_default).unwrap(), by_default);
         }
     }
+
+    #[test]
+    fn only_a_load_balancer_gets_a_class_and_an_address() {
+        for (kind, has_them) in [("LoadBalancer", true), ("NodePort", false)] {
+            let values = json!({"entryPoint": {"type": kind, "loadBalancerClass": "a/b", "loadBalancerIP": "192.0.2.1"}});
+            let service = rendered(SERVICE, &values.to_string()).unwrap();
+            assert_eq!(service["spec"]["loadBalancerClass"] == "a/b", has_them);
+            assert_eq!(service["spec"]["loadBalancerIP"] == "192.0.2.1", has_them);
+        }
+    }
 }

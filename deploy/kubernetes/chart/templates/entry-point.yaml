@@ -10,6 +10,12 @@ spec:
   {{- if eq .Values.entryPoint.type "LoadBalancer" }}
   # The server limits unfinished handshakes by client address, so it must see that.
   externalTrafficPolicy: Local
+  {{- if .Values.entryPoint.loadBalancerClass }}
+  loadBalancerClass: {{ .Values.entryPoint.loadBalancerClass | quote }}
+  {{- end }}
+  {{- if .Values.entryPoint.loadBalancerIP }}
+  loadBalancerIP: {{ .Values.entryPoint.loadBalancerIP | quote }}
+  {{- end }}
   loadBalancerSourceRanges: {{ .Values.entryPoint.loadBalancerSourceRanges | toJson }}
   {{- end }}
   selector:
