@@ -28,6 +28,7 @@ pub mod keys;
 pub mod ledger;
 pub mod limits;
 pub mod manifest;
+pub mod mutants;
 pub mod names;
 pub mod pattern;
 mod problems;

@@ -9,20 +9,8 @@ mod world;
 
 use std::collections::BTreeSet;
 
+use clustermesh_api::mutants::Fix;
 use world::World;
-
-/// A protection that a run leaves out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fix {
-    /// The server reserves what the agents' ledgers name.
-    Ledgers,
-    /// New numbers wait until agents have returned.
-    Settling,
-    /// An old map entry goes when its policy or its number's meaning changes.
-    Revision,
-    /// Agents name the heartbeat of their history.
-    Heartbeats,
-}
 
 /// A broken invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 use std::str::FromStr;
 
 use clustermesh_api::ledger::{Owner, PREFIXES, RESERVED_PREFIX, allocations};
+use clustermesh_api::mutants::Fix;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
@@ -110,7 +111,8 @@ pub fn lost_allocations(
         });
     }
     ledger.retain(|number, _| {
-        number.len() <= NUMBER_BYTES_MAX
+        !Fix::Ledgers.is_left_out()
+            && number.len() <= NUMBER_BYTES_MAX
             && (number.parse::<u32>().is_ok() || number.parse::<IpNetwork>().is_ok())
     });
     Vec::from_iter(ledger)

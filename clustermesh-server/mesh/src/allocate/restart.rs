@@ -11,6 +11,7 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use clustermesh_api::keys::{HEARTBEAT_KEY, SESSIONS_PREFIX};
+use clustermesh_api::mutants::Fix;
 use clustermesh_api::records::Timestamp;
 
 use super::identity::number_range;
@@ -143,7 +144,7 @@ impl Settling {
             None if known == 0 => FIRST_RETURN_MS,
             None => self.settle_ms,
         };
-        now_ms >= end_ms.min(self.settle_ms)
+        now_ms >= end_ms.min(self.settle_ms) || Fix::Settling.is_left_out()
     }
 }
 

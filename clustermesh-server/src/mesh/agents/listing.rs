@@ -10,6 +10,7 @@ use clustermesh_api::keys::{
 };
 use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
 use clustermesh_api::manifest::{ManifestKind, Receivers};
+use clustermesh_api::mutants::Fix;
 use clustermesh_api::v1::{AgentWatchRequest, Listing};
 use clustermesh_core::{KeyRange, KvError, State};
 use clustermesh_mesh::prefix_end;
@@ -83,7 +84,7 @@ fn position(request: &AgentWatchRequest) -> (u64, i64, Option<&KeyValue>) {
 
 /// `None` if the agent names no heartbeat, or if its revision is compacted.
 fn has_same_heartbeat(state: &State, revision: i64, held: Option<&KeyValue>) -> Option<bool> {
-    let held = held?;
+    let held = held.filter(|_| !Fix::Heartbeats.is_left_out())?;
     let then = state.range_page(&RangeRequest {
         key: HEARTBEAT_KEY.into(),
         revision,

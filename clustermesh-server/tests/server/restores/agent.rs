@@ -20,14 +20,11 @@ use clustermesh_node_core::{
 };
 use clustermesh_server::mesh::agents::listing::{ListingPlace, can_resume, is_rolled_back};
 
-use super::Fix;
-
 pub(super) struct Agent {
     pub(super) pod_cidr: String,
     pub(super) is_present: bool,
     /// The identity of each pod.
     pub(super) pods: BTreeMap<String, u32>,
-    without: &'static [Fix],
     model: Model,
     ledger: Ledger,
     kernel: PolicyTables,
@@ -38,7 +35,7 @@ pub(super) struct Agent {
 }
 
 impl Agent {
-    pub(super) fn new(name: &str, address: IpAddr, without: &'static [Fix]) -> Self {
+    pub(super) fn new(name: &str, address: IpAddr) -> Self {
         let settings = Settings {
             cluster: "c1".into(),
             cluster_id: 1,
@@ -55,7 +52,6 @@ impl Agent {
             pod_cidr: String::new(),
             is_present: true,
             pods: BTreeMap::new(),
-            without,
             model: Model::new(settings, Tables::default()),
             ledger: Ledger::default(),
             kernel: PolicyTables::default(),
@@ -72,10 +68,7 @@ impl Agent {
     }
 
     pub(super) fn request(&self) -> AgentWatchRequest {
-        let mut ledger = self.ledger.report(true);
-        if self.without.contains(&Fix::Heartbeats) {
-            ledger.heartbeat = None;
-        }
+        let ledger = self.ledger.report(true);
         AgentWatchRequest {
             store_id: if self.has_position {
                 ledger.store_id
@@ -170,14 +163,10 @@ impl Agent {
             let mut wanted = policies
                 .compile(&job.own, Room::OF_KERNEL, &self.kernel.blocks)
                 .tables;
-            if self.without.contains(&Fix::Revision) {
-                wanted.keep(&self.kernel, |_| self.model.is_distrusted());
-            } else {
-                wanted.keep(
-                    &self.model.retained().valid(policies, &self.kernel),
-                    |own| job.kept.contains(&own),
-                );
-            }
+            wanted.keep(
+                &self.model.retained().valid(policies, &self.kernel),
+                |own| job.kept.contains(&own),
+            );
             self.kernel = wanted;
             self.model
                 .observe(Observation::PoliciesWritten(self.model.policy_mark(true)));

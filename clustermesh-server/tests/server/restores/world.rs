@@ -29,7 +29,6 @@ const CLUSTER: &str = "name = 'c1'\nid = 1\npod_cidr_v4 = ['10.1.0.0/23', '10.7.
 
 pub(super) struct World {
     random: StdRng,
-    without: &'static [Fix],
     settings: ClusterSettings,
     now_ms: i64,
     server: Server,
@@ -64,13 +63,13 @@ fn pools() -> [Value; 2] {
 
 impl World {
     pub(super) fn run(seed: u64, without: &'static [Fix]) -> (BTreeSet<Violation>, Vec<String>) {
+        Fix::leave_out(without);
         let settings = toml::from_str::<ClusterConfig>(CLUSTER)
             .unwrap()
             .settings()
             .unwrap();
         let mut world = Self {
             random: StdRng::seed_from_u64(seed),
-            without,
             server: Server::start(empty_disk(1), &settings, 0),
             settings,
             now_ms: 0,
@@ -89,6 +88,7 @@ impl World {
             world.step();
             world.follow_all();
         }
+        Fix::leave_out(&[]);
         (world.violations, world.trace)
     }
 
@@ -261,7 +261,7 @@ impl World {
         self.server.commit(plan);
         if node == self.agents.len() {
             self.agents
-                .push(Agent::new(&name, address.parse().unwrap(), self.without));
+                .push(Agent::new(&name, address.parse().unwrap()));
         }
         let (cidr, has_restarted) = (cidrs.v4.unwrap().to_string(), self.below(4) == 0);
         self.trace.push(format!(
@@ -274,8 +274,7 @@ impl World {
             agent.lose_position();
         }
         let request = agent.request();
-        let is_taken =
-            has_lost(&self.server.state, &request) && !self.without.contains(&Fix::Ledgers);
+        let is_taken = has_lost(&self.server.state, &request);
         if is_taken {
             self.server.reserve(&request, self.now_ms);
         }
@@ -308,8 +307,7 @@ impl World {
             agent.is_present = false;
         }
         while !returning.is_empty() {
-            self.server.is_settled =
-                settling.is_over(ms, known, absent.len()) || self.without.contains(&Fix::Settling);
+            self.server.is_settled = settling.is_over(ms, known, absent.len());
             self.change();
             let node = returning.swap_remove(self.below(returning.len()));
             if self.connect(node) {

@@ -9,6 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
+use clustermesh_api::mutants::Fix;
+
 use super::{PolicyName, PolicyRecords, PolicyRef, PolicyTables, Subject};
 use crate::shared::Shared;
 
@@ -144,6 +146,9 @@ impl Retained {
 
     /// Returns the identities that keep their old entries.
     pub(crate) fn unchanged(&mut self, now: &PolicyRecords, own: &BTreeSet<u32>) -> BTreeSet<u32> {
+        if Fix::Revision.is_left_out() {
+            return own.clone();
+        }
         let old = &self.earlier;
         let is_regrouped = old
             .groups
@@ -163,7 +168,9 @@ impl Retained {
     #[must_use]
     pub fn is_relabelled(&self, now: &PolicyRecords, identity: u32) -> bool {
         let labels = now.subjects.get(&identity);
-        labels.is_some() && labels != self.earlier.subjects.get(&identity)
+        labels.is_some()
+            && labels != self.earlier.subjects.get(&identity)
+            && !Fix::Revision.is_left_out()
     }
 
     /// Returns the kernel's tables without the entries that name such a number.
