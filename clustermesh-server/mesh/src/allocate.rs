@@ -26,8 +26,8 @@ pub use pod_cidr::{
     NodePodCidrs, assign_pod_cidrs, plan_pod_cidrs, pod_cidr_usage, pod_cidrs, release_pod_cidrs,
 };
 pub use reserved::{
-    RESERVATION_BINDS_MS, RESERVATION_LASTS_MS, RESERVATIONS_MAX, Reservations, lost_allocations,
-    plan_reserve,
+    Lost, RESERVATION_BINDS_MS, RESERVATION_LASTS_MS, RESERVATIONS_MAX, Reservations,
+    lost_allocations, plan_reserve,
 };
 pub use restart::{Settling, Start, connected_nodes, heartbeat_at, plan_start};
 pub use virtual_address::{

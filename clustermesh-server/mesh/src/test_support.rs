@@ -1,16 +1,20 @@
 //! Shared by the tests: manifests, sessions, and a reader that applies plans as the store does.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
+use clustermesh_api::records::SessionState;
 use clustermesh_api::v1::{
     EndpointReadiness, Hello, PortReadiness, ReportReadiness, UpsertEndpoint,
 };
 
-use crate::allocate::Plan;
-use crate::claims::{NodeMemo, plan_hello_from, plan_readiness, plan_upsert};
+use crate::allocate::{Plan, lost_allocations, plan_reserve};
+use crate::claims::{NodeMemo, plan_hello_from, plan_readiness, plan_session, plan_upsert};
 use crate::enrolment::{NodeCertificate, check_certificate};
 use crate::manifests::plan_apply;
 use crate::reader::MapReader;
 use crate::settings::{ClusterSettings, example};
+use crate::step::Step;
 
 /// Applies a plan as the store does: only when its guards hold.
 pub(crate) fn commit<T>(reader: &mut MapReader, plan: Plan<T>) -> T {
@@ -99,6 +103,23 @@ impl Lab {
         let (hello, seen) = (hello(name, underlay), underlay.parse().ok());
         let plan = plan_hello_from(&self.reader, &self.settings, &hello, seen).unwrap();
         commit(&mut self.reader, plan);
+    }
+
+    pub(crate) fn connect(&mut self, node: &str) {
+        let plan = plan_session(&self.reader, node, SessionState::Connected, "run", 15, 0);
+        commit(&mut self.reader, plan);
+    }
+
+    /// Takes a ledger that is newer than the store.
+    pub(crate) fn reserve(&mut self, node: &str, ledger: BTreeMap<String, u64>) {
+        let (lost, mut from) = (lost_allocations(&self.reader, node, i64::MAX, ledger), 0);
+        loop {
+            let plan = plan_reserve(&self.reader, &lost, from, 0);
+            match commit(&mut self.reader, plan) {
+                Step::More(next) => from = next,
+                Step::Done(()) => return,
+            }
+        }
     }
 
     pub(crate) fn endpoint(&mut self, node: &str, name: &str, address: &str) {

@@ -36,7 +36,7 @@ pub struct Ledgers {
     settling: Mutex<Settling>,
     /// When the group first had a leader.
     serving_since: Mutex<Option<Instant>>,
-    /// Hashes of the stored ledgers, and of their nodes' names. Most nodes have the same ledger, and none needs a second one.
+    /// Hashes of the ledgers without news, and of all reporting nodes. Most nodes have the same ledger, and none needs a second one.
     /// Locked while one is being stored.
     taken: tokio::sync::Mutex<HashSet<u64>>,
     hasher: RandomState,
@@ -99,14 +99,14 @@ impl Ledgers {
         if hashes.iter().any(|hash| taken.contains(hash)) {
             return Ok(());
         }
-        let lost = self
-            .store
-            .read(|state| lost_allocations(&StateReader(state), allocations));
-        let numbers = lost.len();
+        let lost = self.store.read(|state| {
+            lost_allocations(&StateReader(state), node, ledger.revision, allocations)
+        });
+        let (numbers, past_limit) = (lost.numbers.len(), lost.past_limit);
         let plan = move |reader: &dyn Reader, now: i64, from: &usize| {
             Ok::<_, Infallible>(plan_reserve(reader, &lost, *from, now))
         };
-        let past_limit = self.planner.submit_steps(plan).await?.await?.result;
+        self.planner.submit_steps(plan).await?.await?;
         if numbers > 0 {
             warn!(
                 node,
@@ -116,7 +116,8 @@ impl Ledgers {
             );
         }
         if taken.len() < 2 * MAX_SESSIONS {
-            taken.extend(hashes);
+            taken.insert(hashes[1]);
+            taken.extend((numbers == 0).then_some(hashes[0]));
         }
         self.settling.lock().note_ledger();
         Ok(())

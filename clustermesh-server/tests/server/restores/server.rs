@@ -88,9 +88,10 @@ impl Server {
         Some(plan.result)
     }
 
-    pub(super) fn reserve(&mut self, request: &AgentWatchRequest, now_ms: i64) {
-        let lost = lost_allocations(&self.reader(), request.ledger.clone().unwrap().allocations);
+    pub(super) fn reserve(&mut self, node: &str, request: &AgentWatchRequest, now_ms: i64) {
+        let ledger = request.ledger.clone().unwrap();
+        let lost = lost_allocations(&self.reader(), node, ledger.revision, ledger.allocations);
         let plan = plan_reserve(&self.reader(), &lost, 0, now_ms);
-        assert!(matches!(self.commit(plan), Some(Step::Done(0))));
+        assert!(matches!(self.commit(plan), Some(Step::Done(()))));
     }
 }

@@ -276,7 +276,7 @@ impl World {
         let request = agent.request();
         let is_taken = has_lost(&self.server.state, &request);
         if is_taken {
-            self.server.reserve(&request, self.now_ms);
+            self.server.reserve(&name, &request, self.now_ms);
         }
         self.follow(node);
         is_taken
