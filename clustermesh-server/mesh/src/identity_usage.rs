@@ -219,6 +219,14 @@ impl IdentityUsage {
         self.allocated() + self.quarantined() > capacity as usize / 2
     }
 
+    /// The keys of the Workloads with this identity.
+    pub(crate) fn workloads_of(&self, id: u32) -> BTreeSet<&[u8]> {
+        let users = self.users.iter().filter(|(_, used)| **used == id);
+        let keys = users.map(|(key, _)| &**key);
+        keys.filter(|key| key.starts_with(WORKLOADS_PREFIX.as_bytes()))
+            .collect()
+    }
+
     pub(crate) fn held_by(&self, namespace: &str) -> usize {
         self.held.get(namespace).copied().unwrap_or(0)
     }

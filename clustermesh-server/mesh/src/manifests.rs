@@ -424,7 +424,7 @@ fn rewrite_addresses(draft: &mut Draft<'_>, workload: &StoredWorkload) {
     }
 }
 
-fn apply_service(
+pub(crate) fn apply_service(
     draft: &mut Draft<'_>,
     settings: &ClusterSettings,
     manifest: ServiceManifest,

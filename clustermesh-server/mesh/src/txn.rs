@@ -49,6 +49,11 @@ impl Txn {
         self.allocates
     }
 
+    /// Lets the plan pass while other allocations wait for ledgers.
+    pub(crate) const fn skip_settling(&mut self) {
+        self.allocates = false;
+    }
+
     pub(crate) const fn note_allocation(&mut self) {
         self.allocates = true;
     }

@@ -90,7 +90,13 @@ pub(super) async fn start(
     };
     let planner = Planner::start(store.clone(), settings.clone(), start, drain);
     let parts = ClusterParts {
-        ledgers: Ledgers::new(store.clone(), planner.clone(), start.settle_ms),
+        ledgers: Ledgers::new(
+            store.clone(),
+            planner.clone(),
+            settings.clone(),
+            gossip.sessions.clone(),
+            start.settle_ms,
+        ),
         planner,
         gossip,
         current,
@@ -340,10 +346,7 @@ fn start_controllers(
             drain.clone(),
         ),
     );
-    tasks.spawn_finite(
-        "settle",
-        Arc::clone(&parts.ledgers).settle(parts.gossip.sessions.clone()),
-    );
+    tasks.spawn_finite("settle", Arc::clone(&parts.ledgers).settle());
     tasks.spawn(
         "identities",
         allocations::run(

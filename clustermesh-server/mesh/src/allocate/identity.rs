@@ -89,6 +89,18 @@ pub fn identity(
     Ok(id)
 }
 
+/// Makes [`identity`] give these labels another number than `id`.
+pub(super) fn unlink(draft: &mut Draft<'_>, labels: &str, id: u32) {
+    let key = keys::label_set(labels);
+    draft.guard(key.clone());
+    let known = draft
+        .get(&key)
+        .and_then(|kv| read_json::<LabelSet>(&key, &kv.value).ok());
+    if known.is_some_and(|known| known.id == id) {
+        draft.delete(key);
+    }
+}
+
 fn end_quarantine(draft: &mut Draft<'_>, id: u32) -> Result<(), AllocateError> {
     let key = keys::quarantined_identity(id);
     draft.guard(key.clone());

@@ -35,14 +35,14 @@ const BY_OWNER: &str = "clustermesh.io/alloc/reserved-for/";
 /// Below it, each number that only one node has reported has the name of that node.
 const WITNESSES: &str = "clustermesh.io/alloc/reserved-by/";
 /// The owner of a number about which ledgers disagree.
-const NOBODY: u64 = 0;
+pub(super) const NOBODY: u64 = 0;
 
 /// The state of all reservations.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Reservations {
     since_unix_ms: i64,
-    is_binding: bool,
+    pub(super) is_binding: bool,
     /// Reserved numbers.
     pub count: usize,
 }
@@ -55,7 +55,7 @@ impl Reservations {
     }
 }
 
-fn owner_of(reader: &dyn Reader, number: &dyn Display) -> Option<u64> {
+pub(super) fn owner_of(reader: &dyn Reader, number: &dyn Display) -> Option<u64> {
     let kv = reader.get(format!("{RESERVED_PREFIX}{number}").as_bytes())?;
     str::from_utf8(&kv.value).ok()?.parse().ok()
 }
@@ -64,6 +64,12 @@ fn owner_of(reader: &dyn Reader, number: &dyn Display) -> Option<u64> {
 pub(super) fn sole_witness(reader: &dyn Reader, number: &dyn Display) -> Option<String> {
     let kv = reader.get(format!("{WITNESSES}{number}").as_bytes())?;
     Some(String::from_utf8_lossy(&kv.value).into_owned())
+}
+
+/// Keeps a reserved number from everybody, because kernels may give it two meanings.
+pub(super) fn retire(draft: &mut Draft<'_>, number: &str) {
+    draft.put(format!("{RESERVED_PREFIX}{number}"), NOBODY.to_string());
+    draft.delete(format!("{WITNESSES}{number}"));
 }
 
 /// Whether the number is reserved for anybody.

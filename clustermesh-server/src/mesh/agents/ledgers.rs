@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use clustermesh_api::limits::MAX_SESSIONS;
 use clustermesh_api::v1::{AgentWatchRequest, LedgerReport};
-use clustermesh_mesh::Reader;
 use clustermesh_mesh::allocate::{
-    RESERVATION_BINDS_MS, Settling, connected_nodes, lost_allocations, plan_reserve,
+    RESERVATION_BINDS_MS, Settling, conflicts, connected_nodes, lost_allocations, plan_repair,
+    plan_reserve, repairable,
 };
+use clustermesh_mesh::{ClusterSettings, Reader};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
@@ -25,14 +26,16 @@ use crate::mesh::reader::StateReader;
 use crate::store::Store;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A store loses changes only while its servers are down. Later ledgers are ignored, which limits what a lying node can do.
-const TAKEN_FOR: Duration = Duration::from_millis(RESERVATION_BINDS_MS);
+/// After this time from the start, clients rely on the stored numbers. Conflicts are then only reported.
+const REPAIRS_FOR: Duration = Duration::from_millis(RESERVATION_BINDS_MS);
 
 /// The ledgers that this replica has been offered since its start.
 #[derive(Debug)]
 pub struct Ledgers {
     store: Store,
     planner: Planner,
+    settings: Arc<ClusterSettings>,
+    sessions: Registry,
     settling: Mutex<Settling>,
     /// When the group first had a leader.
     serving_since: Mutex<Option<Instant>>,
@@ -45,10 +48,18 @@ pub struct Ledgers {
 impl Ledgers {
     /// New numbers wait for `settle_ms` at most.
     #[must_use]
-    pub fn new(store: Store, planner: Planner, settle_ms: u64) -> Arc<Self> {
+    pub fn new(
+        store: Store,
+        planner: Planner,
+        settings: ClusterSettings,
+        sessions: Registry,
+        settle_ms: u64,
+    ) -> Arc<Self> {
         Arc::new(Self {
             store,
             planner,
+            settings: Arc::new(settings),
+            sessions,
             settling: Mutex::new(Settling::new(settle_ms)),
             serving_since: Mutex::default(),
             taken: tokio::sync::Mutex::default(),
@@ -66,13 +77,10 @@ impl Ledgers {
         caller: &Caller,
         request: &mut AgentWatchRequest,
     ) -> Result<(), Status> {
-        let since = *self.serving_since.lock();
         let Some(node) = caller.node() else {
             return Ok(());
         };
-        if since.is_some_and(|since| since.elapsed() > TAKEN_FOR)
-            || !self.store.read(|state| has_lost(state, request))
-        {
+        if !self.store.read(|state| has_lost(state, request)) {
             return Ok(());
         }
         self.settling.lock().note_loss();
@@ -114,6 +122,7 @@ impl Ledgers {
                 past_limit,
                 "the store has lost identities or addresses that this node knows; reserving them for their owners"
             );
+            self.repair(node).await;
         }
         if taken.len() < 2 * MAX_SESSIONS {
             taken.insert(hashes[1]);
@@ -123,8 +132,31 @@ impl Ledgers {
         Ok(())
     }
 
+    /// Gives stored objects other numbers where the ledgers contradict them. A failure must not keep records from the node.
+    async fn repair(&self, node: &str) {
+        let since = *self.serving_since.lock();
+        if since.is_some_and(|since| since.elapsed() > REPAIRS_FOR) {
+            return;
+        }
+        let all = self.store.read(|state| conflicts(&StateReader(state)));
+        let due = repairable(all, node, |name| self.sessions.report(name).is_some());
+        for conflict in due {
+            let (object, settings) = (conflict.problem().object, Arc::clone(&self.settings));
+            warn!(node, %object, "nodes know another owner of this object's identity or address; taking it from the object");
+            let plan = move |reader: &dyn Reader, now: i64, _: &()| {
+                Ok::<_, Infallible>(plan_repair(reader, &settings, &conflict, now))
+            };
+            let Ok(done) = self.planner.submit_steps(plan).await else {
+                return;
+            };
+            if let Err(error) = done.await {
+                warn!(%object, error = %Status::from(error), "cannot change the object; `clustermesh status` names the conflict");
+            }
+        }
+    }
+
     /// Returns once the planner may give out new numbers. Nodes count at whichever replica they return.
-    pub async fn settle(self: Arc<Self>, sessions: Registry) {
+    pub async fn settle(self: Arc<Self>) {
         while self.store.linearize().await.is_err() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -135,7 +167,7 @@ impl Ledgers {
             .read(|state| connected_nodes(&StateReader(state)));
         let known = absent.len();
         loop {
-            absent.retain(|node| sessions.report(node).is_none());
+            absent.retain(|node| self.sessions.report(node).is_none());
             let ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
             if self.settling.lock().is_over(ms, known, absent.len()) {
                 break;

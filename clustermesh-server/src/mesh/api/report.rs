@@ -7,6 +7,7 @@ use clustermesh_api::v1::{
     DrillStatus, EvacuationStatus, MeshStatusResponse, NodeStatus, PeerStatus, node_status,
 };
 use clustermesh_core::State;
+use clustermesh_mesh::allocate::conflicts;
 use clustermesh_mesh::evacuation::evacuations;
 use clustermesh_mesh::{Reader, drill, prefix_end};
 
@@ -16,6 +17,7 @@ use crate::version::VERSION;
 
 /// Services that keep an evacuated cluster's backends are named up to this number.
 const KEPT_SERVICES_NAMED_MAX: usize = 1_000;
+const CONFLICTS_NAMED_MAX: usize = 32;
 
 /// A node that this cluster has on record.
 pub(super) struct RecordedNode {
@@ -52,10 +54,11 @@ pub(super) fn status(shared: &Shared) -> MeshStatusResponse {
         .into_iter()
         .map(|status| peer(shared, status))
         .collect();
-    let nodes = recorded_nodes(shared)
+    let mut nodes: Vec<NodeStatus> = recorded_nodes(shared)
         .into_iter()
         .map(|recorded| node(shared, recorded))
         .collect();
+    add_conflicts(shared, &mut nodes);
     MeshStatusResponse {
         cluster: shared.settings.name.clone(),
         cluster_id: shared.settings.id,
@@ -67,6 +70,24 @@ pub(super) fn status(shared: &Shared) -> MeshStatusResponse {
         evacuations: evacuated(shared),
         drill: running_drill(shared),
         ..MeshStatusResponse::default()
+    }
+}
+
+/// Names each number with two owners at the node that has reported it, or else at the first one.
+fn add_conflicts(shared: &Shared, nodes: &mut [NodeStatus]) {
+    let all = shared.store.read(|state| conflicts(&StateReader(state)));
+    for conflict in all.iter().take(CONFLICTS_NAMED_MAX) {
+        let witness = nodes
+            .iter()
+            .position(|of| Some(&of.node) == conflict.witness.as_ref());
+        if let Some(node) = nodes.get_mut(witness.unwrap_or(0)) {
+            let problem = conflict.problem();
+            *node
+                .refused_records
+                .entry(problem.reason.clone())
+                .or_default() += 1;
+            node.problems.push(problem);
+        }
     }
 }
 
