@@ -218,6 +218,7 @@ promises: setup-test build ## Every promised time, alone on the machine: median 
 test-all: test $(AREAS:%=test-%) test-loaded promises ## The gate, all areas, the gate under load, promises, then new seeds and longer runs
 	$(STEP) "examples in the documentation" $(CARGO) test --quiet $(WORKSPACE) --doc
 	$(STEP) "property tests with new seeds" env -u PROPTEST_RNG_SEED $(CARGO) test --quiet $(WORKSPACE) --lib
+	$(STEP) "a million Jobs" $(CARGO) test --quiet $(WORKSPACE) --lib a_million_jobs -- --ignored
 	$(STEP) "failover in all combinations" $(CARGO) test --quiet $(WORKSPACE) --test scenarios failover::long -- --ignored --test-threads=1
 	$(STEP) "Cilium's clustermesh-apiserver as a peer" $(MAKE) --no-print-directory cilium
 	$(STEP) "the AWS driver against moto" $(MAKE) --no-print-directory moto

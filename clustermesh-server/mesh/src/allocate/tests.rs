@@ -342,3 +342,29 @@ fn a_workload_of_the_same_transaction_keeps_its_identity() {
             .is_empty()
     );
 }
+
+/// Each Job has labels of its own. A thousand run each second, so no quarantine ends meanwhile.
+#[test]
+#[ignore = "takes minutes"]
+fn a_million_jobs_leave_identities_for_everybody() {
+    let mut lab = Lab::new();
+    let capacity = lab.settings.split.max_local();
+    for round in 0..2_000 {
+        let job = |index: u32| {
+            let run = format!("report-{round}-{index}");
+            let labels =
+                ["job-name", "batch.kubernetes.io/job-name"].map(|key| (key, run.as_str()));
+            workload(&format!("job-{index}"), &labels)
+        };
+        lab.apply(&Vec::from_iter((0..500).map(job)));
+        lab.now_unix_ms += 500;
+        release(&mut lab);
+        let usage = lab.reader.identity_usage();
+        let taken = usage.allocated() + usage.quarantined();
+        assert!(
+            taken < capacity as usize * 6 / 10,
+            "{taken} in round {round}"
+        );
+    }
+    lab.apply(&[workload("web", &[("app", "web")])]);
+}
