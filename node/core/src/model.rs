@@ -420,6 +420,7 @@ impl Model {
             return Plan::default();
         }
         self.place_waiting_nodes();
+        self.divide_addresses();
         self.settle_services();
         self.prepare_policies();
         let mut keys = std::mem::take(&mut self.dirty);

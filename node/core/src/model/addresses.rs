@@ -13,7 +13,9 @@ use super::Model;
 use super::claims::{Claim, Claims};
 use super::nodes::RemoteNode;
 use super::sources::{OWN, SourceId};
+use crate::fair::by_namespace;
 use crate::kernel::tables::{Key, host_key, ip, ipcache_key};
+use crate::policy::Subject;
 use crate::records::AddressOwner;
 use crate::refused::{Item, Reason};
 use crate::shared::{Shared, SharedMap};
@@ -21,11 +23,16 @@ use crate::shared::{Shared, SharedMap};
 /// Entries that are wanted at most: the rest of the map is room for entries that are not removed yet.
 pub const IPCACHE_WANTED_MAX: usize = IPCACHE_ENTRIES_MAX as usize / 8 * 7;
 
+/// Dividing a full map looks at all entries, so it frees this part for newcomers at once.
+const FREED_PART: usize = 256;
+
 #[derive(Clone, Default)]
 pub(super) struct Addresses {
     claims: Claims<IpcacheKey, AddressClaim>,
-    /// Keys for which there is no room. Earlier ones keep their place, so that no newcomer takes it from them.
+    /// Keys for which there is no room.
     waiting: Shared<BTreeSet<IpcacheKey>>,
+    /// A key has begun to wait since the map was last divided.
+    has_overflowed: bool,
     by_host: SharedMap<(SourceId, IpAddr), Vec<IpcacheKey>>,
 }
 
@@ -189,18 +196,56 @@ impl Model {
     /// Sets the ipcache entry of a key from its claims. If that frees an entry, a waiting key gets it.
     pub(super) fn resolve_address(&mut self, key: IpcacheKey) {
         self.set_address(key);
-        while self.has_room_for_addresses()
+        while self.wanted.ipcache.len() < self.divided_entries()
             && let Some(next) = self.addresses.waiting.pop_first()
         {
             self.set_address(next);
         }
     }
 
-    fn has_room_for_addresses(&self) -> bool {
-        self.wanted.ipcache.len() < self.settings.ipcache_wanted_max
+    fn divided_entries(&self) -> usize {
+        let most = self.settings.ipcache_wanted_max;
+        most - most / FREED_PART
+    }
+
+    /// Divides a full map by max-min fairness: among clusters, and within each among its namespaces. A cluster's nodes come
+    /// first. Within a namespace, waiting addresses come last.
+    pub(super) fn divide_addresses(&mut self) {
+        if !self.addresses.has_overflowed {
+            return;
+        }
+        let mut keys = Vec::from_iter(self.wanted.ipcache.keys().copied());
+        keys.sort_unstable();
+        keys.extend(self.addresses.waiting.iter().copied());
+        let tenant = |key: &IpcacheKey| {
+            let claim = self.addresses.claims.of(key).first();
+            let of_pod = claim.filter(|of| matches!(of.origin, Origin::Record(_)));
+            let subject = of_pod.map(|of| self.policies.records.subjects.get(&of.identity));
+            (
+                claim.map(|of| of.source),
+                subject.map(|of| of.map_or("", Subject::namespace)),
+            )
+        };
+        let all = Vec::from_iter(keys.into_iter().map(|key| (key, tenant(&key))));
+        let all = by_namespace(all, |(_, of)| (*of, usize::from(of.1.is_some())));
+        let all = by_namespace(all, |(_, of)| (of.0, 1));
+        let keys = Vec::from_iter(all.into_iter().map(|(key, _)| key));
+        for (place, key) in keys.into_iter().enumerate() {
+            let has_room = place < self.divided_entries();
+            if has_room != self.wanted.ipcache.contains_key(&key) {
+                self.place_address(key, has_room);
+            }
+        }
+        self.addresses.has_overflowed = false;
     }
 
     fn set_address(&mut self, key: IpcacheKey) {
+        let placed = &self.wanted.ipcache;
+        let has_room = placed.len() < self.settings.ipcache_wanted_max || placed.contains_key(&key);
+        self.place_address(key, has_room);
+    }
+
+    fn place_address(&mut self, key: IpcacheKey, has_room: bool) {
         let address = ip(&key.address);
         self.refused.withdraw(&Item::Address(key));
         if let [first, later @ ..] = self.addresses.claims.of(&key)
@@ -217,16 +262,17 @@ impl Model {
         }
         let had_route = self.has_own_route(&key);
         let changed = match self.winner(&key) {
-            Some(value)
-                if self.has_room_for_addresses() || self.wanted.ipcache.contains_key(&key) =>
-            {
+            Some(value) if has_room => {
+                if self.addresses.waiting.contains(&key) {
+                    self.addresses.waiting.remove(&key);
+                }
                 self.wanted.ipcache.insert(key, value) != Some(value)
             }
             Some(_) => {
-                self.addresses.waiting.insert(key);
+                self.addresses.has_overflowed |= self.addresses.waiting.insert(key);
                 let most = self.settings.ipcache_wanted_max;
                 let detail = format!(
-                    "the ipcache takes {most} entries: packets to it are not forwarded until others go"
+                    "the ipcache takes {most} entries, and its cluster and namespace need the most; remove pods there"
                 );
                 self.refuse(
                     Item::Address(key),
@@ -234,7 +280,7 @@ impl Model {
                     format!("address {address}"),
                     detail,
                 );
-                false
+                self.wanted.ipcache.remove(&key).is_some()
             }
             None => {
                 self.addresses.waiting.remove(&key);

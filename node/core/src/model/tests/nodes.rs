@@ -256,3 +256,55 @@ fn a_changed_underlay_changes_the_path_to_every_node_and_nothing_else() {
     assert_eq!(model.actual().nodes.len(), before.nodes.len());
     assert_eq!(backends(&model, "172.20.0.1").len(), 3);
 }
+
+#[test]
+fn the_cluster_and_namespace_that_fill_the_ipcache_give_way() {
+    let settings = Settings {
+        ipcache_wanted_max: 512,
+        ..settings()
+    };
+    let nodes = vec![
+        config("west", 2),
+        node("west", "w1", "192.0.2.21", "10.2.0.1"),
+        node("east", "e2", "192.0.2.2", "10.1.0.1"),
+    ];
+    let mut model = list(Model::new(settings, Tables::default()), nodes);
+    let (east, west) = ((1_u32, "east", "192.0.2.2"), (2, "west", "192.0.2.21"));
+    // The peer gains nothing by having many namespaces.
+    let tenants = [
+        (west, 1_u32, 250),
+        (west, 2, 250),
+        (west, 3, 250),
+        (east, 1, 250),
+        (east, 2, 20),
+    ];
+    for ((id, of, host), namespace, pods) in tenants {
+        let identity = (id << 16) + namespace;
+        let subject = crate::policy::Subject::new(
+            &format!("n{namespace}"),
+            [("a".to_owned(), "b".to_owned())],
+        );
+        model.apply(Change::Identity {
+            identity,
+            subject: Some(Box::new(subject)),
+        });
+        for last in 0..pods {
+            model.apply(pod(
+                of,
+                &format!("10.{id}.{namespace}.{last}"),
+                identity,
+                host,
+            ));
+        }
+        settle(&mut model);
+    }
+    let held = tenants.map(|((id, ..), namespace, _)| {
+        let entries = model.actual().ipcache.values();
+        entries
+            .filter(|of| of.identity == (id << 16) + namespace)
+            .count()
+    });
+    assert_eq!(held, [85, 84, 84, 233, 20]);
+    assert_eq!(model.actual().ipcache.len(), 510);
+    assert_eq!(model.problem_counts()["map-full"], 1_020 - 506);
+}
