@@ -389,6 +389,11 @@ impl Follower {
                     self.lacks_remote_pods = start.lacks_remote_pods;
                     if self.over_entries && self.held_store != Some(start.store_id) {
                         pending.push(Observation::NewStore(now_ms));
+                        if !start.rolled_back
+                            && self.ledger.report(false).store_id == start.store_id
+                        {
+                            pending.push(Observation::SameHistory);
+                        }
                     }
                     self.listing = true;
                     self.revision = 0;

@@ -79,6 +79,9 @@ impl Model {
     /// Completes the listed policies by the [`Retained`] ones. `own` are the identities of this node's pods.
     pub fn retain_policies(&mut self, own: &BTreeSet<u32>) {
         let (is_distrusted, reused) = (self.is_distrusted(), self.retained.reused().len());
+        if self.awaits_own_records() && !self.retained.is_merged() {
+            self.dispute_addresses();
+        }
         let of = &mut self.policies;
         if self
             .retained
@@ -203,6 +206,7 @@ impl Model {
             return;
         }
         self.absence.own_until_ms = None;
+        self.end_disputes();
         self.give_up(self.settings.cluster_id);
         self.absence.frontends.retain(|key, missing| {
             let is_named = self.wanted.frontends.contains_key(key);

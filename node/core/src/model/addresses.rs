@@ -15,7 +15,7 @@ use super::nodes::RemoteNode;
 use super::sources::{OWN, SourceId};
 use crate::fair::by_namespace;
 use crate::kernel::tables::{Key, host_key, ip, ipcache_key};
-use crate::policy::Subject;
+use crate::policy::{IDENTITY_ORPHAN, Subject};
 use crate::records::AddressOwner;
 use crate::refused::{Item, Reason};
 use crate::shared::{Shared, SharedMap};
@@ -33,6 +33,10 @@ pub(super) struct Addresses {
     waiting: Shared<BTreeSet<IpcacheKey>>,
     /// A key has begun to wait since the map was last divided.
     has_overflowed: bool,
+    /// Keys that a new store gives to other labels than the kernel did.
+    disputed: Shared<BTreeSet<IpcacheKey>>,
+    /// The listing is known to be newer than the kernel, so it begins no dispute.
+    pub(super) are_newer: bool,
     by_host: SharedMap<(SourceId, IpAddr), Vec<IpcacheKey>>,
 }
 
@@ -106,6 +110,10 @@ impl Model {
         owner: Option<AddressOwner>,
     ) {
         let key = ipcache_key(prefix);
+        if self.addresses.disputed.contains(&key) {
+            self.addresses.disputed.remove(&key);
+            self.resolve_address(key);
+        }
         let Some(owner) = owner else {
             let was_known = self.wanted.ipcache.contains_key(&key);
             self.drop_key(key, source, Origin::Record(None));
@@ -144,6 +152,37 @@ impl Model {
             && self.is_in_pod_network(address)
         {
             self.services.mark_backends(|backend| backend == address);
+        }
+    }
+
+    /// A backup may give an address to a pod that has ended since. If the agent there is away, nobody corrects that record, and the
+    /// address's present pod would get the earlier one's access. Either side may be outdated, so the address gets no workload's identity.
+    pub(super) fn dispute_addresses(&mut self) {
+        let is_disputed = |key: &IpcacheKey, listed: u32| {
+            let claim = self.addresses.claims.of(key).first();
+            claim.is_some_and(|of| of.source == OWN && matches!(of.origin, Origin::Record(_)))
+                && self.actual.ipcache.get(key).is_some_and(|held| {
+                    held.identity == IDENTITY_ORPHAN
+                        || (!self.addresses.are_newer
+                            && self.retained.had_other_labels(
+                                held.identity,
+                                &self.policies.records,
+                                listed,
+                            ))
+                })
+        };
+        let all = self.wanted.ipcache.iter();
+        let found = all.filter(|(key, of)| is_disputed(key, of.identity));
+        for key in Vec::from_iter(found.map(|(key, _)| *key)) {
+            self.addresses.disputed.insert(key);
+            self.resolve_address(key);
+        }
+    }
+
+    pub(super) fn end_disputes(&mut self) {
+        let keys = std::mem::take(&mut self.addresses.disputed);
+        for key in keys.iter() {
+            self.resolve_address(*key);
         }
     }
 
@@ -382,6 +421,17 @@ impl Model {
                 }
                 None => {}
             }
+        }
+        if let Some(entry) = &mut found
+            && self.addresses.disputed.contains(key)
+        {
+            entry.identity = IDENTITY_ORPHAN;
+            self.refuse(
+                Item::Address(*key),
+                Reason::AddressConflict,
+                format!("address {}", ip(&key.address)),
+                "the new store gives it to another workload, so no selector matches it; start its node's agent, or restart its pod".to_owned(),
+            );
         }
         if let Some((source, identity)) = foreign {
             let cluster = self.sources.name(source);

@@ -41,6 +41,8 @@ pub enum Observation {
     LacksRemotePods(bool),
     /// That listing is from another store than the kernel's entries. It has the present time, milliseconds.
     NewStore(u64),
+    /// The running listing continues the history that this node has followed last, so its records are newer than the kernel.
+    SameHistory,
     /// The listing is complete.
     ListingEnds,
     /// A record has changed.
@@ -137,6 +139,7 @@ impl Model {
             Observation::Peers(peers) => self.set_configured_peers(peers),
             Observation::ListingBegins => self.begin_listing(),
             Observation::LacksRemotePods(lacks) => self.set_lacks_remote_pods(lacks),
+            Observation::SameHistory => self.addresses.are_newer = true,
             Observation::NewStore(now_ms) => self.distrust_absence(now_ms),
             Observation::ListingEnds => self.end_listing(),
             Observation::Record(change) => self.apply(change),

@@ -173,6 +173,20 @@ impl Retained {
             && !Fix::Revision.is_left_out()
     }
 
+    /// Whether `held` is known to have meant other labels than `listed` means `now`.
+    pub(crate) fn had_other_labels(&self, held: u32, now: &PolicyRecords, listed: u32) -> bool {
+        let both = self
+            .earlier
+            .subjects
+            .get(&held)
+            .zip(now.subjects.get(&listed));
+        both.is_some_and(|(before, after)| before != after && before.cluster() == after.cluster())
+    }
+
+    pub(crate) const fn is_merged(&self) -> bool {
+        self.is_merged
+    }
+
     /// Returns the kernel's tables without the entries that name such a number.
     #[must_use]
     pub fn valid(&self, now: &PolicyRecords, held: &PolicyTables) -> PolicyTables {

@@ -155,3 +155,54 @@ fn host_policies_need_a_new_store_with_the_known_policies_and_nodes() {
         assert!(round(&mut model));
     }
 }
+
+#[test]
+fn an_address_that_a_backup_gives_to_an_ended_pod_gets_none_of_its_access() {
+    let addresses = ["10.1.2.4", "10.1.2.5", "10.1.2.6"];
+    let at = |place: usize, number: u32| pod("east", addresses[place], FIRST + number, "192.0.2.2");
+    let records = |numbers: [u32; 3]| {
+        let mut all = vec![identity(0, 0), identity(1, 1), identity(2, 0)];
+        all.push(node("east", "e2", "192.0.2.2", "10.1.2.1"));
+        all.extend(
+            numbers
+                .into_iter()
+                .enumerate()
+                .map(|(place, number)| at(place, number)),
+        );
+        all
+    };
+    let round = |model: &mut Model| {
+        model.retain_policies(&BTreeSet::new());
+        settle(model);
+        addresses.map(|of| {
+            model
+                .actual()
+                .ipcache
+                .get(&host_key(parse(of)))
+                .unwrap()
+                .identity
+        })
+    };
+    let mut model = listed(records([0; 3]), Tables::default());
+    assert_eq!(round(&mut model), [FIRST; 3]);
+    let nobody = crate::policy::IDENTITY_ORPHAN;
+    for _ in 0..2 {
+        model.begin_listing();
+        model.distrust_absence(0);
+        model = list(model, records([1, 1, 2]));
+        assert_eq!(round(&mut model), [nobody, nobody, FIRST + 2]);
+        assert_eq!(model.problem_counts()["address-conflict"], 2);
+    }
+    for number in [1, 2] {
+        model.begin_listing();
+        model.distrust_absence(0);
+        model.observe(Observation::SameHistory);
+        model = list(model, records([1, 1, number]));
+        assert_eq!(round(&mut model), [nobody, nobody, FIRST + number]);
+    }
+    model.apply(at(0, 0));
+    assert_eq!(round(&mut model), [FIRST, nobody, FIRST + 2]);
+    model.pass_time(ABSENCE_GRACE_MS);
+    assert_eq!(round(&mut model), [FIRST, FIRST + 1, FIRST + 2]);
+    assert!(model.problems().is_empty());
+}
