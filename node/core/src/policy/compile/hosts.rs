@@ -191,11 +191,38 @@ impl PolicyRecords {
         })
     }
 
-    /// Denials hold for the pod's own node, too. If these rules have one, this returns a rule that exempts the node from the
-    /// default denial. `is_closed`: there is a default denial of egress.
+    /// Denials and an `except` hold for the pod's own node, too. If these rules have one, this returns a rule that exempts the rest of
+    /// the node from the default denial. `is_closed`: there is a default denial of egress.
     pub(super) fn own_node_rule(&self, ranked: &[Ranked<'_>], is_closed: bool) -> Option<Rule> {
         let is_egress = |of: &&Ranked<'_>| of.rule.direction == PolicyType::Egress;
         let any = |test: fn(&Ranked<'_>) -> bool| ranked.iter().filter(is_egress).any(test);
+        let is_excepted = |ip: IpAddr| {
+            let rules = ranked
+                .iter()
+                .filter(is_egress)
+                .filter(|of| !of.rule.is_deny);
+            let mut holes = rules
+                .flat_map(|of| &of.rule.blocks)
+                .flat_map(|(_, holes)| holes);
+            holes.any(|hole| hole.contains(ip))
+        };
+        if self.has_strict_peers
+            && is_closed
+            && !self.closes_own_node()
+            && any(|of| !of.rule.blocks.is_empty())
+            && let Some(node) = self.nodes.iter().find(|node| node.is_local())
+            && node.own_addresses().any(|of| is_excepted(of.ip))
+        {
+            let is_whole = node.underlay().any(is_excepted);
+            let own = node
+                .own_addresses()
+                .filter(|of| of.identity == IDENTITY_HOST);
+            return Some(Rule {
+                others: Vec::new(),
+                hosts: hosts(own.filter(|of| !is_whole && !is_excepted(of.ip))),
+                ..Rule::open(PolicyType::Egress)
+            });
+        }
         if !any(|of| of.action == ClusterPolicyAction::Deny) {
             return None;
         }

@@ -278,3 +278,27 @@ fn a_block_for_the_internet_opens_no_node_and_the_api_server_only_by_its_own_por
         );
     }
 }
+
+#[test]
+fn an_exception_holds_for_the_own_node_without_any_setting() {
+    for (except, expected) in [
+        ("192.0.1.1/32", ""),
+        ("198.51.1.0/24", "own/128"),
+        ("233.252.0.0/24", "own own/128"),
+    ] {
+        let block = json!({"cidr": "0.0.0.0/0", "except": [except]});
+        let plain = json!({"policyTypes": ["Egress"], "egress": [{"to": [{"ipBlock": block}]}]});
+        let cilium = json!({"endpointSelector": {}, "egress": [{"toCIDRSet": [block]}]});
+        for policies in [
+            records("NetworkPolicy", &plain),
+            records("CiliumNetworkPolicy", &cilium),
+        ] {
+            let mut mesh = in_mesh(&policies, true);
+            mesh.is_enforced_to_node = false;
+            let all = reached(&mesh);
+            let own = Vec::from_iter(all.split(' ').filter(|name| name.starts_with("own")));
+            assert_eq!(own.join(" "), expected, "{except}");
+            assert!(all.ends_with("lan net"), "{all}");
+        }
+    }
+}
