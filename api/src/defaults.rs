@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 pub enum ChangedDefault {
     /// Policy rules for external addresses match nothing inside the mesh.
     StrictPolicyPeers,
+    /// A strict mTLS client sends no TCP to a pod without a record.
+    StrictMtlsClients,
     /// `status --wait` fails while anything is not in force.
     StrictWait,
     /// The chart's agents encrypt to other clusters unless a value says otherwise.
@@ -20,6 +22,7 @@ impl ChangedDefault {
     /// All that this release knows.
     pub const ALL: &[Self] = &[
         Self::StrictPolicyPeers,
+        Self::StrictMtlsClients,
         Self::StrictWait,
         Self::InterClusterEncryption,
     ];
@@ -29,6 +32,7 @@ impl ChangedDefault {
     pub const fn name(self) -> &'static str {
         match self {
             Self::StrictPolicyPeers => "strict_policy_peers",
+            Self::StrictMtlsClients => "strict_mtls_clients",
             Self::StrictWait => "strict_wait",
             Self::InterClusterEncryption => "inter_cluster_encryption",
         }
@@ -40,6 +44,9 @@ impl ChangedDefault {
         match self {
             Self::StrictPolicyPeers => {
                 "policy rules for external addresses can also open the API server, nodes and pods"
+            }
+            Self::StrictMtlsClients => {
+                "strict mTLS clients try clear text with pods that their node does not know"
             }
             Self::StrictWait => "`status --wait` only warns of what nodes refuse or do not enforce",
             Self::InterClusterEncryption => "traffic to other clusters is not encrypted",

@@ -92,6 +92,10 @@ async fn dependents(
             .map(|peer| format!("peer {}", peer.cluster))
             .collect()),
         ChangedDefault::StrictWait => Ok(vec!["scripts that call it".to_owned()]),
+        ChangedDefault::StrictMtlsClients => {
+            let split = explain::split(client, own).await?;
+            policy::strict_namespaces(client, own, split).await
+        }
         ChangedDefault::StrictPolicyPeers => {
             let split = explain::split(client, own).await?;
             let records = policy::records(client, own, split, &BTreeSet::new()).await?;

@@ -248,6 +248,28 @@ fn request(since: Option<Duration>) -> GetFlowsRequest {
     }
 }
 
+/// The namespaces that have pods with strict mTLS.
+pub async fn strict_namespaces(
+    client: &Client,
+    cluster: &str,
+    split: IdentitySplit,
+) -> Result<Vec<String>> {
+    let decoder = Decoder::new(cluster.into(), split);
+    let prefix = Kind::Identities.state_prefix(cluster);
+    let mut found = BTreeSet::new();
+    for kv in client.list_prefix(&prefix).collect(RECORDS_MAX).await?.kvs {
+        if let Ok(Change::Identity {
+            subject: Some(subject),
+            ..
+        }) = decoder.decode(&kv.key, Some(&*kv.value))
+            && subject.is_strict()
+        {
+            found.insert(format!("namespace {}", subject.namespace()));
+        }
+    }
+    Ok(Vec::from_iter(found))
+}
+
 /// The policies in force, and the labels of these identities.
 pub async fn records(
     client: &Client,

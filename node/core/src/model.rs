@@ -332,6 +332,7 @@ impl Model {
                     let local = own.is_policy_local.then(|| Box::from(&*name));
                     self.policies.set_local_cluster(local);
                     self.policies.set_strict_peers(own.has_strict_peers);
+                    self.policies.set_strict_clients(own.has_strict_clients);
                 }
                 self.apply_cluster(&name, config);
                 if let Some(source) = self.source(&name) {

@@ -291,6 +291,8 @@ pub struct PolicyRecords {
     pub local_cluster: Option<Box<str>>,
     /// Rules for external addresses match nothing inside the mesh. [`Self::nodes`] must then be [strict](PolicyNode::into_strict).
     pub has_strict_peers: bool,
+    /// The cluster has adopted the default `strict_mtls_clients`.
+    pub has_strict_clients: bool,
     /// The node has a proxy, which also gets the connections whose HTTP rules allow every request.
     pub has_proxy: bool,
     /// The clusters that issue SVIDs; `None` if that is not known.

@@ -235,6 +235,8 @@ pub struct ClusterConfig {
     pub is_policy_local: bool,
     /// It has adopted the default `strict_policy_peers`.
     pub has_strict_peers: bool,
+    /// The cluster has adopted the default `strict_mtls_clients`.
+    pub has_strict_clients: bool,
 }
 
 /// `dsr`, `snat` or `hybrid`: how external traffic reaches backends on other nodes.

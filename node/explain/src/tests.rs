@@ -112,6 +112,7 @@ fn shared() -> Vec<Change> {
             evacuated: false,
             is_policy_local: false,
             has_strict_peers: false,
+            has_strict_clients: false,
         }),
         evacuates: Box::default(),
         spiffe_roots: None,

@@ -2,9 +2,9 @@
 
 use clustermesh_ebpf_abi::{
     DIRECTION_EGRESS, DIRECTION_INGRESS, DIRECTION_MTLS, DropReason, IDENTITY_ANY, IDENTITY_WORLD,
-    MTLS_PORT, POLICED_EGRESS, POLICED_MTLS, POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT,
-    POLICED_OBSERVED, POLICY_BASE_BITS, PROXY_MTLS_EGRESS_MARK, PROXY_MTLS_MARK_BIT, PolicyKey,
-    proxy_mark,
+    MTLS_PORT, POLICED_EGRESS, POLICED_MTLS, POLICED_MTLS_KNOWN_ONLY, POLICED_MTLS_LABELLED,
+    POLICED_MTLS_STRICT, POLICED_OBSERVED, POLICY_BASE_BITS, PROXY_MTLS_EGRESS_MARK,
+    PROXY_MTLS_MARK_BIT, PolicyKey, proxy_mark,
 };
 
 use crate::support::bpf::{Datapath, addr};
@@ -183,7 +183,11 @@ fn port_15008_of_other_pods_is_an_ordinary_one() {
 
 #[test]
 fn a_strict_client_sends_nothing_to_a_pod_without_a_record() {
-    for (flags, unknown) in [(STRICT, REFUSED), (PERMISSIVE, Clear)] {
+    for (flags, unknown) in [
+        (STRICT | POLICED_MTLS_KNOWN_ONLY, REFUSED),
+        (STRICT, Clear),
+        (PERMISSIVE, Clear),
+    ] {
         let datapath = policed(flags);
         datapath.set_proxy(PROXY_IFINDEX);
         label_peer(&datapath, DIRECTION_EGRESS);

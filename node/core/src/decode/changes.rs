@@ -299,6 +299,7 @@ impl Decoder {
                 evacuated: config.evacuated_since_unix_ms().is_some(),
                 is_policy_local: config.policy_default_local_cluster(),
                 has_strict_peers: config.has_default(ChangedDefault::StrictPolicyPeers),
+                has_strict_clients: config.has_default(ChangedDefault::StrictMtlsClients),
             }),
             _ => None,
         };

@@ -135,6 +135,11 @@ impl Policies {
         self.records.local_cluster = cluster;
     }
 
+    pub(super) fn set_strict_clients(&mut self, is_strict: bool) {
+        self.has_changed |= self.records.has_strict_clients != is_strict;
+        self.records.has_strict_clients = is_strict;
+    }
+
     pub(super) fn set_strict_peers(&mut self, is_strict: bool) {
         if self.records.has_strict_peers != is_strict {
             self.records.has_strict_peers = is_strict;

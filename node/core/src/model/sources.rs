@@ -41,6 +41,7 @@ impl Sources {
                 evacuated: false,
                 is_policy_local: false,
                 has_strict_peers: false,
+                has_strict_clients: false,
             }),
             accepted: Some(cluster_id),
             synced: true,

@@ -121,6 +121,7 @@ fn config(name: &str, id: u16) -> Change {
             evacuated: false,
             is_policy_local: false,
             has_strict_peers: false,
+            has_strict_clients: false,
         }),
     }
 }

@@ -15,9 +15,10 @@ use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
     CONFIG_MTLS, CONNECTION_ASKED, CONNECTION_FROM_POD, CONNECTION_PROXIED, DIRECTION_EGRESS,
     DIRECTION_INGRESS, DIRECTION_MTLS, DropReason, ENDPOINT_HOST, HOOK_PROXY, IDENTITY_ANY,
-    IDENTITY_HOST, IDENTITY_WORLD, MTLS_PORT, NodeConfig, POLICED_MTLS, POLICED_MTLS_LABELLED,
-    POLICED_MTLS_STRICT, POLICY_PORT_BITS, PROXY_MTLS_EGRESS_MARK, PROXY_MTLS_MARK_BIT,
-    RESERVED_IDENTITY_MAX, TrafficPath, identity_of_proxy_mark, mtls_tunnel_mark, proxy_mark,
+    IDENTITY_HOST, IDENTITY_WORLD, MTLS_PORT, NodeConfig, POLICED_MTLS, POLICED_MTLS_KNOWN_ONLY,
+    POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT, POLICY_PORT_BITS, PROXY_MTLS_EGRESS_MARK,
+    PROXY_MTLS_MARK_BIT, RESERVED_IDENTITY_MAX, TrafficPath, identity_of_proxy_mark,
+    mtls_tunnel_mark, proxy_mark,
 };
 
 use super::outgoing::{proxy_receiver, socket_mark};
@@ -337,7 +338,7 @@ extern "C" fn mtls_is_due(own: u32, other: u32, how: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn mtls_lacks_server(how: u32) -> u32 {
-    if how & POLICED_MTLS_STRICT == 0 {
+    if how & POLICED_MTLS_KNOWN_ONLY == 0 {
         return 0;
     }
     let Some(Scratch { seen, keys, .. }) = Scratch::here() else {

@@ -90,6 +90,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
             evacuated,
             is_policy_local: false,
             has_strict_peers: false,
+            has_strict_clients: false,
         }),
     };
     model.apply(said(true));
@@ -107,6 +108,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
             evacuated: false,
             is_policy_local: false,
             has_strict_peers: false,
+            has_strict_clients: false,
         }),
     };
     let mut after = |orders: &[&str]| {

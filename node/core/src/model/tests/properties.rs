@@ -85,6 +85,7 @@ fn change_of(op: &Op) -> Option<Change> {
                 evacuated: false,
                 is_policy_local: false,
                 has_strict_peers: false,
+                has_strict_clients: false,
             }),
         },
         Op::Service(n, Some((vip, affinity))) => {

@@ -92,6 +92,8 @@ impl Last {
             is_enforced_to_node,
             local_cluster,
             has_strict_peers,
+            // With mTLS, everything is compiled anyway.
+            has_strict_clients: _,
             has_proxy,
             issuers,
             observed_ports,

@@ -13,8 +13,8 @@ use clustermesh_api::names::trust_domain_id;
 use clustermesh_api::records::SERVICE_ACCOUNT_LABEL;
 use clustermesh_ebpf_abi::{
     DIRECTION_EGRESS, DIRECTION_INGRESS, DIRECTION_MTLS, IDENTITY_ANY, POLICED_MTLS,
-    POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT, POLICED_OBSERVED, POLICY_BASE_BITS, PolicyKey,
-    PolicyValue, all_of_cluster,
+    POLICED_MTLS_KNOWN_ONLY, POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT, POLICED_OBSERVED,
+    POLICY_BASE_BITS, PolicyKey, PolicyValue, all_of_cluster,
 };
 
 use super::{Compiled, Rule, Share, Subjects};
@@ -28,13 +28,21 @@ impl Subject {
         MtlsMode::new(value(&self.labels, MTLS_LABEL), of_namespace)
     }
 
+    /// Whether its label asks for strict mTLS.
+    #[must_use]
+    pub fn is_strict(&self) -> bool {
+        matches!(self.mtls_mode(), Some(MtlsMode::Strict))
+    }
+
     /// The `POLICED_*` bits that its label for mTLS asks for.
     #[must_use]
     pub fn mtls_flags(&self) -> u32 {
         match self.mtls_mode() {
             None => 0,
             Some(MtlsMode::Permissive) => MEMBER | POLICED_MTLS_LABELLED,
-            Some(MtlsMode::Strict) => MEMBER | POLICED_MTLS_LABELLED | POLICED_MTLS_STRICT,
+            Some(MtlsMode::Strict) => {
+                MEMBER | POLICED_MTLS_LABELLED | POLICED_MTLS_STRICT | POLICED_MTLS_KNOWN_ONLY
+            }
         }
     }
 
@@ -60,6 +68,8 @@ pub(super) struct Mtls {
     members: BTreeSet<u32>,
     /// This cluster issues SVIDs.
     has_svids: bool,
+    /// `POLICED_*` bits that an upgraded cluster does without.
+    waived: u32,
 }
 
 impl PolicyRecords {
@@ -83,6 +93,7 @@ impl PolicyRecords {
         };
         let mut mtls = Mtls {
             has_svids: self.issues_svids(cluster),
+            waived: POLICED_MTLS_KNOWN_ONLY * u32::from(!self.has_strict_clients),
             ..Mtls::default()
         };
         for (name, rules) in self.cilium.iter() {
@@ -128,7 +139,7 @@ impl Mtls {
     /// The `POLICED_*` bits of an own identity.
     pub(super) fn flags(&self, identity: u32, subject: &Subject) -> u32 {
         if self.members.contains(&identity) {
-            MEMBER | subject.mtls_flags()
+            MEMBER | (subject.mtls_flags() & !self.waived)
         } else {
             0
         }
