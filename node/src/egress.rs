@@ -121,7 +121,7 @@ impl EgressFeature {
     /// Takes over the kernel's entries. After a boot the map is empty. Packets that policies selected before are
     /// dropped then until the records have been read.
     fn take_over(node: Node, registry: &mut Registry) -> anyhow::Result<Self> {
-        let stored: KnownEgress = node.files.read_or_default(EGRESS_FILE)?;
+        let stored: KnownEgress = node.files.read_rules(EGRESS_FILE)?;
         let mut entries: HashMap<EgressKey, EgressValue> =
             node.maps.egress.entries()?.into_iter().collect();
         if entries.is_empty() {

@@ -7,6 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clustermesh_node_core::endpoints::ipam::{Attachment, Ipam};
 use clustermesh_node_core::lb::external::HostPort;
@@ -31,8 +32,11 @@ const IDENTITIES_FILE: &str = "identities.json";
 const STORE_FILE: &str = "store.json";
 /// The allocations of the cluster, for a store that loses them.
 const LEDGER_FILE: &str = "ledger.pb";
+/// The last damaged file that had restricted pods, until the records have replaced its contents.
+const DAMAGED_FILE: &str = "damaged";
 /// The files that belong to no feature.
-pub const FILES: [&str; 6] = [
+pub const FILES: [&str; 7] = [
+    DAMAGED_FILE,
     LEDGER_FILE,
     NODE_FILE,
     ENDPOINTS_FILE,
@@ -162,6 +166,7 @@ pub struct StateFiles {
     dir: PathBuf,
     /// A second copy of the endpoints.
     spare: Option<PathBuf>,
+    has_damage: AtomicBool,
     writer: writer::Writer,
     _lock: Flock<File>,
 }
@@ -180,9 +185,7 @@ pub enum StateError {
         "another clustermesh-node uses the state directory {0}: stop it, or give this one another state_dir"
     )]
     Locked(PathBuf),
-    #[error(
-        "cannot read {path} ({source}): move it away and start again while a server is reachable. The agent then learns its contents anew"
-    )]
+    #[error("cannot read {path}: {source}")]
     Damaged {
         path: PathBuf,
         source: serde_json::Error,
@@ -219,6 +222,7 @@ impl StateFiles {
         Ok(Self {
             dir: dir.to_owned(),
             spare: None,
+            has_damage: dir.join(DAMAGED_FILE).exists().into(),
             writer: writer::Writer::start().map_err(io_error("start the writer of", dir))?,
             _lock: lock,
         })
@@ -307,6 +311,37 @@ impl StateFiles {
         name: &str,
     ) -> Result<T, StateError> {
         Ok(self.read(name)?.unwrap_or_default())
+    }
+
+    /// Reads a file that restricts pods. A damaged one counts as empty, and sets [`Self::has_damage`].
+    pub(crate) fn read_rules<T: DeserializeOwned + Default>(
+        &self,
+        name: &str,
+    ) -> Result<T, StateError> {
+        match self.read_or_default(name) {
+            Err(StateError::Damaged { path, source }) => {
+                warn!(error = %source, path = %path.display(), "a state file is damaged; new pods wait until the records have replaced it");
+                // A rename works on a full disk, and the next run sees it too.
+                fs::rename(&path, self.dir.join(DAMAGED_FILE)).map_err(io_error("move", &path))?;
+                self.has_damage.store(true, Ordering::Relaxed);
+                Ok(T::default())
+            }
+            read => read,
+        }
+    }
+
+    /// Whether the files may lack rules. Their absence then allows nothing.
+    pub(crate) fn has_damage(&self) -> bool {
+        self.has_damage.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the rules have been stored anew.
+    pub(crate) fn end_damage(&self) {
+        if self.has_damage.swap(false, Ordering::Relaxed) {
+            self.flush();
+            // If it stays, the next run only waits for its records too.
+            let _ = fs::remove_file(self.dir.join(DAMAGED_FILE));
+        }
     }
 
     /// Returns the encoded ledger, if it can be read.
@@ -413,14 +448,18 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_named() {
+    fn damage_is_remembered_until_the_rules_are_stored_anew() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("policies.json"), "{").unwrap();
-        let files = StateFiles::open(dir.path()).unwrap();
-        let error = files
-            .read::<Vec<u8>>("policies.json")
-            .unwrap_err()
-            .to_string();
-        assert!(error.contains("policies.json"), "{error}");
+        let open = || StateFiles::open(dir.path()).unwrap();
+        assert!(
+            open()
+                .read_rules::<Vec<u8>>("policies.json")
+                .unwrap()
+                .is_empty()
+        );
+        assert!(open().has_damage());
+        open().end_damage();
+        assert!(!open().has_damage());
     }
 }

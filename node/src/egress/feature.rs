@@ -36,7 +36,7 @@ impl Lifecycle for EgressFeature {
         netlink::delete_table(clustermesh_node_core::egress::own::TABLE).await?;
         own::remove_rule(host.netlink).await;
         // Another gateway may take these addresses next.
-        let stored: KnownEgress = host.files.read_or_default(EGRESS_FILE)?;
+        let stored: KnownEgress = host.files.read_rules(EGRESS_FILE)?;
         for ip in stored.taken {
             netlink::drop_floating(host.netlink, ip).await?;
         }

@@ -59,7 +59,7 @@ impl MeshGuard {
         if !node.config.encryption.strict {
             return Ok(None);
         }
-        let stored = node.files.read::<Vec<_>>(MESH_FILE)?;
+        let stored = node.files.read_rules::<Option<Vec<_>>>(MESH_FILE)?;
         let inner = Inner {
             has_learnt: stored.is_some(),
             // An empty list must be stored, too, because it shows that the prefixes are known.
@@ -106,6 +106,7 @@ impl MeshGuard {
         let (config, maps) = (&self.node.config, &self.node.maps);
         let settings = &config.encryption;
         let underlay = self.node.signals.underlay.borrow().addresses.clone();
+        let is_listed = self.node.reconciler.read(|_| ()).is_some();
         let mut inner = self.lock();
         let fixed = FixedPrefixes {
             cluster: &config.cluster,
@@ -114,7 +115,13 @@ impl MeshGuard {
             listed: &settings.strict_cidrs,
             addresses: &underlay,
         };
-        let wanted = inner.prefixes.entries(&settings.for_model(), &fixed);
+        let mut wanted = inner.prefixes.entries(&settings.for_model(), &fixed);
+        // Only the kernel still has the prefixes of a lost file.
+        if !inner.has_learnt && !is_listed {
+            for (key, value) in &inner.written {
+                wanted.entry(*key).or_insert(*value);
+            }
+        }
         let mut changes = changes(&wanted, &inner.written).into_iter();
         let done = changes.try_for_each(|entries| write(&maps.mesh, &entries));
         inner.written = match done {

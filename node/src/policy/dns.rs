@@ -39,7 +39,7 @@ struct State {
 impl Rules {
     /// Reads the rules of an earlier run, by which the kernel still redirects.
     pub(super) fn open(files: &StateFiles) -> Result<Self, StateError> {
-        let rules: ByIdentity = Arc::new(files.read_or_default(DNS_RULES_FILE)?);
+        let rules: ByIdentity = Arc::new(files.read_rules(DNS_RULES_FILE)?);
         Ok(Self(Mutex::new(State {
             were_there: !rules.is_empty(),
             stored: Arc::clone(&rules),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use clustermesh_ebpf::abi::PolicedValue;
+use clustermesh_ebpf::abi::{POLICED_EGRESS, POLICED_INGRESS, PolicedValue};
 use clustermesh_node_core::kernel::plan::Entries;
 use clustermesh_node_core::policy::{PolicyRecords, PolicyStep, Subject};
 use tracing::{info, warn};
@@ -73,14 +73,23 @@ impl PolicyFeature {
             let flags = stored.policed(subject) | subject.mtls_flags();
             (flags != 0).then_some((*identity, PolicedValue { flags }))
         });
-        let selected: Vec<(u32, PolicedValue)> = selected.collect();
+        let mut selected: BTreeMap<u32, PolicedValue> = selected.collect();
+        if files.has_damage() {
+            let all = pods.iter().filter(|pod| pod.host_interface != HOST_DEVICE);
+            for pod in all.filter(|pod| !held.contains_key(&pod.identity)) {
+                let value = selected
+                    .entry(pod.identity)
+                    .or_insert(PolicedValue { flags: 0 });
+                value.flags |= POLICED_INGRESS | POLICED_EGRESS;
+            }
+        }
         if !selected.is_empty() {
             // Programs of an earlier layout go on with their own maps.
             info!(
                 "the eBPF maps are new; by these, pods that network policies select get and send nothing until the records \
                  are there"
             );
-            let selected = Entries::Upsert(selected);
+            let selected = Entries::Upsert(Vec::from_iter(selected));
             self.take(&mut inner, &PolicyStep::Policed(selected))?;
         }
         Ok(())
@@ -93,7 +102,7 @@ mod tests {
     use std::sync::Arc;
 
     use clustermesh_api::manifest::CiliumRule;
-    use clustermesh_ebpf::abi::{EndpointValue, POLICED_DENIES, POLICED_EGRESS};
+    use clustermesh_ebpf::abi::{EndpointValue, POLICED_DENIES};
     use clustermesh_node_core::change::Change;
     use clustermesh_node_core::kernel::tables::address;
     use clustermesh_node_core::policy::{CiliumRules, PolicyName};

@@ -113,7 +113,7 @@ pub(crate) fn now_unix_seconds() -> u64 {
 impl Names {
     /// Reads the names of an earlier run, and the address of the API server, which the kubelet passes to every pod.
     pub(super) fn open(files: &StateFiles) -> Result<Self, StateError> {
-        let mut known: Vec<FqdnAddress> = files.read_or_default(POLICY_NAMES_FILE)?;
+        let mut known: Vec<FqdnAddress> = files.read_rules(POLICY_NAMES_FILE)?;
         known.retain(|known| *known.name != *API_SERVER_NAME);
         let variable = |name: &str| std::env::var(name).unwrap_or_default();
         let service = variable("KUBERNETES_PORT");

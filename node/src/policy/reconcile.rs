@@ -59,6 +59,11 @@ impl PolicyFeature {
             .await
             .context("the policy compiler is still busy")?;
         let flags = |inner: &Inner| inner.stored.policed(subject) | subject.mtls_flags();
+        let rebuilt =
+            async { while self.node.files.has_damage() && compiled.changed().await.is_ok() {} };
+        tokio::time::timeout(RECORDS_WAIT, rebuilt).await.context(
+            "a state file of the agent is damaged, and no server has sent the records yet",
+        )?;
         if is_known() || self.is_audit() || flags(&self.lock()) == 0 {
             return Ok(());
         }
@@ -168,6 +173,7 @@ impl PolicyFeature {
                 .are_in_force(model.policy_inputs().map_or(0, |of| of.names_version));
             state::store(&self.node.files, &mut inner.stored, policies);
             self.dns.store(&self.node.files);
+            self.node.files.end_damage();
         }
         let is_complete = !inner.has_missed && !lacks_pods;
         *self.lock() = inner;

@@ -63,15 +63,15 @@ pub(super) fn load(files: &StateFiles) -> Result<PolicyRecords, StateError> {
         namespace: namespace.into(),
         name: name.into(),
     };
-    let policies: Vec<StoredPolicy> = files.read_or_default(POLICIES_FILE)?;
+    let policies: Vec<StoredPolicy> = files.read_rules(POLICIES_FILE)?;
     let policies = policies
         .into_iter()
         .map(|of| (name(of.namespace, of.name), Arc::new(of.spec)));
-    let cilium: Vec<StoredCiliumPolicy> = files.read_or_default(CILIUM_POLICIES_FILE)?;
+    let cilium: Vec<StoredCiliumPolicy> = files.read_rules(CILIUM_POLICIES_FILE)?;
     let cilium = cilium
         .into_iter()
         .map(|of| (name(of.namespace, of.name), CiliumRules::from(of.rules)));
-    let tiers: Vec<StoredTierPolicy> = files.read_or_default(TIER_POLICIES_FILE)?;
+    let tiers: Vec<StoredTierPolicy> = files.read_rules(TIER_POLICIES_FILE)?;
     let tiers = tiers
         .into_iter()
         .map(|of| (name(String::new(), of.name), Arc::new(of.spec)));

@@ -256,3 +256,24 @@ async fn a_number_that_a_new_store_gives_to_other_labels_inherits_no_access() {
     );
     assert!(fixture.policy.faults()[0].starts_with("shop/db: missing"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_files_stop_no_agent_and_admit_no_pod_before_the_records() {
+    let fixture = Fixture::new("");
+    fixture.node.reconciler.observe(Observation::ListingBegins);
+    fixture.policy.catch_up().await;
+    fixture.files.flush();
+    for name in state::FILES {
+        std::fs::write(fixture.files.dir().join(name), [0; 9]).unwrap();
+    }
+    drop(again(&fixture));
+    let (keeper, db) = (&fixture.policy, subject("db"));
+    let _held = keeper.hold(DB);
+    let error = keeper.wait_enforced(DB, &db).await.unwrap_err();
+    assert!(error.to_string().contains("damaged"), "{error}");
+    tell_all(&fixture);
+    fixture.node.reconciler.observe(Observation::ListingEnds);
+    keeper.wait_enforced(DB, &db).await.unwrap();
+    assert_eq!(held(&fixture), (1, 1));
+    assert_eq!(again(&fixture).lock().stored.policies.len(), 1);
+}

@@ -98,7 +98,7 @@ impl Lifecycle for RuntimeFeature {
         let node = setup.node.clone();
         let is_enabled = node.config.section::<Runtime>().enabled;
         let items = match is_enabled {
-            true => node.files.read_or_default(STATE_FILE)?,
+            true => node.files.read_rules(STATE_FILE)?,
             false => Items::default(),
         };
         Ok(Self {
