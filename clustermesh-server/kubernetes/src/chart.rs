@@ -205,6 +205,7 @@ fn fill(template: &str, values: &Value, namespace: &str) -> Result<String> {
 
 /// Evaluates a condition: a value, or one call of `or`, `not`, `eq` or `contains`.
 fn holds(condition: &str, values: &Value, namespace: &str) -> Result<bool> {
+    let condition = without_helper(condition);
     let text = |word: &str| match word.strip_prefix('"') {
         Some(literal) => Ok(literal.trim_end_matches('"').to_owned()),
         None => value(word.trim_end_matches(')'), values, namespace),
@@ -223,10 +224,17 @@ fn holds(condition: &str, values: &Value, namespace: &str) -> Result<bool> {
     }
 }
 
+/// The helpers add only what Helm looks up in the cluster.
+fn without_helper(action: &str) -> &str {
+    match action {
+        "include \"clustermesh.replaces\" ." => ".Values.cluster.replaces",
+        _ => action.trim_start_matches("include \"clustermesh.serverTolerations\" "),
+    }
+}
+
 /// Evaluates an expression: a value, perhaps through filters.
 fn value(action: &str, values: &Value, namespace: &str) -> Result<String> {
-    // The helper adds only what Helm looks up in the cluster.
-    let action = action.trim_start_matches("include \"clustermesh.serverTolerations\" ");
+    let action = without_helper(action);
     let mut parts = action.split(" | ");
     let name = parts.next().unwrap_or_default();
     let found = match name {

@@ -18,3 +18,22 @@ so that it has a node wherever the server has one. Only Helm reads this file.
 {{- end -}}
 {{- toJson $all -}}
 {{- end -}}
+
+{{- /*
+The cluster whose store the server may put aside. `helm install` under another name or id asks for a rename, unless both are the
+defaults, as with a lost values file. Tools that only render the chart look nothing up, and need `cluster.replaces`.
+*/ -}}
+{{- define "clustermesh.replaces" -}}
+{{- $before := default "" .Values.cluster.replaces -}}
+{{- $wanted := printf "%s-%v" .Values.cluster.name .Values.cluster.id -}}
+{{- if and .Release.IsInstall (not $before) (ne $wanted "main-1") -}}
+{{- range (lookup "v1" "Node" "" "").items -}}
+{{- $name := dig "labels" "clustermesh.io/server" "" .metadata -}}
+{{- $found := printf "%s-%s" $name (dig "annotations" "clustermesh.io/server-cluster-id" "unknown" .metadata) -}}
+{{- if and $name (ne $found $wanted) -}}
+{{- $before = $found -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- $before -}}
+{{- end -}}

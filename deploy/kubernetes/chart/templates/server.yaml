@@ -62,8 +62,8 @@ spec:
             - --cluster={{ .Values.cluster.name }}
             - --cluster-id={{ .Values.cluster.id }}
             - --pod-cidr={{ .Values.cluster.podCIDR }}
-            {{- if .Values.cluster.replaces }}
-            - --replaces={{ .Values.cluster.replaces }}
+            {{- if include "clustermesh.replaces" . }}
+            - --replaces={{ include "clustermesh.replaces" . }}
             {{- end }}
             {{- if .Values.cluster.podNetworks }}
             - --pod-networks={{ .Values.cluster.podNetworks }}
