@@ -16,6 +16,8 @@ pub enum ChangedDefault {
     StrictWait,
     /// The chart's agents encrypt to other clusters unless a value says otherwise.
     InterClusterEncryption,
+    /// Routes pass paths as they were sent and keep hosts apart, and gateways remove `ssl-client-*` headers.
+    NginxRouting,
 }
 
 impl ChangedDefault {
@@ -25,6 +27,7 @@ impl ChangedDefault {
         Self::StrictMtlsClients,
         Self::StrictWait,
         Self::InterClusterEncryption,
+        Self::NginxRouting,
     ];
 
     /// Its key in the server's `[cluster.defaults]`, and its name in the store.
@@ -35,6 +38,7 @@ impl ChangedDefault {
             Self::StrictMtlsClients => "strict_mtls_clients",
             Self::StrictWait => "strict_wait",
             Self::InterClusterEncryption => "inter_cluster_encryption",
+            Self::NginxRouting => "nginx_routing",
         }
     }
 
@@ -50,6 +54,9 @@ impl ChangedDefault {
             }
             Self::StrictWait => "`status --wait` only warns of what nodes refuse or do not enforce",
             Self::InterClusterEncryption => "traffic to other clusters is not encrypted",
+            Self::NginxRouting => {
+                "routes normalise paths and refuse %2F, wildcard hosts serve other hosts' missing paths, and ssl-client-* headers pass"
+            }
         }
     }
 }

@@ -6,6 +6,9 @@ use std::time::Duration;
 use anyhow::Result;
 use clustermesh_api::RecordKey;
 use clustermesh_api::defaults::ChangedDefault;
+use clustermesh_api::etcd::rpc::RangeRequest;
+use clustermesh_api::keys::prefix_end;
+use clustermesh_api::manifest::ManifestKind;
 use clustermesh_api::records::ClusterConfig;
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::Client;
@@ -16,6 +19,7 @@ use crate::{explain, output, policy};
 
 /// Objects that the text names for each default.
 const SHOWN_MAX: usize = 10;
+const ROUTES_MAX: usize = 100_000;
 /// Time limit of each read. `status` must also answer while the store is in trouble.
 const READ_WITHIN: Duration = Duration::from_secs(3);
 
@@ -95,6 +99,20 @@ async fn dependents(
         ChangedDefault::StrictMtlsClients => {
             let split = explain::split(client, own).await?;
             policy::strict_namespaces(client, own, split).await
+        }
+        ChangedDefault::NginxRouting => {
+            let prefix = ManifestKind::ProxyRoute.prefix();
+            let request = RangeRequest {
+                key: prefix.as_bytes().to_vec().into(),
+                range_end: prefix_end(prefix.as_bytes()).into(),
+                keys_only: true,
+                ..RangeRequest::default()
+            };
+            let listed = client.list(request).collect(ROUTES_MAX).await?;
+            let keys = listed.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key));
+            Ok(keys
+                .map(|key| key.replacen(prefix, "ProxyRoute ", 1))
+                .collect())
         }
         ChangedDefault::StrictPolicyPeers => {
             let split = explain::split(client, own).await?;

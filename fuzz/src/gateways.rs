@@ -31,6 +31,7 @@ pub(crate) fn request(input: &[u8]) -> bool {
         return false;
     };
     let gateway = Item::Gateway {
+        has_nginx_routing: true,
         namespace: "default".to_owned(),
         name: "edge".to_owned(),
         listeners: vec![GatewayListener::default()],

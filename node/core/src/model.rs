@@ -333,6 +333,7 @@ impl Model {
                     self.policies.set_local_cluster(local);
                     self.policies.set_strict_peers(own.has_strict_peers);
                     self.policies.set_strict_clients(own.has_strict_clients);
+                    self.routing.set_default(own.has_nginx_routing);
                 }
                 self.apply_cluster(&name, config);
                 if let Some(source) = self.source(&name) {

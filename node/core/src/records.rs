@@ -237,6 +237,8 @@ pub struct ClusterConfig {
     pub has_strict_peers: bool,
     /// The cluster has adopted the default `strict_mtls_clients`.
     pub has_strict_clients: bool,
+    /// It has adopted the default `nginx_routing`.
+    pub has_nginx_routing: bool,
 }
 
 /// `dsr`, `snat` or `hybrid`: how external traffic reaches backends on other nodes.

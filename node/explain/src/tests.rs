@@ -113,6 +113,7 @@ fn shared() -> Vec<Change> {
             is_policy_local: false,
             has_strict_peers: false,
             has_strict_clients: false,
+            has_nginx_routing: false,
         }),
         evacuates: Box::default(),
         spiffe_roots: None,

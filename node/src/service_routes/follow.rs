@@ -39,6 +39,7 @@ type Pods = Arc<Vec<StoredEndpoint>>;
 pub(super) struct Follower {
     /// The model's routing version when `routes` were read.
     version: Option<u64>,
+    has_nginx_routing: bool,
     /// Those with a Service among their parents.
     routes: BTreeMap<ServiceName, Arc<StoredManifest>>,
     attachments: Vec<Attachment>,
@@ -184,7 +185,8 @@ impl Follower {
                 Some((name, Arc::clone(record)))
             });
             let before = std::mem::replace(&mut self.routes, records.collect());
-            are_new = before != self.routes;
+            are_new = before != self.routes || self.has_nginx_routing != model.has_nginx_routing();
+            self.has_nginx_routing = model.has_nginx_routing();
         }
         let mut routes = Vec::from_iter(self.routes.values().filter_map(|of| as_route(of)));
         routes.sort_by_key(|route| route.spec.order);
@@ -231,7 +233,9 @@ impl Follower {
     fn entries(&self, (backends, pods, device): &(Backends, Pods, Device)) -> Entries<Item> {
         let mut entries = self.served.entries(backends);
         for (address, frontend) in &self.routed.frontends {
-            let item = Item::Gateway(route::Item::Frontend(frontend.clone()));
+            let mut frontend = frontend.clone();
+            frontend.has_nginx_routing = self.has_nginx_routing;
+            let item = Item::Gateway(route::Item::Frontend(frontend));
             entries.insert(frontend_key(*address), item.into());
         }
         for pod in pods.iter() {

@@ -300,6 +300,7 @@ impl Decoder {
                 is_policy_local: config.policy_default_local_cluster(),
                 has_strict_peers: config.has_default(ChangedDefault::StrictPolicyPeers),
                 has_strict_clients: config.has_default(ChangedDefault::StrictMtlsClients),
+                has_nginx_routing: config.has_default(ChangedDefault::NginxRouting),
             }),
             _ => None,
         };

@@ -17,9 +17,15 @@ use crate::shared::Shared;
 pub(super) struct Routing {
     records: Shared<BTreeMap<(ManifestKind, ServiceName), Arc<StoredManifest>>>,
     version: u64,
+    has_nginx_routing: bool,
 }
 
 impl Routing {
+    pub(super) fn set_default(&mut self, has_nginx_routing: bool) {
+        self.version += u64::from(self.has_nginx_routing != has_nginx_routing);
+        self.has_nginx_routing = has_nginx_routing;
+    }
+
     pub(super) fn begin_listing(&mut self) {
         self.records.clear();
         self.version += 1;
@@ -59,7 +65,13 @@ impl Model {
         self.routing.records.values()
     }
 
-    /// A number that changes with them.
+    /// Whether the cluster has adopted the default `nginx_routing`.
+    #[must_use]
+    pub fn has_nginx_routing(&self) -> bool {
+        self.routing.has_nginx_routing
+    }
+
+    /// A number that changes with both.
     #[must_use]
     pub fn routing_version(&self) -> u64 {
         self.routing.version

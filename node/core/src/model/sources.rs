@@ -42,6 +42,7 @@ impl Sources {
                 is_policy_local: false,
                 has_strict_peers: false,
                 has_strict_clients: false,
+                has_nginx_routing: false,
             }),
             accepted: Some(cluster_id),
             synced: true,

@@ -122,6 +122,7 @@ fn config(name: &str, id: u16) -> Change {
             is_policy_local: false,
             has_strict_peers: false,
             has_strict_clients: false,
+            has_nginx_routing: false,
         }),
     }
 }

@@ -62,6 +62,9 @@ pub enum Item {
         /// Its settings.
         #[serde(default)]
         settings: Box<GatewaySettings>,
+        /// The cluster has the default `nginx_routing`. Earlier agents leave it out.
+        #[serde(default)]
+        has_nginx_routing: bool,
     },
     /// A VIP with routes, under its [key](crate::service_routes::frontend_key).
     Frontend(Frontend),
@@ -153,6 +156,7 @@ struct Port {
     /// `None` while they are the defaults.
     settings: Option<Arc<GatewaySettings>>,
     default_certificate: Option<String>,
+    has_nginx_routing: bool,
     protocol: ListenerProtocol,
     /// By [`host_key`].
     listeners: HashMap<String, Listener>,
@@ -215,6 +219,7 @@ impl Router {
                 name,
                 listeners,
                 settings,
+                has_nginx_routing,
             } = item
             else {
                 continue;
@@ -231,6 +236,7 @@ impl Router {
                 let port = ports.entry(number).or_insert_with(|| Port {
                     gateway: gateway.clone(),
                     settings: shared.clone(),
+                    has_nginx_routing: *has_nginx_routing,
                     default_certificate: settings
                         .default_certificate
                         .as_ref()
@@ -353,12 +359,12 @@ impl Router {
         }
         let (mut source, mut is_strict) = (
             Source::direct(arrival.client, listener.protocol, listener.port),
-            false,
+            !port.has_nginx_routing,
         );
         if let Some(settings) = &port.settings {
             (source, is_strict) = (
                 source.forwarded(settings, request.headers()),
-                settings.normalize_paths,
+                settings.normalize_paths.unwrap_or(is_strict),
             );
         }
         // Any namespace can choose the authorities of a single host, so only those of a listener stand behind this header.
@@ -366,8 +372,13 @@ impl Router {
             request.headers_mut().remove("client-cert");
         }
         let Ok(selected) = spelling::select(request, is_strict, |of, path| {
-            self.index
-                .find(&port.gateway, &listener.name, &host, of, path)
+            self.index.find(
+                &port.gateway,
+                &listener.name,
+                (&host, port.has_nginx_routing),
+                of,
+                path,
+            )
         }) else {
             note(request, Chosen::default());
             return Decision::ambiguous();
@@ -379,6 +390,7 @@ impl Router {
                     source,
                     has_tls: arrival.server_name.is_some(),
                     is_edge: true,
+                    has_nginx_routing: port.has_nginx_routing,
                     host: &host,
                     matched,
                     balancers: &self.balancers,

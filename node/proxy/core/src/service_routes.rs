@@ -23,6 +23,9 @@ pub struct Frontend {
     pub consumers: BTreeMap<String, String>,
     /// The group for all other clients.
     pub producer: String,
+    /// The cluster has the default `nginx_routing`. Earlier agents leave it out.
+    #[serde(default)]
+    pub has_nginx_routing: bool,
 }
 
 impl Frontend {

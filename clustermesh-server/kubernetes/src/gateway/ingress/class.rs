@@ -407,11 +407,7 @@ impl<'a> Class<'_, 'a> {
                 .min_by_key(|(rank, _)| Reverse(*rank))
                 .map(|(_, served)| served)
         };
-        of(host).or_else(|| {
-            of(Some(
-                wildcard(host.filter(|host| !self.has_host(host))?)?.as_str(),
-            ))
-        })
+        of(host).or_else(|| of(Some(wildcard(host?)?.as_str())))
     }
 
     /// The same among the paths of all hosts that lead to a Service. One that is not public wins a tie.

@@ -91,7 +91,7 @@ impl Settings {
                 buffer_requests: from.one_of("proxy-request-buffering", &["on", "off"])
                     == Some("on"),
                 access_log: from.flag("disable-access-log") == Some(false),
-                normalize_paths: from.flag("normalize-paths") == Some(true),
+                normalize_paths: from.flag("normalize-paths"),
                 ..GatewaySettings::default()
             }),
             ..Self::default()

@@ -122,6 +122,7 @@ fn older_peers_are_read_from_their_service_records() {
             is_policy_local: false,
             has_strict_peers: false,
             has_strict_clients: false,
+            has_nginx_routing: false,
         }),
     });
     changes.push(pod("west", "10.2.0.5", WEST_ID << 16 | 300, "192.0.2.21"));

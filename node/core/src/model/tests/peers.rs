@@ -91,6 +91,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
             is_policy_local: false,
             has_strict_peers: false,
             has_strict_clients: false,
+            has_nginx_routing: false,
         }),
     };
     model.apply(said(true));
@@ -109,6 +110,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
             is_policy_local: false,
             has_strict_peers: false,
             has_strict_clients: false,
+            has_nginx_routing: false,
         }),
     };
     let mut after = |orders: &[&str]| {

@@ -86,6 +86,7 @@ fn change_of(op: &Op) -> Option<Change> {
                 is_policy_local: false,
                 has_strict_peers: false,
                 has_strict_clients: false,
+                has_nginx_routing: false,
             }),
         },
         Op::Service(n, Some((vip, affinity))) => {

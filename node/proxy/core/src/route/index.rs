@@ -208,26 +208,32 @@ impl Index {
         host_keys(host).filter_map(move |(key, is_deep)| Some((hosts?.get(key)?, is_deep)))
     }
 
-    /// The same for rules. As in nginx, the wildcard of an Ingress does not stand for a host that has rules of its own.
-    fn servers<'a>(&'a self, gateway: &str, host: &str) -> impl Iterator<Item = (&'a Host, bool)> {
+    /// The same for rules. If hosts `are_apart`, as in nginx, the wildcard of an Ingress does not stand for a host that has rules of its own.
+    fn servers<'a>(
+        &'a self,
+        gateway: &str,
+        host: &str,
+        are_apart: bool,
+    ) -> impl Iterator<Item = (&'a Host, bool)> {
         let (hosts, mut is_taken) = (self.gateways.get(gateway), false);
         host_keys(host).filter_map(move |(key, is_deep)| {
             let found = hosts?.get(key)?;
             let is_hidden = is_deep || (is_taken && !key.is_empty());
-            is_taken |= found.has_rules();
+            is_taken |= found.has_rules() && (are_apart || !found.handshakes.is_empty());
             Some((found, is_hidden))
         })
     }
 
     /// The handshake that the oldest route asks for.
     pub(super) fn handshake(&self, gateway: &str, listener: &str, name: &str) -> Option<&HostTls> {
-        self.servers(gateway, name).find_map(|(host, is_deep)| {
-            let found = host
-                .handshakes
-                .iter()
-                .find(|(of, _)| of.serves(listener, is_deep));
-            found.map(|(_, tls)| &**tls)
-        })
+        self.servers(gateway, name, true)
+            .find_map(|(host, is_deep)| {
+                let found = host
+                    .handshakes
+                    .iter()
+                    .find(|(of, _)| of.serves(listener, is_deep));
+                found.map(|(_, tls)| &**tls)
+            })
     }
 
     /// Returns the best rule, and how it has matched the path.
@@ -235,22 +241,23 @@ impl Index {
         &self,
         gateway: &str,
         listener: &str,
-        host: &str,
+        (host, are_apart): (&str, bool),
         request: &Request<B>,
         path: &str,
     ) -> Option<(&Arc<Rule>, Matched<'_>)> {
-        self.servers(gateway, host).find_map(|(of, is_deep)| {
-            let (found, bytes) = of.find(path, |one| {
-                let conditions = one.conditions.as_ref();
-                one.attachment.serves(listener, is_deep)
-                    && conditions.is_none_or(|all| all.accept(request, path))
-            })?;
-            let regex = found.conditions.as_ref().and_then(|all| all.path.as_ref());
-            Some((
-                &found.rule,
-                regex.map_or(Matched::Bytes(bytes), Matched::Regex),
-            ))
-        })
+        self.servers(gateway, host, are_apart)
+            .find_map(|(of, is_deep)| {
+                let (found, bytes) = of.find(path, |one| {
+                    let conditions = one.conditions.as_ref();
+                    one.attachment.serves(listener, is_deep)
+                        && conditions.is_none_or(|all| all.accept(request, path))
+                })?;
+                let regex = found.conditions.as_ref().and_then(|all| all.path.as_ref());
+                Some((
+                    &found.rule,
+                    regex.map_or(Matched::Bytes(bytes), Matched::Regex),
+                ))
+            })
     }
 
     /// The best rule without matches, of the routes that name a listener for TLS, TCP or UDP.
