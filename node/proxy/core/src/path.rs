@@ -51,6 +51,20 @@ pub fn is_plain(path: &str) -> bool {
         && !path.contains("/.")
 }
 
+/// The normal form for a backend that decodes and merges slashes. `None` if the path has neither `%2F` nor `//`, or is ambiguous in other ways.
+#[must_use]
+pub fn with_plain_slashes(path: &str) -> Option<String> {
+    if !["%2F", "%2f", "//"].iter().any(|of| path.contains(of)) {
+        return None;
+    }
+    let decoded = decode(path, |of| of == '/');
+    let plain = normalise(&decoded).ok()?.into_owned();
+    readings(path)?
+        .iter()
+        .all(|of| !has_dots(of))
+        .then_some(plain)
+}
+
 /// Whether a segment is `.` or `..`.
 #[must_use]
 pub fn has_dots(path: &str) -> bool {

@@ -215,7 +215,12 @@ impl Forwarder {
             Some(external) if is_trusted => external.remove_claims(headers),
             Some(external) => {
                 let original = original.ok_or(Denial::Failed)?;
+                let others = original.other_readings().into_iter();
+                let others = Vec::from_iter(others.map(|of| (of, headers.clone())));
                 cookies = self.ask(external, client, &original, headers).await?;
+                for (reading, mut copy) in others {
+                    self.ask(external, client, &reading, &mut copy).await?;
+                }
             }
             None => {}
         }

@@ -12,8 +12,8 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
 
 use super::Denial;
-use crate::head;
 use crate::route::{Destination, Plan, Rule};
+use crate::{head, path};
 
 /// Longest wait for the service's response.
 const TIMEOUT_MS: u64 = 30_000;
@@ -41,6 +41,24 @@ impl Original {
             method: request.method().clone(),
             uri: request.uri().clone(),
         }
+    }
+
+    /// The request as backends that decode or merge slashes read it. The service must admit these too, or `/admin%2Fx` would pass its rule for `/admin/`.
+    #[must_use]
+    pub fn other_readings(&self) -> Vec<Self> {
+        let own = self.uri.path();
+        let Some(plain) = path::with_plain_slashes(own) else {
+            return Vec::new();
+        };
+        let merged = path::normalise_leniently(own).ok();
+        let merged = merged.as_deref().filter(|of| *of != own && *of != plain);
+        let paths = merged.into_iter().chain([plain.as_str()]);
+        let uris = paths.filter_map(|of| head::with_path(&self.uri, of).ok());
+        uris.map(|uri| Self {
+            uri,
+            ..self.clone()
+        })
+        .collect()
     }
 
     pub(crate) fn expand(&self, text: &str) -> Option<String> {

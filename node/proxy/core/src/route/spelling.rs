@@ -34,9 +34,10 @@ pub(super) fn select<'a, B>(
     let Some((rule, matched)) = find(request, &normal) else {
         return Ok(None);
     };
-    // An authentication service has rules for paths, too, and nobody here knows them.
+    // An authentication service has rules for paths, too, and nobody here knows them. It is asked about each reading of slashes.
     let is_judged_elsewhere = rule.access.as_ref().is_some_and(|of| of.external.is_some());
-    if is_judged_elsewhere {
+    let needs_normal = is_judged_elsewhere && path::with_plain_slashes(uri.path()).is_none();
+    if needs_normal {
         path::normalise(uri.path())?;
     }
     let is_safe = |spelling: &&str| {
@@ -53,7 +54,7 @@ pub(super) fn select<'a, B>(
                 None => !climbs,
             })
     };
-    let own = (!is_judged_elsewhere && !rule.rewrites_path).then(|| uri.path());
+    let own = (!needs_normal && !rule.rewrites_path).then(|| uri.path());
     let spelling = own
         .into_iter()
         .chain([&*normal])

@@ -167,3 +167,42 @@ async fn limits_outlive_a_change_of_the_route_and_count_until_the_response_has_e
     assert!(gateway.ask(full("")).await.starts_with("200"));
     assert!(gateway.ask(full("")).await.starts_with("429"));
 }
+
+#[tokio::test]
+async fn the_service_must_admit_each_reading_of_slashes() {
+    let gateway = Gateway::new();
+    let judge = |request: Request<Body>| async move {
+        let url = request.headers()["x-original-url"].to_str().unwrap();
+        let is_closed = url.starts_with("http://a/admin/") || url == "http://a/own%2Fapp";
+        answer(
+            if is_closed {
+                StatusCode::FORBIDDEN
+            } else {
+                StatusCode::OK
+            },
+            "",
+        )
+    };
+    let echo =
+        |request: Request<Body>| async move { answer(StatusCode::OK, request.uri().to_string()) };
+    gateway.service("auth", &[gateway.backend(None, judge).await]);
+    gateway.service("web", &[gateway.backend(None, echo).await]);
+    gateway.route(json!({"access": {"external": external()}}));
+    for (path, status) in [
+        ("/group%2fapp//key?q", 200),
+        ("/admin%2Fx", 403),
+        ("//%61dmin/x", 403),
+        ("/%6fwn%2fapp", 403),
+        ("/x//../admin/x", 403),
+        ("/x/..%2Fadmin/x", 400),
+        ("/admin%5Cx%2F", 400),
+    ] {
+        let request = Request::get(path)
+            .header("host", "a")
+            .body(Body::default())
+            .unwrap();
+        let response = gateway.connection.clone().handle(request).await;
+        assert_eq!(response.status().as_u16(), status, "{path}");
+        assert!(status != 200 || text(response.into_body()).await.unwrap() == path);
+    }
+}
