@@ -50,6 +50,8 @@ pub(crate) fn request(input: &[u8]) -> bool {
         server_name: None,
     };
     let _ = keep_alive::safe_for(request.headers());
+    let escaped = clustermesh_proxy_core::query::Escaper::Path.read(text);
+    assert!(escaped.is_none_or(|of| of.len() > text.len()));
     if head::canonicalise(&mut request).is_err() {
         return false;
     }

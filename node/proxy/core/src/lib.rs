@@ -14,6 +14,7 @@ pub mod mtls;
 pub mod path;
 pub mod policy;
 pub mod proxy_protocol;
+pub mod query;
 mod random;
 pub mod redact;
 pub mod route;

@@ -104,6 +104,9 @@ impl Drop for Lingering {
         let rest = self.body.take().filter(|body| !body.is_end_stream());
         if let Some(findings) = &self.http1 {
             findings
+                .open_bodies
+                .fetch_sub(rest.is_none().into(), Ordering::Relaxed);
+            findings
                 .has_unread
                 .fetch_or(rest.is_some(), Ordering::Relaxed);
         } else if let (Some(rest), Ok(runtime)) = (rest, tokio::runtime::Handle::try_current()) {

@@ -112,6 +112,10 @@ where
             client.speaks_http2.notify_one();
         }
         let http1 = (!is_http2).then(|| Arc::clone(&client.findings));
+        if let Some(findings) = &http1 {
+            findings.open_bodies.fetch_add(1, Ordering::Relaxed);
+            findings.has_request.store(true, Ordering::Relaxed);
+        }
         let mut request = request
             .map(Some)
             .map(|body| Lingering { body, http1 }.boxed_unsync());

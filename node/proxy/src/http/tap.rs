@@ -1,12 +1,14 @@
-//! Shows the heads of an HTTP/1 connection to a [`Framing`], and delays its close for an unread body.
+//! Shows the heads of an HTTP/1 connection to a [`Framing`] and an [`Escaper`], and delays its close for an unread body.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::task::{Context, Poll, ready};
 
+use bytes::Bytes;
 use clustermesh_proxy_core::framing::Framing;
+use clustermesh_proxy_core::query::Escaper;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::linger::Closing;
@@ -19,11 +21,18 @@ pub(super) struct Findings {
     pub is_off: AtomicBool,
     /// The body of a request was dropped before its end.
     pub has_unread: AtomicBool,
+    /// Requests whose bodies have not ended. Without any, the next bytes belong to a head.
+    pub open_bodies: AtomicU32,
+    /// A request has arrived since the last request line began.
+    pub has_request: AtomicBool,
 }
 
 pub(super) struct Tap<I> {
     io: I,
     framing: Framing,
+    escaper: Escaper,
+    /// Escaped bytes that hyper has not read yet.
+    escaped: Bytes,
     /// Without pipelining, the bytes after a response begin the next head.
     has_written: bool,
     findings: Arc<Findings>,
@@ -35,10 +44,22 @@ impl<I> Tap<I> {
         Self {
             io,
             framing: Framing::default(),
+            escaper: Escaper::default(),
+            escaped: Bytes::new(),
             has_written: false,
             findings,
             closing: None,
         }
+    }
+
+    fn escape(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
+        if self.findings.open_bodies.load(Ordering::Relaxed) > 0 {
+            return None;
+        }
+        if self.findings.has_request.swap(false, Ordering::Relaxed) {
+            self.escaper = Escaper::default();
+        }
+        self.escaper.read(bytes)
     }
 }
 
@@ -48,6 +69,11 @@ impl<I: AsyncRead + Unpin> AsyncRead for Tap<I> {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if !self.escaped.is_empty() {
+            let count = self.escaped.len().min(into.remaining());
+            into.put_slice(&self.escaped.split_to(count));
+            return Poll::Ready(Ok(()));
+        }
         let before = into.filled().len();
         ready!(Pin::new(&mut self.io).poll_read(context, into))?;
         if !self.findings.is_off.load(Ordering::Relaxed) {
@@ -57,6 +83,11 @@ impl<I: AsyncRead + Unpin> AsyncRead for Tap<I> {
             self.framing.read(&into.filled()[before..]);
             let conflicts = self.framing.conflicts();
             self.findings.conflicts.store(conflicts, Ordering::Relaxed);
+            if let Some(escaped) = self.escape(&into.filled()[before..]) {
+                self.escaped = escaped.into();
+                into.set_filled(before);
+                return self.poll_read(context, into);
+            }
         }
         Poll::Ready(Ok(()))
     }

@@ -1,8 +1,9 @@
-//! Buffering, compression and HSTS.
+//! Settings of gateways, and requests that arrive as they were sent.
 
 use std::io::Read as _;
 
 use http_body_util::StreamBody;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, duplex};
 
 use super::*;
 
@@ -62,5 +63,50 @@ async fn a_chunked_body_arrives_with_a_length_and_returns_compressed() {
                 .unwrap();
         }
         assert!(status != 200 || body == chunks.concat());
+    }
+}
+
+/// An HTTP/1 connection to the gateway.
+fn connect(gateway: &Gateway) -> BufReader<DuplexStream> {
+    let (near, far) = duplex(7);
+    let (connection, ending) = (gateway.connection.clone(), gateway.ending.clone());
+    let handle = move |request| connection.clone().handle(request);
+    tokio::spawn(async move { serve(far, &ending, handle).await });
+    BufReader::new(near)
+}
+
+/// The response, which ends with `$`.
+async fn exchange(client: &mut BufReader<DuplexStream>, request: &str) -> String {
+    client.write_all(request.as_bytes()).await.unwrap();
+    let mut got = Vec::new();
+    client.read_until(b'$', &mut got).await.unwrap();
+    String::from_utf8(got).unwrap()
+}
+
+#[tokio::test]
+async fn raw_characters_are_escaped_in_each_query_and_in_no_body() {
+    let gateway = Gateway::new();
+    let echo = |request: Request<Body>| async move {
+        let (head, body) = request.into_parts();
+        let body = text(body).await.unwrap();
+        answer(StatusCode::OK, format!("{} {body}$", head.uri))
+    };
+    gateway.service("web", &[gateway.backend(None, echo).await]);
+    gateway.route(json!({}));
+    let mut client = connect(&gateway);
+    // With one of these lengths, the body begins a read.
+    for length in 1..=7 {
+        let host = "a".repeat(length);
+        for rest in [
+            "content-length: 7\r\n\r\nGET /?<",
+            "transfer-encoding: chunked\r\n\r\n7\r\nGET /?<\r\n0\r\n\r\n",
+        ] {
+            let got = exchange(
+                &mut client,
+                &format!("PUT /?<a> HTTP/1.1\r\nhost: {host}\r\n{rest}"),
+            )
+            .await;
+            assert!(got.ends_with("/?%3Ca%3E GET /?<$"), "{got}");
+        }
     }
 }
