@@ -47,6 +47,9 @@ pub struct GatewaySettings {
     /// The proxy writes a line of JSON for each request to its standard output.
     #[serde(skip_serializing_if = "is_default")]
     pub access_log: bool,
+    /// Names of headers keep their case in HTTP/1.1. Otherwise they become lower case.
+    #[serde(skip_serializing_if = "is_default")]
+    pub preserve_header_case: bool,
     /// Backends always get the normal form of a path, and encoded slashes get status 400. Left out: only in clusters without `nginx_routing`.
     #[serde(skip_serializing_if = "is_default")]
     pub normalize_paths: Option<bool>,

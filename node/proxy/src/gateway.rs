@@ -69,6 +69,11 @@ impl Shared {
         self.read().router.policy(port).cloned()
     }
 
+    fn keeps_case(&self) -> bool {
+        let settings = self.1.and_then(|port| self.settings(port));
+        settings.is_some_and(|of| of.preserve_header_case)
+    }
+
     fn settings(&self, port: u16) -> Option<Arc<GatewaySettings>> {
         self.read().router.settings(port).cloned()
     }
@@ -318,6 +323,7 @@ async fn serve(
         mark: INGRESS_MARK,
         namespace: None,
     };
+    let keeps_case = forwarder.state.keeps_case();
     let handler = |forwarder, server_name, certificate: Option<Arc<Handshake>>| {
         let connection = Arc::new(forward::Connection {
             arrival: Arrival {
@@ -339,7 +345,13 @@ async fn serve(
     let relayed = match protocol {
         None | Some(ListenerProtocol::Udp) => return,
         Some(ListenerProtocol::Http) => {
-            return http::serve(io, &context.ending, handler(forwarder, None, None)).await;
+            return http::serve_cased(
+                io,
+                &context.ending,
+                keeps_case,
+                handler(forwarder, None, None),
+            )
+            .await;
         }
         Some(ListenerProtocol::Tcp) => Box::pin(forwarder.relay(io, (port, ""), None)).await,
         Some(ListenerProtocol::Https | ListenerProtocol::Tls) => {
@@ -347,9 +359,10 @@ async fn serve(
                 Box::pin(tokio::time::timeout(HANDSHAKE_WITHIN, acceptor.accept(io))).await;
             match handshake.map_err(io::Error::from).flatten() {
                 Ok((name, tls::Client::Https(io, certificate))) => {
-                    return http::serve(
+                    return http::serve_cased(
                         io,
                         &context.ending,
+                        keeps_case,
                         handler(forwarder, Some(name), certificate),
                     )
                     .await;

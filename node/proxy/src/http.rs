@@ -25,6 +25,7 @@ pub(crate) use dial::{HalfOpen, dial};
 pub use idle::Watched;
 pub use pool::{Dedicated, expire_idle};
 pub(crate) use replay::Replay;
+pub(crate) use server::serve_cased;
 pub use server::{Ending, serve};
 pub(crate) use tls::PROVIDER;
 pub use tls::Tls;

@@ -175,6 +175,7 @@ fn settings(input: &Input, report: &mut Report) -> Result<Settings> {
             "default-ssl-certificate (HTTPS fails for hosts without spec.tls)",
         ),
         (own.hsts.is_some(), "hsts"),
+        (own.preserve_header_case, "preserve-header-case"),
         (own.access_log, "disable-access-log=false"),
         (own.buffer_requests, "proxy-request-buffering"),
         (has("proxy-body-size"), "proxy-body-size"),

@@ -244,8 +244,11 @@ fn put_when_ready(upstream: &Upstream, mut connection: Http1) {
 
 async fn open_http1(upstream: &Upstream) -> Result<http1::SendRequest<Body>, ForwardError> {
     let io = TokioIo::new(connect(upstream).await?);
+    let keeps_case = upstream.protocol == super::Protocol::Http1Cased;
     let mut builder = http1::Builder::new();
     builder
+        .preserve_header_case(keeps_case)
+        .title_case_headers(keeps_case)
         .max_buf_size(HEAD_BYTES_MAX as usize)
         .max_headers(HEADERS_MAX);
     let (sender, connection) = builder.handshake(io).await?;

@@ -91,6 +91,19 @@ where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     F: Future<Output = Response<Body>> + Send + 'static,
 {
+    serve_cased(io, ending, false, handle).await;
+}
+
+/// The same. With `keeps_case`, HTTP/1 passes the names of headers on as they were written, and others in title case.
+pub(crate) async fn serve_cased<I, F>(
+    io: I,
+    ending: &Ending,
+    keeps_case: bool,
+    handle: impl FnMut(Request<Body>) -> F + Send,
+) where
+    I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    F: Future<Output = Response<Body>> + Send + 'static,
+{
     let client = Arc::new(Client {
         tasks: ending.tasks.clone(),
         findings: Arc::default(),
@@ -154,6 +167,8 @@ where
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
+        .preserve_header_case(keeps_case)
+        .title_case_headers(keeps_case)
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_WITHIN)
         .max_buf_size(HEAD_BYTES_MAX as usize);

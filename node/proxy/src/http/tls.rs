@@ -100,7 +100,7 @@ impl Tls {
         };
         config.resumption = Resumption::disabled();
         config.alpn_protocols = Vec::from_iter(protocol.map(|protocol| match protocol {
-            Protocol::Http1 => b"http/1.1".to_vec(),
+            Protocol::Http1 | Protocol::Http1Cased => b"http/1.1".to_vec(),
             Protocol::H2c => b"h2".to_vec(),
         }));
         Ok(config)

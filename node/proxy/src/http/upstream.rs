@@ -27,6 +27,8 @@ const SERVER_GONE: (&str, &str) = ("proxy-status", "clustermesh; error=destinati
 pub enum Protocol {
     /// HTTP/1.1.
     Http1,
+    /// The same, and names of headers keep their case. That costs a second map for each message.
+    Http1Cased,
     /// HTTP/2 by prior knowledge, or by ALPN with TLS.
     H2c,
 }
@@ -35,7 +37,7 @@ impl Protocol {
     /// How much of a request's body [`forward_kept`] needs again.
     pub(crate) const fn kept_bytes_max(self) -> usize {
         match self {
-            Self::Http1 => 0,
+            Self::Http1 | Self::Http1Cased => 0,
             Self::H2c => lease::KEPT_BYTES_MAX,
         }
     }
@@ -201,7 +203,7 @@ pub(crate) async fn forward_kept(
     let client = may_switch.then(|| hyper::upgrade::on(&mut request));
     let exchange = async move {
         match upstream.protocol {
-            Protocol::Http1 => {
+            Protocol::Http1 | Protocol::Http1Cased => {
                 as_http1(&mut request);
                 pool::send_http1(request, upstream).await
             }

@@ -92,6 +92,7 @@ impl Settings {
                     == Some("on"),
                 access_log: from.flag("disable-access-log") == Some(false),
                 normalize_paths: from.flag("normalize-paths"),
+                preserve_header_case: from.flag("preserve-header-case") == Some(true),
                 ..GatewaySettings::default()
             }),
             ..Self::default()

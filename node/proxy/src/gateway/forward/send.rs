@@ -320,7 +320,10 @@ impl Forwarder {
             namespace: pod.or_else(|| self.namespace.clone()),
             dedicated: None,
             connect_within: None,
-            protocol: protocol(to),
+            protocol: match protocol(to) {
+                Protocol::Http1 if self.state.keeps_case() => Protocol::Http1Cased,
+                other => other,
+            },
             tls: to.tls.clone().map(|settings| Tls { settings, client }),
         })
     }

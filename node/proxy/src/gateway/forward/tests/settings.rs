@@ -70,8 +70,9 @@ async fn a_chunked_body_arrives_with_a_length_and_returns_compressed() {
 fn connect(gateway: &Gateway) -> BufReader<DuplexStream> {
     let (near, far) = duplex(7);
     let (connection, ending) = (gateway.connection.clone(), gateway.ending.clone());
+    let keeps_case = connection.forwarder.state.keeps_case();
     let handle = move |request| connection.clone().handle(request);
-    tokio::spawn(async move { serve(far, &ending, handle).await });
+    tokio::spawn(async move { crate::http::serve_cased(far, &ending, keeps_case, handle).await });
     BufReader::new(near)
 }
 
@@ -107,6 +108,43 @@ async fn raw_characters_are_escaped_in_each_query_and_in_no_body() {
             )
             .await;
             assert!(got.ends_with("/?%3Ca%3E GET /?<$"), "{got}");
+        }
+    }
+}
+
+fn with_settings(settings: Value) -> Gateway {
+    let mut gateway = Gateway::new();
+    Arc::get_mut(&mut gateway.connection)
+        .unwrap()
+        .forwarder
+        .state
+        .1 = Some(80);
+    let listeners = json!([{"name": "http", "protocol": "HTTP", "port": 80}]);
+    gateway.set("edge", json!({"Gateway": {"namespace": "shop", "name": "edge", "listeners": listeners, "settings": settings}}));
+    gateway.route(json!({}));
+    gateway
+}
+
+#[tokio::test]
+async fn names_of_headers_keep_their_case_on_request() {
+    for keeps_case in [false, true] {
+        let gateway = with_settings(json!({"preserveHeaderCase": keeps_case}));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        gateway.service("web", &[listener.local_addr().unwrap()]);
+        tokio::spawn(async move {
+            let mut io = BufReader::new(listener.accept().await.unwrap().0);
+            let mut seen = String::new();
+            while io.read_line(&mut seen).await.unwrap() > 2 {}
+            let response = format!("HTTP/1.1 200 OK\r\nETag: a\r\n\r\n{seen}$");
+            io.write_all(response.as_bytes()).await.unwrap();
+        });
+        let got = exchange(
+            &mut connect(&gateway),
+            "GET / HTTP/1.1\r\nhost: a\r\nSOAPAction: b\r\n\r\n",
+        )
+        .await;
+        for name in ["ETag", "SOAPAction", "X-Forwarded-For"] {
+            assert_eq!(got.contains(name), keeps_case, "{got}");
         }
     }
 }
