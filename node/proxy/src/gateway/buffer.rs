@@ -27,6 +27,8 @@ const MEMORY_BYTES_MAX: usize = 32 << 10;
 const PERMIT_BYTES: u64 = 1 << 20;
 /// Limits of the buffered MiB: in all, and of one client.
 static ROOM: LazyLock<Permits<IpAddr>> = LazyLock::new(|| Permits::new(2048, 256));
+/// Limits of the bodies that fit into memory. They count apart, so that large uploads cannot take their room.
+static SMALL: LazyLock<Permits<IpAddr>> = LazyLock::new(|| Permits::new(4096, 128));
 const NEXT_BYTE_WITHIN: Duration = Duration::from_secs(60);
 
 /// Marks a request that is buffered once access control has admitted it.
@@ -42,6 +44,7 @@ struct Buffered {
     /// The unread part, if the room was not enough.
     rest: Option<Body>,
     permits: Vec<Permit<IpAddr>>,
+    small: Option<Permit<IpAddr>>,
 }
 
 /// Replaces the body by a copy with a length. Without room for all of it, the rest streams. Fails if the client does.
@@ -77,7 +80,11 @@ impl Buffered {
     }
 
     async fn store(&mut self, client: IpAddr) -> io::Result<()> {
-        while self.permits.len() as u64 * PERMIT_BYTES < self.bytes() {
+        let small = self.small.take();
+        if self.bytes() <= MEMORY_BYTES_MAX as u64 {
+            self.small = small.or_else(|| SMALL.take(Some(client)).ok());
+        }
+        while self.small.is_none() && self.permits.len() as u64 * PERMIT_BYTES < self.bytes() {
             self.permits.push(
                 ROOM.take(Some(client))
                     .map_err(|_| io::ErrorKind::QuotaExceeded)?,
@@ -130,6 +137,7 @@ impl hyper::body::Body for Buffered {
         if this.bytes() == 0 {
             this.file = None;
             this.permits.clear();
+            this.small = None;
         }
         Poll::Ready(Some(Ok(Frame::data(data.into()))))
     }
@@ -141,5 +149,33 @@ impl hyper::body::Body for Buffered {
             .map_or(Some(0), |rest| rest.size_hint().exact());
         rest.map(|rest| SizeHint::with_exact(self.bytes().saturating_add(rest)))
             .unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn small_bodies_get_a_length_while_large_ones_have_no_room() {
+        let client = IpAddr::from([192, 0, 2, 77]);
+        let _taken = Vec::from_iter(std::iter::from_fn(|| ROOM.take(Some(client)).ok()));
+        for (bytes, has_length) in [(MEMORY_BYTES_MAX, true), (MEMORY_BYTES_MAX + 1, false)] {
+            let frame = io::Result::Ok(Frame::data(Bytes::from(vec![0; bytes])));
+            let body = http_body_util::StreamBody::new(futures_util::stream::iter([frame]));
+            let mut request = Request::new(body.boxed_unsync());
+            read(&mut request, client).await.unwrap();
+            assert_eq!(request.headers().contains_key(CONTENT_LENGTH), has_length);
+            assert_eq!(
+                request
+                    .into_body()
+                    .collect()
+                    .await
+                    .unwrap()
+                    .to_bytes()
+                    .len(),
+                bytes
+            );
+        }
     }
 }
