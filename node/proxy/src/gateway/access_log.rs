@@ -45,6 +45,7 @@ pub(super) struct Entry {
     began: Instant,
     bytes: usize,
     body: Body,
+    lines: SyncSender<String>,
 }
 
 impl Entry {
@@ -64,6 +65,7 @@ impl Entry {
             began: Instant::now(),
             bytes: 0,
             body: Body::default(),
+            lines: LINES.clone(),
         }
     }
 
@@ -85,7 +87,7 @@ impl Drop for Entry {
         self.fields["response_bytes"] = self.bytes.into();
         self.fields["duration_ms"] =
             clustermesh_process::clock::millis(self.began.elapsed()).into();
-        if LINES.try_send(format!("{}\n", self.fields)).is_err() {
+        if self.lines.try_send(format!("{}\n", self.fields)).is_err() {
             Fault::LogLost.count();
         }
     }
@@ -112,5 +114,50 @@ impl hyper::body::Body for Entry {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::{Request, StatusCode};
+
+    use super::*;
+    use crate::http::answer;
+    use crate::telemetry::Pending;
+
+    #[tokio::test]
+    async fn each_request_ends_in_one_line_without_secrets_and_never_waits() {
+        let (sender, lines) = sync_channel(1);
+        let address = std::net::SocketAddr::from(([192, 0, 2, 1], 80));
+        let request = Request::get("/a?token=hidden")
+            .header("host", "h")
+            .header("user-agent", "a\"b")
+            .body(())
+            .unwrap();
+        let begin = || {
+            let pending = Pending::begin(&request, "http", address, address);
+            let mut entry =
+                Entry::begin(&pending.exchange, [192, 0, 2, 9].into(), request.headers());
+            entry.lines = sender.clone();
+            entry
+        };
+        let next = || {
+            let line = lines.try_recv().unwrap();
+            assert!(
+                line.contains("http://h/a") && !line.contains("hidden"),
+                "{line}"
+            );
+            let fields: Value = serde_json::from_str(&line).unwrap();
+            json!(["status", "response_bytes", "client", "user_agent"].map(|name| &fields[name]))
+        };
+        let mut response = answer(StatusCode::CREATED, "four");
+        begin().follow(&mut response, Some(address));
+        assert!(lines.try_recv().is_err());
+        response.into_body().collect().await.unwrap();
+        assert_eq!(next(), json!([201, 4, "192.0.2.9", "a\"b"]));
+        let lost = Fault::LogLost.counted();
+        drop([begin(), begin()]);
+        assert_eq!(next(), json!([499, 0, "192.0.2.9", "a\"b"]));
+        assert!(Fault::LogLost.counted() > lost);
     }
 }
