@@ -258,6 +258,32 @@ impl State {
         );
     }
 
+    /// Whether a removal waits for the end of its grace period, which no watch reports.
+    pub fn has_unwanted(&self) -> bool {
+        !self.unwanted.is_empty()
+    }
+
+    /// Makes the next plan cover the service of an action that was not done.
+    pub fn retry(&mut self, action: Action) {
+        match action {
+            Action::Import(name, _)
+            | Action::Status(name, _)
+            | Action::Remove(name)
+            | Action::Conditions(name, _) => {
+                if let Some(changed) = self.records.as_mut().and_then(|of| of.changed.as_mut()) {
+                    changed.insert(name);
+                }
+            }
+            Action::Address(service) => self.touch(&Seen::Changed(*service)),
+            Action::Slice(slice) => self.touch(&Seen::Changed(*slice)),
+            Action::RemoveSlice(name) => {
+                if let Some(slice) = self.slices.as_ref().and_then(|all| all.get(&name)).cloned() {
+                    self.touch(&Seen::Changed(slice));
+                }
+            }
+        }
+    }
+
     /// Makes the next plan cover all services.
     pub fn touch_all(&mut self) {
         if let Some(records) = &mut self.records {

@@ -1,6 +1,6 @@
 //! Follows the API's objects and does what the plan says. It has a thread and watches of its own, so that no pod waits for it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clustermesh_process::{LastFault, TaskGroup, Tasks};
@@ -130,6 +130,7 @@ async fn serve(
     let mut look = interval(LOOK_INTERVAL);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut told, mut old_crds) = (BTreeSet::new(), LastFault::default());
+    let mut undone = BTreeMap::new();
     let mut slices_known: Option<Instant> = None;
     loop {
         tokio::select! {
@@ -145,7 +146,13 @@ async fn serve(
                     return;
                 }
                 // Somebody may have upgraded the CRDs.
-                state.undeclared.clear(); state.touch_all();
+                if !state.undeclared.is_empty() || state.has_unwanted() {
+                    state.undeclared.clear();
+                    state.touch_all();
+                }
+                for action in std::mem::take(&mut undone).into_values() {
+                    state.retry(action);
+                }
             }
         }
         sleep(GROUP_PAUSE).await;
@@ -164,7 +171,7 @@ async fn serve(
         }
         let mut undeclared = None;
         while undeclared.replace(state.undeclared.len()) != Some(state.undeclared.len()) {
-            told = act(client, &mut state, told).await;
+            told = act(client, &mut state, &mut undone, told).await;
         }
         if !state.undeclared.is_empty() && old_crds.raise(OLD_CRDS) {
             warn!(fields = ?state.undeclared, "{OLD_CRDS}");
@@ -179,12 +186,22 @@ async fn list_slices(client: &Client) -> Result<Vec<EndpointSlice>, Error> {
 }
 
 /// Performs the planned actions. Returns the failures, and logs those that are not among `told`.
-async fn act(client: &Client, state: &mut State, told: BTreeSet<String>) -> BTreeSet<String> {
+///
+/// `undone` gets the actions that have failed or were left out, by their objects.
+async fn act(
+    client: &Client,
+    state: &mut State,
+    undone: &mut BTreeMap<String, Action>,
+    told: BTreeSet<String>,
+) -> BTreeSet<String> {
     let mut failed = BTreeSet::new();
-    for action in state.plan_changed(&Time(Timestamp::now())) {
+    let mut actions = state.plan_changed(&Time(Timestamp::now())).into_iter();
+    for action in actions.by_ref() {
         let object = action.to_string();
-        match in_time(perform(client, action)).await {
-            Ok(change) => apply(change, state),
+        let done = in_time(perform(client, action.clone())).await;
+        undone.extend(done.is_err().then(|| (object.clone(), action)));
+        match done {
+            Ok(change) => change(state),
             // Somebody else was faster. The watch says what there is now.
             Err(Error::Api(status)) if [NOT_FOUND, CONFLICT].contains(&status.code) => {}
             Err(Error::Api(status)) if state.leave_out(&status.message) => break,
@@ -201,11 +218,8 @@ async fn act(client: &Client, state: &mut State, told: BTreeSet<String>) -> BTre
             }
         }
     }
+    undone.extend(actions.map(|action| (action.to_string(), action)));
     failed
-}
-
-fn apply(change: Change, state: &mut State) {
-    change(state);
 }
 
 /// Performs an action. Returns the change that its answer tells of. The server applies the patches, so the controller

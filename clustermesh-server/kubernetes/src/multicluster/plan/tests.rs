@@ -412,6 +412,11 @@ fn only_a_service_that_has_changed_is_planned_again() {
     // Nothing is performed, so each plan that covers the service has the same actions.
     let expected = state.plan_changed(&now);
     assert!(!expected.is_empty());
+    for action in &expected {
+        assert!(state.plan_changed(&now).is_empty());
+        state.retry(action.clone());
+        assert_eq!(state.plan_changed(&now), expected);
+    }
     for (metadata, is_planned) in [
         (json!({"namespace": "shop", "name": "car"}), false),
         (json!({"name": "blog"}), false),
