@@ -57,6 +57,12 @@ pub struct ClientLimits {
     /// The status beyond a limit. Left out: 429.
     #[serde(default, skip_serializing_if = "is_default")]
     pub status: Option<u16>,
+    /// All clients count together.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub shared: bool,
+    /// Responses get `X-RateLimit-Limit`, `-Remaining` and `-Reset`, for the first rate.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub headers: bool,
 }
 
 /// A token bucket.

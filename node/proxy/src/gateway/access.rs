@@ -148,9 +148,10 @@ impl Forwarder {
         plan: &Plan,
         destination: &mut SocketAddr,
     ) -> Response<Body> {
+        let mut quota = HeaderMap::new();
         let admitted = async {
             access.screen(client, request.body().size_hint().exact())?;
-            let counted = self.count(access, client)?;
+            let counted = self.count(access, client, &mut quota)?;
             let cookies = self.authenticate(access, client, &mut request).await?;
             let is_too_large = limit_body(&mut request, access.body_bytes_max);
             let is_buffered = request
@@ -177,21 +178,32 @@ impl Forwarder {
                 None => response,
             })
         };
-        admitted.await.unwrap_or_else(|refusal: Refusal| {
+        let mut response = admitted.await.unwrap_or_else(|refusal: Refusal| {
             let mut response = refusal.into_response();
             // A script needs the CORS headers to see the status.
             plan.change_response(response.headers_mut(), None);
             response
-        })
+        });
+        response.headers_mut().extend(quota);
+        response
     }
 
-    fn count(&self, access: &Access, client: IpAddr) -> Result<Option<Counted>, Denial> {
+    fn count(
+        &self,
+        access: &Access,
+        client: IpAddr,
+        quota: &mut HeaderMap,
+    ) -> Result<Option<Counted>, Denial> {
         let Some(limits) = &access.limits else {
             return Ok(None);
         };
         let counters = self.state.read().guards.counters.clone();
-        let slot = counters.lock().admit(limits, client, START.elapsed())?;
-        Ok(slot.map(|slot| Counted(counters, Some(slot))))
+        let mut all = counters.lock();
+        let now = START.elapsed();
+        let slot = all.admit(limits, client, now);
+        all.describe(limits, client, now, quota);
+        drop(all);
+        Ok(slot?.map(|slot| Counted(counters, Some(slot))))
     }
 
     /// Returns cookies for the response.

@@ -134,6 +134,7 @@ fn limits(from: &mut Annotations<'_>, ingress: &str) -> Option<ClientLimits> {
         concurrent: from.number("limit-connections").unwrap_or(0),
         exempt: new.or(old).unwrap_or_default(),
         status: Some(LIMIT_STATUS),
+        ..ClientLimits::default()
     };
     (limits.concurrent > 0 || !limits.rates.is_empty()).then_some(limits)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clustermesh_api::limits::MAX_CLIENT_RATES;
 use clustermesh_api::manifest::{ClientLimits, RateLimit};
-use http::StatusCode;
+use http::{HeaderMap, StatusCode};
 use ipnetwork::IpNetwork;
 
 use super::{Denial, contains};
@@ -24,6 +24,8 @@ pub struct Limits {
     concurrent: u32,
     exempt: Vec<IpNetwork>,
     status: StatusCode,
+    is_shared: bool,
+    has_headers: bool,
 }
 
 impl Limits {
@@ -37,9 +39,19 @@ impl Limits {
             zone: format!("{namespace}/{}", spec.zone).into(),
             rates: spec.rates.iter().map(rate).collect(),
             concurrent: spec.concurrent,
+            is_shared: spec.shared,
+            has_headers: spec.headers,
             exempt: spec.exempt.clone(),
             status: status.unwrap_or(StatusCode::TOO_MANY_REQUESTS),
         }
+    }
+
+    fn client(&self, address: IpAddr) -> Client {
+        let all = IpAddr::from([0_u8; 4]);
+        (
+            self.zone.clone(),
+            if self.is_shared { all } else { address },
+        )
     }
 }
 
@@ -74,7 +86,7 @@ impl Counters {
         if contains(&limits.exempt, address) {
             return Ok(None);
         }
-        let client = (limits.zone.clone(), address);
+        let client = limits.client(address);
         let is_counted = limits.concurrent > 0;
         let is_busy = is_counted && self.open.get(&client) >= Some(&limits.concurrent);
         if is_busy || !self.take_token(limits, &client, now) {
@@ -85,6 +97,25 @@ impl Counters {
         }
         *self.open.entry(client.clone()).or_default() += 1;
         Ok(Some(Slot(client)))
+    }
+
+    /// Tells a client of its bucket, if the limits ask for that: the size, the tokens left, and the seconds until the next request may come.
+    pub fn describe(&self, limits: &Limits, address: IpAddr, now: Duration, into: &mut HeaderMap) {
+        let Some(&(interval, ahead)) = limits.rates.first().filter(|_| limits.has_headers) else {
+            return;
+        };
+        let now = u64::try_from(now.as_nanos()).unwrap_or(u64::MAX);
+        let debts = self.recent.get(&limits.client(address));
+        let (debt, interval) = (
+            debts.map_or(0, |of| of[0].saturating_sub(now)),
+            interval.max(1),
+        );
+        let size = (ahead / interval).saturating_add(1);
+        let left = size.saturating_sub(debt.div_ceil(interval));
+        let seconds = debt.saturating_sub(ahead).div_ceil(1_000_000_000);
+        into.insert("x-ratelimit-limit", size.into());
+        into.insert("x-ratelimit-remaining", left.into());
+        into.insert("x-ratelimit-reset", seconds.into());
     }
 
     /// Ends a concurrent request.
@@ -124,5 +155,42 @@ impl Counters {
     #[cfg(test)]
     pub(super) fn entries(&self) -> usize {
         self.recent.len() + self.older.len() + self.open.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_share_a_bucket_and_learn_what_is_left() {
+        let spec = ClientLimits {
+            rates: vec![RateLimit {
+                requests: 2,
+                seconds: 60,
+                burst: 1,
+            }],
+            shared: true,
+            headers: true,
+            ..ClientLimits::default()
+        };
+        let (limits, mut counters) = (Limits::new(&spec, "shop"), Counters::default());
+        for (second, is_admitted, expected) in [
+            (0_u8, true, "2 1 0"),
+            (1, true, "2 0 29"),
+            (2, false, "2 0 28"),
+            (90, true, "2 1 0"),
+        ] {
+            let (client, now) = (
+                IpAddr::from([192, 0, 2, second]),
+                Duration::from_secs(second.into()),
+            );
+            assert_eq!(counters.admit(&limits, client, now).is_ok(), is_admitted);
+            let mut headers = HeaderMap::new();
+            counters.describe(&limits, client, now, &mut headers);
+            let values = ["limit", "remaining", "reset"]
+                .map(|name| headers[format!("x-ratelimit-{name}")].to_str().unwrap());
+            assert_eq!(values.join(" "), expected);
+        }
     }
 }
