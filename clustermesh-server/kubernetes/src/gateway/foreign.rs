@@ -1,7 +1,8 @@
-//! Policies of other implementations of Gateway API, such as Envoy Gateway's SecurityPolicy. The proxy enforces none of them.
+//! Policies of other implementations of Gateway API, such as Envoy Gateway's SecurityPolicy. The proxy enforces only those in `envoy`.
 //!
 //! The target of a policy does not mention it. So without this, a move to our class would drop its access control unnoticed.
 
+pub mod envoy;
 pub mod kinds;
 
 use clustermesh_api::manifest::{GATEWAY_NAME_LABEL, LabelSelector};
@@ -13,7 +14,7 @@ use serde_json::Value;
 use super::CONTROLLER;
 use super::api::ReferenceGrant;
 use super::listed::Keys;
-use super::state::{Name, Plan, State, annotation, name_of};
+use super::state::{Name, Plan, State, annotation, created, name_of};
 use super::status::list;
 use kinds::Reading;
 
@@ -43,7 +44,7 @@ const KONG_PLUGINS: &str = "konghq.com/plugins";
 /// Istio's policies in this namespace apply to all others.
 const ISTIO_ROOT: &str = "istio-system";
 
-/// A policy, without its settings.
+/// A policy, without the settings that are not enforced.
 #[derive(Debug, PartialEq)]
 pub struct Policy {
     kind: String,
@@ -52,6 +53,9 @@ pub struct Policy {
     /// It names no target, and Istio applies it to all its proxies in a namespace. It may be meant only for sidecars, so it closes nothing.
     is_implied: bool,
     targets: Vec<Target>,
+    created: i64,
+    effect: Option<envoy::Effect>,
+    names_proxies: bool,
 }
 
 #[derive(Debug, PartialEq)]
@@ -181,6 +185,9 @@ impl Policy {
         }));
         (!targets.is_empty()).then(|| Self {
             is_implied,
+            created: created(&object.metadata),
+            effect: envoy::Effect::read(&of.kind, spec).filter(|_| of.group == envoy::GROUP),
+            names_proxies: envoy::names_proxies(spec),
             kind: of.kind.clone(),
             name,
             is_access_control: is_access_control(&of.kind, spec),
@@ -194,7 +201,32 @@ impl Policy {
 }
 
 impl State {
-    /// The access control on `target`. Other policies become events of `subject`, which is the target or an object that uses it.
+    /// The policies that name or select an object, each with its reference to that.
+    fn policies_on(&self, (kind, target): (&str, &ObjectMeta)) -> Vec<(&Policy, &Target)> {
+        let (namespace, name) = name_of(target);
+        let mut keys = vec![format!("{kind}//{name}"), format!("{kind}//")];
+        if !namespace.is_empty() {
+            keys.extend([
+                format!("{kind}/{namespace}/{name}"),
+                format!("{kind}/{namespace}/"),
+            ]);
+        }
+        let (labels, mut found) = (target.labels.as_ref(), Vec::new());
+        for key in keys {
+            for (_, policy) in self.foreign.with_key(&key) {
+                let fits = |of: &&Target| {
+                    of.key == key
+                        && of
+                            .labels
+                            .matches(|label| labels?.get(label).map(String::as_str))
+                };
+                found.extend(policy.targets.iter().filter(fits).map(|of| (policy, of)));
+            }
+        }
+        found
+    }
+
+    /// The access control on `target` that cannot be enforced. Other policies become events of `subject`, which is the target or an object that uses it.
     pub fn guards(
         &self,
         plan: &mut Plan,
@@ -210,45 +242,31 @@ impl State {
         };
         let plugins = annotation(target, KONG_PLUGINS).filter(|names| !names.trim().is_empty());
         let mut guards = Vec::from_iter(plugins.map(|_| guard(KONG_PLUGINS, None)));
-        let mut keys = vec![format!("{kind}//{name}"), format!("{kind}//")];
         let home = if namespace.is_empty() {
             name_of(subject.1).0
         } else {
-            keys.extend([
-                format!("{kind}/{namespace}/{name}"),
-                format!("{kind}/{namespace}/"),
-            ]);
             namespace
         };
-        let labels = target.labels.as_ref();
-        for key in keys {
-            for (_, policy) in self.foreign.with_key(&key) {
-                let source = format!("{} {}/{}", policy.kind, policy.name.0, policy.name.1);
-                let fits = |of: &&Target| {
-                    of.key == key
-                        && of
-                            .labels
-                            .matches(|label| labels?.get(label).map(String::as_str))
-                };
-                for found in policy.targets.iter().filter(fits) {
-                    if policy.is_implied {
-                        let message = format!(
-                            "it is served without {source}, which Istio would apply to a Gateway of its own; replace that policy if it is meant for this one"
-                        );
-                        plan.note(subject.0, subject.1, "NotEnforced", message);
-                    } else if policy.is_access_control && self.may_attach(policy, kind, &home) {
-                        guards.push(guard(&source, found.section.clone()));
-                    } else if policy.is_access_control {
-                        let message = format!(
-                            "it is served without the access control of {source}; replace that, or close it by a ReferenceGrant for the policy in {home}"
-                        );
-                        plan.note(subject.0, subject.1, "NotEnforced", message);
-                    } else {
-                        let message =
-                            format!("it is served without {source}, which is not supported");
-                        plan.note(subject.0, subject.1, "Ignored", message);
-                    }
-                }
+        for (policy, found) in self.policies_on((kind, target)) {
+            if policy.effect_on((kind, target), found).is_some() {
+                continue;
+            }
+            let source = format!("{} {}/{}", policy.kind, policy.name.0, policy.name.1);
+            if policy.is_implied {
+                let message = format!(
+                    "it is served without {source}, which Istio would apply to a Gateway of its own; replace that policy if it is meant for this one"
+                );
+                plan.note(subject.0, subject.1, "NotEnforced", message);
+            } else if policy.is_access_control && self.may_attach(policy, kind, &home) {
+                guards.push(guard(&source, found.section.clone()));
+            } else if policy.is_access_control {
+                let message = format!(
+                    "it is served without the access control of {source}; replace that, or close it by a ReferenceGrant for the policy in {home}"
+                );
+                plan.note(subject.0, subject.1, "NotEnforced", message);
+            } else {
+                let message = format!("it is served without {source}, which is not supported");
+                plan.note(subject.0, subject.1, "Ignored", message);
             }
         }
         guards

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::CONTROLLER;
 use super::api::{Address, Custom, Gateway, ListenerSet, resource};
 use super::exposure::{Exposed, Exposure, Wish};
+use super::foreign::envoy::Inherited;
 use super::ingress::Settings;
 use super::listed::Keys;
 use super::listeners::{self, Checked, unserved};
@@ -30,6 +31,7 @@ struct Ours<'a> {
     sets: Vec<(&'a Name, &'a Custom<ListenerSet>)>,
     /// Its own listeners, then those of its ListenerSets.
     listeners: Vec<Checked<'a>>,
+    inherited: Inherited,
     /// The certificate that it shows to backends.
     client_certificate: Option<Result<Reference, Problem>>,
 }
@@ -52,6 +54,7 @@ impl<'a> Ours<'a> {
         Parent {
             gateway: gateway.clone(),
             sections: sections.collect(),
+            inherited: self.inherited.clone(),
             client_certificate: self.client_certificate.clone().and_then(Result::ok),
         }
     }
@@ -159,8 +162,12 @@ impl State {
             });
         let mut listeners = Vec::new();
         listeners::append(&mut listeners, &spec.listeners, namespace, None);
+        let has_trust = class
+            .as_ref()
+            .is_ok_and(|(_, of)| !of.gateway.trusted_proxies.is_empty());
         Ours {
             object,
+            inherited: self.inherited(plan, &object.metadata, has_trust),
             class,
             sets: Vec::new(),
             listeners,
@@ -333,7 +340,10 @@ impl State {
         infrastructure
             .labels
             .insert(GATEWAY_NAME_LABEL.to_owned(), short.to_owned());
-        let (exposure, settings) = ours.class.clone()?;
+        let (exposure, mut settings) = ours.class.clone()?;
+        if ours.inherited.keeps_paths {
+            settings.gateway.normalize_paths = Some(false);
+        }
         let wish = Wish {
             owner_kind: "Gateway",
             service: hashed(

@@ -6,6 +6,7 @@ use clustermesh_api::manifest::{KIND_PROXY_ROUTE, ProxyRouteSpec, Reference, Rou
 use serde::Deserialize as _;
 
 use super::api::{Custom, GROUP, Listener, ObjectRef, Route, RouteKind};
+use super::foreign::envoy::Inherited;
 use super::gateways;
 use super::rules::Translated;
 use super::state::{Name, Plan, State, created, name_of, reference};
@@ -16,6 +17,7 @@ use super::status::{Condition, Problem};
 pub struct Parent {
     pub gateway: Name,
     pub sections: Vec<Section>,
+    pub inherited: Inherited,
     pub client_certificate: Option<Reference>,
 }
 
@@ -60,9 +62,10 @@ impl State {
                 names.extend(sections.into_iter().map(|of| (of.place, &of.name)));
             }
         }
+        let parents = Vec::from_iter(attached.values().map(|(ours, _)| *ours));
         let translated = match outcomes.is_empty() {
             true => Translated::default(),
-            false => self.translate_rules(plan, kind, route),
+            false => self.translate_rules(plan, kind, route, &parents),
         };
         let invalid = Problem::of_all(&translated.invalid);
         let mut refusal = invalid.clone().filter(|_| !translated.has_valid_rule);
@@ -71,7 +74,11 @@ impl State {
                 .rules
                 .iter()
                 .filter_map(|of| of.access.as_deref());
-            if checks.any(|of| of.limits.is_some() || !of.allow.is_empty() || !of.deny.is_empty()) {
+            if checks.any(|of| {
+                of.limits.as_ref().is_some_and(|of| !of.shared)
+                    || !of.allow.is_empty()
+                    || !of.deny.is_empty()
+            }) {
                 for problem in attached
                     .keys()
                     .filter_map(|of| self.exposed.get(&of.0, &of.1)?.hidden_clients.clone())

@@ -14,7 +14,9 @@ use super::api::{
     Route, RouteKind, Rule, SessionPersistence, Term, UrlChange,
 };
 use super::backends::Target;
+use super::foreign::envoy::Effect;
 use super::ingress::{directory, route_access};
+use super::routes::Parent;
 use super::state::{Plan, State, digest, name_of};
 use super::status::Problem;
 
@@ -53,6 +55,7 @@ impl State {
         plan: &mut Plan,
         kind: RouteKind,
         route: &Custom<Route>,
+        parents: &[&Parent],
     ) -> Translated {
         let (namespace, _) = name_of(&route.metadata);
         let (subject, rules) = ((kind.name(), &route.metadata), &route.spec.rules);
@@ -84,7 +87,11 @@ impl State {
                 guards.extend(guard.map(|guard| (index, guard.reason)));
             }
         }
-        translate_guarded(kind, route, &guards, &|written, used| {
+        let effects = Vec::from_iter((0..rules.len()).map(|index| match guards.remove(&index) {
+            Some(reason) => Err(reason),
+            None => self.effect(plan, (kind, route), index, parents),
+        }));
+        translate_guarded(kind, route, &effects, &|written, used| {
             self.route_backend((kind, &namespace), written, used)
         })
     }
@@ -95,14 +102,14 @@ pub fn translate_rules(
     route: &Custom<Route>,
     resolve: &Resolve<'_>,
 ) -> Translated {
-    translate_guarded(kind, route, &BTreeMap::new(), resolve)
+    translate_guarded(kind, route, &[], resolve)
 }
 
-/// `guards` says why rules must be refused, by their places.
+/// For each rule, `effects` has its attached policies, or why it must be refused.
 fn translate_guarded(
     kind: RouteKind,
     route: &Custom<Route>,
-    guards: &BTreeMap<usize, String>,
+    effects: &[Result<Effect, String>],
     resolve: &Resolve<'_>,
 ) -> Translated {
     let (namespace, name) = name_of(&route.metadata);
@@ -120,11 +127,13 @@ fn translate_guarded(
         result: Translated::default(),
     };
     for (index, rule) in route.spec.rules.iter().enumerate() {
+        let none = Ok(Effect::default());
+        let effect = effects.get(index).unwrap_or(&none).as_ref();
         translation.add_rule(
             &route.spec.hostnames,
             index,
             rule,
-            guards.get(&index).or(access.as_ref().err()),
+            access.as_ref().and(effect),
         );
     }
     translation.result
@@ -143,10 +152,10 @@ impl Translation<'_> {
         hostnames: &[String],
         index: usize,
         rule: &Rule,
-        guard: Option<&String>,
+        effect: Result<&Effect, &String>,
     ) {
         let of_backends = rule.backend_refs.iter().flat_map(|of| &of.filters);
-        let is_guarded = guard.is_some()
+        let is_guarded = !effect.is_ok_and(|of| of.access == RouteAccess::default())
             || self.access != RouteAccess::default()
             || rule
                 .filters
@@ -199,8 +208,11 @@ impl Translation<'_> {
             self.result.ignored.push(text);
         }
         let actions = self.actions(index, rule, selection.clone());
-        let status = if guard.is_some() { 403 } else { 500 };
-        match guard.map_or(actions, |reason| Err(reason.clone())) {
+        let status = if effect.is_err() { 403 } else { 500 };
+        match effect
+            .map_err(String::clone)
+            .and_then(|of| of.apply(actions?))
+        {
             Ok(translated) => {
                 self.result.has_valid_rule = true;
                 self.result.rules.push(translated);

@@ -26,7 +26,7 @@ use super::authorities::Bundle;
 use super::backend_tls::{self, Ancestor, Users};
 use super::backends::HeadlessSlice;
 use super::exposure::{Exposed, Exposure, Ports, Proxy, Wish, service_keys};
-use super::foreign::{Policy, kinds::Reading};
+use super::foreign::{Policy, envoy, kinds::Reading};
 use super::ingress::{self, Front, Settings};
 use super::listed::{Listed, Trace};
 use super::routes::Parent;
@@ -333,8 +333,13 @@ impl State {
         to: &ObjectRef,
     ) -> Result<Name, Problem> {
         let (namespace, name) = to.resolve(from);
+        let from_group = if from_kind == envoy::SECURITY {
+            envoy::GROUP
+        } else {
+            GROUP
+        };
         let is_source =
-            |of: &ObjectRef| of.is(GROUP, from_kind) && of.namespace.as_deref() == Some(from);
+            |of: &ObjectRef| of.is(from_group, from_kind) && of.namespace.as_deref() == Some(from);
         let is_target =
             |of: &ObjectRef| of.is(group, kind) && (of.name.is_empty() || of.name == name);
         let grants = |grant: &ReferenceGrant| {

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::{CLUSTER_IP, NETWORKING, is_checked};
 use crate::check::{Report, Verdict, identity, text, type_of};
 use crate::gateway::api::GROUP;
+use crate::gateway::foreign::envoy;
 use crate::gateway::ingress::PasswordSecret;
 use crate::gateway::secrets::SecretParts;
 use crate::gateway::state::{Name, State};
@@ -136,7 +137,10 @@ pub fn services_and_gateways(objects: &mut Vec<Value>, report: &mut Report) {
         BTreeMap::<Name, Vec<Value>>::new(),
         BTreeMap::<Name, Vec<Value>>::new(),
     );
-    for route in routes(objects) {
+    let policies = objects
+        .iter()
+        .filter(|of| type_of(of) == (envoy::GROUP, envoy::SECURITY));
+    for route in routes(objects).chain(policies) {
         let (spec, auth) = (&route["spec"], auth_service(route));
         let protocol = text(&route["kind"])
             .trim_end_matches("Route")

@@ -9,7 +9,7 @@ use kube::client::Body;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::gateway::foreign::{Policy, kinds};
+use crate::gateway::foreign::{Policy, envoy, kinds};
 
 const ROUTE: &str = "
 - kind: HTTPRoute
@@ -27,7 +27,8 @@ pub fn read(object: &Value) -> Option<(Name, Policy)> {
     let kind = object["kind"]
         .as_str()
         .filter(|kind| kind.ends_with("Policy") && *kind != "BackendTLSPolicy")?;
-    let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("a.example", "v1", kind));
+    let group = object["group"].as_str().unwrap_or("a.example");
+    let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, "v1", kind));
     let policy = Policy::read(&resource, &from_value(object.clone()).unwrap())?;
     Some((
         (kind.to_owned(), object["metadata"]["name"].to_string()),
@@ -176,6 +177,125 @@ fn a_policy_of_another_namespace_needs_a_grant() {
     let grant = json!({"kind": "ReferenceGrant", "metadata": {"namespace": "shop", "name": "g"}, "spec": spec});
     cluster.0.push(grant);
     assert_eq!(served(&cluster.settle()), CLOSED);
+}
+
+const CART: &str = "targetRef: {kind: HTTPRoute, name: cart}";
+const GATEWAY: &str = "targetRef: {kind: Gateway, name: edge}";
+const ALLOW: &str = "{action: Allow, principal: {clientCIDRs: [10.0.0.0/8]}}";
+
+/// Policies of Envoy Gateway, each as kind, target and settings. Clients keep their addresses.
+fn with_envoy(policies: &[(&str, &str, &str)]) -> Cluster {
+    let mut yaml = format!("{EDGE}{ROUTE}");
+    for (place, (kind, target, settings)) in policies.iter().enumerate() {
+        let (group, metadata) = (envoy::GROUP, format!("{{namespace: shop, name: p{place}}}"));
+        yaml += &format!(
+            "- {{group: {group}, kind: {kind}Policy, metadata: {metadata}, spec: {{{target}, {settings}}}}}\n"
+        );
+    }
+    let mut cluster = Cluster::new(&yaml);
+    cluster.1 = Exposure::HostNetwork;
+    cluster
+}
+
+#[test]
+fn envoys_policies_apply_from_the_most_specific_target() {
+    let ranges = format!("mergeType: JSONMerge, authorization: {{rules: [{ALLOW}]}}");
+    let plan = with_envoy(&[
+        (
+            "Security",
+            GATEWAY,
+            "cors: {allowOrigins: ['https://a.example'], maxAge: 1h}",
+        ),
+        (
+            "ClientTraffic",
+            GATEWAY,
+            "path: {escapedSlashesAction: KeepUnchanged}",
+        ),
+        ("Security", CART, &ranges),
+        (
+            "Security",
+            "targetRef: {kind: HTTPRoute, name: cart, sectionName: admin}",
+            "extAuth: {http: {backendRefs: [{name: web, port: 80}], path: /a/}}",
+        ),
+        (
+            "BackendTraffic",
+            CART,
+            "rateLimit: {local: {rules: [{limit: {requests: 9, unit: Minute}}]}}",
+        ),
+    ])
+    .settle();
+    assert_eq!([served(&plan), notes(&plan)], [OPEN, ""]);
+    let route = specs(&plan, KIND_PROXY_ROUTE).remove(0);
+    for (field, expected) in [
+        ("0/access/external/target", json!("/a$request_uri")),
+        ("0/access/allow", Value::Null),
+        ("0/cors", Value::Null),
+        ("1/access/external", Value::Null),
+        ("1/access/allow", json!(["10.0.0.0/8"])),
+        ("1/cors/maxAgeSeconds", json!(3600)),
+        ("1/access/limits/rates/0/burst", json!(8)),
+    ] {
+        assert_eq!(
+            json!(route.pointer(&format!("/rules/{field}"))),
+            expected,
+            "{field}"
+        );
+    }
+    assert_eq!(
+        specs(&plan, KIND_PROXY_GATEWAY)[0]["settings"],
+        json!({"normalizePaths": false})
+    );
+}
+
+#[test]
+fn envoys_access_control_is_enforced_whole_or_closes_its_target() {
+    let rules = |text: &str| format!("authorization: {{rules: [{text}]}}");
+    let auth =
+        |more: &str| format!("extAuth: {{http: {{backendRef: {{name: web, port: 80{more}}}}}}}");
+    let deny = ALLOW.replace("Allow", "Deny");
+    for (target, settings, expected) in [
+        (CART, rules(&format!("{deny}, {ALLOW}")), OPEN),
+        (CART, rules(&format!("{ALLOW}, {deny}")), CLOSED),
+        (CART, rules(&deny), CLOSED),
+        (
+            CART,
+            rules(&ALLOW.replace("clientCIDRs", "jwt: {}, clientCIDRs")),
+            CLOSED,
+        ),
+        (CART, rules(ALLOW) + ", oidc: {}", CLOSED),
+        (
+            "targetRef: {kind: HTTPRoute, name: cart, sectionName: typo}",
+            rules(ALLOW),
+            CLOSED,
+        ),
+        (GATEWAY, rules(ALLOW), "null null"),
+        (CART, auth(""), OPEN),
+    ] {
+        let plan = with_envoy(&[("Security", target, &settings)]).settle();
+        assert_eq!(served(&plan), expected, "{target} {settings}");
+    }
+    let ranges = rules(ALLOW);
+    let mut behind_nodes = with_envoy(&[("Security", CART, &ranges)]);
+    behind_nodes.1 = Exposure::LoadBalancer;
+    let behind_proxies = with_envoy(&[
+        ("Security", CART, &ranges),
+        ("ClientTraffic", GATEWAY, "clientIPDetection: {}"),
+    ]);
+    let foreign = with_envoy(&[("Security", CART, &auth(", namespace: blog"))]);
+    let mut with_credential = with_envoy(&[("Security", CART, &auth(""))]);
+    with_credential.find("HTTPRoute", "cart")["spec"]["rules"][0]["filters"] = json!([{"type": "RequestHeaderModifier", "requestHeaderModifier": {"set": [{"name": "Authorization", "value": "a"}]}}]);
+    for (mut cluster, reason) in [
+        (behind_nodes, "externalTrafficPolicy"),
+        (behind_proxies, "proxy-real-ip-cidr"),
+        (foreign, "ReferenceGrant"),
+        (with_credential, "authorization"),
+    ] {
+        let plan = cluster.settle();
+        assert!(
+            !served(&plan).starts_with("null") && notes(&plan).contains(reason),
+            "{reason}"
+        );
+    }
 }
 
 #[test]
