@@ -58,7 +58,7 @@ impl<'a> Checked<'a> {
             )
         });
         // These can ask for a least version of TLS, or for client certificates in an older release of the API.
-        let has_options = written.tls.others.values().any(|value| *value != json!({}));
+        let has_options = !written.tls.others.values().all(is_fulfilled);
         let refusal = match protocol {
             None => Some((
                 "UnsupportedProtocol",
@@ -66,7 +66,7 @@ impl<'a> Checked<'a> {
             )),
             Some(_) if has_options => Some((
                 "UnsupportedValue",
-                "tls.options and tls.frontendValidation are not supported",
+                "tls.frontendValidation is not supported, nor are tls.options beyond h2, http/1.1 and TLS 1.2",
             )),
             Some(Protocol::Https) if is_passthrough(written) => {
                 Some(("UnsupportedValue", "Passthrough needs the protocol TLS"))
@@ -382,4 +382,19 @@ fn closed(
         hostname: hostname.clone(),
         ..GatewayListener::default()
     })
+}
+
+/// Whether options ask only for what every listener does. Each implementation has its own names for them.
+fn is_fulfilled(options: &Value) -> bool {
+    let is_default = |(key, value): (&String, &Value)| {
+        let name = key.rsplit('/').next().unwrap_or_default();
+        match value.as_str().unwrap_or_default().replace(' ', "").as_str() {
+            "h2,http/1.1" => name.contains("alpn"),
+            "1.2" | "TLSv1.2" | "TLSv1_2" => name.contains("min") && name.contains("version"),
+            _ => false,
+        }
+    };
+    options
+        .as_object()
+        .is_some_and(|all| all.iter().all(is_default))
 }

@@ -299,6 +299,25 @@ fn envoys_access_control_is_enforced_whole_or_closes_its_target() {
 }
 
 #[test]
+fn tls_options_close_a_listener_unless_it_fulfils_them() {
+    for (key, value, is_served) in [
+        ("a.example/alpn-protocols", "h2, http/1.1", true),
+        ("a.example/min-tls-version", "1.2", true),
+        ("a.example/min-tls-version", "1.3", false),
+        ("a.example/verify", "on", false),
+    ] {
+        let mut cluster = Cluster::new(&format!("{EDGE}{ROUTE}"));
+        cluster.find("Gateway", "edge")["spec"]["listeners"][1]["tls"]["options"] =
+            json!({key: value});
+        assert_eq!(
+            served(&cluster.settle()) == OPEN,
+            is_served,
+            "{key} {value}"
+        );
+    }
+}
+
+#[test]
 fn extensions_and_plugins_are_refused_with_an_event() {
     let mut cluster = Cluster::new(&format!(
         "{EDGE}{ROUTE}        filters: [{{type: ExtensionRef}}]\n"
