@@ -106,7 +106,9 @@ fn restricts(key: &str, value: &str) -> bool {
 
 /// Whether its own controller ignores it on an Ingress, too.
 fn is_unknown(key: &str) -> bool {
+    // F5's name for that limit is client-max-body-size.
     key.starts_with("traefik.ingress.kubernetes.io/service.")
+        || key == "nginx.org/proxy-body-size"
         || key
             .strip_prefix(NGINX)
             .is_some_and(|name| !NGINX_NAMES.split(' ').any(|start| name.starts_with(start)))

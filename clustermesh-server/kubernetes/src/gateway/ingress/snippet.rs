@@ -1,4 +1,4 @@
-//! nginx's snippets, as far as they only change headers. Any other directive may restrict access.
+//! nginx's snippets, as far as they only change headers. Any unknown directive may restrict access.
 
 use std::collections::BTreeMap;
 
@@ -6,12 +6,19 @@ use clustermesh_api::manifest::{HeaderChanges, ProxyFeature, RouteRule};
 
 use super::annotations::Annotations;
 
+/// Beginnings of directives that tune nginx and admit or deny nobody. They are reported, and close nothing.
+const TUNING: &str = "access_log brotli charset chunked_transfer_encoding client_body_ client_header_ client_max_body_size error_log \
+    expires grpc_read_timeout grpc_send_timeout gzip keepalive_ large_client_header_buffers proxy_buffer proxy_busy_ proxy_connect_timeout \
+    proxy_max_temp_file_size proxy_read_timeout proxy_request_buffering proxy_send_timeout send_timeout tcp_no";
+
 #[derive(Default)]
 pub(super) struct Snippet {
     pub request: HeaderChanges,
     response: HeaderChanges,
     /// `add_header` without `always`.
     success: BTreeMap<String, String>,
+    /// The names of directives without an effect.
+    ignored: Vec<String>,
 }
 
 /// The words of each directive. `None` for blocks and for invalid syntax.
@@ -87,7 +94,11 @@ impl Snippet {
         let parsed = Self::parse(from.text(name)?)
             .and_then(|of| check(&of).map_or(Ok(of), |reason| Err(reason.to_owned())));
         match &parsed {
-            Ok(_) => from.acquit(name),
+            Ok(snippet) => {
+                from.acquit(name);
+                from.ignored
+                    .extend(snippet.ignored.iter().map(|of| format!("{of} in {name}")));
+            }
             Err(reason) => from.reject(name, reason),
         }
         parsed.ok()
@@ -118,6 +129,11 @@ impl Snippet {
         match *words {
             // The proxy does this by itself.
             ["proxy_http_version", "1.1"]
+            | ["underscores_in_headers", "on"]
+            | [
+                "server_tokens" | "ssl_verify_client" | "proxy_buffering",
+                "off",
+            ]
             | ["proxy_cache_bypass", "$http_upgrade"]
             | ["proxy_set_header", "Upgrade", "$http_upgrade"]
             | ["proxy_set_header", "Connection", _]
@@ -131,6 +147,10 @@ impl Snippet {
             ["add_header", name, value, "always"] => add(&mut self.response.add, name, value),
             ["add_header", name, value] if !value.contains('$') => {
                 add(&mut self.success, name, value)
+            }
+            [directive, ..] if TUNING.split(' ').any(|start| directive.starts_with(start)) => {
+                self.ignored.push(directive.to_owned());
+                Some(())
             }
             [directive, ref headers @ ..] => {
                 let into = match directive {

@@ -257,3 +257,17 @@ fn annotations_give_a_route_source_ranges_and_limits_or_close_it() {
         );
     }
 }
+
+#[test]
+fn a_snippet_that_only_tunes_nginx_closes_no_host() {
+    let tuned = |snippet: &str| {
+        Edge::new([
+            ingress("a", snippet, &["a.example Prefix / web"]),
+            ingress("b", "", &["a.example Prefix /api api"]),
+        ])
+    };
+    let edge = tuned("server-snippet: underscores_in_headers on; gzip_types *;");
+    edge.expect(&[("a.example/", "web /"), ("a.example/api", "api /api")]);
+    edge.expect_events(&["gzip_types in server-snippet"]);
+    tuned("server-snippet: gzip on; ssl_verify_client on;").expect(&[("a.example/api", "403")]);
+}
