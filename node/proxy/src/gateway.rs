@@ -14,6 +14,7 @@ mod service_routes;
 mod tests;
 mod tls;
 mod udp;
+mod verifier;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;

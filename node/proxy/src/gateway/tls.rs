@@ -10,23 +10,18 @@ use base64::engine::general_purpose::STANDARD;
 use clustermesh_api::manifest::TlsVersion;
 use clustermesh_proxy_core::route::{Handshake, Termination, VerifiedClient};
 use http::{HeaderName, HeaderValue, Request};
-use rustls::client::danger::HandshakeSignatureValid;
+use rustls::ServerConfig;
 use rustls::client::verify_server_name;
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{
-    ClientHello, NoClientAuth, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier,
-};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{ClientHello, NoClientAuth, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{
-    DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig, SignatureScheme,
-};
 use tokio_rustls::server::{StartHandshake, TlsStream};
 use x509_parser::objects::{oid_registry, oid2abbrev};
 use x509_parser::x509::X509Name;
 
 use super::Shared;
+use super::verifier::Verifier;
 use crate::hello;
 use crate::http::Watched;
 
@@ -121,16 +116,11 @@ impl Acceptor {
         let (mut verifier, mut strict): (Arc<dyn ClientCertVerifier>, _) =
             (Arc::new(NoClientAuth), None);
         if let Some(validation) = &termination.client_validation {
-            let mut roots = RootCertStore::empty();
-            roots.add_parsable_certificates(
-                CertificateDer::pem_slice_iter(validation.ca.as_bytes()).flatten(),
-            );
-            let builder =
-                WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
-            verifier = builder.build().map_err(io::Error::other)?;
+            let exact = Verifier::new(&validation.ca, provider.clone())?;
+            verifier = Arc::new(exact.clone());
             if validation.optional {
-                strict = Some(verifier.clone());
-                verifier = Arc::new(Lenient(verifier));
+                strict = Some(verifier);
+                verifier = Arc::new(exact.lenient());
             }
         }
         let versions = match termination.version {
@@ -212,51 +202,6 @@ pub(super) fn set_client_certificate<B>(
         Some(value) => headers.insert(name, value),
         None => headers.remove(name),
     };
-}
-
-/// Admits clients with any certificate, or with none. They must still prove that they have its key.
-#[derive(Debug)]
-struct Lenient(Arc<dyn ClientCertVerifier>);
-
-impl ClientCertVerifier for Lenient {
-    fn client_auth_mandatory(&self) -> bool {
-        false
-    }
-
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.0.root_hint_subjects()
-    }
-
-    fn verify_client_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
-    ) -> Result<ClientCertVerified, Error> {
-        Ok(ClientCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, leaf, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, leaf, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
-    }
 }
 
 #[derive(Debug)]
