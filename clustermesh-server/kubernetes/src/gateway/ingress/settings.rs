@@ -55,11 +55,13 @@ impl Settings {
             data.remove(VALUES_KEY);
             data.retain(|_, value| !value.is_empty());
             for (key, value) in values {
-                data.entry(key).or_insert_with(|| {
-                    value
-                        .as_str()
-                        .map_or_else(|| value.to_string(), str::to_owned)
-                });
+                let separator = if ["gzip-types", "ssl-protocols"].contains(&key.as_str()) {
+                    " "
+                } else {
+                    ","
+                };
+                data.entry(key)
+                    .or_insert_with(|| as_text(&value, separator));
             }
         } else if data.get(VALUES_KEY).is_some_and(|text| text == "null") {
             data.remove(VALUES_KEY);
@@ -88,8 +90,11 @@ impl Settings {
                 tls_version: tls_version(&mut from),
                 hsts: hsts(&mut from),
                 compression: compression(&mut from),
-                buffer_requests: from.one_of("proxy-request-buffering", &["on", "off"])
-                    == Some("on"),
+                // Helm reads an unquoted `on` as true.
+                buffer_requests: matches!(
+                    from.one_of("proxy-request-buffering", &["on", "off", "true", "false"]),
+                    Some("on" | "true")
+                ),
                 access_log: from.flag("disable-access-log") == Some(false),
                 normalize_paths: from.flag("normalize-paths"),
                 preserve_header_case: from.flag("preserve-header-case") == Some(true),
@@ -147,6 +152,18 @@ impl Settings {
             .or(default)
             .filter(|_| forwarded || real_ip)
             .map(str::to_owned);
+    }
+}
+
+/// A Helm value, as a ConfigMap would have it.
+fn as_text(value: &Value, separator: &str) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.clone(),
+        Value::Array(items) => {
+            Vec::from_iter(items.iter().map(|of| as_text(of, separator))).join(separator)
+        }
+        other => other.to_string(),
     }
 }
 

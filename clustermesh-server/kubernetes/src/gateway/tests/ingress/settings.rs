@@ -271,3 +271,16 @@ fn a_snippet_that_only_tunes_nginx_closes_no_host() {
     edge.expect_events(&["gzip_types in server-snippet"]);
     tuned("server-snippet: gzip on; ssl_verify_client on;").expect(&[("a.example/api", "403")]);
 }
+
+#[test]
+fn helm_values_may_be_booleans_and_lists() {
+    let read = |data: Value| Settings::read(from_value(json!({"data": data})).unwrap());
+    let values = json!({"proxy-request-buffering": true, "ssl-protocols": ["TLSv1.2", "TLSv1.3"], "hsts": null,
+        "external-name-ranges": ["10.0.0.0/8", "192.0.2.0/24"]});
+    let texts =
+        json!({"proxy-request-buffering": "on", "external-name-ranges": "10.0.0.0/8,192.0.2.0/24"});
+    assert_eq!(
+        read(json!({"values.json": values.to_string()})),
+        read(texts)
+    );
+}
