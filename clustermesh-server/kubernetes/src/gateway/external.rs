@@ -155,7 +155,20 @@ impl State {
     }
 }
 
-/// A name keeps its addresses while its lookups fail.
+/// Whether the resolver says that the name has no address. The standard library gives only the text of `gai_strerror`, glibc's or musl's.
+fn is_absent(error: &std::io::Error) -> bool {
+    let text = error.to_string();
+    [
+        "Name or service not known",
+        "No address associated",
+        "Name does not resolve",
+        "no usable address",
+    ]
+    .iter()
+    .any(|of| text.contains(of))
+}
+
+/// A name keeps its addresses while its lookups fail, but not once it is deleted: a cloud gives them to somebody else.
 fn look_up(names: BTreeSet<String>) -> stream::BoxStream<'static, Change> {
     let lookups = stream::iter(names).map(|host| async move {
         // With the dot, no search domain leads to a Service that has not consented.
@@ -164,9 +177,12 @@ fn look_up(names: BTreeSet<String>) -> stream::BoxStream<'static, Change> {
             tokio::net::lookup_host((format!("{host}."), 0)),
         )
         .await;
+        let is_deleted = matches!(&found, Ok(Err(error)) if is_absent(error));
         let found = BTreeSet::from_iter(found.into_iter().flatten().flatten().map(|of| of.ip()));
         let change: Change = Box::new(move |state: &mut State| {
-            if !found.is_empty() {
+            if is_deleted {
+                state.resolved.set((String::new(), host), None);
+            } else if !found.is_empty() {
                 state
                     .resolved
                     .set((String::new(), host), Some(Vec::from_iter(found)));
@@ -187,5 +203,26 @@ pub async fn follow(mut wanted: watch::Receiver<BTreeSet<String>>, changes: mpsc
                 return;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::gateway::Exposure;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_name_that_does_not_exist_loses_its_addresses() {
+        // The resolver refuses an empty label without asking any server.
+        let (host, mut state) = (
+            "a..invalid",
+            State::new("mesh".to_owned(), Exposure::HostNetwork),
+        );
+        state.resolved.set(
+            (String::new(), host.to_owned()),
+            Some(vec![[192, 0, 2, 1].into()]),
+        );
+        look_up([host.to_owned()].into()).next().await.unwrap()(&mut state);
+        assert!(state.resolved.all().is_empty());
     }
 }
