@@ -209,7 +209,7 @@ impl Forwarder {
             let begin = |of| Attempt::begin(of, policy.as_deref(), pinned, &tried, &unreachable);
             let Some(mut attempt) = balancer.and_then(begin) else {
                 match &refusal {
-                    Some((ForwardError::Connect(_), at)) if at.elapsed() < NEW_BACKENDS_WITHIN => {}
+                    Some((ForwardError::Connect(_), until)) if Instant::now() < *until => {}
                     _ => break,
                 }
                 sleep(POLL_EVERY.min(left())).await;
@@ -224,6 +224,7 @@ impl Forwarder {
             let total = rule.backend_timeout.unwrap_or(Duration::MAX).min(left());
             let idle = rule.idle_timeout.unwrap_or(Duration::MAX);
             let request = Request::from_parts(head.clone(), body);
+            let dialled = Instant::now();
             let sent = tokio::select! {
                 biased;
                 sent = forward_kept(request, &replay, &upstream) => sent.map_err(Failure::Forward),
@@ -251,7 +252,12 @@ impl Forwarder {
                     Fault::Retried.count();
                     tried.push(address);
                     unreachable.push(address);
-                    refusal = Some((error, Instant::now()));
+                    // The rule's connect timeout includes the wait for new backends.
+                    let unused = rule
+                        .connect_timeout
+                        .unwrap_or(Duration::MAX)
+                        .saturating_sub(dialled.elapsed());
+                    refusal = Some((error, Instant::now() + unused.min(NEW_BACKENDS_WITHIN)));
                     body = replay.body();
                     continue;
                 }

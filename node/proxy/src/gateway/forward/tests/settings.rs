@@ -148,3 +148,17 @@ async fn names_of_headers_keep_their_case_on_request() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_connect_timeout_includes_the_wait_for_new_backends() {
+    let (gateway, closed) = (Gateway::new(), tokio::net::TcpSocket::new_v4().unwrap());
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    gateway.service("web", &[closed.local_addr().unwrap()]);
+    gateway.route(json!({"connectTimeoutMs": 1_000}));
+    let began = tokio::time::Instant::now();
+    assert_eq!(
+        gateway.send(&[], Body::default()).await.status().as_u16(),
+        503
+    );
+    assert_eq!(began.elapsed().as_secs(), 1);
+}
