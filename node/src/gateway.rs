@@ -8,7 +8,7 @@ mod traffic;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
+use clustermesh_api::v1::{AgentStatusResponse, Problem, ReportApplied};
 use clustermesh_process::Drain;
 use clustermesh_process::feed::Entries;
 use clustermesh_proxy_core::feed::{self, Event};
@@ -34,6 +34,7 @@ pub struct GatewayFeature {
     fault: watch::Sender<Option<String>>,
     /// As the proxy has last reported them.
     warnings: Arc<Mutex<Vec<String>>>,
+    is_proxy_serving: watch::Receiver<bool>,
     traffic: Arc<Mutex<traffic::Traffic>>,
 }
 
@@ -42,7 +43,7 @@ impl Lifecycle for GatewayFeature {
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
         let proxy = setup.node.features.get::<ProxyFeature>()?;
         let warnings = Arc::<Mutex<Vec<String>>>::default();
-        let reported = warnings.clone();
+        let (reported, inputs) = (warnings.clone(), setup.node.inputs.clone());
         let traffic = Arc::new(Mutex::new(traffic::Traffic::new(setup.registry)));
         let counted = traffic.clone();
         proxy.on_event(move |event| {
@@ -63,11 +64,13 @@ impl Lifecycle for GatewayFeature {
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
                     .clone_from(new);
+                inputs.report_again();
             }
         });
         Ok(Self {
             node: setup.node.clone(),
             source: proxy.source("gateway"),
+            is_proxy_serving: proxy.serving(),
             version: AtomicU64::new(0),
             is_policed: AtomicBool::new(false),
             fault: watch::Sender::default(),
@@ -108,6 +111,13 @@ impl Feature for GatewayFeature {
     }
 
     fn report(&self, report: &mut ReportApplied) {
+        // A proxy that was removed cannot take its warnings back.
+        if *self.is_proxy_serving.borrow() {
+            let warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+            for text in warnings.iter() {
+                report.add_problem(Problem::new("not-served", "a gateway", text.as_str()));
+            }
+        }
         if let Some(policies) = &mut report.policies
             && policies.proxy_fault.is_empty()
         {

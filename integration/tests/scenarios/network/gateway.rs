@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use clustermesh_integration::lab::cluster::Cluster;
-use clustermesh_integration::lab::host::netns_path;
+use clustermesh_integration::lab::host::{netns_path, run_unchecked};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::gateway::{Certificate, Client, HOST};
@@ -268,7 +268,10 @@ async fn a_gateway_renews_its_certificate_and_fails_over_without_a_failed_reques
     let until_warned = async |expected: bool| {
         until("the warning about port 80 changes", || async {
             let status = node.agent_status().await?.to_string();
-            Ok((status.contains("cannot listen on port 80") == expected).then_some(()))
+            let of_cluster = run_unchecked(&mut a.cli(&["status"])?).await?.stdout;
+            let texts = [status, String::from_utf8(of_cluster)?];
+            let warned = texts.map(|text| text.contains("cannot listen on port 80"));
+            Ok((warned == [expected; 2]).then_some(()))
         })
         .await
     };
