@@ -71,15 +71,25 @@ pub fn exclusions(nodes: &[NodeStatus]) -> String {
     text
 }
 
-/// Lines for everything that has been refused, by a node or by the server.
-fn refusals(status: &MeshStatusResponse, policies: &[Unenforced]) -> Vec<String> {
-    let mut lines = of_nodes(&status.nodes, |_| true);
-    lines.extend(grouped(&status.nodes, |node| {
+fn refused_by(nodes: &[NodeStatus]) -> Vec<String> {
+    let mut lines = of_nodes(nodes, |_| true);
+    lines.extend(grouped(nodes, |node| {
         let states = node.policies.iter().flat_map(|of| &of.tracing_policies);
         let refused = states.filter(|(_, state)| state.starts_with("refused"));
         let texts = refused.map(|(name, state)| format!("TracingPolicy {name}: {state}"));
         texts.collect()
     }));
+    lines
+}
+
+/// The first refusal or fault of a node.
+pub fn first(nodes: &[NodeStatus]) -> Option<String> {
+    refused_by(nodes).into_iter().chain(faults(nodes)).next()
+}
+
+/// Lines for everything that has been refused, by a node or by the server.
+fn refusals(status: &MeshStatusResponse, policies: &[Unenforced]) -> Vec<String> {
+    let mut lines = refused_by(&status.nodes);
     for policy in policies {
         lines.push(format!("no node enforces these rules of policy {policy}"));
     }

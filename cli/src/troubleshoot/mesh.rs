@@ -57,8 +57,7 @@ const PEER_REMEDIES: &[(&str, &str)] = &[
 pub fn judge(status: &MeshStatusResponse, peer: Option<&str>) -> Vec<Check> {
     let place = format!("cluster {}", status.cluster);
     let mut checks = vec![store(&place, status), versions(&place, status)];
-    let lines = problems::of_nodes(&status.nodes, |_| peer.is_none());
-    if let Some(first) = lines.first() {
+    if let Some(first) = problems::first(&status.nodes).filter(|_| peer.is_none()) {
         checks.push(Check::wrong(
             &place,
             "in force",
@@ -256,6 +255,30 @@ mod tests {
             state: state.into(),
             last_error: error.to_owned(),
             ..PeerStatus::default()
+        }
+    }
+
+    #[test]
+    fn a_refused_tracing_policy_and_a_stopped_part_are_wrong() {
+        for (state, fault, is_wrong) in [
+            ("exact", "", false),
+            ("refused: gone", "", true),
+            ("exact", "not running", true),
+        ] {
+            let mut node = NodeStatus::default();
+            let report = node.policies.get_or_insert_default();
+            report
+                .tracing_policies
+                .insert("guard".to_owned(), state.to_owned());
+            report.tracing_fault = fault.to_owned();
+            let checks = judge(
+                &MeshStatusResponse {
+                    nodes: vec![node],
+                    ..status()
+                },
+                None,
+            );
+            assert_eq!(checks.iter().any(|of| of.check == "in force"), is_wrong);
         }
     }
 

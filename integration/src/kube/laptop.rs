@@ -169,6 +169,8 @@ async fn commands(laptop: &Laptop, a: &KubeCluster, b: &KubeCluster) -> Result<f
         status["peers"][0]["state"] == "synced",
         "the reader's status: {status}"
     );
+    // It fails until the proxies and runtime security have started.
+    let _ = laptop.json("status --wait").await;
     laptop.json("troubleshoot").await?;
     laptop
         .json(&format!("explain {NAMESPACE}/near 203.0.113.7:443"))
