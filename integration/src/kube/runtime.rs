@@ -95,6 +95,7 @@ pub async fn runtime(scene: &mut Scene) -> Result<Measured> {
 }
 
 /// The allowlist lacks the sandbox's binary, and runc reads `/etc/passwd` for each container and each probe.
+/// One init container runs an unlisted binary, and `containerSelector` leaves it out.
 pub async fn rollout(scene: &mut Scene) -> Result<Measured> {
     let program = scene.tools.binaries.join("clustermesh");
     let image = pack_one(
@@ -120,7 +121,9 @@ pub async fn rollout(scene: &mut Scene) -> Result<Measured> {
         ),
         hook("security_file_open", "file", "Equal", &["/etc/passwd"]),
     ];
-    enforce(a, &program, "guarded", "guarded", json!({"kprobes": hooks})).await?;
+    let others = json!({"key": "name", "operator": "NotIn", "values": ["spared"]});
+    let spec = json!({"kprobes": hooks, "containerSelector": {"matchExpressions": [others]}});
+    enforce(a, &program, "guarded", "guarded", spec).await?;
     a.apply("guarded-pods", &guarded()).await?;
     let object = format!("deployment/guarded --namespace={NAMESPACE}");
     a.wait(&format!("rollout status {object}")).await?;
@@ -179,7 +182,7 @@ fn guarded_pod(command: &str) -> Value {
     }
     json!({"metadata": {"namespace": NAMESPACE, "labels": {"app": "guarded"}}, "spec": {
         "terminationGracePeriodSeconds": 1, "volumes": [{"name": "accounts", "configMap": {"name": "guarded"}}],
-        "initContainers": [container("first", "true"), container("second", "true")], "containers": [app]}})
+        "initContainers": [container("first", "true"), container("spared", "uname")], "containers": [app]}})
 }
 
 async fn exit_code(cluster: &KubeCluster, pod: &str) -> Result<i64> {
