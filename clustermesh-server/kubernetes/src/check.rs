@@ -219,8 +219,22 @@ pub fn check(mut input: Input) -> anyhow::Result<Report> {
     Ok(report)
 }
 
+/// Unknown kinds get no result, so a misspelling of these would pass the check.
+const COMMON_KINDS: &str = "CiliumNetworkPolicy GRPCRoute Gateway HTTPRoute Ingress List NetworkPolicy Service TracingPolicy";
+
 /// Fills in what an API server would, and lists the objects that get a result.
 fn admit(objects: &mut Vec<Value>, report: &mut Report) {
+    for object in objects.iter().map(identity) {
+        let letters = object[0].trim_matches(|of: char| !of.is_alphabetic());
+        let is_meant = |kind: &&str| *kind != object[0] && kind.eq_ignore_ascii_case(letters);
+        if let Some(kind) = COMMON_KINDS.split(' ').find(is_meant) {
+            report.add(
+                object,
+                Verdict::Refused,
+                &format!("its kind must be spelt {kind}"),
+            );
+        }
+    }
     objects.retain(|of| of["metadata"].is_object());
     let mut namespaces = BTreeSet::new();
     for object in objects.iter_mut() {

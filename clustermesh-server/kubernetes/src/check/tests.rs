@@ -18,6 +18,7 @@ const OBJECTS: &str = "
 - {apiVersion: traefik.io/v1alpha1, kind: IngressRoute, metadata: {name: foreign}}
 - {apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {namespace: lb, name: unfit}, spec: {addresses: 7}}
 - {apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: around}, spec: {rules: [{http: {paths: [{path: '/(', pathType: ImplementationSpecific, backend: {}}]}}]}}
+- {apiVersion: networking.k8s.io/v1, kind: ingress, metadata: {name: typo}}
 - {apiVersion: apps/v1, kind: Deployment, metadata: {name: other}}
 - 7
 ";
@@ -28,12 +29,12 @@ fn each_object_gets_the_result_of_the_controllers_translation() {
         (
             false,
             "alone plain deny",
-            "odd guarded behind unfit around broken foreign probe",
+            "odd guarded behind unfit around broken foreign probe typo",
         ),
         (
             true,
             "deny",
-            "odd guarded alone behind unfit around broken plain foreign probe",
+            "odd guarded alone behind unfit around broken plain foreign probe typo",
         ),
     ] {
         let input = Input {
