@@ -4,9 +4,16 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream, ToSocketAddrs, lookup_host};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+/// As in Happy Eyeballs (RFC 8305).
+const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
+const ADDRESSES_MAX: usize = 32;
 
 static MARK: OnceLock<u32> = OnceLock::new();
 
@@ -20,14 +27,34 @@ pub fn mark_connections(mark: u32) {
 /// # Errors
 /// The name has no address, or none accepts; the error is that of the last one.
 pub async fn connect(to: impl ToSocketAddrs) -> io::Result<TcpStream> {
+    let addresses: Vec<SocketAddr> = lookup_host(to).await?.take(ADDRESSES_MAX).collect();
+    match addresses[..] {
+        [only] => connect_to(only).await,
+        _ => race(addresses, connect_to).await,
+    }
+}
+
+/// A silent address, such as a load balancer's in a lost zone, must not use up the caller's timeout.
+async fn race<T, F>(addresses: Vec<SocketAddr>, attempt: impl Fn(SocketAddr) -> F) -> io::Result<T>
+where
+    T: Send + 'static,
+    F: Future<Output = io::Result<T>> + Send + 'static,
+{
     let mut last = io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
-    for address in lookup_host(to).await? {
-        match connect_to(address).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last = error,
+    let (mut waiting, mut running) = (addresses.into_iter(), JoinSet::new());
+    loop {
+        if let Some(address) = waiting.next() {
+            running.spawn(attempt(address));
+        }
+        match timeout(NEXT_ADDRESS_AFTER, running.join_next()).await {
+            Ok(Some(ended)) => match ended? {
+                Ok(stream) => return Ok(stream),
+                Err(error) => last = error,
+            },
+            Ok(None) => return Err(last),
+            Err(_) => {}
         }
     }
-    Err(last)
 }
 
 async fn connect_to(address: SocketAddr) -> io::Result<TcpStream> {
@@ -48,4 +75,31 @@ pub fn socket_for(address: SocketAddr) -> io::Result<TcpSocket> {
         let _ = SockRef::from(&socket).set_mark(*mark);
     }
     Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Port 1 is silent, and port 2 refuses.
+    async fn attempt(to: SocketAddr) -> io::Result<u16> {
+        match to.port() {
+            1 => std::future::pending().await,
+            2 => Err(io::ErrorKind::ConnectionRefused.into()),
+            port => Ok(port),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_and_refusing_addresses_do_not_hide_a_later_one() {
+        for (ports, expected) in [
+            ([1, 2, 3], Some(3)),
+            ([4, 3, 1], Some(4)),
+            ([2, 2, 2], None),
+        ] {
+            let addresses = ports.map(|port: u16| SocketAddr::from(([192, 0, 2, 1], port)));
+            let raced = timeout(Duration::from_secs(1), race(addresses.to_vec(), attempt));
+            assert_eq!(raced.await.unwrap().ok(), expected);
+        }
+    }
 }
