@@ -101,6 +101,9 @@ async fn tunnel(proxy: &str, header: &str, host: &str, port: u16) -> io::Result<
     let status = head.split_whitespace().nth(1).unwrap_or_default();
     match status.parse::<u16>() {
         Ok(200..300) => Ok(stream),
+        Ok(407) => Err(io::Error::other(
+            "it answers 407; put a valid USER:PASSWORD@ into its URL, percent-encoded",
+        )),
         Ok(status) => Err(io::Error::other(format!(
             "it answers {status}; allow CONNECT to {target} there, or add the host to NO_PROXY"
         ))),
