@@ -4,6 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::process::Stdio;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -31,6 +32,8 @@ use crate::contract::node::Node;
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// A running forwarder finds a new agent within this time.
 const RECONNECTS_WITHIN: Duration = Duration::from_secs(1);
+/// After so many polls without a report, the forwarder counts as hung.
+const SILENT_POLLS_MAX: u32 = 5;
 /// A pair of devices counts as busy for so long after its last datagram.
 const BUSY_FOR: Duration = Duration::from_secs(3);
 
@@ -63,7 +66,9 @@ pub(super) fn start(feature: Arc<EncryptionFeature>, drain: &Drain) -> anyhow::R
     let socket = feature.node.config.run_dir.join(SOCKET);
     let listener = listen_for_root("the forwarder's socket", &socket)?;
     let (feed, moved) = (Feed::default(), Arc::new(Notify::new()));
+    let silent_polls = Arc::new(AtomicU32::new(0));
     let task = Task {
+        silent_polls: Arc::clone(&silent_polls),
         feature: Arc::clone(&feature),
         feed: feed.clone(),
         known: HashMap::new(),
@@ -71,7 +76,10 @@ pub(super) fn start(feature: Arc<EncryptionFeature>, drain: &Drain) -> anyhow::R
         start_at: Instant::now() + RECONNECTS_WITHIN,
     };
     let (run, ending) = (task.run(Arc::clone(&moved)), drain.clone());
-    let serve = feed.serve(listener, move |event| take(&feature, &moved, event));
+    let serve = feed.serve(listener, move |event| {
+        silent_polls.store(0, Ordering::Relaxed);
+        take(&feature, &moved, event);
+    });
     drain.spawn("paths", async move {
         tokio::select! {
             () = ending.draining() => {}
@@ -113,6 +121,7 @@ struct Known {
 }
 
 struct Task {
+    silent_polls: Arc<AtomicU32>,
     feature: Arc<EncryptionFeature>,
     feed: Feed<Item>,
     known: HashMap<PublicKey, Known>,
@@ -127,7 +136,9 @@ impl Task {
         let mut is_idle = false;
         loop {
             tokio::select! {
-                () = polls.tick(), if !is_idle => {}
+                () = polls.tick(), if !is_idle => {
+                    self.silent_polls.fetch_add(1, Ordering::Relaxed);
+                }
                 () = moved.notified() => {}
                 Ok(()) = relayed.changed() => {
                     if let Some(warning) = plaintext_warning(&self.feature.node) {
@@ -174,10 +185,11 @@ impl Task {
         // Endpoints must not wait for the confirmation.
         self.feed.publish(entries).now_or_never();
         let (is_served, is_idle) = (*self.feed.serving().borrow(), clusters.is_empty());
+        let is_alive = is_served && self.silent_polls.load(Ordering::Relaxed) <= SILENT_POLLS_MAX;
         let paths = {
             let report = &mut devices.lock().report;
             report.paths.retain(|key, _| self.known.contains_key(key));
-            (report.relayed, report.lacks_forwarder) = (clusters, !is_served && !is_idle);
+            (report.relayed, report.lacks_forwarder) = (clusters, !is_alive && !is_idle);
             report.paths.clone()
         };
         let narrow: BTreeSet<NodeName> = peers

@@ -29,7 +29,7 @@ const SESSION_SECONDS_MAX: u64 = 180;
 /// seconds.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(30);
 
-const NO_FORWARDER: &str = "no forwarder is connected, so no path to a peer with `relay` is found: see the agent's log, or the pod clustermesh-forwarder";
+const NO_FORWARDER: &str = "the forwarder is not running, or hangs, so relayed peers have no paths: see this agent's log, or restart the pod clustermesh-forwarder";
 
 /// Devices, peers and nodes without a key.
 #[derive(Clone, Debug, Default)]

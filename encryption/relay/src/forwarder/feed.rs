@@ -78,7 +78,7 @@ pub struct Device {
 pub enum Event {
     /// The path to the device with this key; `None` if none answers.
     Path(String, Option<Chosen>),
-    /// Datagrams since the last such report.
+    /// Datagrams since the last such report. It comes every second, as a heartbeat.
     Counted(Counts),
 }
 

@@ -295,9 +295,8 @@ impl Table {
         let reports_all = now >= self.report_at;
         if reports_all {
             self.report_at = now + REPORT_EVERY;
-            let none = Counts::default();
-            if self.counts != none && events.try_send(Event::Counted(self.counts)).is_ok() {
-                self.counts = none;
+            if events.try_send(Event::Counted(self.counts)).is_ok() {
+                self.counts = Counts::default();
             }
         }
         let (mut idle_probes, full) = (0, self.network.settings.probe_bytes);
