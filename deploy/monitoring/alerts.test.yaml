@@ -90,3 +90,27 @@ tests:
             exp_annotations:
               summary: 85% of the identities are taken
               description: "Soon the largest namespace starts no pod with new labels. See Identities in docs/reference/limits.md."
+
+  # The store and the pod range of r1 fill up, and those of r2 do not.
+  - interval: 1m
+    input_series:
+      - {series: 'clustermesh_server_data_bytes{instance="r1"}', values: "85x60"}
+      - {series: 'clustermesh_server_data_bytes{instance="r2"}', values: "79x60"}
+      - {series: 'clustermesh_server_data_quota_bytes{instance="r1"}', values: "100x60"}
+      - {series: 'clustermesh_server_data_quota_bytes{instance="r2"}', values: "100x60"}
+      - {series: 'clustermesh_server_early_compactions_total{instance="r1"}', values: "0+1x60"}
+      - {series: 'clustermesh_server_early_compactions_total{instance="r2"}', values: "9x60"}
+      - {series: 'clustermesh_server_pod_cidrs_allocated{instance="r1"}', values: "95x60"}
+      - {series: 'clustermesh_server_pod_cidrs_allocated{instance="r2"}', values: "0x60"}
+      - {series: 'clustermesh_server_pod_cidrs_limit{instance="r1"}', values: "100x60"}
+      - {series: 'clustermesh_server_pod_cidrs_limit{instance="r2"}', values: "0x60"}
+      - {series: 'clustermesh_server_alarms{instance="r1"}', values: "1x60"}
+      - {series: 'clustermesh_server_alarms{instance="r2"}', values: "0x60"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 50m
+        exp_samples:
+          - {labels: '{alertname="ClustermeshStoreAlarm", instance="r1"}', value: 1}
+          - {labels: '{alertname="ClustermeshStoreNearlyFull", instance="r1"}', value: 1}
+          - {labels: '{alertname="ClustermeshStoreCompactsEarly", instance="r1"}', value: 1}
+          - {labels: '{alertname="ClustermeshPodCidrsNearlyExhausted", instance="r1"}', value: 1}
