@@ -270,7 +270,8 @@ async fn serve_http<S>(
             if security == Security::Entry && !entry::CALLS.contains(&request.uri().path()) {
                 return Ok(no_such_page());
             }
-            Ok::<_, Infallible>(answer(&shared, caller, request).await)
+            // Boxed, because a stream would keep this future's kilobytes until its end.
+            Ok::<_, Infallible>(Box::pin(answer(&shared, caller, request)).await)
         }
     });
     let limits = &shared.limits;

@@ -3,26 +3,26 @@
 //! Nodes connect only to their own servers, so they need neither a peer's CA nor a route to it. Every replica relays by itself,
 //! also without a leader.
 
+mod grpc;
 mod streams;
 mod udp;
 
 use std::collections::HashMap;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use clustermesh_api::v1::RelayMessage;
-use clustermesh_api::v1::relay_server::{Relay, RelayServer};
-use clustermesh_client::relay::{MESSAGE_BYTES_MAX, Queue, SLOT_METADATA, keep, receive};
+use clustermesh_client::relay::{Queue, SLOT_METADATA, keep, receive};
 use clustermesh_mesh::enrolment::check_certificate;
 use clustermesh_mesh::peering::enters_wireguard;
 use clustermesh_process::budget::Budget;
 use clustermesh_process::permits::{Full, Permit, Permits};
 use clustermesh_process::{Drain, TaskGroup};
 use clustermesh_relay_core::switch::{Party, StreamId};
+use futures_util::stream::BoxStream;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
-use tokio_stream::{Stream, StreamExt as _};
+use tokio_stream::StreamExt as _;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::debug;
 
@@ -78,12 +78,6 @@ impl RelayService {
             metrics: metrics.clone(),
             drain: drain.clone(),
         }
-    }
-
-    /// The gRPC service.
-    #[must_use]
-    pub fn server(self) -> RelayServer<Self> {
-        RelayServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Keeps links to each relayed peer that can be dialled, and the UDP ports while any peer is relayed. Ends with the drain.
@@ -242,14 +236,13 @@ impl Drop for Open {
     }
 }
 
-#[tonic::async_trait]
-impl Relay for RelayService {
-    type OpenStream = Pin<Box<dyn Stream<Item = Result<RelayMessage, Status>> + Send>>;
+type Responses = BoxStream<'static, Result<RelayMessage, Status>>;
 
-    async fn open(
+impl RelayService {
+    fn open(
         &self,
         request: Request<Streaming<RelayMessage>>,
-    ) -> Result<Response<Self::OpenStream>, Status> {
+    ) -> Result<Response<Responses>, Status> {
         let caller = Caller::of(&request)?;
         let (party, permit) = self.admit(&caller).inspect_err(|_| {
             self.metrics.refused.inc();

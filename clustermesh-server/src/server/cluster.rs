@@ -124,7 +124,7 @@ pub(super) async fn start(
     }
     add_services(routes, &parts, store, metrics, drain);
     let relay = RelayService::new(store, parts.current.clone(), &metrics.relay, drain);
-    routes.add_service(relay.clone().server());
+    routes.add_service(relay.clone());
     tasks.spawn("relay", relay.run());
     let sessions = &parts.gossip.sessions;
     let of = (store, &parts.planner, &parts.settings, sessions);
