@@ -5,6 +5,7 @@ use std::time::Duration;
 use clustermesh_api::v1::{RelayDatagram, RelayDevice, RelayMessage};
 use clustermesh_client::relay::Queue;
 use clustermesh_process::budget::Budget;
+use clustermesh_relay_core::channels::Channels;
 use clustermesh_relay_core::wire::{Greeter, Label};
 use tokio::net::UdpSocket;
 use tonic::{Code, Streaming};
@@ -145,4 +146,51 @@ async fn udp_counts_only_from_the_greeting_address_until_the_certificate_is_revo
 
     pki.revoke(7, &tls.ca);
     assert_eq!(next(&mut far).await, None);
+}
+
+#[tokio::test]
+async fn a_channel_carries_only_its_nodes_datagrams_and_under_its_true_name() {
+    let (pki, budget, now) = (Pki::new(), Budget::new(1 << 20), Duration::ZERO);
+    let one = relaying(&pki).await;
+    let (node, peer) = (
+        one.node(&pki, "n1"),
+        one.client(pki.issue("peer", "c2", "remote")),
+    );
+    let mut near = node.relay(&budget).await.unwrap();
+    let mut far = peer.relay(&budget).await.unwrap();
+    let offer = near.1.message().await.unwrap().unwrap().udp_offer.unwrap();
+    let mut channels = Channels::default();
+    channels.greeter = Some(Greeter::new(
+        *offer.tag.first_chunk().unwrap(),
+        &offer.key,
+        true,
+    ));
+    let mut bulk = datagram("c2", "n9", "w1");
+    bulk.data = bulk.data.repeat(2).into();
+    assert!(channels.send(
+        bulk.clone(),
+        now,
+        |_, _| false,
+        |batch| near.0.send(false, batch)
+    ));
+    next(&mut far).await.unwrap();
+
+    let own = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let other = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let (mut answer, mut labelled) = ([0_u8; 100], Vec::<u8>::new());
+    own.send_to(&channels.greet(100, now).unwrap(), one.address())
+        .await
+        .unwrap();
+    soon("the server's greeting", own.recv(&mut answer))
+        .await
+        .unwrap();
+    assert!(channels.accept(&answer, now));
+    let by_udp = |data: &[u8], _: usize| {
+        labelled.extend_from_slice(data);
+        true
+    };
+    assert!(channels.send(bulk, now, by_udp, |_| false));
+    other.send_to(&labelled, one.address()).await.unwrap();
+    own.send_to(&labelled[..32], one.address()).await.unwrap();
+    assert_eq!(next(&mut far).await, Some(datagram("c2", "n1", "w1")));
 }
