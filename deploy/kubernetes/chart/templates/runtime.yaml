@@ -17,7 +17,7 @@ spec:
       annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       automountServiceAccountToken: false
-      # It uses no network, but must start without CNI ADD, which may wait for it.
+      # It must start without CNI ADD, which may wait for it.
       hostNetwork: true
       # The kernel lists only the processes of the reader's PID namespace.
       hostPID: true
