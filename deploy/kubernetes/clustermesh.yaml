@@ -873,6 +873,12 @@ spec:
       priorityClassName: system-node-critical
       imagePullSecrets: []
       nodeSelector: {"kubernetes.io/os":"linux"}
+      # The server sets this label while it has a relayed peer.
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions: [{key: clustermesh.io/forwarder, operator: Exists}]
       tolerations: [{"operator":"Exists"}]
       securityContext:
         seLinuxOptions: {"level":"s0","type":"spc_t"}

@@ -6,6 +6,7 @@ mod check;
 pub(crate) mod defaults;
 mod enrolment;
 mod former_cni;
+mod forwarders;
 mod handover;
 #[cfg(test)]
 mod homes;

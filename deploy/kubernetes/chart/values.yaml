@@ -103,7 +103,7 @@ encryption:
   # An `encryption.mode` in `node.config` takes precedence.
   interCluster: ""
   # A second pod on each node carries relayed traffic, which then continues while the agent restarts: docs/guides/paths.md.
-  # It is idle without an entry point, and absent with `interCluster: false`.
+  # It runs only while a peer is relayed, and never with `interCluster: false`.
   forwarder: true
 
 # One TCP address at which clusters of other networks connect: docs/guides/entry-point.md. One of two clusters needs it.

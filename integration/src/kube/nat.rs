@@ -29,6 +29,7 @@ pub async fn nat(scene: &mut Scene) -> Result<Measured> {
         with_values(tools, a, "install", entry),
         with_values(tools, b, "install", json!({}))
     )?;
+    until_no_forwarder(a).await?;
     provide_load_balancer(scene, a, "tcp", 0).await?;
     let said = run(connect_command(tools, a, b).args(["--output=json", "--timeout=60s"])).await?;
     let said: Value = serde_json::from_slice(&said.stdout)?;
@@ -71,6 +72,15 @@ async fn provide_load_balancer(
         json!({"status": {"loadBalancer": {"ingress": [{"ip": ENTRY, "ipMode": "Proxy"}]}}});
     let patch = format!("patch {service} --subresource=status --type=merge --patch={status}");
     a.kubectl(&patch).await.map(drop)
+}
+
+async fn until_no_forwarder(cluster: &KubeCluster) -> Result<()> {
+    let list = format!("get pods -n {PRODUCT_NAMESPACE} --output=name");
+    until("no forwarder runs", || async {
+        let pods = cluster.kubectl(&list).await?;
+        Ok((!pods.contains("forwarder")).then_some(()))
+    })
+    .await
 }
 
 /// The load balancer begins to pass UDP. The forwarders have pods of their own.
@@ -146,6 +156,7 @@ async fn faults_are_named(scene: &Scene) -> Result<()> {
     let ([a, b], tools) = (rows::clusters(scene)?, &scene.tools);
     let disconnect = format!("disconnect --to-kubeconfig {}", b.kubeconfig().display());
     install::json(tools, a, &disconnect).await?;
+    until_no_forwarder(a).await?;
     nft(scene.lab.cluster(0), "flush chain inet edge entry").await?;
     let closed = format!("must reach {ENTRY}:443 by TCP");
     fails(connect_command(tools, a, b).arg("--timeout=3s"), &closed).await?;

@@ -78,6 +78,7 @@ pub async fn renew_server(client: &Client, args: &ServerArgs) {
         renewals,
         snapshots::keep(args),
         peers::follow(client, args),
+        super::forwarders::follow(client, args),
         spiffe::follow(client, args)
     );
 }

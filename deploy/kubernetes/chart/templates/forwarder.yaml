@@ -25,6 +25,12 @@ spec:
       priorityClassName: system-node-critical
       imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
       nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      # The server sets this label while it has a relayed peer.
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions: [{key: clustermesh.io/forwarder, operator: Exists}]
       tolerations: {{ .Values.node.tolerations | toJson }}
       securityContext:
         seLinuxOptions: {{ .Values.seLinuxOptions | toJson }}
