@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_process::{Backoff, LastFault};
-use clustermesh_relay::udp::{BATCH_BYTES, Socket};
+use clustermesh_relay::udp::Socket;
 use clustermesh_relay_core::switch::StreamId;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
@@ -33,11 +34,11 @@ pub(super) async fn listen(streams: Arc<Mutex<Streams>>, address: SocketAddr) {
         }
         sleep(backoff.pause()).await;
     };
-    let mut buffer = vec![0; BATCH_BYTES];
-    loop {
-        let batch = socket.receive(&mut buffer).await;
-        streams.lock().take_udp(None, &socket, batch);
-    }
+    socket
+        .serve(|batch| {
+            streams.lock().take_udp(None, &socket, batch);
+        })
+        .await;
 }
 
 /// Keeps UDP open beside the stream to `endpoint`.
@@ -62,16 +63,20 @@ async fn attempt(
 ) -> io::Result<Infallible> {
     let (socket, flow) = Socket::towards(endpoint).await?;
     let socket = Arc::new(socket);
-    let (mut buffer, mut ticks) = (vec![0; BATCH_BYTES], interval(GREET_EVERY));
+    let (greeted, mut ticks) = (Notify::new(), interval(GREET_EVERY));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut served = Box::pin(socket.serve(|batch| {
+        if batch.flow.remote == flow.remote && streams.lock().take_udp(Some(link), &socket, batch) {
+            greeted.notify_one();
+        }
+    }));
     let mut unanswered = 0;
     while unanswered <= UNANSWERED_GREETINGS_MAX {
         tokio::select! {
-            batch = socket.receive(&mut buffer) => {
-                if batch.flow.remote == flow.remote && streams.lock().take_udp(Some(link), &socket, batch) {
-                    unanswered = 0;
-                    backoff.reset();
-                }
+            () = &mut served => break,
+            () = greeted.notified() => {
+                unanswered = 0;
+                backoff.reset();
             }
             _ = ticks.tick() => {
                 unanswered += 1;
