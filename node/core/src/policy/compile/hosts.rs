@@ -16,14 +16,14 @@ use std::net::IpAddr;
 use clustermesh_api::manifest::{ClusterPolicyAction, PolicyType};
 use clustermesh_ebpf_abi::{
     BlockKey, BlockValue, IDENTITY_ANY, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE,
-    IDENTITY_WORLD, all_of_cluster,
+    IDENTITY_WORLD, RESERVED_IDENTITY_MAX, all_of_cluster,
 };
 use ipnetwork::IpNetwork;
 
 use super::tiers::{Ranked, Tier};
 use super::{Compiled, PortSet, RANGES_PER_IDENTITY_MAX, Room, Rule, block_key};
-use crate::policy::PolicyRecords;
 use crate::policy::nodes::{HostAddress, IDENTITY_CLAIMED, PolicyNode, Role};
+use crate::policy::{IDENTITY_ORPHAN, PolicyRecords};
 
 /// Further addresses of hosts that the policies of one identity may need.
 pub const HOST_ADDRESSES_PER_IDENTITY_MAX: usize = RANGES_PER_IDENTITY_MAX / 2;
@@ -156,6 +156,13 @@ impl PolicyRecords {
         let denies = |other| is_deny && is_egress && rule.others.contains(&other);
         if self.has_strict_peers && (denies(IDENTITY_WORLD) || denies(IDENTITY_REMOTE_NODE)) {
             rule.others.push(IDENTITY_CLAIMED);
+        }
+        // After a restore, a disputed address may be that of a denied pod.
+        if is_deny
+            && self.has_strict_peers
+            && rule.others.iter().any(|of| *of > RESERVED_IDENTITY_MAX)
+        {
+            rule.others.push(IDENTITY_ORPHAN);
         }
         if !implied.is_empty() {
             rules.push(Rule {

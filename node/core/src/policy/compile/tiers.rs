@@ -20,7 +20,7 @@ use clustermesh_ebpf_abi::{
 
 use super::ports::PortSet;
 use super::{PortPrefix, Rule, Share, block_key};
-use crate::policy::{PolicyName, Subject, direction_number};
+use crate::policy::{IDENTITY_ORPHAN, PolicyName, Subject, direction_number};
 
 /// Groups of others, times groups of ranges, that are judged for one identity. With more of them its policies are too large.
 const JUDGED_MAX: usize = 1 << 16;
@@ -265,7 +265,11 @@ impl Share {
             of_clusters.entry(naming).or_default().push(*cluster);
         }
         let mut of_pods: BTreeMap<(u32, Vec<Naming>), Vec<u32>> = BTreeMap::new();
-        for &identity in judge.by_other.keys().filter(|other| is_pod(**other)) {
+        for &identity in judge
+            .by_other
+            .keys()
+            .filter(|other| is_pod(**other) || **other == IDENTITY_ORPHAN)
+        {
             let cluster = all_of_cluster(identity);
             let naming = judge.naming(&[IDENTITY_ANY, cluster, identity]);
             of_pods.entry((cluster, naming)).or_default().push(identity);

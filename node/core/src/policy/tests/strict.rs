@@ -302,3 +302,30 @@ fn an_exception_holds_for_the_own_node_without_any_setting() {
         }
     }
 }
+
+#[test]
+fn a_denial_of_pods_holds_at_a_disputed_address() {
+    let cilium = |denied: Value| {
+        let spec = json!({"endpointSelector": {}, "egress": [{"toEntities": ["all"]}], "egressDeny": [denied]});
+        records("CiliumNetworkPolicy", &spec)
+    };
+    let in_tier = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}},
+        "egress": [{"action": "Deny", "to": [{"namespaces": {}}]}]});
+    let all = [
+        cilium(json!({"toEntities": ["world"]})),
+        cilium(json!({"toEndpoints": [{}]})),
+        records("ClusterNetworkPolicy", &in_tier),
+    ];
+    let attempt = Attempt {
+        direction: PolicyType::Egress,
+        own: WEB,
+        other: crate::policy::IDENTITY_ORPHAN,
+        protocol: 6,
+        port: 443,
+    };
+    let passes = all.map(|policies| {
+        let compiled = in_mesh(&policies, true).compile(&[WEB].into(), ROOM, &HashMap::new());
+        compiled.tables.passes(&attempt, [10, 1, 2, 9].into())
+    });
+    assert_eq!(passes, [true, false, false]);
+}
