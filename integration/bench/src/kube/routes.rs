@@ -10,7 +10,8 @@ use clustermesh_integration::kube::cluster::KubeCluster;
 use clustermesh_integration::kube::{Scene, TRAFFIC_IMAGE, gateway_crds};
 use clustermesh_integration::lab::host::{self, command_in};
 use clustermesh_integration::lab::process::Process;
-use serde_json::json;
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::Options;
@@ -68,6 +69,7 @@ async fn measure(
     let names = Vec::from_iter((0..options.routes).map(|place| format!("old-{place:05}")));
     let last = names.last().context("no routes")?;
     cluster.apply("gateways", &gateways()).await?;
+    let status = model_status(cluster, node, traefik).await?;
     let (few, others) = names.split_at(FEW.min(names.len()));
     let mut costs = Vec::new();
     // Traefik starts afterwards, or the updates of the statuses would conflict.
@@ -78,27 +80,24 @@ async fn measure(
         progress("waiting for our statuses");
         until_status(cluster, part.last().unwrap_or(last), GATEWAYS[0].1).await?;
         costs.push(change_costs(cluster, node, options).await?);
+        progress(&format!("milliseconds for a change: {costs:.2?}"));
     }
-    let mut command = command_in(node, None, traefik);
-    command
-        .env("KUBECONFIG", cluster.kubeconfig())
-        .args([
-            "--global.checkNewVersion=false",
-            "--global.sendAnonymousUsage=false",
-            "--providers.kubernetesGateway=true",
-        ])
-        .arg(format!("--entryPoints.web.address=:{}", GATEWAYS[1].2));
-    let reference = Process::start(
-        "traefik",
-        &mut command,
-        &cluster.folder().join("traefik.log"),
-    )?;
-    progress("waiting for Traefik's statuses");
-    until_status(cluster, last, GATEWAYS[1].1)
-        .await
-        .with_context(|| reference.log_tail())?;
+    progress("copying Traefik's status");
+    for some in names.chunks(ROUTES_AT_ONCE) {
+        let statuses = some.iter().map(|name| route(name, "status", &status));
+        apply(
+            cluster,
+            statuses.collect(),
+            "--subresource=status --force-conflicts",
+        )
+        .await?;
+    }
+    let reference = start_traefik(cluster, node, traefik)?;
+    progress("waiting for Traefik");
     for (_, _, port) in GATEWAYS {
-        until_served(node, port, last).await?;
+        until_served(node, port, last)
+            .await
+            .with_context(|| reference.log_tail())?;
     }
 
     let mut times = [Vec::new(), Vec::new()];
@@ -154,6 +153,46 @@ async fn measure(
             Target::RatioAtMost(2.0),
         ),
     ])
+}
+
+fn start_traefik(cluster: &KubeCluster, node: &str, traefik: &Path) -> Result<Process> {
+    let mut command = command_in(node, None, traefik);
+    command
+        .env("KUBECONFIG", cluster.kubeconfig())
+        .args([
+            "--global.checkNewVersion=false",
+            "--global.sendAnonymousUsage=false",
+            "--providers.kubernetesGateway=true",
+        ])
+        .arg(format!("--entryPoints.web.address=:{}", GATEWAYS[1].2));
+    Process::start(
+        "traefik",
+        &mut command,
+        &cluster.folder().join("traefik.log"),
+    )
+}
+
+/// The status that both controllers give a route. Traefik writes five a second, so the old routes get copies.
+async fn model_status(cluster: &KubeCluster, node: &str, traefik: &Path) -> Result<Value> {
+    apply_routes(
+        cluster,
+        &["model".to_owned()],
+        &GATEWAYS.map(|(name, ..)| name),
+    )
+    .await?;
+    until_served(node, GATEWAYS[0].2, "model").await?;
+    let reference = start_traefik(cluster, node, traefik)?;
+    until_served(node, GATEWAYS[1].2, "model")
+        .await
+        .with_context(|| reference.log_tail())?;
+    for (_, controller, _) in GATEWAYS {
+        until_status(cluster, "model", controller).await?;
+    }
+    reference.stop(Signal::SIGKILL).await?;
+    let status = cluster
+        .kubectl("get httproute/model --output=jsonpath={.status}")
+        .await?;
+    Ok(serde_json::from_str(&status)?)
 }
 
 /// For each round, the milliseconds that a new hostname of one route costs the controller.
@@ -236,16 +275,23 @@ spec: {{selector: {{app: web}}, ports: [{{name: http, port: 8080}}]}}
 async fn apply_routes(cluster: &KubeCluster, names: &[String], gateways: &[&str]) -> Result<()> {
     let parents = Vec::from_iter(gateways.iter().map(|name| json!({"name": name})));
     let routes = names.iter().map(|name| {
-        json!({"apiVersion": "gateway.networking.k8s.io/v1", "kind": "HTTPRoute", "metadata": {"name": name},
-            "spec": {"parentRefs": parents, "hostnames": [format!("{name}.example")],
-                "rules": [{"backendRefs": [{"name": "web", "port": 8080}]}]}})
-        .to_string()
+        let spec = json!({"parentRefs": parents, "hostnames": [format!("{name}.example")],
+            "rules": [{"backendRefs": [{"name": "web", "port": 8080}]}]});
+        route(name, "spec", &spec)
     });
+    apply(cluster, routes.collect(), "").await
+}
+
+fn route(name: &str, field: &str, value: &Value) -> String {
+    json!({"apiVersion": "gateway.networking.k8s.io/v1", "kind": "HTTPRoute", "metadata": {"name": name}, field: value}).to_string()
+}
+
+async fn apply(cluster: &KubeCluster, routes: String, flags: &str) -> Result<()> {
     let file = cluster.folder().join("routes.json");
-    std::fs::write(&file, String::from_iter(routes))?;
+    std::fs::write(&file, routes)?;
     // With these flags kubectl does the least work of its own.
     let line = format!(
-        "apply --server-side --validate=false --filename={}",
+        "apply --server-side --validate=false {flags} --filename={}",
         file.display()
     );
     cluster.kubectl(&line).await.map(drop)
