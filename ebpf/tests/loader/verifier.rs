@@ -1,6 +1,6 @@
 //! The cost of loading: the kernel's verifier walks every path of every program whenever an agent starts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use aya::programs::loaded_programs;
 use clustermesh_ebpf::{Datapath, Features, Options};
@@ -35,6 +35,17 @@ fn every_program_is_verified_in_few_steps_with_srv6() {
     verify(false, true);
 }
 
+/// The ids of the programs that this process has open. The kernel's list also has those of other tests and labs.
+fn open_programs() -> BTreeSet<u32> {
+    let files = std::fs::read_dir("/proc/self/fdinfo").unwrap().flatten();
+    let ids = files.filter_map(|file| {
+        let info = std::fs::read_to_string(file.path()).ok()?;
+        let id = info.lines().find_map(|of| of.strip_prefix("prog_id:"))?;
+        id.trim().parse().ok()
+    });
+    ids.collect()
+}
+
 fn verify(nat64: bool, srv6: bool) {
     in_node(|node| {
         let before = loaded_programs().flatten().map(|program| program.id());
@@ -52,14 +63,15 @@ fn verify(nat64: bool, srv6: bool) {
         assert_eq!(datapath.set_xdp(&[1]).unwrap().len(), 1);
         datapath.set_translator(nat64.then_some(1)).unwrap();
         assert!(datapath.set_vpn_devices(&[1]).unwrap().is_empty());
+        let own = open_programs();
         let walked: BTreeMap<String, u32> = loaded_programs()
             .flatten()
-            .filter(|program| program.id() > last)
+            .filter(|program| program.id() > last && own.contains(&program.id()))
             .filter_map(|program| {
                 let name = program.name_as_str()?.to_owned();
                 Some((name, program.verified_instruction_count()?))
             })
-            // Other processes try the kernel's features meanwhile.
+            // Other threads try the kernel's features meanwhile.
             .filter(|(name, _)| {
                 !(name.is_empty() || name == "cm_probe" || name.starts_with("aya_"))
             })
