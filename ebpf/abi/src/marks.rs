@@ -38,6 +38,10 @@ pub const DNS_IDENTITY_SHIFT: u32 = 16;
 /// `SO_MARK` of a gateway's connections to backends. The programs give them [`IDENTITY_INGRESS`](crate::IDENTITY_INGRESS).
 pub const INGRESS_MARK: u32 = 0x158;
 
+/// The whole mark of a packet that the proxy has sent for a pod of another CNI plugin. It re-enters at that pod's interface, where
+/// it loses the mark.
+pub const FROM_PROXY_MARK: u32 = 0x159;
+
 /// `SO_MARK` of a machine's connections to servers and relays. They take no egress gateway, or the machine could not learn
 /// of a new one.
 pub const CONTROL_MARK: u32 = 0x1d3;
@@ -199,6 +203,7 @@ const _: () = {
             (DNS_STANDBY_MARK, 1),
             (DNS_UPSTREAM_MARK, 1),
             (INGRESS_MARK, 1),
+            (FROM_PROXY_MARK, 1),
             (CONTROL_MARK, 1),
             (TO_GATEWAY_MARK, 1),
             (LEAVES_HERE_MARK, 1 << u8::BITS),
