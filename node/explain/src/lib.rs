@@ -8,6 +8,7 @@
 
 mod drill;
 mod gateway;
+mod mtls;
 mod names;
 mod requests;
 mod service;

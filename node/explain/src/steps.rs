@@ -107,6 +107,7 @@ pub(super) fn from_outside(
 impl View<'_> {
     /// The path of a connection that somebody on this node opens.
     pub(super) fn way(&self, from: &Side, to: &Side, port: Option<u16>) -> Way {
+        let (from, to) = (&self.world.own_view(from), &self.world.own_view(to));
         let mut steps = vec![self.leave(from, to, port), self.travel(from, to)];
         if to.kind != Kind::Outside {
             steps.push(enter(
@@ -294,7 +295,11 @@ impl View<'_> {
             let text = format!(
                 "by gateway {node} of cluster {cluster} under {address}, as egress policy {by_policy} says"
             );
-            step(Verdict::Allowed, text)
+            let hop = self.model.wanted().nodes.get(&value.node_index);
+            Step {
+                encrypted: hop.is_some_and(|of| of.flags & NODE_ENCRYPTED != 0),
+                ..step(Verdict::Allowed, text)
+            }
         };
         Step {
             policies: vec![by_policy],
@@ -397,6 +402,7 @@ fn enter(
         let text = format!("only the store of cluster {} has its policies", to.cluster);
         return step(Verdict::Unknown, &text);
     };
+    let (from, to) = (&world.own_view(from), &world.own_view(to));
     let source = router(worlds, from).filter(|_| !is_beside_mesh);
     let address = source.unwrap_or(from.address);
     let for_node = is_own_node.then(|| PolicyRecords {
@@ -414,6 +420,7 @@ fn enter(
         obstacle: obstacle.or(enforcement.lacks_proxy.then_some(NO_PROXY)),
     };
     let step = evaluated(policies, to, &attempt, address, port, proxy);
+    let step = crate::mtls::judge(step, policies, &attempt, from, !is_beside_mesh);
     audited(step, enforcement)
 }
 

@@ -19,6 +19,7 @@ use clustermesh_node_core::records::{
 };
 use clustermesh_node_core::settings::{EncryptionMode, EncryptionSettings};
 
+mod mtls;
 mod nat64;
 mod requests;
 

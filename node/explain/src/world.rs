@@ -289,6 +289,24 @@ impl World {
         })
     }
 
+    /// A workload with the address and identity that it has in this store. They differ between clusters that overlap.
+    pub(super) fn own_view(&self, side: &Side) -> Side {
+        let Some((namespace, name)) = side.name.split_once('/') else {
+            return side.clone();
+        };
+        let is_same = |own: &Side| {
+            (&own.cluster, &own.name) == (&side.cluster, &side.name)
+                && own.address.is_ipv4() == side.address.is_ipv4()
+        };
+        let by_name = || {
+            self.pod(Some(&side.cluster), namespace, name)
+                .into_iter()
+                .find(is_same)
+        };
+        let found = self.at(side.address).filter(is_same).or_else(by_name);
+        found.unwrap_or_else(|| side.clone())
+    }
+
     fn side(&self, place: &Place<'_>) -> Side {
         let mut nodes = self.nodes();
         let node = nodes.find(|(cluster, _, record)| {

@@ -9,9 +9,9 @@ use clustermesh_api::manifest::{
     PolicyType,
 };
 use clustermesh_ebpf_abi::{
-    BLOCK_BASE_BITS, DIRECTION_DENIES, DIRECTION_OUTSIDE, DIRECTION_PROXIED, IDENTITY_ANY,
-    IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
-    POLICED_BLOCKS, POLICED_DENIES, POLICED_TO_HOST, all_of_cluster,
+    BLOCK_BASE_BITS, DIRECTION_DENIES, DIRECTION_MTLS, DIRECTION_OUTSIDE, DIRECTION_PROXIED,
+    IDENTITY_ANY, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_INGRESS, IDENTITY_REMOTE_NODE,
+    IDENTITY_WORLD, POLICED_BLOCKS, POLICED_DENIES, POLICED_TO_HOST, all_of_cluster,
 };
 
 use super::cluster::Asked;
@@ -234,6 +234,20 @@ impl PolicyRecords {
             local_cluster: self.local_cluster.clone(),
             ..Self::default()
         }
+    }
+
+    /// The ports at which rules with `authentication` require mTLS between the two sides.
+    #[must_use]
+    pub fn authenticated_ports(&self, attempt: &Attempt, address: IpAddr) -> Vec<Ports> {
+        let sides = [attempt.own, attempt.other].into_iter();
+        let sides = sides.filter_map(|side| Some((side, self.subjects.get(&side)?.clone())));
+        let mut records = self.without_policies(sides.collect());
+        records.cilium.clone_from(&self.cilium);
+        let compiled = records.compiled_for(attempt.own);
+        let ports = compiled
+            .tables
+            .ports_named(attempt, address, DIRECTION_MTLS);
+        ports.ranges_of(attempt.protocol)
     }
 
     fn compiled_for(&self, own: u32) -> Compiled {

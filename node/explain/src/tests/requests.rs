@@ -15,7 +15,7 @@ fn post(target: &str, key: &str) -> Sample {
     })
 }
 
-fn entering(world: World, destination: &str, request: Option<Sample>) -> Step {
+pub(super) fn entering(world: World, destination: &str, request: Option<Sample>) -> Step {
     let question = Question {
         source: "shop/web-1".parse().unwrap(),
         destination: destination.parse().unwrap(),
