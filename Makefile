@@ -156,7 +156,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 
 # integration/nextest.toml says which tests are in the gate, which in each area, and how many run at a time.
 NEXTEST := $(CARGO) nextest run --config-file integration/nextest.toml $(TEST_JOBS:%=--test-threads %)
-AREAS := egress encryption fabric kafka kube machines network package policy store upgrade
+AREAS := egress encryption fabric kafka kube machines matrix network package policy store upgrade
 # No test of the gate needs the benchmarks.
 GATE := $(WORKSPACE) --exclude clustermesh-bench
 RUN_GATE := env CLUSTERMESH_UNTIMED=1 $(NEXTEST) $(GATE)

@@ -15,6 +15,7 @@ declare -A unrelated=(
     [kafka]="clustermesh-server/kubernetes deploy/kubernetes egress-gw encryption vm-agent"
     [kube]=""
     [machines]="clustermesh-server/kubernetes deploy/kubernetes"
+    [matrix]="clustermesh-server/kubernetes deploy/kubernetes"
     [network]="clustermesh-server/kubernetes deploy/kubernetes vm-agent"
     [package]=""
     [policy]="clustermesh-server/kubernetes deploy/kubernetes encryption vm-agent"

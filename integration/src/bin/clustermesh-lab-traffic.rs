@@ -1,13 +1,13 @@
 //! Traffic of the lab, started inside namespaces; see `clustermesh_integration::traffic`.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use clustermesh_integration::traffic::{
-    dial, forge, forward, health, http, lookup, names, probe, reach, resolver, serve, spin, spread,
-    stream, udp,
+    dial, forge, forward, health, http, lookup, names, probe, reach, requests, resolver, serve,
+    spin, spread, stream, udp,
 };
 use serde::Serialize;
 
@@ -36,6 +36,22 @@ enum Tool {
         /// Its name in the header `Server`
         #[arg(long, default_value = "lab")]
         name: String,
+    },
+    /// HTTP and DNS at these addresses, until SIGTERM
+    Site {
+        #[arg(long)]
+        name: String,
+        addresses: Vec<IpAddr>,
+    },
+    /// Requests to such sites, each on a new connection
+    Requests {
+        /// The next request begins after this time at the latest
+        #[arg(long)]
+        gap_ms: u64,
+        #[arg(long)]
+        timeout_ms: u64,
+        /// Each as JSON
+        list: Vec<String>,
     },
     /// New connections, one after another
     Probe {
@@ -194,7 +210,16 @@ enum Tool {
 async fn main() -> Result<()> {
     match Arguments::parse().tool {
         Tool::Serve { name, tcp, udp } => serve::serve(name, tcp, udp).await,
-        Tool::Http { port, name } => http::serve(port, &name).await,
+        Tool::Http { port, name } => http::serve((Ipv6Addr::UNSPECIFIED, port).into(), &name).await,
+        Tool::Site { name, addresses } => requests::site(&name, &addresses).await,
+        Tool::Requests {
+            gap_ms,
+            timeout_ms,
+            list,
+        } => {
+            let [gap, limit] = [gap_ms, timeout_ms].map(Duration::from_millis);
+            report(&requests::send(&list, gap, limit).await?)
+        }
         Tool::Probe {
             to,
             attempts,

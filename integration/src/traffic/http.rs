@@ -1,7 +1,7 @@
 //! An HTTP/1.1 and h2c server that tells what it got.
 
 use std::convert::Infallible;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
@@ -19,16 +19,17 @@ use super::end_signal;
 
 type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 
-/// Serves both families until SIGTERM. The answer is `CLIENT METHOD TARGET VERSION`, with two exceptions. A path that ends
+/// Serves until SIGTERM. The answer is `CLIENT METHOD TARGET VERSION`, with two exceptions. A path that ends
 /// in `/echo` returns the body as it comes, and a trailer. After an upgrade or `CONNECT`, the server echoes bytes.
+/// `X-Forwarded-For` returns in the response.
 ///
 /// # Errors
 /// When the port is taken.
-pub async fn serve(port: u16, name: &str) -> Result<()> {
+pub async fn serve(listen: SocketAddr, name: &str) -> Result<()> {
     let name = HeaderValue::from_str(name)?;
     let mut end = end_signal()?;
-    let listener = TcpListener::bind(("::", port)).await;
-    let listener = listener.with_context(|| format!("TCP port {port}"))?;
+    let listener = TcpListener::bind(listen).await;
+    let listener = listener.with_context(|| format!("TCP at {listen}"))?;
     clustermesh_process::notify_ready()?;
     loop {
         let (stream, client) = tokio::select! {
@@ -38,9 +39,13 @@ pub async fn serve(port: u16, name: &str) -> Result<()> {
         stream.set_nodelay(true)?;
         let client = client.ip().to_canonical();
         let name = name.clone();
-        let service = service_fn(move |request| {
+        let service = service_fn(move |request: Request<Incoming>| {
+            let forwarded = request.headers().get("x-forwarded-for").cloned();
             let mut response = answer(request, client);
             response.headers_mut().insert(SERVER, name.clone());
+            if let Some(value) = forwarded {
+                response.headers_mut().insert("x-forwarded-for", value);
+            }
             std::future::ready(Ok::<_, Infallible>(response))
         });
         tokio::spawn(async move {

@@ -12,6 +12,7 @@ pub mod lookup;
 pub mod names;
 pub mod probe;
 pub mod reach;
+pub mod requests;
 pub mod resolver;
 pub mod serve;
 pub mod spin;

@@ -10,6 +10,7 @@ mod fabric;
 mod kafka;
 mod kube;
 mod machines;
+mod matrix;
 mod network;
 mod package;
 mod policy;
