@@ -53,6 +53,8 @@ pub(crate) struct Connector {
     tls: Option<ClientTls>,
     route: Option<Arc<dyn Route>>,
     state: Mutex<State>,
+    /// HTTP/2 writes a large frame in one call, but then joins fewer small ones.
+    pub(crate) is_vectored: bool,
 }
 
 #[derive(Debug, Default)]
@@ -110,6 +112,7 @@ impl Connector {
             tls,
             route,
             state: Mutex::default(),
+            is_vectored: false,
         })
     }
 
@@ -214,6 +217,7 @@ impl Connector {
                         abandoned: Some(abandoned),
                         tls: self.tls.clone(),
                         url: endpoint.url.clone(),
+                        is_vectored: self.is_vectored,
                     });
                 }
                 Err(error) => {
@@ -311,6 +315,7 @@ struct Connection {
     abandoned: Option<oneshot::Receiver<()>>,
     tls: Option<ClientTls>,
     url: String,
+    is_vectored: bool,
 }
 
 impl Connection {
@@ -360,6 +365,18 @@ impl AsyncWrite for Connection {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.get_mut().stream).poll_write_vectored(cx, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.is_vectored
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -191,7 +191,9 @@ impl Client {
         config: &ClientConfig,
         route: Option<Arc<dyn Route>>,
     ) -> Result<Self, ClientError> {
-        let connector = Arc::new(Connector::new(config, route)?);
+        let mut connector = Connector::new(config, route)?;
+        connector.is_vectored = true;
+        let connector = Arc::new(connector);
         let channel = relay_channel(&connector)?;
         Ok(Self { channel, connector })
     }

@@ -3,6 +3,7 @@
 mod connection;
 mod names;
 mod pair;
+mod read_ahead;
 mod refusals;
 mod revoked;
 pub mod strangers;

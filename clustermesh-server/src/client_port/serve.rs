@@ -276,10 +276,14 @@ async fn serve_http<S>(
     });
     let limits = &shared.limits;
     let mut builder = builder(limits);
+    if caller.peer().is_some() {
+        builder
+            .http2()
+            .max_frame_size(clustermesh_client::relay::FRAME_BYTES_MAX);
+    }
     if security == Security::Entry {
         builder
             .http2()
-            .max_frame_size(clustermesh_client::relay::FRAME_BYTES_MAX)
             .initial_stream_window_size(entry::WINDOW_BYTES)
             .initial_connection_window_size(2 * entry::WINDOW_BYTES);
     }

@@ -70,6 +70,18 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalesced<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        if bytes.len() >= MAX_BUFFERED_BYTES && self.taken < self.buffer.len() {
+            // The header of a large frame would otherwise take a TCP segment of its own.
+            let this = &mut *self;
+            let held = &this.buffer[this.taken..];
+            let parts = [held, bytes].map(io::IoSlice::new);
+            let written = ready!(Pin::new(&mut this.stream).poll_write_vectored(context, &parts))?;
+            let beyond = written.saturating_sub(held.len());
+            this.taken += written - beyond;
+            if beyond > 0 {
+                return this.poll_drain(context).map_ok(|()| beyond);
+            }
+        }
         if self.buffer.len() + bytes.len() > MAX_BUFFERED_BYTES {
             ready!(self.poll_drain(context))?;
             if bytes.len() >= MAX_BUFFERED_BYTES {

@@ -15,6 +15,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tracing::info;
 
+use super::read_ahead::ReadAhead;
 use super::revoked::Revoked;
 use super::{ClientTls, Reloading, ServerTls};
 use crate::CertificateSubject;
@@ -38,7 +39,7 @@ impl<T: Send + Sync> Lists for Reloading<T> {
 /// An established connection. Reads and writes fail once the other side's certificate is revoked, also those that are waiting.
 #[derive(Debug)]
 pub struct TlsConnection<S = TcpStream> {
-    stream: TlsStream<S>,
+    stream: TlsStream<ReadAhead<S>>,
     lists: Arc<dyn Lists>,
     /// The lists of the last check. The certificate is parsed again only when they change.
     checked: Option<Arc<Revoked>>,
@@ -56,7 +57,9 @@ impl ServerTls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let stream = TlsAcceptor::from(self.config()).accept(stream).await?;
+        let stream = TlsAcceptor::from(self.config())
+            .accept(ReadAhead::new(stream))
+            .await?;
         TlsConnection::new(stream.into(), self.0.clone())
     }
 }
@@ -75,13 +78,13 @@ impl ClientTls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let connector = TlsConnector::from(self.config());
-        let stream = connector.connect(name, stream).await?;
+        let stream = connector.connect(name, ReadAhead::new(stream)).await?;
         TlsConnection::new(stream.into(), self.0.clone())
     }
 }
 
 impl<S> TlsConnection<S> {
-    fn new(stream: TlsStream<S>, lists: Arc<dyn Lists>) -> io::Result<Self> {
+    fn new(stream: TlsStream<ReadAhead<S>>, lists: Arc<dyn Lists>) -> io::Result<Self> {
         let mut connection = Self {
             stream,
             lists,
@@ -113,7 +116,7 @@ impl<S> TlsConnection<S> {
     /// The stream beneath TLS.
     #[must_use]
     pub fn transport(&self) -> &S {
-        self.stream.get_ref().0
+        &self.stream.get_ref().0.stream
     }
 
     fn check(&mut self) {
@@ -143,7 +146,7 @@ impl<S> TlsConnection<S> {
     }
 
     /// Returns the stream unless it is revoked. The timer wakes a task that waits on an idle connection.
-    fn usable(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<S>>>
+    fn usable(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<ReadAhead<S>>>>
     where
         S: Unpin,
     {
