@@ -1,14 +1,16 @@
 //! Chooses the path to one WireGuard device of a peer's node, and decides when to probe.
 //!
-//! Probes follow traffic, so an idle pair of nodes sends none. The path in use is probed five times a second. At the first late
+//! Probes follow traffic, so an idle pair of nodes sends none. The path in use is probed every 150 ms. At the first late
 //! answer all others are probed too, so that a successor is known when the path is given up.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-const PROBE_EVERY: Duration = Duration::from_millis(200);
+const PROBE_EVERY: Duration = Duration::from_millis(150);
 /// A path is down after this time without an answer, plus two round trips.
-const DOWN_AFTER: Duration = Duration::from_millis(600);
+///
+/// TCP retransmits about 0.2, 0.4, 0.8 and 1.7 s after a loss. Traffic must have moved before the third attempt.
+const DOWN_AFTER: Duration = Duration::from_millis(450);
 /// An older answer does not show that a path works now.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 /// Better paths are looked for until this long after the last traffic.
@@ -231,7 +233,7 @@ impl Chooser {
         self.choose(now);
     }
 
-    /// Advances the time, and returns the probes to send. Call it several times in 200 ms.
+    /// Advances the time, and returns the probes to send. Call it several times in 150 ms.
     pub fn poll(&mut self, now: Duration) -> Vec<Ping> {
         for candidate in &mut self.candidates {
             if candidate.has_waited(now, DOWN_AFTER) {

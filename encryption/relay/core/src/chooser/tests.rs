@@ -96,11 +96,11 @@ proptest! {
     }
 
     #[test]
-    fn a_silent_path_is_left_within_1100_ms(before in network(), dies: [bool; 6], ms in 2_000..4_000_u64) {
+    fn a_silent_path_is_left_within_850_ms(before in network(), dies: [bool; 6], ms in 2_000..4_000_u64) {
         let mut world = World::default();
         world.run(before, ms);
         let after: Network = std::array::from_fn(|at| before[at].filter(|_| !dies[at]));
-        world.run(after, 1_100);
+        world.run(after, 850);
         let works = world.chooser.working().map(|(path, _)| after[place(path)].is_some());
         prop_assert_eq!(works, after.iter().any(Option::is_some).then_some(true));
     }
