@@ -29,7 +29,7 @@ use clustermesh_mesh::peering::{
     CidrOwners, CopyQuota, PeerCopyState, accept_config, aliases, forget,
 };
 use clustermesh_mesh::{ClusterSettings, Reader};
-use clustermesh_process::{Drain, TaskGroup};
+use clustermesh_process::{Drain, TaskGroup, Tasks};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -103,7 +103,7 @@ impl Shared {
         peer: &PeerConfig,
     ) -> Result<link::Link, ClientError> {
         let client = client_config(config, peer);
-        let route = route_out(config, peer).or_else(|| self.offers.route(peer));
+        let route = route_out(config, peer, &self.offers.tasks).or_else(|| self.offers.route(peer));
         self.statuses.add(peer, &client, route.clone())?;
         link::Link::new(Arc::clone(self), peer, client, route)
     }
@@ -134,6 +134,7 @@ impl Peering {
         planner: &Planner,
         statuses: &PeerStatuses,
         metrics: &PeeringMetrics,
+        tasks: &Tasks,
     ) -> anyhow::Result<Self> {
         let shared = Arc::new(Shared {
             store: store.clone(),
@@ -147,7 +148,7 @@ impl Peering {
             },
             terms: Mutex::new(Terms::of(config, settings)),
             statuses: statuses.clone(),
-            offers: reverse::Offers::new(store.clone(), config.server_tls_paths()),
+            offers: reverse::Offers::new(store.clone(), config.server_tls_paths(), tasks),
             metrics: metrics.clone(),
         });
         let mut links = Vec::new();
@@ -286,7 +287,11 @@ pub(crate) fn client_config(config: &Config, peer: &PeerConfig) -> ClientConfig 
 }
 
 /// Returns the route to a peer that is dialled through a meeting point or a proxy.
-pub(crate) fn route_out(config: &Config, peer: &PeerConfig) -> Option<Arc<dyn Route>> {
+pub(crate) fn route_out(
+    config: &Config,
+    peer: &PeerConfig,
+    tasks: &Tasks,
+) -> Option<Arc<dyn Route>> {
     let proxy = peer.entry_point().and_then(|_| proxy::route(config));
     let Some(via) = peer.via.clone() else {
         return proxy;
@@ -296,6 +301,7 @@ pub(crate) fn route_out(config: &Config, peer: &PeerConfig) -> Option<Arc<dyn Ro
         via,
         client: peer.entry_point().map(|of| client_config(config, of)),
         proxy,
+        tasks: tasks.clone(),
     }))
 }
 

@@ -136,7 +136,7 @@ impl RelayService {
         // Two links end at different replicas, so that one is left when a replica fails.
         let (mut task, number) = (self.drain.group(), rand::random::<u64>());
         for slot in [number, number ^ 1] {
-            let (route, budget) = (route_out(config, peer), self.budget.clone());
+            let (route, budget) = (route_out(config, peer, &self.drain), self.budget.clone());
             let kept = keep(client.clone(), route, Some(slot), budget, serve.clone());
             task.spawn("relay-stream", kept);
             client.endpoints.rotate_left(1);
@@ -259,7 +259,7 @@ impl RelayService {
         // Either direction may outlive the other, and each holds memory.
         let permit = Arc::new(permit);
         let (reading, drain) = (Arc::clone(&permit), self.drain.clone());
-        tokio::spawn(async move {
+        self.drain.spawn_finite("relay-stream", async move {
             let _permit = reading;
             let served = open.serve(incoming, Some(&caller));
             tokio::select! {

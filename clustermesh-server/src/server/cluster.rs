@@ -155,6 +155,7 @@ pub(super) async fn start(
         &parts.planner,
         &parts.gossip.peers,
         &metrics.peering,
+        drain,
     )?;
     let tunnels = peering.reverse_tunnels(parts.current.clone(), drain.clone());
     routes.add_service(

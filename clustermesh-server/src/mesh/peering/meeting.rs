@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use clustermesh_client::tunnel::MESSAGE_BYTES_MAX;
 use clustermesh_client::{Client, ClientConfig, Opening, Route, Transport};
+use clustermesh_process::Tasks;
 use clustermesh_relay_core::rate::Bucket;
 use parking_lot::Mutex;
 use tokio::io::{
@@ -25,6 +26,7 @@ pub(super) struct Via {
     /// `None` if this cluster cannot dial it.
     pub client: Option<ClientConfig>,
     pub proxy: Option<Arc<dyn Route>>,
+    pub tasks: Tasks,
 }
 
 impl Route for Via {
@@ -39,7 +41,7 @@ impl Route for Via {
             config.endpoints.rotate_left(first);
             let client = Client::connect_through(&config, self.proxy.clone()).await;
             let client = client.map_err(|error| fault(&error.to_string()))?;
-            let taken = take_from(client, self.peer.clone()).await;
+            let taken = take_from(client, self.peer.clone(), &self.tasks).await;
             let stream: Box<dyn Transport> = Box::new(taken.map_err(|of| fault(of.message()))?);
             Ok(stream)
         })
@@ -64,10 +66,10 @@ impl Pace {
     }
 
     /// Returns the same stream, slowed down to the rate.
-    pub fn limit(self: Arc<Self>, stream: DuplexStream) -> DuplexStream {
+    pub fn limit(self: Arc<Self>, stream: DuplexStream, tasks: &Tasks) -> DuplexStream {
         let (near, far) = duplex(MESSAGE_BYTES_MAX);
         let (one, other) = (split(stream), split(far));
-        tokio::spawn(async move {
+        tasks.spawn_finite("tunnel-rate", async move {
             let [forth, back] = &self.buckets;
             tokio::select! {
                 _ = self.copy(forth, one.0, other.1) => {}

@@ -14,7 +14,7 @@ use clustermesh_api::v1::reverse_tunnel_client::ReverseTunnelClient;
 use clustermesh_api::v1::reverse_tunnel_server::ReverseTunnel;
 use clustermesh_client::tunnel::{MESSAGE_BYTES_MAX, QUEUE_MESSAGES, copy};
 use clustermesh_client::{Client, ClientConfig, Opening, Route, TlsPaths, Transport};
-use clustermesh_process::Drain;
+use clustermesh_process::{Drain, Tasks};
 use futures_util::future::select_ok;
 use parking_lot::Mutex;
 use tokio::io::{DuplexStream, duplex};
@@ -43,6 +43,7 @@ type Messages = ReceiverStream<Result<TunnelData, Status>>;
 pub(super) struct Offers {
     store: Store,
     tls: TlsPaths,
+    pub(super) tasks: Tasks,
     /// By the peer that offers, or by `OFFERER/TAKER` at a meeting point.
     waiting: Mutex<BTreeMap<String, Vec<oneshot::Sender<DuplexStream>>>>,
     /// The other replicas, by their client URLs.
@@ -50,10 +51,11 @@ pub(super) struct Offers {
 }
 
 impl Offers {
-    pub(super) fn new(store: Store, tls: TlsPaths) -> Arc<Self> {
+    pub(super) fn new(store: Store, tls: TlsPaths, tasks: &Tasks) -> Arc<Self> {
         Arc::new(Self {
             store,
             tls,
+            tasks: tasks.clone(),
             waiting: Mutex::default(),
             replicas: Mutex::default(),
         })
@@ -131,7 +133,7 @@ impl Offers {
         }
         let mut attempts = Vec::new();
         for replica in self.other_replicas() {
-            attempts.push(Box::pin(take_from(replica, peer.to_owned())));
+            attempts.push(Box::pin(take_from(replica, peer.to_owned(), &self.tasks)));
         }
         if attempts.is_empty() {
             return Err(io::Error::other(NO_OFFER));
@@ -179,13 +181,17 @@ fn check_relayed(config: &Config, names: &[String]) -> Result<(), Status> {
     }
 }
 
-pub(super) async fn take_from(replica: Client, peer: String) -> Result<DuplexStream, Status> {
+pub(super) async fn take_from(
+    replica: Client,
+    peer: String,
+    tasks: &Tasks,
+) -> Result<DuplexStream, Status> {
     let (outgoing, queued) = mpsc::channel(QUEUE_MESSAGES);
     let request = request(queued, Some(&peer));
     let mut client = ReverseTunnelClient::new(replica.channel());
     let incoming = client.take(request).await?.into_inner();
     let (near, far) = duplex(MESSAGE_BYTES_MAX);
-    tokio::spawn(async move {
+    tasks.spawn_finite("reverse-tunnel", async move {
         copy(far, incoming, outgoing, |data| data).await;
         drop(replica);
     });
@@ -245,7 +251,7 @@ impl ReverseTunnelService {
             let refused = current.wait_for(|config| check_relayed(config, &names).is_err());
             refused.await.is_ok()
         };
-        tokio::spawn(async move {
+        self.drain.spawn_finite("reverse-tunnel", async move {
             tokio::select! {
                 true = disconnected => {}
                 () = copy(stream, incoming, outgoing, Ok) => {}
@@ -278,7 +284,7 @@ impl ReverseTunnel for ReverseTunnelService {
             tokio::select! {
                 stream = &mut taken => {
                     let stream = stream.map_err(|_| Status::unavailable("the peer was removed"))?;
-                    let stream = if names.len() > 1 { self.pace_of(peer).limit(stream) } else { stream };
+                    let stream = if names.len() > 1 { self.pace_of(peer).limit(stream, &self.drain) } else { stream };
                     return Ok(self.carry(names, stream, request.into_inner()));
                 }
                 () = tokio::time::sleep(CHECK_INTERVAL) => self.check(&names)?,

@@ -189,7 +189,7 @@ impl Ends {
             Some(direct) if relay::is_handshake(datagram) => {
                 self.direct.send(from_port, direct, datagram);
                 let ends = Arc::clone(self);
-                tokio::spawn(async move {
+                self.tasks.spawn_finite("relay-handshake", async move {
                     sleep(DIRECT_LEAD).await;
                     ends.pass_on(state.heard, &frame);
                 });
