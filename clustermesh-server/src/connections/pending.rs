@@ -23,6 +23,7 @@ pub struct PendingConnections {
     port: &'static str,
     most: usize,
     evicted: Counter,
+    is_random: bool,
 }
 
 #[derive(Debug, Default)]
@@ -86,6 +87,17 @@ impl PendingConnections {
             port,
             most,
             evicted,
+            is_random: false,
+        }
+    }
+
+    /// Closes a random connection of that address in place of the oldest. Behind a proxy all clients have one address.
+    /// A flood that renews the pool within a round trip would there close every handshake; now a retry can succeed.
+    #[must_use]
+    pub fn with_random_drop(self) -> Self {
+        Self {
+            is_random: true,
+            ..self
         }
     }
 
@@ -111,9 +123,15 @@ impl PendingConnections {
     }
 
     fn make_room(&self, state: &mut State) {
-        let Some((address, number, count)) = state.next_to_go() else {
+        let Some((address, mut number, count)) = state.next_to_go() else {
             return;
         };
+        if self.is_random
+            && let Some(open) = state.open.get(&address)
+            && let Some(drawn) = open.keys().nth(rand::random_range(0..count))
+        {
+            number = *drawn;
+        }
         self.evicted.inc();
         if state.is_warning_due(Instant::now()) {
             warn!(
@@ -121,12 +139,12 @@ impl PendingConnections {
                 %address,
                 of_this_address = count,
                 limit = self.most,
-                "too many unfinished handshakes; closed the oldest one from the address with the most"
+                "too many unfinished handshakes; closed one from the address with the most"
             );
         }
-        if let Some(oldest) = state.remove(address, number) {
+        if let Some(told) = state.remove(address, number) {
             // The connection may have ended already.
-            let _gone = oldest.send(());
+            let _gone = told.send(());
         }
     }
 }
@@ -204,5 +222,22 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let told = [0, 1, 59, 60, 61, 121].map(|seconds| state.is_warning_due(at(seconds)));
         assert_eq!(told, [true, false, false, true, false, true]);
+    }
+
+    #[test]
+    fn with_random_drop_a_retry_outlasts_a_flood_from_its_own_address() {
+        let address = IpAddr::from([192, 0, 2, 1]);
+        // One attempt in eight survives, so all fail less than once in 10^50 runs.
+        let survives = |pool: PendingConnections| {
+            let mut flood = Vec::new();
+            (0..1_000).any(|_| {
+                let (_attempt, mut evicted) = pool.begin(address);
+                flood.extend((0..32).map(|_| pool.begin(address)));
+                evicted.0.try_recv().is_err()
+            })
+        };
+        let pool = || PendingConnections::new("port", 16, Counter::default());
+        assert!(!survives(pool()));
+        assert!(survives(pool().with_random_drop()));
     }
 }

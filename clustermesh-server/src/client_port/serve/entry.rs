@@ -56,7 +56,7 @@ pub(super) async fn accept(socket: TcpListener, shared: &Arc<Shared>, drain: &Dr
     let entry = Arc::new(Entry {
         shared: Arc::clone(shared),
         known: Mutex::default(),
-        pools: [[pool(), pool()], [pool(), pool()]],
+        pools: std::array::from_fn(|_| [pool(), pool().with_random_drop()]),
         permits: Permits::new(limits.max_connections, CONNECTIONS_OF_ONE_PEER_MAX),
     });
     // There is always room for a newcomer, which then displaces another one.
