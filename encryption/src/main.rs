@@ -45,6 +45,9 @@ struct Arguments {
     /// sent what it had, for 0.2 s at most.
     #[arg(long, value_name = "NAME")]
     follows: Option<String>,
+    /// Run handshakes, sessions and timers with the library boringtun, in place of our own engine.
+    #[arg(long)]
+    boringtun: bool,
     /// Leave the terminal's session: this is the process in the background.
     #[arg(long, hide = true)]
     detached: bool,
@@ -129,6 +132,7 @@ fn run(arguments: &Arguments) -> Result<()> {
     let options = Options {
         workers: arguments.workers.map(usize::from),
         mtu: arguments.mtu,
+        is_boringtun: arguments.boringtun,
         follows: arguments
             .follows
             .as_ref()

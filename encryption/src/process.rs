@@ -43,6 +43,8 @@ pub struct ProcessOptions {
     pub mtu: u32,
     /// Name of the device with the previous key, in the same folder. A new device lets that one's packets go first.
     pub follows: Option<String>,
+    /// boringtun is the engine. A running device with the other engine is replaced.
+    pub is_boringtun: bool,
 }
 
 /// A device that runs in a process of its own.
@@ -50,6 +52,7 @@ pub struct ProcessOptions {
 pub struct ProcessDevice {
     name: String,
     socket: PathBuf,
+    is_boringtun: bool,
 }
 
 impl ProcessDevice {
@@ -61,8 +64,10 @@ impl ProcessDevice {
         let device = Self {
             name: name.to_owned(),
             socket: socket_of(&options.socket_dir, name),
+            is_boringtun: options.is_boringtun,
         };
-        match device.status() {
+        match device.read_status() {
+            Ok(found) if found.is_boringtun != options.is_boringtun => device.remove()?,
             Ok(_) => return Ok((device, Origin::Adopted)),
             Err(DeviceError::Io { source, .. }) if is_unserved(&source) => {}
             // The device exists and may carry packets, so it stays. The caller tries again.
@@ -78,6 +83,7 @@ impl ProcessDevice {
             .arg("--mtu")
             .arg(options.mtu.to_string())
             .args(follows)
+            .args(options.is_boringtun.then_some("--boringtun"))
             .env(KEEP_OUTPUT_VARIABLE, "1")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -116,6 +122,17 @@ impl ProcessDevice {
         let patience = Duration::from_secs(ANSWER_SECONDS_MAX);
         ask(&self.socket, request, Instant::now() + patience)
             .map_err(|source| self.failed(action, source))
+    }
+
+    fn read_status(&self) -> Result<Description, DeviceError> {
+        match self.read(GET_STATUS) {
+            // An older device does not know this question, because devices outlive agents.
+            Err(DeviceError::Answer {
+                source: AnswerError::Refused(errno),
+                ..
+            }) if errno == Errno::EPROTO as i32 => self.describe(),
+            other => other,
+        }
     }
 
     fn read(&self, question: &str) -> Result<Description, DeviceError> {
@@ -193,7 +210,11 @@ impl Device for ProcessDevice {
     }
 
     fn backend(&self) -> Backend {
-        Backend::Userspace
+        if self.is_boringtun {
+            Backend::Boringtun
+        } else {
+            Backend::Userspace
+        }
     }
 
     fn describe(&self) -> Result<Description, DeviceError> {
@@ -209,15 +230,7 @@ impl Device for ProcessDevice {
     }
 
     fn status(&self) -> Result<DeviceStatus, DeviceError> {
-        match self.read(GET_STATUS) {
-            // An older device does not know this question, because devices outlive agents.
-            Err(DeviceError::Answer {
-                source: AnswerError::Refused(errno),
-                ..
-            }) if errno == Errno::EPROTO as i32 => self.describe(),
-            other => other,
-        }
-        .map(DeviceStatus::from)
+        self.read_status().map(DeviceStatus::from)
     }
 
     fn remove(&self) -> Result<(), DeviceError> {
@@ -250,6 +263,7 @@ mod tests {
             socket_dir: dir.to_owned(),
             mtu: 1_420,
             follows: None,
+            is_boringtun: false,
         }
     }
 
@@ -319,6 +333,7 @@ mod tests {
         let device = ProcessDevice {
             name: NAME.to_owned(),
             socket: socket_of(dir.path(), NAME),
+            is_boringtun: false,
         };
         let listener = UnixListener::bind(&device.socket).unwrap();
         let server = std::thread::spawn(move || serve(listener.accept().unwrap().0));

@@ -16,7 +16,7 @@
 //!
 //! **Per packet** there is no allocation and no lock. Workers hold the routing table and each peer's session by reference and
 //! compare one atomic number per batch to see that they still hold. One uncontended lock per run of received datagrams guards the
-//! session's replay window.
+//! session's replay window. With boringtun as the engine, one lock for each peer covers a run of either direction.
 //!
 //! **Super-packets have 45 segments at most** (`gso_max_segs`). The kernel's usual 64 KiB do not fit one call once they
 //! are sealed; the limit is worth 19 %. Redirected packets do not heed the device's limit, so pods and the host's
@@ -32,7 +32,8 @@
 //! **Where the time goes.** Sealing and opening take half of the time on each side, the kernel's copies most of the rest, our own
 //! copy 1 %. Reading the TUN device piecewise to spare that copy is not worth it.
 
-pub mod control;
+pub mod cipher;
+mod control;
 pub mod control_socket;
 pub mod events;
 pub mod fence;
@@ -40,9 +41,11 @@ pub mod handover;
 mod inbound;
 mod outbound;
 pub mod peer;
+mod protocol;
 mod release;
 pub mod shared;
 pub mod tun;
+mod tunnels;
 pub mod turn;
 pub mod udp;
 mod worker;
@@ -60,6 +63,7 @@ use crate::link;
 use control::Control;
 use events::{ApplyError, Event, Events};
 use handover::Handover;
+use protocol::Protocol;
 use shared::Shared;
 use tun::Tun;
 
@@ -94,6 +98,8 @@ pub struct Options {
     pub mtu: Option<u32>,
     /// Control socket of the device that this one takes over from.
     pub follows: Option<PathBuf>,
+    /// boringtun runs the protocol, in place of our engine.
+    pub is_boringtun: bool,
 }
 
 /// A running device.
@@ -134,7 +140,11 @@ impl UserspaceDevice {
         }
         let mtu = tun::mtu(name).map_err(failed)?;
         link::set_segments_max(name, udp::segments_per_call(mtu)).map_err(failed)?;
-        let engine = Engine::new(&mut |room| rand::fill(room));
+        let engine: Box<dyn Protocol> = if options.is_boringtun {
+            Box::new(tunnels::Tunnels::new())
+        } else {
+            Box::new(Engine::new(&mut protocol::random))
+        };
         let handover = options.follows.clone().map(Handover::new);
         let shared = Shared::new(count, engine.index_mask(), mtu, handover)
             .map_err(|error| OpenError::Threads(error.into()))?;

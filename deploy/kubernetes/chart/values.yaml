@@ -105,6 +105,8 @@ encryption:
   # A second pod on each node carries relayed traffic, which then continues while the agent restarts: docs/guides/paths.md.
   # It runs only while a peer is relayed, and never with `interCluster: false`.
   forwarder: true
+  # WireGuard implementation: kernel, userspace or boringtun. Empty: the kernel's if there is one, otherwise userspace.
+  backend: ""
 
 # One TCP address at which clusters of other networks connect: docs/guides/entry-point.md. One of two clusters needs it.
 entryPoint:

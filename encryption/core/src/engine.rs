@@ -22,7 +22,7 @@ pub use sessions::Sessions;
 /// How often to call [`Engine::tick`].
 pub const TICK: Duration = Duration::from_millis(100);
 /// First keepalives in one tick. If all were sent at once, the answers of many peers would look like a flood.
-const GREETINGS_PER_TICK_MAX: usize = 10;
+pub const GREETINGS_PER_TICK_MAX: usize = 10;
 /// Time after which an unanswered initiation is repeated, plus a random delay.
 pub const REKEY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which unanswered data gets an empty message as an answer.
@@ -34,7 +34,7 @@ pub const INITIATION_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// Largest random delay of a retry, milliseconds.
 const JITTER_MS_MAX: u64 = 333;
 /// Bits of a session's index that count within a peer.
-const INDEX_COUNTER_BITS: u32 = 8;
+pub const INDEX_COUNTER_BITS: u32 = 8;
 /// Seconds between TAI64 and the Unix epoch's label (the leap seconds before 1972 are all that is counted).
 const TAI64_UNIX_EPOCH: u64 = 0x4000_0000_0000_000a;
 

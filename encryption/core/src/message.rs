@@ -74,7 +74,8 @@ pub fn parse(datagram: &[u8]) -> Result<Message<'_>, MalformedMessage> {
 }
 
 /// The little-endian word at `offset`.
-pub(crate) fn word(bytes: &[u8], offset: usize) -> Option<u32> {
+#[must_use]
+pub fn word(bytes: &[u8], offset: usize) -> Option<u32> {
     let four = bytes.get(offset..offset + 4)?;
     four.try_into().ok().map(u32::from_le_bytes)
 }

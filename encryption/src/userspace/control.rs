@@ -14,9 +14,11 @@ use boringtun::noise::errors::WireGuardError;
 use boringtun::noise::rate_limiter::RateLimiter;
 use clustermesh_encryption_core::backlog::Backlog;
 use clustermesh_encryption_core::config::{Change, Config};
-use clustermesh_encryption_core::control::{COUNTER_PREFIX, PeerStatus, Secrets, describe};
+use clustermesh_encryption_core::control::{
+    BORINGTUN, COUNTER_PREFIX, PeerStatus, Secrets, describe,
+};
 use clustermesh_encryption_core::endpoint::Endpoint;
-use clustermesh_encryption_core::engine::{Engine, Now, Output, Slot, TICK};
+use clustermesh_encryption_core::engine::{Now, Output, Slot, TICK};
 use clustermesh_encryption_core::key::{PrivateKey, PublicKey};
 use clustermesh_encryption_core::message::{Message, parse};
 use clustermesh_encryption_core::secret_text::SecretText;
@@ -26,6 +28,7 @@ use nix::errno::Errno;
 use super::events::{ApplyError, EVENTS_MAX, Event, Events, Handshake};
 use super::outbound::{self, Outbound};
 use super::peer::Peer;
+use super::protocol::Protocol;
 use super::shared::{Shared, Sockets, Table, count};
 use super::tun;
 use super::turn::Way;
@@ -42,7 +45,7 @@ pub struct Control {
     name: String,
     workers: usize,
     shared: Arc<Shared>,
-    engine: Engine,
+    engine: Box<dyn Protocol>,
     config: Config,
     backlog: Backlog<Handshake>,
     /// Checks codes and makes cookies. Its own limit is zero, because [`Self::handshake`] decides what load is.
@@ -64,10 +67,6 @@ impl std::fmt::Debug for Control {
     }
 }
 
-fn random(room: &mut [u8]) {
-    rand::fill(room);
-}
-
 impl Control {
     /// Opens the sockets, at a port that the kernel chooses.
     ///
@@ -77,7 +76,7 @@ impl Control {
         name: &str,
         workers: usize,
         shared: &Arc<Shared>,
-        engine: Engine,
+        engine: Box<dyn Protocol>,
         events: Events,
     ) -> Result<Self, ApplyError> {
         let mut control = Self {
@@ -160,7 +159,7 @@ impl Control {
             Event::Handshake(handshake) => self.backlog.push(handshake, self.shared.now()),
             Event::Wanted(slot) => {
                 let now = self.now();
-                self.engine.wanted(slot, now, &mut random, &mut self.out);
+                self.engine.wanted(slot, now, &mut self.out);
                 self.carry_out();
             }
             Event::Confirmed if self.backlog.is_empty() => self.tick(),
@@ -185,13 +184,7 @@ impl Control {
     fn tick(&mut self) {
         let now = self.now();
         let table = self.shared.table();
-        let activity = |slot| {
-            table
-                .peer(slot)
-                .map(|peer| peer.activity())
-                .unwrap_or_default()
-        };
-        self.engine.tick(now, activity, &mut random, &mut self.out);
+        self.engine.tick(&table, now, &mut self.out);
         self.carry_out();
     }
 
@@ -242,17 +235,7 @@ impl Control {
         if is_under_load && !self.sources.allows(ip, now.monotonic) {
             return count(&self.shared.counters.handshakes_refused);
         }
-        let out = &mut self.out;
-        let result = match message {
-            Ok(Message::Initiation(message)) => {
-                self.engine
-                    .take_initiation(message, from, now, &mut random, out)
-            }
-            Ok(Message::Response(message)) => self.engine.take_response(message, from, now, out),
-            Ok(Message::CookieReply(message)) => self.engine.take_cookie(message, now),
-            Ok(Message::Transport { .. }) | Err(_) => return,
-        };
-        match result {
+        match self.engine.take(datagram, from, now, &mut self.out) {
             Ok(slot) => {
                 if let Some(peer) = self.shared.table().peer(slot) {
                     peer.note_received(self.shared.now_ms(), datagram.len(), false);
@@ -337,7 +320,7 @@ impl Control {
             return;
         };
         peer.is_handshake_wanted.store(false, Ordering::Release);
-        let ready = peer.read(|state| state.sessions.current.clone().zip(state.endpoint));
+        let ready = peer.read(|state| state.sealing().zip(state.endpoint));
         let (Some((session, to)), Some(sockets)) = (ready, self.sockets.first()) else {
             return;
         };
@@ -353,7 +336,7 @@ impl Control {
         let Some(peer) = table.peer(slot) else {
             return;
         };
-        let ready = peer.read(|state| state.sessions.current.clone().zip(state.endpoint));
+        let ready = peer.read(|state| state.sealing().zip(state.endpoint));
         if let (Some((session, to)), Some(sockets)) = (ready, self.sockets.first()) {
             self.outbound.keepalive(peer, &session, to, sockets);
         }
@@ -433,17 +416,16 @@ impl Control {
         let Some(wanted) = self.config.peer(&key) else {
             return;
         };
-        let slot = self.engine.add_peer(key, &mut random);
         let keepalive = wanted
             .persistent_keepalive_seconds
             .map(|seconds| Duration::from_secs(seconds.into()));
-        self.engine
-            .set_peer(slot, wanted.preshared_key.clone(), keepalive);
         let turn = self.shared.first_turn();
         let peer = self
             .peers
             .entry(key)
-            .or_insert_with(|| Arc::new(Peer::new(slot, key, turn)));
+            .or_insert_with(|| self.engine.add_peer(key, turn));
+        self.engine
+            .set_peer(peer.slot, wanted.preshared_key.clone(), keepalive);
         if endpoint.is_some() {
             peer.change(|state| state.endpoint = endpoint.map(Endpoint::from));
         }
@@ -506,13 +488,14 @@ impl Control {
             return PeerStatus::default();
         };
         let (rx_bytes, tx_bytes) = peer.bytes();
+        let (handshakes, last_handshake) = self.engine.handshakes(peer.slot);
         PeerStatus {
             endpoint: peer.read(|state| state.endpoint.map(|endpoint| endpoint.remote)),
-            last_handshake: self.engine.last_handshake(peer.slot),
+            last_handshake,
             rx_bytes,
             tx_bytes,
             received_data: Some(peer.received_data()),
-            handshakes: Some(self.engine.handshakes(peer.slot)),
+            handshakes: Some(handshakes),
             errors: Some(peer.errors.load(Ordering::Relaxed)),
         }
     }
@@ -525,6 +508,9 @@ impl Control {
         for (name, number) in self.shared.counters.read() {
             // Writing to a string does not fail.
             let _ = writeln!(text, "{COUNTER_PREFIX}{name}={number}");
+        }
+        if self.engine.is_boringtun() {
+            let _ = writeln!(text, "{BORINGTUN}=1");
         }
         let status = |key: &PublicKey| self.peer_status(key);
         describe(&self.config, self.listen_port, secrets, status, &mut text);

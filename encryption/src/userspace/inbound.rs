@@ -9,9 +9,9 @@ use clustermesh_encryption_core::engine::{Engine, Slot};
 use clustermesh_encryption_core::merge::{Joins, Merger, PIECES_MAX};
 use clustermesh_encryption_core::message::{Message, TRANSPORT_HEADER_BYTES, parse};
 use clustermesh_encryption_core::packet;
-use clustermesh_encryption_core::session::{Session, SessionError};
 use nix::errno::Errno;
 
+use super::cipher::{Cipher, SCRATCH_BYTES, Unopened};
 use super::events::{Event, Events, Handshake};
 use super::peer::Peer;
 use super::shared::{Shared, Table, count};
@@ -31,7 +31,7 @@ struct Open {
     index: u32,
     epoch: u32,
     peer: Arc<Peer>,
-    session: Arc<Session>,
+    session: Cipher,
     endpoint: Option<Endpoint>,
     /// Whether packets may have to be held.
     is_held: bool,
@@ -60,6 +60,7 @@ pub struct Inbound {
     most: usize,
     pending_bytes: usize,
     held: Vec<Held>,
+    scratch: Vec<u8>,
 }
 
 /// Result of opening a run of messages.
@@ -85,6 +86,7 @@ impl Inbound {
             most: MESSAGES_MAX,
             pending_bytes: 0,
             held: Vec::new(),
+            scratch: vec![0; SCRATCH_BYTES],
         }
     }
 
@@ -190,7 +192,7 @@ impl Inbound {
         self.open = table.peer(slot).and_then(|peer| {
             let epoch = peer.epoch();
             let (session, endpoint, turn) = peer.read(|state| {
-                let session = state.sessions.find(index).cloned();
+                let session = state.opening(index);
                 (session, state.endpoint, state.inward)
             });
             let has_held = self.held.iter().any(|held| Arc::ptr_eq(&held.peer, peer));
@@ -226,7 +228,7 @@ impl Inbound {
             if receiver != open.index {
                 break;
             }
-            match opener.open(counter, datagram) {
+            match opener.open(counter, datagram, &mut self.scratch) {
                 Ok(length) => {
                     opened.is_authentic = true;
                     opened.bytes += end - at;
@@ -239,8 +241,10 @@ impl Inbound {
                 Err(error) => {
                     count(&open.peer.errors);
                     count(match error {
-                        SessionError::Replay(_) => &self.shared.counters.replayed,
-                        _ => &self.shared.counters.not_authentic,
+                        Unopened::UnknownSession => &self.shared.counters.unknown_sessions,
+                        Unopened::Malformed => &self.shared.counters.malformed_messages,
+                        Unopened::Replayed => &self.shared.counters.replayed,
+                        Unopened::NotAuthentic => &self.shared.counters.not_authentic,
                     });
                 }
             }
@@ -344,7 +348,7 @@ impl Inbound {
         let now_ms = self.shared.now_ms();
         open.peer
             .note_received(now_ms, opened.bytes, opened.has_data);
-        let is_first = open.session.confirm();
+        let is_first = open.session.confirm(open.index);
         if open.endpoint != Some(from) || is_first {
             open.peer.change(|state| {
                 state.endpoint = Some(from);

@@ -6,15 +6,13 @@ use std::sync::atomic::Ordering;
 
 use clustermesh_encryption_core::endpoint::Endpoint;
 use clustermesh_encryption_core::engine::Slot;
-use clustermesh_encryption_core::message::{
-    TAG_BYTES, TRANSPORT_HEADER_BYTES, TRANSPORT_OVERHEAD_BYTES, padded_len,
-};
+use clustermesh_encryption_core::message::{TRANSPORT_OVERHEAD_BYTES, padded_len};
 use clustermesh_encryption_core::packet;
-use clustermesh_encryption_core::session::Session;
 use clustermesh_encryption_core::split::Split;
 use clustermesh_encryption_core::vnet::{VNET_HEADER_BYTES, VnetHeader};
 use nix::errno::Errno;
 
+use super::cipher::{Cipher, SCRATCH_BYTES};
 use super::events::{Event, Events};
 use super::peer::{Peer, Route};
 use super::shared::{Shared, Sockets, Table, count};
@@ -81,6 +79,7 @@ pub struct Outbound {
     routes: Vec<Option<Route>>,
     last: Option<(std::net::IpAddr, Slot)>,
     mtu: usize,
+    scratch: Vec<u8>,
 }
 
 impl Outbound {
@@ -103,6 +102,7 @@ impl Outbound {
             routes: Vec::new(),
             last: None,
             mtu: 0,
+            scratch: vec![0; SCRATCH_BYTES],
         }
     }
 
@@ -214,7 +214,7 @@ impl Outbound {
     pub fn send_staged(
         &mut self,
         peer: &Arc<Peer>,
-        session: &Arc<Session>,
+        session: &Cipher,
         to: Endpoint,
         sockets: &Sockets,
     ) -> bool {
@@ -235,19 +235,20 @@ impl Outbound {
     pub fn keepalive(
         &mut self,
         peer: &Arc<Peer>,
-        session: &Arc<Session>,
+        session: &Cipher,
         to: Endpoint,
         sockets: &Sockets,
     ) {
         self.flush(sockets);
-        let Ok(counter) = session.reserve(1) else {
+        let Some(mut sealer) = session.sealer(1) else {
             return;
         };
         self.turn_to(peer, to, 0);
         let sealed = self
             .batch
             .grow(TRANSPORT_OVERHEAD_BYTES)
-            .is_some_and(|room| session.seal(counter, room).is_ok());
+            .is_some_and(|room| sealer.seal(room, &mut self.scratch, |_| true));
+        drop(sealer);
         if sealed {
             self.flush(sockets);
         } else {
@@ -267,11 +268,11 @@ impl Outbound {
         }
     }
 
-    /// Seals a packet into the batch. Returns false if the session has reached its message limit.
+    /// Seals a packet into the batch. Returns false if the session has ended.
     fn seal(
         &mut self,
         peer: &Arc<Peer>,
-        session: &Arc<Session>,
+        session: &Cipher,
         to: Endpoint,
         sockets: &Sockets,
         packet: &[u8],
@@ -298,21 +299,21 @@ impl Outbound {
             self.turn_to(peer, to, tos);
         }
         let segments = plan.count();
-        let Ok(first) = session.reserve(segments as u64) else {
+        let Some(mut sealer) = session.sealer(segments) else {
             return false;
         };
-        for (index, counter) in (0..segments).zip(first..) {
+        for index in 0..segments {
             let length = plan.segment_len(index);
             let datagram = padded_len(length, self.mtu) + TRANSPORT_OVERHEAD_BYTES;
             if !self.batch.takes(datagram) {
                 self.flush(sockets);
             }
             let sealed = self.batch.grow(datagram).is_some_and(|room| {
-                let (segment, padding) = room[TRANSPORT_HEADER_BYTES..].split_at_mut(length);
-                // The tag overwrites the end of the padding.
-                let padded = padding.len() - TAG_BYTES;
-                padding[..padded].fill(0);
-                plan.copy(index, packet, segment).is_ok() && session.seal(counter, room).is_ok()
+                sealer.seal(room, &mut self.scratch, |padded| {
+                    let (segment, padding) = padded.split_at_mut(length);
+                    padding.fill(0);
+                    plan.copy(index, packet, segment).is_ok()
+                })
             });
             if !sealed {
                 self.batch.clear();
@@ -321,6 +322,7 @@ impl Outbound {
             }
             self.batch.has_data = true;
         }
+        drop(sealer);
         if segments > 1 {
             self.flush(sockets);
         }

@@ -10,9 +10,9 @@ use std::time::Duration;
 use clustermesh_encryption_core::endpoint::Endpoint;
 use clustermesh_encryption_core::engine::{Activity, Sessions, Slot};
 use clustermesh_encryption_core::key::PublicKey;
-use clustermesh_encryption_core::session::Session;
 use parking_lot::Mutex;
 
+use super::cipher::{Cipher, Tunnel};
 use super::turn::{HeldBytes, Turn, Way};
 
 /// Packets that wait for a handshake with one peer. Past it, the oldest is dropped.
@@ -79,6 +79,10 @@ impl Staged {
 pub struct PathState {
     /// Sessions that seal and open its messages.
     pub sessions: Sessions,
+    /// The same with boringtun as the engine.
+    pub tunnel: Option<Arc<Mutex<Tunnel>>>,
+    /// It has a session for sending.
+    pub can_tunnel_seal: bool,
     /// The peer's endpoint, if known.
     pub endpoint: Option<Endpoint>,
     /// Whether packets to it are held.
@@ -88,6 +92,24 @@ pub struct PathState {
 }
 
 impl PathState {
+    /// The keys for sending.
+    #[must_use]
+    pub fn sealing(&self) -> Option<Cipher> {
+        match &self.tunnel {
+            Some(tunnel) => self
+                .can_tunnel_seal
+                .then(|| Cipher::Boringtun(Arc::clone(tunnel))),
+            None => self.sessions.current.clone().map(Cipher::Own),
+        }
+    }
+
+    /// The keys for a message to the session `index`.
+    #[must_use]
+    pub fn opening(&self, index: u32) -> Option<Cipher> {
+        let own = || self.sessions.find(index).cloned().map(Cipher::Own);
+        self.tunnel.clone().map(Cipher::Boringtun).or_else(own)
+    }
+
     /// The turn of one direction.
     pub fn turn(&mut self, way: Way) -> &mut Turn {
         match way {
@@ -245,7 +267,7 @@ pub struct Route {
     /// The peer.
     pub peer: Arc<Peer>,
     /// The session that seals messages.
-    pub session: Option<Arc<Session>>,
+    pub session: Option<Cipher>,
     /// The peer's endpoint, if known.
     pub endpoint: Option<Endpoint>,
     /// Whether packets may have to be held.
@@ -259,13 +281,8 @@ impl Route {
     pub fn new(peer: &Arc<Peer>) -> Self {
         // Read the epoch first. Then a later change makes the route stale at worst.
         let epoch = peer.epoch();
-        let (session, endpoint, turn) = peer.read(|state| {
-            (
-                state.sessions.current.clone(),
-                state.endpoint,
-                state.outward,
-            )
-        });
+        let (session, endpoint, turn) =
+            peer.read(|state| (state.sealing(), state.endpoint, state.outward));
         Self {
             peer: Arc::clone(peer),
             session,

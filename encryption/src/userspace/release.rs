@@ -19,7 +19,7 @@ pub fn run(handover: &Handover, shared: &Arc<Shared>, events: &Events) {
             if *way == Way::Inward {
                 continue;
             }
-            let ready = peer.read(|state| state.sessions.current.clone().zip(state.endpoint));
+            let ready = peer.read(|state| state.sealing().zip(state.endpoint));
             if let (Some((session, to)), Some(sockets)) = (ready, table.sockets.first()) {
                 outbound.send_staged(peer, &session, to, sockets);
             } else {

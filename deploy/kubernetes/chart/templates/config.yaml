@@ -51,6 +51,9 @@ data:
     {{- if .Values.encryption.interCluster }}
     encryption.mode = "inter-cluster"
     {{- end }}
+    {{- if .Values.encryption.backend }}
+    encryption.backend = {{ .Values.encryption.backend | quote }}
+    {{- end }}
     {{- if .Values.encryption.forwarder }}
     {{- if eq (toString .Values.encryption.interCluster) "" "true" }}
     encryption.start_forwarder = false

@@ -24,6 +24,9 @@ spec:
         # Changed settings need new pods.
         clustermesh.io/settings: {{ .Values.node.config | quote }}
         clustermesh.io/encryption: {{ .Values.encryption.interCluster | quote }}
+        {{- if .Values.encryption.backend }}
+        clustermesh.io/encryption-backend: {{ .Values.encryption.backend | quote }}
+        {{- end }}
         {{- if .Values.encryption.forwarder }}
         clustermesh.io/forwarder: "true"
         {{- end }}

@@ -159,7 +159,7 @@ async fn shows_its_peers(node: &Node, others: usize) {
     };
     // The kernel's device reports less about other nodes.
     let status = node.encryption_status().await.unwrap();
-    let is_ours = status["devices"][0]["backend"] == "userspace";
+    let is_ours = status["devices"][0]["backend"] != "kernel";
     let kernel_has_it = Path::new("/sys/module/wireguard").exists();
     assert_eq!(is_ours, !kernel_has_it, "{status:#}");
     let ages = "clustermesh_node_wireguard_peer_last_handshake_seconds{";

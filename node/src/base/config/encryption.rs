@@ -113,6 +113,8 @@ pub enum BackendChoice {
     Kernel,
     /// A process of ours.
     Userspace,
+    /// That process, with boringtun as its engine.
+    Boringtun,
 }
 
 /// On or off.
