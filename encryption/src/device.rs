@@ -182,6 +182,14 @@ pub trait Device: fmt::Debug + Send + Sync {
         self.describe().map(DeviceStatus::from)
     }
 
+    /// The same, with at least the peers that have sent or received anything in the last three minutes.
+    ///
+    /// # Errors
+    /// When the device is gone.
+    fn recent_status(&self) -> Result<DeviceStatus, DeviceError> {
+        self.status()
+    }
+
     /// Ends the device and everything that runs it. Succeeds if there is none.
     ///
     /// # Errors

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use clustermesh_encryption_core::config::Change;
 use clustermesh_encryption_core::control_client::{
-    AnswerError, Description, GET, GET_STATUS, read_description, read_result, set_request,
+    AnswerError, Description, GET, GET_RECENT, GET_STATUS, read_description, read_result,
+    set_request,
 };
 use clustermesh_encryption_core::secret_text::SecretText;
 use nix::errno::Errno;
@@ -124,15 +125,20 @@ impl ProcessDevice {
             .map_err(|source| self.failed(action, source))
     }
 
-    fn read_status(&self) -> Result<Description, DeviceError> {
-        match self.read(GET_STATUS) {
-            // An older device does not know this question, because devices outlive agents.
+    /// Returns `None` if the device is too old for the question, because devices outlive agents.
+    fn read_if_known(&self, question: &str) -> Result<Option<Description>, DeviceError> {
+        match self.read(question) {
             Err(DeviceError::Answer {
                 source: AnswerError::Refused(errno),
                 ..
-            }) if errno == Errno::EPROTO as i32 => self.describe(),
-            other => other,
+            }) if errno == Errno::EPROTO as i32 => Ok(None),
+            other => other.map(Some),
         }
+    }
+
+    fn read_status(&self) -> Result<Description, DeviceError> {
+        self.read_if_known(GET_STATUS)?
+            .map_or_else(|| self.describe(), Ok)
     }
 
     fn read(&self, question: &str) -> Result<Description, DeviceError> {
@@ -231,6 +237,11 @@ impl Device for ProcessDevice {
 
     fn status(&self) -> Result<DeviceStatus, DeviceError> {
         self.read_status().map(DeviceStatus::from)
+    }
+
+    fn recent_status(&self) -> Result<DeviceStatus, DeviceError> {
+        self.read_if_known(GET_RECENT)?
+            .map_or_else(|| self.status(), |found| Ok(found.into()))
     }
 
     fn remove(&self) -> Result<(), DeviceError> {

@@ -11,8 +11,8 @@ use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
 use zeroize::Zeroizing;
 
-/// Longest answer, bytes: 65,536 peers with a few prefixes each.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Longest answer, bytes: 262,144 peers with a few prefixes each.
+const ANSWER_BYTES_MAX: usize = 256 << 20;
 /// Bytes that are read at once.
 const READ_BYTES: usize = 8_192;
 

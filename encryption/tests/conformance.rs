@@ -253,6 +253,9 @@ fn keeps_a_live_session_while_others_change(kind: Kind) {
         device.configure(&wanted, Others::Removed).unwrap();
         assert!(ping(2, 10), "round {round}");
     }
+    let recent = device.recent_status().unwrap().peers;
+    assert!(recent.iter().any(|(key, _)| *key == public(2)));
+    assert_eq!(recent.len(), 1 + usize::from(kind.letter == KERNEL.letter));
     let after = of_peer();
     assert_eq!(after.last_handshake, before.last_handshake, "one session");
     assert!(after.rx_bytes > before.rx_bytes && after.tx_bytes > before.tx_bytes);

@@ -1,8 +1,9 @@
 //! Decides to which peer a packet goes, and from which it may come. The longest prefix wins (the paper, 2, cryptokey
 //! routing).
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 
@@ -12,46 +13,51 @@ pub const PREFIXES_MAX: usize = 1 << 20;
 /// A prefix as a number and its length; IPv4 and IPv6 apart.
 type Masked = (bool, u8, u128);
 
+/// A prime, so that addresses at any usual stride spread over all.
+const SHARDS: u8 = 251;
+
 /// A table of prefixes. A look-up needs one step per prefix length in use.
+///
+/// Clones share the shards that neither has changed, so a change of one peer copies little.
 #[derive(Clone, Debug)]
 pub struct AllowedIps<T> {
-    entries: HashMap<Masked, T>,
-    lengths_v4: Vec<u8>,
-    lengths_v6: Vec<u8>,
+    shards: Vec<Arc<HashMap<Masked, T>>>,
+    /// The number of prefixes of each length, for IPv4 and IPv6.
+    lengths: [BTreeMap<u8, usize>; 2],
 }
 
 impl<T> Default for AllowedIps<T> {
     fn default() -> Self {
         Self {
-            entries: HashMap::new(),
-            lengths_v4: Vec::new(),
-            lengths_v6: Vec::new(),
+            shards: std::iter::repeat_n(Arc::default(), SHARDS.into()).collect(),
+            lengths: Default::default(),
         }
     }
 }
 
 impl<T: Copy> AllowedIps<T> {
-    /// A table of these prefixes. If two are equal, the last one counts.
-    #[must_use]
-    pub fn new(entries: impl IntoIterator<Item = (IpNetwork, T)>) -> Self {
-        let entries: HashMap<Masked, T> = entries
-            .into_iter()
-            .map(|(prefix, owner)| (key(prefix.ip(), prefix.prefix()), owner))
-            .collect();
-        let lengths = |is_v6| {
-            let mut lengths: Vec<u8> = entries
-                .keys()
-                .filter(|key| key.0 == is_v6)
-                .map(|key| key.1)
-                .collect();
-            lengths.sort_unstable_by(|left, right| right.cmp(left));
-            lengths.dedup();
-            lengths
+    #[cfg(test)]
+    fn new(entries: impl IntoIterator<Item = (IpNetwork, T)>) -> Self {
+        let mut table = Self::default();
+        for (prefix, owner) in entries {
+            table.set(prefix, Some(owner));
+        }
+        table
+    }
+
+    /// Gives a prefix to `owner`, or removes it.
+    pub fn set(&mut self, prefix: IpNetwork, owner: Option<T>) {
+        let key = key(prefix.ip(), prefix.prefix());
+        let shard = Arc::make_mut(&mut self.shards[shard_of(key)]);
+        let before = match owner {
+            Some(owner) => shard.insert(key, owner),
+            None => shard.remove(&key),
         };
-        Self {
-            lengths_v4: lengths(false),
-            lengths_v6: lengths(true),
-            entries,
+        let lengths = &mut self.lengths[usize::from(prefix.is_ipv6())];
+        let count = lengths.entry(prefix.prefix()).or_default();
+        *count = *count + usize::from(owner.is_some()) - usize::from(before.is_some());
+        if *count == 0 {
+            lengths.remove(&prefix.prefix());
         }
     }
 
@@ -59,26 +65,15 @@ impl<T: Copy> AllowedIps<T> {
     #[must_use]
     #[inline]
     pub fn lookup(&self, address: IpAddr) -> Option<T> {
-        let lengths = match address {
-            IpAddr::V4(_) => &self.lengths_v4,
-            IpAddr::V6(_) => &self.lengths_v6,
-        };
-        lengths
-            .iter()
-            .find_map(|length| self.entries.get(&key(address, *length)).copied())
+        let lengths = self.lengths[usize::from(address.is_ipv6())].keys();
+        let mut keys = lengths.rev().map(|length| key(address, *length));
+        keys.find_map(|key| self.shards[shard_of(key)].get(&key).copied())
     }
+}
 
-    /// Number of prefixes.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.entries.len()
-    }
-
-    /// Whether there is none.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
-    }
+#[inline]
+fn shard_of((.., bits): Masked) -> usize {
+    usize::try_from(bits % u128::from(SHARDS)).unwrap_or(0)
 }
 
 #[inline]
@@ -107,6 +102,10 @@ mod tests {
             (prefix("fd00::/64"), 4),
         ]);
         let lookup = |text: &str| table.lookup(text.parse().unwrap());
+        let mut changed = table.clone();
+        changed.set(prefix("10.1.2.3/32"), None);
+        changed.set(prefix("11.0.0.0/8"), None);
+        assert_eq!(changed.lookup([10, 1, 2, 3].into()), Some(2));
         assert_eq!(lookup("192.0.2.1"), Some(1));
         assert_eq!(lookup("10.9.9.9"), Some(2));
         assert_eq!(lookup("10.1.2.3"), Some(3));

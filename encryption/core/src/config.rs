@@ -9,7 +9,7 @@ use crate::allowed_ips::PREFIXES_MAX;
 use crate::key::{PresharedKey, PrivateKey, PublicKey};
 
 /// Peers that one device can have.
-pub const PEERS_MAX: usize = 1 << 16;
+pub const PEERS_MAX: usize = 1 << 18;
 
 /// One peer as it is wanted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,6 +123,7 @@ pub enum ConfigError {
 #[derive(Clone, Debug, Default)]
 pub struct Config {
     private_key: Option<PrivateKey>,
+    public_key: Option<PublicKey>,
     listen_port: u16,
     fwmark: u32,
     peers: BTreeMap<PublicKey, PeerConfig>,
@@ -183,8 +184,9 @@ impl Config {
         match change {
             Change::PrivateKey(key) => {
                 self.private_key.clone_from(key);
+                self.public_key = key.as_ref().map(PrivateKey::public);
                 // A device is not its own peer. The kernel's device removes it too.
-                if let Some(own) = key.as_ref().map(PrivateKey::public) {
+                if let Some(own) = self.public_key {
                     self.remove(&own);
                 }
             }
@@ -210,7 +212,7 @@ impl Config {
 
     fn change_peer(&mut self, change: &PeerChange) -> Result<(), ConfigError> {
         let key = change.public_key;
-        let is_own = self.private_key.as_ref().map(PrivateKey::public) == Some(key);
+        let is_own = self.public_key == Some(key);
         let is_new = !self.peers.contains_key(&key);
         if is_own || (is_new && change.update_only) {
             return Ok(());

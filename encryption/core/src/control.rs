@@ -7,7 +7,7 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use zeroize::Zeroizing;
 
-use crate::config::{Change, Config, PeerChange, canonical};
+use crate::config::{Change, Config, PeerChange, PeerConfig, canonical};
 use crate::key::{PresharedKey, PrivateKey, PublicKey, from_hex, to_hex};
 use crate::secret_text::SecretText;
 
@@ -38,6 +38,8 @@ pub const EPROTO: i32 = 71;
 pub enum Request {
     /// Configuration and status.
     Get(Secrets),
+    /// Our extension: the status of the peers that have been active lately.
+    Recent,
     /// Change in these steps.
     Set(Vec<Change>),
     /// Our extension: answer once all packets that wait in the device now have passed.
@@ -98,6 +100,7 @@ pub fn parse_with(
     match lines.next() {
         Some("get=1") if lines.next().is_none() => Ok(Request::Get(Secrets::Told)),
         Some("get=status") if lines.next().is_none() => Ok(Request::Get(Secrets::Kept)),
+        Some("get=recent") if lines.next().is_none() => Ok(Request::Recent),
         Some("fence=1") if lines.next().is_none() => Ok(Request::Fence),
         Some("set=1") => {
             let mut changes = Vec::new();
@@ -231,6 +234,18 @@ pub fn describe(
     status: impl Fn(&PublicKey) -> PeerStatus,
     text: &mut SecretText,
 ) {
+    describe_peers(config, config.peers(), listen_port, secrets, status, text);
+}
+
+/// As [`describe`], with only these peers.
+pub fn describe_peers<'a>(
+    config: &Config,
+    peers: impl IntoIterator<Item = &'a PeerConfig>,
+    listen_port: u16,
+    secrets: Secrets,
+    status: impl Fn(&PublicKey) -> PeerStatus,
+    text: &mut SecretText,
+) {
     let mut line = |key: &str, value: &dyn std::fmt::Display| {
         // Writing to a string does not fail.
         let _ = writeln!(text, "{key}={value}");
@@ -248,7 +263,7 @@ pub fn describe(
     if config.fwmark() != 0 {
         line("fwmark", &config.fwmark());
     }
-    for peer in config.peers() {
+    for peer in peers {
         let status = status(&peer.public_key);
         line("public_key", &to_hex(&peer.public_key.0));
         if secrets == Secrets::Told {

@@ -16,6 +16,8 @@ use crate::secret_text::SecretText;
 pub const GET: &str = "get=1\n\n";
 /// The same without secrets. Only our own device understands it.
 pub const GET_STATUS: &str = "get=status\n\n";
+/// The same for the peers that have been active lately.
+pub const GET_RECENT: &str = "get=recent\n\n";
 /// Asks our own device to answer once all packets that wait in it now have passed.
 pub const FENCE: &str = "fence=1\n\n";
 

@@ -3,7 +3,7 @@
 //! The data path reports in [`Activity`] when it last sent and received. [`Engine::tick`] evaluates that, so no packet has
 //! to arm a timer. A tick every [`TICK`] keeps all timers within their tolerance.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use zeroize::Zeroizing;
@@ -151,6 +151,8 @@ pub struct Engine {
     /// Empty places among them.
     free: Vec<usize>,
     slots: HashMap<PublicKey, Slot>,
+    /// The peers that may have a running timer. In a large mesh, most have none.
+    awake: BTreeSet<Slot>,
     /// Hides the order of indices from others.
     index_mask: u32,
     last_timestamp: Duration,
@@ -167,6 +169,7 @@ impl Engine {
             peers: Vec::new(),
             free: Vec::new(),
             slots: HashMap::new(),
+            awake: BTreeSet::new(),
             index_mask: u32::from_le_bytes(mask),
             last_timestamp: Duration::ZERO,
         }
@@ -266,7 +269,9 @@ impl Engine {
     }
 
     fn peer_mut(&mut self, slot: Slot) -> Option<&mut Peer> {
-        self.peers.get_mut(slot as usize)?.as_mut()
+        let peer = self.peers.get_mut(slot as usize)?.as_mut()?;
+        self.awake.insert(slot);
+        Some(peer)
     }
 
     /// Reports that a packet for the peer waits without a session. Starts a handshake, unless one is in progress.
@@ -467,7 +472,7 @@ impl Engine {
         }
     }
 
-    /// Checks every timer of every peer.
+    /// Checks all running timers.
     pub fn tick(
         &mut self,
         now: Now,
@@ -479,9 +484,11 @@ impl Engine {
             return;
         }
         let mut greetings = GREETINGS_PER_TICK_MAX;
-        for place in 0..self.peers.len() {
-            let slot = Slot::try_from(place).unwrap_or(Slot::MAX);
-            let Some(peer) = self.peer_mut(slot) else {
+        let mut next = 0;
+        while let Some(&slot) = self.awake.range(next..).next() {
+            next = slot + 1;
+            let Some(peer) = self.peer_mut(slot).filter(|peer| !peer.is_idle()) else {
+                self.awake.remove(&slot);
                 continue;
             };
             match peer.due(slot, now, activity(slot), &mut greetings, out) {

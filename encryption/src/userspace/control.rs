@@ -1,7 +1,7 @@
 //! The control thread: configuration, handshakes and timers. Only this thread owns the protocol's state. Workers send it
 //! what they cannot do themselves.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -13,15 +13,16 @@ use boringtun::noise::TunnResult;
 use boringtun::noise::errors::WireGuardError;
 use boringtun::noise::rate_limiter::RateLimiter;
 use clustermesh_encryption_core::backlog::Backlog;
-use clustermesh_encryption_core::config::{Change, Config};
+use clustermesh_encryption_core::config::{Change, Config, PeerConfig};
 use clustermesh_encryption_core::control::{
-    BORINGTUN, COUNTER_PREFIX, PeerStatus, Secrets, describe,
+    BORINGTUN, COUNTER_PREFIX, PeerStatus, Secrets, describe_peers,
 };
 use clustermesh_encryption_core::endpoint::Endpoint;
 use clustermesh_encryption_core::engine::{Now, Output, Slot, TICK};
 use clustermesh_encryption_core::key::{PrivateKey, PublicKey};
 use clustermesh_encryption_core::message::{Message, parse};
 use clustermesh_encryption_core::secret_text::SecretText;
+use clustermesh_encryption_core::session::REJECT_AFTER_TIME;
 use clustermesh_encryption_core::source_limit::SourceLimits;
 use nix::errno::Errno;
 
@@ -55,6 +56,10 @@ pub struct Control {
     /// Limits each sender when there are many messages.
     sources: SourceLimits,
     peers: HashMap<PublicKey, Arc<Peer>>,
+    /// The next one that the workers get.
+    table: Table,
+    /// The peers that may have a session: each begins with a handshake message of ours.
+    recent: BTreeSet<PublicKey>,
     sockets: Vec<Arc<Sockets>>,
     listen_port: u16,
     outbound: Outbound,
@@ -90,6 +95,8 @@ impl Control {
             looked_at: 0,
             sources: SourceLimits::default(),
             peers: HashMap::new(),
+            table: Table::default(),
+            recent: BTreeSet::new(),
             sockets: Vec::new(),
             listen_port: 0,
             outbound: Outbound::new(Arc::clone(shared), events),
@@ -165,7 +172,10 @@ impl Control {
             Event::Confirmed if self.backlog.is_empty() => self.tick(),
             // The caller may be gone.
             Event::Apply(changes, answer) => drop(answer.send(self.apply(&changes))),
-            Event::Describe(secrets, answer) => drop(answer.send(self.describe(secrets))),
+            Event::Describe(secrets, answer) => {
+                drop(answer.send(self.describe(secrets, self.config.peers())))
+            }
+            Event::Recent(answer) => drop(answer.send(self.describe_recent())),
             // A tick looks at every peer. While handshakes wait, the next regular one notices all new keys at once.
             Event::Confirmed | Event::Broken(_) | Event::Stop => {}
         }
@@ -275,6 +285,7 @@ impl Control {
                     let Some(peer) = table.peer(slot) else {
                         continue;
                     };
+                    self.recent.insert(peer.key);
                     let Some(to) = to.or_else(|| peer.read(|state| state.endpoint)) else {
                         count(&self.shared.counters.no_endpoint);
                         count(&peer.errors);
@@ -370,7 +381,18 @@ impl Control {
         {
             self.listen(*port)?;
         }
+        let concerned = match change {
+            Change::PrivateKey(key) => key.as_ref().map(PrivateKey::public),
+            Change::RemovePeer(key) => Some(*key),
+            Change::Peer(change) => Some(change.public_key),
+            _ => None,
+        };
+        let before = concerned.and_then(|key| Some(self.config.peer(&key)?.allowed_ips.clone()));
         self.config.apply(change)?;
+        // `change_peer` adds those that stay, before the workers see the table.
+        for prefix in before.into_iter().flatten() {
+            self.table.allowed_ips.set(prefix, None);
+        }
         match change {
             Change::PrivateKey(key) => {
                 self.engine.set_private_key(key.clone(), &mut self.out);
@@ -399,6 +421,7 @@ impl Control {
             Change::RemoveAllPeers => {
                 let all: Vec<PublicKey> = self.peers.keys().copied().collect();
                 all.iter().for_each(|key| self.remove(key));
+                self.table = Table::default();
             }
             Change::RemovePeer(key) => self.remove(key),
             Change::Peer(change) => self.change_peer(change.public_key, change.endpoint),
@@ -408,7 +431,10 @@ impl Control {
 
     fn remove(&mut self, key: &PublicKey) {
         self.engine.remove_peer(key);
-        self.peers.remove(key);
+        self.recent.remove(key);
+        if let Some(peer) = self.peers.remove(key) {
+            self.table.set_peer(peer.slot, None);
+        }
     }
 
     fn change_peer(&mut self, key: PublicKey, endpoint: Option<SocketAddr>) {
@@ -426,6 +452,10 @@ impl Control {
             .or_insert_with(|| self.engine.add_peer(key, turn));
         self.engine
             .set_peer(peer.slot, wanted.preshared_key.clone(), keepalive);
+        self.table.set_peer(peer.slot, Some(Arc::clone(peer)));
+        for prefix in &wanted.allowed_ips {
+            self.table.allowed_ips.set(*prefix, Some(peer.slot));
+        }
         if endpoint.is_some() {
             peer.change(|state| state.endpoint = endpoint.map(Endpoint::from));
         }
@@ -462,24 +492,8 @@ impl Control {
     }
 
     fn publish(&mut self) {
-        let mut peers = Vec::new();
-        for peer in self.peers.values() {
-            let place = peer.slot as usize;
-            if peers.len() <= place {
-                peers.resize(place + 1, None);
-            }
-            peers[place] = Some(Arc::clone(peer));
-        }
-        let slots = self
-            .config
-            .prefixes()
-            .filter_map(|(prefix, owner)| Some((prefix, self.peers.get(&owner)?.slot)));
-        let allowed_ips = clustermesh_encryption_core::allowed_ips::AllowedIps::new(slots);
-        self.shared.publish(Table {
-            allowed_ips,
-            peers,
-            sockets: self.sockets.clone(),
-        });
+        self.table.sockets.clone_from(&self.sockets);
+        self.shared.publish(self.table.clone());
         self.outbound.reset();
     }
 
@@ -500,8 +514,27 @@ impl Control {
         }
     }
 
+    fn describe_recent(&mut self) -> SecretText {
+        let text = self.describe(
+            Secrets::Kept,
+            self.recent.iter().filter_map(|key| self.config.peer(key)),
+        );
+        let now = self.shared.now();
+        self.recent.retain(|key| {
+            self.peers.get(key).is_some_and(|peer| {
+                let activity = peer.activity();
+                now < activity.any_sent.max(activity.any_received) + REJECT_AFTER_TIME + LOOK_AROUND
+            })
+        });
+        text
+    }
+
     /// The description for the control socket, with our own counters first.
-    fn describe(&self, secrets: Secrets) -> SecretText {
+    fn describe<'a>(
+        &self,
+        secrets: Secrets,
+        peers: impl Iterator<Item = &'a PeerConfig>,
+    ) -> SecretText {
         use std::fmt::Write as _;
 
         let mut text = SecretText::default();
@@ -513,7 +546,14 @@ impl Control {
             let _ = writeln!(text, "{BORINGTUN}=1");
         }
         let status = |key: &PublicKey| self.peer_status(key);
-        describe(&self.config, self.listen_port, secrets, status, &mut text);
+        describe_peers(
+            &self.config,
+            peers,
+            self.listen_port,
+            secrets,
+            status,
+            &mut text,
+        );
         text
     }
 }

@@ -216,11 +216,15 @@ fn end_of_request(bytes: &[u8], looked: usize) -> Option<usize> {
 fn answer(request: &str, events: &Events, shared: &Shared) -> SecretText {
     use std::fmt::Write as _;
 
+    let described = |answer: Result<SecretText, ApplyError>| match answer {
+        Ok(text) => (text, 0),
+        Err(_) => (SecretText::default(), EIO),
+    };
     let (mut text, errno) = match parse_with(request, &|name| if_nametoindex(name).ok()) {
-        Ok(Request::Get(secrets)) => match events.ask(|answer| Event::Describe(secrets, answer)) {
-            Ok(text) => (text, 0),
-            Err(_) => (SecretText::default(), EIO),
-        },
+        Ok(Request::Get(secrets)) => {
+            described(events.ask(|answer| Event::Describe(secrets, answer)))
+        }
+        Ok(Request::Recent) => described(events.ask(Event::Recent)),
         Ok(Request::Set(changes)) => {
             let result = events
                 .ask(|answer| Event::Apply(changes, answer))

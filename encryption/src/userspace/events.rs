@@ -83,6 +83,8 @@ pub enum Event {
     Apply(Vec<Change>, SyncSender<Result<(), ApplyError>>),
     /// Asks for a description in the control socket's format.
     Describe(Secrets, SyncSender<SecretText>),
+    /// The same without secrets, for the peers that have been active lately.
+    Recent(SyncSender<SecretText>),
     /// A thread of the device ended with this error.
     Broken(io::Error),
     /// End.

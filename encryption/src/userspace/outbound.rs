@@ -1,6 +1,7 @@
 //! From the TUN device to the network: cuts packets, seals them next to each other in one buffer, and sends them with one
 //! call.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -75,8 +76,7 @@ pub struct Outbound {
     shared: Arc<Shared>,
     events: Events,
     batch: Batch,
-    /// By slot.
-    routes: Vec<Option<Route>>,
+    routes: BTreeMap<Slot, Option<Route>>,
     last: Option<(std::net::IpAddr, Slot)>,
     mtu: usize,
     scratch: Vec<u8>,
@@ -99,7 +99,7 @@ impl Outbound {
                 has_data: false,
                 to: None,
             },
-            routes: Vec::new(),
+            routes: BTreeMap::new(),
             last: None,
             mtu: 0,
             scratch: vec![0; SCRATCH_BYTES],
@@ -180,11 +180,7 @@ impl Outbound {
     }
 
     fn route(&mut self, table: &Table, slot: Slot) -> Option<&Route> {
-        let place = slot as usize;
-        if self.routes.len() <= place {
-            self.routes.resize(place + 1, None);
-        }
-        let route = self.routes.get_mut(place)?;
+        let route = self.routes.entry(slot).or_default();
         if !route.as_ref().is_some_and(Route::is_fresh) {
             *route = Some(Route::new(table.peer(slot)?));
         }

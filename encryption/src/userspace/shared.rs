@@ -46,13 +46,15 @@ impl Sockets {
     }
 }
 
-/// Everything that a worker looks up.
-#[derive(Debug, Default)]
+const CHUNK_PEERS: usize = 256;
+
+/// Everything that a worker looks up. Clones share the parts that neither has changed.
+#[derive(Clone, Debug, Default)]
 pub struct Table {
     /// Prefix → slot.
     pub allowed_ips: AllowedIps<Slot>,
     /// Peers by slot.
-    pub peers: Vec<Option<Arc<Peer>>>,
+    peers: Vec<Arc<[Option<Arc<Peer>>; CHUNK_PEERS]>>,
     /// Sockets by worker; empty while the device is down.
     pub sockets: Vec<Arc<Sockets>>,
 }
@@ -62,7 +64,16 @@ impl Table {
     #[must_use]
     #[inline]
     pub fn peer(&self, slot: Slot) -> Option<&Arc<Peer>> {
-        self.peers.get(slot as usize)?.as_ref()
+        self.peers.get(slot as usize / CHUNK_PEERS)?[slot as usize % CHUNK_PEERS].as_ref()
+    }
+
+    /// Adds or removes a peer.
+    pub fn set_peer(&mut self, slot: Slot, peer: Option<Arc<Peer>>) {
+        let chunk = slot as usize / CHUNK_PEERS;
+        while self.peers.len() <= chunk {
+            self.peers.push(Arc::new([const { None }; CHUNK_PEERS]));
+        }
+        Arc::make_mut(&mut self.peers[chunk])[slot as usize % CHUNK_PEERS] = peer;
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! This file adds no cryptography. It finds the `Tunn` of a message, and sends persistent keepalives, whose interval a `Tunn` cannot change.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,6 +81,13 @@ impl Remote {
 
     fn can_seal(&self) -> bool {
         self.peer.read(|state| state.can_tunnel_seal)
+    }
+
+    /// A `Tunn` needs its ticks even after it has expired, because they are its clock.
+    fn is_idle(&self) -> bool {
+        self.tunnel.is_none()
+            && !self.is_keepalive_due
+            && self.keepalive.or(self.wanted_until).is_none()
     }
 
     fn want_session(&mut self, now: Now) {
@@ -177,6 +184,8 @@ pub(super) struct Tunnels {
     remotes: BTreeMap<Slot, Remote>,
     slots: HashMap<PublicKey, Slot>,
     free: Vec<Slot>,
+    /// The peers that may have a running timer.
+    awake: BTreeSet<Slot>,
     index_mask: u32,
 }
 
@@ -281,12 +290,14 @@ impl Protocol for Tunnels {
         }
         remote.is_keepalive_due |= keepalive.is_some() && remote.keepalive.is_none();
         remote.keepalive = keepalive;
+        self.awake.insert(slot);
     }
 
     fn wanted(&mut self, slot: Slot, now: Now, out: &mut Vec<Output>) {
         let Some(remote) = self.remotes.get_mut(&slot) else {
             return;
         };
+        self.awake.insert(slot);
         if let Some(tunnel) = remote.tunnel.clone() {
             remote.follow(&mut tunnel.lock(), now, out);
         }
@@ -315,6 +326,7 @@ impl Protocol for Tunnels {
             .remotes
             .get_mut(&slot)
             .ok_or(HandshakeError::UnknownIndex)?;
+        self.awake.insert(slot);
         let tunnel = remote.tunnel(local);
         let (mut tunnel, mut room) = (tunnel.lock(), [0; INITIATION_BYTES]);
         match tunnel.tunn.decapsulate(None, datagram, &mut room) {
@@ -350,9 +362,12 @@ impl Protocol for Tunnels {
         let mut greetings = GREETINGS_PER_TICK_MAX;
         // boringtun logs each retry as a warning and each idle peer as an error, without naming the peer.
         dispatcher::with_default(&Dispatch::none(), || {
-            for remote in self.remotes.values_mut() {
-                remote.tick(local, &mut greetings, now, out);
-            }
+            self.awake.retain(|slot| {
+                self.remotes.get_mut(slot).is_some_and(|remote| {
+                    remote.tick(local, &mut greetings, now, out);
+                    !remote.is_idle()
+                })
+            });
         });
     }
 

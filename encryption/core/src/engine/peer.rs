@@ -118,6 +118,24 @@ impl Peer {
         }
     }
 
+    /// Whether no timer runs. Without a session, the data path cannot start one either.
+    pub(super) fn is_idle(&self) -> bool {
+        let Sessions {
+            previous,
+            current,
+            next,
+        } = &self.sessions;
+        previous.iter().chain([current, next]).all(Option::is_none)
+            && self.initiation.is_none()
+            && !self.is_initiation_wanted
+            && !self.is_keepalive_due
+            && [
+                self.keepalive,
+                self.unanswered.since,
+                self.unacknowledged.since,
+            ] == [None; 3]
+    }
+
     /// Checks every timer of the peer.
     pub(super) fn due(
         &mut self,
