@@ -7,6 +7,7 @@
 pub mod close_range;
 pub mod device;
 pub mod kernel;
+pub mod launcher;
 pub mod link;
 pub mod process;
 mod socket_client;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};
@@ -28,7 +28,11 @@ const READY_SECONDS_MAX: u64 = 30;
 #[command(name = "clustermesh-wireguard", version)]
 struct Arguments {
     /// Name of the network device.
-    name: String,
+    #[arg(required_unless_present = "launcher")]
+    name: Option<String>,
+    /// Start devices for an agent with the same socket directory, so that they outlive that agent's container.
+    #[arg(long, conflicts_with_all = ["name", "workers", "mtu", "follows", "boringtun"])]
+    launcher: bool,
     /// Stay in the foreground; otherwise the command returns when the device is ready.
     #[arg(short, long)]
     foreground: bool,
@@ -55,10 +59,10 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let result = if arguments.foreground || arguments.detached {
-        run(&arguments)
-    } else {
-        start_in_background()
+    let result = match &arguments.name {
+        None => run_launcher(&arguments.socket_dir),
+        Some(name) if arguments.foreground || arguments.detached => run(name, &arguments),
+        Some(_) => start_in_background(),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -112,7 +116,26 @@ fn report_panics(end: SyncSender<io::Result<()>>) {
     }));
 }
 
-fn run(arguments: &Arguments) -> Result<()> {
+fn run_launcher(socket_dir: &Path) -> Result<()> {
+    logging::init(LogFormat::Text)?;
+    // The first process of a container ignores signals that it does not wait for.
+    let signals = block_signals()?;
+    std::thread::spawn(move || {
+        let _ = signals.wait();
+        std::process::exit(0);
+    });
+    let Err(error) = clustermesh_encryption::launcher::serve(socket_dir);
+    Err(error.context(format!("launcher in {}", socket_dir.display())))
+}
+
+/// Call this before threads start, because they inherit it.
+fn block_signals() -> Result<SigSet> {
+    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
+    signals.thread_block()?;
+    Ok(signals)
+}
+
+fn run(name: &str, arguments: &Arguments) -> Result<()> {
     let socket_dir =
         std::path::absolute(&arguments.socket_dir).context("directory of the socket")?;
     if arguments.detached {
@@ -122,11 +145,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         std::env::set_current_dir("/")?;
     }
     logging::init(LogFormat::Text)?;
-    // Block signals before threads start, because threads inherit this.
-    let mut signals = SigSet::empty();
-    signals.add(Signal::SIGTERM);
-    signals.add(Signal::SIGINT);
-    signals.thread_block()?;
+    let signals = block_signals()?;
     let (sender, ended) = std::sync::mpsc::sync_channel(2);
     report_panics(sender.clone());
     let options = Options {
@@ -138,15 +157,10 @@ fn run(arguments: &Arguments) -> Result<()> {
             .as_ref()
             .map(|name| ControlSocket::path_of(&socket_dir, name)),
     };
-    let device = UserspaceDevice::open(&arguments.name, &options)?;
-    let socket = ControlSocket::serve(
-        &socket_dir,
-        &arguments.name,
-        device.events(),
-        device.shared(),
-    )
-    .context("control socket")?;
-    tracing::info!(device = %arguments.name, socket = %socket.path().display(), "WireGuard device is ready");
+    let device = UserspaceDevice::open(name, &options)?;
+    let socket = ControlSocket::serve(&socket_dir, name, device.events(), device.shared())
+        .context("control socket")?;
+    tracing::info!(device = %name, socket = %socket.path().display(), "WireGuard device is ready");
     if arguments.detached && std::env::var_os(KEEP_OUTPUT_VARIABLE).is_none() {
         // A program that reads this command's output waits until all writers have closed it.
         let null = File::options().write(true).open("/dev/null")?;
@@ -166,12 +180,9 @@ fn run(arguments: &Arguments) -> Result<()> {
     match result {
         // The ordinary end: somebody has removed the network device.
         Err(error) if error.raw_os_error() == Some(Errno::EBADFD as i32) => {
-            tracing::info!(
-                "somebody has removed device {}: its process ends",
-                arguments.name
-            );
+            tracing::info!("somebody has removed device {name}: its process ends");
             Ok(())
         }
-        result => result.with_context(|| format!("device {}", arguments.name)),
+        result => result.with_context(|| format!("device {name}")),
     }
 }

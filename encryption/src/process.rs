@@ -22,6 +22,8 @@ use crate::socket_client::{ask, connect_now, socket_of, time_left};
 
 /// Name of the program.
 pub const PROGRAM: &str = "clustermesh-wireguard";
+/// The launcher's socket, beside those of the devices. With the ending `.sock`, `wg` would take it for one.
+pub const LAUNCHER_SOCKET: &str = "launcher";
 /// If set, a device in the background keeps writing its log to its caller's output. Otherwise it closes that output.
 pub const KEEP_OUTPUT_VARIABLE: &str = "CLUSTERMESH_WIREGUARD_KEEP_OUTPUT";
 /// Longest wait for a complete answer. A working device needs milliseconds.
@@ -76,27 +78,13 @@ impl ProcessDevice {
         }
         // A network device without its process is useless and only in the way.
         link::delete(name).map_err(|source| device.failed("replace", source))?;
-        let follows = options.follows.iter().flat_map(|old| ["--follows", old]);
-        let status = Command::new(&options.program)
-            .arg(name)
-            .arg("--socket-dir")
-            .arg(&options.socket_dir)
-            .arg("--mtu")
-            .arg(options.mtu.to_string())
-            .args(follows)
-            .args(options.is_boringtun.then_some("--boringtun"))
-            .env(KEEP_OUTPUT_VARIABLE, "1")
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .status();
-        let not_started = |detail: String| DeviceError::NotStarted {
-            program: options.program.display().to_string(),
-            device: name.to_owned(),
-            detail,
-        };
-        let status = status.map_err(|error| not_started(error.to_string()))?;
-        if !status.success() {
-            return Err(not_started(status.to_string()));
+        let follows = options.follows.as_deref().unwrap_or_default();
+        let request = format!(
+            "start {name} {} {} {follows}\n",
+            options.mtu, options.is_boringtun
+        );
+        if !by_launcher(&options.socket_dir, &request) {
+            start_here(name, options)?;
         }
         Ok((device, Origin::Started))
     }
@@ -147,6 +135,53 @@ impl ProcessDevice {
     }
 }
 
+/// Returns whether a [launcher](crate::launcher) has done it. Otherwise the caller does, so that traffic never waits for one.
+fn by_launcher(socket_dir: &Path, request: &str) -> bool {
+    let deadline = Instant::now() + Duration::from_secs(END_SECONDS_MAX + ANSWER_SECONDS_MAX);
+    let fault = match ask(
+        &socket_dir.join(LAUNCHER_SOCKET),
+        request.as_bytes(),
+        deadline,
+    ) {
+        Ok(answer) if answer.as_str().trim().is_empty() => return true,
+        Ok(answer) => answer.as_str().trim().to_owned(),
+        Err(error) if is_unserved(&error) => return false,
+        Err(error) => error.to_string(),
+    };
+    tracing::warn!(
+        request = request.trim(),
+        fault,
+        "the WireGuard launcher has failed; continuing without it"
+    );
+    false
+}
+
+pub(crate) fn start_here(name: &str, options: &ProcessOptions) -> Result<(), DeviceError> {
+    let follows = options.follows.iter().flat_map(|old| ["--follows", old]);
+    let status = Command::new(&options.program)
+        .arg(name)
+        .arg("--socket-dir")
+        .arg(&options.socket_dir)
+        .arg("--mtu")
+        .arg(options.mtu.to_string())
+        .args(follows)
+        .args(options.is_boringtun.then_some("--boringtun"))
+        .env(KEEP_OUTPUT_VARIABLE, "1")
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .status();
+    let not_started = |detail: String| DeviceError::NotStarted {
+        program: options.program.display().to_string(),
+        device: name.to_owned(),
+        detail,
+    };
+    let status = status.map_err(|error| not_started(error.to_string()))?;
+    if !status.success() {
+        return Err(not_started(status.to_string()));
+    }
+    Ok(())
+}
+
 fn failed(name: &str, action: &'static str, source: io::Error) -> DeviceError {
     let device = name.to_owned();
     match source.kind() {
@@ -172,6 +207,13 @@ fn failed(name: &str, action: &'static str, source: io::Error) -> DeviceError {
 /// # Errors
 /// When something else than our program serves the socket, or it does not end.
 pub fn end_silent(name: &str, socket_dir: &Path) -> Result<(), DeviceError> {
+    if by_launcher(socket_dir, &format!("end {name}\n")) {
+        return Ok(());
+    }
+    end_here(name, socket_dir)
+}
+
+pub(crate) fn end_here(name: &str, socket_dir: &Path) -> Result<(), DeviceError> {
     let failed = |source| failed(name, "end", source);
     let socket = socket_of(socket_dir, name);
     let stream = match connect_now(&socket) {

@@ -501,3 +501,40 @@ fn a_device_with_the_other_engine_is_replaced() {
         in_user_space(&name).0.remove().unwrap();
     });
 }
+
+#[test]
+fn a_launcher_in_another_pid_namespace_starts_and_ends_devices() {
+    apart(|| {
+        let (name, dir) = (name('l'), tempfile::tempdir().unwrap());
+        let mut command = Command::new("unshare");
+        command.args([
+            "--pid",
+            "--mount-proc",
+            "--kill-child",
+            env!("CARGO_BIN_EXE_clustermesh-wireguard"),
+        ]);
+        let mut launcher = command
+            .args(["--launcher", "--socket-dir"])
+            .arg(dir.path())
+            .spawn()
+            .unwrap();
+        let options = ProcessOptions {
+            program: dir.path().join("no-program"),
+            socket_dir: dir.path().to_owned(),
+            mtu: 1_420,
+            follows: None,
+            is_boringtun: true,
+        };
+        let (open, begun) = (
+            || ProcessDevice::open(&name, &options).ok().map(|of| of.1),
+            Instant::now(),
+        );
+        while open().is_none() && begun.elapsed() < PATIENCE {
+            std::thread::yield_now();
+        }
+        let seen = (open(), end_silent(&name, dir.path()).is_ok(), open());
+        launcher.kill().unwrap();
+        launcher.wait().unwrap();
+        assert_eq!(seen, (Some(Origin::Adopted), true, Some(Origin::Started)));
+    });
+}

@@ -30,6 +30,7 @@ const TEMPLATES: &[&str] = &[
     include_str!("../../../deploy/kubernetes/chart/templates/proxy.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/resolver.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/forwarder.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/templates/wireguard.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/runtime.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/ui.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/metrics.yaml"),

@@ -106,6 +106,7 @@ encryption:
   # It runs only while a peer is relayed, and never with `interCluster: false`.
   forwarder: true
   # WireGuard implementation: kernel, userspace or boringtun. Empty: the kernel's if there is one, otherwise userspace.
+  # With userspace or boringtun set here, the device has a pod of its own, so traffic continues while the agent restarts.
   backend: ""
 
 # One TCP address at which clusters of other networks connect: docs/guides/entry-point.md. One of two clusters needs it.

@@ -272,6 +272,10 @@ const ROWS: &[(&str, &str)] = &[
         "srv6",
         "`clustermesh upgrade` to SRv6: BIRD learns the locators, and pods' packets go to SIDs",
     ),
+    (
+        "via",
+        "two clusters that only dial out meet at a third; both WireGuard engines carry traffic without their agents",
+    ),
 ];
 
 /// The rows that all others need.
@@ -294,7 +298,7 @@ impl Scene {
             ..LabConfig::two_by_two()?
         };
         if let Some(clusters) = modes::clusters_for(only) {
-            config.clusters.truncate(clusters);
+            config.clusters.resize(clusters, "c".to_owned());
         }
         Self::build_as(config, tools).await
     }
@@ -399,6 +403,7 @@ impl Scene {
             "node-lost" => rows::node_lost(self).await,
             "cloud" => cloud::cloud(self).await,
             "nat" => nat::nat(self).await,
+            "via" => nat::via(self).await,
             "nat64" => modes::nat64(self).await,
             "srv6" => modes::srv6(self).await,
             _ => bail!("there is no row {id}"),

@@ -18,7 +18,13 @@ use crate::scenario::until;
 use crate::traffic::lookup::Found;
 
 /// The rows, and the number of clusters of each.
-const ROWS: [(&str, usize); 4] = [("cloud", 1), ("nat", 2), ("nat64", 2), ("srv6", 1)];
+const ROWS: [(&str, usize); 5] = [
+    ("cloud", 1),
+    ("nat", 2),
+    ("nat64", 2),
+    ("srv6", 1),
+    ("via", 3),
+];
 
 /// The number of clusters, if `only` names one of these rows.
 pub(super) fn clusters_for(only: &[impl AsRef<str>]) -> Option<usize> {

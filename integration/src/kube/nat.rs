@@ -17,19 +17,14 @@ use crate::scenario::behind_nat::{ENTRY, capture_wan, hide, nft};
 use crate::scenario::until;
 
 pub async fn nat(scene: &mut Scene) -> Result<Measured> {
-    hide(&scene.lab).await?;
-    // The operator sits at A's router, and needs B's Kubernetes API.
-    let api = family::control_plane(scene.lab.cluster(1));
-    let admit = format!("insert rule inet edge pass ip daddr {api} tcp dport 6443 accept");
-    nft(scene.lab.cluster(1), &admit).await?;
-    modes::up(scene).await?;
+    up_behind_nat(scene).await?;
     let ([a, b], tools) = (rows::clusters(scene)?, &scene.tools);
     let entry = json!({"entryPoint": {"type": "LoadBalancer", "udp": true}});
     tokio::try_join!(
         with_values(tools, a, "install", entry),
         with_values(tools, b, "install", json!({}))
     )?;
-    until_no_forwarder(a).await?;
+    until_no_pod(a, "forwarder").await?;
     provide_load_balancer(scene, a, "tcp", 0).await?;
     let said = run(connect_command(tools, a, b).args(["--output=json", "--timeout=60s"])).await?;
     let said: Value = serde_json::from_slice(&said.stdout)?;
@@ -50,6 +45,55 @@ pub async fn nat(scene: &mut Scene) -> Result<Measured> {
     Ok(Measured::statement(format!(
         "both clusters answer {REQUESTS} requests of each; no pod's packet is readable in {bytes} bytes; nodes move up to UDP; closed ports are named"
     )))
+}
+
+pub async fn via(scene: &mut Scene) -> Result<Measured> {
+    up_behind_nat(scene).await?;
+    let ([hub, b, c], tools) = (scene.clusters(), &scene.tools) else {
+        anyhow::bail!("this row needs three clusters");
+    };
+    let meeting = json!({"entryPoint": {"type": "LoadBalancer"}, "server": {"config": "meeting_point = true"}});
+    let engine = |name: &str| json!({"encryption": {"backend": name}});
+    tokio::try_join!(
+        with_values(tools, hub, "install", meeting),
+        with_values(tools, b, "install", engine("boringtun")),
+        with_values(tools, c, "install", engine("userspace"))
+    )?;
+    provide_load_balancer(scene, hub, "tcp", 0).await?;
+    for spoke in [b, c] {
+        run(&mut connect_command(tools, hub, spoke)).await?;
+    }
+    run(connect_command(tools, b, c).args(["--via", hub.name()])).await?;
+    rows::attach(scene).await?;
+    for cluster in &scene.clusters[1..] {
+        let to = service_address(cluster, "web").await?;
+        until_answered(cluster, &to, &["a", "b", "c"]).await?;
+        let nowhere = json!({"spec": {"template": {"spec": {"nodeSelector": {"no": "node"}}}}});
+        cluster
+            .kubectl(&format!(
+                "patch daemonset clustermesh-node -n {PRODUCT_NAMESPACE} --patch={nowhere}"
+            ))
+            .await?;
+        until_no_pod(cluster, "clustermesh-node").await?;
+        until_answered(cluster, &to, &["a", "b", "c"]).await?;
+    }
+    Ok(Measured::statement(format!(
+        "all three clusters answer {REQUESTS} requests of B and of C"
+    )))
+}
+
+async fn up_behind_nat(scene: &mut Scene) -> Result<()> {
+    hide(&scene.lab).await?;
+    // The operator sits at one router, and needs the Kubernetes API of the other clusters.
+    for cluster in &scene.lab.clusters()[1..] {
+        let api = family::control_plane(cluster);
+        nft(
+            cluster,
+            &format!("insert rule inet edge pass ip daddr {api} tcp dport 6443 accept"),
+        )
+        .await?;
+    }
+    modes::up(scene).await
 }
 
 async fn provide_load_balancer(
@@ -74,11 +118,11 @@ async fn provide_load_balancer(
     a.kubectl(&patch).await.map(drop)
 }
 
-async fn until_no_forwarder(cluster: &KubeCluster) -> Result<()> {
+async fn until_no_pod(cluster: &KubeCluster, name: &str) -> Result<()> {
     let list = format!("get pods -n {PRODUCT_NAMESPACE} --output=name");
-    until("no forwarder runs", || async {
+    until(&format!("no {name} runs"), || async {
         let pods = cluster.kubectl(&list).await?;
-        Ok((!pods.contains("forwarder")).then_some(()))
+        Ok((!pods.contains(name)).then_some(()))
     })
     .await
 }
@@ -156,7 +200,7 @@ async fn faults_are_named(scene: &Scene) -> Result<()> {
     let ([a, b], tools) = (rows::clusters(scene)?, &scene.tools);
     let disconnect = format!("disconnect --to-kubeconfig {}", b.kubeconfig().display());
     install::json(tools, a, &disconnect).await?;
-    until_no_forwarder(a).await?;
+    until_no_pod(a, "forwarder").await?;
     nft(scene.lab.cluster(0), "flush chain inet edge entry").await?;
     let closed = format!("must reach {ENTRY}:443 by TCP");
     fails(connect_command(tools, a, b).arg("--timeout=3s"), &closed).await?;

@@ -61,6 +61,7 @@ fn each_value_in_the_agents_settings_replaces_their_pods() {
         "encryption.interCluster=false",
         "encryption.interCluster=true",
         "encryption.forwarder=false",
+        "encryption.backend=boringtun",
         "node.config=mtu=1400",
         "runtime.enabled=true",
         "runtime.redact=[a]",

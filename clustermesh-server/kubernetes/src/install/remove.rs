@@ -21,12 +21,13 @@ use crate::multicluster::corefile;
 
 const CLEANUP: &str = "clustermesh-cleanup";
 /// Pods that use the programs and maps of a node.
-const USERS: [&str; 5] = [
+const USERS: [&str; 6] = [
     NODE,
     "clustermesh-forwarder",
     "clustermesh-proxy",
     "clustermesh-resolver",
     "clustermesh-runtime",
+    "clustermesh-wireguard",
 ];
 
 /// An uninstallation that is checked, and has changed nothing yet.

@@ -53,6 +53,7 @@ data:
     {{- end }}
     {{- if .Values.encryption.backend }}
     encryption.backend = {{ .Values.encryption.backend | quote }}
+    encryption.socket_dir = "/run/clustermesh/wireguard"
     {{- end }}
     {{- if .Values.encryption.forwarder }}
     {{- if eq (toString .Values.encryption.interCluster) "" "true" }}

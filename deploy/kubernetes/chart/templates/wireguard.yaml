@@ -1,0 +1,46 @@
+{{- if eq (toString .Values.encryption.backend) "userspace" "boringtun" }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: clustermesh-wireguard
+  namespace: {{ .Release.Namespace }}
+  labels:
+    app.kubernetes.io/name: clustermesh-wireguard
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: clustermesh-wireguard
+  updateStrategy:
+    rollingUpdate: {maxUnavailable: 1%}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: clustermesh-wireguard
+      annotations: {{ .Values.podAnnotations | toJson }}
+    spec:
+      automountServiceAccountToken: false
+      hostNetwork: true
+      dnsPolicy: Default
+      priorityClassName: system-node-critical
+      imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
+      nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      tolerations: {{ .Values.node.tolerations | toJson }}
+      securityContext:
+        seLinuxOptions: {{ .Values.seLinuxOptions | toJson }}
+      containers:
+        - name: wireguard
+          image: {{ .Values.image | quote }}
+          imagePullPolicy: {{ .Values.imagePullPolicy }}
+          command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard]
+          securityContext:
+            # Some runtimes deny /dev/net/tun to other containers.
+            privileged: true
+            readOnlyRootFilesystem: true
+          resources:
+            requests: {cpu: 100m, memory: 24Mi}
+          volumeMounts:
+            - {name: sockets, mountPath: /run/clustermesh/wireguard}
+      volumes:
+        - name: sockets
+          hostPath: {path: /run/clustermesh/wireguard, type: DirectoryOrCreate}
+{{- end }}
