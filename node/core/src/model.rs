@@ -17,6 +17,7 @@ mod enforcement;
 mod exclusions;
 mod gate;
 mod liveness;
+mod local_networks;
 mod mapped;
 mod members;
 mod mesh_prefixes;
@@ -77,6 +78,7 @@ pub use encryption::{
     KeylessNode, PeerState, Protection, ProvableNode, WireguardPeer, WireguardState,
 };
 pub use enforcement::{PolicyInputs, PolicyJob, PolicyMark};
+pub use local_networks::{SharedNetworks, UnprovenNode};
 pub use nodes::NODE_ADDRESSES_WANTED_MAX;
 pub use observe::{Observation, Snapshot};
 pub use paths::{EMPTY_NODE, PathTarget};

@@ -34,6 +34,8 @@ const STORE_FILE: &str = "store.json";
 const LEDGER_FILE: &str = "ledger.pb";
 /// The last damaged file that had restricted pods, until the records have replaced its contents.
 const DAMAGED_FILE: &str = "damaged";
+/// The networks of this node in which peers have answered.
+pub const SHARED_NETWORKS_FILE: &str = "shared-networks.json";
 /// The files that belong to no feature.
 pub const FILES: [&str; 7] = [
     DAMAGED_FILE,
@@ -288,6 +290,13 @@ impl StateFiles {
     /// Stores the known identities.
     pub fn store_identities(&self, identities: &[StoredIdentity]) -> Result<(), StateError> {
         self.write(IDENTITIES_FILE, &identities)
+    }
+
+    /// The networks of this node in which peers have answered.
+    pub fn shared_networks(
+        &self,
+    ) -> Result<Option<clustermesh_node_core::model::SharedNetworks>, StateError> {
+        read_intact(&self.dir.join(SHARED_NETWORKS_FILE))
     }
 
     /// The store from which the kernel's entries came.

@@ -3,14 +3,16 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
+use clustermesh_api::v1::{AgentStatusResponse, Problem, ReportApplied};
 use clustermesh_process::Drain;
+use tokio::sync::watch;
 
 use super::metrics::HealthMetrics;
 use super::path_mtu::{self, Paths};
 use super::reachability::{self, KNOWN_NODES_FILE, Liveness};
-use super::{ended_pods, readiness};
+use super::{ended_pods, local_networks, readiness};
 use crate::base::config::Config;
+use crate::base::state::SHARED_NETWORKS_FILE;
 use crate::contract::feature::Feature;
 use crate::contract::lifecycle::{Lifecycle, Setup};
 use crate::contract::node::Node;
@@ -20,6 +22,7 @@ use crate::endpoints::readiness::Prober;
 pub struct HealthFeature {
     node: Node,
     prober: Arc<Prober>,
+    unproven: watch::Sender<Option<Problem>>,
     /// The nodes that are dead.
     pub liveness: Liveness,
     /// The MTU of the path to each node.
@@ -33,6 +36,7 @@ impl Lifecycle for HealthFeature {
         Ok(Self {
             node: setup.node.clone(),
             prober: Arc::clone(setup.prober),
+            unproven: watch::Sender::new(None),
             liveness: Liveness::default(),
             paths: Arc::default(),
             metrics: HealthMetrics::register(setup.registry),
@@ -40,7 +44,10 @@ impl Lifecycle for HealthFeature {
     }
 
     fn paths(config: &Config) -> Vec<PathBuf> {
-        vec![config.state_dir.join(KNOWN_NODES_FILE)]
+        vec![
+            config.state_dir.join(KNOWN_NODES_FILE),
+            config.state_dir.join(SHARED_NETWORKS_FILE),
+        ]
     }
 }
 
@@ -52,6 +59,10 @@ impl Feature for HealthFeature {
             readiness::run(node.clone(), Arc::clone(&self.prober), drain.clone()),
         );
         drain.spawn("ended-pods", ended_pods::run(node.clone(), drain.clone()));
+        drain.spawn(
+            "local-networks",
+            local_networks::run(node.clone(), self.unproven.clone(), drain.clone()),
+        );
         if node.config.path_probe_seconds != 0 {
             let paths = Arc::clone(&self.paths);
             drain.spawn(
@@ -70,12 +81,22 @@ impl Feature for HealthFeature {
     }
 
     fn report(&self, report: &mut ReportApplied) {
+        let unproven = self.unproven.borrow().clone();
+        if let Some(problem) = unproven {
+            report.add_problem(problem);
+        }
         let interval_ms = self.node.config.node_probe_interval_ms;
         report.reachability =
             reachability::report(interval_ms, &self.liveness, &self.node.reconciler);
     }
 
     fn status(&self, status: &mut AgentStatusResponse) {
+        status.warnings.extend(
+            self.unproven
+                .borrow()
+                .iter()
+                .map(|of| format!("{}: {}", of.object, of.detail)),
+        );
         status.paths = self.paths.statuses();
     }
 }

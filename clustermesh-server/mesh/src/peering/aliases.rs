@@ -105,6 +105,7 @@ pub fn choose(
         pool: settings.mapped_pool,
         maps_all: settings.relayed_peers.contains(peer),
         used: used(draft, settings, peer, &ours.aliases),
+        local: local_networks(draft, settings),
         reserved,
         before: before.map(|of| of.ranges).unwrap_or_default(),
         fixed: fixed.unwrap_or_default(),
@@ -191,6 +192,18 @@ fn used(
     used
 }
 
+/// The networks to which our nodes are attached.
+fn local_networks(reader: &dyn Reader, settings: &ClusterSettings) -> Vec<IpNetwork> {
+    let nodes = reader.list(Kind::Nodes.state_prefix(&settings.name).as_bytes());
+    let extensions = nodes
+        .into_iter()
+        .filter_map(|kv| Node::decode(&kv.value).ok()?.extension);
+    extensions
+        .flat_map(|of| of.node_networks)
+        .map(|cidr| cidr.0)
+        .collect()
+}
+
 struct Space {
     pool: Option<Ipv4Network>,
     /// The peer is in another network, so any host of ours may have an address of its pods.
@@ -199,6 +212,8 @@ struct Space {
     reserved: Vec<IpNetwork>,
     /// Only new choices avoid these, so that no node's claim can move a peer.
     used: Vec<IpNetwork>,
+    /// A new range there is mapped. The operator's pool may lie within them.
+    local: Vec<IpNetwork>,
     before: StandIns,
     fixed: StandIns,
 }
@@ -227,7 +242,10 @@ impl Space {
             let pool = self.pool.unwrap_or(POOL_DEFAULT);
             // Tunnel addresses lie in 240.0.0.0/4.
             let may_stay = |of: Ipv4Network| {
-                !self.maps_all && !pool.overlaps(of) && of.broadcast().octets()[0] < 240
+                !self.maps_all
+                    && is_free(of, &self.local)
+                    && !pool.overlaps(of)
+                    && of.broadcast().octets()[0] < 240
             };
             let mapped = match (chosen.get(&range), self.fixed.network(range.into())) {
                 (Some(kept), _) => *kept,
@@ -282,7 +300,12 @@ mod tests {
             let mut store = MapReader::new();
             store.put(config_key("c1"), ClusterConfig::default().encode());
             let node = r#"{"IPAddresses":[{"Type":"InternalIP","IP":"172.30.1.11"}]}"#;
-            store.put("cilium/state/nodes/v1/c1/n1", node);
+            let mut node = Node::decode(node.as_bytes()).unwrap();
+            node.extension.get_or_insert_default().node_networks =
+                vec![clustermesh_api::address::Cidr(
+                    "172.30.1.0/24".parse().unwrap(),
+                )];
+            store.put("cilium/state/nodes/v1/c1/n1", node.encode());
             Self(store, example())
         }
 
@@ -324,6 +347,7 @@ mod tests {
             ("our-nodes", 5, "172.30.0.0/16", "5 244.3.0.0/16"),
             ("far", 6, "10.6.0.0/16", "6 244.4.0.0/16"),
             ("tunnels", 7, "249.0.0.0/16", "7 244.5.0.0/16"),
+            ("our-network", 8, "172.30.1.128/25", "8 244.2.16.0/25"),
         ] {
             assert_eq!(hub.shown(peer, id, range), expected, "{peer}");
         }

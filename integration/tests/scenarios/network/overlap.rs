@@ -5,8 +5,8 @@ use std::path::Path;
 use clustermesh_api::stand_in::tunnel_address;
 use clustermesh_integration::lab::host::{ip_batch, run};
 use clustermesh_integration::lab::{Lab, LabConfig};
-use clustermesh_integration::scenario::encrypted::{all_backends_answer, pods};
-use clustermesh_integration::scenario::{NAMESPACE, until};
+use clustermesh_integration::scenario::encrypted::{all_backends_answer, pods, until_traffic};
+use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use nix::sys::signal::Signal;
 
 /// A global service that is asked by UDP, with pods of that app.
@@ -144,4 +144,38 @@ async fn three_clusters_from_one_template_connect_and_policies_tell_them_apart()
     .unwrap();
     drop(servers);
     assert_eq!(lab.remove().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_without_a_relay_gets_a_local_address_only_once_it_has_answered_there()
+-> anyhow::Result<()> {
+    let config = clustermesh_integration::scenario::behind_nat::config(1)?;
+    Lab::within(config, async |lab| {
+        // A's node has a second network with the numbers of B's, and a host there has the address of B's node.
+        let (own, host) = (lab.cluster(0).node(0).netns().to_owned(), format!("{}-host", lab.prefix()));
+        let (address, _) = lab.cluster(1).node(0).underlay_addresses();
+        ip_batch(None, &format!("netns add {host}")).await?;
+        ip_batch(Some(&own), &format!("link add lan up type veth peer name eth0 netns {host}\naddr add 172.30.2.99/24 dev lan")).await?;
+        ip_batch(Some(&host), &format!("link set eth0 up\naddr add {address}/24 dev eth0")).await?;
+        lab.start().await?;
+        let node = lab.cluster(0).node(0);
+        lab.cluster(0).apply(&workload("client", "client")).await?;
+        let pod = node.add_pod(NAMESPACE, "client").await?;
+        let is_named = async || anyhow::Ok(lab.cluster(0).status().await?.to_string().contains(&format!("address {address} of node b/")));
+        until("status names the address", || async { Ok(is_named().await?.then_some(())) }).await?;
+        until("the host answers", || async { pod.ping(&address).await.map(Some) }).await?;
+
+        ip_batch(Some(&own), &format!("route add {address} via 172.30.1.1")).await?;
+        until("B's node answers", || async { Ok((!is_named().await?).then_some(())) }).await?;
+        until("the pod reaches it", || async { pod.ping(&address).await.map(Some) }).await?;
+
+        // The node is dead now, and keeps its address.
+        ip_batch(Some(&own), &format!("route del {address}")).await?;
+        let node = lab.cluster_mut(0).node_mut(0);
+        node.stop_agent(Signal::SIGTERM).await?;
+        node.start_agent().await?;
+        until_traffic(node, "encrypted", 1).await?;
+        anyhow::ensure!(pod.ping_within(&address, 1).await.is_err(), "the host answers");
+        Ok(())
+    }).await
 }

@@ -40,7 +40,11 @@ impl Model {
             let cluster = self.sources.name(*source);
             let pods = node.record.pod_cidrs.iter().filter(|cidr| routable(cidr));
             let pods = pods.map(|cidr| (PrefixKind::Pods, *cidr));
-            let addresses = node.record.underlay.iter();
+            let addresses = node.record.underlay.iter().filter(|ip| {
+                !node
+                    .index
+                    .is_some_and(|index| self.nodes.local.keeps(index, **ip))
+            });
             let addresses = addresses.map(|ip| (PrefixKind::Node, IpNetwork::from(*ip)));
             found.extend(pods.chain(addresses).map(|(kind, prefix)| MeshPrefix {
                 cluster: cluster.into(),

@@ -57,6 +57,7 @@ pub(super) struct Nodes {
     pub(super) only_ipv4: Option<bool>,
     /// This node's IPv4 pod CIDR, by its own record.
     pub(super) own_pod_cidr: Option<IpNetwork>,
+    pub(super) local: Shared<super::local_networks::LocalNetworks>,
     pub(super) vpn_routes: Arc<BTreeMap<IpAddr, VpnDevice>>,
     /// This node's zone, by its own record.
     pub(super) own_zone: Zone,
@@ -91,6 +92,7 @@ impl Nodes {
             is_chained: self.is_chained,
             srv6_block: self.srv6_block,
             own_pod_cidr: self.own_pod_cidr,
+            local: Shared::new(self.local.without_records()),
             vpn_routes: Arc::clone(&self.vpn_routes),
             ..Self::default()
         };
@@ -273,6 +275,7 @@ impl Model {
                 own.and_then(|of| of.nat_address),
             );
             self.follow_own_record(own);
+            self.follow_own_networks(own);
             self.follow_own_pod_cidr(own);
             self.set_own_zone(own.map(|of| of.zone).unwrap_or_default());
         }
@@ -382,6 +385,7 @@ impl Model {
         self.policies.have_nodes_changed = true;
         self.nodes.names.insert(index, name.clone());
         self.note_index(source, &name, index);
+        self.note_local_addresses(source, index, Some(&record));
         if record.pod_networks.is_empty() || self.is_native(source, &record) {
             self.nodes.routed_by_pod.remove(&index);
         } else {
@@ -435,6 +439,7 @@ impl Model {
             self.wanted.nodes.remove(&index);
             self.nodes.names.remove(&index);
             self.nodes.dead.remove(&index);
+            self.note_local_addresses(source, index, None);
             self.nodes.routed_by_pod.remove(&index);
             self.dirty.insert(tables::Key::Node(index));
             self.pod_cidrs_changed = true;

@@ -58,6 +58,8 @@ pub enum Observation {
     Underlay(Vec<IpAddr>, [Option<UnderlayPath>; 2]),
     /// The addresses of peers' nodes that the host routes through a VPN device.
     VpnRoutes(BTreeMap<IpAddr, VpnDevice>),
+    /// The networks of this node in which peers have answered.
+    SharedNetworks(super::SharedNetworks),
 
     /// The cluster's own ranges of VIPs.
     ServiceRanges(Vec<IpNetwork>),
@@ -155,6 +157,7 @@ impl Model {
             }
             Observation::Underlay(addresses, [v4, v6]) => self.change_underlay(addresses, v4, v6),
             Observation::VpnRoutes(routes) => self.set_vpn_routes(routes),
+            Observation::SharedNetworks(shared) => self.set_shared_networks(shared),
 
             Observation::ServiceRanges(ranges) => self.set_service_ranges(&ranges),
             Observation::Wireguard(state) => self.set_wireguard(state),

@@ -25,6 +25,7 @@ mod imports;
 mod labels;
 mod listing;
 mod liveness;
+mod local_networks;
 mod mesh_prefixes;
 mod nat64;
 mod nodes;
