@@ -106,6 +106,7 @@ impl PeerCopyState {
         owners.reserve(&peer.cluster, super::stand_in::reserved(&peer));
         let mut state = Self::new(peer);
         let mut changes = Vec::new();
+        state.rules.is_restoring = true;
         for kv in reader.list(Kind::Nodes.cache_prefix(&state.peer().cluster).as_bytes()) {
             let accepted = RecordKey::parse(&kv.key)
                 .map_err(|error| Refusal::Malformed(error.to_string()))
@@ -117,6 +118,7 @@ impl PeerCopyState {
                 });
             }
         }
+        state.rules.is_restoring = false;
         state.looked_at = owners.releases();
         state.forgotten_at = Some(state.looked_at);
         // Only a new listing shows which records depended on those nodes, and which are refused now.

@@ -17,6 +17,7 @@ use ipnetwork::IpNetwork;
 
 use super::config::Peer;
 use super::owners::{CidrOwners, Conflict};
+use super::stand_in::subnet_of;
 use crate::address::{Family, bounds, covers, overlaps};
 
 /// Reserved identity of the API server, which runs on a node.
@@ -198,6 +199,8 @@ pub(super) struct Taken {
 #[derive(Clone, Debug)]
 pub(super) struct Rules {
     pub(super) peer: Peer,
+    /// The records were accepted before, under another leader.
+    pub(super) is_restoring: bool,
     nodes: NodeAddresses,
 }
 
@@ -205,6 +208,7 @@ impl Rules {
     pub(super) fn new(peer: Peer) -> Self {
         Self {
             peer,
+            is_restoring: false,
             nodes: NodeAddresses::default(),
         }
     }
@@ -357,7 +361,16 @@ impl Rules {
         let taken = single
             .clone()
             .find_map(|range| owners.conflict(&self.peer.cluster, range));
-        if let Some(conflict) = taken {
+        // The subnets of honest peers may meet, so the tunnel address of a private one needs only to be free.
+        let (derived, subnet) = device
+            .and_then(|of| subnet_of(&self.peer.cluster, of))
+            .unzip();
+        let mut chosen = ranges
+            .iter()
+            .filter(|of| !self.is_restoring && Some(**of) != derived);
+        let squatted =
+            || chosen.find_map(|range| owners.subnet_conflict(&self.peer.cluster, *range));
+        if let Some(conflict) = taken.or_else(squatted) {
             return Err(Refusal::Conflict { object, conflict });
         }
         let mut contest = |node: &Node| {
@@ -389,6 +402,7 @@ impl Rules {
             &node.name,
             node.wireguard_keys().collect(),
         );
+        owners.note_subnet(&self.peer.cluster, subnet);
         self.nodes.set(&node.name, addresses);
         Ok(Taken {
             instead: (is_shortened || left_out.is_some()).then(|| node.encode()),

@@ -46,6 +46,20 @@ pub(super) fn reserved(peer: &Peer) -> Vec<[Ipv4Addr; 2]> {
     ranges
 }
 
+/// For a node with a private address: its tunnel address, and the first and last one of its /20, a usual subnet of clouds.
+pub(super) fn subnet_of(cluster: &str, device: IpAddr) -> Option<(IpNetwork, [Ipv4Addr; 2])> {
+    let IpAddr::V4(real) = device else {
+        return None;
+    };
+    let is_private = real.is_private() || matches!(real.octets(), [100, 64..128, ..]);
+    let subnet = ipnetwork::Ipv4Network::new(real, 20)
+        .ok()
+        .filter(|_| is_private)?;
+    let [own, ends @ ..] =
+        [real, subnet.network(), subnet.broadcast()].map(|of| tunnel_address(cluster, of));
+    Some((IpAddr::V4(own).into(), ends))
+}
+
 #[derive(Clone, Copy)]
 pub(super) struct Rewriter<'a> {
     peer: &'a Peer,

@@ -10,6 +10,7 @@ use crate::reader::MapReader;
 use crate::settings::example;
 
 mod refused;
+mod subnets;
 
 fn peer(cluster: &str, cluster_id: u32) -> Peer {
     Peer {
