@@ -30,6 +30,7 @@ pub mod limits;
 pub mod manifest;
 pub mod mutants;
 pub mod names;
+mod packed;
 pub mod pattern;
 mod problems;
 pub mod record;

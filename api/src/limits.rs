@@ -18,6 +18,8 @@ pub const STREAM_MESSAGE_TARGET_BYTES: usize = 1024 * 1024;
 pub const MAX_WATCHES_PER_STREAM: usize = 16_384;
 /// Streams of agents and sessions that one server serves.
 pub const MAX_SESSIONS: usize = 10_000;
+/// Identities of other clusters whose addresses an agent selects. If it needs more, it takes all addresses.
+pub const MAX_REMOTE_IDENTITIES: usize = 8_192;
 /// Dead nodes that an agent names to its server; it counts all of them.
 pub const MAX_DEAD_NODES_NAMED: usize = 50;
 /// Services whose backends are all on dead nodes that an agent names to its server.

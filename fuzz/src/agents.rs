@@ -93,7 +93,10 @@ fn take(model: &mut Model, decoder: &Decoder, message: AgentWatchResponse) -> bo
                 model.begin_listing();
             }
         }
-        Some(Sent::Listing(listing)) => {
+        Some(Sent::Listing(mut listing)) => {
+            if listing.unpack().is_err() {
+                return false;
+            }
             for kv in &listing.kvs {
                 record(model, &kv.key, Some(&kv.value));
             }
@@ -185,12 +188,14 @@ pub(crate) fn stream_seeds() -> Vec<Vec<u8>> {
     let listing = |kvs: &[KeyValue], last| {
         message(Sent::Listing(Listing {
             revision: 9,
-            kvs: kvs.to_vec(),
+            kvs: if last { kvs.to_vec() } else { Vec::new() },
+            packed: Vec::from_iter(Listing::pack(kvs.to_vec()).ok().filter(|_| !last)),
             last,
         }))
     };
     let events = message(Sent::Events(Events {
         revision: 10,
+        remote_identities: None,
         events: own
             .iter()
             .take(2)

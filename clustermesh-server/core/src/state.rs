@@ -308,6 +308,14 @@ impl State {
         last.saturating_add(1)
     }
 
+    /// The newest versions of the keys that live in a range, in key order.
+    pub fn versions<'a>(
+        &'a self,
+        range: &'a crate::KeyRange,
+    ) -> impl Iterator<Item = &'a Version> + 'a {
+        self.keyspace.visible(range, self.revision)
+    }
+
     /// Groups of the revisions after `after_revision`, in order and without gaps. Returns up to `max_bytes` of encoded
     /// events, but at least one group if there is any. Empty if `after_revision` is the newest.
     ///

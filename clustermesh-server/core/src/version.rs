@@ -120,8 +120,9 @@ impl Version {
         Self(ThinArc::from_header_and_slice(numbers.revision, &event))
     }
 
-    /// The event in protobuf, without `prev_kv`.
-    fn encoded(&self) -> &[u8] {
+    /// The `mvccpb.Event` that has made this version, without the version before.
+    #[must_use]
+    pub fn encoded(&self) -> &[u8] {
         &self.0.slice
     }
 

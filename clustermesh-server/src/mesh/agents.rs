@@ -1,18 +1,21 @@
 //! The server's side of the agents' protocol: their stream and their sessions.
 
+mod audience;
+mod catalog;
 pub mod dead;
 pub mod elsewhere;
+mod feed;
 #[cfg(test)]
 mod fixture;
 pub mod ledgers;
 pub mod listing;
 mod listing_queue;
 pub mod message;
-pub mod node_view;
-pub mod places;
+mod node_view;
+mod outgoing;
 pub mod private_keys;
+mod records;
 pub mod registry;
-pub mod remote_pods;
 pub mod report;
 pub mod session;
 pub mod stream;

@@ -19,6 +19,7 @@ mod peering;
 mod pods;
 mod process;
 mod proofs;
+mod remote_pods;
 mod replicas;
 mod restores;
 mod revocation;

@@ -212,6 +212,7 @@ pub fn listing(state_dir: &Path) -> io::Result<impl Iterator<Item = Message> + u
             revision: 0,
             kvs,
             last: number + 1 == count,
+            packed: Vec::new(),
         })
     });
     let parts = parts.filter(|part| part.last || !part.kvs.is_empty());
@@ -370,6 +371,7 @@ mod tests {
         Message::Events(Events {
             revision: 9,
             events,
+            remote_identities: None,
         })
     }
 

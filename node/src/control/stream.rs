@@ -169,6 +169,8 @@ impl Follower {
             takes_watermarks: true,
             heartbeat: self.store_heartbeat.clone(),
             ledger: Some(self.ledger.report(false)),
+            takes_packed: true,
+            ..AgentWatchRequest::default()
         };
         let (client, ledger) = (&self.client, &self.ledger);
         let watch = async move {
@@ -318,7 +320,12 @@ impl Follower {
         Ok(())
     }
 
-    fn handle(&mut self, message: AgentWatchResponse) -> anyhow::Result<()> {
+    fn handle(&mut self, mut message: AgentWatchResponse) -> anyhow::Result<()> {
+        if let Some(Message::Listing(listing)) = &mut message.message {
+            listing
+                .unpack()
+                .context("cannot unpack the server's listing")?;
+        }
         self.cache.note(&message);
         self.ledger.note(&message);
         self.apply(message)

@@ -1,4 +1,4 @@
-//! Selects what an agent may see, and lists the complete state at one revision in bounded pages. Pure over [`State`].
+//! Selects what an agent may see, and decides whether it needs a listing. Pure over [`State`].
 
 use std::collections::BTreeSet;
 
@@ -6,19 +6,17 @@ use bytes::Bytes;
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::{
-    ALLOC_PREFIX, CILIUM_PREFIX, HEARTBEAT_KEY, OWN_PREFIX, READINESS_PREFIX, SESSIONS_PREFIX,
+    ALLOC_PREFIX, CILIUM_PREFIX, HEARTBEAT_KEY, OWN_PREFIX, READINESS_PREFIX, SECRETS_PREFIX,
+    SESSIONS_PREFIX,
 };
-use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
 use clustermesh_api::manifest::{ManifestKind, Receivers};
 use clustermesh_api::mutants::Fix;
-use clustermesh_api::v1::{AgentWatchRequest, Listing};
-use clustermesh_core::{KeyRange, KvError, State};
+use clustermesh_api::v1::AgentWatchRequest;
+use clustermesh_core::{KeyRange, State, Version};
 use clustermesh_mesh::prefix_end;
 
+use super::audience::COPIED_ADDRESSES_PREFIX;
 use super::node_view::have_slices_ended;
-
-/// Keys read under one lock while listing.
-const LISTING_PAGE_KEYS: i64 = 1_000;
 
 /// Prefix of this cluster's service records, which only other clusters read. One of them names all backends of its
 /// service and is written again whenever one changes. Our agents take the backends from endpoint slices.
@@ -49,6 +47,27 @@ pub fn visible_ranges() -> Vec<KeyRange> {
         ranges.push(KeyRange::Between(start, prefix_end(tree.as_bytes())));
     }
     ranges
+}
+
+/// The same with the secrets, which only some agents get.
+pub(super) fn fed_ranges() -> Vec<KeyRange> {
+    let mut ranges = visible_ranges();
+    ranges.push(KeyRange::Between(
+        SECRETS_PREFIX.into(),
+        prefix_end(SECRETS_PREFIX.as_bytes()),
+    ));
+    ranges
+}
+
+/// All records that any agent may get.
+#[must_use]
+pub fn fed_versions(state: &State) -> Vec<Version> {
+    let ranges = fed_ranges();
+    ranges
+        .iter()
+        .flat_map(|range| state.versions(range))
+        .cloned()
+        .collect()
 }
 
 /// Whether the store has lost changes that the agent holds, and has kept its id.
@@ -111,92 +130,17 @@ pub fn can_resume(state: &State, request: &AgentWatchRequest) -> bool {
         && !have_slices_ended(state, request.resume_after_revision)
 }
 
-/// A listing under way.
-#[derive(Debug)]
-pub struct ListingPlace {
-    revision: i64,
-    /// First key that was not listed yet.
-    next: Bytes,
-    /// Ranges that are not complete; the first one is being listed.
-    rest: Vec<KeyRange>,
-}
-
-impl ListingPlace {
-    /// Lists what `state` holds now.
-    #[must_use]
-    pub fn new(state: &State) -> Self {
-        let mut rest = visible_ranges();
-        rest.reverse();
-        Self {
-            revision: state.revision(),
-            next: CILIUM_PREFIX.into(),
-            rest,
-        }
-    }
-
-    /// The same with one more range, which is listed last.
-    #[must_use]
-    pub fn with(mut self, range: Option<KeyRange>) -> Self {
-        self.rest.splice(..0, range);
-        self
-    }
-
-    /// Revision of the whole listing.
-    #[must_use]
-    pub fn revision(&self) -> i64 {
-        self.revision
-    }
-
-    /// The next part; `None` after the last one.
-    ///
-    /// # Errors
-    /// The listing's revision was compacted meanwhile.
-    pub fn next(&mut self, state: &State) -> Result<Option<Listing>, KvError> {
-        if self.rest.is_empty() {
-            return Ok(None);
-        }
-        let mut kvs: Vec<KeyValue> = Vec::new();
-        let mut bytes = 0;
-        while let Some(KeyRange::Between(_, range_end)) = self.rest.last() {
-            // `State::range` would count the rest of the range for each page.
-            let page = state.range_page(&RangeRequest {
-                key: self.next.clone(),
-                range_end: range_end.clone(),
-                limit: LISTING_PAGE_KEYS,
-                revision: self.revision,
-                ..RangeRequest::default()
-            })?;
-            let mut found = page.kvs.into_iter();
-            for kv in found.by_ref() {
-                bytes += kv.key.len() + kv.value.len();
-                self.next = successor(&kv.key);
-                kvs.push(kv);
-                if bytes >= STREAM_MESSAGE_TARGET_BYTES {
-                    break;
-                }
-            }
-            if found.len() > 0 || page.more {
-                break;
-            }
-            self.rest.pop();
-            if let Some(range) = self.rest.last() {
-                self.next = range.start().clone();
-            }
-        }
-        Ok(Some(Listing {
-            revision: self.revision,
-            kvs,
-            last: self.rest.is_empty(),
-        }))
-    }
-}
-
-/// The smallest key after `key`.
-fn successor(key: &[u8]) -> Bytes {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    next.into()
+/// Whether a listing leaves out addresses for an agent that takes `most` of other clusters' pods; 0 = all.
+pub(super) fn may_leave_out(state: &State, most: u32) -> bool {
+    let request = RangeRequest {
+        key: COPIED_ADDRESSES_PREFIX.into(),
+        range_end: prefix_end(COPIED_ADDRESSES_PREFIX.as_bytes()),
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    // The newest revision can be neither compacted nor in the future.
+    let count = state.range_page(&request).map_or(0, |found| found.count);
+    most > 0 && count > i64::from(most)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -18,7 +18,20 @@ const TURN_MAX: Duration = Duration::from_secs(10);
 pub(super) struct ListingQueue(Arc<Semaphore>);
 
 /// The next agent may begin when this is dropped.
-pub(super) type Turn = oneshot::Sender<()>;
+#[derive(Debug)]
+pub(super) struct Turn(OwnedSemaphorePermit);
+
+impl Turn {
+    /// Sends a listing in this turn.
+    pub(super) async fn during<T>(self, listing: impl Future<Output = T>) -> T {
+        let mut listing = std::pin::pin!(listing);
+        if let Ok(sent) = timeout(TURN_MAX, &mut listing).await {
+            return sent;
+        }
+        drop(self.0);
+        listing.await
+    }
+}
 
 impl Default for ListingQueue {
     fn default() -> Self {
@@ -30,15 +43,9 @@ impl ListingQueue {
     /// The agent has no message yet, so it keeps its records and its failover meanwhile.
     pub(super) async fn wait(&self) -> Result<Turn, Status> {
         let permit = timeout(WAIT_MAX, Arc::clone(&self.0).acquire_owned()).await;
-        let permit = permit.map_err(|_| {
+        permit.ok().and_then(Result::ok).map(Turn).ok_or_else(|| {
             Status::resource_exhausted(format!("this server sends {LISTINGS_MAX} listings at a time, and other agents were first; try again"))
-        })?;
-        let (turn, ended) = oneshot::channel();
-        tokio::spawn(async move {
-            let _ = timeout(TURN_MAX, ended).await;
-            drop(permit);
-        });
-        Ok(turn)
+        })
     }
 }
 
@@ -52,8 +59,14 @@ mod tests {
         for _ in 0..LISTINGS_MAX {
             turns.push(queue.wait().await.unwrap());
         }
-        turns.pop();
-        turns.push(queue.wait().await.unwrap());
+        turns.pop().unwrap().during(async {}).await;
+        tokio::spawn(
+            queue
+                .wait()
+                .await
+                .unwrap()
+                .during(std::future::pending::<()>()),
+        );
         assert_eq!(
             queue.wait().await.unwrap_err().code(),
             tonic::Code::ResourceExhausted

@@ -5,10 +5,12 @@ use bytes::BufMut;
 use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::etcd::mvcc::{Event, KeyValue};
 use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::{AgentWatchRequest, AgentWatchResponse};
-use clustermesh_core::{EventKind, StoredEvent};
+use clustermesh_api::v1::{AgentWatchRequest, AgentWatchResponse, RemoteIdentities};
+use clustermesh_core::Version;
 use prost::Message as _;
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, int64, key_len};
+use prost::encoding::{
+    WireType, encode_key, encode_varint, encoded_len_varint, int64, key_len, message,
+};
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
 use tonic_prost::ProstDecoder;
@@ -18,19 +20,22 @@ const MESSAGE_TAG: u32 = 3;
 /// Fields of `clustermesh.v1.Events`.
 const REVISION_TAG: u32 = 1;
 const EVENTS_TAG: u32 = 2;
+const IDENTITIES_TAG: u32 = 3;
 
 /// Changes for one agent: `clustermesh.v1.Events`.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// Revision of the last one.
+    /// They are complete up to this revision.
     pub revision: i64,
+    /// The new selection of other clusters' pods.
+    pub remote_identities: Option<RemoteIdentities>,
     events: Vec<Change>,
 }
 
 #[derive(Debug)]
 enum Change {
     /// As apply has encoded it.
-    Stored(StoredEvent),
+    Stored(Version),
     /// Encoded for this agent.
     Own(Vec<u8>),
 }
@@ -45,17 +50,17 @@ impl Change {
 }
 
 impl Changes {
-    /// Adds an event.
-    pub fn push(&mut self, event: &StoredEvent) {
-        self.events.push(Change::Stored(event.clone()));
+    /// Adds the event that has made a version.
+    pub fn push(&mut self, version: &Version) {
+        self.events.push(Change::Stored(version.clone()));
     }
 
-    /// Adds the end of the record that the event is about.
-    pub fn push_end(&mut self, event: &StoredEvent) {
-        if event.kind() == EventKind::Delete {
-            return self.push(event);
+    /// Adds the end of its record.
+    pub fn push_end(&mut self, version: &Version) {
+        if version.is_tombstone() {
+            return self.push(version);
         }
-        let kv = event.kv().to_key_value();
+        let kv = version.to_key_value();
         let end = Event {
             r#type: EventType::Delete.into(),
             kv: Some(KeyValue {
@@ -74,10 +79,10 @@ impl Changes {
         self.events.len()
     }
 
-    /// Whether there are none.
+    /// Whether they have only a revision.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.events.is_empty()
+        self.events.is_empty() && self.remote_identities.is_none()
     }
 
     /// Bytes of the message without its own tag and length.
@@ -86,7 +91,9 @@ impl Changes {
             let bytes = event.encoded().len();
             key_len(EVENTS_TAG) + encoded_len_varint(bytes as u64) + bytes
         });
-        int64::encoded_len(REVISION_TAG, &self.revision) + events.sum::<usize>()
+        int64::encoded_len(REVISION_TAG, &self.revision)
+            + events.sum::<usize>()
+            + message::encoded_len_repeated(IDENTITIES_TAG, self.remote_identities.as_slice())
     }
 
     /// Writes an `AgentWatchResponse` with these changes.
@@ -99,6 +106,18 @@ impl Changes {
             encode_key(EVENTS_TAG, WireType::LengthDelimited, buffer);
             encode_varint(event.len() as u64, buffer);
             buffer.put_slice(event);
+        }
+        message::encode_repeated(IDENTITIES_TAG, self.remote_identities.as_slice(), buffer);
+    }
+
+    /// The message as an agent reads it.
+    #[cfg(test)]
+    pub(super) fn decoded(&self) -> clustermesh_api::v1::Events {
+        let mut encoded = Vec::new();
+        self.encode(self.bytes(), &mut encoded);
+        match AgentWatchResponse::decode(&encoded[..]).unwrap().message {
+            Some(Message::Events(events)) => events,
+            other => panic!("{other:?}"),
         }
     }
 }
@@ -185,11 +204,14 @@ mod tests {
         let deleted = store.delete("cilium/a");
         let mut changes = Changes {
             revision: deleted.kv().mod_revision(),
+            remote_identities: Some(RemoteIdentities {
+                identities: vec![7],
+            }),
             ..Changes::default()
         };
-        changes.push(&put);
-        changes.push_end(&moved);
-        changes.push_end(&deleted);
+        changes.push(put.kv());
+        changes.push_end(moved.kv());
+        changes.push_end(deleted.kv());
         assert_eq!(changes.len(), 3);
         let key = moved.kv().to_key_value().key;
         let gone = Event {
@@ -203,6 +225,7 @@ mod tests {
         };
         let events = Events {
             revision: changes.revision,
+            remote_identities: changes.remote_identities.clone(),
             events: vec![put.to_event(false), gone, deleted.to_event(false)],
         };
         let expected = AgentWatchResponse {

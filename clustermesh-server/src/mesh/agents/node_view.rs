@@ -1,144 +1,217 @@
-//! Selects what one node gets of the records that agents see. Pure over [`State`].
+//! Selects what one stream gets of the shared records. Pure.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::RangeRequest;
-use clustermesh_api::keys::{CLUSTER_CONFIG_PREFIX, WORKLOADS_PREFIX};
-use clustermesh_api::manifest::ManifestKind;
+use clustermesh_api::keys::CLUSTER_CONFIG_PREFIX;
+use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
 use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode};
-use clustermesh_core::{EventKind, State, StoredEvent, Version};
+use clustermesh_api::v1::{RemoteIdentities, Watermark};
+use clustermesh_core::{Compacted, KeyRange, State};
 use clustermesh_mesh::prefix_end;
 
-use super::places::{self, Places};
-use super::remote_pods::is_behind_its_node;
+use super::audience::{Audience, Classified, Effect, below};
+use super::catalog::Catalog;
+use super::message::Changes;
+use super::records::Records;
 
-/// Prefix of the copies of other clusters' service records.
-const COPIED_SERVICES_PREFIX: &str = "cilium/cache/services/v1/";
+/// Limit of the addresses that one message adds and deletes for other identities. A larger difference needs a listing.
+const EXCHANGE_BYTES_MAX: usize = 4 << 20;
 
-/// The part of a change that a node gets.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
-    /// The change as it is.
-    Change,
-    /// That the record is gone. It does not concern the node any more.
-    End,
-    /// Nothing: neither the record nor the version before concerns it.
-    Nothing,
+/// Why a stream ends, and its successor cannot resume.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NeedsListing {
+    #[error("a cluster no longer publishes endpoint slices")]
+    SlicesEnded,
+    #[error("other clusters have far more pods than remote_pods_max")]
+    Outgrown,
+    #[error("the history is compacted up to revision {}", .0.compact_revision)]
+    Compacted(Compacted),
 }
 
-/// The selection for one node.
+/// The addresses of other clusters' pods that a stream has.
 #[derive(Debug)]
-pub struct NodeView {
-    node: String,
+pub(super) enum RemotePods {
+    /// All of them, as long as there are no more than this.
+    UpTo(usize),
+    /// Those with the identities in `held`. `next` replaces these once the stream has caught up.
+    Of {
+        held: BTreeSet<u32>,
+        next: Option<BTreeSet<u32>>,
+    },
+}
+
+impl RemotePods {
+    /// Whether a stream can go on with this selection.
+    pub(super) fn fit(&self, catalog: &Catalog) -> bool {
+        match self {
+            Self::UpTo(most) => catalog.remote_pods <= *most,
+            Self::Of { held, next } => {
+                let changed = next.iter().flat_map(|next| next.symmetric_difference(held));
+                let pages = changed.flat_map(|identity| catalog.of_identity(*identity));
+                pages.map(|page| page.bytes).sum::<usize>() <= EXCHANGE_BYTES_MAX
+            }
+        }
+    }
+}
+
+/// The next messages of a stream.
+#[derive(Debug, Default)]
+pub(super) struct Batch {
+    pub changes: Changes,
+    pub watermarks: Vec<Watermark>,
+    /// The node's access to private keys must be checked before anything is sent.
+    pub has_gateways: bool,
+}
+
+/// The selection and the position of one stream.
+#[derive(Debug)]
+pub(super) struct NodeView {
+    /// `None` for an operator's tool, which gets the records of all nodes.
+    node: Option<Box<str>>,
+    secrets: Option<KeyRange>,
     /// Clusters that publish endpoint slices. Agents read their backends from these. Their service records repeat all
     /// backends of a service whenever one changes.
-    sliced: BTreeSet<String>,
-    /// Those of all streams.
-    places: Arc<Places>,
-    /// The node does without addresses of other clusters' pods.
-    lacks_remote_pods: bool,
+    sliced: BTreeSet<Box<str>>,
+    remote_pods: RemotePods,
+    /// All changes up to here are in a batch, or are none of this node's.
+    pub revision: i64,
+    /// The same for watermarks.
+    sequence: u64,
 }
 
 impl NodeView {
-    /// The selection for `node`, which has the records up to `revision`. [`Self::follow`] must see all later events.
-    #[must_use]
-    pub fn new(node: &str, places: Arc<Places>, state: &State, revision: i64) -> Self {
+    /// The selection for a caller that has the records up to `revision`.
+    pub(super) fn new(
+        node: Option<&str>,
+        secrets: Option<KeyRange>,
+        remote_pods: RemotePods,
+        state: &State,
+        revision: i64,
+    ) -> Self {
         let configs = configs(state);
-        let known = configs.iter().filter(|kv| kv.mod_revision <= revision);
-        let sliced = known.filter(|kv| has_slices(&kv.value));
+        let sliced = configs
+            .iter()
+            .filter(|kv| node.is_some() && kv.mod_revision <= revision && has_slices(&kv.value));
         Self {
-            node: node.to_owned(),
+            node: node.map(Into::into),
+            secrets,
             sliced: sliced
-                .filter_map(|kv| described_cluster(&kv.key))
-                .map(str::to_owned)
+                .filter_map(|kv| below(&kv.key, CLUSTER_CONFIG_PREFIX))
+                .map(Into::into)
                 .collect(),
-            places,
-            lacks_remote_pods: false,
+            remote_pods,
+            revision,
+            sequence: 0,
         }
     }
 
-    /// The same, perhaps without addresses of other clusters' pods.
-    #[must_use]
-    pub fn without_remote_pods(self, lacks_remote_pods: bool) -> Self {
-        Self {
-            lacks_remote_pods,
-            ..self
+    /// The identities whose addresses the stream has; `None` = all.
+    pub(super) fn remote_identities(&self) -> Option<RemoteIdentities> {
+        match &self.remote_pods {
+            RemotePods::UpTo(_) => None,
+            RemotePods::Of { held, .. } => Some(RemoteIdentities {
+                identities: held.iter().copied().collect(),
+            }),
         }
     }
 
-    /// Whether addresses of other clusters' pods are left out.
-    #[must_use]
-    pub fn lacks_remote_pods(&self) -> bool {
-        self.lacks_remote_pods
+    pub(super) fn wants(&self, audience: &Audience) -> bool {
+        match (audience, &self.remote_pods) {
+            (Audience::RemotePod(identity), RemotePods::Of { held, .. }) => held.contains(identity),
+            (Audience::Everyone | Audience::RemotePod(_), _) => true,
+            (Audience::Node(name), _) => self.node.as_ref().is_none_or(|own| own == name),
+            (Audience::WithoutSlices(cluster), _) => !self.sliced.contains(cluster),
+            (Audience::Secret(prefix), _) => self
+                .secrets
+                .as_ref()
+                .is_some_and(|of| of.contains(prefix.as_bytes())),
+        }
     }
 
-    /// Whether the node needs a listed record.
-    #[must_use]
-    pub fn concerns(&self, kv: &KeyValue) -> bool {
-        let is_elsewhere = || places::is_elsewhere(&kv.value, &self.node);
-        self.needs(&kv.key, &kv.value, is_elsewhere)
-    }
-
-    /// Whether the node needs this version of a record.
-    fn concerns_version(&self, version: &Version) -> bool {
-        let is_elsewhere = || self.places.is_elsewhere(version, &self.node);
-        self.needs(version.key(), version.value_bytes(), is_elsewhere)
-    }
-
-    /// Whether the node needs this record. A Workload that runs elsewhere says nothing to it.
-    fn needs(&self, key: &[u8], value: &[u8], is_elsewhere: impl FnOnce() -> bool) -> bool {
-        if let Some(cluster) = cluster_of_service(key) {
-            return !self.sliced.contains(cluster);
+    /// Moves on towards the revision of `records`; `None` if their log does not reach back to this stream.
+    pub(super) fn advance(&mut self, records: &Records) -> Result<Option<Batch>, NeedsListing> {
+        if !self.remote_pods.fit(&records.catalog) {
+            return Err(NeedsListing::Outgrown);
         }
-        if let Some(node) = key.strip_prefix(ManifestKind::CloudNode.prefix().as_bytes()) {
-            return node == self.node.as_bytes();
-        }
-        if self.lacks_remote_pods && is_behind_its_node(key, value) {
-            return false;
-        }
-        !key.starts_with(WORKLOADS_PREFIX.as_bytes()) || !is_elsewhere()
-    }
-
-    /// Returns the part of the event that the node gets.
-    #[must_use]
-    pub fn told(&self, event: &StoredEvent) -> Told {
-        let now = event.kv();
-        let is_put = event.kind() == EventKind::Put;
-        if is_put && self.concerns_version(now) {
-            return Told::Change;
-        }
-        let had_one = match event.prev() {
-            Some(before) => self.concerns_version(before),
-            // After a compaction, the version before may be unknown.
-            None => !is_put || now.version() != 1,
+        let Some(changes) = records.changes_after(self.revision) else {
+            return Ok(None);
         };
-        if had_one { Told::End } else { Told::Nothing }
+        let mut batch = self.take(changes, records.revision)?;
+        if self.revision == records.revision {
+            batch.watermarks = records.watermarks_after(self.sequence);
+            self.sequence = records.sequence;
+            self.exchange(&records.catalog, &mut batch.changes);
+        }
+        Ok(Some(batch))
     }
 
-    /// Follows the clusters' configurations. Returns false if a cluster no longer publishes slices: the node needs
-    /// service records that it did not get, and has to list everything again.
-    #[must_use]
-    pub fn follow(&mut self, event: &StoredEvent) -> bool {
-        let Some(cluster) = described_cluster(event.key()) else {
-            return true;
+    /// Takes whole revisions of the next changes until a message is full. They are complete up to the revision `last`.
+    pub(super) fn take<'a>(
+        &mut self,
+        changes: impl Iterator<Item = &'a Classified>,
+        mut last: i64,
+    ) -> Result<Batch, NeedsListing> {
+        let (mut batch, mut bytes) = (Batch::default(), 0);
+        for change in changes {
+            if bytes >= STREAM_MESSAGE_TARGET_BYTES && change.revision > self.revision {
+                last = self.revision;
+                break;
+            }
+            self.revision = change.revision;
+            match self.node.as_deref().zip(change.effect.as_deref()) {
+                Some((node, Effect::Gateway(nodes))) => {
+                    batch.has_gateways |= change.is_uncertain || nodes.contains(node)
+                }
+                Some((_, Effect::Slices(cluster, true))) => _ = self.sliced.insert(cluster.clone()),
+                // The node needs service records that it did not get.
+                Some((_, Effect::Slices(cluster, false))) if self.sliced.contains(cluster) => {
+                    return Err(NeedsListing::SlicesEnded);
+                }
+                _ => {}
+            }
+            if change.now.as_ref().is_some_and(|of| self.wants(of)) {
+                batch.changes.push(change.event.kv());
+            } else if change.before.as_ref().is_some_and(|of| self.wants(of)) {
+                batch.changes.push_end(change.event.kv());
+            } else {
+                continue;
+            }
+            bytes += change.event.encoded().len();
+        }
+        self.revision = self.revision.max(last);
+        batch.changes.revision = self.revision;
+        Ok(batch)
+    }
+
+    /// One message has the whole difference, so a broken stream leaves the agent with the old identities or the new ones.
+    fn exchange(&mut self, catalog: &Catalog, changes: &mut Changes) {
+        let RemotePods::Of { held, next } = &mut self.remote_pods else {
+            return;
         };
-        if event.kind() == EventKind::Delete {
-            // Its records go, too. If it comes back without slices, some may have stayed.
-            return true;
+        let Some(next) = next.take().filter(|next| *next != *held) else {
+            return;
+        };
+        for identity in next.symmetric_difference(held) {
+            for version in catalog
+                .of_identity(*identity)
+                .flat_map(|page| &page.records)
+            {
+                if next.contains(identity) {
+                    changes.push(version);
+                } else {
+                    changes.push_end(version);
+                }
+            }
         }
-        if has_slices(event.kv().value_bytes()) {
-            self.sliced.insert(cluster.to_owned());
-            return true;
-        }
-        !self.sliced.remove(cluster)
+        *held = next;
+        changes.remote_identities = self.remote_identities();
     }
 }
 
 /// Whether the configuration of a cluster without slices is newer than `revision`. It may have had them before.
-#[must_use]
-pub fn have_slices_ended(state: &State, revision: i64) -> bool {
+pub(super) fn have_slices_ended(state: &State, revision: i64) -> bool {
     let configs = configs(state);
     let mut newer = configs.iter().filter(|kv| kv.mod_revision > revision);
     newer.any(|kv| !has_slices(&kv.value))
@@ -156,7 +229,7 @@ fn configs(state: &State) -> Vec<KeyValue> {
 }
 
 /// Agents decide by the same field.
-fn has_slices(config: &[u8]) -> bool {
+pub(super) fn has_slices(config: &[u8]) -> bool {
     ClusterConfig::decode(config).is_ok_and(|config| {
         matches!(
             config.capabilities.endpoint_slices_export_mode,
@@ -166,120 +239,5 @@ fn has_slices(config: &[u8]) -> bool {
     })
 }
 
-/// The cluster whose configuration has this key.
-fn described_cluster(key: &[u8]) -> Option<&str> {
-    let name = key.strip_prefix(CLUSTER_CONFIG_PREFIX.as_bytes())?;
-    std::str::from_utf8(name).ok()
-}
-
-/// The cluster whose service record has this key.
-fn cluster_of_service(key: &[u8]) -> Option<&str> {
-    let rest = key.strip_prefix(COPIED_SERVICES_PREFIX.as_bytes())?;
-    let name = rest.split(|byte| *byte == b'/').next()?;
-    std::str::from_utf8(name).ok()
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::mesh::agents::fixture::Changes;
-
-    const CART: &str = "clustermesh.io/workloads/v1/shop/cart-0";
-
-    fn view(sliced: &[&str]) -> NodeView {
-        NodeView {
-            node: "n1".to_owned(),
-            sliced: sliced.iter().map(|name| (*name).to_owned()).collect(),
-            places: Arc::default(),
-            lacks_remote_pods: false,
-        }
-    }
-
-    #[test]
-    fn a_node_may_do_without_pods_of_other_clusters() {
-        let all = view(&[]);
-        let few = view(&[]).without_remote_pods(true);
-        let mut changes = Changes::new();
-        let key = "cilium/cache/ip/v1/c2/10.2.0.4";
-        let of = |name: &str| {
-            format!(r#"{{"IP":"10.2.0.4","K8sPodName":"{name}","clustermesh.io":{{"node":"w1"}}}}"#)
-        };
-        let pod = changes.put(key, &of("cart-0"));
-        assert_eq!(all.told(&pod), Told::Change);
-        assert_eq!(few.told(&pod), Told::Nothing);
-        assert!(!few.concerns(&pod.kv().to_key_value()));
-        // A machine gets the address, and then a pod.
-        assert_eq!(few.told(&changes.put(key, &of("w1"))), Told::Change);
-        assert_eq!(few.told(&changes.put(key, &of("cart-0"))), Told::End);
-        assert_eq!(few.told(&changes.delete(key)), Told::Nothing);
-    }
-
-    #[test]
-    fn a_node_is_told_of_its_own_workloads_and_of_those_without_a_place() {
-        let node = view(&[]);
-        let mut changes = Changes::new();
-        for (value, is_told) in [
-            (r#"{"spec":{"node":"n1"},"status":{}}"#, true),
-            (r#"{"spec":{"node":"n2"},"status":{}}"#, false),
-            (r#"{"spec":{}}"#, true),
-            ("damaged", true),
-        ] {
-            let event = changes.put(CART, value);
-            let kv = event.kv().to_key_value();
-            assert_eq!(node.concerns(&kv), is_told, "{value}");
-            let expected = if is_told { Told::Change } else { Told::End };
-            assert_eq!(node.told(&event), expected, "{value}");
-        }
-        let other = changes.put("cilium/state/x", r#"{"spec":{"node":"n2"}}"#);
-        assert_eq!(node.told(&other), Told::Change);
-        assert!(node.concerns(&other.kv().to_key_value()));
-    }
-
-    #[test]
-    fn a_node_hears_nothing_of_workloads_that_were_never_its_own() {
-        let node = view(&[]);
-        let mut changes = Changes::new();
-        let on = |node: &str| format!(r#"{{"spec":{{"node":"{node}"}}}}"#);
-        // It is made elsewhere, changes there, and ends there.
-        assert_eq!(node.told(&changes.put(CART, &on("n2"))), Told::Nothing);
-        assert_eq!(node.told(&changes.put(CART, &on("n2"))), Told::Nothing);
-        assert_eq!(node.told(&changes.delete(CART)), Told::Nothing);
-        // It comes, goes, and ends here.
-        assert_eq!(node.told(&changes.put(CART, &on("n2"))), Told::Nothing);
-        assert_eq!(node.told(&changes.put(CART, &on("n1"))), Told::Change);
-        assert_eq!(node.told(&changes.put(CART, &on("n2"))), Told::End);
-        assert_eq!(node.told(&changes.put(CART, &on("n1"))), Told::Change);
-        assert_eq!(node.told(&changes.delete(CART)), Told::End);
-        // The version before was compacted.
-        changes.put(CART, &on("n2"));
-        assert_eq!(node.told(&changes.put(CART, &on("n2"))), Told::Nothing);
-        assert_eq!(node.told(&changes.compact()), Told::End);
-        assert_eq!(node.told(&changes.delete(CART)), Told::Nothing);
-        assert_eq!(node.told(&changes.compact()), Told::End);
-    }
-
-    #[test]
-    fn service_records_come_only_from_clusters_without_slices() {
-        let mut node = view(&["c2"]);
-        let mut changes = Changes::new();
-        let [of_c2, of_c3] = ["c2", "c3"].map(|cluster| {
-            let key = format!("cilium/cache/services/v1/{cluster}/shop/cart");
-            changes.put(&key, "x").kv().to_key_value()
-        });
-        assert!(!node.concerns(&of_c2) && node.concerns(&of_c3));
-        let mut config = |cluster: &str, mode: &str| {
-            let value =
-                format!(r#"{{"id":2,"capabilities":{{"endpointSlicesExportMode":"{mode}"}}}}"#);
-            changes.put(&format!("cilium/cluster-config/{cluster}"), &value)
-        };
-        assert!(node.follow(&config("c3", "services-and-endpointslices")));
-        assert!(!node.concerns(&of_c3));
-        assert!(!node.follow(&config("c2", "")), "its records are missing");
-        assert!(node.concerns(&of_c2));
-        assert!(node.follow(&config("c2", "")), "they are not missing now");
-        assert!(node.follow(&changes.delete("cilium/cluster-config/c3")));
-        let config = r#"{"id":2,"capabilities":{"endpointSlicesExportMode":""}}"#;
-        let again = changes.put("cilium/cluster-config/c3", config);
-        assert!(!node.follow(&again), "records that stayed are missing");
-    }
-}
+mod tests;

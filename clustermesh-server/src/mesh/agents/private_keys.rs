@@ -69,10 +69,16 @@ impl KeyAccess {
 
 fn is_named(node: Option<&str>, state: &State) -> bool {
     let Some(node) = node else { return false };
-    gateways(state).iter().any(|kv| {
-        let gateway = ProxyGatewayManifest::decode(&kv.value);
-        gateway.is_ok_and(|gateway| gateway.spec.nodes.iter().any(|named| named == node))
-    })
+    gateways(state)
+        .iter()
+        .any(|kv| named_nodes(&kv.value).iter().any(|named| named == node))
+}
+
+/// The nodes of a gateway's record.
+pub(super) fn named_nodes(gateway: &[u8]) -> Vec<String> {
+    ProxyGatewayManifest::decode(gateway)
+        .map(|of| of.spec.nodes)
+        .unwrap_or_default()
 }
 
 fn gateways(state: &State) -> Vec<KeyValue> {

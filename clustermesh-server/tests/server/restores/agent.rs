@@ -18,7 +18,7 @@ use clustermesh_node_core::{
     ABSENCE_GRACE_MS, EncryptionSettings, IPCACHE_WANTED_MAX, Model, Observation, Settings,
     UnderlayPath,
 };
-use clustermesh_server::mesh::agents::listing::{ListingPlace, can_resume, is_rolled_back};
+use clustermesh_server::mesh::agents::listing::{can_resume, fed_versions, is_rolled_back};
 
 pub(super) struct Agent {
     pub(super) pod_cidr: String,
@@ -107,11 +107,8 @@ impl Agent {
             if self.held_store.is_some_and(|held| held != store_id) {
                 self.model.observe(Observation::NewStore(self.now_ms));
             }
-            let mut listing = ListingPlace::new(state);
-            while let Some(part) = listing.next(state).unwrap() {
-                for kv in &part.kvs {
-                    self.take(kv, true);
-                }
+            for version in fed_versions(state) {
+                self.take(&version.to_key_value(), true);
             }
             self.model.observe(Observation::ListingEnds);
         }

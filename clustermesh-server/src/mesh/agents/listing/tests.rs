@@ -1,10 +1,13 @@
 use std::collections::BTreeMap;
 
 use clustermesh_api::etcd::rpc::{CompactionRequest, PutRequest};
+use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
 use clustermesh_core::pb;
 use proptest::prelude::*;
 
 use super::*;
+use crate::mesh::agents::catalog;
+use crate::mesh::agents::records::Records;
 
 fn apply(state: &mut State, command: pb::proposal::Command) {
     let batch = pb::Batch {
@@ -65,11 +68,11 @@ fn visible(state: &State) -> BTreeMap<Bytes, Bytes> {
 
 /// Everything listed, and the number of parts; `between` runs after each part.
 fn list(state: &mut State, mut between: impl FnMut(&mut State)) -> (BTreeMap<Bytes, Bytes>, usize) {
-    let mut place = ListingPlace::new(state);
+    let records = Records::new(&fed_versions(state), state.revision(), 0);
     let (mut map, mut parts, mut last) = (BTreeMap::new(), 0, false);
-    while let Some(part) = place.next(state).unwrap() {
+    for part in catalog::parts(records.catalog.select(|_| true), records.revision, false) {
         assert!(!last, "a part after the last one");
-        assert_eq!(part.revision, place.revision());
+        assert_eq!(part.revision, records.revision);
         last = part.last;
         parts += 1;
         for kv in part.kvs {
@@ -115,6 +118,23 @@ fn a_listing_is_cut_by_size_and_hides_what_agents_do_not_read() {
         "one revision, whatever is written meanwhile"
     );
     assert!(parts >= 3);
+}
+
+#[test]
+fn addresses_are_left_out_where_there_are_more_than_the_agent_takes() {
+    let mut state = state();
+    for host in 4..7 {
+        put(
+            &mut state,
+            &format!("cilium/cache/ip/v1/c2/10.2.0.{host}"),
+            b"{}",
+        );
+    }
+    put(&mut state, "cilium/state/ip/v1/default/10.1.0.4", b"{}");
+    assert_eq!(
+        [0, 2, 3].map(|most| may_leave_out(&state, most)),
+        [false, true, false]
+    );
 }
 
 #[test]

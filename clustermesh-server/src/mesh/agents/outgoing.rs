@@ -1,0 +1,198 @@
+//! Sends the messages of one agent's stream.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
+use clustermesh_api::v1::agent_watch_response::Message;
+use clustermesh_api::v1::{Progress, StreamStart, Watermark, Watermarks};
+use clustermesh_process::permits::Permits;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::Status;
+
+use super::audience::classify;
+use super::catalog::{Page, parts};
+use super::feed::{PROGRESS_INTERVAL, stopped};
+use super::listing::fed_ranges;
+use super::listing_queue::Turn;
+use super::message::AgentMessage;
+use super::node_view::{Batch, NeedsListing, NodeView};
+use super::private_keys::KeyAccess;
+use super::records::Records;
+use crate::metrics::WatchMetrics;
+use crate::store::Store;
+
+/// So few streams need no pause.
+const STREAMS_WITHOUT_PAUSE: usize = 16;
+/// While changes follow each other, an agent gets them together after a pause. In a large cluster, most of the server's time
+/// would otherwise go into small messages. The first change after a quiet time goes out at once.
+///
+/// Each pair is a pause for each open stream, and its limit. They allow a replica 2,000 messages a second, and 5,000 from 500
+/// streams on.
+const PAUSES: [(Duration, Duration); 2] = [
+    (Duration::from_micros(500), Duration::from_millis(100)),
+    (Duration::from_micros(200), Duration::from_millis(300)),
+];
+/// A listing keeps its records in memory, also those that were deleted since.
+const LISTING_TIME_MAX: Duration = Duration::from_hours(1);
+
+pub(super) struct Outgoing {
+    pub store: Store,
+    pub records: watch::Receiver<Records>,
+    pub view: NodeView,
+    pub keys: KeyAccess,
+    pub messages: mpsc::Sender<Result<AgentMessage, Status>>,
+    pub metrics: WatchMetrics,
+    /// Those of all streams.
+    pub permits: Permits,
+    pub takes_watermarks: bool,
+    pub takes_packed: bool,
+}
+
+impl Outgoing {
+    pub(super) async fn run(
+        mut self,
+        start: StreamStart,
+        listing: Option<(Turn, Vec<Arc<Page>>)>,
+    ) -> Result<(), Status> {
+        self.send(Message::Start(start)).await?;
+        if let Some((turn, pages)) = listing {
+            let listed = timeout(LISTING_TIME_MAX, turn.during(self.list(pages))).await;
+            listed.map_err(|_| {
+                Status::deadline_exceeded("the agent has not read its listing within an hour")
+            })??;
+        }
+        let (mut sent_revision, mut progress_due) = (self.view.revision, Instant::now());
+        loop {
+            let (batch, newest) = self.next_batch().map_err(|cause| {
+                Status::aborted(format!("{cause}; begin again with a full listing"))
+            })?;
+            if batch.has_gateways && !self.store.read(|state| self.keys.holds(state)) {
+                return Err(Status::aborted(
+                    "this node has begun or ceased to serve gateways; open the stream again",
+                ));
+            }
+            let revision = self.view.revision;
+            let has_news = !batch.changes.is_empty() || !batch.watermarks.is_empty();
+            let is_sent = has_news || (revision > sent_revision && Instant::now() >= progress_due);
+            if is_sent {
+                self.forward(batch, sent_revision).await?;
+                (sent_revision, progress_due) = (revision, Instant::now() + PROGRESS_INTERVAL);
+            }
+            if revision < newest {
+                tokio::task::yield_now().await;
+                continue;
+            }
+            let pause = pause_with(self.permits.taken());
+            if is_sent && !pause.is_zero() {
+                // Without jitter, streams that one change has woken would send in bursts from then on.
+                let pause = pause.mul_f64(rand::random_range(0.9..1.1));
+                sleep(pause).await;
+            }
+            tokio::select! {
+                changed = self.records.changed() => changed.map_err(|_| stopped())?,
+                () = sleep_until(progress_due), if revision > sent_revision => {}
+            }
+        }
+    }
+
+    async fn list(&self, pages: Vec<Arc<Page>>) -> Result<(), Status> {
+        for part in parts(pages, self.view.revision, self.takes_packed) {
+            self.send(Message::Listing(part)).await?;
+        }
+        Ok(())
+    }
+
+    /// Also returns the revision of the shared records.
+    fn next_batch(&mut self) -> Result<(Batch, i64), NeedsListing> {
+        let records = self.records.borrow_and_update();
+        let (batch, newest) = (self.view.advance(&records)?, records.revision);
+        drop(records);
+        if let Some(batch) = batch {
+            return Ok((batch, newest));
+        }
+        let history = self
+            .store
+            .read(|state| state.history(self.view.revision, STREAM_MESSAGE_TARGET_BYTES));
+        let (groups, ranges) = (history.map_err(NeedsListing::Compacted)?, fed_ranges());
+        let is_fed = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
+        let mut changes = Vec::new();
+        for group in &groups {
+            changes.extend(classify(group.events.iter().filter(|of| is_fed(of.key()))));
+        }
+        let last = groups.last().map_or(newest, |group| group.revision);
+        Ok((self.view.take(changes.iter(), last)?, newest))
+    }
+
+    async fn forward(&self, batch: Batch, sent_revision: i64) -> Result<(), Status> {
+        let revision = batch.changes.revision;
+        if !batch.changes.is_empty() {
+            self.metrics.events_sent.inc_by(batch.changes.len() as u64);
+            self.send(batch.changes).await?;
+        } else if revision > sent_revision {
+            self.send(Message::Progress(Progress { revision })).await?;
+        }
+        for message in in_messages(batch.watermarks, self.takes_watermarks) {
+            self.send(message).await?;
+        }
+        Ok(())
+    }
+
+    async fn send(&self, message: impl Into<AgentMessage>) -> Result<(), Status> {
+        let sent = self.messages.send(Ok(message.into())).await;
+        sent.map_err(|_| Status::cancelled("the agent is gone"))
+    }
+}
+
+/// The messages with these watermarks, all in one if the agent takes that.
+fn in_messages(watermarks: Vec<Watermark>, takes_several: bool) -> Vec<Message> {
+    if takes_several && watermarks.len() > 1 {
+        return vec![Message::Watermarks(Watermarks { watermarks })];
+    }
+    watermarks.into_iter().map(Message::Watermark).collect()
+}
+
+/// The pause after a message while so many streams are open.
+fn pause_with(streams: usize) -> Duration {
+    let streams = streams.saturating_sub(STREAMS_WITHOUT_PAUSE);
+    let streams = u32::try_from(streams).unwrap_or(u32::MAX);
+    let [few, many] = PAUSES.map(|(each, most)| each.saturating_mul(streams).min(most));
+    few.max(many)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn several_watermarks_are_one_message_for_agents_that_take_it() {
+        let of = |cluster: &str| Watermark {
+            cluster: cluster.to_owned(),
+            ..Watermark::default()
+        };
+        let one = vec![of("c2")];
+        let two = vec![of("c2"), of("c3")];
+        for (watermarks, takes_several, expected) in
+            [(&one, true, 1), (&two, false, 2), (&two, true, 1)]
+        {
+            let messages = in_messages(watermarks.clone(), takes_several);
+            assert_eq!(messages.len(), expected);
+            let told = messages.into_iter().flat_map(|message| match message {
+                Message::Watermark(one) => vec![one],
+                Message::Watermarks(all) => all.watermarks,
+                other => panic!("{other:?}"),
+            });
+            assert_eq!(told.collect::<Vec<_>>(), *watermarks);
+        }
+        assert!(in_messages(Vec::new(), true).is_empty());
+    }
+
+    #[test]
+    fn only_many_agents_get_changes_together() {
+        assert_eq!(pause_with(STREAMS_WITHOUT_PAUSE), Duration::ZERO);
+        assert_eq!(pause_with(116), Duration::from_millis(50));
+        assert_eq!(pause_with(400), Duration::from_millis(100));
+        assert_eq!(pause_with(4_000), Duration::from_millis(300));
+    }
+}
