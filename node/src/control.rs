@@ -17,5 +17,22 @@ use std::time::Duration;
 
 use clustermesh_process::Backoff;
 
+use crate::contract::node::Node;
+
 /// Pauses before a new connection to the server.
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+/// The pauses grow with each thousand nodes, which all return to a restarted server, up to this factor. The longest one must
+/// leave a session several attempts within its time to live.
+const RECONNECT_FACTOR_MAX: u32 = 4;
+
+/// The number of other nodes; 0 before the first listing.
+fn mesh_nodes(node: &Node) -> usize {
+    node.reconciler
+        .read(|now| now.wanted().nodes.len())
+        .unwrap_or(0)
+}
+
+fn reconnect_pause(node: &Node, backoff: &mut Backoff) -> Duration {
+    let thousands = u32::try_from(mesh_nodes(node) / 1_000).unwrap_or(u32::MAX);
+    backoff.jittered_pause() * thousands.clamp(1, RECONNECT_FACTOR_MAX)
+}

@@ -14,7 +14,7 @@ use clustermesh_api::v1::{
     EndpointReadiness, Heartbeat, Hello, Problem, ReportApplied, ReportReadiness, SendingReport,
     Welcome,
 };
-use clustermesh_client::{Client, NodeSession};
+use clustermesh_client::{Client, NodeSession, ReportPacer};
 use clustermesh_ebpf::abi::LAYOUT_VERSION;
 use clustermesh_node_core::policy::IDENTITY_ORPHAN;
 use clustermesh_process::{Drain, LastFault};
@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::RECONNECT;
+use super::{RECONNECT, mesh_nodes, reconnect_pause};
 use crate::base::channels::send_if_new;
 use crate::base::metrics::label;
 use crate::base::state::NodeFacts;
@@ -36,14 +36,8 @@ use crate::kernel::host::{Underlay, own_addresses, remember_session};
 use beats::Beats;
 use claims::Claims;
 
-/// Shortest time between two reports of applied revisions.
-const REPORT_EVERY: Duration = Duration::from_millis(50);
 /// Interval of the features' statistics.
 const STATISTICS_EVERY: Duration = Duration::from_secs(10);
-/// Shortest time between two reports where thousands of nodes may send one after each change.
-const LARGE_MESH_REPORT_EVERY: Duration = Duration::from_millis(250);
-/// The same for each cluster that a report names. It names all of them, and in a large mesh one changes all the time.
-const REPORT_EVERY_PER_CLUSTER: Duration = Duration::from_millis(2);
 /// Time limit for the server's Welcome.
 const WELCOME_WAIT: Duration = Duration::from_secs(10);
 /// Interval at which refused claims are made again.
@@ -128,7 +122,7 @@ pub async fn run(sessions: Sessions, drain: Drain) {
         }
         backoff.reset_if_stable(started.elapsed());
         tokio::select! {
-            () = tokio::time::sleep(backoff.jittered_pause()) => {}
+            () = tokio::time::sleep(reconnect_pause(&sessions.node, &mut backoff)) => {}
             () = drain.draining() => return,
         }
     }
@@ -297,7 +291,7 @@ async fn talk(
     let mut applied = node.inputs.applied();
     applied.mark_changed();
     let mut applied_waits = false;
-    let mut next_report = Instant::now();
+    let (mut pacer, mut next_report) = (ReportPacer::default(), Instant::now());
     let mut beats = ticks::every(beat);
     let mut retries = ticks::every(CLAIMS_RETRIED_EVERY);
     let mut statistics_due = ticks::every(STATISTICS_EVERY);
@@ -375,26 +369,16 @@ async fn talk(
                 applied_waits = true;
             }
             () = tokio::time::sleep_until(next_report), if applied_waits => {
-                applied_waits = false;
                 let applied = applied.borrow_and_update().clone();
                 let report = report(sessions, &claims, applied);
-                let is_large = node.reconciler.read(|now| now.is_large_mesh()) == Some(true);
-                next_report = Instant::now() + report_pause(report.sources.len(), is_large);
-                sender.send(Request::ReportApplied(report)).await?;
+                let (is_due, next) = pacer.offer(&report, mesh_nodes(node), Instant::now());
+                (applied_waits, next_report) = (!is_due, next);
+                if is_due {
+                    sender.send(Request::ReportApplied(report)).await?;
+                }
             }
         }
     }
-}
-
-/// Returns the shortest pause after a report that names so many clusters.
-fn report_pause(clusters: usize, is_large_mesh: bool) -> Duration {
-    let clusters = u32::try_from(clusters).unwrap_or(u32::MAX);
-    let least = if is_large_mesh {
-        LARGE_MESH_REPORT_EVERY
-    } else {
-        REPORT_EVERY
-    };
-    least.max(REPORT_EVERY_PER_CLUSTER.saturating_mul(clusters))
 }
 
 fn report(sessions: &Sessions, claims: &Claims, applied: Applied) -> ReportApplied {
@@ -516,12 +500,5 @@ mod tests {
             .collect();
         assert_eq!(reported, [1, 1]);
         assert!(missing_readiness(&mut claims, all).is_empty());
-    }
-
-    #[test]
-    fn reports_that_name_many_clusters_are_rarer() {
-        assert_eq!(report_pause(2, false), REPORT_EVERY);
-        assert_eq!(report_pause(2, true), LARGE_MESH_REPORT_EVERY);
-        assert_eq!(report_pause(250, true), Duration::from_millis(500));
     }
 }

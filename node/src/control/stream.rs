@@ -18,9 +18,9 @@ use clustermesh_process::{Drain, Heartbeat, LastFault, Stopwatch};
 use futures_util::FutureExt as _;
 use tracing::{info, warn};
 
-use super::RECONNECT;
 use super::ledger::KeptLedger;
 use super::record_cache::{self, RecordCache};
+use super::{RECONNECT, reconnect_pause};
 use crate::base::metrics::label;
 use crate::base::ticks;
 use crate::contract::inputs::Topic;
@@ -146,7 +146,7 @@ impl Follower {
                 self.send();
             }
             tokio::select! {
-                () = tokio::time::sleep(backoff.jittered_pause()) => {}
+                () = tokio::time::sleep(reconnect_pause(&self.node, &mut backoff)) => {}
                 () = drain.draining() => return,
             }
         }

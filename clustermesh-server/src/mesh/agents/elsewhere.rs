@@ -86,6 +86,14 @@ impl Elsewhere {
         Ok(changed)
     }
 
+    /// Whether `node` is connected to another replica that is heard.
+    pub(super) fn is_open(&self, node: &str) -> bool {
+        let replicas = self.replicas.lock();
+        replicas
+            .values()
+            .any(|replica| replica.sessions.contains_key(node) && replica.is_heard())
+    }
+
     /// The newest report of `node`, if it is connected to another replica that is heard.
     pub(super) fn report(&self, node: &str) -> Option<Report> {
         let replicas = self.replicas.lock();
@@ -149,6 +157,7 @@ fn session_from_wire(open: wire::OpenSession) -> (String, Session) {
         problems: open.problems,
         bgp_sessions: open.bgp_sessions,
         won_addresses: open.won_addresses,
+        ..Report::default()
     };
     let session = Session {
         instance_id: open.instance_id,

@@ -139,7 +139,7 @@ impl Ledgers {
             return;
         }
         let all = self.store.read(|state| conflicts(&StateReader(state)));
-        let due = repairable(all, node, |name| self.sessions.report(name).is_some());
+        let due = repairable(all, node, |name| self.sessions.is_open(name));
         for conflict in due {
             let (object, settings) = (conflict.problem().object, Arc::clone(&self.settings));
             warn!(node, %object, "nodes know another owner of this object's identity or address; taking it from the object");
@@ -167,7 +167,7 @@ impl Ledgers {
             .read(|state| connected_nodes(&StateReader(state)));
         let known = absent.len();
         loop {
-            absent.retain(|node| self.sessions.report(node).is_none());
+            absent.retain(|node| !self.sessions.is_open(node));
             let ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
             if self.settling.lock().is_over(ms, known, absent.len()) {
                 break;

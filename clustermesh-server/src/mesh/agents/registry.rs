@@ -205,8 +205,7 @@ impl Registry {
     /// Whether a session of `node` is open, here or at another replica.
     #[must_use]
     pub fn is_open(&self, node: &str) -> bool {
-        self.inner.nodes.lock().open.contains_key(node)
-            || self.inner.elsewhere.report(node).is_some()
+        self.inner.nodes.lock().open.contains_key(node) || self.inner.elsewhere.is_open(node)
     }
 
     /// The report of `node`, if it is connected to this or another replica.
@@ -235,14 +234,15 @@ impl Registry {
         let mut behind = self.inner.elsewhere.behind();
         let nodes = self.inner.nodes.lock();
         // Another replica may still have an earlier session of such a node.
+        behind.retain(|node, _| !nodes.open.contains_key(node));
+        let here = nodes
+            .open
+            .iter()
+            .map(|(node, entry)| (node, entry.report.missing()));
         behind.extend(
-            nodes
-                .open
-                .iter()
-                .map(|(node, entry)| (node.clone(), entry.report.missing())),
+            here.filter(|(_, missing)| !missing.is_empty())
+                .map(|(node, missing)| (node.clone(), missing)),
         );
-        drop(nodes);
-        behind.retain(|_, missing| !missing.is_empty());
         behind
     }
 
@@ -387,6 +387,7 @@ impl OpenSession {
             .filter(|entry| entry.serial == self.serial)
         {
             entry.version = version;
+            entry.report.lacking.take();
             entry.report.applied = sources;
             entry.report.refused_records = refused_records;
             entry.report.encryption = encryption;

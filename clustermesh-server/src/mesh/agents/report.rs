@@ -1,6 +1,7 @@
 //! Reports of connected nodes about themselves and their kernels.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::manifest::{Capabilities, Capability};
@@ -43,6 +44,8 @@ pub struct Report {
     pub bgp_sessions: Vec<BgpSession>,
     /// LoadBalancer addresses that it wants from the cloud.
     pub won_addresses: Vec<String>,
+    /// The result of [`Self::missing`], which each Apply asks of every node.
+    pub lacking: OnceLock<Capabilities>,
 }
 
 impl Report {
@@ -62,20 +65,27 @@ impl Report {
     pub fn observed(&self) -> Option<ReachabilityReport> {
         let is_silent = self.sending.is_none() && self.map_layout_version >= LAYOUT_WITH_PROBES;
         let nothing = || is_silent.then(ReachabilityReport::default);
-        self.reachability.clone().or_else(nothing)
+        let dead = |of: &ReachabilityReport| ReachabilityReport {
+            dead: of.dead.clone(),
+            ..ReachabilityReport::default()
+        };
+        self.reachability.as_ref().map(dead).or_else(nothing)
     }
 
     /// The capabilities that its agent lacks; none until it has reported. Agents that only say how they send are of level 1.
     #[must_use]
     pub fn missing(&self) -> Capabilities {
-        match (self.reported, &self.policies) {
-            (None, _) => Capabilities::new(),
-            (Some(_), Some(policies)) => Capability::missing(policies),
-            (Some(_), None) => Capability::missing(&PolicyReport {
-                level: self.sending.is_some().into(),
-                ..PolicyReport::default()
-            }),
-        }
+        let lacking = self
+            .lacking
+            .get_or_init(|| match (self.reported, &self.policies) {
+                (None, _) => Capabilities::new(),
+                (Some(_), Some(policies)) => Capability::missing(policies),
+                (Some(_), None) => Capability::missing(&PolicyReport {
+                    level: self.sending.is_some().into(),
+                    ..PolicyReport::default()
+                }),
+            });
+        lacking.clone()
     }
 
     /// Time since the last report.
