@@ -138,6 +138,8 @@ metrics! {
         refused as "clustermesh_server_node_sessions_claims_refused": Family<ReasonLabels, Counter>,
         /// Sessions that were lost and left their node stale
         lost: Counter,
+        /// Sessions that were sent to another replica, because this one had more than its share
+        shed: Counter,
         /// Flows that exceeded the capacity of the service map
         flows_left_out: Counter,
     }

@@ -1,6 +1,7 @@
 //! The server's side of the agents' protocol: their stream and their sessions.
 
 mod audience;
+pub mod balance;
 mod catalog;
 pub mod dead;
 pub mod elsewhere;

@@ -20,6 +20,7 @@ use tracing::{info, warn};
 
 use crate::config::Config;
 use crate::enrolment;
+use crate::mesh::agents::balance;
 use crate::mesh::agents::ledgers::Ledgers;
 use crate::mesh::agents::session::NodeSessionService;
 use crate::mesh::agents::stream::AgentStreamService;
@@ -403,6 +404,14 @@ fn start_controllers(
         tasks.spawn("spiffe-rotation", rotate);
     }
     let gossip = parts.gossip.clone();
+    tasks.spawn(
+        "session-balance",
+        balance::run(
+            gossip.sessions.clone(),
+            metrics.sessions.clone(),
+            drain.clone(),
+        ),
+    );
     tasks.spawn("gossip", gossip.tell_others(store.clone(), drain.clone()));
     tasks.spawn(
         "sessions",

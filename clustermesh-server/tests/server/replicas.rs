@@ -12,7 +12,7 @@ use clustermesh_api::v1::session_request::Message;
 use clustermesh_api::v1::{
     NodeStatus, PeerStatus, ReportApplied, SourceRevision, WaitProgress, node_status,
 };
-use clustermesh_client::Client;
+use clustermesh_client::{Client, ClientConfig};
 
 use crate::agents::{hello, welcome};
 use crate::group::{Group, REPLICAS, Replica};
@@ -340,4 +340,52 @@ async fn every_replica_knows_how_the_leaders_peers_are_and_waits_for_them() {
         });
         assert!(!waiting.await.done);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_with_all_agents_sends_some_to_the_next_one() {
+    let pki = Pki::new();
+    let group = Group::start(&pki);
+    group.leader(&[0, 1, 2]).await;
+    let endpoints = Vec::from_iter(
+        group
+            .replicas
+            .iter()
+            .map(|of| format!("https://{}", of.address)),
+    );
+    let mut agents = tokio::task::JoinSet::new();
+    for number in 1..=70 {
+        let name = format!("w{number}");
+        let config = ClientConfig {
+            endpoints: endpoints.clone(),
+            tls: Some(pki.issue("node", "c1", &name)),
+            server_name: None,
+        };
+        let mut hello = hello(&name, "one", &format!("192.0.2.{number}"));
+        hello.session_ttl_seconds = 600;
+        agents.spawn(async move {
+            let (agent, mut shed_by) = (Client::new(&config).unwrap(), None);
+            loop {
+                let Ok(mut session) = agent.node_session(hello.clone()).await else {
+                    continue;
+                };
+                let error = loop {
+                    match session.responses.next().await {
+                        Ok(Some(_)) if shed_by.take().is_some_and(|of| of != agent.endpoint()) => {
+                            return;
+                        }
+                        Ok(Some(_)) => {}
+                        ended => break format!("{ended:?}"),
+                    }
+                };
+                if error.contains("more agents") {
+                    shed_by = Some(agent.endpoint());
+                }
+            }
+        });
+    }
+    soon("an agent at another replica", agents.join_next())
+        .await
+        .unwrap()
+        .unwrap();
 }

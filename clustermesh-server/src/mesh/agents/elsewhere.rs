@@ -86,6 +86,13 @@ impl Elsewhere {
         Ok(changed)
     }
 
+    /// The number of sessions at each replica that is heard.
+    pub(super) fn counts(&self) -> Vec<usize> {
+        let replicas = self.replicas.lock();
+        let heard = replicas.values().filter(|replica| replica.is_heard());
+        heard.map(|replica| replica.sessions.len()).collect()
+    }
+
     /// Whether `node` is connected to another replica that is heard.
     pub(super) fn is_open(&self, node: &str) -> bool {
         let replicas = self.replicas.lock();

@@ -86,7 +86,7 @@ struct Entry {
     version: u64,
     instance_id: String,
     /// Dropping it ends the session's task.
-    replaced: Option<oneshot::Sender<()>>,
+    replaced: Option<oneshot::Sender<Ending>>,
     report: Report,
 }
 
@@ -108,14 +108,23 @@ pub enum OpenError {
     Limit,
 }
 
+/// Why the registry ends a session.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// The same instance has opened a newer one.
+    Replaced,
+    /// The agent should go to another replica.
+    Shed,
+}
+
 /// An open session; dropping it ends it.
 #[derive(Debug)]
 pub struct OpenSession {
     registry: Registry,
     node: String,
     serial: u64,
-    /// Resolves when the same instance has opened a newer session.
-    pub replaced: oneshot::Receiver<()>,
+    /// Resolves when the session must make way for another one.
+    pub replaced: oneshot::Receiver<Ending>,
 }
 
 impl Default for Registry {
@@ -194,6 +203,17 @@ impl Registry {
             serial,
             replaced,
         })
+    }
+
+    /// Ends the sessions that `balancer` chooses, and returns their number.
+    pub(super) fn shed(&self, balancer: &mut super::balance::Balancer) -> u64 {
+        let (others, mut count) = (self.inner.elsewhere.counts(), 0);
+        let mut nodes = self.inner.nodes.lock();
+        for node in balancer.choose(nodes.open.keys(), &others) {
+            let end = nodes.open.get_mut(&node).and_then(|of| of.replaced.take());
+            count += u64::from(end.is_some_and(|end| end.send(Ending::Shed).is_ok()));
+        }
+        count
     }
 
     /// Flows of the last minutes, as the agents report them.
@@ -460,7 +480,7 @@ impl Drop for Entry {
     fn drop(&mut self) {
         if let Some(replaced) = self.replaced.take() {
             // The session's task may have ended before.
-            let _ = replaced.send(());
+            let _ = replaced.send(Ending::Replaced);
         }
     }
 }

@@ -32,7 +32,7 @@ use tracing::{info, warn};
 
 use super::Shared;
 use crate::auth::Caller;
-use crate::mesh::agents::registry::OpenSession;
+use crate::mesh::agents::registry::{Ending, OpenSession};
 use crate::mesh::agents::report::Report;
 use crate::mesh::planner::{CommitError, Done};
 use crate::mesh::reader::StateReader;
@@ -77,7 +77,7 @@ enum End {
     Replaced,
     /// This server stops.
     Stopping,
-    /// The store could not commit a claim; the agent comes back and tells everything again.
+    /// The store could not commit a claim, or this replica sheds agents. The agent comes back and tells everything again.
     Failed(Status),
 }
 
@@ -311,7 +311,11 @@ impl SessionTask {
             tokio::select! {
                 biased;
                 // First: what an agent said before its newer session must not undo what it says there.
-                _ = &mut open.session.replaced => break End::Replaced,
+                ending = &mut open.session.replaced => break match ending {
+                    // Agents of all releases answer this code by going to their next endpoint.
+                    Ok(Ending::Shed) => End::Failed(Status::unavailable("this replica has more agents than the others; moving to the next one")),
+                    _ => End::Replaced,
+                },
                 () = self.shared.drain.draining() => break End::Stopping,
                 Some(outcome) = pending.next() => match outcome {
                     Ok(answers) => {
