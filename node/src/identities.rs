@@ -206,6 +206,7 @@ impl IdentitiesFeature {
 mod tests {
     use clustermesh_ebpf::abi::NodeConfig;
     use clustermesh_node_core::change::Change;
+    use clustermesh_node_core::policy::RemoteSet;
     use clustermesh_node_core::records::AddressOwner;
     use tokio::time::sleep;
 
@@ -241,7 +242,11 @@ mod tests {
             };
             fixture
                 .reconciler
-                .observe(Observation::LacksRemotePods(lacks_peers));
+                .observe(Observation::RemotePods(if lacks_peers {
+                    RemoteSet::EMPTY
+                } else {
+                    RemoteSet::All
+                }));
             fixture.apply(change);
             assert!(fixture.round());
             let held = fixture.maps.node_identities.entries().unwrap();

@@ -19,10 +19,10 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
-use clustermesh_ebpf::abi::{CONFIG_POLICY, FlowRecord, POLICED_EGRESS};
+use clustermesh_ebpf::abi::{CONFIG_POLICY, FlowRecord};
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::policy::{
-    Compiler, HOST_ADDRESSES_PER_IDENTITY_MAX, PolicyRecords, PolicyTables,
+    Awaited, Compiler, HOST_ADDRESSES_PER_IDENTITY_MAX, PolicyRecords, PolicyTables,
     RANGES_PER_IDENTITY_MAX, Room, TooLarge,
 };
 use clustermesh_node_core::shared::Shared;
@@ -99,6 +99,7 @@ struct Inner {
     has_missed: bool,
     /// True if policies need pods of other clusters that the records leave out.
     lacks_pods: bool,
+    awaited: Awaited,
 
     /// Identities that have kept their old entries, because the store may lack records.
     kept: BTreeSet<u32>,
@@ -256,12 +257,6 @@ impl PolicyFeature {
             .chain(lack_in_store(&inner.retained))
             .collect()
     }
-}
-
-/// Returns whether policies decide about what any pod sends.
-fn enforce_egress(tables: &PolicyTables) -> bool {
-    let mut policed = tables.policed.values();
-    policed.any(|value| value.flags & POLICED_EGRESS != 0)
 }
 
 /// Reads the kernel's policies.

@@ -378,6 +378,7 @@ impl MainLoop {
             encryption: self.node.config.encryption.for_model(),
         };
         let mut model = Model::new(settings, read_tables(&self.node.maps)?);
+        crate::control::selection::inherit(&self.node, model.remote_pods_in_kernel());
         if self.layout_changed {
             // Sockets and connections remember the earlier layout's lists by number, and check their backend only if that changes.
             model.number_lists_after(LISTS_AFTER);

@@ -488,14 +488,13 @@ impl Config {
             || !self.masquerade_except.is_empty()
     }
 
-    /// Returns how many pods of other clusters the agent takes before it does without some; 0 = all. Without a tunnel,
-    /// packets do not say who sends them, so that every address is needed. The strict check of identities needs them, too.
+    /// Returns how many pods of other clusters the agent takes before it does without some; 0 = all. SRv6 and the strict
+    /// check of identities drop the packets of unknown pods, so they need all.
     #[must_use]
     pub fn remote_pods_max(&self) -> u32 {
-        match self.routing {
-            Routing::Tunnel if self.identity_check != IdentityCheck::Strict => self.remote_pods_max,
-            Routing::Tunnel | Routing::Direct | Routing::Srv6 => 0,
-        }
+        let needs_all =
+            self.routing == Routing::Srv6 || self.identity_check == IdentityCheck::Strict;
+        if needs_all { 0 } else { self.remote_pods_max }
     }
 
     /// Path of the local API's socket.

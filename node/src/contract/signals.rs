@@ -1,10 +1,12 @@
 //! Facts about this node that tasks share. Each channel holds the latest value, and only one task writes it.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use clustermesh_node_core::endpoints::ipam::Attachment;
 use clustermesh_node_core::health::reachability::NodeName;
+use clustermesh_node_core::policy::Interest;
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 
@@ -25,6 +27,7 @@ pub struct Signals {
     pub answered: watch::Sender<Option<Instant>>,
     /// True while the record stream is open and has finished its listing.
     pub has_records: watch::Sender<bool>,
+    remote_pods: Mutex<Interest>,
     /// Reason why there is no session; empty while there is one.
     pub server_problem: watch::Sender<String>,
     /// Attachments whose endpoints the server has stored. The session writes them.
@@ -61,6 +64,7 @@ impl Signals {
             connected: watch::Sender::new(false),
             answered: watch::Sender::new(None),
             has_records: watch::Sender::new(false),
+            remote_pods: Mutex::default(),
             server_problem: watch::Sender::new(String::new()),
             registered: watch::Sender::new(HashSet::new()),
             reduced: watch::Sender::new(None),
@@ -74,6 +78,13 @@ impl Signals {
             warnings: watch::Sender::new(Vec::new()),
             chaining_faults: watch::Sender::new(Vec::new()),
         }
+    }
+
+    /// The pods of other clusters that features need. The record stream fetches their addresses.
+    pub fn remote_pods(&self) -> MutexGuard<'_, Interest> {
+        self.remote_pods
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns this node's pod CIDRs, IPv4 first, as far as it has them. Probes are sent only from these.

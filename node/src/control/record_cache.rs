@@ -116,7 +116,8 @@ fn worth_keeping(message: &Message) -> Option<Message> {
         Message::Events(all) => {
             let mut all = all.clone();
             all.events.retain(|of| of.kv.as_ref().is_some_and(is_kept));
-            (!all.events.is_empty()).then_some(Message::Events(all))
+            (!all.events.is_empty() || all.remote_identities.is_some())
+                .then_some(Message::Events(all))
         }
         _ => None,
     }
@@ -194,6 +195,12 @@ pub fn listing(state_dir: &Path) -> io::Result<impl Iterator<Item = Message> + u
                     rolled_back: false,
                     lacks_remote_pods,
                     ..next
+                });
+            }
+            Message::Events(events) if events.remote_identities.is_some() => {
+                start = start.map(|start| StreamStart {
+                    remote_identities: events.remote_identities,
+                    ..start
                 });
             }
             Message::Listing(listing) => is_complete |= listing.last,

@@ -20,7 +20,9 @@ use tracing::{info, warn};
 
 use super::ledger::KeptLedger;
 use super::record_cache::{self, RecordCache};
+use super::selection::{self, Selection};
 use super::{RECONNECT, reconnect_pause};
+use crate::base::channels::send_if_new;
 use crate::base::metrics::label;
 use crate::base::ticks;
 use crate::contract::inputs::Topic;
@@ -53,8 +55,7 @@ pub struct Follower {
     /// True if the kernel has entries, in maps of this layout or another.
     over_entries: bool,
 
-    /// The server has left out addresses of pods in other clusters.
-    lacks_remote_pods: bool,
+    selection: Selection,
     /// Keys whose records cannot be decoded.
     undecodable: HashSet<Vec<u8>>,
     cache: RecordCache,
@@ -79,6 +80,7 @@ impl Follower {
     ) -> anyhow::Result<Self> {
         Ok(Self {
             pending: Vec::new(),
+            selection: Selection::new(node.clone()),
             cache: RecordCache::start(node.files.dir(), node.metrics.record_cache_fault.clone())?,
             may_replay: !over_entries && record_cache::is_fresh(node.files.dir()),
             ledger: KeptLedger::load(&node.files),
@@ -95,7 +97,6 @@ impl Follower {
             listing: true,
             over_entries,
 
-            lacks_remote_pods: false,
             heartbeat,
             clock: Stopwatch::start(),
         })
@@ -111,6 +112,10 @@ impl Follower {
                 ended = self.follow() => Some(ended),
                 () = drain.draining() => None,
             };
+            // Another selection is no outage.
+            if matches!(ended, Some(Ok(()))) && !self.listing {
+                continue;
+            }
             self.ledger.store(&self.node.files);
             let Some(ended) = ended else {
                 return self.node.files.flush();
@@ -152,25 +157,20 @@ impl Follower {
         }
     }
 
-    /// Follows the records until the stream breaks, or until everything has to be listed.
+    /// Follows the records until the stream breaks, or until it must be opened with another request.
     async fn follow(&mut self) -> anyhow::Result<()> {
-        let resume = if self.store_id == 0 { 0 } else { self.revision };
-        // In reduced mode, only complete knowledge shows whether policies close the machine.
-        let is_reduced = self.node.signals.reduced.borrow().is_some();
-        let remote_pods_max = match is_reduced || self.needs_remote_pods() {
-            true => 0,
-            false => self.node.config.remote_pods_max(),
-        };
+        let (selection, may_resume) = self.selection.request().await;
+        if !may_resume {
+            self.store_id = 0;
+        }
         let mut request = AgentWatchRequest {
             store_id: self.store_id,
-            resume_after_revision: resume,
-            remote_pods_max,
-            lacks_remote_pods: self.lacks_remote_pods,
+            resume_after_revision: if self.store_id == 0 { 0 } else { self.revision },
             takes_watermarks: true,
             heartbeat: self.store_heartbeat.clone(),
             ledger: Some(self.ledger.report(false)),
             takes_packed: true,
-            ..AgentWatchRequest::default()
+            ..selection
         };
         let (client, ledger) = (&self.client, &self.ledger);
         let watch = async move {
@@ -198,7 +198,8 @@ impl Follower {
                 self.store_id = 0;
                 return Ok(());
             }
-            if self.has_to_list_again() {
+            // Without a store, the first message of a listing is still to come.
+            if !self.listing && self.store_id != 0 && self.selection.is_outdated() {
                 return Ok(());
             }
             let first = tokio::select! {
@@ -215,15 +216,21 @@ impl Follower {
             self.heartbeat.beat();
 
             let has_message = first.is_some();
-            if let Some(first) = first {
-                self.handle(first)?;
-                for _ in 1..MESSAGES_PER_ROUND_MAX {
-                    match stream.next().now_or_never() {
-                        Some(Ok(Some(message))) => self.handle(message)?,
-                        Some(Ok(None)) => bail!("the server ended the stream"),
-                        Some(Err(error)) => return Err(error.into()),
-                        None => break,
-                    }
+            let mut next = first;
+            for count in 1..=MESSAGES_PER_ROUND_MAX {
+                let Some(message) = next.take() else { break };
+                if message
+                    .message
+                    .as_ref()
+                    .is_some_and(|of| !self.selection.accept(of))
+                {
+                    return Ok(());
+                }
+                self.handle(message)?;
+                if count < MESSAGES_PER_ROUND_MAX
+                    && let Some(ready) = stream.next().now_or_never()
+                {
+                    next = Some(ready?.context("the server ended the stream")?);
                 }
             }
             if !self.listing {
@@ -233,25 +240,6 @@ impl Follower {
                 self.node.signals.has_records.send_replace(!self.listing);
             }
         }
-    }
-
-    /// Returns whether the node needs all pods of other clusters, by the records and by the policies in the kernel.
-    fn needs_remote_pods(&self) -> bool {
-        let features = self.node.features.all();
-        features.iter().any(|feature| feature.needs_remote_pods())
-    }
-
-    /// Returns whether the node needs pods of other clusters that the records leave out. The next stream then lists
-    /// them.
-    fn has_to_list_again(&mut self) -> bool {
-        // Without a store, this stream lists everything already. Its first message has not come yet.
-        let is_asked = self.listing || self.store_id == 0;
-        let is_due = self.lacks_remote_pods && !is_asked && self.needs_remote_pods();
-        if is_due {
-            info!("policies need the addresses of all pods in other clusters; listing everything");
-            self.store_id = 0;
-        }
-        is_due
     }
 
     fn send(&mut self) {
@@ -356,6 +344,11 @@ impl Follower {
                     .map(|key| Observation::Refused(key, None)),
             );
         };
+        let remote_pods = message
+            .message
+            .as_ref()
+            .and_then(selection::of_message)
+            .map(Observation::RemotePods);
         match message.message {
             Some(Message::Start(start)) => {
                 if start.cluster != *self.cluster {
@@ -373,7 +366,7 @@ impl Follower {
                 );
                 self.store_id = start.store_id;
                 let relayed = &self.node.signals.relayed_peers;
-                relayed.send_replace(Some(start.relayed_peers.clone()));
+                send_if_new(relayed, Some(start.relayed_peers.clone()));
                 let names = start.peers.iter().map(|peer| peer.as_str().into());
                 pending.push(Observation::Peers(
                     start.peers_known.then(|| names.collect()),
@@ -392,8 +385,7 @@ impl Follower {
                     self.store_heartbeat = None;
                     self.undecodable.clear();
                     pending.push(Observation::ListingBegins);
-                    pending.push(Observation::LacksRemotePods(start.lacks_remote_pods));
-                    self.lacks_remote_pods = start.lacks_remote_pods;
+                    pending.extend(remote_pods);
                     if self.over_entries && self.held_store != Some(start.store_id) {
                         pending.push(Observation::NewStore(now_ms));
                         if !start.rolled_back
@@ -421,6 +413,7 @@ impl Follower {
                     let Some(kv) = &event.kv else { continue };
                     take(kv, event.r#type() == EventType::Put);
                 }
+                pending.extend(remote_pods);
                 self.revision = events.revision;
             }
             Some(Message::Progress(progress)) => self.revision = progress.revision,

@@ -11,7 +11,7 @@ use clustermesh_node_core::policy::Subject;
 use clustermesh_process::Drain;
 
 use super::host::Scope;
-use super::{PolicyFeature, PolicyMetrics, addresses, conntrack, enforce_egress, host, state};
+use super::{PolicyFeature, PolicyMetrics, addresses, conntrack, host, state};
 use crate::base::config::Config;
 use crate::contract::feature::{Admission, Feature, Ports, Round, Stage};
 use crate::contract::inputs::Topic;
@@ -147,12 +147,6 @@ impl Feature for PolicyFeature {
         if super::worker::lags(snapshot) {
             self.worker.wake();
         }
-    }
-
-    /// Egress rules need them: those in the kernel, those in audit mode, and new ones that wait for the pods.
-    fn needs_remote_pods(&self) -> bool {
-        let inner = self.lock();
-        inner.lacks_pods || enforce_egress(&inner.tables) || enforce_egress(&self.audited())
     }
 
     /// The pod's policies apply from its first packet on.

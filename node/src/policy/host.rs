@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use clustermesh_nftables::{Table, TableId};
 use clustermesh_node_core::Snapshot;
-use clustermesh_node_core::policy::{Host, HostMode, OwnTraffic, PolicyRecords, PolicyRef};
+use clustermesh_node_core::policy::{
+    Host, HostMode, OwnTraffic, PolicyRecords, PolicyRef, RemoteSet,
+};
 use clustermesh_process::Drain;
 use futures_util::future::OptionFuture;
 use ipnetwork::IpNetwork;
@@ -57,6 +59,8 @@ struct Compiled {
     table: Option<Table>,
     /// Rules name pods, whose addresses may change without a policy.
     names_pods: bool,
+    /// Those of other clusters among them.
+    remote: Option<RemoteSet>,
     /// Number of such pods beyond the limit.
     left_out: usize,
     /// Set if the table depends on it.
@@ -101,6 +105,12 @@ pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Port
         let is_due = has_changed || latest.as_ref().is_none_or(|latest| latest.is_stale(&node));
         if is_due {
             latest = compile(&node, scope, &ports, HostMode::LogAndDrop);
+            if is_own && let Some(latest) = &mut latest {
+                node.signals.remote_pods().set(
+                    "host policies",
+                    latest.remote.take().unwrap_or(RemoteSet::EMPTY),
+                );
+            }
         }
         let left_out = latest.as_ref().map_or(0, |latest| latest.left_out);
         if !std::mem::replace(&mut has_left_out, left_out > 0) && has_left_out {
@@ -258,6 +268,7 @@ fn compile_policies(
     Some(Compiled {
         table,
         names_pods,
+        remote: Some(model.numbering().remote(identities)),
         own_traffic,
         left_out,
     })

@@ -13,14 +13,14 @@ use clustermesh_ebpf::abi::{
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::kernel::plan::Entries;
 use clustermesh_node_core::policy::{
-    Compiled, Grant, IDENTITY_ORPHAN, PolicyRecords, PolicyStep, PolicyTables, Room, Subject,
+    Compiled, Grant, IDENTITY_ORPHAN, PolicyRecords, PolicyStep, PolicyTables, RemoteSet, Room,
+    Subject,
 };
 use clustermesh_node_core::shared::Shared;
 use tracing::{error, info, warn};
 
-use super::{
-    Inner, PolicyFeature, enforce_egress, lack_in_store, lack_of_hosts, mtls, read, state, text,
-};
+use super::{Inner, PolicyFeature, lack_in_store, lack_of_hosts, mtls, read, state, text};
+use crate::base::config::Routing;
 use crate::base::metrics::label;
 use crate::base::threads;
 use crate::contract::inputs::Topic;
@@ -33,6 +33,9 @@ const RECORDS_WAIT: Duration = Duration::from_secs(5);
 
 /// Time that ADD waits for the compiler. The runtime then tries again.
 const COMPILER_WAIT: Duration = Duration::from_secs(30);
+
+/// The name under which pods' policies ask for remote pods.
+const PART: &str = "policies";
 
 impl PolicyFeature {
     /// Waits until a pod of a held identity may start.
@@ -104,26 +107,23 @@ impl PolicyFeature {
         } else {
             job.kept.clone()
         };
-        // The identities of receivers decide about what a pod sends. Such pods stay as they are until the records have
-        // all of these identities.
-        let may_wait = model.lacks_remote_pods() && !self.is_audit();
-        let has_egress_rules = |subject: &Subject| policies.policed(subject) & POLICED_EGRESS != 0;
-        let waits = |identity: &u32| {
-            may_wait
-                && policies
-                    .subjects
-                    .get(identity)
-                    .is_some_and(has_egress_rules)
+        let mut compile = |own: &BTreeSet<u32>| {
+            if self.is_audit() {
+                return (Compiled::default(), 0);
+            }
+            let compiled = compiler.compile(policies, own, Room::OF_KERNEL, &inner.tables.blocks);
+            (compiled, compiler.compiled_identities)
         };
-        let (waiting, ready): (BTreeSet<u32>, BTreeSet<u32>) = own.iter().copied().partition(waits);
-        let mut compiled = if self.is_audit() {
-            Compiled::default()
-        } else {
-            compiler.compile(policies, &ready, Room::OF_KERNEL, &inner.tables.blocks)
-        };
-        self.metrics
-            .policy_compilations
-            .inc_by(compiler.compiled_identities as u64);
+        let (mut compiled, count) = compile(&own);
+        let named = self.named_remote_pods(model, &compiled.tables, &compiled.grants);
+        let need = RemoteSet::union(named.values());
+        let present = self.ask_for(model, &need);
+        // These pods stay as they are until the kernel has the addresses that their rules name.
+        let waiting = &inner.awaited.waiting(&named, &present, &policies.subjects) & &own;
+        if !waiting.is_empty() {
+            (compiled, _) = compile(&(&own - &waiting));
+        }
+        self.metrics.policy_compilations.inc_by(count as u64);
         compiled.unknown.extend(&waiting);
         if compiled.unknown.remove(&IDENTITY_ORPHAN) {
             let flags = POLICED_INGRESS | POLICED_EGRESS;
@@ -147,8 +147,9 @@ impl PolicyFeature {
                 Room::OF_KERNEL,
             );
         }
-        let lacks_pods =
-            model.lacks_remote_pods() && (!waiting.is_empty() || enforce_egress(&self.audited()));
+        let audited = self.named_remote_pods(model, &self.audited(), &inner.audited_grants);
+        let need = RemoteSet::union(audited.values().chain([&need]));
+        let lacks_pods = !self.ask_for(model, &need).covers(&need);
         inner.lacks_pods = lacks_pods;
         self.report(&mut inner, &compiled);
         inner.known = own.difference(&compiled.unknown).copied().collect();
@@ -176,11 +177,37 @@ impl PolicyFeature {
             self.node.files.end_damage();
         }
         let is_complete = !inner.has_missed && !lacks_pods;
+        // Entries that were kept may name further pods.
+        let has_kept = !inner.kept.is_empty() || inner.known != inner.own;
+        let kept = has_kept.then(|| self.named_remote_pods(model, &inner.tables, &BTreeMap::new()));
+        let need = RemoteSet::union(kept.iter().flat_map(BTreeMap::values).chain([&need]));
+        self.node.signals.remote_pods().set(PART, need);
         *self.lock() = inner;
         if has_new_report {
             self.node.inputs.report_again();
         }
         is_complete
+    }
+
+    fn named_remote_pods(
+        &self,
+        model: &Snapshot,
+        tables: &PolicyTables,
+        grants: &BTreeMap<u32, Vec<Grant>>,
+    ) -> BTreeMap<u32, RemoteSet> {
+        let config = &self.node.config;
+        model.numbering().named(
+            tables,
+            grants,
+            config.routing != Routing::Tunnel || config.chaining.enabled,
+        )
+    }
+
+    /// Asks the record stream for these pods, too. Returns the pods whose addresses are in the kernel.
+    fn ask_for(&self, model: &Snapshot, need: &RemoteSet) -> RemoteSet {
+        let mut interest = self.node.signals.remote_pods();
+        interest.add(PART, need);
+        interest.held().and(model.remote_pods())
     }
 
     /// Compiles the policies in audit mode, with which flows are compared. They do not affect pods that they do not select.

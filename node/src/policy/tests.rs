@@ -1,13 +1,12 @@
-use clustermesh_ebpf::abi::POLICED_INGRESS;
+use clustermesh_ebpf::abi::{POLICED_EGRESS, POLICED_INGRESS};
 use clustermesh_node_core::Observation;
 use std::sync::Arc;
 
 use clustermesh_node_core::change::Change;
 use clustermesh_node_core::policy::PolicyName;
-use clustermesh_node_core::policy::{Rules, Subject};
+use clustermesh_node_core::policy::{RemoteSet, Rules, Subject};
 
 use super::*;
-use crate::contract::feature::Feature as _;
 use crate::fixture::Fixture;
 
 const POLICY: &str = r#"{"podSelector":{"matchLabels":{"app":"db"}},
@@ -146,30 +145,42 @@ async fn policies_that_are_too_large_close_their_own_pods_and_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_policy_for_outgoing_packets_waits_until_the_records_have_all_pods() {
+async fn an_egress_rule_waits_for_the_addresses_of_the_remote_pods_that_it_names() {
     let fixture = Fixture::new("");
     tell_all(&fixture);
-    let set_lacking = |lacks| {
-        fixture
-            .reconciler
-            .observe(Observation::LacksRemotePods(lacks));
-    };
-    set_lacking(true);
-    let keeper = &fixture.policy;
-    let _held = (keeper.hold(DB), keeper.hold(WEB));
+    let (identity, labels) = (2 << 16 | 300, [("app".to_owned(), "web".to_owned())]);
+    tell(
+        &fixture,
+        Change::Identity {
+            identity,
+            subject: Some(Box::new(Subject::new("shop", labels))),
+        },
+    );
+    let hold = |pods| fixture.reconciler.observe(Observation::RemotePods(pods));
+    let needed = || fixture.node.signals.remote_pods().needed();
+    hold(RemoteSet::EMPTY);
+    let _held = (fixture.policy.hold(DB), fixture.policy.hold(WEB));
     assert!(fixture.round());
-    assert_eq!(held(&fixture), (1, 1), "others do not wait");
-    assert!(!keeper.needs_remote_pods());
-    let outgoing = r#"{"podSelector":{"matchLabels":{"app":"web"}},"egress":[{}]}"#;
+    assert_eq!(
+        (held(&fixture), needed()),
+        ((1, 2), RemoteSet::EMPTY),
+        "ingress rules do not wait"
+    );
+    let outgoing =
+        r#"{"podSelector":{"matchLabels":{"app":"web"}},"egress":[{"to":[{"podSelector":{}}]}]}"#;
     tell(&fixture, policy(Some(outgoing)));
     assert!(!fixture.round());
-    assert_eq!(held(&fixture), (0, 0));
-    assert!(keeper.needs_remote_pods());
-    set_lacking(false);
+    assert_eq!(
+        (held(&fixture), needed()),
+        ((0, 0), RemoteSet::Of([identity].into()))
+    );
+    hold(needed());
     assert!(fixture.round());
     let policed = fixture.maps.policed.get(&WEB).unwrap().unwrap();
     assert_eq!(policed.flags & POLICED_EGRESS, POLICED_EGRESS);
-    assert!(keeper.needs_remote_pods());
+    tell(&fixture, policy(None));
+    assert!(fixture.round());
+    assert_eq!(needed(), RemoteSet::EMPTY);
 }
 
 #[tokio::test(flavor = "multi_thread")]

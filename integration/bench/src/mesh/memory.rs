@@ -10,6 +10,7 @@ use clustermesh_client::{Client, ClientConfig};
 use clustermesh_ebpf_abi::IdentitySplit;
 use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::kernel::tables::Tables;
+use clustermesh_node_core::policy::RemoteSet;
 use clustermesh_node_core::progress::Position;
 use clustermesh_node_core::records::ClusterName;
 use clustermesh_node_core::{
@@ -64,7 +65,9 @@ pub async fn of_agent(config: &ClientConfig, remote_pods_max: u32) -> Result<u64
         match response.context("the server ended the stream")?.message {
             Some(Message::Start(start)) => {
                 model.begin_listing();
-                model.set_lacks_remote_pods(start.lacks_remote_pods);
+                if start.lacks_remote_pods {
+                    model.set_remote_pods(RemoteSet::EMPTY);
+                }
                 missing.extend(start.peers);
             }
             Some(Message::Listing(listing)) => {

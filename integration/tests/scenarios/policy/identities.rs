@@ -154,7 +154,7 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
 
     // In a large mesh the receiver lacks the other cluster's addresses, and believes its nodes.
     start_with(lab.cluster_mut(0).node_mut(0), "remote_pods_max = 1").await?;
-    until_checked(lab, if is_tunnel { 1 } else { 2 }).await?;
+    until_checked(lab, 1).await?;
     drops.check_pod(&webs[1], &to, true).await?;
 
     // Without the server, the sender starts its first pod with an identity.

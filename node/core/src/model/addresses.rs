@@ -117,8 +117,11 @@ impl Model {
         let Some(owner) = owner else {
             let was_known = self.wanted.ipcache.contains_key(&key);
             self.drop_key(key, source, Origin::Record(None));
-            // Another claim may keep the address alive.
-            if was_known && !self.wanted.ipcache.contains_key(&key) {
+            // Another claim may keep the address alive, and a pod that is left out from now on has not ended.
+            let is_left_out = self
+                .entry_of(prefix.ip())
+                .is_some_and(|(_, of)| self.numbering().is_anonymous(of.identity));
+            if was_known && !is_left_out && !self.wanted.ipcache.contains_key(&key) {
                 self.note_deleted(prefix.ip());
             }
             return;

@@ -408,6 +408,7 @@ impl Model {
             }
         }
         for (ip, identity) in claimed(&record) {
+            let identity = self.claimed_identity(source, &record, identity);
             self.claim_node_address(source, ip, identity, index);
         }
         self.pod_cidrs_changed = true;

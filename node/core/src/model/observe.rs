@@ -13,7 +13,7 @@ use crate::health::reachability::drill::Order;
 use crate::health::reachability::gateways::AvoidedGateways;
 use crate::health::reachability::{DeadNodes, NodeName};
 use crate::lb::ejection::Ejected;
-use crate::policy::PolicyRecords;
+use crate::policy::{PolicyRecords, RemoteSet};
 use crate::progress::Position;
 use crate::records::ClusterName;
 use crate::refused::Refusal;
@@ -37,8 +37,8 @@ pub enum Observation {
     Peers(Option<BTreeSet<ClusterName>>),
     /// A full listing begins.
     ListingBegins,
-    /// Whether that listing leaves out the addresses of other clusters' pods.
-    LacksRemotePods(bool),
+    /// The pods of other clusters whose addresses the records have from now on.
+    RemotePods(RemoteSet),
     /// That listing is from another store than the kernel's entries. It has the present time, milliseconds.
     NewStore(u64),
     /// The running listing continues the history that this node has followed last, so its records are newer than the kernel.
@@ -140,7 +140,7 @@ impl Model {
         match observation {
             Observation::Peers(peers) => self.set_configured_peers(peers),
             Observation::ListingBegins => self.begin_listing(),
-            Observation::LacksRemotePods(lacks) => self.set_lacks_remote_pods(lacks),
+            Observation::RemotePods(held) => self.set_remote_pods(held),
             Observation::SameHistory => self.addresses.are_newer = true,
             Observation::NewStore(now_ms) => self.distrust_absence(now_ms),
             Observation::ListingEnds => self.end_listing(),

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use clustermesh_ebpf_abi::{IPCACHE_PREFIX_BASE_BITS, IpcacheKey, IpcacheValue};
+use clustermesh_ebpf_abi::{IDENTITY_WORLD, IPCACHE_PREFIX_BASE_BITS, IpcacheKey, IpcacheValue};
 
 use super::Model;
-use super::sources::OWN;
+use super::sources::{OWN, SourceId};
 use crate::kernel::tables::{enclosing_key, host_key};
+use crate::policy::{Numbering, RemoteSet};
+use crate::records::NodeRecord;
 use crate::shared::SharedMap;
 
 /// Length of the key of a single address.
@@ -18,6 +21,7 @@ const HOST_BITS: u32 = IPCACHE_PREFIX_BASE_BITS + u128::BITS;
 pub(super) struct RemotePods {
     /// Addresses are left out.
     are_lacking: bool,
+    held: Arc<RemoteSet>,
     /// Addresses that were left out before are not in the kernel yet.
     pub(super) are_new: bool,
     /// Lengths of the keys of nodes' pod CIDRs.
@@ -53,19 +57,55 @@ impl RemotePods {
 }
 
 impl Model {
-    /// Says whether the running listing leaves out addresses of other clusters' pods. To be called after
-    /// [`Model::begin_listing`].
-    pub fn set_lacks_remote_pods(&mut self, are_lacking: bool) {
+    /// Says which addresses of other clusters' pods the records have. Only a listing changes this from or to all of them, right
+    /// after [`Model::begin_listing`].
+    pub fn set_remote_pods(&mut self, held: RemoteSet) {
         let pods = &mut self.remote_pods;
-        let before = std::mem::replace(&mut pods.are_lacking, are_lacking);
-        pods.are_new |= before && !are_lacking;
-        self.policies.has_changed |= before != are_lacking;
+        pods.are_new |= !pods.held.covers(&held);
+        self.policies.has_changed |= *pods.held != held;
+        pods.are_lacking = held != RemoteSet::All;
+        pods.held = Arc::new(held);
+    }
+
+    /// The pods of other clusters whose addresses the records have.
+    #[must_use]
+    pub fn remote_pods(&self) -> &RemoteSet {
+        &self.remote_pods.held
     }
 
     /// Whether the records leave out addresses of other clusters' pods.
     #[must_use]
     pub fn lacks_remote_pods(&self) -> bool {
         self.remote_pods.are_lacking
+    }
+
+    /// The pods of other clusters whose addresses the kernel has.
+    #[must_use]
+    pub fn remote_pods_in_kernel(&self) -> RemoteSet {
+        self.numbering()
+            .remote(self.actual.ipcache.values().map(|of| of.identity))
+    }
+
+    /// The division of identities among the clusters.
+    #[must_use]
+    pub fn numbering(&self) -> Numbering {
+        Numbering {
+            split: self.settings.split,
+            cluster_id: self.settings.cluster_id,
+        }
+    }
+
+    /// Returns the identity for a node's claim. A pod CIDR that stands for pods must not count as `world`.
+    pub(super) fn claimed_identity(
+        &self,
+        source: SourceId,
+        node: &NodeRecord,
+        identity: u32,
+    ) -> u32 {
+        let stands_in =
+            self.lacks_remote_pods() && identity == IDENTITY_WORLD && source != OWN && node.is_ours;
+        let cluster_id = self.sources.cluster_id(source).filter(|_| stands_in);
+        cluster_id.map_or(identity, |id| self.numbering().anonymous(id))
     }
 
     /// Whether egress policies name this node as a gateway. It knows by their addresses whose connections it serves.

@@ -25,6 +25,7 @@ mod mtls;
 mod names;
 mod nodes;
 mod published;
+mod remote;
 mod requests;
 mod strict;
 mod tiers;

@@ -205,7 +205,7 @@ impl Recorder {
                 outside: None,
             };
             for seen in &mut kept {
-                remote_pods.identify(&mut seen.record);
+                remote_pods.identify(&mut seen.record, model);
                 if let Some(l7) = &seen.l7 {
                     self.policy.confirm_audit(&mut seen.record, l7.is_egress);
                 }

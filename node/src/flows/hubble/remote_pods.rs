@@ -109,9 +109,11 @@ impl RemotePods {
         self.known.0.get(&address)?.pod.clone()
     }
 
-    /// Gives the receiver its identity, which the kernel does not know.
-    pub(super) fn identify(&self, record: &mut FlowRecord) {
-        self.known.identify(record);
+    /// Gives both ends their identities, where the kernel knows only their cluster.
+    pub(super) fn identify(&self, record: &mut FlowRecord, model: Option<&Snapshot>) {
+        self.known.identify(record, |identity| {
+            model.is_some_and(|of| of.numbering().is_anonymous(identity))
+        });
     }
 }
 
@@ -146,11 +148,16 @@ impl Holders {
         }
     }
 
-    fn identify(&self, record: &mut FlowRecord) {
-        if record.destination_identity == IDENTITY_WORLD
-            && let Some(holder) = self.0.get(&ip(&record.destination))
-        {
-            record.destination_identity = holder.identity;
+    fn identify(&self, record: &mut FlowRecord, is_anonymous: impl Fn(u32) -> bool) {
+        for (identity, address) in [
+            (&mut record.source_identity, &record.source),
+            (&mut record.destination_identity, &record.destination),
+        ] {
+            if is_anonymous(*identity)
+                && let Some(holder) = self.0.get(&ip(address))
+            {
+                *identity = holder.identity;
+            }
         }
     }
 }
@@ -187,6 +194,7 @@ mod tests {
 
     use super::*;
 
+    const ANONYMOUS: u32 = 2 << 16;
     const IDENTITY: u32 = 131_500;
 
     fn answer(value: Option<&str>) -> ResponseOp {
@@ -242,13 +250,13 @@ mod tests {
         assert_eq!(name, ("west", "shop", "cart-0"));
         assert!(known.0[&nobody].pod.is_none());
         for (to, by_kernel, expected) in [
-            (pod, IDENTITY_WORLD, IDENTITY),
+            (pod, ANONYMOUS, IDENTITY),
             (pod, 131_600, 131_600),
-            (nobody, IDENTITY_WORLD, IDENTITY_WORLD),
-            (unasked, IDENTITY_WORLD, IDENTITY_WORLD),
+            (nobody, ANONYMOUS, IDENTITY_WORLD),
+            (unasked, ANONYMOUS, ANONYMOUS),
         ] {
             let mut record = flow(to, by_kernel);
-            known.identify(&mut record);
+            known.identify(&mut record, |identity| identity == ANONYMOUS);
             assert_eq!(record.destination_identity, expected, "{to}");
         }
     }

@@ -6,6 +6,7 @@ use ipnetwork::IpNetwork;
 
 use super::*;
 use crate::health::reachability::NodeName;
+use crate::policy::RemoteSet;
 
 const VIP: &str = "172.20.0.1";
 const OWN_BACKENDS: [&str; 2] = ["10.1.0.4", "10.1.1.4"];
@@ -21,6 +22,7 @@ fn with_range(of: &str, name: &str, underlay: &str, range: &str) -> Change {
             underlay: vec![parse(underlay)],
             routers: vec![range.iter().nth(1).unwrap()],
             pod_cidrs: vec![range],
+            is_ours: true,
             ..NodeRecord::default()
         })),
     }
@@ -44,7 +46,7 @@ fn few() -> Vec<Change> {
 
 fn listed_with_few() -> Model {
     let mut model = model_of(Tables::default());
-    model.set_lacks_remote_pods(true);
+    model.set_remote_pods(RemoteSet::EMPTY);
     let mut model = list(model, few());
     settle(&mut model);
     model
@@ -60,6 +62,8 @@ fn services_know_a_backend_by_the_range_of_its_node() {
             .ipcache
             .contains_key(&host_key(parse("10.2.0.4")))
     );
+    let (_, entry) = model.entry_of(parse("10.2.0.4")).unwrap();
+    assert!(model.numbering().is_anonymous(entry.identity));
     let asked = |address| model.cluster_of_left_out(parse(address));
     assert_eq!(asked("10.2.0.9"), Some("west"));
     assert_eq!(asked("10.2.0.1"), None, "the records name it");
@@ -111,7 +115,7 @@ fn addresses_are_new_until_the_kernel_has_those_that_were_left_out() {
     let mut model = listed_with_few();
     assert!(model.lacks_remote_pods() && !model.has_new_remote_pods());
     model.begin_listing();
-    model.set_lacks_remote_pods(false);
+    model.set_remote_pods(RemoteSet::All);
     let mut model = list(model, two_clusters());
     assert!(model.has_new_remote_pods());
     settle(&mut model);
