@@ -8,6 +8,7 @@ mod config;
 mod connector;
 pub mod enrolment;
 mod error;
+mod history;
 mod join_token;
 mod kv;
 mod lease;

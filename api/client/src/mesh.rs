@@ -34,7 +34,16 @@ impl Client {
         let request = ApplyRequest {
             manifests_json,
             dry_run,
+            manager: String::new(),
         };
+        self.apply_request(request).await
+    }
+
+    /// The same with all fields of the request.
+    ///
+    /// # Errors
+    /// As [`Client::apply`].
+    pub async fn apply_request(&self, request: ApplyRequest) -> Result<ApplyResponse, ClientError> {
         let answer = self.mesh().apply(timed(request)).await;
         answer
             .map(tonic::Response::into_inner)

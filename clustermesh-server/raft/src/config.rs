@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use clustermesh_core::limits::FEATURE_LEVEL;
+use clustermesh_core::{Applied, State, limits::FEATURE_LEVEL, pb::Batch};
 use clustermesh_durable::{DiskFaults, Identity, MemoryLog, Node, ReplicaId, SnapshotStore};
 use parking_lot::Mutex;
 
@@ -236,7 +236,12 @@ pub struct ReplicaConfig {
     pub feature_level: u32,
     /// Wall clock, ms since 1970, for the time in log entries.
     pub wall_clock_unix_ms: Arc<dyn Fn() -> i64 + Send + Sync>,
+    /// Sees each applied batch, also those that a start applies again.
+    pub on_apply: Option<OnApply>,
 }
+
+/// Gets a batch, its effects and the state after it. It runs under the state's lock, so it must not block.
+pub type OnApply = Arc<dyn Fn(&Batch, &Applied, &State) + Send + Sync>;
 
 impl ReplicaConfig {
     /// Defaults for data in `data`.
@@ -257,6 +262,7 @@ impl ReplicaConfig {
             compare_every: COMPARE_INTERVAL,
             feature_level: FEATURE_LEVEL,
             wall_clock_unix_ms: Arc::new(wall_clock),
+            on_apply: None,
         }
     }
 

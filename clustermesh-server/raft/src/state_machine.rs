@@ -31,6 +31,7 @@ pub(crate) use building::{SnapshotBuilder, build};
 use crate::{
     Types,
     answer::{Answer, Committed},
+    config::OnApply,
     contact::Contact,
     error::{EntryError, ProposeError, StartError},
     group::GroupView,
@@ -50,6 +51,7 @@ pub(crate) struct StateMachine<R: AsyncRuntime> {
     /// The newest snapshot that is valid.
     current: Arc<Mutex<Option<SnapshotFile>>>,
     hub: <R::Mpsc as Mpsc>::Sender<Publication>,
+    pub(crate) on_apply: Option<OnApply>,
 }
 
 /// Reads a snapshot into a state.
@@ -133,6 +135,7 @@ impl<R: AsyncRuntime> StateMachine<R> {
             snapshots,
             current,
             hub,
+            on_apply: None,
         })
     }
 
@@ -169,6 +172,9 @@ impl<R: AsyncRuntime> StateMachine<R> {
                 .state
                 .apply(&batch, log_id.leader_id.term)
                 .map_err(|reason| EntryError::Apply { log_id, reason })?;
+            if let Some(on_apply) = &self.on_apply {
+                on_apply(&batch, &done, &applied.state);
+            }
             self.shared.leases.observe(&batch, &done.outcomes);
             self.shared.group.follow(&applied.state, done.auth_changed);
             if let Some(cursor) = done.compaction_hash {

@@ -103,6 +103,7 @@ impl Mesh for MeshService {
         let ApplyRequest {
             manifests_json,
             dry_run,
+            ..
         } = request.into_inner();
         let manifests: Vec<Bytes> = manifests_json;
         if manifests.len() > MAX_MANIFESTS_PER_APPLY {

@@ -212,7 +212,7 @@ impl<R: AsyncRuntime> Replica<R> {
             progress,
             milestones,
         } = observers;
-        let machine = StateMachine::open(
+        let mut machine = StateMachine::open(
             opened.snapshots.clone(),
             metrics.clone(),
             hub_sender,
@@ -221,6 +221,7 @@ impl<R: AsyncRuntime> Replica<R> {
             // Far below the largest number, so that counting up never reaches it.
             R::thread_rng().next_u64() >> 1,
         )?;
+        machine.on_apply.clone_from(&config.on_apply);
         if let Some(purged) = opened.purged
             && machine.last_applied().map(|last| last.index) < Some(purged.index)
         {
