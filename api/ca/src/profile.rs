@@ -2,7 +2,7 @@
 
 use clustermesh_api::names::hubble_names;
 use clustermesh_process::Organisation;
-use clustermesh_process::identity::MACHINE_TITLE;
+use clustermesh_process::identity::{MACHINE_TITLE, USER_ID};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType};
 
 use crate::CaError;
@@ -115,6 +115,9 @@ impl<'a> Subject<'a> {
             name.push(DnType::OrganizationName, organisation.as_str());
             name.push(DnType::OrganizationalUnitName, self.cluster);
             name.push(DnType::CommonName, self.common_name());
+            if self.profile == Profile::Operator && !self.name.is_empty() {
+                name.push(DnType::from_oid(&USER_ID), self.name);
+            }
             if self.profile == Profile::Machine {
                 name.push(DnType::from_oid(&TITLE), MACHINE_TITLE);
             }

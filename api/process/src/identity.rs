@@ -137,6 +137,18 @@ pub fn is_machine(der: &CertificateDer<'_>) -> bool {
         .any(|title| title.as_str().is_ok_and(|title| title == MACHINE_TITLE))
 }
 
+/// The object identifier of `UID` in a subject. Operators share one common name, and this tells them apart.
+pub const USER_ID: [u64; 7] = [0, 9, 2342, 19_200_300, 100, 1, 1];
+
+/// The subject's [`USER_ID`]. It grants nothing.
+#[must_use]
+pub fn user_id(der: &CertificateDer<'_>) -> Option<String> {
+    let (_, certificate) = X509Certificate::from_der(der).ok()?;
+    let mut attributes = certificate.subject().iter_attributes();
+    let found = attributes.find(|of| of.attr_type().iter().is_some_and(|arcs| arcs.eq(USER_ID)))?;
+    found.as_str().ok().map(str::to_owned)
+}
+
 /// SHA-256 of a certificate's public key, which stays the same when the certificate is renewed.
 ///
 /// # Errors
