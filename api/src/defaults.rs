@@ -73,6 +73,12 @@ impl TryFrom<String> for ChangedDefault {
     }
 }
 
+impl Serialize for ChangedDefault {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(self.name())
+    }
+}
+
 /// An operator's choices: `true` for the new behaviour, `false` for the old one.
 pub type DefaultOverrides = BTreeMap<ChangedDefault, bool>;
 

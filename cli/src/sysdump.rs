@@ -3,7 +3,6 @@
 //! Every part is asked for by itself. The list of contents names those that did not answer; the others are there.
 
 mod archive;
-mod redact;
 
 use std::fs::OpenOptions;
 use std::io;
@@ -20,6 +19,7 @@ use clustermesh_api::hubble_json;
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::Client;
 use clustermesh_process::clock::unix_seconds;
+use clustermesh_process::redact;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, timeout};
 

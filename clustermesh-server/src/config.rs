@@ -18,7 +18,7 @@ use clustermesh_api::names::check_cluster_name;
 use clustermesh_mesh::{AgreedRanges, ClusterSettings};
 use clustermesh_process::TlsPaths;
 use ipnetwork::IpNetwork;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 pub use cluster::ClusterConfig;
 pub use compaction::{CompactionConfig, CompactionMode, Retention};
@@ -42,7 +42,7 @@ const DRAIN_MAX_SECONDS: u64 = 3_600;
 pub const MAX_CONFIG_FILE_BYTES: u64 = 1 << 20;
 
 /// Everything that the file says, with defaults filled in.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
     /// The cluster that this server owns. Absent: a plain store that writes nothing of its own.
@@ -136,7 +136,7 @@ pub struct Config {
 }
 
 /// `[tls]`.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsConfig {
     /// PEM file with the CA of clients and peers.
@@ -148,7 +148,7 @@ pub struct TlsConfig {
 }
 
 /// `[[peers]]`.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct PeerConfig {
     /// The peer's cluster name.
@@ -208,7 +208,7 @@ impl PeerConfig {
 }
 
 /// `[log]`.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LogConfig {
     /// `text` or `json`.

@@ -15,6 +15,7 @@ use clustermesh_encryption::close_range::close_inherited;
 use clustermesh_encryption::process::KEEP_OUTPUT_VARIABLE;
 use clustermesh_encryption::userspace::control_socket::{ControlSocket, SOCKET_DIR};
 use clustermesh_encryption::userspace::{Options, UserspaceDevice, WORKERS_MAX};
+use clustermesh_process::inspect;
 use clustermesh_process::logging::{self, LogFormat};
 use clustermesh_process::notify::NOTIFY_SOCKET_VARIABLE;
 use nix::errno::Errno;
@@ -161,6 +162,8 @@ fn run(name: &str, arguments: &Arguments) -> Result<()> {
     let socket = ControlSocket::serve(&socket_dir, name, device.events(), device.shared())
         .context("control socket")?;
     tracing::info!(device = %name, socket = %socket.path().display(), "WireGuard device is ready");
+    let process = format!("wireguard-{name}");
+    let _inspection = inspect::serve(&socket_dir, &process, inspect::flags::<Arguments>());
     if arguments.detached && std::env::var_os(KEEP_OUTPUT_VARIABLE).is_none() {
         // A program that reads this command's output waits until all writers have closed it.
         let null = File::options().write(true).open("/dev/null")?;

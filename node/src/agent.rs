@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clustermesh_process::{
-    AdminPages, AdminServer, DrainEnd, HealthCheck, Heartbeats, Startup, dial, drain,
+    AdminPages, AdminServer, DrainEnd, HealthCheck, Heartbeats, Startup, dial, drain, inspect,
     install_crypto_provider, notify_ready, notify_stopping,
 };
 use prometheus_client::registry::Registry;
@@ -67,6 +67,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let cached_facts = handles.node.files.facts()?;
     // The state directory is locked, so an existing socket belongs to no running agent.
     let api = listen_for_root("the agent's socket", &config.socket())?;
+    let _inspection = serve_inspection(&handles);
     let startup = Startup::new();
     let heartbeats = Heartbeats::new(SILENCE_MAX);
     let admin = bind_admin(config, registry, &startup, &heartbeats).await?;
@@ -103,6 +104,22 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     handles.node.files.flush();
     info!("stopped; programs and maps stay, traffic goes on");
     ended
+}
+
+/// Answers `clustermesh config` and `log-level`. Labels and endpoints follow the file while the agent runs.
+fn serve_inspection(handles: &Handles) -> Option<inspect::Socket> {
+    let (config, signals) = (Arc::clone(&handles.node.config), &handles.node.signals);
+    let (labels, endpoints) = (
+        signals.labels.subscribe(),
+        signals.server_endpoints.subscribe(),
+    );
+    let effective = move || {
+        let mut now = Config::clone(&config);
+        now.labels = labels.borrow().clone().unwrap_or(now.labels);
+        now.server.endpoints = endpoints.borrow().clone().unwrap_or(now.server.endpoints);
+        now.into_shown()
+    };
+    inspect::serve_with(&handles.node.config.run_dir, "agent", Box::new(effective))
 }
 
 /// Opens the listener for metrics and health. The agent is healthy while none of its loops is stuck.

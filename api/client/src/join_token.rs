@@ -87,6 +87,7 @@ mod tests {
         };
         assert_eq!(token.to_string().parse(), Ok(token.clone()));
         assert!(!format!("{token:?}").contains("geheim"));
+        assert!(!clustermesh_process::redact::text(&token.to_string()).contains("geheim"));
         for wrong in [
             "",
             "c1.a.b",

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Parser, Subcommand};
-use clustermesh_process::{LogFormat, install_crypto_provider, logging, shutdown_signal};
+use clustermesh_process::{LogFormat, inspect, install_crypto_provider, logging, shutdown_signal};
 use kube::Client;
 
 use crate::connectivity::probe;
@@ -141,6 +141,8 @@ async fn start(command: Command, metrics_ip: Option<IpAddr>) -> Result<()> {
     match command {
         Command::HandOver(args) => setup::hand_over(&client, &args).await,
         Command::Controller { args, upkeep } => {
+            let _inspection =
+                inspect::serve(&args.out, "controller", inspect::flags::<Arguments>());
             let (_trigger, drain) = clustermesh_process::drain();
             upkeep::start(&client, &upkeep, &drain);
             drain.spawn(

@@ -11,12 +11,12 @@ use clustermesh_mesh::address::overlaps;
 use clustermesh_mesh::{ClusterSettings, SettingsError};
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use serde::de::{DeserializeOwned, Error as _};
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::fault;
 
 /// `[cluster]`.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterConfig {
     /// Name, unique in the mesh.

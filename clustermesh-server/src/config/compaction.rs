@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clustermesh_raft::AutoCompaction;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::fault;
 
@@ -15,7 +15,7 @@ const RETENTION_SECONDS: std::ops::RangeInclusive<u64> = 1..=366 * 24 * 3600;
 const DEFAULT_RETENTION: &str = "1h";
 
 /// `[compaction]`.
-#[derive(Debug, Clone, PartialEq, Deserialize, Default)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize, Default)]
 #[serde(deny_unknown_fields, default)]
 pub struct CompactionConfig {
     /// By what history is dropped.
@@ -25,7 +25,7 @@ pub struct CompactionConfig {
 }
 
 /// By what history is dropped (etcd's `--auto-compaction-mode`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum CompactionMode {
     /// History that is older than the retention.
@@ -38,7 +38,7 @@ pub enum CompactionMode {
 }
 
 /// A time with its unit, or a number of revisions.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(untagged)]
 pub enum Retention {
     /// Revisions.

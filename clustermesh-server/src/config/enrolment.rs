@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use ipnetwork::IpNetwork;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::{fault, replica::check_url};
 
@@ -18,7 +18,7 @@ const RETURN_SECONDS_MAX: u32 = 365 * 24 * 3600;
 const REQUESTS_MAX: u32 = 1_000;
 
 /// `[enrolment]`.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct EnrolmentSection {
     /// PEM file with the certificate of the authority that signs; it must also stand in `tls.ca`.
@@ -53,7 +53,7 @@ pub struct EnrolmentSection {
 }
 
 /// `[enrolment.kubernetes]`.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct KubernetesSection {
     /// The API server, `https://HOST:PORT`.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clustermesh_api::manifest::DEFAULT_NAMESPACE;
 use clustermesh_api::names::check_dns_label;
 use clustermesh_mesh::enrolment::{Grant, check_grant};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 /// Issuers of one cluster.
 const ISSUERS_MAX: usize = 32;
@@ -18,7 +18,7 @@ const CLOCK_SKEW_SECONDS_MAX: u32 = 600;
 const MACHINES_MAX: std::ops::RangeInclusive<u32> = 1..=10_000;
 
 /// `[[issuers]]`.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct IssuerSection {
     /// Short name. Its machines have names that begin with it, unless `name_claim` is set.

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use clustermesh_api::limits::{MAX_PEER_COPY_BYTES, MAX_PEER_COPY_RECORDS};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::fault;
 
 /// `[limits]`.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LimitsConfig {
     /// Connections on the client port.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clustermesh_process::TlsPaths;
 use clustermesh_raft::{InitialMember, Start};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::{TlsConfig, address, fault};
 
@@ -19,7 +19,7 @@ const MAX_JOIN_URLS: usize = 16;
 const MAX_NAME_BYTES: usize = 253;
 
 /// `[replica]`.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicaSection {
     /// Name, unique in the group.

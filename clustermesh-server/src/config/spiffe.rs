@@ -8,7 +8,7 @@ use clustermesh_api::names::check_dns_subdomain;
 use clustermesh_api::records::TrustDomains;
 use clustermesh_mesh::spiffe::dns_name;
 use http::Uri;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::fault;
 
@@ -21,7 +21,7 @@ const DNS_NAMES_MAX: usize = 8;
 const ISSUER_BYTES_MAX: usize = 256;
 
 /// `[spiffe]`. With it, all agents of the cluster serve the Workload API.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct SpiffeSection {
     /// PEM file: the CA that signs, then its chain and any further roots.

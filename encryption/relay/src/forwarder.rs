@@ -23,6 +23,7 @@ use clustermesh_client::relay::{Queue, keep, receive};
 use clustermesh_client::{ClientConfig, TlsPaths};
 use clustermesh_process::budget::Budget;
 use clustermesh_process::feed::{Change, follow};
+use clustermesh_process::inspect;
 use clustermesh_process::{
     LogFormat, Startup, TaskGroup, Tasks, dial, drain, install_crypto_provider, logging, readiness,
     shutdown_signal,
@@ -51,7 +52,8 @@ const NEEDLESS_SECONDS_MAX: u32 = 5;
 type Shared = Arc<Mutex<Table>>;
 
 /// The forwarder's command line.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args, serde::Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub struct Arguments {
     /// The agent's `run_dir`.
     #[arg(long, value_name = "DIR", default_value = "/run/clustermesh")]
@@ -76,6 +78,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let path = arguments.run_dir.join(LOCK);
     let lock = File::create(&path).with_context(|| path.display().to_string())?;
     lock.try_lock().context("another forwarder is running")?;
+    let _inspection = inspect::serve(
+        &arguments.run_dir.join("forwarder"),
+        "forwarder",
+        inspect::to_value(&arguments),
+    );
     let ((_trigger, tasks), startup) = (drain(), Startup::new());
     let mut unconfigured = Some(startup.token("the agent's settings"));
     tasks.spawn("ready", readiness::serve(arguments.ready_socket, startup));

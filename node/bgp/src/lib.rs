@@ -16,7 +16,9 @@ use std::process::ExitCode;
 use clap::Parser;
 use clustermesh_api::bgp::{Neighbor, SOCKET, SessionReports};
 use clustermesh_process::feed::{Change, follow};
-use clustermesh_process::{LogFormat, Startup, drain, logging, readiness, shutdown_signal};
+use clustermesh_process::{
+    LogFormat, Startup, drain, inspect, logging, readiness, shutdown_signal,
+};
 use tokio::sync::{mpsc, watch};
 
 /// The Clustermesh BGP speaker: announces this node's routes to the routers that BGPNeighbors name.
@@ -46,6 +48,11 @@ pub fn main() -> ExitCode {
 #[tokio::main(flavor = "current_thread")]
 async fn run(arguments: Arguments) -> anyhow::Result<()> {
     logging::init(LogFormat::Text)?;
+    let _inspection = inspect::serve(
+        &arguments.run_dir.join("bgp"),
+        "bgp",
+        inspect::flags::<Arguments>(),
+    );
     let (_trigger, tasks) = drain();
     let (reports, mut reported) = watch::channel(SessionReports::new());
     let (events, queue) = mpsc::channel(1);

@@ -12,7 +12,7 @@ use clap::Parser;
 use clustermesh_process::feed::{self, Change};
 use clustermesh_process::permits::Permits;
 use clustermesh_process::{
-    DrainTrigger, LogFormat, ReadyToken, Startup, Tasks, drain, logging, notify_ready,
+    DrainTrigger, LogFormat, ReadyToken, Startup, Tasks, drain, inspect, logging, notify_ready,
     raise_file_limit, shutdown_signal,
 };
 use clustermesh_proxy_core::feed::{Item, SOCKET_NAME};
@@ -148,6 +148,11 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
             has_successor: Arc::default(),
         },
     };
+    let _inspection = inspect::serve(
+        &arguments.run_dir.join("proxy"),
+        "proxy",
+        inspect::flags::<Arguments>(),
+    );
     let gateways = Gateways::new(Context {
         workers: context.workers.clone().with_permits(permits[1].clone()),
         // One port often serves all Ingresses, so its share is larger than a workload's.

@@ -34,7 +34,7 @@ use clustermesh_api::runtime::{
 };
 use clustermesh_process::feed::{self, Change};
 use clustermesh_process::{
-    Listener, LogFormat, ReadyToken, Startup, logging, memory, notify_ready, readiness,
+    Listener, LogFormat, ReadyToken, Startup, inspect, logging, memory, notify_ready, readiness,
     shutdown_signal,
 };
 use tokio::net::UnixListener;
@@ -108,6 +108,7 @@ async fn run(arguments: &Arguments) -> Result<()> {
     let lock = File::create(run_dir.join("runtime.lock")).with_context(object)?;
     let locked = lock.try_lock();
     locked.context("another clustermesh-runtime runs on this node")?;
+    let _inspection = inspect::serve(run_dir, "runtime", inspect::flags::<Arguments>());
     let hierarchy = Hierarchy::at(&arguments.cgroup)?;
     let socket = std::path::absolute(run_dir.join(API_SOCKET))?;
     let listener = listen(&socket).with_context(|| format!("socket {}", socket.display()))?;

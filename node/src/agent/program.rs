@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use clustermesh_client::Client;
-use clustermesh_process::{LogFormat, install_crypto_provider, logging};
+use clustermesh_process::{LogFormat, inspect, install_crypto_provider, logging};
 
 use crate::base::config::{Config, DEFAULT_CONFIG};
 use crate::control::{command, uninstall};
@@ -107,6 +107,7 @@ pub fn main() -> ExitCode {
 #[tokio::main(flavor = "current_thread")]
 async fn stand_by(state_dir: &Path, ready_socket: Option<PathBuf>) -> anyhow::Result<()> {
     logging::init(LogFormat::Text)?;
+    let _inspection = inspect::serve(state_dir, "resolver", inspect::flags::<Arguments>());
     dns::standby::run(state_dir, ready_socket).await
 }
 

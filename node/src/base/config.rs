@@ -17,12 +17,13 @@ use clustermesh_node_core::endpoints::locations::{
 use clustermesh_node_core::endpoints::readiness::{INTERVAL_MS_DEFAULT, INTERVAL_MS_MIN};
 use clustermesh_node_core::health::reachability;
 use ipnetwork::IpNetwork;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use toml::de::{DeTable, Deserializer};
 
 pub mod chaining;
 pub mod encryption;
 mod help;
+mod inspect;
 pub mod relay;
 pub mod section;
 pub mod srv6;
@@ -43,7 +44,7 @@ const INSTANCE_NAME: &str = "agent.instance";
 const LAST_SESSION_NAME: &str = "last-session.json";
 
 /// All settings.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
     /// Path of the configuration file; empty if the configuration was not read from a file.
@@ -165,7 +166,7 @@ pub struct Config {
 }
 
 /// `[machine]`: the Workload that a machine outside Kubernetes represents.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct MachineWorkload {
     /// Its namespace.
@@ -182,7 +183,7 @@ pub struct MachineWorkload {
 }
 
 /// `[machine.check]`: a command that the machine's owner provides. Only the local file can set it.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct MachineCheck {
     /// Program and arguments. The check passes if the exit code is 0.
@@ -200,7 +201,7 @@ const fn default_check_seconds() -> u32 {
 }
 
 /// How to reach the server.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Server {
     /// Servers as `https://host:port`, tried in turn.
@@ -213,7 +214,7 @@ pub struct Server {
 }
 
 /// PEM files.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tls {
     /// CA.
@@ -225,7 +226,7 @@ pub struct Tls {
 }
 
 /// How programs are attached.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum AttachMode {
     /// tcx if the kernel has it, else clsact.
@@ -238,7 +239,7 @@ pub enum AttachMode {
 }
 
 /// Treatment of packets that no network policy allows.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum PolicyMode {
     /// They are dropped.
@@ -249,7 +250,7 @@ pub enum PolicyMode {
 }
 
 /// Under which workloads' identities a node may send tunnel packets.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum IdentityCheck {
     /// Any of its cluster.
@@ -262,7 +263,7 @@ pub enum IdentityCheck {
 }
 
 /// How packets travel between nodes.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum Routing {
     /// Encapsulated in VXLAN.
@@ -287,7 +288,7 @@ impl Routing {
 }
 
 /// Whether packets of pods to outside networks get the node's address as their source.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum Masquerade {
     /// On with a tunnel, because outside networks have no routes to pods then.

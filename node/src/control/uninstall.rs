@@ -97,6 +97,16 @@ pub async fn cleanup(config: &Config, features: &[Entry]) -> anyhow::Result<()> 
         config.queue_dir(),
         config.run_dir.join(state::ENDPOINTS_FILE),
     ];
+    let directories = [
+        &config.run_dir,
+        &config.state_dir,
+        &config.encryption.socket_dir,
+    ];
+    let sockets = directories
+        .into_iter()
+        .flat_map(|of| clustermesh_process::inspect::sockets(of));
+    // Killed processes have left theirs.
+    paths.extend(sockets.filter(|path| std::os::unix::net::UnixStream::connect(path).is_err()));
     paths.extend(state::FILES.map(|name| config.state_dir.join(name)));
     paths.extend(features.iter().flat_map(|of| (of.paths)(config)));
     paths.iter().try_for_each(|path| remove_path(config, path))

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::ensure;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::base::config::section::Section;
 
@@ -15,7 +15,7 @@ const LOG_FILES_MAX: u32 = 1_000;
 const COPIES_PORT: u16 = 4246;
 
 /// All settings.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Egress {
     /// Largest file of the log of connections through this gateway, MB; 0 = no log.

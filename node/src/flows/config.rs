@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use clustermesh_observer::FLOWS_KEPT_MAX;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::base::config::section::Section;
 
@@ -25,7 +25,7 @@ const METRIC_PORTS_MAX: usize = 65_536;
 const EXPORT_FILES_MAX: u32 = 1_000;
 
 /// All settings.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Hubble {
     /// Whether flows are recorded all the time.

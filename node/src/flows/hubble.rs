@@ -5,6 +5,7 @@
 
 mod disk;
 mod export;
+mod inspection;
 mod metrics;
 mod observer;
 mod otlp;

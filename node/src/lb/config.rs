@@ -1,12 +1,12 @@
 //! Settings for external traffic.
 
 use clustermesh_node_core::lb::forwarding::{Forwarding, Mode};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::base::config::section::Section;
 
 /// All settings.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct LoadBalancer {
     mode: Mode,
@@ -15,7 +15,7 @@ pub(super) struct LoadBalancer {
 }
 
 /// Whether underlay devices get the XDP program.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Acceleration {
     #[default]

@@ -2,14 +2,14 @@
 
 use anyhow::ensure;
 use clustermesh_node_core::nat64::Prefix;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::base::config::Config;
 use crate::base::config::section::Section;
 use crate::contract::node::Node;
 
 /// All settings.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Nat64 {
     enabled: bool,

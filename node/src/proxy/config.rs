@@ -6,7 +6,7 @@ use anyhow::ensure;
 use clustermesh_proxy_core::feed::Telemetry;
 use clustermesh_proxy_core::redact::HEADERS_MAX;
 use clustermesh_proxy_core::trace::{MILLION, Sampling};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::base::config::section::Section;
 
@@ -14,7 +14,7 @@ use crate::base::config::section::Section;
 const NAME_BYTES_MAX: usize = 64;
 
 /// All settings.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Proxy {
     /// Address of an OpenTelemetry collector that gets spans; empty = no tracing.

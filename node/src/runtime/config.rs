@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use clustermesh_api::runtime::Redaction;
 use clustermesh_api::tetragon::{Filter, GetEventsRequest};
 use clustermesh_runtime_core::filter::Filters;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::base::config::section::Section;
 
@@ -14,7 +14,7 @@ use crate::base::config::section::Section;
 const REDACT_MAX: usize = 64;
 
 /// All settings.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Runtime {
     /// Whether the node runs `clustermesh-runtime`.
@@ -38,7 +38,7 @@ pub struct Runtime {
 }
 
 /// As that of an admission webhook.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FailurePolicy {
     /// CNI ADD fails, except in `kube-system`.
@@ -67,7 +67,7 @@ impl Runtime {
 }
 
 /// A client's access to process events.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Share {
     /// Only binary and PID in flows.

@@ -1,7 +1,7 @@
 //! Settings of the Workload API.
 
 use anyhow::ensure;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::base::config::section::Section;
 
@@ -9,7 +9,7 @@ use crate::base::config::section::Section;
 const USERS_MAX: usize = 32;
 
 /// All settings.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Spiffe {
     /// Names or numbers of the users who get a VM's SVID.

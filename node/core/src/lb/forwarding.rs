@@ -1,11 +1,11 @@
 //! The choice between SNAT and direct server return (DSR).
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::records::{PROTOCOL_TCP, ServiceDeclaration};
 
 /// How external traffic reaches a backend on another node.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// Replies return through the first node.

@@ -11,7 +11,7 @@ use clustermesh_encryption::process::PROGRAM;
 use clustermesh_encryption::userspace::control_socket::SOCKET_DIR;
 use clustermesh_node_core::{EncryptionMode, EncryptionSettings};
 use ipnetwork::IpNetwork;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 /// Default TCP ports of a server, for its clients and for other replicas.
 const CONTROL_PORTS_DEFAULT: [u16; 2] = [2_379, 2_380];
@@ -22,7 +22,7 @@ const STRICT_CIDRS_MAX: usize = 1_024;
 const STRICT_CIDR_BITS_MIN: (u8, u8) = (8, 7);
 
 /// All settings.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Encryption {
     /// Selects the traffic that is encrypted.
@@ -78,7 +78,7 @@ impl Default for Encryption {
 }
 
 /// Traffic to other nodes that is encrypted.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mode {
     /// No traffic.
@@ -103,7 +103,7 @@ impl Mode {
 }
 
 /// Program that runs the WireGuard device.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendChoice {
     /// The kernel if it can, else a process of ours.
@@ -118,7 +118,7 @@ pub enum BackendChoice {
 }
 
 /// On or off.
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum Switch {
     /// On.

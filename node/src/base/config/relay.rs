@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 
 use anyhow::{Context as _, ensure};
 use clustermesh_api::names::check_dns_subdomain;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 /// Largest number of relays in `servers`.
 const SERVERS_MAX: usize = 8;
 
 /// All settings.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Relay {
     /// Address and TCP port on which this node relays for others; empty = it does not.

@@ -5,11 +5,15 @@ use std::borrow::Cow;
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use clustermesh_process::inspect::to_value;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use toml::de::{DeTable, ValueDeserializer};
 
 /// The settings of a feature. A file without the table has the defaults.
-pub trait Section: Clone + Debug + Default + DeserializeOwned + Send + Sync + 'static {
+pub trait Section:
+    Clone + Debug + Default + DeserializeOwned + Serialize + Send + Sync + 'static
+{
     /// Name of the table.
     const NAME: &'static str;
     /// The table with its defaults, as `--help` shows it.
@@ -22,9 +26,15 @@ pub trait Section: Clone + Debug + Default + DeserializeOwned + Send + Sync + 's
     fn check(&self) -> anyhow::Result<()>;
 }
 
-trait Value: Any + Debug + Send + Sync {}
+trait Value: Any + Debug + Send + Sync {
+    fn to_json(&self) -> (&'static str, serde_json::Value);
+}
 
-impl<S: Section> Value for S {}
+impl<S: Section> Value for S {
+    fn to_json(&self) -> (&'static str, serde_json::Value) {
+        (S::NAME, to_value(self))
+    }
+}
 
 /// A [`Section`] without its type.
 #[derive(Clone, Copy, Debug)]
@@ -60,6 +70,12 @@ impl SectionReader {
 pub(super) struct Sections {
     pub readers: Vec<SectionReader>,
     values: Vec<Arc<dyn Value>>,
+}
+
+impl Serialize for Sections {
+    fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_map(self.values.iter().map(|value| value.to_json()))
+    }
 }
 
 impl Sections {

@@ -7,7 +7,7 @@ use anyhow::ensure;
 use clustermesh_api::srv6::{BLOCK_BITS, is_block};
 use clustermesh_node_core::srv6::{BLOCK_DEFAULT, is_foreign_sid};
 use ipnetwork::{IpNetwork, Ipv6Network};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::{Config, Routing};
 
@@ -15,7 +15,7 @@ use super::{Config, Routing};
 const PREFIXES_MAX: usize = 1_024;
 
 /// Settings of SRv6.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Srv6 {
     /// The prefix of all nodes' locators.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::names::hubble_server_name;
+use clustermesh_api::v1::inspection_server::InspectionServer;
 use clustermesh_process::permits::Permits;
 use clustermesh_process::{
     CertificateSubject, Drain, Listener, Organisation, ServerTls, TlsConnection,
@@ -32,7 +33,7 @@ const KEEPALIVE: Duration = Duration::from_secs(30);
 /// Limit of concurrent calls on one connection.
 const STREAMS_MAX: u32 = 64;
 
-/// Serves `routes` and process events until the drain.
+/// Serves `routes`, process events and inspections until the drain.
 pub(super) async fn serve(
     config: Arc<Config>,
     tls: ServerTls,
@@ -56,7 +57,15 @@ pub(super) async fn serve(
     info!(port, "Hubble's clients are answered");
     let routes = [false, true].map(|is_operator| {
         let events = runtime.relay(is_operator, &drain);
-        routes.clone().add_service(events).prepare()
+        let inspection = InspectionServer::new(super::inspection::Service {
+            config: Arc::clone(&config),
+            is_operator,
+        });
+        routes
+            .clone()
+            .add_service(events)
+            .add_service(inspection)
+            .prepare()
     });
     let connection = |stream, remote| {
         let (tls, routes, drain) = (tls.clone(), routes.clone(), drain.clone());

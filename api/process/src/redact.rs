@@ -1,7 +1,6 @@
-//! Removes text that looks like a secret. The dump asks for none, but somebody may have written one in a place where
-//! none belongs.
+//! Removes text that looks like a secret. Dumps and the history ask for none, but somebody may have written one in a
+//! place where none belongs.
 
-use clustermesh_client::JoinToken;
 use serde_json::Value;
 
 /// Replaces a secret.
@@ -46,7 +45,9 @@ pub fn value(value: &mut Value) {
     }
 }
 
-fn is_secret_name(name: &str) -> bool {
+/// Whether a field with this name holds a secret.
+#[must_use]
+pub fn is_secret_name(name: &str) -> bool {
     // Keys of labels have a domain before the name.
     let name = name.rsplit('/').next().unwrap_or(name);
     let plain: String = name
@@ -57,9 +58,25 @@ fn is_secret_name(name: &str) -> bool {
     SECRET_NAMES.iter().any(|ending| plain.ends_with(ending))
 }
 
-/// Removes private keys, tokens, and user names with passwords in URLs.
+/// Removes private keys, tokens, user names with passwords in URLs, and values such as that of `?token=`.
+#[must_use]
 pub fn text(text: &str) -> String {
-    words(&urls(&keys(text)))
+    words(&parameters(&urls(&keys(text))))
+}
+
+fn parameters(text: &str) -> String {
+    let mut clean = String::with_capacity(text.len());
+    let mut rest = text;
+    while let Some((before, after)) = rest.split_once('=') {
+        clean.extend([before, "="]);
+        let end = after.find(['&', '"', ' ', '\n']).unwrap_or(after.len());
+        rest = after;
+        if end > 0 && is_secret_name(before) && !after.starts_with(LEFT_OUT) {
+            clean.push_str(LEFT_OUT);
+            rest = after.split_at(end).1;
+        }
+    }
+    clean + rest
 }
 
 /// Removes PEM blocks with a private key, to their end, or to the end of the text.
@@ -127,7 +144,9 @@ fn is_token(word: &str) -> bool {
     // A full stop at the end of a sentence belongs to no token.
     let word = word.trim_matches('.');
     let is_jwt = word.starts_with("eyJ") && word.split('.').count() == 3;
-    word.len() >= TOKEN_BYTES_MIN && (is_jwt || word.parse::<JoinToken>().is_ok())
+    // CLUSTER.ID.SECRET.AUTHORITY, where the last part is a SHA-256 in base64.
+    let is_join_token = word.split('.').skip(3).map(str::len).eq([43]);
+    word.len() >= TOKEN_BYTES_MIN && (is_jwt || is_join_token)
 }
 
 #[cfg(test)]
@@ -151,12 +170,11 @@ mod tests {
 
     #[test]
     fn tokens_and_passwords_in_urls_go() {
-        let token = JoinToken {
-            cluster: "east".to_owned(),
-            id: "k3v9".to_owned(),
-            secret: "s3cr3ts3cr3ts3cr3t".to_owned(),
-            authority_sha256: [7; 32],
-        };
+        assert_eq!(
+            text(&text("/a?b=1&api_key=k&c=2")),
+            "/a?b=1&api_key=[left out]&c=2"
+        );
+        let token = format!("east.k3v9.s3cr3t.{}", "B".repeat(43));
         assert_eq!(text(&format!("refused: {token}.")), "refused: [left out]");
         let jwt = format!("eyJhbGciOi.{}.c2ln", "x".repeat(40));
         assert_eq!(text(&format!("Bearer {jwt}\n")), "Bearer [left out]\n");

@@ -1,0 +1,81 @@
+//! Passes an operator's `clustermesh config` or `log-level` on to the daemons of this node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::sync::Arc;
+
+use clustermesh_api::v1::inspection_server::Inspection;
+use clustermesh_api::v1::{InspectionRequest, InspectionResponse};
+use clustermesh_process::inspect;
+use tonic::{Request, Response, Status};
+
+use crate::base::config::Config;
+
+pub(super) struct Service {
+    pub config: Arc<Config>,
+    pub is_operator: bool,
+}
+
+#[tonic::async_trait]
+impl Inspection for Service {
+    /// Answers with a report or an error for each daemon. The metadata `clustermesh-process` chooses one.
+    async fn inspect(
+        &self,
+        request: Request<InspectionRequest>,
+    ) -> Result<Response<InspectionResponse>, Status> {
+        if !self.is_operator {
+            return Err(Status::permission_denied(
+                "only operators may inspect a node's daemons",
+            ));
+        }
+        let (
+            metadata,
+            _,
+            InspectionRequest {
+                log_filter,
+                seconds,
+            },
+        ) = request.into_parts();
+        let wanted = metadata
+            .get("clustermesh-process")
+            .map_or(&[][..], |value| value.as_bytes());
+        let (config, request) = (
+            &self.config,
+            inspect::Request {
+                log_filter,
+                seconds,
+            },
+        );
+        let mut directories = BTreeSet::from(
+            [
+                &config.run_dir,
+                &config.state_dir,
+                &config.encryption.socket_dir,
+            ]
+            .map(Clone::clone),
+        );
+        directories.extend(
+            std::fs::read_dir(&config.run_dir)?
+                .flatten()
+                .map(|entry| entry.path()),
+        );
+        let mut answers = BTreeMap::new();
+        let sockets = Vec::from_iter(directories.iter().flat_map(|of| inspect::sockets(of)));
+        for path in sockets {
+            let name = path
+                .file_stem()
+                .unwrap_or_default()
+                .to_string_lossy()
+                .into_owned();
+            if name.as_bytes().starts_with(wanted) {
+                match inspect::ask(&path, &request).await {
+                    Err(error) if error.kind() == ErrorKind::ConnectionRefused => {}
+                    answer => drop(answers.insert(name, answer.map_err(|error| error.to_string()))),
+                }
+            }
+        }
+        Ok(Response::new(InspectionResponse {
+            report_json: inspect::to_value(&answers).to_string().into(),
+        }))
+    }
+}
