@@ -1,6 +1,7 @@
 //! Decides who may do what, by the role that a certificate gives and the key ranges of each role.
 
 mod credentials;
+mod name;
 pub mod password;
 mod readers;
 mod ready_made;
@@ -40,6 +41,8 @@ pub struct Caller {
     readable: Arc<[Span]>,
     /// The certificate's, which may name a user of the store.
     common_name: Option<String>,
+    /// The person or tool that the certificate was issued to.
+    user_id: Option<String>,
     /// SHA-256 of the certificate's public key, in hex.
     key_sha256: Option<String>,
     /// The server has issued the certificate to a machine.
@@ -147,6 +150,7 @@ impl Caller {
             role,
             readable,
             common_name: Some(identity.common_name.clone()),
+            user_id: None,
             key_sha256: None,
             is_machine: false,
             is_replica: identity.organisation == Organisation::Server
@@ -164,6 +168,7 @@ impl Caller {
             },
             readable: [].into(),
             common_name: None,
+            user_id: None,
             key_sha256: None,
             is_machine: false,
             is_replica: false,
@@ -184,6 +189,7 @@ impl Caller {
             role: Role::Nobody { reason },
             readable: [].into(),
             common_name: None,
+            user_id: None,
             key_sha256: None,
             is_machine: false,
             is_replica: false,

@@ -4,6 +4,7 @@ mod address;
 mod cluster;
 mod compaction;
 mod enrolment;
+mod history;
 mod issuers;
 mod limits;
 mod replica;
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 pub use cluster::ClusterConfig;
 pub use compaction::{CompactionConfig, CompactionMode, Retention};
 pub use enrolment::{EnrolmentSection, KubernetesSection};
+pub use history::HistoryConfig;
 pub use issuers::IssuerSection;
 pub use limits::LimitsConfig;
 pub use replica::ReplicaSection;
@@ -124,6 +126,9 @@ pub struct Config {
     /// Automatic compaction of history.
     #[serde(default)]
     pub compaction: CompactionConfig,
+    /// The change history.
+    #[serde(default)]
+    pub history: HistoryConfig,
     /// Logging.
     #[serde(default)]
     pub log: LogConfig,
@@ -436,6 +441,7 @@ impl Config {
 
     fn check(&self) -> Result<(), (String, String)> {
         self.check_clear_ports()?;
+        self.history.check()?;
         if !AUTH_TOKEN_TTL_SECONDS.contains(&self.auth_token_ttl_seconds) {
             return Err(fault(
                 "auth_token_ttl_seconds",

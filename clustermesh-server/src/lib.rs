@@ -8,6 +8,7 @@
 //! | records, agents' sessions and other clusters | [`mesh`] |
 //! | how machines outside Kubernetes get a certificate | [`enrolment`] |
 //! | how workloads get a SPIFFE certificate | [`spiffe`] |
+//! | who changed what | [`history`] |
 //! | the Raft replica as the others use it | [`store`], [`replication`], [`disk`] |
 
 pub mod auth;
@@ -19,6 +20,8 @@ pub mod connections;
 pub mod disk;
 pub mod enrolment;
 pub mod etcd;
+pub mod history;
+mod inspection;
 pub mod mesh;
 pub mod metrics;
 pub mod program;

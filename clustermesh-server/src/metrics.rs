@@ -37,6 +37,18 @@ pub struct Metrics {
     pub enrolment: EnrolmentMetrics,
     /// Certificates for workloads.
     pub spiffe: SpiffeMetrics,
+    /// The change history.
+    pub history: HistoryMetrics,
+}
+
+metrics! {
+    /// The change history.
+    pub struct HistoryMetrics in "clustermesh_server_change_history" {
+        /// Size of its files
+        bytes: Gauge,
+        /// Gaps that no other replica has filled, counted once for each category; `clustermesh history` says why
+        gaps: Gauge,
+    }
 }
 
 metrics! {
@@ -280,6 +292,7 @@ impl Metrics {
             controllers: ControllerMetrics::register(&mut registry),
             enrolment: EnrolmentMetrics::register(&mut registry),
             spiffe: SpiffeMetrics::register(&mut registry),
+            history: HistoryMetrics::register(&mut registry),
         };
         (metrics, registry)
     }

@@ -14,6 +14,7 @@ use tracing::{error, warn};
 
 use crate::check_data::{self, Form};
 use crate::config::Config;
+use crate::history::survey;
 use crate::server::Server;
 
 /// How often the service manager hears that the start goes on.
@@ -89,6 +90,8 @@ enum Command {
     /// Check the data directory of a server that is not running: log, vote, snapshots, identity. Nothing in it is
     /// changed; the log is copied to TMPDIR, and the state is read into memory once.
     CheckData(CheckDataArguments),
+    #[command(name = survey::COMMAND, hide = true)]
+    Survey { segment: PathBuf },
 }
 
 #[derive(Debug, Args)]
@@ -130,6 +133,13 @@ pub fn main() -> ExitCode {
             command: Some(Command::CheckData(arguments)),
             ..
         } => check(&arguments),
+        Arguments {
+            command: Some(Command::Survey { segment }),
+            ..
+        } => {
+            survey::run(segment);
+            ExitCode::SUCCESS
+        }
         Arguments {
             run: Some(arguments),
             ..
@@ -181,6 +191,7 @@ fn check(arguments: &CheckDataArguments) -> ExitCode {
 }
 
 fn serve(arguments: &RunArguments) -> ExitCode {
+    survey::use_child_processes();
     let config = match load(arguments) {
         Ok(config) => config,
         Err(reason) => {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use clustermesh_api::v1::inspection_server::InspectionServer;
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_process::{
     AdminPages, AdminServer, ClientTls, DrainEnd, DrainTrigger, ServerTls, Startup, TaskGroup,
@@ -32,6 +33,8 @@ use crate::config::Config;
 use crate::connections::ports::not_bound;
 use crate::disk;
 use crate::etcd;
+use crate::history::{self, Events, History};
+use crate::inspection::InspectionService;
 use crate::mesh::gossip::Gossip;
 use crate::metrics::{Metrics, ReplicaPortMetrics};
 use crate::replication::{GrpcTransport, ReplicaPort};
@@ -42,6 +45,7 @@ use cluster::Base;
 #[derive(Debug)]
 pub struct Server {
     store: Store,
+    history: Option<History>,
     client_address: SocketAddr,
     clear_address: Option<SocketAddr>,
     admin_address: SocketAddr,
@@ -94,8 +98,10 @@ impl Server {
         let gossip = Gossip::default();
         let statuses = gossip.peers.clone();
         let port_metrics = metrics.replica_port.clone();
+        let history = History::new(config, metrics.history.clone());
         let opening = Box::pin(start_replica(
             config,
+            history.as_ref(),
             &gossip,
             port_metrics,
             &mut replica_tasks,
@@ -124,6 +130,13 @@ impl Server {
         let of = (&store, etcd::OwnUrls::of(config));
         etcd::add_services(&mut routes, of, &budget, &metrics, &drain, progress);
         etcd::add_reflection(&mut routes)?;
+        routes.add_service(InspectionServer::new(InspectionService {
+            store: store.clone(),
+            current: current.clone(),
+        }));
+        history::start(history.as_ref(), config, &store, &mut routes, &mut tasks);
+        let recorded = settings.as_ref().filter(|_| history.is_some());
+        let events = recorded.map(|of| Events::new(store.clone(), gossip.clone(), of.name.clone()));
         let enrolment_address = match settings {
             Some(settings) => {
                 let base = Base {
@@ -148,6 +161,9 @@ impl Server {
                 None
             }
         };
+        if let Some(events) = events {
+            events.start(&mut tasks).await;
+        }
         let reading_peers = ReadingPeers::default();
         reading_peers.follow(config);
         let failures = metrics.controllers.clone();
@@ -187,6 +203,7 @@ impl Server {
         }
         Ok(Self {
             store,
+            history,
             client_address,
             clear_address,
             admin_address,
@@ -253,6 +270,9 @@ impl Server {
     pub async fn shutdown(mut self) {
         self.drain().await;
         self.store.replica().shutdown().await;
+        if let Some(history) = &self.history {
+            history.write(&self.store).await;
+        }
         self.replica_tasks.shutdown().await;
     }
 }
@@ -307,6 +327,7 @@ pub async fn force_new_cluster(config: &Config) -> anyhow::Result<()> {
 /// Starts the replica, and before it the port that the others of its group reach.
 async fn start_replica(
     config: &Config,
+    history: Option<&History>,
     gossip: &Gossip,
     metrics: ReplicaPortMetrics,
     tasks: &mut TaskGroup,
@@ -315,6 +336,7 @@ async fn start_replica(
     let name = cluster.as_deref().unwrap_or("");
     let mut replica = ReplicaConfig::new(Data::Folder(config.data_dir.clone()), name);
     replica.node = own_node(config);
+    replica.on_apply = history.map(History::on_apply);
     replica.auto_compaction = config
         .compaction
         .policy()

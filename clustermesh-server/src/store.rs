@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clustermesh_api::etcd::rpc::ResponseHeader;
-use clustermesh_core::pb::{PeerCopy, PeerForget, proposal::Command};
+use clustermesh_core::pb::{PeerCopy, PeerForget, Proposal, proposal::Command};
 use clustermesh_core::{Outcome, State};
 use clustermesh_raft::{Committed, ReadError, Replica, WatchSpec, Watcher};
 use openraft_rt_tokio::TokioRuntime;
@@ -22,7 +22,7 @@ pub use auth::AuthChanges;
 pub use peer_view::{BeforeUnknown, PeerView, peer_view_key};
 
 use self::maintenance::is_learner;
-use crate::auth::{Credentials, TokenUses};
+use crate::auth::{Caller, Credentials, TokenUses};
 use crate::etcd::status::{kv_status, mixed_up, propose_status, read_status};
 
 /// A leader that heard from no quorum for so long does not count as one.
@@ -41,6 +41,7 @@ pub struct Store {
     shared: Arc<Shared>,
     /// On whose behalf this handle asks: the server's, unless said otherwise.
     credentials: Arc<Credentials>,
+    caller: Option<Arc<Caller>>,
 }
 
 struct Shared {
@@ -82,6 +83,7 @@ impl Store {
             replica,
             shared: Arc::new(shared),
             credentials: Arc::new(Credentials::System),
+            caller: None,
         }
     }
 
@@ -251,7 +253,10 @@ impl Store {
     }
 
     async fn propose(&self, command: Command) -> Result<(Outcome, ResponseHeader), Status> {
-        let proposal = self.proposal(command)?;
+        self.commit(self.proposal(command)?).await
+    }
+
+    async fn commit(&self, proposal: Proposal) -> Result<(Outcome, ResponseHeader), Status> {
         let Committed {
             outcome,
             revision,
@@ -272,7 +277,10 @@ impl Store {
         &self,
         command: Command,
     ) -> Result<(Outcome, ResponseHeader), Status> {
-        let proposal = clustermesh_core::pb::Proposal::system(command);
+        let proposal = Proposal {
+            authors: self.authors(&command),
+            ..Proposal::system(command)
+        };
         let told = self.replica.propose_as_leader(proposal).await;
         let committed = told.map_err(|error| propose_status(&error))?;
         self.shared

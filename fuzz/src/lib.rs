@@ -8,6 +8,7 @@ mod clouds;
 mod flows;
 mod gateways;
 mod hellos;
+mod history;
 mod input;
 mod kafka;
 mod log_files;
@@ -47,7 +48,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 33] = [
+pub const TARGETS: [Target; 34] = [
     Target {
         name: "etcd_request",
         run: requests::grpc,
@@ -157,6 +158,11 @@ pub const TARGETS: [Target; 33] = [
         name: "gateway_request",
         run: gateways::request,
         seeds: gateways::seeds,
+    },
+    Target {
+        name: "history",
+        run: history::describe,
+        seeds: history::seeds,
     },
     Target {
         name: "basic_auth",

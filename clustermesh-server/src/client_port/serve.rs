@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use clustermesh_process::identity::{is_machine, public_key_sha256};
+use clustermesh_process::identity::{is_machine, public_key_sha256, user_id};
 use clustermesh_process::{CertificateSubject, Drain, Listener, ServerTls, TlsConnection};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::Full;
@@ -370,6 +370,7 @@ fn caller(shared: &Shared, tls: &TlsConnection, remote: SocketAddr) -> Caller {
     match leaf.map(CertificateSubject::from_certificate) {
         Some(Ok(identity)) => Caller::new(&identity, shared.cluster.as_deref())
             .with_key(key)
+            .with_user_id(leaf.and_then(user_id))
             .with_machine_mark(leaf.is_some_and(is_machine))
             .with_address(remote.ip()),
         Some(Err(error)) => {

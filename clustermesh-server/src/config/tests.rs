@@ -248,6 +248,7 @@ fn the_reference_lists_every_key_and_no_other() {
         "limits",
         "compaction",
         "log",
+        "history",
     ];
     let mut keys = keys_of::<Config>("");
     keys.retain(|key| !sections.contains(&key.as_str()));
@@ -260,6 +261,7 @@ fn the_reference_lists_every_key_and_no_other() {
     keys.extend(keys_of::<PeerConfig>("peers."));
     keys.extend(keys_of::<LimitsConfig>("limits."));
     keys.extend(keys_of::<CompactionConfig>("compaction."));
+    keys.extend(keys_of::<HistoryConfig>("history."));
     keys.extend(keys_of::<LogConfig>("log."));
     keys.sort();
     let mut listed: Vec<_> = documented().into_iter().map(|(key, _)| key).collect();

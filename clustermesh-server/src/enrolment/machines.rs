@@ -31,7 +31,7 @@ use super::Shared;
 use super::authority::hex;
 use super::service::status_of;
 use crate::auth::{Caller, new_token};
-use crate::mesh::planner::CommitError;
+use crate::mesh::planner::{CommitError, Planner};
 use crate::mesh::reader::StateReader;
 
 /// Life of a token when none is asked for.
@@ -50,6 +50,13 @@ pub struct MachinesService {
 impl MachinesService {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
+    }
+
+    fn planner_for<T>(&self, request: &Request<T>) -> Result<Planner, Status> {
+        Ok(self
+            .shared
+            .planner
+            .by(self.shared.store.asked_by(request)?.author()))
     }
 
     /// Requires this access of the certificate and, where the store checks users, to all mesh records.
@@ -181,6 +188,7 @@ impl Machines for MachinesService {
         &self,
         request: Request<CreateTokenRequest>,
     ) -> Result<Response<CreateTokenResponse>, Status> {
+        let planner = self.planner_for(&request)?;
         self.permit(&request, Access::Write).await?;
         let asked = request.into_inner();
         let ttl = within(
@@ -229,8 +237,7 @@ impl Machines for MachinesService {
             forget_after_seconds: asked.forget_after_seconds,
         };
         let (id, planned) = (token.id.clone(), record.clone());
-        shared
-            .planner
+        planner
             .commit(move |reader: &dyn Reader, now| plan_create_token(reader, &id, &planned, now))
             .await
             .map_err(refused)?;
@@ -259,10 +266,10 @@ impl Machines for MachinesService {
         &self,
         request: Request<RevokeTokenRequest>,
     ) -> Result<Response<RevokeTokenResponse>, Status> {
+        let planner = self.planner_for(&request)?;
         self.permit(&request, Access::Write).await?;
         let id = request.into_inner().id;
         let wanted = id.clone();
-        let planner = &self.shared.planner;
         let done = planner.commit(move |reader: &dyn Reader, _| plan_revoke_token(reader, &wanted));
         done.await.map_err(|error| match error {
             CommitError::Refused(EnrolmentError::UnknownToken) => Status::not_found(format!(
@@ -293,6 +300,7 @@ impl Machines for MachinesService {
         &self,
         request: Request<RevokeMachineRequest>,
     ) -> Result<Response<RevokeMachineResponse>, Status> {
+        let planner = self.planner_for(&request)?;
         let caller = Caller::of(&request)?;
         if caller.node() != Some(&request.get_ref().name) {
             self.permit(&request, Access::Write).await?;
@@ -308,7 +316,6 @@ impl Machines for MachinesService {
             ))
         };
         let (settings, node) = (Arc::clone(&self.shared.settings), name.clone());
-        let planner = &self.shared.planner;
         if instance_id.is_empty() {
             if unless_connected && self.shared.sessions.is_open(&name) {
                 return Err(others());
@@ -354,6 +361,7 @@ impl Machines for MachinesService {
         &self,
         request: Request<ApproveMachineRequest>,
     ) -> Result<Response<ApproveMachineResponse>, Status> {
+        let planner = self.planner_for(&request)?;
         self.permit(&request, Access::Write).await?;
         let asked = request.into_inner();
         let ttl = within(
@@ -375,7 +383,7 @@ impl Machines for MachinesService {
         let node = approving.node.clone();
         let settings = Arc::clone(&self.shared.settings);
         let plan = move |reader: &dyn Reader, now| plan_approve(reader, &settings, &approving, now);
-        let done = self.shared.planner.commit(plan).await.map_err(refused)?;
+        let done = planner.commit(plan).await.map_err(refused)?;
         info!(node, key_sha256 = done.result, "machine approved");
         Ok(Response::new(ApproveMachineResponse {
             key_sha256: done.result,
@@ -386,11 +394,11 @@ impl Machines for MachinesService {
         &self,
         request: Request<DenyMachineRequest>,
     ) -> Result<Response<DenyMachineResponse>, Status> {
+        let planner = self.planner_for(&request)?;
         self.permit(&request, Access::Write).await?;
         let DenyMachineRequest { name, key_sha256 } = request.into_inner();
         let node = name.clone();
         let plan = move |reader: &dyn Reader, now| plan_deny(reader, &node, &key_sha256, now);
-        let planner = &self.shared.planner;
         planner.commit(plan).await.map_err(refused)?;
         info!(node = name, "machine refused");
         Ok(Response::new(DenyMachineResponse {}))

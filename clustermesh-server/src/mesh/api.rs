@@ -34,6 +34,9 @@ use crate::store::Store;
 /// A status that may be stale waits so long for a quorum.
 const QUORUM_PATIENCE: Duration = Duration::from_secs(2);
 
+/// Kubernetes' limit for the name of a field manager.
+const MANAGER_CHARACTERS_MAX: usize = 128;
+
 /// Progress messages queued for one waiter.
 const WAIT_QUEUE_MESSAGES: usize = 4;
 
@@ -99,12 +102,16 @@ impl Mesh for MeshService {
         &self,
         request: Request<ApplyRequest>,
     ) -> Result<Response<ApplyResponse>, Status> {
-        self.shared.permit(&request, Access::Write).await?;
+        let author = self.shared.permit(&request, Access::Write).await?.author();
         let ApplyRequest {
             manifests_json,
             dry_run,
-            ..
+            manager,
         } = request.into_inner();
+        let author = match manager.as_str() {
+            "" => author,
+            manager => format!("{author} for {manager:.MANAGER_CHARACTERS_MAX$}"),
+        };
         let manifests: Vec<Bytes> = manifests_json;
         if manifests.len() > MAX_MANIFESTS_PER_APPLY {
             return Err(Status::invalid_argument(
@@ -125,6 +132,7 @@ impl Mesh for MeshService {
         let done = self
             .shared
             .planner
+            .by(author)
             .commit(move |reader: &dyn Reader, now| {
                 check_agents(reader, &settings, &manifests, &behind)?;
                 check_reports(reader, &manifests, |node| {
@@ -151,12 +159,13 @@ impl Mesh for MeshService {
         &self,
         request: Request<DeleteRequest>,
     ) -> Result<Response<DeleteResponse>, Status> {
-        self.shared.permit(&request, Access::Write).await?;
+        let author = self.shared.permit(&request, Access::Write).await?.author();
         let objects = request.into_inner().objects;
         let settings = Arc::clone(&self.shared.settings);
         let Done { result, revision } = self
             .shared
             .planner
+            .by(author)
             .submit_steps(move |reader: &dyn Reader, now, (): &()| {
                 plan_delete_step(reader, &settings, &objects, now)
             })

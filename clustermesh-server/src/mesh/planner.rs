@@ -1,12 +1,15 @@
 //! Runs the pure planners: in one task, on the newest state, many plans in one transaction, again when a guard fails.
 
-use std::collections::VecDeque;
+mod authored;
+
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use clustermesh_core::pb::Author;
 use clustermesh_mesh::allocate::{Plan, Start, plan_start};
 use clustermesh_mesh::{ClusterIndex, ClusterSettings, Draft, Reader, Step, Txn};
 use clustermesh_process::Tasks;
@@ -35,6 +38,7 @@ const PARKED_POLL: Duration = Duration::from_millis(50);
 pub struct Planner {
     jobs: mpsc::Sender<Box<dyn Job>>,
     is_settled: Arc<AtomicBool>,
+    author: Option<String>,
 }
 
 /// A plan that was carried out.
@@ -68,6 +72,10 @@ impl<E: fmt::Display> From<CommitError<E>> for Status {
 trait Job: Send {
     /// Plans on `reader`; the outcome is kept until `finish` or `advance`.
     fn plan(&mut self, reader: &dyn Reader, now_unix_ms: i64) -> Txn;
+    /// The client that has asked for the last plan, if the history records any of it.
+    fn author(&self) -> Option<&Author> {
+        None
+    }
     /// Whether the job needs a further transaction. Then it keeps its place, and nobody overtakes it.
     fn has_more(&self) -> bool {
         false
@@ -179,7 +187,20 @@ impl Planner {
             "planner",
             run(store, settings, start, Arc::clone(&is_settled), queue),
         );
-        Self { jobs, is_settled }
+        Self {
+            jobs,
+            is_settled,
+            author: None,
+        }
+    }
+
+    /// A handle whose plans the history attributes to `author`.
+    #[must_use]
+    pub fn by(&self, author: String) -> Self {
+        Self {
+            author: Some(author),
+            ..self.clone()
+        }
     }
 
     /// Lets plans pass that [allocate](Txn::allocates). Until then they wait, and others overtake them.
@@ -239,7 +260,14 @@ impl Planner {
         Ok(answered(answer))
     }
 
-    async fn queue(&self, job: Box<dyn Job>) -> Result<(), Status> {
+    async fn queue(&self, mut job: Box<dyn Job>) -> Result<(), Status> {
+        if let Some(name) = self.author.clone() {
+            let author = Author {
+                name,
+                keys: Vec::new(),
+            };
+            job = Box::new(authored::Authored { job, author });
+        }
         self.jobs.send(job).await.map_err(|_| stopped())
     }
 
@@ -383,7 +411,12 @@ async fn commit_some(
         if txn.is_empty() {
             return (taken, Ok(revision));
         }
-        match store.txn_planned(txn.into_request()).await {
+        let authors = jobs
+            .iter()
+            .take(taken)
+            .filter_map(|job| job.author().cloned())
+            .collect();
+        match store.txn_for(txn.into_request(), authors).await {
             Ok(response) if response.succeeded => {
                 let revision = response.header.map_or(revision, |header| header.revision);
                 return (taken, Ok(revision));
@@ -409,9 +442,17 @@ fn plan_batch(
 ) -> (Txn, usize) {
     let mut draft = Draft::new(reader);
     let (mut taken, mut bytes) = (0, 0);
+    let mut authored = BTreeSet::new();
     for job in jobs {
         let txn = job.plan(&draft, now_unix_ms);
         if txn.allocates() && !may_allocate {
+            break;
+        }
+        // Two changes of one object in one revision would be one entry of the history.
+        if job
+            .author()
+            .is_some_and(|of| !of.keys.iter().all(|key| authored.insert(key.clone())))
+        {
             break;
         }
         bytes += txn.approximate_bytes();

@@ -5,14 +5,15 @@ use clustermesh_api::etcd::rpc::{
 };
 use clustermesh_core::auth::{Access, Actor};
 use clustermesh_core::pb::{
-    AuthChange, AuthSeed, AuthToken, Proposal, auth_change::Change, proposal::Command,
+    AuthChange, AuthSeed, AuthToken, Author, Proposal, auth_change::Change, proposal::Command,
 };
 use clustermesh_core::{KvError, Outcome, State};
+use clustermesh_history::{SERVER, is_recorded};
 use openraft_rt_tokio::TokioRuntime;
 use tonic::Status;
 
 use super::Store;
-use crate::auth::{Credentials, RECORDS, new_token, password, token_digest};
+use crate::auth::{Caller, Credentials, RECORDS, new_token, password, token_digest};
 use crate::etcd::status::{kv_status, mixed_up};
 
 /// Times that a password is checked anew because users changed meanwhile.
@@ -29,6 +30,7 @@ impl Store {
     pub fn asked_by<T>(&self, request: &tonic::Request<T>) -> Result<Self, Status> {
         Ok(Self {
             credentials: Credentials::of(request)?.into(),
+            caller: Some(Caller::of(request)?),
             ..self.clone()
         })
     }
@@ -130,13 +132,36 @@ impl Store {
         self.permit(|state, actor| state.auth().check_named(actor))
     }
 
+    /// Whoever asks, as the history names them.
+    #[must_use]
+    pub fn author(&self) -> String {
+        match (&self.caller, &*self.credentials) {
+            (None, _) => SERVER.to_owned(),
+            (Some(caller), Credentials::Token(digest)) => self.read(|state| {
+                caller.describe(state.auth().token(digest).map(|token| token.user.as_str()))
+            }),
+            (Some(caller), _) => caller.describe(None),
+        }
+    }
+
+    pub(super) fn authors(&self, command: &Command) -> Vec<Author> {
+        match command {
+            Command::Put(put) if !is_recorded(&put.key) => Vec::new(),
+            _ => vec![Author {
+                name: self.author(),
+                keys: Vec::new(),
+            }],
+        }
+    }
+
     /// The command with the user that apply checks.
     pub(super) fn proposal(&self, command: Command) -> Result<Proposal, Status> {
-        if *self.credentials == Credentials::System {
-            return Ok(Proposal::system(command));
-        }
-        let mut proposal = Proposal::from(command);
-        if self.replica.is_auth_enabled() {
+        let mut proposal = Proposal {
+            system: *self.credentials == Credentials::System,
+            authors: self.authors(&command),
+            ..command.into()
+        };
+        if !proposal.system && self.replica.is_auth_enabled() {
             self.read(|state| {
                 let found = self.credentials.actor(state, &self.shared.token_uses)?;
                 if let Some(actor) = found {

@@ -5,7 +5,7 @@ use clustermesh_api::etcd::rpc::{
     PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op,
 };
 use clustermesh_core::auth::Access;
-use clustermesh_core::pb::proposal::Command;
+use clustermesh_core::pb::{Author, proposal::Command};
 use clustermesh_core::{Outcome, State, check, is_read_only, must_see_all};
 use prost::Message;
 use tonic::Status;
@@ -170,8 +170,19 @@ impl Store {
     /// # Errors
     /// etcd's.
     pub async fn txn_planned(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+        self.txn_for(request, Vec::new()).await
+    }
+
+    /// The same, where `authors` have asked for some of the keys.
+    pub(crate) async fn txn_for(
+        &self,
+        request: TxnRequest,
+        authors: Vec<Author>,
+    ) -> Result<TxnResponse, Status> {
         self.admit_own(&request).await;
-        match self.propose(Command::Txn(request)).await? {
+        let mut proposal = self.proposal(Command::Txn(request))?;
+        proposal.authors.splice(..0, authors);
+        match self.commit(proposal).await? {
             (Outcome::Txn(mut response), header) => {
                 response.header = Some(header);
                 Ok(response)

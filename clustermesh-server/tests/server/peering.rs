@@ -415,6 +415,8 @@ async fn two_clusters_that_copy_each_other_come_to_rest() {
     until_there(&at_b, "cilium/cache/nodes/v1/c1/w1").await;
     until_state(&at_a, State::Synced).await;
     until_state(&at_b, State::Synced).await;
+    until_there(&at_a, "clustermesh.io/alloc/history/Peer/c2").await;
+    until_there(&at_b, "clustermesh.io/alloc/history/Peer/c1").await;
     let mut watch = b.node(&pki, "n1").agent_watch(0, 0).await.unwrap();
     // Waits until both copies are up to date, then for twice the idle interval.
     let mut told = 0;

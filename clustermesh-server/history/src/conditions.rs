@@ -1,0 +1,167 @@
+//! Facts that only the leader knows: lost peers, dead nodes, the group itself.
+//!
+//! It keeps them as records, and each change of one is an event. So all replicas get the same events, and a new leader knows
+//! what is still open. A restored backup has the id of the store that it was taken from.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clustermesh_api::v1::{PeerStatus, peer_status::State};
+use clustermesh_mesh::{Reader, Txn};
+use serde_json::{Value, json};
+
+use crate::diff::clean;
+
+/// `KIND/NAME` follows. Older releases and agents ignore this part of the keyspace.
+pub(crate) const PREFIX: &str = "clustermesh.io/alloc/history/";
+/// Dead nodes of one cluster that are named.
+const NODES_MAX: usize = 64;
+
+/// The leader's view.
+#[derive(Clone, Debug, Default)]
+pub struct Observed {
+    /// Name of this cluster.
+    pub cluster: String,
+    /// Id of the group.
+    pub store_id: u64,
+    /// Its name in the group.
+    pub leader: String,
+    /// Names of the voters.
+    pub replicas: BTreeSet<String>,
+    /// This process has started from a backup. Those of older releases have no record that shows it.
+    pub is_restored: bool,
+    /// All configured peers.
+    pub peers: Vec<PeerStatus>,
+    /// Cluster and name.
+    pub dead_nodes: BTreeSet<(String, String)>,
+    /// The agents have had time to report to this leader, so a node that none of them names is not dead.
+    pub is_settled: bool,
+}
+
+/// The writes that make the records match.
+#[must_use]
+pub fn plan(reader: &dyn Reader, observed: &Observed) -> Txn {
+    let mut stored = BTreeMap::<String, Value>::new();
+    for kv in reader.list(PREFIX.as_bytes()) {
+        let object = String::from_utf8_lossy(&kv.key[PREFIX.len()..]).into_owned();
+        stored.insert(
+            object,
+            serde_json::from_slice(&kv.value).unwrap_or_default(),
+        );
+    }
+    let mut txn = Txn::new();
+    let mut update = |object: String, next: &dyn Fn(Option<Value>) -> Option<Value>| {
+        if let Some(value) = next(stored.remove(&object)) {
+            txn.put(format!("{PREFIX}{object}"), value.to_string());
+        }
+    };
+    update(format!("Store/{}", observed.cluster), &|old| {
+        of_store(old, observed)
+    });
+    for peer in &observed.peers {
+        update(format!("Peer/{}", peer.cluster), &|old| of_peer(old, peer));
+    }
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for (cluster, node) in &observed.dead_nodes {
+        let count = counts.entry(cluster).or_default();
+        *count += 1;
+        let object = match *cluster == observed.cluster {
+            true => format!("Node/{node}"),
+            false => format!("Node/{cluster}/{node}"),
+        };
+        let is_named = *count <= NODES_MAX;
+        update(object, &|old| {
+            (old.is_none() && is_named).then(|| json!({ "action": "failover: unreachable" }))
+        });
+    }
+    for object in stored.keys() {
+        if object.starts_with("Peer/") || (object.starts_with("Node/") && observed.is_settled) {
+            txn.delete(format!("{PREFIX}{object}"));
+        }
+    }
+    txn
+}
+
+fn of_store(old: Option<Value>, observed: &Observed) -> Option<Value> {
+    let id = format!("{:016x}", observed.store_id);
+    let action = match old {
+        None if observed.is_restored => "restored",
+        None => "history started",
+        Some(old) if old["id"] != id => "restored",
+        Some(old) if old["leader"] != observed.leader => "leader changed",
+        Some(old) if old["replicas"] != json!(observed.replicas) => "replicas changed",
+        Some(_) => return None,
+    };
+    Some(
+        json!({ "action": action, "id": id, "leader": observed.leader, "replicas": observed.replicas }),
+    )
+}
+
+fn of_peer(old: Option<Value>, peer: &PeerStatus) -> Option<Value> {
+    match (old.map(|old| old["action"] == "lost"), peer.state()) {
+        (None, State::Synced) => Some(json!({ "action": "connected" })),
+        (Some(true), State::Synced) => Some(json!({ "action": "back" })),
+        (Some(false), State::Unreachable | State::Refused) => {
+            Some(json!({ "action": "lost", "error": clean(&peer.last_error) }))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_api::v1::HistoryEntry;
+    use clustermesh_mesh::MapReader;
+
+    use super::*;
+    use crate::describe::of_key;
+
+    #[test]
+    fn each_transition_is_one_event_also_across_leaders() {
+        let (mut reader, mut observed) = (MapReader::new(), Observed::default());
+        observed.cluster = "a".into();
+        observed.peers = vec![PeerStatus {
+            cluster: "b".into(),
+            ..PeerStatus::default()
+        }];
+        let mut step = |change: fn(&mut Observed)| {
+            change(&mut observed);
+            let (txn, mut events) = (plan(&reader, &observed), Vec::new());
+            for (key, new) in txn.writes() {
+                let old = reader.get(key).map(|kv| kv.value);
+                let entry = of_key(
+                    HistoryEntry::default(),
+                    key,
+                    [old.as_deref(), new.as_deref()],
+                )
+                .unwrap();
+                events.push(format!("{}/{} {}", entry.kind, entry.name, entry.action));
+            }
+            reader.apply(txn.writes().clone());
+            assert!(plan(&reader, &observed).is_empty());
+            events.join(", ")
+        };
+        assert_eq!(step(|_| ()), "Store/a history started");
+        assert_eq!(
+            step(|of| of.peers[0].set_state(State::Synced)),
+            "Peer/b connected"
+        );
+        assert_eq!(
+            step(|of| of.peers[0].set_state(State::Unreachable)),
+            "Peer/b lost"
+        );
+        assert_eq!(
+            step(|of| of.dead_nodes = [("b".into(), "n".into())].into()),
+            "Node/b/n failover: unreachable"
+        );
+        assert_eq!(step(|of| of.leader = "r2".into()), "Store/a leader changed");
+        assert_eq!(step(|of| of.peers[0].set_state(State::Connecting)), "");
+        assert_eq!(step(|of| of.dead_nodes.clear()), "");
+        assert_eq!(step(|of| of.is_settled = true), "Node/b/n failover ended");
+        assert_eq!(
+            step(|of| of.peers[0].set_state(State::Synced)),
+            "Peer/b back"
+        );
+        assert_eq!(step(|of| of.peers.clear()), "Peer/b removed");
+        assert_eq!(step(|of| of.store_id = 2), "Store/a restored");
+    }
+}

@@ -1,0 +1,25 @@
+//! The change history of a replica.
+//!
+//! ```text
+//! apply ─▶ Feed (bounded queue) ─▶ describe, diff ─▶ Journal ─▶ segments (a sled database each)
+//! ```
+//!
+//! Entries are a function of the Raft log, so all replicas derive the same ones and can fill each other's gaps. The leader
+//! puts the mesh's own events into that log as [`conditions`]. Apply never waits for the history. A restart derives unwritten
+//! entries again from the log, and whatever is lost becomes a gap.
+//!
+//! Only `journal` and `segment` do I/O. Time is always an argument.
+
+pub mod conditions;
+mod describe;
+mod diff;
+mod feed;
+mod gaps;
+mod journal;
+mod segment;
+
+pub use describe::{SERVER, is_recorded, of_key};
+pub use feed::{Feed, Position, Taken};
+pub use gaps::common;
+pub use journal::{Journal, Limits};
+pub use segment::{Fault, Summary, Survey, survey};

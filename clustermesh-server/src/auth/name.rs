@@ -1,0 +1,25 @@
+//! Names a caller in the history.
+
+use super::Caller;
+
+impl Caller {
+    /// The same, by a certificate with this UID.
+    #[must_use]
+    pub fn with_user_id(self, user_id: Option<String>) -> Self {
+        Self { user_id, ..self }
+    }
+
+    /// `NAME at ADDRESS`. `user` is the owner of the call's token, if it has one.
+    #[must_use]
+    pub fn describe(&self, user: Option<&str>) -> String {
+        let name = user
+            .or(self.user_id.as_deref())
+            .or(self.common_name.as_deref())
+            .unwrap_or("local");
+        // Port-forwards come from loopback, which says nothing.
+        match self.address.filter(|address| !address.is_loopback()) {
+            Some(address) => format!("{name} at {address}"),
+            None => name.to_owned(),
+        }
+    }
+}
