@@ -48,6 +48,7 @@ const KEY: &str = "ca.key";
 const REPLICAS: &str = "replicas";
 /// Time limit for listing the server's nodes. Pods wait for the list, and the connection may be dead.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+const PAGE_NODES: u32 = 500;
 /// HTTP status of an object that is there already, or has changed since it was read.
 pub(crate) const CONFLICT: u16 = 409;
 const NOT_FOUND: u16 = 404;
@@ -317,11 +318,20 @@ pub(crate) async fn facts(client: &Client, namespace: &str) -> Result<Facts> {
             .with_context(|| format!("ConfigMap {namespace}/{CONFIG} lacks {key}"))
     };
     let port = value("port")?.parse::<u16>().context("port")?;
-    let nodes = Api::<Node>::all(client.clone())
-        .list(&ListParams::default())
-        .await
-        .said()
-        .context("cannot list nodes")?;
+    let (api, mut nodes) = (Api::<Node>::all(client.clone()), Vec::new());
+    let mut params = ListParams::default().limit(PAGE_NODES);
+    loop {
+        let page = api
+            .list(&params)
+            .await
+            .said()
+            .context("cannot list nodes")?;
+        nodes.extend(page.items.iter().flat_map(internal_addresses));
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() {
+            break;
+        }
+    }
     let name = value("name")?.clone();
     let endpoints = server_endpoints(client, &name, port).await?;
     Ok(Facts {
@@ -336,7 +346,7 @@ pub(crate) async fn facts(client: &Client, namespace: &str) -> Result<Facts> {
                     .with_context(|| format!("podCIDRs {cidr:?}"))
             })
             .collect::<Result<_>>()?,
-        nodes: nodes.items.iter().flat_map(internal_addresses).collect(),
+        nodes,
         endpoints,
     })
 }

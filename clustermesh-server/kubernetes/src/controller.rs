@@ -39,7 +39,7 @@ use crate::objects::{Objects, Seen, Watched};
 use crate::setup::replace;
 use crate::threads;
 use crate::translate::Served;
-use crate::watch::{Followed, Object, follow_kind};
+use crate::watch::{Followed, Object, follow_kind, follow_many};
 use crate::writer::{Change, Metrics, Store, Writer, routing};
 
 /// Changes that wait; past it the watches wait.
@@ -270,8 +270,11 @@ async fn lead(
             objects.see_custom(kind, Seen::All(Vec::new()));
         }));
     }
-    watch::<Node>(&mut tasks, client, &changes);
-    watch::<Pod>(&mut tasks, client, &changes);
+    tasks.spawn(
+        "watch",
+        follow_many::<Node>(client.clone(), changes.clone()),
+    );
+    tasks.spawn("watch", follow_many::<Pod>(client.clone(), changes.clone()));
     watch::<Namespace>(&mut tasks, client, &changes);
     watch::<Service>(&mut tasks, client, &changes);
     watch::<EndpointSlice>(&mut tasks, client, &changes);

@@ -30,7 +30,7 @@ use crate::translate::{self, Backends, EgressGrant, LeftOut, Served, Slice};
 pub use lacks::{Instead, Lack};
 
 /// Namespace and name.
-type Name = (String, String);
+pub(crate) type Name = (String, String);
 
 /// An object of the mesh.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -178,16 +178,10 @@ impl Objects {
             Seen::All(list) => {
                 let there: BTreeSet<Name> =
                     list.iter().map(|object| name_of(object.meta())).collect();
-                for name in K::names(self) {
-                    if !there.contains(&name) {
-                        K::remove(&name, self);
-                    }
-                }
+                self.keep_only::<K>(&there);
                 for object in list {
                     object.apply(self);
                 }
-                self.listed.insert(K::KIND);
-                self.look_at_waiting();
             }
             Seen::Changed(object) => object.apply(self),
             Seen::Gone(object) => K::remove(&name_of(object.meta()), self),
@@ -195,6 +189,17 @@ impl Objects {
                 self.hidden.insert(K::KIND);
             }
         }
+    }
+
+    /// Takes the names of a complete listing. Other objects of the kind are gone.
+    pub fn keep_only<K: Watched>(&mut self, there: &BTreeSet<Name>) {
+        for name in K::names(self) {
+            if !there.contains(&name) {
+                K::remove(&name, self);
+            }
+        }
+        self.listed.insert(K::KIND);
+        self.look_at_waiting();
     }
 
     /// Takes what the store holds of ours. Everything is compared again.
@@ -412,7 +417,7 @@ fn keys<T>(kind: &'static str, objects: &BTreeMap<Name, T>) -> impl Iterator<Ite
     objects.keys().map(move |name| Key::new(kind, name))
 }
 
-fn name_of(meta: &ObjectMeta) -> Name {
+pub(crate) fn name_of(meta: &ObjectMeta) -> Name {
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     (text(&meta.namespace), text(&meta.name))
 }

@@ -4,6 +4,7 @@
 
 mod readable;
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::cluster::reason;
-use crate::objects::Seen;
+use crate::objects::{Name, Objects, Seen, Watched, name_of};
+use crate::writer::Change;
 use readable::Readable;
 
 /// Time limit of one page.
@@ -108,6 +110,68 @@ pub async fn follow_versions<K: Object>(
     may_lack: bool,
     seen: mpsc::Sender<Seen<K>>,
 ) {
+    run::<K, Vec<K>>(client, versions, fields, may_lack, seen).await;
+}
+
+/// Follows a kind with many large objects. Each one is passed on at once, so that a listing keeps only their names.
+pub async fn follow_many<K: Followed + Watched>(client: Client, changes: mpsc::Sender<Change>) {
+    run::<K, BTreeSet<Name>>(client, vec![()], None, false, changes).await;
+}
+
+/// The pages of a listing so far, and the form in which objects are passed on.
+trait Pages<K>: Default {
+    type Update;
+
+    fn update(seen: Seen<K>) -> Self::Update;
+    fn add(&mut self, object: K) -> Option<Self::Update>;
+    /// Also returns the number of objects.
+    fn finish(self) -> (usize, Self::Update);
+}
+
+impl<K> Pages<K> for Vec<K> {
+    type Update = Seen<K>;
+
+    fn update(seen: Seen<K>) -> Seen<K> {
+        seen
+    }
+
+    fn add(&mut self, object: K) -> Option<Seen<K>> {
+        self.push(object);
+        None
+    }
+
+    fn finish(self) -> (usize, Seen<K>) {
+        (self.len(), Seen::All(self))
+    }
+}
+
+impl<K: Watched + Send + 'static> Pages<K> for BTreeSet<Name> {
+    type Update = Change;
+
+    fn update(seen: Seen<K>) -> Change {
+        Box::new(move |objects: &mut Objects| objects.see(seen))
+    }
+
+    fn add(&mut self, object: K) -> Option<Change> {
+        self.insert(name_of(object.meta()));
+        Some(Self::update(Seen::Changed(object)))
+    }
+
+    fn finish(self) -> (usize, Change) {
+        (
+            self.len(),
+            Box::new(move |objects: &mut Objects| objects.keep_only::<K>(&self)),
+        )
+    }
+}
+
+async fn run<K: Object, P: Pages<K>>(
+    client: Client,
+    versions: Vec<K::DynamicType>,
+    fields: Option<String>,
+    may_lack: bool,
+    seen: mpsc::Sender<P::Update>,
+) {
     let Some(kind) = versions.first().map(|of| K::plural(of).into_owned()) else {
         return;
     };
@@ -122,7 +186,7 @@ pub async fn follow_versions<K: Object>(
     let (mut version, mut missing) = (0, 0);
     let mut events = start(version);
     // The pages so far, during a listing.
-    let mut listing: Option<Vec<K>> = None;
+    let mut listing: Option<P> = None;
     let mut backoff = clustermesh_process::Backoff::new(PAUSE_FIRST, PAUSE_MAX);
     let mut resumed = Instant::now();
     let mut looks_without = 0;
@@ -140,20 +204,22 @@ pub async fn follow_versions<K: Object>(
         let mut pause = None;
         let update = match event {
             Ok(Event::Init) => {
-                listing = Some(Vec::new());
+                listing = Some(P::default());
                 None
             }
-            Ok(Event::InitApply(Readable(object))) => {
-                listing.get_or_insert_default().push(object);
-                None
+            Ok(Event::InitApply(Readable(mut object))) => {
+                // They are as large as the rest.
+                object.meta_mut().managed_fields = None;
+                listing.get_or_insert_default().add(object)
             }
             Ok(Event::InitDone) => {
                 (looks_without, missing) = (0, 0);
-                info!(%kind, objects = listing.as_ref().map_or(0, Vec::len), "listed");
-                listing.take().map(Seen::All)
+                let (objects, update) = listing.take().map(P::finish).unzip();
+                info!(%kind, objects, "listed");
+                update
             }
-            Ok(Event::Apply(Readable(object))) => Some(Seen::Changed(object)),
-            Ok(Event::Delete(Readable(object))) => Some(Seen::Gone(object)),
+            Ok(Event::Apply(Readable(object))) => Some(P::update(Seen::Changed(object))),
+            Ok(Event::Delete(Readable(object))) => Some(P::update(Seen::Gone(object))),
             Err(watcher::Error::InitialListFailed(Error::Api(status)))
                 if may_lack && status.code == NOT_FOUND =>
             {
@@ -164,11 +230,11 @@ pub async fn follow_versions<K: Object>(
                 }
                 looks_without += 1;
                 pause = Some(KIND_PAUSE);
-                Some(if looks_without < KIND_LOOKS {
+                Some(P::update(if looks_without < KIND_LOOKS {
                     Seen::Hidden
                 } else {
                     Seen::All(Vec::new())
-                })
+                }))
             }
             Err(failure) => {
                 (looks_without, missing) = (0, 0);
@@ -185,7 +251,7 @@ pub async fn follow_versions<K: Object>(
                     events = start(version);
                 }
                 // The RBAC of an older chart lacks the kind.
-                (may_lack && code == Some(FORBIDDEN)).then_some(Seen::Hidden)
+                (may_lack && code == Some(FORBIDDEN)).then(|| P::update(Seen::Hidden))
             }
         };
         if let Some(update) = update
