@@ -8,6 +8,7 @@ mod lacks;
 mod load_balancers;
 mod notes;
 mod selected;
+mod sweep;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -146,6 +147,8 @@ pub struct Objects {
     fabric: fabric::Fabric,
     /// Our objects in the store; `None`: not known.
     stored: Option<BTreeMap<Key, Bytes>>,
+    /// Workloads that the running sweep has not found in the store yet.
+    unswept: BTreeSet<Key>,
     /// Objects that the mesh cannot have although somebody wants it to.
     left_out: BTreeMap<Key, Lack>,
     /// Notes for people on objects of which the mesh ignores a part.
@@ -204,10 +207,16 @@ impl Objects {
 
     /// Takes what the store holds of ours. Everything is compared again.
     pub fn set_stored(&mut self, stored: BTreeMap<Key, Bytes>) {
+        self.unswept.clear();
+        self.changed.extend(keys(KIND_WORKLOAD, &self.pods));
+        self.compare_with(stored);
+    }
+
+    /// Pods are compared only as far as `stored` has them.
+    fn compare_with(&mut self, stored: BTreeMap<Key, Bytes>) {
         self.touch_imports();
         self.select_anew(&stored);
         self.changed.extend(stored.keys().cloned());
-        self.changed.extend(keys(KIND_WORKLOAD, &self.pods));
         self.changed.extend(keys(KIND_SERVICE, &self.services));
         self.changed
             .extend(keys(KIND_NETWORK_POLICY, &self.policies));

@@ -1,6 +1,7 @@
 //! Writes to the cluster's server what differs, by the same calls as `clustermesh apply` and `delete`.
 
 pub(crate) mod routing;
+mod sweep;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -145,6 +146,9 @@ pub struct Writer {
     calls: Calls,
     cluster: String,
     objects: Objects,
+    sweep: sweep::Sweep,
+    /// All kinds but Workloads are to be read again.
+    is_comparison_due: bool,
     notes: watch::Sender<BTreeSet<Note>>,
     /// The claims of Services on address pools, with the server's answers.
     claims: Vec<StoredLoadBalancerIp>,
@@ -179,6 +183,8 @@ impl Writer {
             calls: Calls::new(store, metrics),
             cluster,
             objects: Objects::new(served),
+            sweep: sweep::Sweep::default(),
+            is_comparison_due: false,
             notes: watch::Sender::default(),
             claims: Vec::new(),
             statuses: watch::Sender::default(),
@@ -216,7 +222,11 @@ impl Writer {
                     Some(change) => change(&mut self.objects),
                     None => return,
                 },
-                _ = compare.tick() => self.objects.forget_stored(),
+                _ = compare.tick() => {
+                    self.is_comparison_due = true;
+                    self.sweep.begin(&mut self.objects);
+                }
+                () = self.sweep.due() => {}
             }
             self.take_waiting(&mut queue);
             let mut backoff = Backoff::new(crate::FIRST_PAUSE, RETRY_PAUSE_MAX);
@@ -249,7 +259,7 @@ impl Writer {
     /// server refuses it then, and it need not wait for the next comparison of everything.
     async fn write(&mut self) -> Result<(), ClientError> {
         if self.write_difference().await? && !self.calls.refused.0.is_empty() {
-            self.objects.forget_stored();
+            self.is_comparison_due = true;
             self.write_difference().await?;
         }
         Ok(())
@@ -260,10 +270,19 @@ impl Writer {
         if !self.objects.is_complete() {
             return Ok(false);
         }
-        let is_compared_anew = self.objects.needs_stored();
+        self.sweep
+            .step(&self.calls.store.client, &mut self.objects)
+            .await?;
+        let with_pods = self.objects.needs_stored();
+        let is_compared_anew = std::mem::take(&mut self.is_comparison_due) || with_pods;
         if is_compared_anew {
-            let stored = self.stored().await?;
-            self.objects.set_stored(stored);
+            let stored = self.stored(with_pods).await?;
+            if with_pods {
+                self.objects.set_stored(stored);
+            } else {
+                self.objects
+                    .set_stored_others(stored, self.calls.refused.0.keys());
+            }
             // The next round applies what the store lacks.
             self.calls.refused = Refused::default();
         }
@@ -343,13 +362,14 @@ impl Writer {
     }
 
     /// Reads our objects from the store.
-    async fn stored(&self) -> Result<BTreeMap<Key, Bytes>, ClientError> {
+    async fn stored(&self, with_pods: bool) -> Result<BTreeMap<Key, Bytes>, ClientError> {
         let mut stored = self.stored_nodes().await?;
         let is_watched = |kind: &ApiKind| !matches!(kind.kubernetes, InKubernetes::Absent);
         let mut kinds = ManifestKind::ALL.to_vec();
         kinds.retain(|kind| {
             kind.descriptor().kinds.iter().any(is_watched) && !routing::KINDS.contains(kind)
         });
+        kinds.retain(|kind| with_pods || *kind != ManifestKind::Workload);
         stored.extend(self.calls.stored(&kinds).await?);
         Ok(stored)
     }
