@@ -46,7 +46,7 @@ async fn look(client: &Client, args: &ServerArgs, may_have_labels: &mut bool) ->
     let selector = format!("{}{LABEL}", if is_wanted { "!" } else { "" });
     let (nodes, params) = (
         Api::<Node>::all(client.clone()),
-        ListParams::default().labels(&selector),
+        ListParams::default().labels(&selector).match_any(),
     );
     let patch = Patch::Merge(json!({"metadata": {"labels": {LABEL: is_wanted.then_some("true")}}}));
     for node in nodes.list_metadata(&params).await.said()?.items {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -254,15 +255,13 @@ fn configuration_path(args: &NodeArgs) -> PathBuf {
 }
 
 /// Tells the agent where the servers are now, and its Node's labels: it reads its configuration again.
-pub(super) async fn refresh(client: &Client, args: &NodeArgs) -> Result<()> {
-    let endpoints = cluster::server_endpoints(client, &args.cluster, args.port).await?;
-    replace_endpoints(&configuration_path(args), endpoints)?;
-    let nodes = Api::<Node>::all(client.clone());
-    let node = timeout(ANSWER_WAIT, nodes.get(&args.node)).await;
-    replace_labels(
-        args,
-        &node.context("the API server does not answer")?.said()?,
-    )
+pub(super) fn refresh(args: &NodeArgs, servers: &[Arc<Node>], own: &[Arc<Node>]) -> Result<()> {
+    let addresses = servers
+        .iter()
+        .flat_map(|node| cluster::internal_addresses(node));
+    let endpoints = addresses.map(|address| cluster::endpoint(address, args.port));
+    replace_endpoints(&configuration_path(args), endpoints.collect())?;
+    own.iter().try_for_each(|node| replace_labels(args, node))
 }
 
 fn replace_labels(args: &NodeArgs, node: &Node) -> Result<()> {

@@ -9,7 +9,8 @@ use clustermesh_process::{Backoff, LastFault};
 use futures_util::StreamExt as _;
 use futures_util::stream::select;
 use k8s_openapi::api::core::v1::Node;
-use kube::runtime::watcher::{Config, watcher};
+use kube::runtime::watcher::{Config, Event, watcher};
+use kube::runtime::{WatchStreamExt as _, reflector};
 use kube::{Api, Client};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -23,10 +24,8 @@ use crate::cluster::SERVER_LABEL;
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
 /// Time limit of one attempt.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval at which the servers' addresses are read. All nodes ask the same API server.
-const SERVERS_INTERVAL: Duration = Duration::from_secs(60);
-/// Changes of nodes that one look covers.
-const CHANGES_AT_ONCE: usize = 16;
+/// Interval at which the agent's file is compared without a change of a Node.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps the agent's certificate valid, and the servers' addresses and its labels up to date. Also tells the agent of pods
 /// that the server does not tell it of. Does not end.
@@ -40,25 +39,24 @@ pub async fn renew_node(client: &Client, args: &NodeArgs) {
     );
 }
 
-/// Watches only wake this loop, so it also works by its interval alone.
+/// Every node runs this, so it asks the API server nothing beyond its two watches.
 async fn follow_nodes(client: &Client, args: &NodeArgs) {
-    let nodes = Api::<Node>::all(client.clone());
-    let own = Config::default().fields(&format!("metadata.name={}", args.node));
-    let servers = Config::default().labels(&format!("{SERVER_LABEL}={}", args.cluster));
-    let changes = select(watcher(nodes.clone(), own), watcher(nodes, servers));
-    let mut changes = changes
-        .map(|change| change.is_ok())
-        .ready_chunks(CHANGES_AT_ONCE)
-        .boxed();
-    let (mut backoff, mut last) = (crate::BACKOFF, LastFault::default());
+    let follow = |config| {
+        let (known, writer) = reflector::store();
+        let events = watcher(Api::<Node>::all(client.clone()), config).default_backoff();
+        (known, events.reflect(writer).boxed())
+    };
+    let (own, of_own) = follow(Config::default().fields(&format!("metadata.name={}", args.node)));
+    let (servers, of_servers) =
+        follow(Config::default().labels(&format!("{SERVER_LABEL}={}", args.cluster)));
+    let (mut changes, mut last) = (select(of_own, of_servers), LastFault::default());
     loop {
-        if let Ok(woken) = timeout(SERVERS_INTERVAL, changes.next()).await {
-            if woken.is_some_and(|all| !all.contains(&false)) {
-                backoff.reset();
-            }
-            sleep(backoff.jittered_pause()).await;
-        }
-        match node::refresh(client, args).await {
+        let refreshed = match timeout(REFRESH_INTERVAL, changes.next()).await {
+            Ok(Some(Err(error))) => Err(error.into()),
+            Ok(Some(Ok(Event::Init))) => continue,
+            _ => node::refresh(args, &servers.state(), &own.state()),
+        };
+        match refreshed {
             Ok(()) => _ = last.clear(),
             Err(error) if last.raise(&error) => warn!(
                 error = last.current(),
@@ -125,7 +123,61 @@ pub(super) fn age(path: &Path) -> Option<Duration> {
 mod tests {
     use std::cell::Cell;
 
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use clap::{Args as _, FromArgMatches as _};
+    use kube::client::Body;
+    use serde_json::json;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_agents_pod_follows_the_servers_with_one_listing_for_each_watch() {
+        let dir = tempfile::tempdir().unwrap();
+        let (state, path) = (dir.path().to_str().unwrap(), dir.path().join("node.toml"));
+        std::fs::write(&path, "server.endpoints = ['https://192.0.2.9:12379']").unwrap();
+        let flags = [
+            "x",
+            "--cluster=east",
+            "--namespace=mesh",
+            "--node=n1",
+            "--settings=/nonexistent",
+            "--state-dir",
+            state,
+        ];
+        let matches = NodeArgs::augment_args(clap::Command::new("x")).get_matches_from(flags);
+        let reads = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&reads);
+        let service = tower::service_fn(move |request: http::Request<Body>| {
+            let is_watch = request.uri().to_string().contains("watch=true");
+            counted.fetch_add((!is_watch).into(), Relaxed);
+            let node = |address: &str| {
+                json!({"metadata": {"name": "n1", "resourceVersion": "1", "labels": {"at": address}},
+                "status": {"addresses": [{"type": "InternalIP", "address": address}]}})
+            };
+            async move {
+                let body = if is_watch {
+                    sleep(REFRESH_INTERVAL * 2).await;
+                    json!({"type": "MODIFIED", "object": node("192.0.2.2")})
+                } else {
+                    json!({"metadata": {"resourceVersion": "1"}, "items": [node("192.0.2.1")]})
+                };
+                http::Response::builder().body(Body::from(format!("{body}\n").into_bytes()))
+            }
+        });
+        let (client, args) = (
+            Client::new(service, "mesh"),
+            NodeArgs::from_arg_matches(&matches).unwrap(),
+        );
+        let _ = timeout(REFRESH_INTERVAL * 10, follow_nodes(&client, &args)).await;
+        let text = std::fs::read_to_string(&path).unwrap();
+        assert!(
+            text.contains("https://192.0.2.2:12379") && text.contains("at = \"192.0.2.2\""),
+            "{text}"
+        );
+        assert_eq!(reads.load(Relaxed), 2);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_certificate_is_renewed_when_a_third_of_its_life_is_over() {
