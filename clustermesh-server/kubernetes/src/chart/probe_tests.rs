@@ -37,3 +37,16 @@ fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
     }
     assert!(pods >= 8, "{pods}");
 }
+
+#[test]
+fn no_daemon_set_of_a_large_cluster_is_replaced_one_pod_at_a_time() {
+    for (path, text) in super::FILES {
+        let in_shares = text
+            .lines()
+            .filter(|line| line.contains("rollingUpdate:") && line.contains('%'));
+        assert!(
+            in_shares.count() >= text.matches("\nkind: DaemonSet").count(),
+            "{path}"
+        );
+    }
+}

@@ -10,6 +10,8 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: clustermesh-bgp
+  updateStrategy:
+    rollingUpdate: {maxUnavailable: 2%}
   template:
     metadata:
       labels:

@@ -12,7 +12,7 @@ spec:
     matchLabels:
       app.kubernetes.io/name: clustermesh-forwarder
   updateStrategy:
-    rollingUpdate: {maxUnavailable: 1%}
+    rollingUpdate: {maxUnavailable: 2%}
   template:
     metadata:
       labels:

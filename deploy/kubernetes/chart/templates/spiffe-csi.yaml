@@ -17,6 +17,8 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: clustermesh-spiffe-csi
+  updateStrategy:
+    rollingUpdate: {maxUnavailable: 2%}
   template:
     metadata:
       labels:

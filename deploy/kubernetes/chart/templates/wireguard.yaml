@@ -11,7 +11,7 @@ spec:
     matchLabels:
       app.kubernetes.io/name: clustermesh-wireguard
   updateStrategy:
-    rollingUpdate: {maxUnavailable: 1%}
+    rollingUpdate: {maxUnavailable: 2%}
   template:
     metadata:
       labels:
