@@ -351,15 +351,22 @@ fn unused(survey: &Survey, id: u64) -> Result<IpNetwork> {
         .cycle()
         .skip(usize::try_from(id % 256)?)
         .take(256);
-    let mut candidates = candidates
-        .filter_map(|second| IpNetwork::new(Ipv4Addr::new(10, second, 0, 0).into(), 16).ok());
+    // Each node takes a /24, and the cluster may double.
+    let node_bits = (2 * survey.nodes.len())
+        .next_power_of_two()
+        .ilog2()
+        .clamp(8, 14);
+    let bits = 24 - u8::try_from(node_bits)?;
+    let aligned = |second: u8| Ipv4Addr::new(10, second & (u8::MAX << (16 - bits)), 0, 0);
+    let mut candidates =
+        candidates.filter_map(|second| IpNetwork::new(aligned(second).into(), bits).ok());
     let is_free = |cidr: &IpNetwork| {
         !nodes.iter().any(|node| cidr.contains(*node))
-            && !services.is_some_and(|all| covers(all, *cidr))
+            && !services.is_some_and(|all| covers(all, *cidr) || covers(*cidr, all))
     };
-    candidates
-        .find(is_free)
-        .context("no /16 of 10.0.0.0/8 is free: name a pod CIDR with --pod-cidr")
+    candidates.find(is_free).with_context(|| {
+        format!("no /{bits} of 10.0.0.0/8 is free: name a pod CIDR with --pod-cidr")
+    })
 }
 
 fn has_version(survey: &Survey, word: &str) -> bool {

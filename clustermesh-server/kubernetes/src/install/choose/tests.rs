@@ -62,6 +62,9 @@ fn a_chosen_pod_cidr_avoids_nodes_and_services() {
         plan.values()["cluster"],
         json!({"name": "east", "podCIDR": "10.112.0.0/16"})
     );
+    found.nodes.resize(4_000, Node::default());
+    let plan = choose(&found, &json!({"cluster": {"id": 95}})).unwrap();
+    assert_eq!(plan.values()["cluster"]["podCIDR"], "10.128.0.0/11");
 }
 
 #[test]
