@@ -88,6 +88,7 @@ pub fn check_reports(
     const FIELD: &[u8] = b"podsOnly";
     let has_field = |json: &&Bytes| json.windows(FIELD.len()).any(|part| part == FIELD);
     let manifests = manifests.iter().filter(has_field);
+    let mut ignoring: BTreeMap<Capabilities, Option<String>> = BTreeMap::new();
     let mut errors = Vec::new();
     for manifest in manifests.filter_map(|json| Manifest::from_json(json).ok()) {
         let in_force = reader.get(&keys::bytes(&manifest.key()));
@@ -96,17 +97,19 @@ pub fn check_reports(
         if needed.is_empty() || !matches!(manifest, Manifest::Service(_)) {
             continue;
         }
-        let may_ignore = |node: &str| {
-            missing(node).is_none_or(|of| !of.is_disjoint(&needed)) && is_connected(reader, node)
-        };
-        let sessions = reader.list(SESSIONS_PREFIX.as_bytes());
-        let node = sessions
-            .iter()
-            .find_map(|kv| match RecordKey::parse(&kv.key) {
-                Ok(RecordKey::Session { node }) if may_ignore(&node) => Some(node),
-                _ => None,
-            });
-        errors.extend(node.map(|node| ApplyError::Unreported {
+        let node = ignoring.entry(needed).or_insert_with_key(|needed| {
+            let may_ignore = |node: &str| {
+                missing(node).is_none_or(|of| !of.is_disjoint(needed)) && is_connected(reader, node)
+            };
+            let sessions = reader.list(SESSIONS_PREFIX.as_bytes());
+            sessions
+                .iter()
+                .find_map(|kv| match RecordKey::parse(&kv.key) {
+                    Ok(RecordKey::Session { node }) if may_ignore(&node) => Some(node),
+                    _ => None,
+                })
+        });
+        errors.extend(node.clone().map(|node| ApplyError::Unreported {
             object: object_name(
                 manifest.kind(),
                 manifest.namespace(),

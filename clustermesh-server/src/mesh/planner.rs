@@ -29,6 +29,10 @@ const MAX_BATCH_PLANS: usize = 512;
 const MAX_BATCH_KEYS: usize = 4_096;
 /// Or once it has about so many bytes; one entry of the log takes four times that.
 const MAX_BATCH_BYTES: usize = 1 << 20;
+/// Or once planning has taken so long. It holds the state's lock, for which Raft waits.
+const MAX_BATCH_TIME: Duration = Duration::from_millis(20);
+/// So many share a write to the disk, however slow they are.
+const MIN_BATCH_PLANS: usize = 8;
 /// A plan waits so long for [`Planner::settle`]. Agents give up on a Hello after ten seconds.
 const PARKED_MAX: Duration = Duration::from_secs(8);
 const PARKED_POLL: Duration = Duration::from_millis(50);
@@ -441,7 +445,7 @@ fn plan_batch(
     may_allocate: bool,
 ) -> (Txn, usize) {
     let mut draft = Draft::new(reader);
-    let (mut taken, mut bytes) = (0, 0);
+    let (mut taken, mut bytes, begun) = (0, 0, Instant::now());
     let mut authored = BTreeSet::new();
     for job in jobs {
         let txn = job.plan(&draft, now_unix_ms);
@@ -458,7 +462,11 @@ fn plan_batch(
         bytes += txn.approximate_bytes();
         draft.absorb(txn);
         taken += 1;
-        if draft.writes() >= MAX_BATCH_KEYS || bytes >= MAX_BATCH_BYTES || job.has_more() {
+        if draft.writes() >= MAX_BATCH_KEYS
+            || bytes >= MAX_BATCH_BYTES
+            || (taken >= MIN_BATCH_PLANS && begun.elapsed() >= MAX_BATCH_TIME)
+            || job.has_more()
+        {
             break;
         }
     }
