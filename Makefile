@@ -326,9 +326,9 @@ bench-mesh: setup-demo ## One server in a mesh of many clusters: lag, memory, pr
 	$(call optimised,clustermesh-bench-mesh clustermesh-bench-agent)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-mesh --size $(or $(SIZE),small) $(if $(SECONDS),--seconds $(SECONDS))
 
-bench-scale: setup-demo ## One real agent among synthetic nodes, with WireGuard (NODES=330,3300,33000; CLEAR=1: without it)
-	$(call optimised,clustermesh-bench-scale)
-	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-scale $(if $(NODES),--nodes $(NODES)) $(if $(CLEAR),--clear)
+bench-scale: setup-demo ## Large meshes of synthetic nodes (ONLY=agent,server,controller; NODES=330,3300,33000; CLEAR=1: no WireGuard)
+	$(call optimised,clustermesh-bench-scale clustermesh-kubernetes)
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-scale $(if $(NODES),--nodes $(NODES)) $(if $(ONLY),--only $(ONLY)) $(if $(CLEAR),--clear)
 
 soak: setup ## Disk and memory of the store over many puts on the same keys (PUTS=10000000)
 	$(call optimised,clustermesh-soak)

@@ -4,17 +4,21 @@
 //! cluster. So both ends of each change are timed by one clock. Its own processor time is reported apart.
 
 mod agents;
+pub mod controller;
 mod keyspace;
+pub mod lag;
 pub mod memory;
 mod records;
 pub(super) mod serve;
 mod site;
 
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
 use clustermesh_api::v1::SourceRevision;
 use clustermesh_client::ClientConfig;
 use clustermesh_process::ServerTls;
@@ -25,7 +29,7 @@ use tokio::time::MissedTickBehavior;
 
 use self::agents::{Agent, Counts};
 use self::keyspace::Keyspace;
-use self::records::{Cluster, NODES_MAX, PODS_PER_NODE_MAX};
+use self::records::{Cluster, NODES_MAX, OWN_ID, PODS_PER_NODE_MAX};
 use self::site::{REPLICAS, Site};
 use super::cpu;
 use super::store::load::count;
@@ -147,32 +151,30 @@ pub async fn run_all(
         bail!("loopback addresses are needed");
     };
     progress("issuing certificates");
-    let mut site = Site::make(programs, folder, own.try_into()?).await?;
+    let mut site = Site::make(
+        programs,
+        folder,
+        own.try_into()?,
+        Cluster::new(OWN_ID, size.agents, 1),
+    )?;
     let mut tasks = JoinSet::new();
     let mut played = Vec::new();
-    let mut endpoints = Vec::new();
     for number in 0..size.clusters {
-        let cluster = Cluster::new(number, size.nodes, size.endpoints_per_node);
-        site.issue_server(&cluster.name, &[*others]).await?;
-        let tls = ServerTls::load(site.server_tls(&cluster.name))?;
-        let listener = TcpListener::bind((*others, 0)).await?;
-        endpoints.push((cluster.name.clone(), listener.local_addr()?.to_string()));
+        let cluster = Cluster::new(OWN_ID + 1 + number, size.nodes, size.endpoints_per_node);
         let mut records = cluster.all()?;
         records.extend(cluster.service(SMALL_SERVICE, SMALL_BACKENDS, None));
         if number == 0 {
             records.extend(cluster.service(LARGE_SERVICE, size.backends, None));
         }
-        let keyspace = Arc::new(Keyspace::new(u64::from(number) + 1, records));
-        tasks.spawn(serve::serve(Arc::clone(&keyspace), tls, listener));
-        played.push(Played { cluster, keyspace });
+        played.push(Played::serve(&site, *others, cluster, records, &mut tasks).await?);
     }
-    site.configure(&endpoints)?;
+    site.configure(&played)?;
     let counts = Arc::new(Counts::new());
     let mut agents = Vec::new();
     let mut first = None;
     for number in 0..size.agents {
         let name = format!("w{number}");
-        let config = site.node(number, &name).await?;
+        let config = site.node(number, &name)?;
         let agent = Arc::new(Agent::new(number, &name, &config, &counts)?);
         let running = Arc::clone(&agent);
         tasks.spawn(async move {
@@ -206,6 +208,7 @@ pub async fn run_all(
 struct Played {
     cluster: Cluster,
     keyspace: Arc<Keyspace>,
+    endpoint: String,
 }
 
 struct Bench {
@@ -300,7 +303,7 @@ impl Bench {
         self.converged(CHANGES_WAIT).await?;
         tokio::time::sleep(QUIET).await;
         let bytes_per_backend = self.bytes_since(bytes);
-        let memory_mib = site.peak_mib()?;
+        let memory_mib = site::peak_mib(site.pid()?)?;
 
         progress("killing the server");
         let killed = self.kill(site).await?;
@@ -391,7 +394,10 @@ impl Bench {
     }
 
     fn lose_a_backend(&self) {
-        if let Some(Played { cluster, keyspace }) = self.played.first() {
+        if let Some(Played {
+            cluster, keyspace, ..
+        }) = self.played.first()
+        {
             keyspace.put(cluster.service(LARGE_SERVICE, self.size.backends, Some(0)));
         }
     }
@@ -415,6 +421,26 @@ impl Bench {
 }
 
 impl Played {
+    async fn serve(
+        site: &Site,
+        address: Ipv4Addr,
+        cluster: Cluster,
+        records: Vec<(Bytes, Bytes)>,
+        tasks: &mut JoinSet<Result<()>>,
+    ) -> Result<Self> {
+        site.issue_server(&cluster.name, &[address])?;
+        let tls = ServerTls::load(site.server_tls(&cluster.name))?;
+        let listener = TcpListener::bind((address, 0)).await?;
+        let endpoint = listener.local_addr()?.to_string();
+        let keyspace = Arc::new(Keyspace::new(cluster.id.into(), records));
+        tasks.spawn(serve::serve(Arc::clone(&keyspace), tls, listener));
+        Ok(Self {
+            cluster,
+            keyspace,
+            endpoint,
+        })
+    }
+
     /// The address of an endpoint gets another pod.
     fn change(&self, endpoint: u32, at_us: u64) {
         self.keyspace.put(vec![self.cluster.moved(endpoint, at_us)]);

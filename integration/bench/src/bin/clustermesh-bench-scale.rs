@@ -1,21 +1,33 @@
-//! `make bench-scale`: one real agent in meshes of three sizes, against the goals, printed and written as JSON.
+//! `make bench-scale`: agent, servers and controller in large meshes, against the goals, printed and written as JSON.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Parser;
+use clustermesh_bench::mesh::{controller, lag};
 use clustermesh_bench::{measure, scale};
-use clustermesh_integration::lab::requirements;
+use clustermesh_integration::judges::programs::cache_folder;
+use clustermesh_integration::lab::{binaries_folder, requirements};
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+enum Part {
+    Agent,
+    Server,
+    Controller,
+}
 
 #[derive(Parser)]
 #[command(
-    about = "One real agent among synthetic nodes; a missed goal is printed and is no failure"
+    about = "Real programs among synthetic nodes; a missed goal is printed and is no failure"
 )]
 struct Arguments {
     /// Nodes of each mesh; ratios compare with the first
     #[arg(long, value_delimiter = ',', default_value = "330,3300,33000", value_parser = clap::value_parser!(u32).range(165..=33_000))]
     nodes: Vec<u32>,
+    /// Programs to measure; the servers only in the last mesh
+    #[arg(long, value_delimiter = ',', default_value = "agent,server,controller")]
+    only: Vec<Part>,
     /// Leave WireGuard off
     #[arg(long)]
     clear: bool,
@@ -33,7 +45,25 @@ async fn main() -> Result<ExitCode> {
     if let Some(code) = requirements::refusal("Nothing can be measured", &requirements::missing()) {
         return Ok(code);
     }
-    let figures = scale::run_all(&arguments.nodes, !arguments.clear, arguments.seconds);
+    let figures = async {
+        let (sizes, seconds, programs) = (&arguments.nodes, arguments.seconds, binaries_folder()?);
+        let own = Vec::from_iter(sizes.iter().map(|nodes| nodes / 33 * 4));
+        std::fs::create_dir_all(cache_folder()?)?;
+        let mut figures = Vec::new();
+        for part in &arguments.only {
+            let folder = tempfile::tempdir_in(cache_folder()?)?;
+            figures.extend(match part {
+                Part::Agent => scale::run_all(sizes, !arguments.clear, seconds).await?,
+                Part::Server => {
+                    lag::run_all(sizes[sizes.len() - 1], seconds, &programs, folder.path()).await?
+                }
+                Part::Controller => {
+                    controller::run_all(&own, 2 * seconds, &programs, folder.path()).await?
+                }
+            });
+        }
+        Ok(figures)
+    };
     measure(
         &arguments.results,
         if arguments.clear {

@@ -19,7 +19,7 @@ use clustermesh_client::{Client, ClientConfig, NodeSession};
 use clustermesh_ebpf_abi::LAYOUT_VERSION;
 use prost::Message as _;
 
-use super::records::{OWN_ID, moved_at_us, node_address};
+use super::records::{Cluster, OWN_ID, moved_at_us};
 
 /// A session is lost after this many seconds without a message.
 const TTL_SECONDS: u32 = 30;
@@ -63,7 +63,11 @@ impl Counts {
     }
 
     fn saw(&self, moved_at_us: u64) {
-        let lag_ms = self.now_us().saturating_sub(moved_at_us) / 1_000;
+        self.saw_at(self.now_us(), moved_at_us);
+    }
+
+    pub(super) fn saw_at(&self, now_us: u64, moved_at_us: u64) {
+        let lag_ms = now_us.saturating_sub(moved_at_us) / 1_000;
         let place = usize::try_from(lag_ms).unwrap_or(LAG_MS_MAX);
         if let Some(count) = self.lags.get(place.min(LAG_MS_MAX)) {
             count.fetch_add(1, Ordering::Relaxed);
@@ -150,7 +154,9 @@ impl Agent {
             client: Client::new(config)?,
             hello: Hello {
                 node: name.to_owned(),
-                underlay_addresses: vec![node_address(OWN_ID, number).to_string()],
+                underlay_addresses: vec![
+                    Cluster::new(OWN_ID, 0, 0).node_address(number).to_string(),
+                ],
                 agent_version: env!("CARGO_PKG_VERSION").to_owned(),
                 map_layout_version: LAYOUT_VERSION,
                 session_ttl_seconds: TTL_SECONDS,

@@ -17,7 +17,7 @@ use clustermesh_node_core::{
     EncryptionSettings, IPCACHE_WANTED_MAX, Model, Settings, UnderlayPath,
 };
 
-use super::records::{OWN_ID, node_address};
+use super::records::{Cluster, OWN_ID};
 use super::site::CLUSTER;
 
 /// Largest packet on the underlay inside the tunnel, bytes.
@@ -28,7 +28,7 @@ fn empty_model() -> Result<Model> {
         cluster: CLUSTER.into(),
         cluster_id: u16::try_from(OWN_ID)?,
         node: "w0".into(),
-        underlay: vec![node_address(OWN_ID, 0).into()],
+        underlay: vec![Cluster::new(OWN_ID, 0, 0).node_address(0).into()],
         split: IdentitySplit::CLUSTERS_255,
         direct_routing: false,
         path_v4: Some(UnderlayPath {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context, Result};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use clustermesh_api::IdentitySplit;
 use clustermesh_api::keys::{Kind, Origin, RecordKey, Tree};
@@ -41,26 +42,57 @@ pub(super) struct Cluster {
     /// Its name.
     pub(super) name: String,
     /// Its cluster id.
-    id: u32,
-    nodes: u32,
+    pub(super) id: u32,
+    pub(super) nodes: u32,
     endpoints_per_node: u32,
-}
-
-/// Address of a node on the underlay: 172.16.CLUSTER.NODE.
-pub(super) fn node_address(cluster_id: u32, node: u32) -> Ipv4Addr {
-    Ipv4Addr::from_bits(0xac10_0000 | cluster_id << 8 | (node + 1))
+    identities: u32,
+    /// Bits of a pod's address that number its node, and the pod there.
+    node_bits: u32,
+    pod_bits: u32,
 }
 
 impl Cluster {
-    /// The cluster with this number, from 0.
-    pub(super) fn new(number: u32, nodes: u32, endpoints_per_node: u32) -> Self {
-        let id = OWN_ID + 1 + number;
+    /// A cluster with a /16, and a /24 for each node.
+    pub(super) fn new(id: u32, nodes: u32, endpoints_per_node: u32) -> Self {
         Self {
             name: format!("played-{id}"),
             id,
             nodes,
             endpoints_per_node,
+            identities: IDENTITIES,
+            node_bits: 8,
+            pod_bits: 8,
         }
+    }
+
+    /// A cluster with a /14, and a /26 and an identity for each node. Its id is below 64.
+    pub(super) fn large(id: u32, nodes: u32, endpoints_per_node: u32) -> Self {
+        Self {
+            identities: nodes,
+            node_bits: 12,
+            pod_bits: 6,
+            ..Self::new(id, nodes, endpoints_per_node)
+        }
+    }
+
+    /// Its ranges in a server's configuration.
+    pub(super) fn ranges(&self) -> String {
+        let mask = 32 - self.pod_bits;
+        format!(
+            "pod_cidr_v4 = \"{}/{}\"\nnode_mask_size_v4 = {mask}",
+            self.network(0),
+            mask - self.node_bits
+        )
+    }
+
+    /// Address of a node on the underlay.
+    pub(super) const fn node_address(&self, node: u32) -> Ipv4Addr {
+        Ipv4Addr::from_bits(0xac10_0000 | self.id << self.node_bits | (node + 1))
+    }
+
+    /// First address of a node's pod CIDR.
+    pub(super) const fn network(&self, node: u32) -> Ipv4Addr {
+        Ipv4Addr::from_bits(0x0a00_0000 | (self.id << self.node_bits | node) << self.pod_bits)
     }
 
     /// Number of its endpoints.
@@ -68,9 +100,8 @@ impl Cluster {
         self.nodes * self.endpoints_per_node
     }
 
-    /// Address of a pod: 10.CLUSTER.NODE.POD.
-    fn pod(&self, node: u32, pod: u32) -> Ipv4Addr {
-        Ipv4Addr::from_bits(0x0a00_0000 | self.id << 16 | node << 8 | (FIRST_POD + pod))
+    pub(super) const fn pod(&self, node: u32, pod: u32) -> Ipv4Addr {
+        Ipv4Addr::from_bits(self.network(node).to_bits() | (FIRST_POD + pod))
     }
 
     /// Everything that the cluster has at the beginning.
@@ -84,14 +115,18 @@ impl Cluster {
             };
             records.push((bytes_of(&canary), Timestamp::from_unix_ms(0).encode()));
         }
-        for number in 0..IDENTITIES {
+        for number in 0..self.identities {
             records.push(self.identity(number)?);
         }
         for node in 0..self.nodes {
-            let address = node_address(self.id, node).to_string();
-            let network = Ipv4Addr::from_bits(0x0a00_0000 | self.id << 16 | node << 8).to_string();
+            let address = self.node_address(node).to_string();
+            let network = self.network(node).to_string();
             let cluster = (self.name.as_str(), self.id);
-            let (key, value) = node_record("state", cluster, &node_name(node), &address, &network);
+            let (key, mut value) =
+                node_record("state", cluster, &node_name(node), &address, &network);
+            value["IPv4AllocCIDR"]["Mask"] = BASE64_STANDARD
+                .encode((u32::MAX << self.pod_bits).to_be_bytes())
+                .into();
             records.push((key.into(), value.to_string().into()));
         }
         let endpoints = 0..self.endpoints();
@@ -116,8 +151,9 @@ impl Cluster {
         (bytes_of(&key), config.encode())
     }
 
-    fn identity_of(&self, number: u32) -> u32 {
-        self.id << IdentitySplit::Clusters255.local_bits() | (FIRST_IDENTITY + number % IDENTITIES)
+    pub(super) fn identity_of(&self, number: u32) -> u32 {
+        self.id << IdentitySplit::Clusters255.local_bits()
+            | (FIRST_IDENTITY + number % self.identities)
     }
 
     fn identity(&self, number: u32) -> Result<(Bytes, Bytes)> {
@@ -139,7 +175,7 @@ impl Cluster {
             origin: Origin::Own,
             address: address.into(),
         };
-        let host = IpAddr::V4(node_address(self.id, node));
+        let host = IpAddr::V4(self.node_address(node));
         let mut pair = IpIdentityPair::new(address, self.identity_of(number), Some(host));
         NAMESPACE.clone_into(&mut pair.k8s_namespace);
         pod.clone_into(&mut pair.k8s_pod_name);
@@ -269,7 +305,7 @@ mod tests {
 
     #[test]
     fn every_record_is_one_that_its_cluster_may_publish() {
-        let cluster = Cluster::new(248, NODES_MAX, 2);
+        let cluster = Cluster::new(250, NODES_MAX, 2);
         assert_eq!((cluster.id, cluster.endpoints()), (250, 500));
         let mut records = cluster.all().unwrap();
         records.extend(cluster.service("large", 450, Some(3)));
@@ -290,7 +326,7 @@ mod tests {
 
     #[test]
     fn one_backend_that_goes_changes_one_slice_and_the_service_record() {
-        let cluster = Cluster::new(0, 10, 10);
+        let cluster = Cluster::new(2, 10, 10);
         let before = cluster.service("large", 450, None);
         let after = cluster.service("large", 450, Some(3));
         assert_eq!((before.len(), after.len()), (6, 6));
@@ -300,7 +336,7 @@ mod tests {
 
     #[test]
     fn a_moved_endpoint_says_when() {
-        let cluster = Cluster::new(0, 10, 10);
+        let cluster = Cluster::new(2, 10, 10);
         let (key, value) = cluster.moved(103, 1_234);
         assert_eq!(key, cluster.endpoint(3, "x").0);
         let copy = format!("cilium/cache/ip/v1/{}/10.2.0.7", cluster.name);

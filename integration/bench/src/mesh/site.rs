@@ -3,15 +3,18 @@
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail, ensure};
+use clustermesh_ca::{Authority, DAY, Pair, Profile, Subject};
 use clustermesh_client::{Client, ClientConfig, TlsPaths};
 use futures_util::future::try_join_all;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use tokio::process::Command;
 
-use super::records::OWN_ID;
+use super::Played;
+use super::records::{Cluster, OWN_ID};
 use clustermesh_integration::lab::host::run;
 use clustermesh_integration::lab::process::Process;
 
@@ -32,6 +35,8 @@ pub(super) const REPLICAS: usize = 3;
 pub(super) struct Site {
     programs: PathBuf,
     folder: PathBuf,
+    pub(super) ca: Pair,
+    pub(super) own: Cluster,
     /// Those of the group. The single server has the first one.
     addresses: [Ipv4Addr; REPLICAS],
     /// By the place of the address.
@@ -43,71 +48,64 @@ impl Site {
     ///
     /// # Errors
     /// When a program is missing or a file cannot be written.
-    pub(super) async fn make(
+    pub(super) fn make(
         programs: &Path,
         folder: &Path,
         addresses: [Ipv4Addr; REPLICAS],
+        own: Cluster,
     ) -> Result<Self> {
-        for program in ["clustermesh-server", "clustermesh", AGENT_PROGRAM] {
-            let path = programs.join(program);
-            ensure!(
-                path.is_file(),
-                "{} is missing: run `make build`",
-                path.display()
-            );
-        }
-        std::fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
+        let path = programs.join("clustermesh-server");
+        ensure!(
+            path.is_file(),
+            "{} is missing: run `make build`",
+            path.display()
+        );
         let site = Self {
             programs: programs.to_owned(),
             folder: folder.to_owned(),
+            ca: Authority::create("bench", SystemTime::now())?,
+            own,
             addresses,
             processes: [const { None }; REPLICAS],
         };
-        let mut init = site.dev_ca();
-        run(init.arg("init").arg("--dir").arg(site.pki())).await?;
-        site.issue_server(CLUSTER, &addresses).await?;
-        site.issue("peer", REMOTE, CLUSTER, &[]).await?;
-        site.issue("operator", OPERATOR, CLUSTER, &[]).await?;
+        site.issue_server(CLUSTER, &addresses)?;
+        site.issue(Subject::new(Profile::Peer, CLUSTER, REMOTE))?;
+        site.issue(Subject::new(Profile::Operator, CLUSTER, OPERATOR))?;
+        std::fs::write(site.server_tls(CLUSTER).ca, &site.ca.certificate)?;
         Ok(site)
-    }
-
-    fn dev_ca(&self) -> Command {
-        let mut command = Command::new(self.programs.join("clustermesh"));
-        command.arg("dev-ca");
-        command
     }
 
     fn pki(&self) -> PathBuf {
         self.folder.join("pki")
     }
 
-    async fn issue(
-        &self,
-        role: &str,
-        name: &str,
-        cluster: &str,
-        addresses: &[Ipv4Addr],
-    ) -> Result<()> {
-        let mut command = self.dev_ca();
-        command
-            .args(["issue", role, name, "--cluster", cluster])
-            .arg("--dir")
-            .arg(self.pki())
-            .arg("--out")
-            .arg(self.pki().join(cluster));
-        for address in addresses {
-            command.arg("--san").arg(address.to_string());
-        }
-        run(&mut command).await?;
-        Ok(())
+    fn issue(&self, subject: Subject<'_>) -> Result<()> {
+        let pair = Authority::load(&self.ca)?.issue(None, subject, SystemTime::now(), 365 * DAY)?;
+        let paths = self.tls(subject.cluster, subject.name);
+        std::fs::create_dir_all(self.pki().join(subject.cluster))?;
+        std::fs::write(paths.cert, pair.certificate)?;
+        Ok(std::fs::write(paths.key, pair.key)?)
+    }
+
+    /// An operator's client of the server at this place.
+    pub(super) fn operator(&self, place: usize) -> Result<Client> {
+        Ok(Client::new(&ClientConfig {
+            endpoints: vec![endpoint(self.addresses[place])],
+            tls: Some(self.tls(CLUSTER, OPERATOR)),
+            server_name: None,
+        })?)
     }
 
     /// Issues the certificate of a cluster's servers.
     ///
     /// # Errors
     /// When it cannot be written.
-    pub(super) async fn issue_server(&self, cluster: &str, addresses: &[Ipv4Addr]) -> Result<()> {
-        self.issue("server", SERVER, cluster, addresses).await
+    pub(super) fn issue_server(&self, cluster: &str, addresses: &[Ipv4Addr]) -> Result<()> {
+        let hosts = Vec::from_iter(addresses.iter().map(ToString::to_string));
+        self.issue(Subject {
+            hosts: &hosts,
+            ..Subject::new(Profile::Server, cluster, SERVER)
+        })
     }
 
     /// The files of that certificate.
@@ -129,8 +127,8 @@ impl Site {
     ///
     /// # Errors
     /// When it cannot be written.
-    pub(super) async fn node(&self, number: u32, name: &str) -> Result<ClientConfig> {
-        self.issue("node", name, CLUSTER, &[]).await?;
+    pub(super) fn node(&self, number: u32, name: &str) -> Result<ClientConfig> {
+        self.issue(Subject::new(Profile::Node, CLUSTER, name))?;
         let mut endpoints = self.addresses.map(endpoint).to_vec();
         endpoints.rotate_left(usize::try_from(number)? % REPLICAS);
         Ok(ClientConfig {
@@ -162,15 +160,18 @@ impl Site {
         Ok(said.trim().parse()?)
     }
 
-    /// Writes the configurations of the server and of the group. They copy these clusters, of which each has a name and an
-    /// endpoint.
+    /// Writes the configurations of the server and of the group. They copy these clusters.
     ///
     /// # Errors
     /// When the file cannot be written.
-    pub(super) fn configure(&self, others: &[(String, String)]) -> Result<()> {
+    pub(super) fn configure(&self, others: &[Played]) -> Result<()> {
         let remote = self.tls(CLUSTER, REMOTE);
         let mut peers = String::new();
-        for (name, endpoint) in others {
+        for Played {
+            cluster, endpoint, ..
+        } in others
+        {
+            let name = &cluster.name;
             write!(
                 peers,
                 "\n[[peers]]\nname = {name:?}\nendpoints = [{endpoint:?}]\ncert = {:?}\nkey = {:?}\n",
@@ -204,9 +205,10 @@ impl Site {
         let config = format!(
             "data_dir = {data:?}\nlisten_client = \"{address}:2379\"\nlisten_admin = \"{address}:9962\"\n\n\
              [cluster]\nname = {CLUSTER:?}\nid = {OWN_ID}\nsettle_seconds = 0\n\
-             pod_cidr_v4 = \"10.{OWN_ID}.0.0/16\"\nservice_cidr_v4 = \"198.18.0.0/16\"\n\n\
+             {ranges}\nservice_cidr_v4 = \"198.18.0.0/16\"\n\n\
              [tls]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n{replica}{peers}",
             data = self.folder.join(format!("data-{name}")),
+            ranges = self.own.ranges(),
             ca = own.ca,
             cert = own.cert,
             key = own.key,
@@ -266,13 +268,8 @@ impl Site {
 
     /// The place of the leader.
     async fn leader(&self) -> Result<usize> {
-        for (place, address) in self.addresses.iter().enumerate() {
-            let client = Client::new(&ClientConfig {
-                endpoints: vec![endpoint(*address)],
-                tls: Some(self.tls(CLUSTER, OPERATOR)),
-                server_name: None,
-            })?;
-            let status = client.store_status().await?;
+        for place in 0..REPLICAS {
+            let status = self.operator(place)?.store_status().await?;
             if status.header.map(|header| header.member_id) == Some(status.leader) {
                 return Ok(place);
             }
@@ -300,20 +297,22 @@ impl Site {
         Ok(())
     }
 
-    /// The most memory that the server had at any time, MiB.
-    ///
-    /// # Errors
-    /// When it does not run.
-    pub(super) fn peak_mib(&self) -> Result<f64> {
-        let path = format!("/proc/{}/status", self.pid()?);
-        let status = std::fs::read_to_string(&path).with_context(|| path.clone())?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        let kib = line.and_then(|rest| rest.split_whitespace().next());
-        let kib: f64 = kib
-            .with_context(|| format!("no VmHWM in {path}"))?
-            .parse()?;
-        Ok(kib / 1_024.0)
+    /// The servers that run.
+    pub(super) fn pids(&self) -> Vec<Pid> {
+        self.processes.iter().flatten().map(Process::pid).collect()
     }
+}
+
+/// The most memory that a process had at any time, MiB.
+pub(super) fn peak_mib(process: Pid) -> Result<f64> {
+    let path = format!("/proc/{process}/status");
+    let status = std::fs::read_to_string(&path).with_context(|| path.clone())?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+    let kib = line.and_then(|rest| rest.split_whitespace().next());
+    let kib: f64 = kib
+        .with_context(|| format!("no VmHWM in {path}"))?
+        .parse()?;
+    Ok(kib / 1_024.0)
 }
 
 fn endpoint(server: Ipv4Addr) -> String {
