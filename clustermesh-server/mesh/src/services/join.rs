@@ -275,6 +275,13 @@ impl ServiceJoin {
     }
 
     fn set_service(&mut self, name: Name, service: Option<StoredService>) {
+        // The controller writes a Service with each of its pods, and finding the members reads the whole namespace.
+        if let Some((old, new)) = self.services.get_mut(&name).zip(service.as_ref())
+            && old.object.spec.selector == new.object.spec.selector
+        {
+            old.clone_from(new);
+            return self.touch(name);
+        }
         if let Some(old) = self.services.remove(&name)
             && let Some((key, value)) = old.object.spec.selector.first_key_value()
         {
