@@ -18,6 +18,8 @@ imagePullPolicy: IfNotPresent
 # Secrets of the chart's namespace, as in a pod: `[{name: NAME}]`
 imagePullSecrets: []
 
+# Log level of all daemons: `debug`, or `warn,clustermesh_node::dns=debug`. Empty: `info`. `clustermesh log-level` needs no restart.
+logLevel: ""
 # Annotations of all pods of the chart
 podAnnotations: {}
 # SELinux context of pods that write to directories of their node. Nodes without SELinux ignore it.

@@ -50,3 +50,30 @@ fn no_daemon_set_of_a_large_cluster_is_replaced_one_pod_at_a_time() {
         );
     }
 }
+
+#[test]
+fn the_log_level_reaches_every_daemon() {
+    let parts = ["proxy", "bgp", "runtime"].map(|part| format!("{part}.enabled=true"));
+    let text = super::render(
+        "mesh",
+        "{logLevel: 'warn,a=debug', node: {standbyResolver: true}}",
+        &parts,
+    )
+    .unwrap();
+    let wanted = serde_json::json!({ "name": "CLUSTERMESH_LOG_LEVEL", "value": "warn,a=debug" });
+    let objects = text
+        .split("\n---\n")
+        .map(|document| serde_saphyr::from_str::<Value>(document).unwrap());
+    let mains: Vec<_> = objects
+        .filter_map(|of| of.pointer("/spec/template/spec/containers/0").cloned())
+        .collect();
+    assert!(mains.len() >= 7);
+    for main in mains {
+        assert!(
+            main["env"]
+                .as_array()
+                .is_some_and(|all| all.contains(&wanted)),
+            "{main}"
+        );
+    }
+}

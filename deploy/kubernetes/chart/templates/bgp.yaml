@@ -31,6 +31,9 @@ spec:
         - name: bgp
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
+          {{- if .Values.logLevel }}
+          env: [{name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }]
+          {{- end }}
           command: [clustermesh-bgp]
           args: [--ready-socket=/run/pod/ready.sock]
           readinessProbe:

@@ -80,6 +80,9 @@ spec:
           envFrom: [{secretRef: {name: {{ .Values.cloud.credentialsSecret | quote }} }}]
           {{- end }}
           env:
+            {{- if .Values.logLevel }}
+            - {name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }
+            {{- end }}
             {{- if .Values.identityLabels }}
             - name: IDENTITY_LABELS
               value: {{ .Values.identityLabels | quote }}

@@ -38,6 +38,9 @@ spec:
         - name: forwarder
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
+          {{- if .Values.logLevel }}
+          env: [{name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }]
+          {{- end }}
           command: [clustermesh-node, forwarder]
           args: [--ready-socket=/run/pod/ready.sock]
           readinessProbe:

@@ -119,6 +119,9 @@ spec:
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           command: [clustermesh-node, --config, /var/lib/clustermesh/node/node.toml]
           env:
+            {{- if .Values.logLevel }}
+            - {name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }
+            {{- end }}
             - name: CLUSTERMESH_NODE_CONFIG
               value: /var/lib/clustermesh/node/node.toml
           securityContext:
@@ -163,6 +166,9 @@ spec:
             - --port={{ .Values.server.port }}
             - --enrolment-port={{ .Values.machines.port }}
           env:
+            {{- if .Values.logLevel }}
+            - {name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }
+            {{- end }}
             {{- if .Values.identityLabels }}
             - name: IDENTITY_LABELS
               value: {{ .Values.identityLabels | quote }}

@@ -31,6 +31,9 @@ spec:
         - name: proxy
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
+          {{- if .Values.logLevel }}
+          env: [{name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }]
+          {{- end }}
           command: [clustermesh-proxy, --ready-socket=/run/pod/ready.sock, --await-successor-seconds=10]
           args:
             - --drain-seconds={{ .Values.proxy.drainSeconds | toJson }}

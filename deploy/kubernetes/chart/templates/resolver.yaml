@@ -32,6 +32,9 @@ spec:
         - name: resolver
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
+          {{- if .Values.logLevel }}
+          env: [{name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }]
+          {{- end }}
           command: [clustermesh-node, resolver]
           args: [--ready-socket=/run/pod/ready.sock]
           readinessProbe:

@@ -32,6 +32,9 @@ spec:
         - name: runtime
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
+          {{- if .Values.logLevel }}
+          env: [{name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }]
+          {{- end }}
           command: [clustermesh-runtime]
           args: [--cgroup=/host/cgroup, --host-run=/host/run, --link=/var/run/tetragon/tetragon.sock, --ready-socket=/run/pod/ready.sock]
           readinessProbe:

@@ -129,6 +129,9 @@ spec:
           command: [clustermesh-server, --config, /run/clustermesh-server/server.toml]
           # For `clustermesh status` and others in this pod.
           env:
+            {{- if .Values.logLevel }}
+            - {name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }
+            {{- end }}
             - name: CLUSTERMESH_ENDPOINT
               value: https://127.0.0.1:{{ .Values.server.port }}
             - name: CLUSTERMESH_CA
@@ -203,6 +206,9 @@ spec:
             - --machines-host={{ .Values.machines.host }}
             {{- end }}
           env:
+            {{- if .Values.logLevel }}
+            - {name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }
+            {{- end }}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: NODE_NAME

@@ -31,6 +31,9 @@ spec:
         - name: wireguard
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
+          {{- if .Values.logLevel }}
+          env: [{name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }]
+          {{- end }}
           command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard]
           securityContext:
             # Some runtimes deny /dev/net/tun to other containers.
