@@ -11,6 +11,7 @@ mod kubeconfig;
 mod pods;
 #[cfg(test)]
 mod tests;
+mod user;
 
 use std::fmt;
 use std::io;
@@ -36,7 +37,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::{AUDIENCE, CA, CERTIFICATE, OPERATOR, READER, SERVER};
 pub(crate) use exec::AGENT_CONTAINER;
-pub use exec::Ended;
+pub use exec::{Ended, Pods};
 pub(crate) use installation::USUAL_NAMESPACE;
 pub use installation::{Installation, NotInstalled, NotReady, wait_until_ready};
 pub(crate) use kubeconfig::{ApiError, Context};
@@ -67,6 +68,7 @@ pub struct Access {
 /// Everything that it takes to get the next certificate.
 struct Issuer {
     installation: Installation,
+    user: String,
     port: u16,
     key: String,
     files: TlsPaths,
@@ -98,7 +100,8 @@ impl Access {
                 installation.flags()
             );
         };
-        let (pods, ca, operator) = tokio::join!(
+        let (user, pods, ca, operator) = tokio::join!(
+            user::name(&installation),
             installation.server_pods(),
             published_ca(&installation),
             token(&installation, OPERATOR)
@@ -114,7 +117,7 @@ impl Access {
         let Some(ca) = ca else {
             return Err(installation.not_ready(&pods::describe(&pods)).into());
         };
-        let issuer = Issuer::new(installation, enrolment_port, &ca)?;
+        let issuer = Issuer::new(installation, user, enrolment_port, &ca)?;
         let (first, renewal) = issuer.enrol(&pods, &token).await?;
         let mut pods: Vec<String> = pods.into_iter().map(|pod| pod.name).collect();
         pods.sort_by_key(|pod| *pod != first);
@@ -220,13 +223,14 @@ fn io_error(error: Error) -> io::Error {
 }
 
 impl Issuer {
-    fn new(installation: Installation, port: u16, ca: &str) -> Result<Self> {
+    fn new(installation: Installation, user: String, port: u16, ca: &str) -> Result<Self> {
         let key = new_key()?;
         let (ca_memory, ca_path) = in_memory(ca)?;
         let (cert_memory, cert_path) = in_memory("")?;
         let (key_memory, key_path) = in_memory(&key)?;
         Ok(Self {
             installation,
+            user,
             port,
             key,
             files: TlsPaths {
@@ -259,8 +263,8 @@ impl Issuer {
         let asking = Enrolling {
             url: format!("port {}", self.port),
             authority: KnownAuthority::File(self.files.ca.clone()),
-            // A user's certificate names no node.
-            node: "cli".to_owned(),
+            // A user's certificate has the user's name in place of a node's.
+            node: self.user.clone(),
             proof: Proof::ServiceAccountToken(token.to_owned()),
         };
         let answer = enrol_over(stream, SERVER_NAME, &asking, &self.key).await;

@@ -6,6 +6,7 @@ mod fabric;
 mod kinds;
 mod lacks;
 mod load_balancers;
+mod managers;
 mod notes;
 mod selected;
 mod sweep;
@@ -117,6 +118,7 @@ pub struct Objects {
     pub has_runtime: bool,
     /// Name of the cluster, set likewise.
     pub cluster: String,
+    pub(crate) managers: managers::Managers,
     nodes: BTreeSet<Name>,
     pods: BTreeMap<Name, WorkloadManifest>,
     /// The optional labels of those pods that have some.
@@ -177,6 +179,7 @@ impl Objects {
 
     /// Takes what a watch has seen.
     pub fn see<K: Watched>(&mut self, seen: Seen<K>) {
+        self.managers.see_built_in(&seen);
         match seen {
             Seen::All(list) => {
                 let there: BTreeSet<Name> =

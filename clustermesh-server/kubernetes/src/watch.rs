@@ -208,8 +208,10 @@ async fn run<K: Object, P: Pages<K>>(
                 None
             }
             Ok(Event::InitApply(Readable(mut object))) => {
-                // They are as large as the rest.
-                object.meta_mut().managed_fields = None;
+                // They are as large as the rest. The history needs only their times.
+                for write in object.meta_mut().managed_fields.iter_mut().flatten() {
+                    write.fields_v1 = None;
+                }
                 listing.get_or_insert_default().add(object)
             }
             Ok(Event::InitDone) => {

@@ -13,6 +13,7 @@ use clustermesh_api::manifest::{
     ManifestKind, StoredLoadBalancerIp,
 };
 use clustermesh_api::records::Node;
+use clustermesh_api::v1::ApplyRequest;
 use clustermesh_client::{ClientConfig, ClientError, TlsPaths};
 use clustermesh_process::{Backoff, LastFault, ReadyToken, metrics};
 use kube::Client;
@@ -306,8 +307,15 @@ impl Writer {
         for keys in delete.chunks(BATCH_MANIFESTS) {
             self.calls.delete(keys).await?;
         }
-        for batch in batches(&apply) {
-            self.calls.apply(batch).await?;
+        let managers = self.objects.managers.take();
+        let manager = |(key, _): &(Key, Bytes)| managers.get(key).map_or("", String::as_str);
+        for batch in apply
+            .chunk_by(|one, next| manager(one) == manager(next))
+            .flat_map(batches)
+        {
+            self.calls
+                .apply(batch, batch.first().map_or("", manager))
+                .await?;
         }
         let mut written = delete.iter().chain(apply.iter().map(|(key, _)| key));
         if is_compared_anew
@@ -427,10 +435,17 @@ impl Calls {
         Ok(())
     }
 
-    async fn apply(&mut self, batch: &[(Key, Bytes)]) -> Result<(), ClientError> {
+    async fn apply(&mut self, batch: &[(Key, Bytes)], manager: &str) -> Result<(), ClientError> {
         let client = &self.store.client;
         let manifests = batch.iter().map(|(_, json)| json.clone()).collect();
-        match client.apply(manifests, false).await {
+        let apply = |manifests_json| {
+            client.apply_request(ApplyRequest {
+                manifests_json,
+                dry_run: false,
+                manager: manager.to_owned(),
+            })
+        };
+        match apply(manifests).await {
             Ok(_) => {
                 self.metrics.applied.inc_by(batch.len() as u64);
                 for (key, _) in batch {
@@ -442,7 +457,7 @@ impl Calls {
             Err(error) => return Err(error),
         }
         for (key, json) in batch {
-            let done = client.apply(vec![json.clone()], false).await.map(drop);
+            let done = apply(vec![json.clone()]).await.map(drop);
             self.refused.take(key, cause(&done));
             self.judge(done, &self.metrics.applied)?;
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{AttachParams, ListParams};
 use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, stderr, stdout};
@@ -15,6 +16,19 @@ use crate::cluster::NODE;
 pub(crate) const AGENT_CONTAINER: &str = "agent";
 /// Most output that is collected from one stream of a command.
 const OUTPUT_BYTES_MAX: u64 = 64 << 20;
+/// Time limit for a command that only asks the processes beside it.
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The pods in which a command runs.
+#[derive(Clone, Copy, Debug)]
+pub enum Pods<'a> {
+    /// The agent of this node.
+    Agent(&'a str),
+    /// At most so many agents.
+    Agents(u32),
+    /// All controllers.
+    Controllers,
+}
 
 /// How a command in a pod has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +81,54 @@ impl Installation {
             u64::MAX,
         )
         .await
+    }
+
+    /// Runs a command in several pods at once. Returns each output with the name of the agent's node or the controller's pod.
+    ///
+    /// # Errors
+    /// No such pod runs, or the user may not list pods.
+    pub async fn outputs_of(
+        &self,
+        pods: Pods<'_>,
+        command: &[&str],
+    ) -> Result<Vec<(String, Result<Vec<u8>>)>> {
+        let (name, container, limit) = match pods {
+            Pods::Agent(node) => {
+                let (pod, node) = self.agent_pod(Some(node)).await?;
+                return Ok(vec![(
+                    node,
+                    self.output_of(&pod, AGENT_CONTAINER, command, QUESTION_TIMEOUT)
+                        .await,
+                )]);
+            }
+            Pods::Agents(limit) => (NODE, AGENT_CONTAINER, Some(limit)),
+            Pods::Controllers => ("clustermesh-controller", "controller", None),
+        };
+        let params = ListParams {
+            limit,
+            ..ListParams::default()
+        };
+        let params = params
+            .labels(&format!("app.kubernetes.io/name={name}"))
+            .fields("status.phase=Running");
+        let api = self.api::<Pod>();
+        let listed = self.call("list pods", "*", None, api.list(&params)).await?;
+        ensure!(
+            !listed.items.is_empty(),
+            "{self} has no running pod of {name}"
+        );
+        let run = |pod: Pod| async move {
+            let node = pod
+                .spec
+                .and_then(|spec| spec.node_name)
+                .filter(|_| name == NODE);
+            let pod = pod.metadata.name.unwrap_or_default();
+            let output = self
+                .output_of(&pod, container, command, QUESTION_TIMEOUT)
+                .await;
+            (node.unwrap_or(pod), output)
+        };
+        Ok(join_all(listed.items.into_iter().map(run)).await)
     }
 
     /// Returns the standard output of a command that succeeds within `limit`.

@@ -13,6 +13,8 @@ use crate::translate::{self, LeftOut};
 impl Objects {
     /// Takes what the watch of a custom kind has seen.
     pub fn see_custom(&mut self, kind: &'static ApiKind, seen: Seen<DynamicObject>) {
+        self.managers
+            .see(kind.name, &seen, |object| &object.metadata);
         match seen {
             Seen::All(list) => {
                 let known = self.custom.keys().filter(|key| key.kind == kind.name);

@@ -87,7 +87,7 @@ impl Routing {
         let Difference { delete, apply, .. } = self.take_difference();
         // A route or certificate stays until its replacement is there, so that no request fails in between.
         for batch in batches(&apply) {
-            calls.apply(batch).await?;
+            calls.apply(batch, "").await?;
         }
         for keys in delete.chunks(BATCH_MANIFESTS) {
             calls.delete(keys).await?;
