@@ -9,7 +9,7 @@ use clustermesh_kubernetes::access::{Ended, Installation, NoKubeconfig};
 use crate::global::{GlobalArgs, Output};
 use crate::output;
 
-const DEFAULT_SOCKET: &str = "/run/clustermesh/agent.sock";
+pub const DEFAULT_SOCKET: &str = "/run/clustermesh/agent.sock";
 
 #[derive(Debug, Args)]
 pub struct AgentArgs {

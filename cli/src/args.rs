@@ -19,6 +19,8 @@ use crate::explain::ExplainArgs;
 use crate::flows::FlowsArgs;
 use crate::get::GetArgs;
 use crate::global::GlobalArgs;
+use crate::history::HistoryArgs;
+use crate::inspect::{LogLevelArgs, TargetArgs};
 use crate::install::{ChartArgs, InstallArgs, UninstallArgs};
 use crate::member::MemberArgs;
 use crate::objects::{ApplyArgs, DeleteArgs};
@@ -209,6 +211,26 @@ Examples:
   clustermesh connectivity test --context east --to-context west --junit-file results.xml
   clustermesh connectivity test --test mtu,encryption --node-selector pool=edge --keep")]
     Connectivity(ConnectivityArgs),
+    /// Show who changed what and when, with diffs, and the mesh's own events: failovers, lost peers, VMs, restores
+    #[command(after_help = "\
+Examples:
+  clustermesh history --since 2h
+  clustermesh history networkpolicy/shop/db
+  clustermesh history peer -o json | jq '.entries[].action'")]
+    History(HistoryArgs),
+    /// Show or change the log filter of running daemons; a change ends by itself
+    #[command(after_help = "\
+Examples:
+  clustermesh log-level debug --for 10m --node n1
+  clustermesh log-level clustermesh_server::mesh::peering=debug --server s2
+  clustermesh log-level --reset --controller")]
+    LogLevel(LogLevelArgs),
+    /// Show the effective configuration of running daemons, without secrets
+    #[command(after_help = "\
+Examples:
+  clustermesh config --server
+  clustermesh config --node n1 --process agent -o json | jq '.processes[].configuration.mtu'")]
+    Config(TargetArgs),
     /// Pack what a bug report needs into one archive, without secrets
     #[command(after_help = "\
 Examples:

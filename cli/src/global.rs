@@ -137,6 +137,22 @@ pub fn parse_replica_url(text: &str) -> Result<String, String> {
     }
 }
 
+/// Hours and days, too: tokens and machines live longer than commands wait.
+pub fn parse_life(text: &str) -> Result<Duration, String> {
+    for (unit, seconds) in [('s', 1), ('m', 60), ('h', 3_600), ('d', 24 * 3_600)] {
+        if let Some(number) = text.strip_suffix(unit)
+            && !text.ends_with("ms")
+            && text != "0s"
+        {
+            let number: u32 = number
+                .parse()
+                .map_err(|_| format!("{text:?} is not a duration such as 30m, 24h or 7d"))?;
+            return Ok(Duration::from_secs(u64::from(number) * seconds));
+        }
+    }
+    parse_duration(text)
+}
+
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let split = text
         .find(|character: char| !character.is_ascii_digit())

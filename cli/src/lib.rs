@@ -20,6 +20,8 @@ mod explain;
 mod flows;
 mod get;
 mod global;
+mod history;
+mod inspect;
 mod install;
 mod kind_names;
 mod manifests;
@@ -108,6 +110,9 @@ async fn run(global: &GlobalArgs, command: Command) -> anyhow::Result<()> {
         Command::Runtime(args) => runtime::run(global, &args).await,
         Command::Troubleshoot(args) => troubleshoot::run(global, &args).await,
         Command::Connectivity(args) => connectivity::run(global, &args).await,
+        Command::History(args) => history::run(global, &args).await,
+        Command::LogLevel(args) => inspect::log_level(global, &args).await,
+        Command::Config(args) => inspect::config(global, &args).await,
         Command::Sysdump(args) => sysdump::run(global, &args).await,
         Command::Ui(args) => ui::run(global, &args).await,
         Command::Explain(args) => explain::run(global, &args).await,

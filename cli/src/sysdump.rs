@@ -18,7 +18,9 @@ use clustermesh_api::hubble::observer::GetFlowsResponse;
 use clustermesh_api::hubble_json;
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::Client;
+use clustermesh_kubernetes::access::Pods;
 use clustermesh_process::clock::unix_seconds;
+use clustermesh_process::inspect::Request;
 use clustermesh_process::redact;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, timeout};
@@ -28,7 +30,7 @@ use crate::get::GetKind;
 use crate::global::{GlobalArgs, Output, parse_duration};
 use crate::troubleshoot::probe::{Target, page};
 use crate::troubleshoot::{TroubleshootArgs, agent_status, checks, targets};
-use crate::{flows, get, output, status};
+use crate::{flows, get, inspect, output, status};
 
 /// Longest wait for one part.
 const PART_TIMEOUT: Duration = Duration::from_secs(20);
@@ -152,6 +154,20 @@ impl Dump {
         }
     }
 
+    async fn add_processes(
+        &mut self,
+        name: &str,
+        asked: impl Future<Output = Result<inspect::Answers>>,
+    ) {
+        let answers = self.ask(name, asked).await.unwrap_or_default();
+        if !answers.processes.is_empty() {
+            self.add_json(name, json!(answers.processes));
+        }
+        for problem in answers.problems {
+            self.leave_out(name, &problem);
+        }
+    }
+
     fn leave_out(&mut self, name: &str, reason: &str) {
         let line = redact::text(&format!("{name}: {reason}"));
         output::note(&format!("left out: {line}"));
@@ -210,6 +226,11 @@ async fn collect(global: &GlobalArgs, args: &SysdumpArgs, dump: &mut Dump) {
     if let Some(way) = dump.ask("server", Way::of(global)).await {
         if let Some(client) = dump.ask("server", connect(global)).await {
             from_server(&client, dump).await;
+            dump.add_processes(
+                "config-servers.json",
+                inspect::of_servers(global, "", &Request::default()),
+            )
+            .await;
         }
         from_pages(&way, dump).await;
     }
@@ -224,6 +245,24 @@ async fn collect(global: &GlobalArgs, args: &SysdumpArgs, dump: &mut Dump) {
         None => {}
     }
     from_flows(global, args, dump).await;
+    let request = Request::default();
+    dump.add_processes(
+        "config-local.json",
+        inspect::of_machine(&args.socket, None, &request),
+    )
+    .await;
+    if let Some(access) = global.access.as_ref().and_then(|access| access.get()) {
+        dump.add_processes(
+            "config-controllers.json",
+            inspect::of_pods(access.installation(), Pods::Controllers, None, &request),
+        )
+        .await;
+    }
+    dump.add_processes(
+        "config-nodes.json",
+        inspect::of_nodes(global, None, inspect::AGENT_PORT, None, &request),
+    )
+    .await;
 }
 
 /// The state of the store and the mesh, and records. Without a status the server answers nothing else either.

@@ -18,7 +18,7 @@ use clustermesh_process::clock::since_epoch;
 use serde_json::{Value, json};
 
 use crate::connect::connect;
-use crate::global::{GlobalArgs, Output, parse_duration};
+use crate::global::{GlobalArgs, Output, parse_life};
 use crate::objects;
 use crate::output::{self, Table};
 
@@ -174,19 +174,6 @@ pub fn parse_label(text: &str) -> Result<(String, String), String> {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
         _ => Err(format!("{text:?} is not KEY=VALUE")),
     }
-}
-
-/// Hours and days, too: tokens and machines live longer than commands wait.
-fn parse_life(text: &str) -> Result<Duration, String> {
-    for (unit, seconds) in [('m', 60), ('h', 3_600), ('d', 24 * 3_600)] {
-        if let Some(number) = text.strip_suffix(unit) {
-            let number: u32 = number
-                .parse()
-                .map_err(|_| format!("{text:?} is not a duration such as 30m, 24h or 7d"))?;
-            return Ok(Duration::from_secs(u64::from(number) * seconds));
-        }
-    }
-    parse_duration(text)
 }
 
 pub async fn run(global: &GlobalArgs, args: &VmArgs) -> Result<()> {

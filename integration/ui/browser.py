@@ -109,6 +109,14 @@ class Answers:
                 for depth, binary in enumerate(["/usr/bin/tini", "/usr/bin/dash", MARKUP])]
         return {"processes": rows, "incomplete": False, "silent": [{"node": "node-0", "reason": "Connection refused"}]}
 
+    def history(self, name):
+        entries = [{"time": "2026-12-01T10:00:00Z", "timeUnixMs": 1796119200000 + 1000 * number, "revision": number,
+                    "category": "changes", "kind": "Service", "name": name, "action": "changed", "author": MARKUP,
+                    "diff": [{"path": MARKUP, "before": False, "after": MARKUP}], "omittedFields": 0}
+                   for number in [*range(1, 200), 200 + self.count]]
+        gaps = [{"fromUnixMs": 0, "toUnixMs": 1796119201500, "categories": ["events"], "reason": MARKUP}]
+        return {"entries": entries, "gaps": gaps, "more": True, "stale": False}
+
     def flows(self, only_dropped):
         def end(number, port):
             return {"pod": f"shop/service-{number}-0", "cluster": "east", "address": f"10.1.0.{number}", "port": port}
@@ -153,6 +161,8 @@ def stand_in(answers):
                 content = json.dumps(answers.backends(asked["name"])).encode()
             elif url.path == "/api/flows":
                 content = json.dumps(answers.flows("dropped" in asked)).encode()
+            elif url.path == "/api/history":
+                content = json.dumps(answers.history(asked.get("object", MARKUP))).encode()
             elif url.path == "/api/processes":
                 content = json.dumps(answers.processes(asked["workload"])).encode()
             else:
@@ -332,6 +342,26 @@ def check_process_tree(browser, _):
     assert "node-0" in browser.run("return document.getElementById('process-note').textContent")
 
 
+def check_timeline(browser, _):
+    """Gaps stand among the entries, users' text stays text, and a diff stays open while entries arrive."""
+    def items():
+        return browser.run("return [...document.querySelectorAll('#timeline li')].map((item) => item.textContent)")
+
+    first = until("entries", items)
+    assert len(first) == 201 and "Gap until" in first[-2], first[-3:]
+    assert f"- {MARKUP}: false" in first[-1] and f"by {MARKUP}, revision 1" in first[-1], first[-1]
+    assert browser.run("return document.images.length") == 0
+    browser.run("document.querySelector('#timeline li:last-child summary').focus()")
+    browser.press(ENTER)
+    newest = items()[0]
+    until("a new entry", lambda: items()[0] != newest)
+    assert browser.run("return document.activeElement.parentElement.open")
+    browser.run("document.querySelector('[name=object]').focus()")
+    for key in ["v", "m", ENTER]:
+        browser.press(key)
+    until("one object", lambda: "Service/vm" in items()[0])
+
+
 def check_screen_readers(browser, _):
     """Every control has a name, every table a caption, and headings leave out no level."""
     nameless = browser.run("""
@@ -394,6 +424,7 @@ def check_all_of_a_busy_mesh(browser, _):
     until("flows", lambda: rows(browser, "flow-rows") == FLOWS)
     until("services", lambda: rows(browser, "service-rows") == SERVICES)
     until("clusters", lambda: rows(browser, "cluster-rows") == 3)
+    until("the timeline", lambda: browser.run("return document.querySelectorAll('#timeline details').length"))
     until("the map", lambda: browser.run("return document.querySelectorAll('#drawing rect').length") >= 2)
 
 
@@ -413,7 +444,7 @@ def check_no_complaints(browser, _):
 
 
 CHECKS = [check_everything_is_there, check_wrong_first, check_names_stay_text, check_keyboard, check_filters,
-          check_process_tree, check_screen_readers, check_contrast, check_stays_quick, check_no_complaints]
+          check_process_tree, check_timeline, check_screen_readers, check_contrast, check_stays_quick, check_no_complaints]
 BUSY_CHECKS = [check_all_of_a_busy_mesh, check_flows_are_new, check_stays_quick, check_no_complaints]
 
 

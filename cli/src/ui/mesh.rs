@@ -24,6 +24,7 @@ use crate::connect::explain;
 use crate::flows::{self, Others, summary};
 use crate::get;
 use crate::global::GlobalArgs;
+use crate::history;
 use crate::replicas;
 use crate::runtime::{ANSWERS_MAX, tree};
 use crate::service::Found;
@@ -83,6 +84,9 @@ impl Source for Mesh {
             Question::Mesh => self.overview().await,
             Question::Service { namespace, name } => self.service(&namespace, &name).await,
             Question::Flows(wanted) => self.flows(&wanted).await,
+            Question::History(wanted) => history::fetch(&self.server, &wanted)
+                .await
+                .map(|found| history::to_json(&found)),
             Question::Processes(workload) => self.processes(&workload).await,
         };
         answer.map_err(|error| explain(&self.global, &error))

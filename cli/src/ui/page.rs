@@ -195,7 +195,7 @@ mod tests {
             match question {
                 Question::Mesh => Ok(json!({ "problems": [] })),
                 Question::Service { name, .. } => Ok(json!({ "name": name })),
-                Question::Flows(_) | Question::Processes(_) => {
+                Question::Flows(_) | Question::Processes(_) | Question::History(_) => {
                     Err("no <b>agent</b> answers".to_owned())
                 }
             }

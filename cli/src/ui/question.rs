@@ -4,11 +4,15 @@ use clustermesh_api::hubble::flow::{FlowFilter, Verdict};
 use clustermesh_api::hubble::observer::GetFlowsRequest;
 use clustermesh_api::runtime::InspectRequest;
 
+use crate::global::parse_life;
+use crate::history::{HistoryArgs, parse_object};
 use crate::runtime::parse_workload;
 use crate::service::checked_name;
 
 /// Longest value of a parameter.
 const VALUE_BYTES_MAX: usize = 256;
+/// Entries of the timeline.
+const ENTRIES_MAX: u32 = 200;
 /// Protocols, by the names that agents use.
 const PROTOCOLS: [&str; 4] = ["tcp", "udp", "sctp", "icmp"];
 
@@ -22,6 +26,8 @@ pub enum Question {
     Flows(Wanted),
     /// The process tree of one workload.
     Processes(InspectRequest),
+    /// The latest changes and events.
+    History(HistoryArgs),
 }
 
 /// A filter for flows; an empty field matches all.
@@ -61,6 +67,21 @@ impl Question {
                 none_but(&parameters, &["workload"])?;
                 let name = parameters.first().map_or("", |(_, value)| value.as_str());
                 Ok(Some(Self::Processes(parse_workload(name)?)))
+            }
+            "/api/history" => {
+                none_but(&parameters, &["object", "since", "pods"])?;
+                let value = |name: &str| {
+                    parameters
+                        .iter()
+                        .find(|(key, _)| key == name)
+                        .map(|(_, value)| value.as_str())
+                };
+                Ok(Some(Self::History(HistoryArgs {
+                    object: value("object").map(parse_object).transpose()?,
+                    since: value("since").map(parse_life).transpose()?,
+                    last: ENTRIES_MAX,
+                    pods: value("pods").is_some(),
+                })))
             }
             "/api/flows" => Wanted::of(parameters).map(|wanted| Some(Self::Flows(wanted))),
             _ => Ok(None),

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
@@ -193,6 +193,7 @@ async fn commands(laptop: &Laptop, a: &KubeCluster, b: &KubeCluster) -> Result<f
     ] {
         laptop.json(&format!("{line} --context=operator")).await?;
     }
+    inspect(laptop, a).await?;
     for forbidden in [
         "get secret clustermesh-ca",
         "exec clustermesh-server-0 -- clustermesh status",
@@ -210,6 +211,79 @@ async fn commands(laptop: &Laptop, a: &KubeCluster, b: &KubeCluster) -> Result<f
         );
     }
     Ok(seconds)
+}
+
+/// The history names users and field managers. Only operators get at configurations and log filters.
+async fn inspect(laptop: &Laptop, a: &KubeCluster) -> Result<()> {
+    let found = laptop.json("history evacuation --last 1").await?;
+    let author = found["entries"][0]["author"].as_str().unwrap_or_default();
+    ensure!(
+        author.starts_with(&format!("admin-{}", a.name())),
+        "{found}"
+    );
+    let service = format!("service noted --namespace={NAMESPACE}");
+    a.kubectl(&format!(
+        "create service clusterip noted --tcp=80 --namespace={NAMESPACE}"
+    ))
+    .await?;
+    // Kubernetes notes the time of a write in whole seconds.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    a.kubectl(&format!("annotate {service} service.cilium.io/global=true"))
+        .await?;
+    until("the history names kubectl", || async {
+        let found = laptop
+            .json(&format!("history service/{NAMESPACE}/noted"))
+            .await?;
+        ensure!(
+            found.to_string().contains("for kubectl-annotate"),
+            "{found}"
+        );
+        Ok(Some(()))
+    })
+    .await?;
+    a.kubectl(&format!("delete {service}")).await?;
+
+    let nodes = laptop.json("status").await?;
+    let node = format!(
+        "--node={}",
+        nodes["nodes"][0]["name"].as_str().context("a node")?
+    );
+    for (target, process) in [
+        ("--server", "server"),
+        (node.as_str(), "agent"),
+        ("--controller", "controller"),
+    ] {
+        let line = format!("log-level unused=debug {target}");
+        ensure!(
+            laptop.json(&line).await.is_err(),
+            "the reader may run `{line}`"
+        );
+        if process == "controller" {
+            a.kubectl(&format!("create rolebinding exec --clusterrole=cluster-admin --user=admin-{} --namespace={PRODUCT_NAMESPACE}", a.name())).await?;
+        }
+        let line = format!("{line} --context=operator");
+        let found = until(&line, || async { laptop.json(&line).await.map(Some) }).await?;
+        let first = &found["processes"][0];
+        ensure!(
+            first["process"] == process
+                && first["logFilterSecondsLeft"].is_u64()
+                && first["configuration"].is_object(),
+            "{found}"
+        );
+    }
+    let file = a.folder().join("sysdump.tar.gz");
+    let dump = laptop
+        .json(&format!("sysdump {} --context=operator", file.display()))
+        .await?;
+    for part in ["servers", "controllers", "nodes"] {
+        ensure!(
+            dump["parts"]
+                .to_string()
+                .contains(&format!("config-{part}.json")),
+            "{dump}"
+        );
+    }
+    Ok(())
 }
 
 /// Starts `flows --follow` and `ui` as the reader, and waits until both work.

@@ -198,7 +198,10 @@ impl Store {
         for prefix in prefixes {
             for record in self.list(prefix).await? {
                 let key = String::from_utf8_lossy(&record.key).into_owned();
-                made.insert(key, record.create_revision);
+                // Such a record lasts only while its node is unreachable.
+                if !key.starts_with("clustermesh.io/alloc/history/Node/") {
+                    made.insert(key, record.create_revision);
+                }
             }
         }
         Ok(made)

@@ -4,4 +4,5 @@ mod backup;
 mod differential;
 mod etcdctl;
 mod faults;
+mod inspection;
 mod wiped;

@@ -459,6 +459,56 @@ async function showProcesses(event) {
   }
 }
 
+// History
+
+const dated = (ms) => new Date(ms).toLocaleString([], { hour12: false });
+
+function diffLines({ path, before, after }) {
+  const line = (kind, sign, value) => (value === undefined ? '' : make('span', { class: kind }, `${sign} ${path}: ${JSON.stringify(value)}\n`));
+  return [line('bad', '-', before), line('good', '+', after)];
+}
+
+function entryItem({ time, timeUnixMs, revision, category, kind, name, action, author, diff, omittedFields }, opened) {
+  const by = make('span', { class: 'quiet' }, `by ${author}, revision ${revision}`);
+  const item = make('li', { class: category }, make('time', { datetime: time }, dated(timeUnixMs)), make('b', null, `${kind}/${name}`), ` ${action} `, by);
+  if (diff.length) {
+    const key = `${revision} ${kind}/${name}`;
+    const summary = make('summary', { 'data-key': key }, diff.length === 1 ? diff[0].path : `${diff.length + omittedFields} fields`);
+    const lines = make('pre', null, ...diff.flatMap(diffLines), omittedFields ? `${omittedFields} more fields were not recorded` : '');
+    item.append(make('details', opened.has(key) ? { open: '' } : null, summary, lines));
+  }
+  return item;
+}
+
+function gapItem({ fromUnixMs, toUnixMs, categories, reason }) {
+  const from = fromUnixMs ? `from ${dated(fromUnixMs)} ` : '';
+  return make('li', { class: 'gap' }, state('warn', `Gap ${from}until ${dated(toUnixMs)} in ${categories.join(', ')}: ${reason}`));
+}
+
+/** The form as it was last confirmed, so that a half-typed kind is no error. */
+let recalled = new URLSearchParams(new FormData(byId('recalled')));
+
+async function updateHistory() {
+  try {
+    const { entries, gaps, more, stale } = await ask(`/api/history?${recalled}`);
+    if (paused) {
+      return;
+    }
+    const opened = new Set([...byId('timeline').querySelectorAll('[open] > summary')].map((summary) => summary.dataset.key));
+    const timeOf = (item) => item.timeUnixMs ?? item.toUnixMs;
+    const items = [...gaps, ...entries].sort((a, b) => timeOf(a) - timeOf(b)).reverse();
+    show('timeline', items, () => items.map((item) => (item.diff ? entryItem(item, opened) : gapItem(item))));
+    const parts = [
+      !entries.length && 'No entries.',
+      more && `These are the latest ${entries.length} entries; name an object to see older ones.`,
+      stale && 'The store has no quorum, so the latest changes may be missing.',
+    ];
+    say('history-note', parts.filter(Boolean).join(' '));
+  } catch (error) {
+    say('history-note', error.message);
+  }
+}
+
 // Again and again
 
 async function updateMesh() {
@@ -507,19 +557,27 @@ function repeat(everyMs, task) {
 
 const wakeMesh = repeat(MESH_EVERY_MS, updateMesh);
 const wakeFlows = repeat(FLOWS_EVERY_MS, updateFlows);
+const wakeHistory = repeat(MESH_EVERY_MS, updateHistory);
 
 byId('find').addEventListener('input', showServices);
 byId('unwell').addEventListener('input', showServices);
 byId('inspected').addEventListener('submit', showProcesses);
+byId('recalled').addEventListener('submit', (event) => event.preventDefault());
+byId('recalled').addEventListener('change', () => {
+  recalled = new URLSearchParams(new FormData(byId('recalled')));
+  wakeHistory();
+});
 wanted.addEventListener('input', wakeFlows);
 wanted.addEventListener('submit', (event) => event.preventDefault());
 document.addEventListener('visibilitychange', () => {
   wakeMesh();
   wakeFlows();
+  wakeHistory();
 });
 byId('pause').addEventListener('click', () => {
   paused = !paused;
   byId('pause').setAttribute('aria-pressed', paused);
   wakeMesh();
   wakeFlows();
+  wakeHistory();
 });

@@ -15,6 +15,7 @@
 mod clocks;
 mod crashes;
 mod disks;
+mod history;
 mod partitions;
 mod procedures;
 mod rolling;
