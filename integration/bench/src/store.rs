@@ -4,6 +4,7 @@
 //! after the other, in an order that changes from round to round.
 
 mod gap;
+mod history;
 mod lease;
 pub(crate) mod load;
 mod loaded;
@@ -204,11 +205,18 @@ async fn measure(
         snapshot_log_bytes: None,
     };
     let programs = &contender.programs;
-    let mut group = Group::start(contender.kind, settings, programs, &folder).await?;
-    let values = measure_part(&mut group, part, options, programs).await?;
-    for member in 0..group.members().len() {
-        group.stop(member, Signal::SIGTERM).await?;
-    }
+    let values = match part {
+        Part::HistoryCost => history::cost(options, programs, &folder).await?,
+        Part::HistoryMillion => history::million(options, programs, &folder).await?,
+        _ => {
+            let mut group = Group::start(contender.kind, settings, programs, &folder).await?;
+            let values = measure_part(&mut group, part, options, programs).await?;
+            for member in 0..group.members().len() {
+                group.stop(member, Signal::SIGTERM).await?;
+            }
+            values
+        }
+    };
     remove(&folder)?;
     Ok(values)
 }
@@ -253,6 +261,7 @@ async fn measure_part(
         Part::Lease => lease::measure(group).await,
         Part::Gaps => gap::measure(group, &options.folder).await,
         Part::GapsInMemory => gap::measure_in_memory(group).await,
+        Part::HistoryCost | Part::HistoryMillion => anyhow::bail!("{part:?} starts its own groups"),
         Part::Million => million::measure(group, options.many_keys).await,
         Part::Loaded => loaded::measure(group, options.many_keys, time).await,
     }

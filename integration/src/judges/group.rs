@@ -194,6 +194,8 @@ pub struct Group {
     folder: PathBuf,
     /// Address for a replica that joins later. The certificate contains it, too.
     joining: Ipv4Addr,
+    /// Further tables of our configuration.
+    sections: String,
 }
 
 impl Group {
@@ -204,6 +206,38 @@ impl Group {
     pub async fn start(
         kind: Kind,
         settings: Settings,
+        programs: &Programs,
+        folder: &Path,
+    ) -> Result<Self> {
+        Self::start_with(kind, settings, String::new(), programs, folder).await
+    }
+
+    /// Starts the servers of a cluster, with these lines in `[history]`. A plain store has no history.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_cluster(
+        replicas: u8,
+        history: &str,
+        programs: &Programs,
+        folder: &Path,
+    ) -> Result<Self> {
+        let settings = Settings {
+            replicas,
+            durable: true,
+            snapshot_log_bytes: None,
+        };
+        let sections = format!(
+            "[history]\n{history}\n[cluster]\nname = \"{CERTIFICATE_CLUSTER}\"\nid = 1\nsettle_seconds = 0\n\
+             pod_cidr_v4 = \"10.1.0.0/16\"\nservice_cidr_v4 = \"10.101.0.0/16\"\n"
+        );
+        Self::start_with(Kind::Ours, settings, sections, programs, folder).await
+    }
+
+    async fn start_with(
+        kind: Kind,
+        settings: Settings,
+        sections: String,
         programs: &Programs,
         folder: &Path,
     ) -> Result<Self> {
@@ -223,6 +257,7 @@ impl Group {
             members,
             folder: folder.to_owned(),
             joining,
+            sections,
         };
         group.launch_all().await?;
         Ok(group)
@@ -436,7 +471,8 @@ impl Group {
             writeln!(config, "initial_cluster = {:?}", self.initial_cluster())?;
         }
         let path = member.folder.join("server.toml");
-        std::fs::write(&path, config).with_context(|| path.display().to_string())?;
+        std::fs::write(&path, config + &self.sections)
+            .with_context(|| path.display().to_string())?;
         let mut command = Command::new(self.programs.server());
         command.arg("--config").arg(path).env("RUST_LOG", "warn");
         Ok(command)

@@ -32,17 +32,26 @@ impl Programs {
     /// # Errors
     /// When one is missing; the message says what makes it.
     pub fn find(ours: &Path) -> Result<Self> {
+        let programs = Self::without_etcd(ours)?;
+        for program in [programs.etcd(), programs.etcdctl(), programs.etcdutl()] {
+            if !program.is_file() {
+                bail!("{} is missing: run `make references`", program.display());
+            }
+        }
+        Ok(programs)
+    }
+
+    /// The same, where etcd's programs may be missing.
+    ///
+    /// # Errors
+    /// When one of ours is missing.
+    pub fn without_etcd(ours: &Path) -> Result<Self> {
         let etcd = cache_folder()?.join(format!("etcd-{ETCD_VERSION}"));
         let programs = Self {
             etcd_server: etcd.join("etcd"),
             etcd,
             ours: ours.to_owned(),
         };
-        for program in [programs.etcd(), programs.etcdctl(), programs.etcdutl()] {
-            if !program.is_file() {
-                bail!("{} is missing: run `make references`", program.display());
-            }
-        }
         for program in [programs.server(), programs.cli()] {
             if !program.is_file() {
                 bail!("{} is missing: run `make build`", program.display());

@@ -43,7 +43,10 @@ struct Arguments {
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    let programs = Programs::find(&binaries_folder()?)?;
+    let programs = match arguments.ours_alone {
+        true => Programs::without_etcd(&binaries_folder()?)?,
+        false => Programs::find(&binaries_folder()?)?,
+    };
     let name = format!("bench-{}", std::process::id());
     let folder = cache_folder()?.join(&name);
     let folder_in_memory = Path::new(IN_MEMORY).join(&name);

@@ -40,10 +40,12 @@ pub(super) enum Part {
     GapsInMemory,
     Million,
     Loaded,
+    HistoryCost,
+    HistoryMillion,
 }
 
 impl Part {
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 14] = [
         Self::Put(1),
         Self::Put(64),
         Self::Put(256),
@@ -56,11 +58,13 @@ impl Part {
         Self::GapsInMemory,
         Self::Million,
         Self::Loaded,
+        Self::HistoryCost,
+        Self::HistoryMillion,
     ];
 
     /// Whether only our group is measured.
     pub(super) const fn is_ours_alone(self) -> bool {
-        matches!(self, Self::Stall)
+        matches!(self, Self::Stall | Self::HistoryCost | Self::HistoryMillion)
     }
 
     /// Least number of replicas that it needs.
@@ -103,7 +107,7 @@ use Reference::{Less, More};
 use Target::{RatioAtLeast, RatioAtMost, Report};
 
 #[rustfmt::skip]
-pub(super) const ROWS: [Row; 39] = [
+pub(super) const ROWS: [Row; 46] = [
     row("put-1", "puts, 1 client", "puts/s", RatioAtLeast(1.0), Part::Put(1), More),
     row("put-1-p99", "latency of put-1, p99", "ms", Report, Part::Put(1), Less),
     row("put-64", "puts, 64 clients", "puts/s", RatioAtLeast(1.8), Part::Put(64), More),
@@ -146,6 +150,15 @@ pub(super) const ROWS: [Row; 39] = [
     row("snapshot-put-256-p99", "loaded-put-256-p99", "ms", RatioAtMost(1.5), Part::Loaded,
         own("quiet-put-256-p99", "no snapshot taken")),
     row("loaded-snapshot", "a snapshot read to its end, meanwhile", "s", Report, Part::Loaded, Less),
+    row("no-history-put-64", "as put-64, on a cluster's servers without history", "puts/s", Report, Part::HistoryCost, More),
+    row("history-put-64", "the same with history", "puts/s", RatioAtLeast(0.97), Part::HistoryCost,
+        own("no-history-put-64", "history off")),
+    row("no-history-apply-64", "changed policies, 64 clients, without history", "1/s", Report, Part::HistoryCost, More),
+    row("history-apply-64", "the same with history", "1/s", Report, Part::HistoryCost,
+        own("no-history-apply-64", "history off")),
+    row("history-object", "one object's 100 entries among a million, slowest of 10", "ms", Target::AtMost(100.0), Part::HistoryMillion, Less),
+    row("history-open", "from a ready server to that history's first answer", "s", Report, Part::HistoryMillion, Less),
+    row("history-rss", "memory of that server, whose store has all versions", "MiB", Report, Part::HistoryMillion, Less),
     row("put-64-cpu", "server CPU per 1,000 puts of put-64", "s", Report, Part::Put(64), Less),
     row("get-lin-cpu", "server CPU per 1,000 reads of get-lin", "s", Report, LINEARIZABLE, Less),
 ];
