@@ -236,6 +236,12 @@ pub(crate) const TRAFFIC: Spec =
     Spec::of::<u32, TrafficValue>("traffic", "TRAFFIC", Kind::PerCpuArray, TRAFFIC_PATHS_MAX);
 pub(crate) const NODE_SENT: Spec =
     Spec::of::<u32, SentValue>("node_sent", "NODE_SENT", Kind::PerCpuHash, NODES_MAX);
+pub(crate) const DESTINATIONS: Spec = Spec::of::<Address, u32>(
+    "destinations",
+    "DESTINATIONS",
+    Kind::Hash,
+    clustermesh_ebpf_abi::DESTINATIONS_MAX,
+);
 pub(crate) const FLOWS: Spec = Spec::of::<(), ()>("flows", "FLOWS", Kind::Ring, FLOW_RING_BYTES);
 pub(crate) const TCP_CHOICES: Spec =
     Spec::of::<u64, SocketChoice>("tcp_choices", "TCP_CHOICES", Kind::Hash, TCP_CHOICES_MAX);
@@ -266,7 +272,7 @@ pub(crate) const UDP_CHOICES: Spec =
     Spec::of::<u32, UdpSocketChoices>("udp_choices", "UDP_CHOICES", Kind::SocketStorage, 0);
 
 /// All maps that are pinned.
-pub(crate) const SPECS: [Spec; 45] = [
+pub(crate) const SPECS: [Spec; 46] = [
     CONFIG,
     NODES,
     NODE_ADDRESSES,
@@ -301,6 +307,7 @@ pub(crate) const SPECS: [Spec; 45] = [
     DROPS,
     TRAFFIC,
     NODE_SENT,
+    DESTINATIONS,
     FLOWS,
     TCP_CHOICES,
     SUSPECTS,

@@ -17,7 +17,7 @@ use clustermesh_ebpf_abi::{
 };
 use clustermesh_ebpf_abi::{AliasValue, Nat64Config};
 
-use crate::layout::{ALIASES, NAT64, TUNNEL_ADDRESS};
+use crate::layout::{ALIASES, DESTINATIONS, NAT64, TUNNEL_ADDRESS};
 use crate::layout::{
     BACKENDS, BEGUN, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS,
     INTERFACES, IPCACHE, KEPT, MAGLEV, MAGLEV_PAGES, MESH, MOVED_PORTS, NODE_ADDRESSES,
@@ -96,6 +96,8 @@ pub struct Maps {
     pub tcp_choices: Table<u64, SocketChoice>,
     /// Backends at which connections have failed, as frontends are written; whoever reads an entry deletes it.
     pub suspects: Table<FrontendKey, u32>,
+    /// Addresses to which this node has sent lately; whoever reads an entry deletes it.
+    pub destinations: Table<Address, u32>,
     /// The handshakes of watched backends, which are written as frontends are.
     pub handshakes: Table<FrontendKey, clustermesh_ebpf_abi::HandshakeCounts>,
     /// The filter of ports that moved connections have.
@@ -166,6 +168,7 @@ impl Maps {
             routed: table(pins, &ROUTED)?,
             tcp_choices: table(pins, &TCP_CHOICES)?,
             suspects: table(pins, &SUSPECTS)?,
+            destinations: table(pins, &DESTINATIONS)?,
             handshakes: table(pins, &crate::layout::HANDSHAKES)?,
             moved_ports: array(pins, &MOVED_PORTS)?,
             nat64: array(pins, &NAT64)?,
@@ -217,6 +220,7 @@ impl Maps {
             routed: table(&ROUTED),
             tcp_choices: table(&TCP_CHOICES),
             suspects: table(&SUSPECTS),
+            destinations: table(&DESTINATIONS),
             handshakes: table(&crate::layout::HANDSHAKES),
             moved_ports: ArrayTable::in_process(MOVED_PORTS.name, MOVED_PORTS.entries_max),
             nat64: ArrayTable::in_process(NAT64.name, NAT64.entries_max),

@@ -55,6 +55,8 @@ pub const CONFIG_IDENTITIES_PEERS: u32 = 1 << 26;
 pub const CONFIG_IDENTITIES_STRICT: u32 = 1 << 27;
 /// [`NodeConfig::flags`], beside [`CONFIG_DIRECT`]: the host's routing rules choose the device by a packet's IPv4 source.
 pub const CONFIG_BY_SOURCE: u32 = 1 << 30;
+/// [`NodeConfig::flags`]: the programs note the addresses on other nodes to which this one sends, so that the agent probes only those.
+pub const CONFIG_DESTINATIONS: u32 = 1 << 29;
 
 /// WireGuard devices of a node: the present one, and while keys change a second one.
 pub const WIREGUARD_DEVICES_MAX: usize = 2;

@@ -5,6 +5,9 @@ use crate::Address;
 /// Entries of the node map.
 pub const NODES_MAX: u32 = 1 << 16;
 
+/// Addresses that the programs have noted for [`crate::CONFIG_DESTINATIONS`], and that the agent has not read yet.
+pub const DESTINATIONS_MAX: u32 = 4_096;
+
 /// Index that stands for the node itself; its slot is never filled.
 pub const NODE_INDEX_LOCAL: u32 = 0;
 

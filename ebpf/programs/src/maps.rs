@@ -233,6 +233,11 @@ pub static TRAFFIC: PerCpuArray<TrafficValue> = PerCpuArray::with_max_entries(TR
 pub static NODE_SENT: PerCpuHashMap<u32, SentValue> =
     PerCpuHashMap::with_max_entries(NODES_MAX, BPF_F_NO_PREALLOC);
 
+/// Addresses to which this node has sent lately; the agent reads and deletes the entries.
+#[map]
+pub static DESTINATIONS: HashMap<Address, u32> =
+    HashMap::with_max_entries(clustermesh_ebpf_abi::DESTINATIONS_MAX, BPF_F_NO_PREALLOC);
+
 /// Flow records, while somebody listens.
 #[map]
 pub static FLOWS: RingBuf = RingBuf::with_byte_size(FLOW_RING_BYTES, 0);

@@ -5,12 +5,13 @@ pub mod repeats;
 use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC};
 use aya_ebpf::helpers::generated::bpf_ktime_get_ns;
 use clustermesh_ebpf_abi::{
-    CONFIG_ENCRYPT_NODES, CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, CONFIG_STRICT, DropReason, FLOW_MOVED,
-    FlowRecord, NodeConfig, SentValue, TRAFFIC_MOVED_SLOT, TrafficPath, VERDICT_DROPPED,
-    VERDICT_FORWARDED, WireTraffic,
+    Address, CONFIG_DESTINATIONS, CONFIG_ENCRYPT_NODES, CONFIG_FLOWS, CONFIG_FLOWS_BRIEF,
+    CONFIG_STRICT, DropReason, FLOW_MOVED, FlowRecord, NodeConfig, SentValue, TRAFFIC_MOVED_SLOT,
+    TrafficPath, VERDICT_DROPPED, VERDICT_FORWARDED, WireTraffic,
 };
 
-use crate::maps::{CONFIG, DROPS, FLOWS, NODE_SENT, TRAFFIC};
+use crate::maps::{CONFIG, DESTINATIONS, DROPS, FLOWS, NODE_SENT, TRAFFIC};
+use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP};
 use crate::scratch::{Scratch, Seen};
 use crate::verdict::repeats::Fingerprint;
 
@@ -164,7 +165,15 @@ extern "C" fn account(hook: u32, action: u32) -> u32 {
     let number = action & NUMBER_MASK;
     let is_forwarded = action & FORWARDED != 0;
     if is_forwarded {
-        count_traffic(number, scratch.seen.packet.length_bytes);
+        let packet = &scratch.seen.packet;
+        count_traffic(number, packet.length_bytes);
+        // If echoes counted, probes would keep their own targets in use.
+        if config.flags & CONFIG_DESTINATIONS != 0
+            && (number == TrafficPath::TunnelOut as u32 || number == TrafficPath::DirectOut as u32)
+            && (packet.protocol == PROTOCOL_TCP || packet.protocol == PROTOCOL_UDP)
+        {
+            note_destination(config, packet.destination.as_key());
+        }
     } else {
         count_drop(number);
     }
@@ -172,6 +181,14 @@ extern "C" fn account(hook: u32, action: u32) -> u32 {
         return 0;
     }
     record(&scratch.seen, config, hook, is_forwarded, number).into()
+}
+
+/// Tells the agent of a large mesh that an address is in use. If the map is full, a later packet does so.
+#[inline(always)]
+pub fn note_destination(config: &NodeConfig, address: &Address) {
+    if config.flags & CONFIG_DESTINATIONS != 0 && DESTINATIONS.get_ptr(address).is_none() {
+        let _full = DESTINATIONS.insert(address, &1_u32, 0);
+    }
 }
 
 /// Counts a packet between this node and another as it went over the wire.

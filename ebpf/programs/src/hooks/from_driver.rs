@@ -22,7 +22,7 @@ use crate::packet::encap::{port_of_hash, write_outer};
 use crate::packet::frame::{ETHERNET_BYTES, IPV6_BYTES};
 use crate::packet::parse::{Family, Packet, Words};
 use crate::packet::xdp::Buffer;
-use crate::verdict::{config, count_sent, count_traffic, count_wire, is_guarded};
+use crate::verdict::{config, count_sent, count_traffic, count_wire, is_guarded, note_destination};
 
 /// Entry point.
 #[xdp]
@@ -116,6 +116,7 @@ fn send<const OVER_V4: bool>(
     count_traffic(TRAFFIC_XDP_SLOT, bytes);
     count_traffic(TrafficPath::TunnelOut as u32, bytes);
     count_wire(WireTraffic::ClearOut, bytes);
+    note_destination(config, &node.endpoint);
     if is_guarded(config) {
         count_sent(scratch.to.ifindex, false, bytes);
     }

@@ -9,7 +9,8 @@ use crate::lb::socket::{
     ALLOW, TCP, UDP, called, forget_choice, frontend_key, refuse, remember, store,
 };
 use crate::lb::socket_address::{Family, V4, V6, cookie, protocol, socket};
-use crate::maps::{SOCKET_CHOICES, TCP_CHOICES};
+use crate::maps::{CONFIG, SOCKET_CHOICES, TCP_CHOICES};
+use crate::verdict::note_destination;
 
 #[cgroup_sock_addr(connect4)]
 pub fn socket_connect4(ctx: SockAddrContext) -> i32 {
@@ -44,6 +45,10 @@ fn connect<F: Family>(ctx: &SockAddrContext) -> i32 {
         return refuse();
     }
     let mut choice = remember(&named, &chosen);
+    // No other program sees the host's packets to a backend in a node's own network.
+    if let Some(config) = CONFIG.get(0) {
+        note_destination(config, &choice.backend_address);
+    }
     // If the map is full the connection still works, but `getpeername()` returns the backend's address. UDP sockets
     // are stored for the agent, which finds those whose backend is gone by their cookies.
     let _full = TCP_CHOICES.insert(&cookie(ctx), &choice, 0);
