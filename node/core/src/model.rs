@@ -452,6 +452,7 @@ impl Model {
 
     /// The last plan was carried out in full: its revisions count as applied, as far as their policies are in force.
     pub fn finish(&mut self) {
+        self.actual.share_with(&self.wanted);
         if let Some(revisions) = self.enforced_revisions() {
             self.applied = revisions;
         }

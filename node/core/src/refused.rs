@@ -74,7 +74,7 @@ pub struct Refusal {
 }
 
 /// The part of the model that a refusal is about.
-#[derive(Clone, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Item {
     /// A key of the store.
     Record(Box<[u8]>),

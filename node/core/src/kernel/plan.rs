@@ -41,7 +41,10 @@ impl<K: Copy + Eq + Hash, V: Copy> Entries<K, V> {
     }
 
     /// As [`Self::commit`], for one of the [`Tables`].
-    pub(crate) fn commit_shared(&self, map: &mut SharedMap<K, V>) {
+    pub(crate) fn commit_shared(&self, map: &mut SharedMap<K, V>)
+    where
+        K: Ord,
+    {
         match self {
             Upsert(entries) => map.extend(entries.iter().copied()),
             Delete(keys) => {
@@ -240,6 +243,13 @@ fn compare_lists(
 }
 
 impl Tables {
+    /// Keeps only one copy of the large maps that equal the `wanted` ones.
+    pub(crate) fn share_with(&mut self, wanted: &Self) {
+        self.nodes.share_with(&wanted.nodes);
+        self.node_addresses.share_with(&wanted.node_addresses);
+        self.ipcache.share_with(&wanted.ipcache);
+    }
+
     /// Records that the kernel took a step.
     pub fn commit(&mut self, step: &Step) {
         match step {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use clustermesh_ebpf_abi::{
@@ -186,6 +187,16 @@ pub(crate) fn enclosing_key(host: IpcacheKey, prefix_len_bits: u32) -> IpcacheKe
         ),
         ..host
     }
+}
+
+/// The addresses of a prefix.
+pub(crate) fn addresses_in(prefix: &IpcacheKey) -> RangeInclusive<Address> {
+    let hosts = u128::MAX.checked_shr(
+        prefix
+            .prefix_len_bits
+            .saturating_sub(IPCACHE_PREFIX_BASE_BITS),
+    );
+    prefix.address..=(u128::from_be_bytes(prefix.address) | hosts.unwrap_or(0)).to_be_bytes()
 }
 
 /// The key of a frontend without `FRONTEND_*` bits.

@@ -69,6 +69,11 @@ impl Model {
         })
     }
 
+    pub(super) fn remote_node_at(&self, index: u32) -> Option<RemoteNode<'_>> {
+        let (cluster, name) = self.node_at(index)?;
+        self.remote_node(cluster, name)
+    }
+
     fn delta<V>(
         &self,
         names: BTreeSet<NodeName>,
@@ -155,8 +160,7 @@ impl Model {
                 .claiming_nodes(&ipcache_key(*cidr))
                 .into_iter()
                 .filter_map(|index| {
-                    let (cluster, name) = self.node_at(index)?;
-                    let node = self.remote_node(cluster, name)?;
+                    let node = self.remote_node_at(index)?;
                     let is_routed =
                         self.is_routed(node) && node.record.routed().any(|of| of == *cidr);
                     is_routed.then_some(self.wanted.nodes.get(&index)?.path_mtu_bytes)

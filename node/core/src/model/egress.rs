@@ -168,7 +168,7 @@ impl Model {
         let Some(index) = self.node_of(address) else {
             return self.own_node();
         };
-        let node = self.remote_nodes().find(|node| node.index == index)?;
+        let node = self.remote_node_at(index)?;
         Some(PolicyNode::new(
             node.cluster,
             node.name,
@@ -198,7 +198,7 @@ impl Model {
         if !has_shared && !self.is_distrusted() {
             return Vec::new();
         }
-        let others = self.remote_nodes().filter(|node| node.source == OWN);
+        let others = self.remote_nodes().take_while(|node| node.source == OWN);
         let mut found: Vec<_> = others.map(|node| (node.name, node.index)).collect();
         // Neighbours may have similar names, and share a fate.
         found.sort_unstable_by_key(|(name, _)| hash([*name]));

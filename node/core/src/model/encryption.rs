@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::NODE_ENCRYPTED;
 use ipnetwork::IpNetwork;
+use smallvec::SmallVec;
 
 use super::Model;
 use super::nodes::RemoteNode;
@@ -108,7 +109,9 @@ pub struct ProvableNode {
 
 /// The nodes that name each key, in the order of their claims.
 #[derive(Clone, Debug, Default)]
-pub(super) struct KeyHolders(SharedMap<WireguardKey, Vec<(SourceId, Box<str>)>>);
+pub(super) struct KeyHolders(SharedMap<WireguardKey, Holders>);
+
+type Holders = SmallVec<[(SourceId, Box<str>); 1]>;
 
 impl KeyHolders {
     fn of(&self, key: &WireguardKey) -> impl Iterator<Item = &(SourceId, Box<str>)> {
@@ -360,7 +363,7 @@ impl Model {
     fn renew_holders(&mut self, disputed: &BTreeSet<(SourceId, Box<str>)>) {
         if !disputed.is_empty() {
             self.nodes_changed = true;
-            self.renew_nodes(|name| disputed.contains(name));
+            self.renew_named(disputed.iter().cloned().collect());
         }
     }
 
@@ -386,7 +389,7 @@ impl Model {
             }
         }
         for key in after.iter().filter(|key| !before.contains(key)) {
-            let holders = self.nodes.keys.0.get_or_insert_with(*key, Vec::new);
+            let holders = self.nodes.keys.0.get_or_insert_with(*key, SmallVec::new);
             holders.push(node.clone());
             if holders.len() > 1 {
                 disputed.extend(holders.iter().cloned());

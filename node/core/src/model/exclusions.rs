@@ -12,7 +12,7 @@ impl Model {
     pub fn uses(&self, part: Part) -> bool {
         match part {
             Part::EgressGateway => self.is_egress_gateway(OWN, &self.settings.node),
-            Part::Overlap => self.remote_nodes().any(|node| node.record.has_stand_ins),
+            Part::Overlap => !self.nodes.mapped.is_empty(),
             Part::ServiceRoutes => self.routing_records().any(|record| match &**record {
                 StoredManifest::ProxyRoute(route) => {
                     route.spec.parents.iter().any(|of| of.service.is_some())

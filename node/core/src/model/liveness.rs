@@ -116,9 +116,9 @@ impl Model {
     #[must_use]
     pub fn other_nodes_of(&self, cluster: &str) -> usize {
         let source = self.sources.find(cluster);
-        let nodes = self.nodes.by_name.iter();
+        let nodes = source.into_iter().flat_map(|of| self.nodes.of(of));
         nodes
-            .filter(|((of, _), node)| Some(*of) == source && node.index != Some(NODE_INDEX_LOCAL))
+            .filter(|(_, node)| node.index != Some(NODE_INDEX_LOCAL))
             .count()
     }
 

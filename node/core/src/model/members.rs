@@ -27,12 +27,12 @@ impl Model {
     /// An underlay address of each node of this cluster, this one included; IPv4 where a node has it.
     #[must_use]
     pub fn members(&self) -> BTreeMap<Box<str>, IpAddr> {
-        let own = self.nodes.by_name.iter();
-        own.filter(|((source, _), _)| *source == OWN)
-            .filter_map(|((_, name), node)| {
+        self.nodes
+            .of(OWN)
+            .filter_map(|(name, node)| {
                 let addresses = &node.record.underlay;
                 let v4 = addresses.iter().find(|address| address.is_ipv4());
-                Some((name.clone(), *v4.or(addresses.first())?))
+                Some((name.into(), *v4.or(addresses.first())?))
             })
             .collect()
     }
@@ -50,17 +50,8 @@ impl Model {
                     && !self.nodes.dead.contains(&entry.node_index)
             })
         };
-        let all = self
-            .nodes
-            .by_name
-            .iter()
-            .filter(|((source, _), _)| *source == OWN);
-        let mut others: Vec<_> = all
-            .map(|((_, name), node)| (&**name, &node.record.routers))
-            .filter(|(name, routers)| *name != own && routers.iter().any(is_of_node))
-            .collect();
-        others.sort_unstable_by_key(|(name, _)| (*name < own, *name));
-        let next = others.into_iter().take(nodes_max);
-        next.flat_map(|(_, routers)| routers).copied().collect()
+        let others = self.nodes.after(own).map(|(_, node)| &node.record.routers);
+        let next = others.filter(|routers| routers.iter().any(is_of_node));
+        next.take(nodes_max).flatten().copied().collect()
     }
 }

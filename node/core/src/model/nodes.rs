@@ -42,11 +42,13 @@ pub(super) struct Nodes {
     hosts: SharedMap<(SourceId, IpAddr), u32>,
     address_claims: Claims<Address, AddressClaim>,
     /// Addresses that are in the map if it cannot take all: the same ones on every machine, whatever came first.
-    address_places: Shared<Places<(AddressRank, Address)>>,
+    address_places: Places<(AddressRank, Address)>,
     /// Nodes for which no index was free.
     waiting: Shared<BTreeSet<(SourceId, Box<str>)>>,
     /// Indexes of the nodes whose pods each need a route of the host.
     pub(super) routed_by_pod: Shared<HashSet<u32>>,
+    /// Indexes of the nodes with mapped addresses.
+    pub(super) mapped: SharedMap<u32, ()>,
     /// Indexes of dead nodes.
     pub(super) dead: Shared<HashSet<u32>>,
     /// This node itself is behind a NAT, by its own record.
@@ -102,8 +104,31 @@ impl Nodes {
         self.by_name.get(&(source, name.into()))
     }
 
+    /// The nodes of one cluster, by name.
+    pub(super) fn of(&self, source: SourceId) -> impl Iterator<Item = (&str, &Node)> {
+        self.named_from(source, "")
+    }
+
+    /// The same, from this name on.
+    pub(super) fn named_from<'a>(
+        &'a self,
+        source: SourceId,
+        first: &str,
+    ) -> impl Iterator<Item = (&'a str, &'a Node)> + use<'a> {
+        let nodes = self.by_name.iter_from(&(source, first.into()));
+        nodes.map_while(move |((of, name), node)| (*of == source).then_some((&**name, node)))
+    }
+
+    /// The other nodes of this cluster: first those that follow `own` by name, then those before it.
+    pub(super) fn after<'a>(&'a self, own: &'a str) -> impl Iterator<Item = (&'a str, &'a Node)> {
+        let later = self
+            .named_from(OWN, own)
+            .filter(move |(name, _)| *name != own);
+        later.chain(self.of(OWN).take_while(move |(name, _)| *name < own))
+    }
+
     fn insert(&mut self, name: (SourceId, Box<str>), record: Arc<NodeRecord>, index: Option<u32>) {
-        self.by_name.insert(name, Node { record, index });
+        self.by_name.set(name, Node { record, index });
     }
 
     pub(super) fn index_of_host(&self, source: SourceId, host: IpAddr) -> Option<u32> {
@@ -112,7 +137,7 @@ impl Nodes {
 }
 
 impl Model {
-    /// The other nodes that can be used, in no order.
+    /// The other nodes that can be used, those of this cluster first.
     pub(super) fn remote_nodes(&self) -> impl Iterator<Item = RemoteNode<'_>> {
         let nodes = self.nodes.by_name.iter();
         nodes.filter_map(|((source, name), node)| {
@@ -383,9 +408,14 @@ impl Model {
             self.dirty.insert(tables::Key::Node(index));
         }
         self.policies.have_nodes_changed = true;
-        self.nodes.names.insert(index, name.clone());
+        self.nodes.names.set(index, name.clone());
         self.note_index(source, &name, index);
         self.note_local_addresses(source, index, Some(&record));
+        if record.has_stand_ins {
+            self.nodes.mapped.insert(index, ());
+        } else {
+            self.nodes.mapped.remove(&index);
+        }
         if record.pod_networks.is_empty() || self.is_native(source, &record) {
             self.nodes.routed_by_pod.remove(&index);
         } else {
@@ -403,7 +433,7 @@ impl Model {
                 .address_claims
                 .insert(tables::address(*ip), claim);
             self.resolve_node_address(*ip);
-            if self.nodes.hosts.insert((source, *ip), index) != Some(index) {
+            if self.nodes.hosts.set((source, *ip), index) {
                 self.host_changed(source, *ip);
             }
         }
@@ -441,6 +471,7 @@ impl Model {
             self.nodes.names.remove(&index);
             self.nodes.dead.remove(&index);
             self.note_local_addresses(source, index, None);
+            self.nodes.mapped.remove(&index);
             self.nodes.routed_by_pod.remove(&index);
             self.dirty.insert(tables::Key::Node(index));
             self.pod_cidrs_changed = true;

@@ -221,11 +221,16 @@ impl Model {
     /// Those of them to which tunnel packets go over IPv6: Cilium's nodes drop these.
     #[must_use]
     pub fn silent_nodes_over_ipv6(&self) -> Vec<String> {
+        if self.settings.path_v6.is_none() {
+            return Vec::new();
+        }
         self.names_of_nodes(|node| {
+            if node.record.tunnel_port != 0 {
+                return false;
+            }
             let value = self.wanted.nodes.get(&node.index);
             let tunnel = value.filter(|value| value.flags & NODE_DIRECT == 0);
-            let is_over_ipv6 = tunnel.is_some_and(|value| tables::ip(&value.endpoint).is_ipv6());
-            node.record.tunnel_port == 0 && is_over_ipv6
+            tunnel.is_some_and(|value| tables::ip(&value.endpoint).is_ipv6())
         })
     }
 

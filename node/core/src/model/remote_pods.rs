@@ -8,7 +8,7 @@ use clustermesh_ebpf_abi::{IDENTITY_WORLD, IPCACHE_PREFIX_BASE_BITS, IpcacheKey,
 
 use super::Model;
 use super::sources::{OWN, SourceId};
-use crate::kernel::tables::{enclosing_key, host_key};
+use crate::kernel::tables::{addresses_in, enclosing_key, host_key};
 use crate::policy::{Numbering, RemoteSet};
 use crate::records::NodeRecord;
 use crate::shared::SharedMap;
@@ -130,7 +130,16 @@ impl Model {
     /// all services are looked at.
     pub(super) fn mark_backends_in(&mut self, range: IpcacheKey) {
         let bits = range.prefix_len_bits;
-        if self.remote_pods.are_lacking && !self.listing && bits < HOST_BITS {
+        if self.remote_pods.are_lacking
+            && !self.listing
+            && bits < HOST_BITS
+            && self
+                .services
+                .backends
+                .range(addresses_in(&range))
+                .next()
+                .is_some()
+        {
             self.services
                 .mark_backends(|backend| enclosing_key(host_key(backend), bits) == range);
         }

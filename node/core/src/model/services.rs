@@ -20,7 +20,7 @@ mod standby;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 
-use clustermesh_ebpf_abi::{BACKENDS_MAX, BackendValue, FRONTENDS_MAX, FrontendKey};
+use clustermesh_ebpf_abi::{Address, BACKENDS_MAX, BackendValue, FRONTENDS_MAX, FrontendKey};
 use ipnetwork::IpNetwork;
 use smallvec::SmallVec;
 
@@ -89,6 +89,8 @@ pub(super) struct Services {
     importers: Shared<HashMap<ServiceName, ServiceId>>,
     /// Services with a remote backend at this address.
     by_address: SharedMap<IpAddr, SmallVec<[ServiceId; 2]>>,
+    /// The number of times that the records name each backend.
+    pub(super) backends: SharedMap<Address, u32>,
     dirty: Vec<ServiceId>,
     owners: SharedMap<FrontendKey, ServiceId>,
     contested: Shared<HashMap<FrontendKey, BTreeSet<ServiceId>>>,
@@ -352,6 +354,15 @@ impl Services {
                 part,
                 groups: Shared::new(groups),
             });
+        }
+        let gone = old.iter().flat_map(|old| addresses(&old.groups));
+        for (ip, is_added) in added
+            .iter()
+            .map(|ip| (*ip, true))
+            .chain(gone.map(|ip| (ip, false)))
+        {
+            self.backends
+                .count(crate::kernel::tables::address(ip), is_added);
         }
         if source != OWN {
             for ip in &added {

@@ -7,7 +7,6 @@ use clustermesh_ebpf_abi::{Address, NODES_MAX, NodeAddressValue};
 use crate::kernel::tables;
 use crate::model::Model;
 use crate::model::claims::Claim;
-use crate::model::places::Places;
 use crate::model::sources::{OWN, SourceId};
 use crate::refused::{Item, Reason};
 
@@ -31,12 +30,6 @@ impl AddressRank {
         Self::Own,
         Self::Peers,
     ];
-}
-
-impl Default for Places<(AddressRank, Address)> {
-    fn default() -> Self {
-        Self::new(NODE_ADDRESSES_WANTED_MAX)
-    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -97,7 +90,10 @@ impl Model {
             }
         }
         if let Some(rank) = rank
-            && let Some((_, left_out)) = self.nodes.address_places.insert((rank, key))
+            && let Some((_, left_out)) = self
+                .nodes
+                .address_places
+                .insert((rank, key), NODE_ADDRESSES_WANTED_MAX)
         {
             self.write_node_address(left_out);
             if !self.listing {
