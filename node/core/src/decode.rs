@@ -218,11 +218,7 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
         is_chained: node.extension.as_ref().is_some_and(|own| own.chained),
         zone: node.zone().map_or_else(Zone::default, Zone::named),
         machine_key: node.machine().map(|own| own.key_sha256.as_str().into()),
-        labels: node
-            .labels
-            .iter()
-            .map(|(key, value)| (key.as_str().into(), value.as_str().into()))
-            .collect(),
+        labels: node.labels.iter().collect(),
         keys,
     }
 }

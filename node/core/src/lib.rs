@@ -18,6 +18,7 @@ pub mod exclusions;
 mod fair;
 pub mod health;
 pub mod kernel;
+pub mod labels;
 pub mod lb;
 pub mod model;
 pub mod nat64;

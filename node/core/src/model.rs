@@ -290,7 +290,8 @@ impl Model {
                 self.mesh_changed = true;
                 if let Some(source) = self.source(&cluster) {
                     self.alias_node(source, node.as_deref());
-                    self.apply_node(source, name, node.map(Into::into));
+                    // A clone has no spare capacity, and does not lie between the decoder's freed buffers.
+                    self.apply_node(source, name, node.as_deref().cloned().map(Into::into));
                 }
             }
             Change::Address {

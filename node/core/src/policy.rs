@@ -47,6 +47,7 @@ use clustermesh_ebpf_abi::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::labels::Labels;
 use crate::records::ServiceName;
 use crate::shared::{Shared, SharedMap};
 use cluster::Asked;
@@ -151,10 +152,8 @@ const DIRECTIONS: [PolicyType; 2] = [PolicyType::Ingress, PolicyType::Egress];
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subject {
     namespace: Box<str>,
-    /// Sorted by key.
-    labels: Box<[(Box<str>, Box<str>)]>,
-    /// Of its namespace, sorted by key.
-    namespace_labels: Box<[(Box<str>, Box<str>)]>,
+    labels: Labels,
+    namespace_labels: Labels,
     /// Ports that rules may name.
     named_ports: Box<[(Box<str>, PolicyProtocol, u16)]>,
     /// Value of [`VISIBILITY_ANNOTATION`].
@@ -188,8 +187,8 @@ impl Subject {
                 continue;
             }
             match key.strip_prefix(NAMESPACE_LABELS_PREFIX) {
-                Some(key) => namespace_labels.insert(key.into(), value.into()),
-                None => labels.insert(key.into(), value.into()),
+                Some(key) => namespace_labels.insert(key.to_owned(), value),
+                None => labels.insert(key, value),
             };
         }
         namespace_labels
@@ -212,15 +211,15 @@ impl Subject {
 
     /// Its labels, without those of the namespace.
     pub fn labels(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
-        self.labels.iter().map(|(key, value)| (&**key, &**value))
+        self.labels.iter()
     }
 
     fn is_selected(&self, selector: &LabelSelector) -> bool {
-        selector.matches(|key| value(&self.labels, key))
+        selector.matches(|key| self.labels.get(key))
     }
 
     pub(crate) fn is_in_selected(&self, selector: &LabelSelector) -> bool {
-        selector.matches(|key| value(&self.namespace_labels, key))
+        selector.matches(|key| self.namespace_labels.get(key))
     }
 
     /// Whether a rule of a policy in `namespace` means it. For `local`, see [`PolicyRecords::local_cluster`].
@@ -254,11 +253,6 @@ impl Subject {
 /// Whether a selector in a rule can mean pods or nodes of `cluster`. For `local`, see [`PolicyRecords::local_cluster`].
 fn reaches(local: Option<&str>, selector: Option<&LabelSelector>, cluster: Option<&str>) -> bool {
     local.is_none() || local == cluster || selector.is_some_and(|of| of.has_key(CLUSTER_LABEL))
-}
-
-fn value<'a>(labels: &'a [(Box<str>, Box<str>)], key: &str) -> Option<&'a str> {
-    let place = labels.binary_search_by(|(held, _)| (**held).cmp(key));
-    Some(&labels.get(place.ok()?)?.1)
 }
 
 /// Groups of address ranges, by name.

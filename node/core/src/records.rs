@@ -10,6 +10,8 @@ use clustermesh_api::manifest::{ClusterPreference, Failover, Import};
 use clustermesh_api::records::NodeEgress;
 use ipnetwork::IpNetwork;
 
+use crate::labels::Labels;
+
 /// IP protocol number of TCP.
 pub const PROTOCOL_TCP: u8 = 6;
 /// IP protocol number of UDP.
@@ -96,8 +98,8 @@ pub struct NodeRecord {
     pub is_chained: bool,
     /// Its zone.
     pub zone: Zone,
-    /// Its labels, sorted by key.
-    pub labels: Arc<[(Box<str>, Box<str>)]>,
+    /// Its labels.
+    pub labels: Labels,
     /// For a machine that has joined by itself: SHA-256 of its certificate's public key, in hex.
     pub machine_key: Option<Box<str>>,
 }

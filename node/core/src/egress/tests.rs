@@ -282,7 +282,7 @@ fn a_gateway_serves_pods_of_other_nodes_though_the_policy_is_not_for_its_own() {
     const FIRST: &str = "198.51.100.1";
     const SECOND: &str = "198.51.100.2";
     let record = NodeRecord {
-        labels: Arc::new([("rack".into(), "7".into())]),
+        labels: [("rack", "7")].into_iter().collect(),
         ..NodeRecord::default()
     };
     let flags = |policies: Vec<_>| {

@@ -56,9 +56,8 @@ impl Records {
 /// A VM chooses its own name, so only the labels of its token count.
 fn selects(selector: Option<&LabelSelector>, name: &str, node: &NodeRecord) -> bool {
     let label = |key: &str| {
-        let found = node.labels.iter().find(|(held, _)| **held == *key);
-        found
-            .map(|(_, value)| &**value)
+        node.labels
+            .get(key)
             .or((key == HOSTNAME_LABEL && node.machine_key.is_none()).then_some(name))
     };
     selector.is_none_or(|selector| selector.matches(label))

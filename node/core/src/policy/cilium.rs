@@ -18,7 +18,7 @@ use ipnetwork::IpNetwork;
 
 use super::compile::{Rule, Subjects, icmp_prefixes, is_port_of, protocol_prefixes};
 use super::meant::{Meant, is_by_cluster};
-use super::{Attempt, PolicyName, PolicyRecords, Subject, reaches, value};
+use super::{Attempt, PolicyName, PolicyRecords, Subject, reaches};
 use crate::records::PROTOCOL_UDP;
 
 /// The rules of one object.
@@ -30,7 +30,7 @@ pub(super) type Selecting<'a> = (&'a PolicyName, usize, &'a CiliumRule);
 impl Subject {
     /// The cluster that it belongs to.
     pub(super) fn cluster(&self) -> Option<&str> {
-        value(&self.labels, CLUSTER_LABEL)
+        self.labels.get(CLUSTER_LABEL)
     }
 
     /// Cilium's selectors name the namespace and its labels beside those of the pod.
@@ -41,8 +41,8 @@ impl Subject {
                 return Some(&*self.namespace);
             }
             match key.strip_prefix(NAMESPACE_LABELS_PREFIX) {
-                Some(key) => value(&self.namespace_labels, key),
-                None => value(&self.labels, key),
+                Some(key) => self.namespace_labels.get(key),
+                None => self.labels.get(key),
             }
         })
     }

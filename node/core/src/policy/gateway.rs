@@ -34,7 +34,7 @@ impl Subject {
             .map(String::as_str);
         *self.namespace == *gateway.namespace
             && wanted.is_some()
-            && super::value(&self.labels, GATEWAY_IDENTITY_LABEL) == wanted
+            && self.labels.get(GATEWAY_IDENTITY_LABEL) == wanted
     }
 }
 

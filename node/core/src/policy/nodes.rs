@@ -9,7 +9,8 @@ use clustermesh_api::records::{CLUSTER_LABEL, HOST_NAME_LABEL};
 use clustermesh_ebpf_abi::{IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD};
 use ipnetwork::IpNetwork;
 
-use super::{PolicyRecords, reaches, value};
+use super::{PolicyRecords, reaches};
+use crate::labels::Labels;
 use crate::records::NodeRecord;
 
 /// The identity at an address that is a node's only by that node's word. It may as well be an external host's. So a connection
@@ -23,8 +24,7 @@ pub struct PolicyNode {
     name: Arc<str>,
     /// A machine has chosen its name itself.
     is_machine: bool,
-    /// Sorted by key.
-    labels: Arc<[(Box<str>, Box<str>)]>,
+    labels: Labels,
     addresses: Arc<[HostAddress]>,
     /// The identity of the workload that a machine is.
     workload: Option<u32>,
@@ -98,7 +98,7 @@ impl PolicyNode {
             cluster: cluster.into(),
             name: name.into(),
             is_machine: record.machine_key.is_some(),
-            labels: Arc::clone(&record.labels),
+            labels: record.labels.clone(),
             addresses: addresses.into(),
             workload: None,
             is_local: false,
@@ -271,7 +271,9 @@ impl PolicyNode {
                 return Some(&*self.cluster);
             }
             let is_name = with_name && key == HOST_NAME_LABEL;
-            value(&self.labels, key).or_else(|| is_name.then_some(&*self.name))
+            self.labels
+                .get(key)
+                .or_else(|| is_name.then_some(&*self.name))
         })
     }
 }

@@ -16,7 +16,7 @@ use crate::records::NodeRecord;
 use crate::srv6::Locator;
 
 fn is_drained(node: &NodeRecord) -> bool {
-    node.labels.iter().any(|(key, _)| **key == *DRAIN_LABEL)
+    node.labels.get(DRAIN_LABEL).is_some()
 }
 
 impl Model {

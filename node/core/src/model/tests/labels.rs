@@ -18,8 +18,7 @@ fn labelled(of: &str, name: &str, router: &str, role: &str) -> Change {
         node: Some(record), ..
     } = &mut change
     {
-        let labels: [(Box<str>, Box<str>); 1] = [("role".into(), role.into())];
-        record.labels = Arc::new(labels);
+        record.labels = [("role", role)].into_iter().collect();
     }
     change
 }

@@ -18,14 +18,14 @@ use clustermesh_ebpf_abi::{
 };
 
 use super::{Compiled, Rule, Share, Subjects};
-use crate::policy::{PolicyRecords, Subject, value};
+use crate::policy::{PolicyRecords, Subject};
 
 const MEMBER: u32 = POLICED_MTLS | POLICED_OBSERVED;
 
 impl Subject {
     fn mtls_mode(&self) -> Option<MtlsMode> {
-        let of_namespace = value(&self.namespace_labels, MTLS_LABEL);
-        MtlsMode::new(value(&self.labels, MTLS_LABEL), of_namespace)
+        let of_namespace = self.namespace_labels.get(MTLS_LABEL);
+        MtlsMode::new(self.labels.get(MTLS_LABEL), of_namespace)
     }
 
     /// Whether its label asks for strict mTLS.
@@ -49,7 +49,7 @@ impl Subject {
     /// The ID that its SVIDs have.
     fn spiffe_id(&self) -> Option<String> {
         let domain = trust_domain_id(self.cluster()?);
-        let account = value(&self.labels, SERVICE_ACCOUNT_LABEL).unwrap_or("default");
+        let account = self.labels.get(SERVICE_ACCOUNT_LABEL).unwrap_or("default");
         Some(format!("{domain}/ns/{}/sa/{account}", self.namespace))
     }
 }

@@ -11,10 +11,9 @@ const WORKER: [u8; 4] = [192, 0, 2, 2];
 const WORKER_OF_WEST: [u8; 4] = [192, 0, 2, 3];
 
 fn record(role: &str, address: [u8; 4]) -> NodeRecord {
-    let labels: [(Box<str>, Box<str>); 1] = [("role".into(), role.into())];
     NodeRecord {
         underlay: vec![address.into()],
-        labels: Arc::new(labels),
+        labels: [("role", role)].into_iter().collect(),
         ..NodeRecord::default()
     }
 }
@@ -138,7 +137,9 @@ fn the_name_of_a_machine_gains_it_nothing_unless_it_is_also_a_label() {
         ..node.clone()
     };
     let granted = NodeRecord {
-        labels: Arc::new([("kubernetes.io/hostname".into(), "bastion".into())]),
+        labels: [("kubernetes.io/hostname", "bastion")]
+            .into_iter()
+            .collect(),
         ..machine.clone()
     };
     // Whether an allowing rule means it, and whether a denial does.
