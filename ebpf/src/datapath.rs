@@ -11,7 +11,7 @@ use crate::maps::{self, Maps};
 use crate::pins::{self, Pins};
 use crate::programs::{Hook, Programs};
 use crate::sys::bpf;
-use crate::{Error, FlowReader};
+use crate::{Error, FlowReader, resize};
 
 /// Limit of pods' attachments that one poll checks.
 const PODS_POLLED_MAX: usize = 16;
@@ -29,6 +29,8 @@ pub struct Options {
     pub nat64: bool,
     /// Whether single packets for services are balanced, too: their maps take memory.
     pub balances_packets: bool,
+    /// Factor for the capacity of the maps that grow with the mesh. Pinned maps of another capacity are copied.
+    pub map_scale: u32,
     /// Whether the programs have SRv6 in place of direct routing.
     pub srv6: bool,
 }
@@ -123,7 +125,7 @@ impl Datapath {
             if path.exists() {
                 let map = maps::open_checked(&path, spec)?;
                 if let Some(entries) = spec.entries_where(options.balances_packets)
-                    && !maps::has_room_for(&map, spec, entries)?
+                    && maps::capacity(&map, spec)? != entries
                 {
                     // The programs that run keep theirs until they are switched.
                     drop(map);
@@ -131,8 +133,10 @@ impl Datapath {
                 }
             }
         }
+        resize::set_aside(&pins, options.map_scale)?;
         let programs = Programs::load(&pins, options)?;
         let maps = Maps::open(&pins)?;
+        resize::copy_back(&pins, &maps)?;
         let datapath = Self {
             options: options.clone(),
             pins,
@@ -152,7 +156,7 @@ impl Datapath {
             options: options.clone(),
             pins: Pins::nowhere(),
             programs: None,
-            maps: Maps::in_process(),
+            maps: Maps::in_process(options.map_scale),
             attached: BTreeSet::new(),
             turn: 0,
         }

@@ -27,6 +27,16 @@ pub enum Error {
         /// Type, sizes, entries.
         found: String,
     },
+    /// The entries of an earlier run do not fit the configured capacity.
+    #[error(
+        "the eBPF map {map} needs more than {capacity} entries: raise map_scale again, or reboot the node"
+    )]
+    ScaleTooSmall {
+        /// Name of the map.
+        map: &'static str,
+        /// Its configured capacity.
+        capacity: u32,
+    },
     /// A call for a pin or its folder failed.
     #[error("cannot {action} {path}: {source}")]
     Pin {

@@ -13,7 +13,7 @@ use clustermesh_ebpf_abi::{
     SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceRangeKey, SourceValue, TCP_CHOICES_MAX,
     TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
 };
-use clustermesh_ebpf_abi::{ALIASES_MAX, AliasValue, Nat64Config};
+use clustermesh_ebpf_abi::{ALIASES_MAX, AliasValue, MAP_SCALE_MAX, NODE_INDEXES_MAX, Nat64Config};
 
 use crate::Error;
 use crate::sys::bpf::MapInfo;
@@ -108,12 +108,28 @@ impl Spec {
         FOR_BALANCE.contains(self).then(of_balance)
     }
 
+    /// Its capacity at a [map scale](crate::Options::map_scale); `None`: it does not grow with the mesh.
+    pub(crate) fn entries_at(&self, scale: u32) -> Option<u32> {
+        let scaled = self
+            .entries_max
+            .saturating_mul(scale.clamp(1, MAP_SCALE_MAX));
+        if [NODES, NODE_SENT].contains(self) {
+            return Some(scaled.min(NODE_INDEXES_MAX));
+        }
+        [NODE_ADDRESSES, IPCACHE, NODE_IDENTITIES, MESH, BACKENDS]
+            .contains(self)
+            .then_some(scaled)
+    }
+
     pub(crate) fn matches(&self, info: &MapInfo) -> bool {
         let idle = self.entries_where(false);
         info.map_type == self.kind as u32
             && info.key_size_bytes as usize == self.key_size_bytes
             && info.value_size_bytes as usize == self.value_size_bytes
-            && (info.entries_max == self.entries_max || Some(info.entries_max) == idle)
+            && (info.entries_max == self.entries_max
+                || Some(info.entries_max) == idle
+                || (1..=MAP_SCALE_MAX)
+                    .any(|scale| self.entries_at(scale) == Some(info.entries_max)))
     }
 
     /// Checks a pinned map.

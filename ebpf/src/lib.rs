@@ -15,6 +15,7 @@ mod maps;
 mod pins;
 mod programs;
 mod qdisc;
+mod resize;
 mod ring;
 mod sys;
 mod table;

@@ -185,22 +185,23 @@ impl Maps {
     }
 
     /// Empty tables in this process, for a kernel that takes no programs. Whoever reads maps works on.
-    pub(crate) fn in_process() -> Self {
+    pub(crate) fn in_process(scale: u32) -> Self {
         fn table<K: Plain, V: Plain>(spec: &Spec) -> Table<K, V> {
             Table::in_process(spec.name, spec.entries_max)
         }
+        let most = |spec: &Spec| spec.entries_at(scale).unwrap_or(spec.entries_max);
         Self {
-            nodes: ArrayTable::in_process(NODES.name, NODES.entries_max),
-            node_addresses: table(&NODE_ADDRESSES),
-            ipcache: table(&IPCACHE),
-            node_identities: table(&NODE_IDENTITIES),
-            mesh: table(&MESH),
+            nodes: ArrayTable::in_process(NODES.name, most(&NODES)),
+            node_addresses: Table::in_process(NODE_ADDRESSES.name, most(&NODE_ADDRESSES)),
+            ipcache: Table::in_process(IPCACHE.name, most(&IPCACHE)),
+            node_identities: Table::in_process(NODE_IDENTITIES.name, most(&NODE_IDENTITIES)),
+            mesh: Table::in_process(MESH.name, most(&MESH)),
             srv6: table(&crate::layout::SRV6),
             endpoints: table(&ENDPOINTS),
             interfaces: table(&INTERFACES),
             sidecars: table(&SIDECARS),
             frontends: table(&FRONTENDS),
-            backends: table(&BACKENDS),
+            backends: Table::in_process(BACKENDS.name, most(&BACKENDS)),
             policed: table(&POLICED),
             policies: table(&POLICIES),
             blocks: table(&BLOCKS),
@@ -452,10 +453,10 @@ pub(crate) fn open_checked(path: &Path, spec: &Spec) -> Result<OwnedFd, Error> {
     Ok(fd)
 }
 
-/// Whether a map was made for so many entries.
-pub(crate) fn has_room_for(map: &OwnedFd, spec: &Spec, entries: u32) -> Result<bool, Error> {
+/// The number of entries for which a map was made.
+pub(crate) fn capacity(map: &OwnedFd, spec: &Spec) -> Result<u32, Error> {
     let info = bpf::map_info(map.as_fd()).map_err(|e| open_error(spec, e))?;
-    Ok(info.entries_max == entries)
+    Ok(info.entries_max)
 }
 
 fn open_error(spec: &Spec, source: io::Error) -> Error {
@@ -469,10 +470,12 @@ fn open_error(spec: &Spec, source: io::Error) -> Error {
 
 fn table<K: Plain, V: Plain>(pins: &Pins, spec: &Spec) -> Result<Table<K, V>, Error> {
     let fd = open_checked(&pins.map(spec), spec)?;
-    Ok(Table::new(fd, spec.name, spec.entries_max))
+    let capacity = capacity(&fd, spec)?;
+    Ok(Table::new(fd, spec.name, capacity))
 }
 
 pub(crate) fn array<V: Plain>(pins: &Pins, spec: &Spec) -> Result<ArrayTable<V>, Error> {
     let fd = open_checked(&pins.map(spec), spec)?;
-    Ok(ArrayTable::new(fd, spec.name, spec.entries_max))
+    let capacity = capacity(&fd, spec)?;
+    Ok(ArrayTable::new(fd, spec.name, capacity))
 }

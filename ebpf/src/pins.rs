@@ -54,6 +54,12 @@ impl Pins {
         self.root.join(format!("{}_v{version}", spec.name))
     }
 
+    /// Path of a map whose entries are being copied to one of another capacity.
+    pub(crate) fn resized(&self, spec: &Spec) -> PathBuf {
+        self.root
+            .join(format!("{}_resized_v{LAYOUT_VERSION}", spec.name))
+    }
+
     /// Links (tcx, cgroup).
     pub(crate) fn links(&self) -> PathBuf {
         self.root.join("links")

@@ -152,7 +152,10 @@ impl Programs {
         }
         for spec in &SPECS {
             loader.map_pin_path(spec.symbol, pins.map(spec));
-            if let Some(entries) = spec.entries_where(options.balances_packets) {
+            if let Some(entries) = spec
+                .entries_where(options.balances_packets)
+                .or(spec.entries_at(options.map_scale))
+            {
                 loader.map_max_entries(spec.symbol, entries);
             }
         }

@@ -101,6 +101,7 @@ impl Fixture {
             cgroup: None,
             nat64: false,
             balances_packets: true,
+            map_scale: 1,
             srv6: false,
         };
         let (datapath, _) = Datapath::open(&options).unwrap();

@@ -49,13 +49,18 @@ pub struct EgressValue {
 }
 
 /// [`way_gateway`] of a connection that somebody outside has begun. Answers leave as if there were no policy.
-pub const EGRESS_FROM_OUTSIDE: u32 = crate::NODES_MAX;
+pub const EGRESS_FROM_OUTSIDE: u32 = crate::NODE_INDEXES_MAX;
 /// Seconds after the last datagram of such a connection in which answers leave in this way. The host's stack remembers
 /// whom they answer for as long (Linux: `nf_conntrack_udp_timeout`).
 pub const EGRESS_FROM_OUTSIDE_IDLE_SECONDS: u32 = 30;
 
 /// In [`crate::ConnectionValue::egress_path`]: there is one.
-const WAY_KNOWN: u32 = EGRESS_FROM_OUTSIDE << 1;
+const WAY_KNOWN: u32 = 1 << 17;
+/// It is [`EGRESS_FROM_OUTSIDE`].
+const WAY_OUTSIDE: u32 = 1 << 16;
+/// The gateway's index lies around these two flags, which have the same place in the connections of all releases.
+const WAY_INDEX_LOW: u32 = 0xffff;
+const WAY_INDEX_HIGH: u32 = 0b11 << 18;
 /// Number of places by which the [`EGRESS_GROUP_MASK`] bits stand higher there than in [`EgressValue::flags`].
 const WAY_GROUP_SHIFT: u32 = 16;
 
@@ -63,13 +68,17 @@ const WAY_GROUP_SHIFT: u32 = 16;
 /// by which it was chosen.
 #[must_use]
 pub const fn connection_way(gateway: u32, flags: u32) -> u32 {
-    WAY_KNOWN | gateway | (flags & EGRESS_GROUP_MASK) << WAY_GROUP_SHIFT
+    let index = (gateway & WAY_INDEX_LOW) | ((gateway << 2) & WAY_INDEX_HIGH);
+    WAY_KNOWN
+        | index
+        | ((gateway >> 2) & WAY_OUTSIDE)
+        | (flags & EGRESS_GROUP_MASK) << WAY_GROUP_SHIFT
 }
 
 /// The gateway's index, or [`EGRESS_FROM_OUTSIDE`].
 #[must_use]
 pub const fn way_gateway(way: u32) -> u32 {
-    way & (WAY_KNOWN - 1)
+    (way & WAY_INDEX_LOW) | ((way & WAY_INDEX_HIGH) >> 2) | ((way & WAY_OUTSIDE) << 2)
 }
 
 /// The [`EGRESS_GROUP_MASK`] bits by which it was chosen.
@@ -79,6 +88,15 @@ pub const fn way_group(way: u32) -> u32 {
 }
 
 const _: () = assert!(size_of::<EgressKey>() == 24 && size_of::<EgressValue>() == 8);
-const _: () = assert!(WAY_KNOWN & EGRESS_GROUP_MASK << WAY_GROUP_SHIFT == 0);
-// A program gets flags and index as one number.
-const _: () = assert!(crate::NODES_MAX <= 1 << 16);
+const _: () = {
+    let last = crate::NODE_INDEXES_MAX - 1;
+    assert!(
+        way_gateway(connection_way(last, u32::MAX)) == last
+            && way_group(connection_way(last, 0)) == 0
+    );
+    assert!(
+        connection_way(EGRESS_FROM_OUTSIDE, 0) == 0x3_0000
+            && way_gateway(0x3_0000) == EGRESS_FROM_OUTSIDE
+    );
+    assert!(connection_way(0xffff, 0) == 0x2_ffff);
+};

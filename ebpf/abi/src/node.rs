@@ -2,8 +2,12 @@
 
 use crate::Address;
 
-/// Entries of the node map.
+/// Entries of the node map, at a map scale of 1.
 pub const NODES_MAX: u32 = 1 << 16;
+/// The same at any scale. A connection has no more bits for its egress gateway.
+pub const NODE_INDEXES_MAX: u32 = 1 << 18;
+/// Largest factor for the maps that grow with the mesh. Hash maps and arrays take memory for their capacity, so it is a setting.
+pub const MAP_SCALE_MAX: u32 = 16;
 
 /// Addresses that the programs have noted for [`crate::CONFIG_DESTINATIONS`], and that the agent has not read yet.
 pub const DESTINATIONS_MAX: u32 = 4_096;

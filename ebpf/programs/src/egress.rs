@@ -34,7 +34,7 @@ use crate::scratch::Seen;
 
 /// Set beside an index if there is an entry.
 const FOUND: u64 = 1 << 31;
-const INDEX_MASK: u64 = 0xffff;
+const INDEX_MASK: u64 = clustermesh_ebpf_abi::NODE_INDEXES_MAX as u64 - 1;
 
 /// An `EgressKey`, written by words.
 #[repr(C)]

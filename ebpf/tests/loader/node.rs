@@ -101,6 +101,7 @@ impl Node {
             cgroup: Some(self.cgroup.clone()),
             nat64: false,
             balances_packets: false,
+            map_scale: 1,
             srv6: false,
         }
     }

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use aya::maps::Array;
 use clustermesh_ebpf::abi::{
     BALANCE_IDLE_ENTRIES, CONNECTION_KEPT, ConnectionKey, ConnectionValue, EndpointValue,
-    FrontendKey, LAYOUT_VERSION, OutsideValue, v4_mapped,
+    FrontendKey, LAYOUT_VERSION, NODES_MAX, NodeAddressValue, OutsideValue, v4_mapped,
 };
 use clustermesh_ebpf::{Datapath, Error, Options, Takeover};
 
@@ -205,6 +205,7 @@ fn child_activates_and_waits() {
         cgroup: Some(variable(CHILD_CGROUP).into()),
         nat64: false,
         balances_packets: false,
+        map_scale: 1,
         srv6: false,
     };
     let (mut datapath, takeover) = Datapath::open(&options).unwrap();
@@ -254,6 +255,45 @@ fn maps_for_single_packets_are_small_until_somebody_wants_them_balanced() {
             let written = next.maps().outside.upsert(&ways);
             assert_eq!(written.is_ok(), balances_packets);
         }
+    });
+}
+
+#[test]
+fn maps_change_their_capacity_and_keep_their_entries() {
+    in_node(|node| {
+        let server = tcp_server("127.0.0.1:0");
+        set_service(node.active().maps(), V4, TCP, 1, &[server]);
+        let open = |map_scale| {
+            let opened = Datapath::open(&Options {
+                map_scale,
+                ..node.options()
+            });
+            assert_eq!(connect(V4).unwrap().1, server);
+            let (mut datapath, _) = opened?;
+            datapath.activate(node.cm_net, &[])?;
+            assert_eq!(connect(V4).unwrap().1, server);
+            Ok::<_, Error>(datapath.maps().clone())
+        };
+        let entry = |node_index: u32| {
+            (
+                v4_mapped(node_index.to_be_bytes()),
+                NodeAddressValue { node_index },
+            )
+        };
+        let many = Vec::from_iter((0..=NODES_MAX).map(entry));
+        open(2).unwrap().node_addresses.upsert(&many).unwrap();
+        let error = open(1).unwrap_err().to_string();
+        assert!(
+            error.contains("node_addresses") && error.contains("map_scale"),
+            "{error}"
+        );
+        let maps = open(8).unwrap();
+        assert_eq!(
+            (maps.node_addresses.len().unwrap(), maps.nodes.capacity()),
+            (many.len(), 1 << 18)
+        );
+        maps.node_addresses.delete(&[many[0].0]).unwrap();
+        assert_eq!(open(1).unwrap().nodes.capacity(), NODES_MAX);
     });
 }
 

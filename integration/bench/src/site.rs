@@ -101,6 +101,7 @@ impl Site {
             cgroup: Some(cgroup.to_owned()),
             nat64: false,
             balances_packets: false,
+            map_scale: 1,
             srv6: false,
         };
         in_netns(&netns_path(netns), move || {

@@ -94,6 +94,8 @@ type ByNode<T> = HashMap<Box<str>, HashMap<Box<str>, T>>;
 #[derive(Clone)]
 pub struct Model {
     settings: Settings,
+    /// See [`Self::scale_maps`].
+    map_scale: u32,
     sources: Shared<Sources>,
     spiffe_bundles: Shared<Bundles>,
     jwt_bundles: Shared<Bundles>,
@@ -181,6 +183,7 @@ impl Model {
             refused: Refused::default(),
             listing: true,
             listings: 0,
+            map_scale: 1,
             services_changed: false,
             workloads_changed: false,
             policies: Policies::default(),

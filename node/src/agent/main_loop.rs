@@ -379,6 +379,7 @@ impl MainLoop {
         };
         let mut model = Model::new(settings, read_tables(&self.node.maps)?);
         crate::control::selection::inherit(&self.node, model.remote_pods_in_kernel());
+        model.scale_maps(self.node.config.map_scale);
         if self.layout_changed {
             // Sockets and connections remember the earlier layout's lists by number, and check their backend only if that changes.
             model.number_lists_after(LISTS_AFTER);

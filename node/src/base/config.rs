@@ -137,6 +137,9 @@ pub struct Config {
     /// Interval at which the largest packet on the path to each other node is measured, seconds; 0 = never.
     #[serde(default = "default_path_probe")]
     pub path_probe_seconds: u32,
+    /// Factor for the capacity of the eBPF maps of nodes, addresses and backends.
+    #[serde(default = "default_map_scale")]
+    pub map_scale: u32,
     /// With more pods in other clusters, the agent holds only those addresses that this node needs; 0 = it holds all.
     #[serde(default = "default_remote_pods_max")]
     pub remote_pods_max: u32,
@@ -327,6 +330,9 @@ const fn default_probe_interval() -> u64 {
 const fn default_node_probe_interval() -> u64 {
     reachability::INTERVAL_MS_DEFAULT
 }
+const fn default_map_scale() -> u32 {
+    1
+}
 const fn default_path_probe() -> u32 {
     15
 }
@@ -405,6 +411,10 @@ impl Config {
         }
         if config.probe_interval_ms < INTERVAL_MS_MIN {
             bail!("probe_interval_ms is below {INTERVAL_MS_MIN}");
+        }
+        let most = clustermesh_ebpf::abi::MAP_SCALE_MAX;
+        if !(1..=most).contains(&config.map_scale) {
+            bail!("map_scale is not between 1 and {most}");
         }
         let node_probes = reachability::INTERVAL_MS_MIN..=reachability::INTERVAL_MS_MAX;
         if config.node_probe_interval_ms != 0
@@ -550,6 +560,7 @@ impl Config {
             cgroup: (!self.cgroup.as_os_str().is_empty()).then(|| self.cgroup.clone()),
             nat64: false,
             balances_packets: self.kube_proxy_replacement,
+            map_scale: self.map_scale,
             srv6: self.routing == Routing::Srv6,
         }
     }

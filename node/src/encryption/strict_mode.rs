@@ -8,9 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clustermesh_ebpf::abi::{MeshKey, MeshValue};
 use clustermesh_node_core::Snapshot;
-use clustermesh_node_core::encryption::mesh_prefixes::{
-    FixedPrefixes, MESH_PREFIXES_LEARNT_MAX, MeshPrefixes,
-};
+use clustermesh_node_core::encryption::mesh_prefixes::{FixedPrefixes, MeshPrefixes};
 use clustermesh_node_core::kernel::plan::changes;
 use clustermesh_process::{Drain, LastFault, Stopwatch};
 use tokio::sync::watch;
@@ -64,7 +62,7 @@ impl MeshGuard {
             has_learnt: stored.is_some(),
             // An empty list must be stored, too, because it shows that the prefixes are known.
             is_stored: stored.is_some(),
-            prefixes: MeshPrefixes::restored(stored.unwrap_or_default()),
+            prefixes: MeshPrefixes::restored(stored.unwrap_or_default(), node.config.map_scale),
             is_attached: false,
             written: node.maps.mesh.entries()?.into_iter().collect(),
             left_out: 0,
@@ -148,7 +146,7 @@ impl MeshGuard {
         if left_out > 0 && inner.left_out == 0 {
             error!(
                 prefixes = left_out,
-                "strict mode covers only {MESH_PREFIXES_LEARNT_MAX} of the mesh's prefixes; list ranges in \
+                "strict mode lacks capacity for some of the mesh's prefixes; raise map_scale, or list ranges in \
                  encryption.strict_cidrs that cover the rest"
             );
         }

@@ -146,6 +146,7 @@ async fn set_up(site: &Site, kind: Kind, services: u16) -> Result<String> {
             cgroup: None,
             nat64: false,
             balances_packets: true,
+            map_scale: 1,
             srv6: false,
         };
         in_netns(&netns_path(&node), move || attach(&options, kind, services))?;

@@ -61,16 +61,20 @@ pub struct FixedPrefixes<'a> {
 pub struct MeshPrefixes {
     learnt: BTreeMap<MeshPrefix, Option<u64>>,
     left_out: usize,
+    /// Capacity beyond [`MESH_PREFIXES_LEARNT_MAX`].
+    more: usize,
 }
 
 impl MeshPrefixes {
-    /// Takes the prefixes that an earlier run has learnt, at most [`MESH_PREFIXES_LEARNT_MAX`].
+    /// Takes the prefixes that an earlier run has learnt, as far as they fit at this map scale.
     #[must_use]
-    pub fn restored(stored: impl IntoIterator<Item = MeshPrefix>) -> Self {
+    pub fn restored(stored: impl IntoIterator<Item = MeshPrefix>, scale: u32) -> Self {
+        let more = MESH_PREFIXES_LEARNT_MAX * scale.saturating_sub(1) as usize;
         Self {
+            more,
             learnt: stored
                 .into_iter()
-                .take(MESH_PREFIXES_LEARNT_MAX)
+                .take(MESH_PREFIXES_LEARNT_MAX + more)
                 .map(|prefix| (prefix, None))
                 .collect(),
             left_out: 0,
@@ -103,7 +107,7 @@ impl MeshPrefixes {
             if self.learnt.contains_key(&prefix) {
                 continue;
             }
-            if self.learnt.len() < MESH_PREFIXES_LEARNT_MAX {
+            if self.learnt.len() < MESH_PREFIXES_LEARNT_MAX + self.more {
                 self.learnt.insert(prefix, None);
                 has_changed = true;
             } else {

@@ -314,7 +314,7 @@ impl Model {
                 self.addresses.has_overflowed |= self.addresses.waiting.insert(key);
                 let most = self.settings.ipcache_wanted_max;
                 let detail = format!(
-                    "the ipcache takes {most} entries, and its cluster and namespace need the most; remove pods there"
+                    "the ipcache takes {most} entries, and its cluster and namespace need the most; remove pods there, or raise the agent's map_scale"
                 );
                 self.refuse(
                     Item::Address(key),

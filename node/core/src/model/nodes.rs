@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use clustermesh_ebpf_abi::{
     Address, IDENTITY_HEALTH, IDENTITY_INGRESS, IDENTITY_REMOTE_NODE, IDENTITY_WORLD,
-    NODE_INDEX_LOCAL, NODES_MAX, NodeValue,
+    NODE_INDEX_LOCAL, NODE_INDEXES_MAX, NODES_MAX, NodeValue,
 };
 use ipnetwork::IpNetwork;
 
@@ -385,7 +385,7 @@ impl Model {
                     Item::Node(source, name.clone()),
                     Reason::MapFull,
                     format!("node {}/{name}", self.sources.name(source)),
-                    format!("the node map holds {NODES_MAX} nodes: its pods are not reached until others go"),
+                    format!("the node map holds {} nodes: its pods are not reached until others go; raise the agent's map_scale", self.indexes_max()),
                 );
                 self.nodes.waiting.insert((source, name.clone()));
                 self.nodes.insert((source, name), record, None);
@@ -480,10 +480,14 @@ impl Model {
         Some(node.record)
     }
 
+    fn indexes_max(&self) -> u32 {
+        (NODES_MAX * self.map_scale).min(NODE_INDEXES_MAX)
+    }
+
     /// Gives indexes that have become free to nodes that wait for one.
     pub(super) fn place_waiting_nodes(&mut self) {
         // The search finds an index only after the kernel has released it.
-        while self.wanted.nodes.len() < NODES_MAX as usize - 1
+        while self.wanted.nodes.len() < self.indexes_max() as usize - 1
             && let Some((source, name)) = self.nodes.waiting.first().cloned()
         {
             let node = self.nodes.get(source, &name);
@@ -508,8 +512,8 @@ impl Model {
         {
             return Some(index);
         }
-        for _ in 1..NODES_MAX {
-            self.nodes.next_index = self.nodes.next_index % (NODES_MAX - 1) + 1;
+        for _ in 1..self.indexes_max() {
+            self.nodes.next_index = self.nodes.next_index % (self.indexes_max() - 1) + 1;
             let index = self.nodes.next_index;
             if !self.wanted.nodes.contains_key(&index) && !self.actual.nodes.contains_key(&index) {
                 return Some(index);

@@ -22,7 +22,7 @@ fn held(prefixes: &MeshPrefixes) -> Vec<MeshPrefix> {
 #[test]
 fn a_silent_source_takes_nothing_away() {
     let west = pods("west", "10.2.0.0/24");
-    let mut prefixes = MeshPrefixes::restored([west.clone()]);
+    let mut prefixes = MeshPrefixes::restored([west.clone()], 1);
     for now_ms in [0, MESH_PREFIX_GRACE_MS, 100 * MESH_PREFIX_GRACE_MS] {
         assert!(!prefixes.learn(BTreeSet::new(), |_| false, now_ms));
         assert!(!prefixes.has_absent());
@@ -49,7 +49,7 @@ fn what_complete_records_do_not_name_goes_after_a_grace_that_begins_anew_when_it
 #[test]
 fn time_without_the_records_does_not_count() {
     let west = pods("west", "10.2.0.0/24");
-    let mut prefixes = MeshPrefixes::restored([west.clone()]);
+    let mut prefixes = MeshPrefixes::restored([west.clone()], 1);
     let complete = |_: &str| true;
     assert!(!prefixes.learn(BTreeSet::new(), complete, 5));
     let cut_until_ms = 3 * MESH_PREFIX_GRACE_MS;
@@ -63,12 +63,15 @@ fn time_without_the_records_does_not_count() {
 
 #[test]
 fn clusters_that_are_not_encrypted_are_exceptions_from_what_the_operator_lists() {
-    let prefixes = MeshPrefixes::restored([
-        pods("own", "10.1.0.0/24"),
-        pods("west", "10.2.0.0/24"),
-        pods("legacy", "10.7.0.0/24"),
-        prefix("west", PrefixKind::Node, "10.0.0.2/32"),
-    ]);
+    let prefixes = MeshPrefixes::restored(
+        [
+            pods("own", "10.1.0.0/24"),
+            pods("west", "10.2.0.0/24"),
+            pods("legacy", "10.7.0.0/24"),
+            prefix("west", PrefixKind::Node, "10.0.0.2/32"),
+        ],
+        1,
+    );
     let settings = EncryptionSettings {
         mode: EncryptionMode::All,
         clusters: [("legacy".into(), false)].into(),
@@ -117,8 +120,10 @@ fn clusters_that_are_not_encrypted_are_exceptions_from_what_the_operator_lists()
 
 #[test]
 fn one_prefix_of_two_clusters_is_guarded_if_either_is() {
-    let prefixes =
-        MeshPrefixes::restored([pods("legacy", "10.2.0.0/24"), pods("west", "10.2.0.0/24")]);
+    let prefixes = MeshPrefixes::restored(
+        [pods("legacy", "10.2.0.0/24"), pods("west", "10.2.0.0/24")],
+        1,
+    );
     let settings = EncryptionSettings {
         mode: EncryptionMode::All,
         clusters: [("legacy".into(), false)].into(),

@@ -89,11 +89,9 @@ impl Model {
                 self.write_node_address(promoted);
             }
         }
+        let most = self.scaled(NODE_ADDRESSES_WANTED_MAX);
         if let Some(rank) = rank
-            && let Some((_, left_out)) = self
-                .nodes
-                .address_places
-                .insert((rank, key), NODE_ADDRESSES_WANTED_MAX)
+            && let Some((_, left_out)) = self.nodes.address_places.insert((rank, key), most)
         {
             self.write_node_address(left_out);
             if !self.listing {
@@ -148,8 +146,8 @@ impl Model {
             Reason::MapFull,
             format!("node address {}{owner}", tables::ip(&key)),
             format!(
-                "{NODE_ADDRESSES_WANTED_MAX} addresses of nodes are taken, tunnel ends first: \
-                 packets that the node sends from this one are dropped"
+                "{} addresses of nodes are taken, tunnel ends first: \
+                 packets that the node sends from this one are dropped; raise the agent's map_scale", self.scaled(NODE_ADDRESSES_WANTED_MAX)
             ),
         );
     }

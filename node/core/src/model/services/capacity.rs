@@ -12,7 +12,6 @@ use crate::refused::Reason;
 /// Numbers of frontends and of backends.
 pub(super) type Usage = [usize; 2];
 
-const CAPACITY: Usage = [FRONTENDS_WANTED_MAX, BACKENDS_WANTED_MAX];
 /// An eviction looks at all services, so it frees this part of the map at once.
 const EVICTED_PART: usize = 256;
 
@@ -42,13 +41,27 @@ impl Services {
 }
 
 impl Model {
+    /// Says that the maps that grow with the mesh have so many times their usual capacity. Call it once, before the first record.
+    pub const fn scale_maps(&mut self, scale: u32) {
+        self.map_scale = scale;
+        self.settings.ipcache_wanted_max = self.scaled(self.settings.ipcache_wanted_max);
+    }
+
+    pub(in crate::model) const fn scaled(&self, entries: usize) -> usize {
+        entries * self.map_scale as usize
+    }
+
+    const fn capacity(&self) -> Usage {
+        [FRONTENDS_WANTED_MAX, self.scaled(BACKENDS_WANTED_MAX)]
+    }
+
     /// Name, used entries and capacity of each map that the records fill.
     #[must_use]
     pub fn map_usage(&self) -> [(&'static str, usize, usize); 4] {
         let [frontends, backends] = self.services.total;
         [
             ("frontends", frontends, FRONTENDS_WANTED_MAX),
-            ("backends", backends, BACKENDS_WANTED_MAX),
+            ("backends", backends, self.scaled(BACKENDS_WANTED_MAX)),
             (
                 "ipcache",
                 self.wanted.ipcache.len(),
@@ -57,7 +70,7 @@ impl Model {
             (
                 "node_addresses",
                 self.wanted.node_addresses.len(),
-                NODE_ADDRESSES_WANTED_MAX,
+                self.scaled(NODE_ADDRESSES_WANTED_MAX),
             ),
         ]
     }
@@ -65,7 +78,7 @@ impl Model {
     /// Finds room for more entries of a frontend, or refuses its service.
     pub(super) fn make_room(&mut self, id: ServiceId, key: &FrontendKey, needed: Usage) -> bool {
         for (map, needed) in needed.into_iter().enumerate() {
-            while self.services.total[map] + needed > CAPACITY[map] {
+            while self.services.total[map] + needed > self.capacity()[map] {
                 // A service works without a standby list.
                 if key.reserved & FRONTEND_STANDBY != 0 {
                     return false;
@@ -102,7 +115,7 @@ impl Model {
         }
         lists.sort_unstable();
         let (goal, mut freed) = (
-            (CAPACITY[map] / EVICTED_PART).min((used - own).div_ceil(2)),
+            (self.capacity()[map] / EVICTED_PART).min((used - own).div_ceil(2)),
             0,
         );
         while freed < goal
@@ -121,8 +134,9 @@ impl Model {
     }
 
     fn refuse_room(&mut self, id: ServiceId) {
+        let [frontends, backends] = self.capacity();
         let detail = format!(
-            "the maps take {FRONTENDS_WANTED_MAX} frontends and {BACKENDS_WANTED_MAX} backends, and its namespace needs the most; remove ports or Services there"
+            "the maps take {frontends} frontends and {backends} backends, and its namespace needs the most; remove ports or Services there, or raise the agent's map_scale for more backends"
         );
         self.refuse_service(id, Reason::MapFull, detail);
         self.services.unplaced.insert(id);
