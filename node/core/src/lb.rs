@@ -8,4 +8,5 @@ pub mod nearest;
 pub mod outliers;
 pub mod routed;
 pub mod select;
+pub(crate) mod subset;
 pub mod weights;

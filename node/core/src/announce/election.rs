@@ -16,7 +16,7 @@ use crate::kernel::tables;
 const WATCHERS: usize = 3;
 
 /// A node's weight for an address. Agents of different releases must agree on it.
-fn weight(node: &str, address: IpAddr) -> u64 {
+pub(crate) fn weight(node: &str, address: IpAddr) -> u64 {
     // The finalizer of SplitMix64.
     let mix = |mut bits: u64| {
         bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -13,6 +13,7 @@ use super::{Choice, Model, Origin, Part, ServiceId};
 use crate::kernel::tables::{Key, LIST_ID_NONE, address, frontend_key, ip};
 use crate::lb::external::external_list;
 use crate::lb::select::{OnDeadNodes, Wish, spread};
+use crate::lb::subset::keep_subset;
 use crate::model::policies::is_api_server;
 use crate::model::sources::{OWN, Sources};
 use crate::records::{
@@ -250,9 +251,22 @@ impl Model {
     ) -> bool {
         let most = usize::from(BACKENDS_PER_LIST_MAX);
         if list.len() > most {
-            let detail = format!("{} backends, {most} are used", list.len());
-            self.refuse_service(id, Reason::TooManyBackends, detail);
-            list.truncate(most);
+            // Maglev needs the same list on all nodes.
+            let declared = self
+                .services
+                .list
+                .get(&id)
+                .and_then(|of| of.declaration.as_deref());
+            let is_open = declared.is_some_and(ServiceDeclaration::is_open);
+            if is_open {
+                let detail = format!("{} backends, {most} are used", list.len());
+                self.refuse_service(id, Reason::TooManyBackends, detail);
+            }
+            keep_subset(
+                &mut list,
+                most,
+                if is_open { "" } else { &self.settings.node },
+            );
         }
         let before = self.wanted.list_of(&key).map(|(_, held)| held.len());
         let held_len = before.unwrap_or(0);
