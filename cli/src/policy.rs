@@ -123,7 +123,7 @@ async fn preview(global: &GlobalArgs, args: &PreviewArgs) -> Result<()> {
         .flat_map(|talk| [talk.source, talk.destination]);
     let identities: BTreeSet<u32> = speakers.map(|speaker| speaker.identity).collect();
     let mut now = records(&client, &status.cluster, split, &identities).await?;
-    now.nodes = nodes.for_policies(now.has_strict_peers).into();
+    now.nodes = nodes.for_policies(now.has_strict_peers).to_vec().into();
     let mut then = now.clone();
     for (name, rules) in given {
         let rules = match rules {

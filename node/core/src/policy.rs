@@ -66,7 +66,7 @@ pub use judge::{ALL_PORTS, PolicyEvaluation, Ports};
 pub use machine::Machine;
 pub use names::{API_SERVER_NAME, Answered, FqdnAddress, FqdnCache, Usage, answered};
 pub(crate) use names::{KnownService, names_service};
-pub use nodes::{IDENTITY_CLAIMED, PolicyNode};
+pub use nodes::{IDENTITY_CLAIMED, PolicyNode, PolicyNodes};
 pub use preview::{ConnectionSide, ObservedConnection, Outcome, Preview};
 pub use quota::Census;
 pub use remote::{Awaited, Interest, Numbering, RemoteSet};
@@ -278,7 +278,7 @@ pub struct PolicyRecords {
     /// The gateways of this cluster.
     pub gateways: Arc<[PolicyGateway]>,
     /// The hosts of the mesh.
-    pub nodes: Arc<[PolicyNode]>,
+    pub nodes: PolicyNodes,
     /// Packets between a node itself and its pods need a policy's permission, too.
     pub is_enforced_for_node: bool,
     /// The same for what pods send to their node, whatever `is_enforced_for_node` says.

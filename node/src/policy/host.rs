@@ -332,7 +332,7 @@ mod tests {
             cilium: [(name, CiliumRules::from([rule]))].into(),
             subjects: [(300, of("web")), (301, of("db"))].into(),
             names: Arc::new(FqdnCache::default().with_api_server([[192, 0, 2, 6].into()])),
-            nodes: Arc::new([PolicyNode::new("east", "e9", &record, |_| true)]),
+            nodes: [PolicyNode::new("east", "e9", &record, |_| true)].into(),
             ..PolicyRecords::default()
         };
         let pods = [("10.1.1.4", 300), ("10.1.1.5", 301), ("fd0c:1:1::4", 300)];

@@ -14,7 +14,7 @@ use super::claims::{Claim, Claims};
 use super::nodes::RemoteNode;
 use super::sources::{OWN, SourceId};
 use crate::fair::by_namespace;
-use crate::kernel::tables::{Key, host_key, ip, ipcache_key};
+use crate::kernel::tables::{Key, addresses_in, host_key, ip, ipcache_key};
 use crate::policy::{IDENTITY_ORPHAN, Subject};
 use crate::records::AddressOwner;
 use crate::refused::{Item, Reason};
@@ -87,6 +87,15 @@ impl Addresses {
             Origin::Record(_) => None,
         };
         self.claims.of(key).iter().filter_map(node).collect()
+    }
+
+    /// The same for all single addresses in a prefix.
+    pub(super) fn nodes_within(&self, prefix: &IpcacheKey) -> impl Iterator<Item = u32> {
+        let (first, last) = addresses_in(prefix).into_inner();
+        let keys = self
+            .claims
+            .keys_in(host_key(ip(&first))..=host_key(ip(&last)));
+        keys.flat_map(|key| self.claiming_nodes(key))
     }
 
     fn unlink(&mut self, source: SourceId, host: Option<IpAddr>, key: &IpcacheKey) {

@@ -82,12 +82,7 @@ impl Model {
     }
 
     fn own_nodes(&self) -> impl Iterator<Item = (&str, &NodeRecord)> {
-        let own = self
-            .nodes
-            .by_name
-            .iter()
-            .filter(|((source, _), _)| *source == OWN);
-        own.map(|((_, name), node)| (&**name, &*node.record))
+        self.nodes.of(OWN).map(|(name, node)| (name, &*node.record))
     }
 
     /// A VM may be on any network, so it has BGP sessions only if a pool selects it.

@@ -6,14 +6,14 @@ use std::sync::{Arc, OnceLock};
 
 use clustermesh_api::manifest::{CidrGroupManifest, CiliumService, WorkloadManifest};
 use clustermesh_ebpf_abi::{
-    DNS_PORT, IPCACHE_PREFIX_BASE_BITS, IpcacheKey, NODE_INDEX_LOCAL, RESERVED_IDENTITY_MAX,
+    Address, DNS_PORT, IpcacheKey, NODE_INDEX_LOCAL, RESERVED_IDENTITY_MAX,
 };
 use ipnetwork::IpNetwork;
 
 use super::Model;
 use super::nodes::Node;
 use super::sources::{OWN, SourceId};
-use crate::kernel::tables::address;
+use crate::kernel::tables::{address, addresses_in};
 use crate::policy::{
     Attempt, Denial, FqdnCache, PolicyGateway, PolicyName, PolicyNode, PolicyRecords, Rules,
     Subject, names_service,
@@ -51,6 +51,8 @@ pub(super) struct Policies {
     pub(super) have_nodes_changed: bool,
     /// The nodes as they were then; `None` if all must be read again.
     known_nodes: Option<SharedMap<(SourceId, Box<str>), Node>>,
+    /// Their further addresses, which they do not claim in the ipcache.
+    further: SharedMap<(Address, SourceId, Box<str>), ()>,
     /// Prefixes of nodes whose owner has changed since.
     reassigned: Vec<IpcacheKey>,
     /// Labels of identities have changed since somebody last asked.
@@ -58,15 +60,36 @@ pub(super) struct Policies {
 }
 
 /// With more changed prefixes than this, all nodes are read again.
-const REASSIGNED_MAX: usize = 64;
+const REASSIGNED_MAX: usize = 4_096;
 
 impl Policies {
     pub(super) fn note_reassigned(&mut self, prefix: IpcacheKey) {
-        if self.reassigned.len() < REASSIGNED_MAX {
+        if self.known_nodes.is_some() && self.reassigned.len() < REASSIGNED_MAX {
             self.reassigned.push(prefix);
         } else {
-            self.known_nodes = None;
+            (self.known_nodes, self.reassigned) = (None, Vec::new());
         }
+    }
+
+    fn note_further(
+        &mut self,
+        (source, name): &(SourceId, Box<str>),
+        old: Option<&Node>,
+        new: Option<&Node>,
+    ) {
+        let keys = |node: &Node| {
+            let further = node
+                .record
+                .other_addresses
+                .iter()
+                .chain(&node.record.virtual_addresses);
+            Vec::from_iter(further.map(|ip| (address(*ip), *source, name.clone())))
+        };
+        for key in old.into_iter().flat_map(keys) {
+            self.further.remove(&key);
+        }
+        self.further
+            .extend(new.into_iter().flat_map(keys).map(|key| (key, ())));
     }
 
     pub(super) fn set_subject(&mut self, identity: u32, subject: Option<Subject>) {
@@ -200,7 +223,7 @@ impl Model {
         all.ports = Arc::clone(&records.ports);
         all.groups = Arc::clone(&records.groups);
         all.gateways = Arc::clone(&records.gateways);
-        all.nodes = Arc::clone(&records.nodes);
+        all.nodes = records.nodes.clone();
         all.is_enforced_for_node = records.is_enforced_for_node;
         all.is_enforced_to_node = records.is_enforced_to_node;
         all.has_strict_peers = records.has_strict_peers;
@@ -292,9 +315,12 @@ impl Model {
     /// The identities of this cluster's pods.
     pub fn own_identities(&self) -> impl Iterator<Item = (u32, &Subject)> {
         let cluster_id = u32::from(self.settings.cluster_id);
-        let subjects = self.policies.records.subjects.iter();
+        let first = cluster_id << self.settings.split.local_bits();
+        let subjects = self.policies.records.subjects.iter_from(&first);
         subjects
-            .filter(move |(identity, _)| self.settings.split.cluster_of(**identity) == cluster_id)
+            .take_while(move |(identity, _)| {
+                self.settings.split.cluster_of(**identity) == cluster_id
+            })
             .map(|(identity, subject)| (*identity, subject))
     }
 
@@ -321,75 +347,54 @@ impl Model {
 
     /// Reads the nodes that have changed, and those with an address whose owner has. Returns whether policies see a difference.
     fn update_policy_nodes(&mut self) -> bool {
-        let before = self
-            .policies
-            .known_nodes
-            .replace(self.nodes.by_name.clone());
-        let reassigned = std::mem::take(&mut self.policies.reassigned);
-        let (now, held, own) = (
-            &self.nodes.by_name,
-            &self.policies.records.nodes,
+        let (now, own) = (
+            self.nodes.by_name.clone(),
             (OWN, self.settings.node.clone()),
         );
-        let nodes = match before
-            .filter(|before| self.is_large_mesh() && before.get(&own) == now.get(&own))
-        {
-            None => self.policy_nodes(),
-            Some(before) => {
-                let bounds = |key: &IpcacheKey| {
-                    let first = u128::from_be_bytes(key.address);
-                    first
-                        ..=first
-                            | u128::MAX
-                                .checked_shr(key.prefix_len_bits - IPCACHE_PREFIX_BASE_BITS)
-                                .unwrap_or(0)
-                };
-                let ranges = Vec::from_iter(reassigned.iter().map(bounds));
-                let is_touched = |of: &NodeRecord| {
-                    let all = [
-                        &of.underlay,
-                        &of.routers,
-                        &of.health,
-                        &of.other_addresses,
-                        &of.virtual_addresses,
-                    ]
-                    .into_iter()
-                    .flatten();
-                    all.map(|ip| u128::from_be_bytes(address(*ip)))
-                        .any(|ip| ranges.iter().any(|range| range.contains(&ip)))
-                };
-                let mut names: HashSet<_> = now.changed_since(&before).into_iter().collect();
-                let touched = now
-                    .iter()
-                    .take_while(|_| !ranges.is_empty())
-                    .filter(|(_, node)| is_touched(&node.record));
-                names.extend(touched.map(|(name, _)| name));
-                let new = self.policy_nodes_among(
-                    names
-                        .iter()
-                        .filter_map(|name| Some((*name, now.get(*name)?))),
-                );
-                let places = names.iter().filter_map(|(source, name)| {
-                    held.binary_search_by(|of| of.key().cmp(&(self.sources.name(*source), &**name)))
-                        .ok()
-                });
-                let old = BTreeSet::from_iter(places);
-                if old.iter().filter_map(|place| held.get(*place)).eq(&new) {
-                    return false;
-                }
-                let kept = held
-                    .iter()
-                    .enumerate()
-                    .filter(|(place, _)| !old.contains(place));
-                let mut all = Vec::from_iter(kept.map(|(_, node)| node.clone()).chain(new));
-                // This sort merges the two sorted parts.
-                all.sort();
-                all
+        let before = self.policies.known_nodes.replace(now.clone());
+        let before =
+            before.filter(|before| self.is_large_mesh() && before.get(&own) == now.get(&own));
+        let reassigned = std::mem::take(&mut self.policies.reassigned);
+        let Some(before) = before else {
+            self.policies.further.clear();
+            for (name, node) in &now {
+                self.policies.note_further(name, None, Some(node));
             }
+            let nodes = self.policy_nodes_among(now.iter()).collect();
+            if self.policies.records.nodes == nodes {
+                return false;
+            }
+            self.policies.records.nodes = nodes;
+            return true;
         };
-        let has_changed = **held != *nodes;
-        if has_changed {
-            self.policies.records.nodes = nodes.into();
+        let mut names = BTreeSet::from_iter(now.changed_since(&before).into_iter().cloned());
+        for name in &names {
+            self.policies
+                .note_further(name, before.get(name), now.get(name));
+        }
+        for prefix in &reassigned {
+            let claiming = self
+                .addresses
+                .nodes_within(prefix)
+                .filter_map(|index| self.remote_node_at(index));
+            names.extend(claiming.map(|node| (node.source, node.name.into())));
+            let (first, last) = addresses_in(prefix).into_inner();
+            let further = self
+                .policies
+                .further
+                .range((first, OWN, Box::default())..=(last, SourceId::MAX, Box::default()));
+            names.extend(further.map(|((_, source, name), ())| (*source, name.clone())));
+        }
+        let mut has_changed = false;
+        for name in &names {
+            let new = self
+                .policy_nodes_among(now.get(name).map(|node| (name, node)).into_iter())
+                .next();
+            has_changed |= self
+                .policies
+                .records
+                .nodes
+                .set(self.sources.name(name.0), &name.1, new);
         }
         has_changed
     }
@@ -397,13 +402,15 @@ impl Model {
     /// All nodes as the policies of this one see them, in order.
     #[must_use]
     pub fn policy_nodes(&self) -> Vec<PolicyNode> {
-        self.policy_nodes_among(self.nodes.by_name.iter())
+        let mut nodes = Vec::from_iter(self.policy_nodes_among(self.nodes.by_name.iter()));
+        nodes.sort_unstable();
+        nodes
     }
 
     fn policy_nodes_among<'a>(
         &self,
         nodes: impl Iterator<Item = (&'a (SourceId, Box<str>), &'a Node)>,
-    ) -> Vec<PolicyNode> {
+    ) -> impl Iterator<Item = PolicyNode> {
         let is_strict = self.policies.records.has_strict_peers;
         let is_further = |of: &NodeRecord, ip: IpAddr| {
             of.other_addresses.contains(&ip) || of.virtual_addresses.contains(&ip)
@@ -413,9 +420,9 @@ impl Model {
             .nodes
             .get(OWN, &self.settings.node)
             .filter(|_| is_strict);
-        let stays_here = |ip| own.is_some_and(|own| is_further(&own.record, ip));
+        let stays_here = move |ip| own.is_some_and(|own| is_further(&own.record, ip));
 
-        let nodes = nodes.map(|((source, name), node)| {
+        nodes.map(move |((source, name), node)| {
             let (record, is_local) = (&node.record, node.index == Some(NODE_INDEX_LOCAL));
             // Each address has one owner in the kernel's map, which has none for those of this node.
             let is_its_own = |ip: IpAddr| match self.wanted.owner_of(ip) {
@@ -434,9 +441,6 @@ impl Model {
                 Some(identity) => found.into_workload(identity),
                 None => found,
             }
-        });
-        let mut nodes: Vec<PolicyNode> = nodes.collect();
-        nodes.sort_unstable();
-        nodes
+        })
     }
 }

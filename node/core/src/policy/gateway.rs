@@ -99,7 +99,7 @@ impl PolicyRecords {
             let bits = key.prefix_len_bits.saturating_sub(IPCACHE_PREFIX_BASE_BITS);
             ((bits, key.address), value.identity)
         });
-        let node = self.nodes.iter().filter(|of| of.is_local());
+        let node = self.nodes.local();
         let node = node.flat_map(|of| of.own_addresses().map(|of| (of.ip, of.identity)));
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         let local = node.chain(loopback.map(|ip| (ip, IDENTITY_HOST)));

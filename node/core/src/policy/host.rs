@@ -214,7 +214,7 @@ impl PolicyRecords {
         cluster: &str,
         name: &str,
     ) -> impl Iterator<Item = (&PolicyName, &CiliumRule)> {
-        let node = self.nodes.iter().find(|node| node.is(cluster, name));
+        let node = self.nodes.get(cluster, name);
         let is_for =
             move |nodes: &LabelSelector| node.is_some_and(|node| node.is_subject_to(nodes));
         let policies = self.cilium.iter();

@@ -227,7 +227,7 @@ impl PolicyRecords {
             ports: Arc::clone(&self.ports),
             groups: Arc::clone(&self.groups),
             gateways: Arc::clone(&self.gateways),
-            nodes: Arc::clone(&self.nodes),
+            nodes: self.nodes.clone(),
             is_enforced_for_node: self.is_enforced_for_node,
             is_enforced_to_node: self.is_enforced_to_node,
             has_strict_peers: self.has_strict_peers,

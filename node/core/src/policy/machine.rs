@@ -23,7 +23,7 @@ use ipnetwork::IpNetwork;
 
 use super::compile::{PortPrefix, PortSet};
 use super::host::{NEIGHBOURS, answers};
-use super::nodes::PolicyNode;
+use super::nodes::PolicyNodes;
 use super::{Attempt, PolicyTables};
 
 /// A VM, and the traffic that no policy means.
@@ -36,7 +36,7 @@ pub struct Machine<'a> {
     /// The device on which the eBPF programs deliver what they have allowed.
     pub device: &'a str,
     /// All hosts of the mesh, with this one.
-    pub nodes: &'a [PolicyNode],
+    pub nodes: &'a PolicyNodes,
     /// The pod CIDRs of the other hosts.
     pub pods: &'a [IpNetwork],
     /// UDP ports of the tunnel and of encryption.
@@ -55,7 +55,7 @@ impl PolicyTables {
         }
         let (mut known, mut unidentified) = (Vec::new(), machine.pods.to_vec());
         let mut of_machines: BTreeMap<Vec<PortPrefix>, Vec<IpAddr>> = BTreeMap::new();
-        for node in machine.nodes {
+        for node in machine.nodes.iter() {
             if node.is_local() {
                 known.extend(node.own_addresses().map(|of| of.ip));
                 continue;

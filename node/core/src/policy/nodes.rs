@@ -12,13 +12,14 @@ use ipnetwork::IpNetwork;
 use super::{PolicyRecords, reaches};
 use crate::labels::Labels;
 use crate::records::NodeRecord;
+use crate::shared::SharedMap;
 
 /// The identity at an address that is a node's only by that node's word. It may as well be an external host's. So a connection
 /// needs the permissions of both, and the denials of either apply. The number is reserved, and Cilium does not use it.
 pub const IDENTITY_CLAIMED: u32 = 254;
 
 /// A node as rules see it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PolicyNode {
     cluster: Arc<str>,
     name: Arc<str>,
@@ -31,10 +32,104 @@ pub struct PolicyNode {
     /// It is the node for which policies are compiled.
     is_local: bool,
     /// Its further addresses, if it enforces host policies.
-    firewalled: Arc<[IpAddr]>,
+    firewalled: Box<[IpAddr]>,
     /// Only a [strict](Self::into_strict) node has these two.
     is_of_peer: bool,
     pod_ranges: Arc<[IpNetwork]>,
+}
+
+/// The hosts of the mesh, by cluster and name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PolicyNodes {
+    all: SharedMap<PolicyNode, ()>,
+    /// This node, VMs, and nodes with further addresses. The others matter only to rules that name addresses or nodes.
+    special: SharedMap<PolicyNode, ()>,
+}
+
+impl PolicyNodes {
+    /// Returns them in order.
+    pub fn iter(&self) -> impl Iterator<Item = &PolicyNode> + Clone {
+        self.all.keys()
+    }
+
+    /// Returns the special ones, or all.
+    pub(super) fn special_or(&self, takes_all: bool) -> impl Iterator<Item = &PolicyNode> {
+        if takes_all { &self.all } else { &self.special }.keys()
+    }
+
+    pub(super) fn has_special_of(&self, other: &Self) -> bool {
+        self.special == other.special
+    }
+
+    pub(super) fn local(&self) -> impl Iterator<Item = &PolicyNode> {
+        self.special.keys().filter(|node| node.is_local).take(1)
+    }
+
+    /// Returns the nodes of a cluster, from this name on.
+    fn named_from<'a>(
+        &'a self,
+        cluster: &str,
+        name: &str,
+    ) -> impl Iterator<Item = &'a PolicyNode> + use<'a> {
+        let first = PolicyNode {
+            cluster: cluster.into(),
+            name: name.into(),
+            ..PolicyNode::default()
+        };
+        let nodes = self.all.iter_from(&first).map(|(node, ())| node);
+        nodes.take_while(move |node| node.cluster == first.cluster)
+    }
+
+    pub(super) fn get(&self, cluster: &str, name: &str) -> Option<&PolicyNode> {
+        self.named_from(cluster, name)
+            .next()
+            .filter(|node| *node.name == *name)
+    }
+
+    /// Replaces or removes a node. Returns whether that is a change.
+    pub(crate) fn set(&mut self, cluster: &str, name: &str, new: Option<PolicyNode>) -> bool {
+        let old = self.get(cluster, name).cloned();
+        if old == new {
+            return false;
+        }
+        if let Some(old) = old {
+            self.all.remove(&old);
+            self.special.remove(&old);
+        }
+        if let Some(new) = new {
+            self.insert(new);
+        }
+        true
+    }
+
+    fn insert(&mut self, mut node: PolicyNode) {
+        if let Some(other) = self.named_from(&node.cluster, "").next() {
+            node.cluster = Arc::clone(&other.cluster);
+        }
+        if node.is_local
+            || node.workload.is_some()
+            || node.addresses.iter().any(|of| of.role == Role::Other)
+        {
+            self.special.insert(node.clone(), ());
+        }
+        self.all.insert(node, ());
+    }
+}
+
+impl FromIterator<PolicyNode> for PolicyNodes {
+    fn from_iter<I: IntoIterator<Item = PolicyNode>>(nodes: I) -> Self {
+        let mut all = Self::default();
+        for node in nodes {
+            all.insert(node);
+        }
+        all
+    }
+}
+
+impl<I: IntoIterator<Item = PolicyNode>> From<I> for PolicyNodes {
+    fn from(nodes: I) -> Self {
+        Self::from_iter(nodes)
+    }
 }
 
 /// The use of an address of a host.
@@ -227,16 +322,6 @@ impl PolicyNode {
         sources.map(|of| (of.ip, of.is_its_own && of.identity != IDENTITY_CLAIMED))
     }
 
-    /// Its cluster and its name, by which nodes are sorted.
-    pub(crate) fn key(&self) -> (&str, &str) {
-        (&self.cluster, &self.name)
-    }
-
-    /// Whether it has this name.
-    pub(super) fn is(&self, cluster: &str, name: &str) -> bool {
-        (&*self.cluster, &*self.name) == (cluster, name)
-    }
-
     /// Its name, if it belongs to that cluster.
     pub(super) fn name_in(&self, cluster: &str) -> Option<&str> {
         (*self.cluster == *cluster).then_some(&*self.name)
@@ -300,6 +385,7 @@ impl PolicyRecords {
         let addresses = self
             .nodes
             .iter()
+            .take_while(|_| !selectors.is_empty())
             .filter(is_meant)
             .flat_map(PolicyNode::sources);
         let counting = addresses.filter(|(_, is_its_own)| is_deny || *is_its_own);
@@ -317,7 +403,10 @@ impl PolicyRecords {
         is_deny: bool,
     ) -> Vec<IpAddr> {
         let mut found = Vec::new();
-        for node in self.nodes.iter().filter(|of| Some(&*of.cluster) == cluster) {
+        for node in cluster
+            .into_iter()
+            .flat_map(|of| self.nodes.named_from(of, ""))
+        {
             let addresses = node.sources();
             let counting =
                 addresses.filter(|(_, is_its_own)| is_deny || (*is_its_own && !node.is_machine));
@@ -331,8 +420,8 @@ impl PolicyRecords {
 
     /// The addresses of nodes that the ipcache lacks, with their identities. Those of the own node come first.
     pub(super) fn further_addresses(&self) -> impl Iterator<Item = (IpAddr, u32)> {
-        let local = self.nodes.iter().filter(|node| node.is_local);
-        let nodes = local.chain(self.nodes.iter().filter(|node| !node.is_local));
+        let others = self.nodes.special_or(false).filter(|node| !node.is_local);
+        let nodes = self.nodes.local().chain(others);
         let addresses = nodes.flat_map(PolicyNode::own_addresses);
         addresses
             .filter(|of| of.is_further())

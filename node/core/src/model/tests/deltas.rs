@@ -69,7 +69,7 @@ proptest! {
             let paths = |of: &Model| BTreeMap::from_iter(of.path_targets().into_iter().map(named));
             assert!(leads(paths(&before), model.path_targets_since(&before), &paths(&model)));
             model.take_policies_changed();
-            assert!(*model.policies().nodes == *model.policy_nodes());
+            assert!(model.policies().nodes == model.policy_nodes().into());
         }
     }
 }

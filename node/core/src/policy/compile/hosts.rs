@@ -118,7 +118,11 @@ impl PolicyRecords {
         let is_egress = rule.direction == PolicyType::Egress;
         let has_ranges = !rule.is_for_outside && !rule.blocks.is_empty();
         let (mut implied, mut excepted, mut rules) = (Hosts::new(), Hosts::new(), Vec::new());
-        for node in self.nodes.iter().take_while(|_| is_egress || has_ranges) {
+        for node in self
+            .nodes
+            .special_or(has_ranges)
+            .take_while(|_| is_egress || has_ranges)
+        {
             for address in node.own_addresses() {
                 let is_implied = if has_ranges && rule.has_in_ranges(address.ip) {
                     if address.role != Role::Underlay && rule.excepts(node, address.ip) {
@@ -217,7 +221,7 @@ impl PolicyRecords {
             && is_closed
             && !self.closes_own_node()
             && any(|of| !of.rule.blocks.is_empty())
-            && let Some(node) = self.nodes.iter().find(|node| node.is_local())
+            && let Some(node) = self.nodes.local().next()
             && node.own_addresses().any(|of| is_excepted(of.ip))
         {
             let is_whole = node.underlay().any(is_excepted);
@@ -242,7 +246,7 @@ impl PolicyRecords {
         }
         // Beside the ranges of tiers, only addresses of hosts get exact entries.
         if any(|of| of.tier != Tier::Middle && of.rule.has_ranges()) {
-            let local = self.nodes.iter().filter(|node| node.is_local());
+            let local = self.nodes.local();
             let addresses = local.flat_map(PolicyNode::own_addresses);
             rule.hosts = hosts(addresses.filter(|of| of.identity == IDENTITY_HOST));
         }

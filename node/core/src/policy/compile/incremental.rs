@@ -11,7 +11,7 @@ use clustermesh_ebpf_abi::{BlockKey, BlockValue, IDENTITY_ANY, all_of_cluster};
 
 use super::{Compiled, Room};
 use crate::kernel::plan::{Entries, changes};
-use crate::policy::{PolicyRecords, Subject};
+use crate::policy::{PolicyNodes, PolicyRecords, Subject};
 use crate::shared::SharedMap;
 
 /// The policy compiler, with its last input and result.
@@ -127,8 +127,7 @@ impl Last {
         {
             return None;
         }
-        let has_same_nodes = Arc::ptr_eq(nodes, &before.nodes);
-        let has_same_addresses = has_same_nodes
+        let has_same_addresses = *nodes == before.nodes
             && is_same(names, &before.names)
             && is_same(ports, &before.ports)
             && is_same(groups, &before.groups)
@@ -157,7 +156,7 @@ impl Last {
         let mut compiled = Compiled::default();
         if !affected.is_empty() {
             compiled = now.compile(&affected, room, held);
-        } else if has_same_nodes && now.is_empty() == before.is_empty() {
+        } else if nodes.has_special_of(&before.nodes) && now.is_empty() == before.is_empty() {
             kept.insert(IDENTITY_ANY);
         } else {
             now.add_further_addresses(&mut compiled, room);
@@ -270,7 +269,7 @@ impl PolicyRecords {
                 .collect();
             Self {
                 subjects,
-                nodes: Arc::default(),
+                nodes: PolicyNodes::default(),
                 names: Arc::default(),
                 ..self.clone()
             }

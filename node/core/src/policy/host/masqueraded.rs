@@ -108,10 +108,7 @@ impl PolicyRecords {
         if senders.is_empty() || !self.has_strict_peers {
             return None;
         }
-        let own = self
-            .nodes
-            .iter()
-            .find(|of| of.is(host.cluster, host.node))?;
+        let own = self.nodes.get(host.cluster, host.node)?;
         let jumps = Ip::BOTH.map(|ip| {
             let routed = own.own_addresses().filter(|of| of.role != Role::Other);
             Rule::new()

@@ -32,12 +32,13 @@ fn records() -> PolicyRecords {
     let of = |app| subject("shop", &[("app", app)]);
     PolicyRecords {
         subjects: [(POD, of("web")), (VM, of("db")), (PEER, of("cache"))].into(),
-        nodes: Arc::new([
+        nodes: [
             host(1, true).into_local(),
             host(2, true),
             host(3, true).into_workload(VM),
             host(4, false),
-        ]),
+        ]
+        .into(),
         ..PolicyRecords::default()
     }
 }
@@ -217,7 +218,7 @@ fn a_vm_restricts_a_node_whose_addresses_somebody_else_claims() {
             table: clustermesh_nftables::TableId::inet("vm"),
             identity: POD,
             device: "host",
-            nodes: &[host(1, true).into_local(), other],
+            nodes: &[host(1, true).into_local(), other].into(),
             pods: &[],
             udp_ports: &[8472],
             tcp_ports: &[4240],

@@ -30,11 +30,12 @@ fn records() -> PolicyRecords {
             (301, subject("shop", &[("app", "web")])),
         ]
         .into(),
-        nodes: Arc::new([
+        nodes: [
             node("here", "control", CONTROL),
             node("here", "worker", WORKER),
             node("west", "worker", WORKER_OF_WEST),
-        ]),
+        ]
+        .into(),
         ..PolicyRecords::default()
     }
 }
@@ -152,7 +153,7 @@ fn the_name_of_a_machine_gains_it_nothing_unless_it_is_also_a_label() {
         (&granted, others, [false, false]),
     ] {
         let mut records = records();
-        records.nodes = Arc::new([PolicyNode::new("here", "bastion", record, |_| true)]);
+        records.nodes = [PolicyNode::new("here", "bastion", record, |_| true)].into();
         let parsed = serde_json::from_str(selector).unwrap();
         let is_meant = |is_deny| !records.ranges_of_nodes(&[&parsed], is_deny).is_empty();
         assert_eq!(
@@ -192,7 +193,7 @@ fn an_address_that_two_claim_is_denied_and_never_allowed() {
         let rule = format!(r#"{{"endpointSelector":{{}},{rules}}}"#);
         let rule: CiliumRule = serde_json::from_str(&rule).unwrap();
         let mut records = records();
-        records.nodes = Arc::new([claimant.clone()]);
+        records.nodes = [claimant.clone()].into();
         records
             .cilium
             .insert(name("shop/db"), CiliumRules::from([rule]));
