@@ -92,7 +92,6 @@ pub(super) fn store(files: &StateFiles, stored: &mut PolicyRecords, records: &Po
             spec: NetworkPolicySpec::clone(spec),
         });
         files.write_behind(POLICIES_FILE, list.collect::<Vec<_>>());
-        stored.policies.clone_from(&records.policies);
     }
     if stored.cilium != records.cilium {
         let list = records.cilium.iter();
@@ -102,7 +101,6 @@ pub(super) fn store(files: &StateFiles, stored: &mut PolicyRecords, records: &Po
             rules: rules.to_vec(),
         });
         files.write_behind(CILIUM_POLICIES_FILE, list.collect::<Vec<_>>());
-        stored.cilium.clone_from(&records.cilium);
     }
     if stored.tiers != records.tiers {
         let list = records.tiers.iter().map(|(name, spec)| StoredTierPolicy {
@@ -110,6 +108,9 @@ pub(super) fn store(files: &StateFiles, stored: &mut PolicyRecords, records: &Po
             spec: ClusterNetworkPolicySpec::clone(spec),
         });
         files.write_behind(TIER_POLICIES_FILE, list.collect::<Vec<_>>());
-        stored.tiers.clone_from(&records.tiers);
     }
+    // Also if they are equal: shared ones take no memory, and compare at once.
+    stored.policies.clone_from(&records.policies);
+    stored.cilium.clone_from(&records.cilium);
+    stored.tiers.clone_from(&records.tiers);
 }

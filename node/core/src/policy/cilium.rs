@@ -149,7 +149,7 @@ impl PolicyRecords {
     /// One rule without selectors, as those of Kubernetes become.
     pub(super) fn rules_of_cilium(
         &self,
-        subjects: &Subjects<'_>,
+        subjects: &Subjects,
         namespace: &str,
         cluster: Option<&str>,
         rule: &CiliumRule,

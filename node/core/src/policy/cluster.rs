@@ -43,7 +43,7 @@ impl PolicyRecords {
     /// The rules of a policy without selectors, in order.
     pub(super) fn rules_in_tiers(
         &self,
-        subjects: &Subjects<'_>,
+        subjects: &Subjects,
         spec: &ClusterNetworkPolicySpec,
     ) -> Vec<(ClusterPolicyAction, Rule)> {
         let mut rules = Vec::new();

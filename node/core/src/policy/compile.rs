@@ -201,6 +201,7 @@ impl PolicyRecords {
     /// One attempt of [`Self::compile`].
     fn compile_within(
         &self,
+        subjects: &Subjects,
         own: &BTreeSet<u32>,
         room: Room,
         held: &HashMap<BlockKey, BlockValue>,
@@ -220,10 +221,11 @@ impl PolicyRecords {
         // Places among the shares.
         let mut firsts: HashMap<Alike<'_>, usize> = HashMap::new();
         let mut looks = Looks::all();
-        let subjects = Subjects::new(&self.subjects);
-        let mut clusters = tiers::clusters(self.subjects.keys().copied());
+        let mut clusters = tiers::clusters(
+            subjects::one_of_each_cluster(&self.subjects).map(|(identity, _)| *identity),
+        );
         clusters.extend(self.has_strict_peers.then_some(super::IDENTITY_CLAIMED));
-        let mtls = self.mtls(&subjects, own);
+        let mtls = self.mtls(subjects, own);
         let peer_pods = OnceCell::new();
         for identity in own {
             let Some(subject) = self.subjects.get(identity) else {
@@ -238,33 +240,26 @@ impl PolicyRecords {
             let policies: Vec<_> = self.selecting(subject).collect();
             for (name, spec) in &policies {
                 rules.entry(*name).or_insert_with(|| {
-                    rules_of(
-                        self,
-                        &subjects,
-                        &peer_pods,
-                        *identity,
-                        &name.namespace,
-                        spec,
-                    )
+                    rules_of(self, subjects, &peer_pods, *identity, &name.namespace, spec)
                 });
             }
             let selecting: Vec<_> = self.selecting_of_cilium(subject).collect();
             for (name, place, rule) in &selecting {
                 of_cilium.entry((*name, *place)).or_insert_with(|| {
-                    self.rules_of_cilium(&subjects, &name.namespace, subject.cluster(), rule)
+                    self.rules_of_cilium(subjects, &name.namespace, subject.cluster(), rule)
                 });
             }
             let in_tiers = self.selecting_in_tiers(subject);
             for (name, spec) in &in_tiers {
                 of_tiers
                     .entry(*name)
-                    .or_insert_with(|| self.rules_in_tiers(&subjects, spec));
+                    .or_insert_with(|| self.rules_in_tiers(subjects, spec));
             }
             let is_in_tiers =
                 |direction: PolicyType| in_tiers.iter().any(|(_, spec)| spec.is_for(direction));
             let of_kubernetes = policies.iter().filter_map(|(name, _)| rules.get(name));
             let plain = of_kubernetes.clone().flatten();
-            let (mut dns, to_cache) = self.dns_rules(&subjects, subject, &selecting, plain);
+            let (mut dns, to_cache) = self.dns_rules(subjects, subject, &selecting, plain);
             if visibility.as_ref().is_some_and(|of| of.dns) {
                 dns.observe(*identity, &selecting);
             }
@@ -318,7 +313,7 @@ impl PolicyRecords {
                 is_cut: false,
             };
             let used = numbers.remove(identity).unwrap_or_default();
-            let http = self.http_rules(&mut of_http, &subjects, subject, &selecting);
+            let http = self.http_rules(&mut of_http, subjects, subject, &selecting);
             let proxied = http.iter().map(|rule| &rule.connections);
             if in_tiers.is_empty() {
                 let named: Vec<&Rule> = rules.iter().copied().chain(proxied).collect();
@@ -425,7 +420,7 @@ impl PolicyRecords {
 
 fn rules_of(
     records: &PolicyRecords,
-    subjects: &Subjects<'_>,
+    subjects: &Subjects,
     peer_pods: &OnceCell<BTreeSet<IpNetwork>>,
     own: u32,
     namespace: &str,

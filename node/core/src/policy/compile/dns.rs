@@ -192,7 +192,7 @@ impl PolicyRecords {
     /// Returns the DNS rules of pods with these labels, and rules that allow their queries to a node-local cache.
     pub(super) fn dns_rules<'a>(
         &self,
-        subjects: &Subjects<'_>,
+        subjects: &Subjects,
         subject: &Subject,
         selecting: &[Selecting<'_>],
         of_kubernetes: impl Iterator<Item = &'a Rule>,

@@ -8,7 +8,7 @@ use clustermesh_ebpf_abi::{BlockKey, BlockValue};
 use ipnetwork::IpNetwork;
 
 use super::hosts::{HOST_ADDRESSES_PER_IDENTITY_MAX, add_hosts};
-use super::{Compiled, RANGES_PER_IDENTITY_MAX, Room, Rule};
+use super::{Compiled, RANGES_PER_IDENTITY_MAX, Room, Rule, Subjects};
 use crate::policy::{FqdnCache, PolicyRecords};
 
 /// An identity that does not fit keeps this fraction of its addresses in the next attempt.
@@ -86,9 +86,21 @@ impl PolicyRecords {
         room: Room,
         held: &HashMap<BlockKey, BlockValue>,
     ) -> Compiled {
+        self.compile_with(&mut Subjects::default(), own, room, held)
+    }
+
+    /// The same with the index of an earlier call.
+    pub(super) fn compile_with(
+        &self,
+        subjects: &mut Subjects,
+        own: &BTreeSet<u32>,
+        room: Room,
+        held: &HashMap<BlockKey, BlockValue>,
+    ) -> Compiled {
+        let subjects = subjects.update(&self.subjects);
         let (mut budgets, mut retries) = (Budgets::default(), 0);
         loop {
-            let mut compiled = self.compile_within(own, room, held, &mut budgets);
+            let mut compiled = self.compile_within(subjects, own, room, held, &mut budgets);
             compiled.fqdn_addresses_left_out = std::mem::take(&mut budgets.left_out);
             compiled.lacking_hosts.append(&mut budgets.lacking_hosts);
             let taken = std::mem::take(&mut budgets.taken);

@@ -37,7 +37,7 @@ impl PolicyRecords {
     pub(super) fn http_rules<'a, 'b>(
         &self,
         known: &'b mut HttpRules<'a>,
-        subjects: &Subjects<'_>,
+        subjects: &Subjects,
         subject: &Subject,
         selecting: &[Selecting<'a>],
     ) -> Vec<&'b HttpRule> {

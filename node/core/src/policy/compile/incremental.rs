@@ -3,13 +3,14 @@
 //! The result is that of a whole compilation. Identities are independent unless they compete for capacity or use mTLS, and then
 //! all are compiled.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use clustermesh_api::manifest::PolicyType;
 use clustermesh_ebpf_abi::{BlockKey, BlockValue, IDENTITY_ANY, all_of_cluster};
 
-use super::{Compiled, Room};
+use super::subjects::numbered_like;
+use super::{Compiled, Room, Subjects};
 use crate::kernel::plan::{Entries, changes};
 use crate::policy::{PolicyNodes, PolicyRecords, Subject};
 use crate::shared::SharedMap;
@@ -18,6 +19,7 @@ use crate::shared::SharedMap;
 #[derive(Default)]
 pub struct Compiler {
     last: Option<Last>,
+    index: Subjects,
     /// The number of identities that the last call has compiled.
     pub compiled_identities: usize,
 }
@@ -37,12 +39,18 @@ impl Compiler {
         room: Room,
         held: &HashMap<BlockKey, BlockValue>,
     ) -> Compiled {
+        // Also without a compilation, so that no new pod waits for it.
+        self.index.update(&records.subjects);
         let updated = self
             .last
             .take()
-            .and_then(|last| last.update(records, own, room, held));
-        let (compiled, count) =
-            updated.unwrap_or_else(|| (records.compile(own, room, held), own.len()));
+            .and_then(|last| last.update(&mut self.index, records, own, room, held));
+        let (compiled, count) = updated.unwrap_or_else(|| {
+            (
+                records.compile_with(&mut self.index, own, room, held),
+                own.len(),
+            )
+        });
         self.compiled_identities = count;
         self.last = compiled.is_separable(room).then(|| Last {
             records: records.clone(),
@@ -71,6 +79,7 @@ impl Last {
     /// Returns the new result and the number of affected identities; `None` if all must be compiled.
     fn update(
         self,
+        index: &mut Subjects,
         now: &PolicyRecords,
         own: &BTreeSet<u32>,
         room: Room,
@@ -155,7 +164,7 @@ impl Last {
         let affected = own - &kept;
         let mut compiled = Compiled::default();
         if !affected.is_empty() {
-            compiled = now.compile(&affected, room, held);
+            compiled = now.compile_with(index, &affected, room, held);
         } else if nodes.has_special_of(&before.nodes) && now.is_empty() == before.is_empty() {
             kept.insert(IDENTITY_ANY);
         } else {
@@ -253,14 +262,14 @@ impl PolicyRecords {
                 .is_some_and(|of| self.selecting_in_tiers(of).is_empty())
         });
         let mut few = changed | &own;
-        for cluster in BTreeSet::from_iter(changed.iter().map(|identity| all_of_cluster(*identity)))
+        for (cluster, identity) in
+            BTreeMap::from_iter(changed.iter().map(|of| (all_of_cluster(*of), *of)))
         {
-            few.insert(
-                *self
-                    .subjects
-                    .keys()
-                    .find(|of| all_of_cluster(**of) == cluster && !changed.contains(*of))?,
-            );
+            let mut others = self
+                .subjects
+                .range(numbered_like(identity))
+                .map(|(other, _)| *other);
+            few.insert(others.find(|of| all_of_cluster(*of) == cluster && !changed.contains(of))?);
         }
         let [old, new] = [before, &self.subjects].map(|all| {
             let subjects = few

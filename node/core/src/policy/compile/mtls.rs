@@ -78,7 +78,7 @@ impl PolicyRecords {
         issuers.is_none_or(|all| cluster.is_some_and(|name| all.contains(name)))
     }
 
-    pub(super) fn mtls(&self, subjects: &Subjects<'_>, own: &BTreeSet<u32>) -> Mtls {
+    pub(super) fn mtls(&self, subjects: &Subjects, own: &BTreeSet<u32>) -> Mtls {
         let mut local = own
             .iter()
             .filter_map(|identity| self.subjects.get(identity));

@@ -1,101 +1,108 @@
 //! The identities that rules may mean, and rules that name those instead of labels.
 
-use std::cell::OnceCell;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 use clustermesh_api::manifest::{LabelSelector, PolicyPort, PolicyType, cilium_label_key};
 use clustermesh_api::records::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
-use clustermesh_ebpf_abi::{IDENTITY_ANY, all_of_cluster};
+use clustermesh_ebpf_abi::{IDENTITY_ANY, IdentitySplit, RESERVED_IDENTITY_MAX, all_of_cluster};
 
 use super::Rule;
 use super::prefixes::{names_of, port_prefixes};
+use crate::egress::hash;
 use crate::policy::Subject;
 use crate::policy::meant::Meant;
 use crate::shared::SharedMap;
 
-/// Identities with their labels.
-type Listed<'a> = Vec<(u32, &'a Subject)>;
-
 /// All identities that rules may mean. Most rules mean pods of one namespace, or with one label.
-pub(in crate::policy) struct Subjects<'a> {
-    all: Listed<'a>,
-    by_namespace: HashMap<&'a str, Listed<'a>>,
-    /// By keys and values of the labels of pods. Made when a rule first needs it.
-    by_label: OnceCell<HashMap<&'a str, HashMap<&'a str, Listed<'a>>>>,
+#[derive(Default)]
+pub(in crate::policy) struct Subjects {
+    all: SharedMap<u32, Subject>,
+    /// The hash of a namespace or a label, and an identity with it. A collision only adds a candidate.
+    index: BTreeSet<(u32, u32)>,
 }
 
-impl<'a> Subjects<'a> {
-    pub(super) fn new(subjects: &'a SharedMap<u32, Subject>) -> Self {
-        let all: Listed<'_> = subjects.iter().map(|(id, of)| (*id, of)).collect();
-        let mut by_namespace: HashMap<&str, Listed<'_>> = HashMap::new();
-        for &(identity, subject) in &all {
-            let of_one = by_namespace.entry(subject.namespace()).or_default();
-            of_one.push((identity, subject));
+/// The numbers that have the same [`all_of_cluster`] as this one.
+pub(super) const fn numbered_like(identity: u32) -> std::ops::RangeInclusive<u32> {
+    let local = (1 << IdentitySplit::CLUSTERS_511.local_bits()) - 1;
+    if identity <= RESERVED_IDENTITY_MAX {
+        identity..=identity
+    } else {
+        identity & !local..=identity | local
+    }
+}
+
+/// The first identity of each such range.
+pub(super) fn one_of_each_cluster(
+    all: &SharedMap<u32, Subject>,
+) -> impl Iterator<Item = (&u32, &Subject)> {
+    std::iter::successors(all.iter().next(), |(last, _)| {
+        all.iter_from(&numbered_like(**last).end().checked_add(1)?)
+            .next()
+    })
+}
+
+fn hashes(subject: &Subject) -> impl Iterator<Item = u32> {
+    let labels = subject.labels().filter(|(key, _)| *key != NAMESPACE_LABEL);
+    labels
+        .map(|(key, value)| hash([key, value]))
+        .chain([hash([subject.namespace()])])
+}
+
+impl Subjects {
+    /// Follows the identities. The cost is that of their changes since the last call.
+    pub(super) fn update(&mut self, now: &SharedMap<u32, Subject>) -> &Self {
+        let before = std::mem::replace(&mut self.all, now.clone());
+        for identity in now.changed_since(&before) {
+            for hash in before.get(identity).into_iter().flat_map(hashes) {
+                self.index.remove(&(hash, *identity));
+            }
+            let new = now.get(identity).into_iter().flat_map(hashes);
+            self.index.extend(new.map(|hash| (hash, *identity)));
         }
-        Self {
-            all,
-            by_namespace,
-            by_label: OnceCell::new(),
-        }
+        self
     }
 
-    /// Groups that together have everybody whom the peers of a rule may mean. `selectors` are those of the peers for the
-    /// labels of pods; `None` asks for no label.
+    /// At least everybody whom the peers of a rule may mean. `selectors` are those of the peers for the labels of pods; `None` asks
+    /// for no label.
     pub(in crate::policy) fn among<'b>(
         &self,
         within: Option<&str>,
         selectors: impl Iterator<Item = Option<&'b LabelSelector>>,
-    ) -> Vec<&[(u32, &'a Subject)]> {
-        let near = self.of(within);
-        let mut groups = Vec::new();
-        let mut count = 0;
+    ) -> Vec<(&u32, &Subject)> {
+        let mut groups = BTreeSet::new();
         for selector in selectors {
             let labels = selector.into_iter().flat_map(|all| &all.match_labels);
             // Policies of Cilium name namespaces by such keys, too.
             let labels = labels
-                .map(|(key, value)| (cilium_label_key(key), value.as_str()))
-                .filter(|(key, _)| *key != NAMESPACE_LABEL)
-                .filter(|(key, _)| !key.starts_with(NAMESPACE_LABELS_PREFIX));
-            let rarest = labels
-                .map(|(key, value)| self.with(key, value))
-                .min_by_key(|group| group.len());
-            let Some(group) = rarest else {
-                return vec![near];
+                .map(|(key, value)| [cilium_label_key(key), value.as_str()])
+                .filter(|[key, _]| {
+                    *key != NAMESPACE_LABEL && !key.starts_with(NAMESPACE_LABELS_PREFIX)
+                });
+            let Some(rarest) = self.rarest(labels.map(hash).chain(within.map(|of| hash([of]))))
+            else {
+                return self.all.iter().collect();
             };
-            count += group.len();
-            if count >= near.len() {
-                return vec![near];
-            }
-            groups.push(group);
+            groups.insert(rarest);
         }
-        groups
+        let identities = groups.into_iter().flat_map(|hash| self.with(hash));
+        identities
+            .filter_map(|identity| Some((identity, self.all.get(identity)?)))
+            .collect()
     }
 
-    /// Those with a label.
-    fn with(&self, key: &str, value: &str) -> &[(u32, &'a Subject)] {
-        let by_label = self.by_label.get_or_init(|| {
-            let mut by_label: HashMap<&str, HashMap<&str, Listed<'a>>> = HashMap::new();
-            for &(identity, subject) in &self.all {
-                for (key, value) in subject.labels() {
-                    let of_key = by_label.entry(key).or_default();
-                    of_key.entry(value).or_default().push((identity, subject));
-                }
-            }
-            by_label
-        });
-        let group = by_label.get(key).and_then(|of_key| of_key.get(value));
-        group.map(Vec::as_slice).unwrap_or_default()
+    fn with(&self, hash: u32) -> impl Iterator<Item = &u32> {
+        self.index
+            .range((hash, 0)..=(hash, u32::MAX))
+            .map(|(_, identity)| identity)
     }
 
-    /// Those of one namespace, or all.
-    fn of(&self, namespace: Option<&str>) -> &[(u32, &'a Subject)] {
-        match namespace {
-            Some(namespace) => {
-                let near = self.by_namespace.get(namespace);
-                near.map(Vec::as_slice).unwrap_or_default()
-            }
-            None => &self.all,
-        }
+    /// Reads the groups in turns, so that the smallest one bounds the cost.
+    fn rarest(&self, hashes: impl Iterator<Item = u32>) -> Option<u32> {
+        let mut groups = Vec::from_iter(hashes.map(|hash| (hash, self.with(hash))));
+        let ended = (0..groups.len())
+            .cycle()
+            .find(|turn| groups[*turn].1.next().is_none())?;
+        Some(groups[ended].0)
     }
 
     /// A rule that allows ports of, or to, everybody or those of certain groups that are meant.
@@ -104,7 +111,7 @@ impl<'a> Subjects<'a> {
         direction: PolicyType,
         ports: &[PolicyPort],
         everybody: bool,
-        among: &[&[(u32, &Subject)]],
+        among: &[(&u32, &Subject)],
         how: impl Fn(&Subject) -> Meant,
     ) -> Rule {
         let mut meant: Vec<(u32, &Subject)> = Vec::new();
@@ -112,7 +119,7 @@ impl<'a> Subjects<'a> {
         if everybody {
             others.insert(IDENTITY_ANY);
         } else {
-            for (identity, subject) in among.iter().copied().flatten().copied() {
+            for &(&identity, subject) in among {
                 others.insert(match how(subject) {
                     Meant::Not => continue,
                     Meant::ByLabels => identity,
@@ -124,8 +131,10 @@ impl<'a> Subjects<'a> {
         let names = names_of(ports);
         let mut ports_of_others = Vec::new();
         if direction == PolicyType::Egress && !names.is_empty() {
-            let all: &[(u32, &Subject)] = if everybody { self.of(None) } else { &[] };
-            for (identity, subject) in meant.iter().chain(all) {
+            if everybody {
+                meant.extend(self.all.iter().map(|(identity, of)| (*identity, of)));
+            }
+            for (identity, subject) in &meant {
                 let ports = subject.ports_named(&names);
                 ports_of_others.extend(ports.map(|port| (*identity, port)));
             }
