@@ -3,6 +3,7 @@
 mod drill;
 mod ended_pods;
 mod feature;
+mod focus;
 mod local_networks;
 mod metrics;
 mod path_mtu;

@@ -15,6 +15,7 @@ mod encryption;
 mod ended;
 mod enforcement;
 mod exclusions;
+mod focus;
 mod gate;
 mod liveness;
 mod local_networks;

@@ -174,15 +174,12 @@ impl Task {
             *is_in_use = model.has_pools() || model.is_distrusted();
             if model.has_pools() {
                 records.vips = model.vips();
-                records.others = model.reachability_targets();
+                records.others = model.own_targets();
             } else if model.is_distrusted() {
                 // The store is a new one, and nobody has deleted the pools that it lacks.
                 return true;
             }
         }
-        records
-            .others
-            .retain(|other| *other.name.cluster == *node.config.cluster);
         // A Service that joins a shared address must not interrupt the others.
         records.unserved = records.vips.iter().map(|vip| vip.address).collect();
         for vip in records.vips.iter().filter(|vip| self.feature.serves(vip)) {

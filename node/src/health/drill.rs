@@ -68,7 +68,11 @@ impl Drills {
             ));
         }
         if let Some(drill) = &mut self.running {
-            drill.set_targets(&now.reachability_targets(), self.clock.now_ms());
+            let mut targets = now.reachability_targets();
+            targets.retain(|of| {
+                !now.is_large_mesh() || (of.is_needed && *of.name.cluster == *drill.order().cluster)
+            });
+            drill.set_targets(&targets, self.clock.now_ms());
             self.publish();
         }
     }

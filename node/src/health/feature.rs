@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::metrics::HealthMetrics;
 use super::path_mtu::{self, Paths};
 use super::reachability::{self, KNOWN_NODES_FILE, Liveness};
-use super::{ended_pods, local_networks, readiness};
+use super::{ended_pods, focus, local_networks, readiness};
 use crate::base::config::Config;
 use crate::base::state::SHARED_NETWORKS_FILE;
 use crate::contract::feature::Feature;
@@ -63,11 +63,23 @@ impl Feature for HealthFeature {
             "local-networks",
             local_networks::run(node.clone(), self.unproven.clone(), drain.clone()),
         );
+        if node.config.path_probe_seconds != 0 || node.config.node_probe_interval_ms != 0 {
+            drain.spawn(
+                "probe-focus",
+                focus::run(node.clone(), self.liveness.clone(), drain.clone()),
+            );
+        }
         if node.config.path_probe_seconds != 0 {
             let paths = Arc::clone(&self.paths);
             drain.spawn(
                 "path-mtu",
-                path_mtu::run(node.clone(), paths, metrics.clone(), drain.clone()),
+                path_mtu::run(
+                    node.clone(),
+                    paths,
+                    self.liveness.chosen.subscribe(),
+                    metrics.clone(),
+                    drain.clone(),
+                ),
             );
         }
         if node.config.node_probe_interval_ms != 0 {

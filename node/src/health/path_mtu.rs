@@ -1,8 +1,8 @@
 //! Measures the largest packet on the path to each other node. Its echo requests take the same way as pods' packets,
 //! through tunnel and WireGuard.
 //!
-//! A large mesh confirms only a sample of its paths, from each cluster in turn. If a sample finds a black hole or its end, all
-//! paths to that cluster are measured.
+//! A large mesh measures a path when its node is [chosen](super::focus), and then confirms a sample from each cluster in turn.
+//! After a black hole or its end, all paths to that cluster are measured.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::IpAddr;
@@ -11,11 +11,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::PathStatus;
+use clustermesh_node_core::health::focus::Chosen;
 use clustermesh_node_core::health::path_mtu::{ATTEMPTS_MAX, PathMtu};
 use clustermesh_node_core::health::reachability::NodeName;
-use clustermesh_node_core::{Observation, Snapshot};
+use clustermesh_node_core::{Observation, PathTarget, Snapshot};
 use clustermesh_process::{Drain, Stopwatch};
 use clustermesh_relay::forwarder::feed::NARROW_MTU_BYTES;
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::metrics::HealthMetrics;
@@ -31,13 +33,15 @@ const TICK: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Limit of probes in one tick: 400 a second.
 const PROBES_PER_TICK_MAX: usize = 20;
+/// The same in a large mesh, where each may need a handshake. WireGuard takes many more for a flood.
+const LARGE_MESH_PROBES_PER_TICK_MAX: usize = 5;
 /// Interval at which the list of nodes is read again, even without a notice of changes.
 const REFRESH_EVERY: Duration = Duration::from_secs(5);
 /// Time limit for the first probe of a node.
 const FIRST_WITHIN_MS: u64 = 3_000;
 
 /// Interval of samples in a large mesh, milliseconds.
-const SAMPLE_EVERY_MS: u64 = 500;
+const SAMPLE_EVERY_MS: u64 = 2_000;
 /// Shortest time between two measurements of a whole cluster there, milliseconds.
 const SURVEY_PAUSE_MS: u64 = 60_000;
 
@@ -62,7 +66,7 @@ struct Path {
     was_black_hole: bool,
     /// Its time in the queue.
     queued_ms: Option<u64>,
-    /// It waits for its first sample, so nothing is known.
+    /// It waits for its first probe, so nothing is known.
     is_unprobed: bool,
 }
 
@@ -91,7 +95,13 @@ impl Paths {
 }
 
 /// Probes until the drain. Leaves its findings in `paths`.
-pub(super) async fn run(node: Node, paths: Arc<Paths>, metrics: HealthMetrics, drain: Drain) {
+pub(super) async fn run(
+    node: Node,
+    paths: Arc<Paths>,
+    mut chosen: watch::Receiver<Option<Arc<Chosen>>>,
+    metrics: HealthMetrics,
+    drain: Drain,
+) {
     let seconds = node.config.path_probe_seconds;
     let echo = MeshEcho::open(|v6, error| {
         warn!(%error, v6, "paths to other nodes are not probed over this family");
@@ -104,6 +114,7 @@ pub(super) async fn run(node: Node, paths: Arc<Paths>, metrics: HealthMetrics, d
         waiting: HashMap::new(),
         plan: Plan::default(),
         seen: None,
+        scope: Scope::default(),
         clock: Stopwatch::start(),
         confirm_every_ms: u64::from(seconds) * 1_000,
     };
@@ -124,6 +135,10 @@ pub(super) async fn run(node: Node, paths: Arc<Paths>, metrics: HealthMetrics, d
                 send_at = send_at.min(Instant::now() + TICK);
             }
             Ok(()) = changes.changed() => prober.refresh(),
+            Ok(()) = chosen.changed() => {
+                prober.scope.choose(chosen.borrow().clone().unwrap_or_default());
+                prober.refresh();
+            }
             Ok(()) = narrowed.changed() => {
                 prober.seen = None;
                 prober.refresh();
@@ -132,6 +147,64 @@ pub(super) async fn run(node: Node, paths: Arc<Paths>, metrics: HealthMetrics, d
             () = drain.draining() => return,
         }
         prober.publish();
+    }
+}
+
+/// The paths that a large mesh measures.
+#[derive(Default)]
+struct Scope {
+    chosen: Arc<Chosen>,
+    /// Nodes that have come into that choice or left it, and whose paths do not show that yet.
+    moved: BTreeSet<NodeName>,
+    /// Clusters with a black hole.
+    whole: BTreeSet<Box<str>>,
+}
+
+impl Scope {
+    fn choose(&mut self, chosen: Arc<Chosen>) {
+        for (one, other) in [(&chosen, &self.chosen), (&self.chosen, &chosen)] {
+            self.moved.extend(
+                one.keys()
+                    .filter(|name| !other.contains_key(*name))
+                    .cloned(),
+            );
+        }
+        self.chosen = chosen;
+    }
+
+    /// Returns the nodes that have changed, `None` for all, and the targets among them. `narrow` are those behind a narrow relay.
+    fn targets(
+        &mut self,
+        before: Option<&Snapshot>,
+        now: &Snapshot,
+        narrow: &BTreeSet<NodeName>,
+    ) -> (Option<BTreeSet<NodeName>>, Vec<PathTarget>) {
+        let moved = std::mem::take(&mut self.moved);
+        let changed = before
+            .and_then(|before| now.changed_nodes(before))
+            .map(|names| &names | &moved);
+        if changed.is_none() {
+            self.whole = now.narrow_clusters();
+        }
+        let has = |name: &NodeName| {
+            !now.is_large_mesh()
+                || self.chosen.contains_key(name)
+                || self.whole.contains(&name.cluster)
+                || narrow.contains(name)
+        };
+        let targets = match &changed {
+            Some(names) => names
+                .iter()
+                .filter(|name| has(name))
+                .filter_map(|name| now.path_named(name))
+                .collect(),
+            None => now
+                .path_targets()
+                .into_iter()
+                .filter(|to| has(&NodeName::new(&to.cluster, &to.node)))
+                .collect(),
+        };
+        (changed, targets)
     }
 }
 
@@ -214,6 +287,7 @@ struct PathProber {
     plan: Plan,
     /// The snapshot from which the paths are.
     seen: Option<Snapshot>,
+    scope: Scope,
     node: Node,
     metrics: HealthMetrics,
     paths: Arc<Paths>,
@@ -244,33 +318,25 @@ impl PathProber {
         let Some(now) = now else { return };
         let now_ms = self.clock.now_ms();
         let mut paths = self.paths.lock();
-        let delta = before.and_then(|before| now.path_targets_since(&before));
-        let is_delta = delta.is_some();
-        let (mut gone, targets): (BTreeMap<Name, Path>, Vec<_>) = match delta {
-            None => (std::mem::take(&mut *paths), now.path_targets()),
-            Some(delta) => (
-                delta
-                    .iter()
-                    .filter_map(|(of, _)| {
-                        paths.remove_entry(&(of.cluster.clone(), of.node.clone()))
-                    })
-                    .collect(),
-                delta.into_iter().filter_map(|(_, target)| target).collect(),
-            ),
+        let narrow = self.node.signals.narrow_paths.borrow().clone();
+        let (changed, targets) = self.scope.targets(before.as_ref(), &now, &narrow);
+        let is_delta = changed.is_some();
+        let mut gone: BTreeMap<Name, Path> = match changed {
+            None => std::mem::take(&mut *paths),
+            Some(names) => names
+                .into_iter()
+                .filter_map(|of| paths.remove_entry(&(of.cluster, of.node)))
+                .collect(),
         };
         let plan = &mut self.plan;
         plan.is_sampling = now.is_large_mesh();
-        // A node that joins is measured at once. A whole cluster that appears is only sampled, unless it is this node's.
-        let measures_all = !plan.is_sampling || (is_delta && targets.len() <= PROBES_PER_TICK_MAX);
-        let narrow = self.node.signals.narrow_paths.borrow().clone();
         for mut target in targets {
             let (cluster, node) = (Box::from(&*target.cluster), target.node.clone());
             if narrow.contains(&NodeName { cluster, node }) {
                 target.most_bytes = target.most_bytes.min(NARROW_MTU_BYTES);
             }
             let name: Name = (Box::from(&*target.cluster), target.node.clone());
-            let is_wanted = measures_all || *name.0 == *self.node.config.cluster;
-            let mut is_due = is_wanted;
+            let mut is_due = true;
             let mut path = match gone.remove(&name) {
                 Some(mut path) => {
                     is_due &= !plan.is_sampling || path.mtu.most_bytes() != target.most_bytes;
@@ -279,7 +345,9 @@ impl PathProber {
                     path
                 }
                 None => {
-                    let first_ms = now_ms + rand::random_range(0..FIRST_WITHIN_MS);
+                    // Traffic may be waiting for a path that has just been chosen.
+                    let first_ms =
+                        now_ms + rand::random_range(0..FIRST_WITHIN_MS) * u64::from(!is_delta);
                     Path {
                         address: target.address,
                         mtu: PathMtu::new(target.most_bytes, self.confirm_every_ms, first_ms)
@@ -289,7 +357,7 @@ impl PathProber {
                         written_bytes: target.usable_bytes,
                         was_black_hole: false,
                         queued_ms: None,
-                        is_unprobed: !is_wanted,
+                        is_unprobed: plan.is_sampling,
                     }
                 }
             };
@@ -340,7 +408,12 @@ impl PathProber {
             .queue
             .iter()
             .take_while(|(due_ms, _)| *due_ms <= now_ms);
-        for (_, name) in Vec::from_iter(due.take(PROBES_PER_TICK_MAX).cloned()) {
+        let most = if self.plan.is_sampling {
+            LARGE_MESH_PROBES_PER_TICK_MAX
+        } else {
+            PROBES_PER_TICK_MAX
+        };
+        for (_, name) in Vec::from_iter(due.take(most).cloned()) {
             let Some(path) = paths.get_mut(&name) else {
                 continue;
             };
@@ -410,6 +483,9 @@ impl PathProber {
                 ));
             }
             if was_black_hole != now.1 {
+                // The next reading adds the other paths to that cluster.
+                self.seen
+                    .take_if(|_| now.1 && !self.scope.whole.contains(cluster));
                 self.plan.survey(&mut paths, name.0, self.clock.now_ms());
             }
         }
@@ -461,193 +537,4 @@ impl PathProber {
 }
 
 #[cfg(test)]
-mod tests {
-    use clustermesh_ebpf::abi::NODE_NARROW;
-    use clustermesh_node_core::health::path_mtu::{ANSWER_WAIT_MS, BASE_BYTES};
-
-    use super::*;
-    use crate::fixture::{Fixture, PATH_BYTES};
-
-    /// Largest packet that passes the path in these tests, bytes.
-    const NARROW_BYTES: u16 = 1_400;
-
-    fn prober(fixture: &Fixture) -> PathProber {
-        PathProber {
-            node: fixture.node.clone(),
-            metrics: fixture.health.metrics.clone(),
-            paths: Arc::default(),
-            next_sequence: u16::MAX,
-            waiting: HashMap::new(),
-            plan: Plan::default(),
-            seen: None,
-            clock: Stopwatch::start(),
-            confirm_every_ms: 15_000,
-        }
-    }
-
-    fn with_nodes(numbers: &[u8]) -> (Fixture, PathProber) {
-        let fixture = Fixture::new("");
-        for number in numbers {
-            fixture.add_node(*number);
-        }
-        assert!(fixture.round());
-        let mut prober = prober(&fixture);
-        prober.refresh();
-        (fixture, prober)
-    }
-
-    /// Registers a probe as sent, without sending it. Returns its sequence number and size.
-    fn send(prober: &mut PathProber, node: &str, now_ms: u64) -> Option<(u16, u16)> {
-        let name: Name = ("a".into(), node.into());
-        let mut paths = prober.paths.lock();
-        let path = paths.get_mut(&name)?;
-        let bytes = path.mtu.poll(now_ms)?;
-        let sequence = prober.next_sequence;
-        prober.next_sequence = sequence.wrapping_add(1);
-        prober.waiting.insert(sequence, name);
-        path.sent.push(sequence);
-        path.sent_bytes = bytes;
-        Some((sequence, bytes))
-    }
-
-    fn narrow_bytes(fixture: &Fixture) -> Vec<u16> {
-        let nodes = fixture.maps.nodes.entries().unwrap().into_iter();
-        let narrow = nodes.filter(|(_, node)| node.flags & NODE_NARROW != 0);
-        narrow.map(|(_, node)| node.path_mtu_bytes).collect()
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_black_hole_is_written_shown_and_counted_and_so_is_its_end() {
-        let (fixture, mut prober) = with_nodes(&[2]);
-        prober.publish();
-        assert!(narrow_bytes(&fixture).is_empty());
-        let labels = node_labels("a", "n2");
-        let hole = |fixture: &Fixture| {
-            let metrics = &fixture.health.metrics;
-            metrics.path_black_hole.get_or_create(&labels).get()
-        };
-        let mut now_ms = 10_000;
-        // Small probes are answered, large ones are not.
-        for _ in 0..60 {
-            if let Some((sequence, bytes)) = send(&mut prober, "n2", now_ms)
-                && bytes <= NARROW_BYTES
-            {
-                prober.take(sequence);
-            }
-            prober.publish();
-            now_ms += ANSWER_WAIT_MS;
-        }
-        let [found] = narrow_bytes(&fixture)[..] else {
-            panic!("the kernel does not know it");
-        };
-        assert!((BASE_BYTES..=NARROW_BYTES).contains(&found), "{found}");
-        assert_eq!(hole(&fixture), 1);
-        let [shown] = &prober.paths.statuses()[..] else {
-            panic!("one path");
-        };
-        assert!(shown.black_hole && shown.mtu_bytes == u32::from(found));
-        // The path now passes larger packets. They are tried at ever longer intervals.
-        for _ in 0..10_000 {
-            if let Some((sequence, _)) = send(&mut prober, "n2", now_ms) {
-                prober.take(sequence);
-            }
-            now_ms += ANSWER_WAIT_MS;
-        }
-        prober.publish();
-        assert_eq!((narrow_bytes(&fixture), hole(&fixture)), (vec![], 0));
-        assert_eq!(prober.paths.statuses()[0].mtu_bytes, u32::from(PATH_BYTES));
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_answer_counts_once_and_for_its_own_path_only() {
-        let (_fixture, mut prober) = with_nodes(&[2, 3]);
-        let (first, _) = send(&mut prober, "n2", 10_000).unwrap();
-        let answers = |prober: &PathProber| -> Vec<bool> {
-            let paths = prober.paths.statuses();
-            paths.iter().map(|path| path.answers).collect()
-        };
-        prober.take(first.wrapping_add(7));
-        assert_eq!(answers(&prober), [false, false]);
-        prober.take(first);
-        assert_eq!(answers(&prober), [true, false]);
-        assert!(prober.waiting.is_empty());
-        prober.take(first);
-        assert_eq!(answers(&prober), [true, false]);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_node_that_goes_takes_its_probes_and_metrics_along() {
-        let (fixture, mut prober) = with_nodes(&[2, 3]);
-        send(&mut prober, "n2", 10_000).unwrap();
-        send(&mut prober, "n3", 10_000).unwrap();
-        prober.publish();
-        fixture.remove_node(2);
-        prober.refresh();
-        let left: Vec<_> = prober.waiting.values().map(|(_, node)| &**node).collect();
-        assert_eq!(left, ["n3"]);
-        let paths = prober.paths.statuses();
-        assert_eq!((paths.len(), &*paths[0].node), (1, "n3"));
-        let metric = &fixture.health.metrics.path_mtu_bytes;
-        assert!(metric.get(&node_labels("a", "n2")).is_none());
-        assert!(metric.get(&node_labels("a", "n3")).is_some());
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_large_mesh_samples_its_paths_until_one_has_a_black_hole() {
-        let (fixture, mut prober) = with_nodes(&[2, 3, 4]);
-        prober.plan.is_sampling = true;
-        for node in ["n2", "n3", "n4"] {
-            let (sequence, _) = send(&mut prober, node, 10_000).unwrap();
-            prober.take(sequence);
-        }
-        prober.publish();
-        let has_series = |node: &str| {
-            fixture
-                .health
-                .metrics
-                .path_mtu_bytes
-                .get(&node_labels("a", node))
-                .is_some()
-        };
-        let queued = |prober: &PathProber| {
-            BTreeSet::from_iter(prober.plan.queue.iter().map(|(_, name)| name.1.to_string()))
-        };
-        assert!(queued(&prober).is_empty() && !has_series("n2"));
-        prober.plan.samples.push_back(("a".into(), "n4".into()));
-        for _ in 0..2 {
-            prober.plan.sample(&mut prober.paths.lock(), 0);
-        }
-        assert_eq!(Vec::from_iter(queued(&prober)), ["n2"]);
-        for second in 1_000..1_060 {
-            if let Some((sequence, ..=NARROW_BYTES)) =
-                send(&mut prober, "n2", second * ANSWER_WAIT_MS)
-            {
-                prober.take(sequence);
-            }
-            prober.publish();
-        }
-        assert!(has_series("n2") && !has_series("n3") && queued(&prober).contains("n4"));
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn nobody_is_asked_without_a_session() {
-        let (fixture, mut prober) = with_nodes(&[2]);
-        let due = |prober: &PathProber| {
-            prober
-                .paths
-                .lock()
-                .values()
-                .all(|p| p.mtu.due_ms() <= prober.clock.now_ms())
-        };
-        while !due(&prober) {
-            tokio::time::sleep(TICK).await;
-        }
-        let echo = MeshEcho::closed();
-        prober.send_due(&echo);
-        assert!(due(&prober), "still to be asked");
-        fixture.signals.connected.send_replace(true);
-        prober.send_due(&echo);
-        // The probe is due, but without a socket it cannot be sent, so no answer is awaited.
-        assert!(!due(&prober) && prober.waiting.is_empty());
-    }
-}
+mod tests;

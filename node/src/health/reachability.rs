@@ -4,13 +4,15 @@
 //! It works without a server, because a lost connection to the server says nothing about a backend. These requests do
 //! not delay a change of WireGuard keys. This node answers the other nodes' requests without a session, too.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_SERVICES_NAMED};
 use clustermesh_api::v1::{self, DrillReport, ReachabilityReport};
+use clustermesh_node_core::health::focus::{Chosen, WITNESSES_MAX};
 use clustermesh_node_core::health::reachability::knocks::{TCP_PROBE_WAIT_MS, TcpProbe};
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability};
 use clustermesh_node_core::lb::nearest::Nearest;
@@ -38,7 +40,7 @@ const TICK: Duration = Duration::from_millis(50);
 const REFRESH_EVERY: Duration = Duration::from_secs(2);
 /// Shortest time between two such readings after other changes, which may have made a node host a backend.
 const REFRESH_PAUSE_MIN: Duration = Duration::from_millis(300);
-/// These readings take at most one part in so many of a processor's time. In a large mesh each one takes long.
+/// These readings take at most one part in so many of a processor's time.
 const REFRESH_SHARE: u32 = 50;
 /// Shortest time between two writes of the state of nodes to disk.
 const STORE_EVERY: Duration = Duration::from_secs(1);
@@ -66,7 +68,9 @@ pub struct Liveness {
     /// The findings of a running drill. Its dead nodes are not among those above.
     drill: watch::Sender<Option<DrillReport>>,
     /// Clusters that packets reach.
-    answering: watch::Sender<Vec<String>>,
+    pub(super) answering: watch::Sender<Vec<String>>,
+    /// The nodes to probe; `None` in a small mesh.
+    pub(super) chosen: watch::Sender<Option<Arc<Chosen>>>,
 }
 
 /// Probes until the drain.
@@ -84,6 +88,7 @@ pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: 
     });
     let mut changes = node.inputs.subscribe(&[Topic::Nodes]);
     let mut applied = node.inputs.subscribe(&[Topic::Records]);
+    let mut chosen = liveness.chosen.subscribe();
     // Each node has one at most.
     let mut tcp_probes = FuturesUnordered::new();
     let mut task = Task::new(
@@ -110,9 +115,10 @@ pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: 
                 let pause_ms = task.drills.poll().min(task.core.pause_ms(task.clock.now_ms()));
                 asks.reset_after(Duration::from_millis(pause_ms));
             }
-            Ok(()) = changes.changed() => task.refresh(),
+            Ok(()) = chosen.changed() => task.refresh(),
+            Ok(()) = changes.changed(), if !task.is_large => task.refresh(),
             // A change that comes earlier is read after a later tick.
-            Ok(()) = applied.changed(), if Instant::now() >= task.refresh_from => task.refresh(),
+            Ok(()) = applied.changed(), if !task.is_large && Instant::now() >= task.refresh_from => task.refresh(),
             () = refreshes.tick() => task.refresh(),
         }
     }
@@ -151,9 +157,15 @@ pub fn report(
     }
     let complete = |(cluster, of): (&str, v1::DeadNodes)| {
         let known = model.as_ref().map_or(0, |m| m.other_nodes_of(cluster));
+        let nodes_total = u32::try_from(known).unwrap_or(u32::MAX).max(of.dead_total);
+        // A large mesh judges a cluster by its witnesses.
+        let is_lost = model.as_ref().is_some_and(|now| now.is_large_mesh())
+            && dead.count(cluster) >= WITNESSES_MAX
+            && !answering.iter().any(|of| of == cluster);
         v1::DeadNodes {
             cluster: cluster.to_owned(),
-            nodes_total: u32::try_from(known).unwrap_or(u32::MAX).max(of.dead_total),
+            nodes_total,
+            dead_total: if is_lost { nodes_total } else { of.dead_total },
             ..of
         }
     };
@@ -176,9 +188,9 @@ struct Task {
     core: Reachability,
     drills: Drills,
     nearest: Nearest,
-    /// The snapshot from which `core` has its targets, and the indexes of its needed nodes.
-    seen: Option<Snapshot>,
-    needed: Option<HashSet<u32>>,
+    is_large: bool,
+    /// The nodes that the last run found dead, until they are targets again.
+    were_dead: Vec<NodeName>,
     clock: Stopwatch,
     /// Time since which there is a change that is not stored.
     unstored: Option<Instant>,
@@ -191,6 +203,12 @@ impl Task {
         let clock = Stopwatch::start();
         let (report, active) = (liveness.drill.clone(), metrics.drill_active.clone());
         Self {
+            were_dead: core
+                .known()
+                .into_iter()
+                .filter(|of| of.is_dead)
+                .map(|of| of.name)
+                .collect(),
             drills: Drills::new(node.clone(), report, active, clock),
             core,
             node,
@@ -198,8 +216,7 @@ impl Task {
             metrics,
             clock,
             unstored: None,
-            seen: None,
-            needed: None,
+            is_large: false,
             nearest: Nearest::default(),
             refresh_from: Instant::now(),
         }
@@ -214,26 +231,41 @@ impl Task {
     }
 
     fn read_nodes(&mut self) {
-        let now = self.node.reconciler.read(Snapshot::clone);
-        let before = std::mem::replace(&mut self.seen, now.clone());
-        let Some(now) = now else {
-            self.needed = None;
+        let Some(now) = self.node.reconciler.read(Snapshot::clone) else {
             return;
         };
         self.drills.refresh(&self.core, &now);
         let now_ms = self.clock.now_ms();
-        match before.and_then(|before| now.reachability_targets_since(&before, &mut self.needed)) {
-            None => self.core.set_targets(now.reachability_targets(), now_ms),
-            Some(delta) => {
-                for (name, target) in delta {
-                    match target {
-                        Some(target) => self.core.set_target(&target, now_ms),
-                        None => self.core.remove_target(&name),
-                    }
-                }
+        self.is_large = now.is_large_mesh();
+        let were_dead = std::mem::take(&mut self.were_dead);
+        if self.is_large {
+            let mut chosen = self
+                .liveness
+                .chosen
+                .borrow()
+                .as_deref()
+                .cloned()
+                .unwrap_or_default();
+            // The choice may be older than a death, and a node that is no target returns to its services.
+            for name in self
+                .core
+                .dead()
+                .iter()
+                .map(|(cluster, node)| NodeName::new(cluster, node))
+                .chain(were_dead)
+            {
+                chosen.entry(name).or_default();
             }
+            self.core.set_targets(
+                chosen
+                    .iter()
+                    .filter_map(|(name, is_needed)| now.target_named(name, *is_needed)),
+                now_ms,
+            );
+        } else {
+            self.core.set_targets(now.reachability_targets(), now_ms);
         }
-
+        self.core.set_large(self.is_large, now_ms);
         self.publish();
         let gone = self.core.gone(GONE_AFTER_MS, now_ms);
         send_if_new(&self.liveness.gone_nodes, gone);
@@ -273,7 +305,7 @@ impl Task {
             echo.ask(probe.address, probe.sequence, own);
         }
         let due = self.core.take_tcp_probes(now_ms);
-        let store_every = if self.seen.as_ref().is_some_and(|of| of.is_large_mesh()) {
+        let store_every = if self.is_large {
             LARGE_MESH_STORE_EVERY
         } else {
             STORE_EVERY

@@ -7,7 +7,7 @@
 //! with our programs also refuse connections to addresses that no pod has. One that was never heard is dead if it does
 //! not do that either: see [`knocks`].
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -16,10 +16,13 @@ use serde::{Deserialize, Serialize};
 pub mod drill;
 pub mod gateways;
 pub mod knocks;
+mod large;
+mod names;
 mod round_trips;
 mod schedule;
 
 use knocks::TcpProbeState;
+pub use names::{DeadNodes, NodeName};
 use round_trips::Samples;
 use schedule::{Schedule, Slot};
 
@@ -59,61 +62,12 @@ const PAUSE_MS_MAX: u64 = 150;
 const _: () = assert!(PAUSE_MS_MAX < STALL_MS);
 /// Unanswered requests of one node whose late answers still count.
 const WAITING_PER_NODE_MAX: usize = 16;
-/// Nodes out of sight that are remembered: as many as the largest mesh has, and some more.
+/// Nodes out of sight that are remembered: a forgotten one must prove itself again.
 const KNOWN_MAX: usize = 50_000;
 /// Requests that one call of [`Reachability::poll`] gives at most, unless thousands of nodes are needed.
 pub const PROBES_PER_POLL_MAX: usize = 50;
 /// Up to this number of other nodes, each is probed all the time and has metric series of its own.
 pub const SMALL_MESH_NODES_MAX: usize = 256;
-
-/// A node of the mesh.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct NodeName {
-    /// Its cluster.
-    pub cluster: Box<str>,
-    /// Its name there.
-    pub node: Box<str>,
-}
-
-impl std::fmt::Display for NodeName {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.cluster, self.node)
-    }
-}
-
-/// The other nodes that do not answer this one any more.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DeadNodes(BTreeMap<Box<str>, BTreeSet<Box<str>>>);
-
-impl DeadNodes {
-    /// True if this node is dead.
-    #[must_use]
-    pub fn contains(&self, cluster: &str, node: &str) -> bool {
-        self.0.get(cluster).is_some_and(|of| of.contains(node))
-    }
-
-    /// True if no node is dead.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Cluster and name of each, sorted.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        let nodes = self.0.iter();
-        nodes.flat_map(|(cluster, nodes)| nodes.iter().map(|node| (&**cluster, &**node)))
-    }
-}
-
-impl FromIterator<NodeName> for DeadNodes {
-    fn from_iter<I: IntoIterator<Item = NodeName>>(names: I) -> Self {
-        let mut dead = Self::default();
-        for name in names {
-            dead.0.entry(name.cluster).or_default().insert(name.node);
-        }
-        dead
-    }
-}
 
 /// A node to probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -555,8 +509,7 @@ impl Reachability {
         let has_come_to_life = node.answered(took_ms, now_ms);
         self.schedule.update(node, now_ms);
         // A large mesh hears some node for the first time with almost every sample.
-        self.has_news |=
-            has_come_to_life && (!was_sampled || self.nodes.len() <= SMALL_MESH_NODES_MAX);
+        self.has_news |= has_come_to_life && (!was_sampled || !self.schedule.is_large());
         self.samples
             .entry(name.cluster.clone())
             .or_default()

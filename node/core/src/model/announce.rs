@@ -85,6 +85,27 @@ impl Model {
         self.nodes.of(OWN).map(|(name, node)| (name, &*node.record))
     }
 
+    /// The nodes whose death can make this one announce an address: by an election, or although it is drained.
+    pub(super) fn rival_announcers(&self) -> Vec<&str> {
+        let name = &*self.settings.node;
+        let own = self.nodes.get(OWN, name).map(|own| &*own.record);
+        let pools = self.announced.pools.values().filter(|pool| {
+            own.is_some_and(|own| {
+                (pool.is_l2() || bgp::is_drained(own)) && vips::is_in_pool(pool, name, own)
+            })
+        });
+        let (pools, mut rivals) = (Vec::from_iter(pools), Vec::new());
+        for (name, node) in self.own_nodes().take_while(|_| !pools.is_empty()) {
+            rivals.extend(
+                pools
+                    .iter()
+                    .any(|pool| vips::is_in_pool(pool, name, node))
+                    .then_some(name),
+            );
+        }
+        rivals
+    }
+
     /// A VM may be on any network, so it has BGP sessions only if a pool selects it.
     fn may_announce(&self, name: &str, node: &NodeRecord) -> bool {
         let mut pools = self.announced.pools.values();

@@ -1,14 +1,14 @@
 //! The changes of nodes between two snapshots, so that a task's work follows the changes instead of the size of the mesh.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 
-use clustermesh_ebpf_abi::{NODE_INDEX_LOCAL, RESERVED_IDENTITY_MAX};
+use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
 use ipnetwork::IpNetwork;
 
+use super::Model;
 use super::nodes::{RemoteNode, routable};
 use super::sources::OWN;
-use super::{Model, PathTarget};
-use crate::health::reachability::{NodeName, SMALL_MESH_NODES_MAX, Target};
+use crate::health::reachability::{NodeName, SMALL_MESH_NODES_MAX};
 use crate::kernel::tables::ipcache_key;
 
 /// New values by their keys; `None` for one that is gone.
@@ -23,7 +23,8 @@ impl Model {
 
     /// Returns the nodes whose record or path differs from `before`. `None` means that the caller must read all nodes, which in a
     /// small mesh it always does.
-    fn changed_nodes(&self, before: &Self) -> Option<BTreeSet<NodeName>> {
+    #[must_use]
+    pub fn changed_nodes(&self, before: &Self) -> Option<BTreeSet<NodeName>> {
         let own = &self.settings.node;
         let is_comparable = [self, before]
             .iter()
@@ -74,70 +75,7 @@ impl Model {
         self.remote_node(cluster, name)
     }
 
-    fn delta<V>(
-        &self,
-        names: BTreeSet<NodeName>,
-        value: impl Fn(RemoteNode<'_>) -> Option<V>,
-    ) -> Delta<NodeName, V> {
-        let with_value = |name: NodeName| {
-            let value = self.remote_node(&name.cluster, &name.node).and_then(&value);
-            (name, value)
-        };
-        names.into_iter().map(with_value).collect()
-    }
-
-    /// The changes of [`Self::path_targets`]; `None` if the caller must read all.
-    #[must_use]
-    pub fn path_targets_since(&self, before: &Self) -> Option<Delta<NodeName, PathTarget>> {
-        Some(self.delta(self.changed_nodes(before)?, |node| self.path_target(node)))
-    }
-
-    /// The changes of [`Self::reachability_targets`], likewise. `needed` is a cache for the next call, with this snapshot as `before`.
-    pub fn reachability_targets_since(
-        &self,
-        before: &Self,
-        needed: &mut Option<HashSet<u32>>,
-    ) -> Option<Delta<NodeName, Target>> {
-        let cached = needed.take();
-        let mut names = self.changed_nodes(before)?;
-        let needed = needed.insert(cached.unwrap_or_else(|| before.needed_nodes()));
-        let has_other_pods = || {
-            let mut keys = self
-                .wanted
-                .ipcache
-                .changed_since(&before.wanted.ipcache)
-                .into_iter();
-            keys.any(|key| {
-                [self, before]
-                    .iter()
-                    .filter_map(|of| of.wanted.ipcache.get(key))
-                    .any(|of| of.identity > RESERVED_IDENTITY_MAX)
-            })
-        };
-        let state = |of: &Self| (of.services.version, of.has_pools(), of.is_distrusted());
-        if state(self) != state(before)
-            || self.egress_policies() != before.egress_policies()
-            || names.iter().any(|of| {
-                *of.cluster == *self.settings.cluster
-                    || self.egress.is_gateway(&of.cluster, &of.node)
-            })
-            || has_other_pods()
-        {
-            let earlier = std::mem::replace(needed, self.needed_nodes());
-            let changed = earlier
-                .symmetric_difference(needed)
-                .filter_map(|index| self.node_at(*index));
-            names.extend(changed.map(|(cluster, node)| NodeName {
-                cluster: cluster.into(),
-                node: node.into(),
-            }));
-        }
-        Some(self.delta(names, |node| {
-            self.reachability_target(node, needed.contains(&node.index))
-        }))
-    }
-
-    /// The changes of [`Self::remote_pod_cidrs`], likewise.
+    /// The changes of [`Self::remote_pod_cidrs`]; `None` if the caller must read all.
     #[must_use]
     pub fn remote_pod_cidrs_since(&self, before: &Self) -> Option<Delta<IpNetwork, u16>> {
         let both = [self, before];

@@ -7,7 +7,7 @@ use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
 
 use super::Model;
 use super::nodes::RemoteNode;
-use super::sources::{OWN, SourceId};
+use super::sources::SourceId;
 use crate::health::reachability::{DeadNodes, NodeName, Target};
 use crate::kernel::tables::host_key;
 use crate::records::ServiceName;
@@ -51,18 +51,11 @@ impl Model {
     }
 
     /// Indexes of the nodes whose death has to be known soon: those that host backends, egress gateways, and companions.
-    pub(super) fn needed_nodes(&self) -> HashSet<u32> {
-        // A large mesh only samples the others, which is too slow for the election of an address's holder.
-        let elects = self.is_large_mesh() && self.has_pools();
-        let electors = self
-            .remote_nodes()
-            .take_while(|_| elects)
-            .filter(|node| node.source == OWN);
+    fn needed_nodes(&self) -> HashSet<u32> {
         let backends = self.services.backends_in_use();
         backends
             .filter_map(|ip| self.node_of(ip))
             .chain(self.gateway_indexes())
-            .chain(electors.map(|node| node.index))
             .chain(self.companions().into_iter().map(|(_, index)| index))
             .collect()
     }

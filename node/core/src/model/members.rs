@@ -50,7 +50,10 @@ impl Model {
                     && !self.nodes.dead.contains(&entry.node_index)
             })
         };
-        let others = self.nodes.after(own).map(|(_, node)| &node.record.routers);
+        let others = self
+            .nodes
+            .ring(OWN, own)
+            .map(|(_, node)| &node.record.routers);
         let next = others.filter(|routers| routers.iter().any(is_of_node));
         next.take(nodes_max).flatten().copied().collect()
     }

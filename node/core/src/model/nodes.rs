@@ -119,12 +119,16 @@ impl Nodes {
         nodes.map_while(move |((of, name), node)| (*of == source).then_some((&**name, node)))
     }
 
-    /// The other nodes of this cluster: first those that follow `own` by name, then those before it.
-    pub(super) fn after<'a>(&'a self, own: &'a str) -> impl Iterator<Item = (&'a str, &'a Node)> {
-        let later = self
-            .named_from(OWN, own)
-            .filter(move |(name, _)| *name != own);
-        later.chain(self.of(OWN).take_while(move |(name, _)| *name < own))
+    /// The other usable nodes of a cluster: those from `first` on, then those before it.
+    pub(super) fn ring<'a>(
+        &'a self,
+        source: SourceId,
+        first: &'a str,
+    ) -> impl Iterator<Item = (&'a str, &'a Node)> {
+        let all = self
+            .named_from(source, first)
+            .chain(self.of(source).take_while(move |(name, _)| *name < first));
+        all.filter(|(_, node)| node.index.is_some_and(|index| index != NODE_INDEX_LOCAL))
     }
 
     fn insert(&mut self, name: (SourceId, Box<str>), record: Arc<NodeRecord>, index: Option<u32>) {

@@ -71,6 +71,13 @@ impl Sources {
         Some(id)
     }
 
+    /// The clusters whose records count, each with its id.
+    pub(super) fn accepted(&self) -> impl Iterator<Item = (SourceId, u16)> {
+        (OWN..)
+            .zip(&self.list)
+            .filter_map(|(source, of)| Some((source, of.accepted?)))
+    }
+
     fn get(&self, source: SourceId) -> Option<&Source> {
         self.list.get(usize::from(source))
     }

@@ -81,6 +81,10 @@ impl Drill {
     /// See [`Reachability::set_targets`].
     pub fn set_targets(&mut self, targets: &[Target], now_ms: u64) {
         self.detector.set_targets(targets.iter().cloned(), now_ms);
+        if self.detector.schedule.is_part {
+            self.detector
+                .presume_alive(|node| *node.name.cluster == *self.order.cluster, now_ms);
+        }
     }
 
     /// See [`Reachability::pause_ms`].

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Life, Reachability, SMALL_MESH_NODES_MAX};
+use super::{Life, Reachability};
 use crate::lb::nearest::RoundTrips;
 
 /// Answers of a node that count.
@@ -47,7 +47,7 @@ impl Reachability {
     /// The median of each cluster's living nodes. In a large mesh it is that of the cluster's latest answers.
     #[must_use]
     pub fn round_trips(&self) -> RoundTrips {
-        if self.nodes.len() > SMALL_MESH_NODES_MAX {
+        if self.schedule.is_large() {
             let clusters = self.schedule.answering.keys();
             return clusters
                 .filter_map(|of| Some((of.clone(), self.samples.get(of)?.median_ms()?.into())))

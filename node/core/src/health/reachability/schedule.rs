@@ -15,7 +15,7 @@ const BURST_MAX: usize = 160;
 /// Limit of requests in one poll to nodes that nobody needs here.
 const SPARE_PER_POLL_MAX: usize = 10;
 /// A large mesh only samples those nodes, one in this time, milliseconds.
-const SAMPLE_EVERY_MS: u64 = 100;
+const SAMPLE_EVERY_MS: u64 = 150;
 /// After a death it probes them at the full rate for this long, milliseconds. A whole cluster may have died.
 const ALERT_MS: u64 = 10_000;
 
@@ -53,6 +53,8 @@ pub(super) struct Schedule {
     pub unheard: Set,
     /// The number of living nodes that have answered, by cluster.
     pub answering: BTreeMap<Box<str>, usize>,
+    /// The nodes are a part of a large mesh.
+    pub is_part: bool,
     sample_at_ms: u64,
     alert_until_ms: u64,
 }
@@ -118,9 +120,12 @@ impl Schedule {
         }
     }
 
+    pub(super) fn is_large(&self) -> bool {
+        self.is_part || self.queues.iter().map(BTreeMap::len).sum::<usize>() > SMALL_MESH_NODES_MAX
+    }
+
     fn only_samples(&self, now_ms: u64) -> bool {
-        self.queues.iter().map(BTreeMap::len).sum::<usize>() > SMALL_MESH_NODES_MAX
-            && now_ms >= self.alert_until_ms
+        self.is_large() && now_ms >= self.alert_until_ms
     }
 
     /// Returns the time of the next request.

@@ -15,7 +15,7 @@ use crate::announce::bgp::{MissingPassword, Routes, prefix_of, settings};
 use crate::records::NodeRecord;
 use crate::srv6::Locator;
 
-fn is_drained(node: &NodeRecord) -> bool {
+pub(super) fn is_drained(node: &NodeRecord) -> bool {
     node.labels.get(DRAIN_LABEL).is_some()
 }
 

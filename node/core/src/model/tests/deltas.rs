@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::health::reachability::NodeName;
+use crate::health::focus::{Focus, IN_USE_MS, WITNESSES_MAX};
+use crate::health::reachability::{DeadNodes, NodeName, Reachability};
 
 /// Node NUMBER of west, with the pod CIDR of that `place`. Its further address is in the next one.
 fn west(number: u16, place: Option<u16>) -> Change {
@@ -18,6 +19,7 @@ fn west(number: u16, place: Option<u16>) -> Change {
         health: vec![at(10, place, 2)],
         other_addresses: vec![at(10, place + 1, 9)],
         pod_cidrs: vec![ipnetwork::IpNetwork::new(at(10, place, 0), 24).unwrap()],
+        is_ours: true,
         ..NodeRecord::default()
     };
     Change::Node {
@@ -48,7 +50,7 @@ proptest! {
         let mut model = listed(two_clusters().into_iter().chain(nodes).collect(), Tables::default());
         let policy = ServiceName { namespace: "shop".into(), name: "closed".into() };
         model.apply(Change::Policy { policy, spec: Some(Arc::default()) });
-        let mut needed = None;
+
         for (kind, number, other) in steps {
             let before = model.snapshot();
             match kind {
@@ -63,13 +65,86 @@ proptest! {
             settle(&mut model);
             let cidrs = |of: &Model| BTreeMap::from_iter(of.remote_pod_cidrs());
             assert!(leads(cidrs(&before), model.remote_pod_cidrs_since(&before), &cidrs(&model)));
-            let targets = |of: &Model| BTreeMap::from_iter(of.reachability_targets().into_iter().map(|to| (to.name.clone(), to)));
-            assert!(leads(targets(&before), model.reachability_targets_since(&before, &mut needed), &targets(&model)));
             let named = |to: PathTarget| (NodeName { cluster: (*to.cluster).into(), node: to.node.clone() }, to);
             let paths = |of: &Model| BTreeMap::from_iter(of.path_targets().into_iter().map(named));
-            assert!(leads(paths(&before), model.path_targets_since(&before), &paths(&model)));
+            assert!(leads(paths(&before), model.changed_nodes(&before).map(|all| all.iter().map(|of| (of.clone(), model.path_named(of))).collect()), &paths(&model)));
             model.take_policies_changed();
             assert!(model.policies().nodes == model.policy_nodes().into());
         }
     }
+}
+
+/// West has 300 further nodes, each with a backend.
+fn with_backends() -> Snapshot {
+    let mut records = two_clusters();
+    for number in 0..300 {
+        let at = |first, last| format!("{first}.{}.{}.{last}", 100 + number / 256, number % 256);
+        records.extend([
+            west(number, Some(number)),
+            pod("west", &at(10, 5), WEST_ID << 16 | 300, &at(172, 1)),
+            slice(
+                "west",
+                &format!("s{number}"),
+                &[(at(10, 5).as_str(), Ready)],
+            ),
+        ]);
+    }
+    listed(records, Tables::default()).snapshot()
+}
+
+#[test]
+fn a_large_mesh_probes_witnesses_and_the_nodes_in_use() {
+    let (now, mut focus) = (with_backends(), Focus::default());
+    let needed = |focus: &mut Focus, now_ms| {
+        let chosen = focus.choose(&now, &DeadNodes::default(), &[], now_ms);
+        assert!((3..=5).contains(&chosen.len()), "{chosen:?}");
+        Vec::from_iter(
+            chosen
+                .into_iter()
+                .filter(|of| of.1)
+                .map(|of| of.0.to_string()),
+        )
+    };
+    assert_eq!(needed(&mut focus, 0), ["east/e2"]);
+    // The second address is no backend, and the last one is outside the mesh.
+    for (to, is_news) in [
+        ("10.100.7.5", true),
+        ("10.100.8.6", true),
+        ("10.100.7.5", false),
+        ("203.0.113.1", false),
+    ] {
+        assert_eq!(focus.note(&now, to.parse().unwrap(), 1), is_news);
+    }
+    assert_eq!(needed(&mut focus, IN_USE_MS), ["west/x7"]);
+    assert!(needed(&mut focus, IN_USE_MS + 1).is_empty());
+}
+
+#[test]
+fn a_cluster_that_was_never_used_leaves_as_a_whole_and_returns() {
+    let (now, mut focus, mut now_ms) = (with_backends(), Focus::default(), 0);
+    let mut core = Reachability::new(300, 0, Vec::new());
+    let mut run = |ms: u64, answers: bool| {
+        let mut count = 0;
+        for _ in 0..ms / 50 {
+            if now_ms % 500 == 0 {
+                let chosen = focus.choose(&now, &core.dead(), &core.answering(), now_ms);
+                core.set_targets(
+                    chosen
+                        .iter()
+                        .filter_map(|(name, is)| now.target_named(name, *is)),
+                    now_ms,
+                );
+                core.set_large(true, now_ms);
+                count = chosen.len();
+            }
+            now_ms += 50;
+            for probe in core.poll(now_ms).into_iter().filter(|_| answers) {
+                core.answered(probe.sequence, now_ms);
+            }
+        }
+        (count <= WITNESSES_MAX, core.dead().count("west"))
+    };
+    assert_eq!(run(3_000, true), (true, 0));
+    assert_eq!(run(9_000, false), (false, 300));
+    assert_eq!(run(6_000, true), (true, 0));
 }

@@ -1,0 +1,104 @@
+//! Chooses the nodes that an agent probes in a large mesh. Probing all would cost each node traffic and handshakes for the whole mesh.
+//!
+//! | nodes | why |
+//! |---|---|
+//! | those that got packets lately | their backends must leave when they die, and their path MTU must be known |
+//! | new ones of this cluster, if a probe costs no handshake | silence counts at once only for a node that has answered before |
+//! | gateways, and candidates of elections | their death matters without traffic |
+//! | witnesses: a few of each cluster | they give its round trip, and each node of this cluster is some other's witness |
+//! | all with backends in a cluster whose witnesses are dead | the cluster must leave as a whole |
+//! | dead ones | they must be able to return |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::reachability::{DeadNodes, NodeName};
+use crate::Snapshot;
+
+/// A node counts as in use for so long after its last packet, milliseconds.
+pub const IN_USE_MS: u64 = 90_000;
+/// Living witnesses of each cluster.
+const WITNESSES: usize = 2;
+/// Further nodes take the place of dead witnesses, up to this number.
+pub const WITNESSES_MAX: usize = 16;
+
+/// The chosen nodes, each with true if its death must be known soon.
+pub type Chosen = BTreeMap<NodeName, bool>;
+
+/// The state of that choice.
+#[derive(Default)]
+pub struct Focus {
+    /// The time of the last packet to each node; `true` for packets to its backends.
+    used: BTreeMap<(NodeName, bool), u64>,
+    /// The first witness in each peer. Finding it reads all nodes there.
+    anchors: BTreeMap<Box<str>, Box<str>>,
+    seen: Option<Snapshot>,
+}
+
+impl Focus {
+    /// Notes a packet. Returns true if [`Self::choose`] has a new result.
+    pub fn note(&mut self, now: &Snapshot, destination: IpAddr, now_ms: u64) -> bool {
+        now.use_of(destination)
+            .is_some_and(|used| self.used.insert(used, now_ms).is_none())
+    }
+
+    /// Returns the nodes to probe. `answering` are the clusters with a node that answers.
+    pub fn choose(
+        &mut self,
+        now: &Snapshot,
+        dead: &DeadNodes,
+        answering: &[String],
+        now_ms: u64,
+    ) -> Chosen {
+        let joined = now.joined_in_clear(self.seen.replace(now.clone()).as_deref());
+        self.used
+            .extend(joined.into_iter().map(|name| ((name, true), now_ms)));
+        self.used.retain(|_, used_ms| now_ms < *used_ms + IN_USE_MS);
+
+        let mut chosen = Chosen::new();
+        let mut add =
+            |name: NodeName, is_needed: bool| *chosen.entry(name).or_default() |= is_needed;
+        let (mut anchors, mut lost) = (BTreeMap::new(), BTreeSet::new());
+        for cluster in now.clusters() {
+            let Some(anchor) = self
+                .anchors
+                .remove(cluster)
+                .filter(|of| now.has_node_in(cluster, of))
+                .or_else(|| now.anchor_in(cluster))
+            else {
+                continue;
+            };
+            let is_silent = dead.count(cluster) > 0 && !answering.iter().any(|of| of == cluster);
+            let mut living = 0;
+            for node in now.ring(cluster, &anchor).take(WITNESSES_MAX) {
+                add(
+                    NodeName::new(cluster, node),
+                    is_silent && !dead.contains(cluster, node),
+                );
+                living += usize::from(!dead.contains(cluster, node));
+                if living == WITNESSES && !is_silent {
+                    break;
+                }
+            }
+            lost.extend((is_silent && living == 0).then_some(cluster));
+            anchors.insert(cluster.into(), anchor);
+        }
+        self.anchors = anchors;
+        for (name, is_backend) in self.used.keys() {
+            add(name.clone(), *is_backend);
+        }
+        for name in now.always_needed() {
+            add(name, true);
+        }
+        if !lost.is_empty() {
+            for name in now.backend_nodes().filter(|of| lost.contains(&*of.cluster)) {
+                let is_living = !dead.contains(&name.cluster, &name.node);
+                add(name, is_living);
+            }
+        }
+        for (cluster, node) in dead.iter() {
+            add(NodeName::new(cluster, node), false);
+        }
+        chosen
+    }
+}
