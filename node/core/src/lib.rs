@@ -20,6 +20,7 @@ pub mod health;
 pub mod kernel;
 pub mod labels;
 pub mod lb;
+pub mod masquerade;
 pub mod model;
 pub mod nat64;
 pub mod policy;

@@ -17,6 +17,9 @@ use super::{NetlinkError, delete_table, has_table};
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// Any program's commit makes the keeper read its table. Each element beyond this number delays the next reading of the elements.
+const ELEMENTS_READ_AT_ONCE: usize = 2_048;
+const PAUSE_PER_ELEMENT: Duration = Duration::from_millis(4);
 /// Errors that say nothing about the table. A new one would lose the set elements of an earlier run.
 const TRANSIENT: [io::ErrorKind; 3] = [
     io::ErrorKind::Interrupted,
@@ -86,6 +89,9 @@ pub struct Keeper {
     /// The hash of the content after the last write, and the last generation at which the content was right.
     hash: Option<u64>,
     generation: Option<u32>,
+    /// True if the elements were left out then.
+    has_unread_elements: bool,
+    elements_due: Instant,
     owner: Option<Arc<Socket>>,
     fault: LastFault,
 }
@@ -104,6 +110,8 @@ impl Keeper {
             has_restored: false,
             hash: None,
             generation: None,
+            has_unread_elements: false,
+            elements_due: Instant::now(),
             owner: None,
             fault: LastFault::default(),
         }
@@ -125,6 +133,29 @@ impl Keeper {
             _ => drop(lost().remove(&self.id.to_string())),
         }
         outcome
+    }
+
+    /// Changes some elements of a [split](Wanted::Split) table. False if the next [`Self::keep`] needs all elements instead.
+    pub async fn amend(&mut self, gone: &[Set], come: &[Set]) -> bool {
+        let batch = Batch::new(self.id).amend(gone, come);
+        if batch.is_empty() {
+            return true;
+        }
+        if self.elements.is_empty() || !std::mem::take(&mut self.is_certain) {
+            return false;
+        }
+        if let Err(error) = commit_by(&mut self.owner, batch).await {
+            debug!(%error, table = %self.id, "cannot change single elements; writing the whole table");
+            self.is_damaged = true;
+            return false;
+        }
+        self.is_certain = true;
+        for set in &mut self.elements {
+            set.amend(gone, come);
+        }
+        // If nobody else has committed, the content is still right.
+        self.generation = self.generation.map(|before| before.wrapping_add(1));
+        true
     }
 
     async fn write(&mut self, wanted: Wanted<'_>) -> Result<bool, NetlinkError> {
@@ -196,10 +227,12 @@ impl Keeper {
         let Some(table) = self.table.as_ref().filter(|_| self.is_certain) else {
             return false;
         };
-        if self.generation.is_some() && self.generation == content::generation().ok() {
+        let with_elements = Instant::now() >= self.elements_due;
+        let is_read = self.generation.is_some() && self.generation == content::generation().ok();
+        if is_read && !(self.has_unread_elements && with_elements) {
             return false;
         }
-        let found = match content::read(self.id).await {
+        let found = match content::read(self.id, with_elements).await {
             Ok(found) => found,
             Err(error) => {
                 debug!(%error, table = %self.id, "cannot read an nftables table back; retrying");
@@ -215,6 +248,19 @@ impl Keeper {
             && found.rule_count == table.rule_count()
             && sets.iter().all(|set| found.has_elements_of(set));
         self.generation = is_same.then_some(found.generation);
+        self.has_unread_elements = !with_elements;
+        if is_same && with_elements {
+            // The sets of whole tables enforce policies, so they never wait.
+            let count: usize = self
+                .elements
+                .iter()
+                .map(|set| set.encoded_elements().len())
+                .sum();
+            self.elements_due = Instant::now()
+                + PAUSE_PER_ELEMENT
+                    * u32::try_from(count.saturating_sub(ELEMENTS_READ_AT_ONCE))
+                        .unwrap_or(u32::MAX);
+        }
         !is_same
     }
 
@@ -501,6 +547,50 @@ mod tests {
                 keeper.report(&outcome, "failed", "recovered");
                 assert_eq!((outcome.ok(), keeper.next_check()), (wrote, pause));
             }
+        });
+    }
+
+    #[test]
+    fn single_elements_and_intervals_change_in_place() {
+        in_own_namespace(async {
+            let whole = |all: &[&str]| {
+                vec![Set::networks(
+                    "peers",
+                    Ip::V4,
+                    all.iter().map(|of| of.parse().unwrap()),
+                )]
+            };
+            let part = |all: &[(u8, u8)]| {
+                [Set::intervals(
+                    "peers",
+                    Ip::V4,
+                    all.iter()
+                        .map(|&(first, last)| [10, 0, first, 0].into()..=[10, 0, last, 255].into()),
+                )]
+            };
+            let (rules, mut keeper) = (
+                Table {
+                    sets: whole(&[]),
+                    ..table("eth0")
+                },
+                Keeper::new(ID),
+            );
+            assert!(!keeper.amend(&[], &part(&[(0, 3)])).await);
+            let wanted = Wanted::Split {
+                rules: &rules,
+                elements: Some(&whole(&["10.0.0.0/22"])),
+            };
+            assert_writes(&mut keeper, wanted, &["10.0.0.0/22"]).await;
+            for (gone, come, shown) in [
+                (part(&[(0, 3)]), part(&[(0, 0), (2, 3)]), "10.0.2.0/23"),
+                (part(&[(0, 0), (2, 3)]), part(&[(0, 7)]), "10.0.0.0/21"),
+            ] {
+                assert!(keeper.amend(&gone, &come).await);
+                nft("add table inet other; delete table inet other");
+                assert!(!keeper.keep(Wanted::Unknown).await.unwrap() && ruleset().contains(shown));
+            }
+            nft("flush set inet kept peers_ip");
+            assert_writes(&mut keeper, Wanted::Unknown, &["10.0.0.0/21"]).await;
         });
     }
 }

@@ -117,6 +117,18 @@ impl Batch {
         self
     }
 
+    /// Also removes the elements of the first sets, and then adds those of the others. All others stay.
+    #[must_use]
+    pub fn amend(mut self, gone: &[Set], come: &[Set]) -> Self {
+        for set in gone {
+            self.on_elements(DELETE_ELEMENTS, 0, set, None);
+        }
+        for set in come {
+            self.elements(set, None);
+        }
+        self
+    }
+
     /// The table that it changes.
     #[must_use]
     pub const fn table(&self) -> TableId {
@@ -205,6 +217,10 @@ impl Batch {
 
     /// An anonymous set needs its `id`, because the kernel chooses its name.
     fn elements(&mut self, set: &Set, id: Option<u32>) {
+        self.on_elements(NEW_ELEMENTS, NLM_F_CREATE, set, id);
+    }
+
+    fn on_elements(&mut self, kind: u16, flags: u16, set: &Set, id: Option<u32>) {
         for entries in set.entries.chunks(ENTRIES_PER_MESSAGE) {
             let list = entries.iter().fold(Attributes::new(), Attributes::and);
             let mut all = Attributes::new().string(NFTA_SET_ELEM_LIST_SET, &set.name);
@@ -213,7 +229,7 @@ impl Batch {
             }
             let all = all.nested(NFTA_SET_ELEM_LIST_ELEMENTS, &list);
             let subject = format!("elements of set {}", set.name);
-            self.push(NEW_ELEMENTS, NLM_F_CREATE, &all, subject);
+            self.push(kind, flags, &all, subject);
         }
     }
 

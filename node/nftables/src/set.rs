@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnetwork::IpNetwork;
@@ -123,6 +124,37 @@ impl Set {
         Self::new(full_name(name, ip), INTERVAL, Type::address(ip), entries)
     }
 
+    /// Some of the merged intervals of such a set, for [`Self::amend`].
+    pub fn intervals(
+        name: &str,
+        ip: Ip,
+        intervals: impl IntoIterator<Item = RangeInclusive<IpAddr>>,
+    ) -> Self {
+        let intervals = intervals.into_iter().filter(|of| Ip::of(*of.start()) == ip);
+        let entries = intervals.map(|of| interval(ip, number(*of.start()), number(*of.end())));
+        Self::new(
+            full_name(name, ip),
+            INTERVAL,
+            Type::address(ip),
+            entries.collect(),
+        )
+    }
+
+    /// Removes and adds the elements of the sets with its name, as [`Batch::amend`](crate::Batch::amend) does in the kernel.
+    pub fn amend(&mut self, gone: &[Self], come: &[Self]) {
+        for set in gone
+            .iter()
+            .filter(|of| of.name == self.name && !of.entries.is_empty())
+        {
+            let gone = BTreeSet::from_iter(set.encoded_elements());
+            self.entries
+                .retain(|entry| !gone.contains(entry.as_bytes()));
+        }
+        for set in come.iter().filter(|of| of.name == self.name) {
+            self.entries.extend_from_slice(&set.entries);
+        }
+    }
+
     /// A set of at most `capacity` flows. The kernel removes each one `timeout` after it was written.
     pub fn flows(
         name: &str,
@@ -155,7 +187,7 @@ impl Set {
     }
 
     /// Returns its elements as parts of a netlink list, the form in which the kernel also dumps them.
-    pub fn encoded_elements(&self) -> impl Iterator<Item = &[u8]> {
+    pub fn encoded_elements(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.entries.iter().map(Attributes::as_bytes)
     }
 
@@ -252,25 +284,40 @@ fn item(element: &Attributes) -> Attributes {
 /// The kernel stores an interval as two elements: its first address, and an end marker at the address after its last.
 /// An interval up to the highest address has no marker. As `nft` does, this also marks a gap at address 0.
 fn intervals(ip: Ip, networks: impl IntoIterator<Item = IpNetwork>) -> Vec<Attributes> {
-    let unused_bytes = 16 - ip.address_bytes();
-    let highest = u128::MAX >> (8 * unused_bytes);
-    let bound = |address: u128| key(&address.to_be_bytes()[unused_bytes.into()..]);
-    let end = |at| item(&bound(at).number(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END));
     let ranges = merged(networks.into_iter().filter(|of| Ip::of(of.ip()) == ip));
     let gap = ranges.first().filter(|(first, _)| *first != 0);
-    let entries = ranges.iter().map(|&(first, last)| match last == highest {
-        true => item(&bound(first)),
-        false => item(&bound(first)).and(&end(last + 1)),
-    });
-    gap.map(|_| end(0)).into_iter().chain(entries).collect()
+    let entries = ranges
+        .iter()
+        .map(|&(first, last)| interval(ip, first, last));
+    gap.map(|_| end(ip, 0)).into_iter().chain(entries).collect()
+}
+
+fn interval(ip: Ip, first: u128, last: u128) -> Attributes {
+    let start = item(&bound(ip, first));
+    if last == u128::MAX >> (8 * (16 - ip.address_bytes())) {
+        start
+    } else {
+        start.and(&end(ip, last + 1))
+    }
+}
+
+fn bound(ip: Ip, address: u128) -> Attributes {
+    key(&address.to_be_bytes()[usize::from(16 - ip.address_bytes())..])
+}
+
+fn end(ip: Ip, at: u128) -> Attributes {
+    item(&bound(ip, at).number(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END))
+}
+
+fn number(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
+    }
 }
 
 /// Returns first and last addresses in order. The kernel refuses intervals that overlap.
 fn merged(networks: impl Iterator<Item = IpNetwork>) -> Vec<(u128, u128)> {
-    let number = |address| match address {
-        IpAddr::V4(address) => u128::from(address.to_bits()),
-        IpAddr::V6(address) => address.to_bits(),
-    };
     let mut ranges: Vec<_> = networks
         .map(|of| (number(of.network()), number(of.broadcast())))
         .collect();

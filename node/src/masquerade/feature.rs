@@ -2,18 +2,19 @@
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
 
 use clustermesh_ebpf::abi::OUTWARDS_PORT_END;
+use clustermesh_nftables::Set;
+use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::lb::external::{SOURCE_PORTS, UNPRIVILEGED_FIRST, source_ports};
+use clustermesh_node_core::masquerade::Members;
 use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 use super::rules::{
-    STANDBY, TABLE, before_vpc_snat, bridged, by_primary_interface, members_of, rules, standby,
+    STANDBY, TABLE, before_vpc_snat, bridged, by_primary_interface, rules, standby,
 };
 use crate::base::metrics::metrics;
 use crate::base::ticks;
@@ -25,11 +26,6 @@ use crate::dns::config::Dns;
 use crate::egress::EgressFeature;
 use crate::nat64;
 use crate::netlink::{self, Keeper, Standby, Tracked, Wanted};
-
-/// Pause after an update of the sets, for each of their members. An update rewrites them all, and many nodes may appear
-/// one after the other.
-const PAUSE_PER_MEMBER: Duration = Duration::from_micros(250);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 metrics! {
     /// Metrics of masquerading.
@@ -87,25 +83,11 @@ impl MasqueradeFeature {
         let mut keeper = Keeper::new(TABLE);
         let mut reserve = Standby::new(STANDBY);
         let mut checks = ticks::every(keeper.next_check());
-        // The members that are not written yet. Those of an earlier run stay until the nodes have been listed.
-        let (mut members, mut pass) = (None, None);
-        let mut paused_until = Instant::now();
+        let (mut mesh, mut pass) = (Mesh::default(), None);
         loop {
-            let mesh_changed = async {
-                sleep_until(paused_until).await;
-                input.changed().await;
-            };
             tokio::select! {
                 () = checks.tick() => {}
-                () = mesh_changed => {
-                    let begun = input.begin();
-                    // The end of a listing counts as another change.
-                    if let Some(mesh) = self.other_nodes() {
-                        let count = u32::try_from(mesh.len()).unwrap_or(u32::MAX);
-                        paused_until = Instant::now() + PAUSE_MAX.min(PAUSE_PER_MEMBER * count);
-                        (members, pass) = (Some(members_of(&mesh)), Some(begun));
-                    }
-                }
+                () = input.changed() => pass = Some(input.begin()),
                 Ok(()) = facts.changed() => {}
                 Ok(()) = underlay.changed() => {}
                 Ok(()) = gateway.changed() => {
@@ -145,9 +127,14 @@ impl MasqueradeFeature {
             if config.cloud_addresses {
                 table.chains.push(by_primary_interface(&facts, routed));
             }
+            match node.reconciler.read(Snapshot::clone) {
+                Some(now) => mesh.follow(now, &mut keeper).await,
+                // The elements of an earlier run stay. The end of the listing counts as another change.
+                None => pass = None,
+            }
             let wanted = Wanted::Split {
                 rules: &table,
-                elements: members.as_ref().map(<[_; 2]>::as_slice),
+                elements: mesh.unwritten.as_deref(),
             };
             let outcome = keeper.keep(wanted).await;
             if keeper.has_restored() && !reserve.is_active() && !facts.is_chained {
@@ -164,20 +151,13 @@ impl MasqueradeFeature {
             self.metrics.masquerade_fault.set(keeper.has_fault().into());
             checks.next_as_every(keeper.next_check());
             if outcome.is_ok() {
-                members = None;
+                mesh.unwritten = None;
             }
             // Also after a fault: the mesh works on a kernel without nftables, so its revision must advance.
             if let Some(pass) = pass.take() {
                 input.finish(pass);
             }
         }
-    }
-
-    /// Returns the addresses of other nodes and their pods; `None` until they have been listed.
-    fn other_nodes(&self) -> Option<Vec<IpNetwork>> {
-        let model = self.node.reconciler.snapshot();
-        let model = model.as_ref().filter(|model| model.is_listed())?;
-        Some(model.mesh_prefixes().iter().map(|of| of.prefix).collect())
     }
 
     /// Returns ports of this node that no service has; `None` until services have been listed.
@@ -187,6 +167,40 @@ impl MasqueradeFeature {
         let model = model.as_ref().filter(|model| model.is_listed())?;
         let services = model.declared_services().map(|(_, service)| service);
         Some(source_ports(services, &addresses, least))
+    }
+}
+
+/// The addresses of other nodes and their pods.
+#[derive(Default)]
+struct Mesh {
+    members: Members,
+    /// The snapshot from which they are.
+    seen: Option<Snapshot>,
+    /// The whole sets, if the table needs them.
+    unwritten: Option<Vec<Set>>,
+}
+
+impl Mesh {
+    async fn follow(&mut self, now: Snapshot, keeper: &mut Keeper) {
+        let (before, seen) = (self.members.clone(), self.seen.replace(now.clone()));
+        if let Some(changes) = seen.and_then(|seen| now.mesh_networks_since(&seen)) {
+            if changes.is_empty() {
+                return;
+            }
+            for (prefix, is_added) in changes {
+                self.members.count(prefix, is_added);
+            }
+            let (gone, come) = (
+                before.sets_beyond(&self.members),
+                self.members.sets_beyond(&before),
+            );
+            if self.unwritten.is_none() && keeper.amend(&gone, &come).await {
+                return;
+            }
+        } else {
+            self.members = now.mesh_networks().collect();
+        }
+        self.unwritten = Some(self.members.sets());
     }
 }
 
@@ -204,6 +218,8 @@ async fn forget_untranslated(pods: [Option<IpNetwork>; 2]) {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use clustermesh_nftables::Table;
     use clustermesh_process::drain;
 

@@ -8,8 +8,9 @@ use clustermesh_ebpf::abi::{
 };
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Tcp, Udp};
-use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Set, Table, TableId, ct, priority};
+use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Table, TableId, ct, priority};
 use clustermesh_node_core::lb::external::UNPRIVILEGED_FIRST;
+use clustermesh_node_core::masquerade::{ADDRESSES, Members, RANGES};
 use ipnetwork::IpNetwork;
 
 use crate::base::state::NodeFacts;
@@ -27,8 +28,6 @@ const BEFORE_OTHERS: i32 = 90;
 const BEFORE_CONNTRACK: i32 = -450;
 /// After DNAT (-100), which also reverses masquerading.
 const AFTER_DNAT: i32 = -90;
-/// Sets of the addresses of other nodes and their pods.
-const MESH: &str = "mesh";
 /// The agent's devices.
 const OWN_DEVICES: &str = "cm_*";
 
@@ -54,9 +53,10 @@ pub fn rules(
         // without the host. Only the underlay is named here, because nothing has checked packets from other devices.
         // Strict mode checks those on the way to the pod, by their source.
         let to_pods = Rule::new().iif_in(underlay).oif(HOST_DEVICE);
-        rules.push(masquerade(
-            to_pods.ct_status(ct::DNAT).in_set(Source, ip, MESH),
-        ));
+        let translated = to_pods.ct_status(ct::DNAT);
+        rules.extend(
+            [RANGES, ADDRESSES].map(|set| masquerade(translated.clone().in_set(Source, ip, set))),
+        );
     }
     // Behind another CNI plugin, that one and kube-proxy decide about the pods' own connections.
     let own = [facts.pod_cidr_v4, facts.pod_cidr_v6].into_iter().flatten();
@@ -94,7 +94,7 @@ pub fn rules(
     ]);
     Table {
         id: TABLE,
-        sets: members_of(&[]).into(),
+        sets: Members::default().sets(),
         chains,
     }
 }
@@ -207,13 +207,10 @@ fn silence(facts: &NodeFacts, dns_port: u16) -> Vec<Rule> {
     ipam_of(facts).routers().into_iter().map(rule).collect()
 }
 
-/// Returns the sets of other nodes' and their pods' addresses.
-pub fn members_of(mesh: &[IpNetwork]) -> [Set; 2] {
-    Ip::BOTH.map(|ip| Set::networks(MESH, ip, mesh.iter().copied()))
-}
-
 #[cfg(test)]
 mod tests {
+    use clustermesh_nftables::Set;
+
     use super::*;
     use crate::netlink::test_support::{
         add_set_of_newer_nft, assert_ruleset, in_own_namespace, nft, ruleset,
@@ -289,13 +286,17 @@ mod tests {
             assert_ruleset(&table(
                 r#"iifname "cm_*" ct status dnat goto chosen
                 iifname { "eth0", "eth1" } oifname "cm_host" ct status dnat ip saddr @mesh_ip goto chosen
+                iifname { "eth0", "eth1" } oifname "cm_host" ct status dnat ip saddr @nodes_ip goto chosen
                 iifname { "eth0", "eth1" } oifname "cm_host" ct status dnat ip6 saddr @mesh_ip6 goto chosen
+                iifname { "eth0", "eth1" } oifname "cm_host" ct status dnat ip6 saddr @nodes_ip6 goto chosen
                 ip saddr 10.1.0.0/24 ct original ip daddr 10.96.0.0/12 goto chosen
                 ip saddr 10.1.0.0/24 ip daddr 10.0.0.0/8 return
                 ip saddr 10.1.0.0/24 oifname != "cm_*" oifname != "lo" goto chosen
                 ip6 saddr fd0c:1::/64 ct original ip6 daddr fd60::/112 goto chosen
                 ip6 saddr fd0c:1::/64 oifname != "cm_*" oifname != "lo" goto chosen"#,
-                r#"chain translated {
+                r#"set nodes_ip { type ipv4_addr; }
+                set nodes_ip6 { type ipv6_addr; }
+                chain translated {
                     ct direction original ct original ip daddr 10.1.0.0/24 accept
                     ct direction reply ct reply ip daddr 10.1.0.0/24 accept
                     ct direction original ct original ip6 daddr fd0c:1::/64 accept
@@ -326,16 +327,16 @@ mod tests {
             let routed = ["10.0.0.0/8", "::/0"].map(|text| text.parse().unwrap());
             let mesh = ["10.3.0.0/16", "10.3.1.0/24", "192.0.2.1/32", "fd00::1/128"];
             let mesh = mesh.map(|text| text.parse().unwrap());
-            let (members, ports) = (members_of(&mesh), 40_000..=50_000);
+            let (members, ports) = (Members::from_iter(mesh).sets(), 40_000..=50_000);
             for (pods, routed, members, ports, translations) in [
                 (
                     "10.1.0.0/24",
                     Some(&routed[..]),
                     Some(&members[..]),
                     None,
-                    7,
+                    9,
                 ),
-                ("10.2.0.0/24", None, None, None, 5),
+                ("10.2.0.0/24", None, None, None, 7),
                 ("10.2.0.0/24", None, None, Some(&ports), 3),
             ] {
                 let underlay = ["eth0", "eth1"].map(str::to_owned);

@@ -21,6 +21,11 @@ impl Model {
         self.wanted.nodes.len() > SMALL_MESH_NODES_MAX
     }
 
+    /// Whether both accept the same clusters, and number them alike.
+    pub(super) fn has_sources_of(&self, other: &Self) -> bool {
+        self.listings == other.listings && self.sources.accepted().eq(other.sources.accepted())
+    }
+
     /// Returns the nodes whose record or path differs from `before`. `None` means that the caller must read all nodes, which in a
     /// small mesh it always does.
     #[must_use]

@@ -31,7 +31,7 @@ pub struct UnprovenNode {
     pub shares: (u16, IpNetwork),
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq)]
 pub(super) struct LocalNetworks {
     /// `None`: peers get all their addresses.
     shared: Option<SharedNetworks>,

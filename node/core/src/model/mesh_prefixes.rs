@@ -9,8 +9,8 @@ use clustermesh_nftables::{
 use ipnetwork::IpNetwork;
 
 use super::Model;
-use super::nodes::routable;
-use super::sources::OWN;
+use super::nodes::{Node, routable};
+use super::sources::{OWN, SourceId};
 use crate::encryption::mesh_prefixes::{MeshPrefix, PrefixKind};
 use crate::records::ClusterName;
 use crate::shared::Shared;
@@ -30,29 +30,68 @@ impl Model {
     /// Pod CIDRs and addresses of all other nodes of accepted clusters, those too that cannot be reached from here.
     #[must_use]
     pub fn mesh_prefixes(&self) -> BTreeSet<MeshPrefix> {
-        let mut found = BTreeSet::new();
-        for ((source, name), node) in &self.nodes.by_name {
-            let is_self = *source == OWN && *name == self.settings.node;
-            let is_accepted = self.sources.cluster_id(*source).is_some();
-            if is_self || !is_accepted || node.index == Some(NODE_INDEX_LOCAL) {
-                continue;
-            }
-            let cluster = self.sources.name(*source);
-            let pods = node.record.pod_cidrs.iter().filter(|cidr| routable(cidr));
-            let pods = pods.map(|cidr| (PrefixKind::Pods, *cidr));
-            let addresses = node.record.underlay.iter().filter(|ip| {
-                !node
-                    .index
-                    .is_some_and(|index| self.nodes.local.keeps(index, **ip))
-            });
-            let addresses = addresses.map(|ip| (PrefixKind::Node, IpNetwork::from(*ip)));
-            found.extend(pods.chain(addresses).map(|(kind, prefix)| MeshPrefix {
-                cluster: cluster.into(),
-                kind,
-                prefix,
-            }));
+        let all = self.nodes.by_name.iter().flat_map(|(name, node)| {
+            self.prefixes_of(name, node)
+                .map(|(kind, prefix)| MeshPrefix {
+                    cluster: self.sources.name(name.0).into(),
+                    kind,
+                    prefix,
+                })
+        });
+        all.collect()
+    }
+
+    fn prefixes_of(
+        &self,
+        (source, name): &(SourceId, Box<str>),
+        node: &Node,
+    ) -> impl Iterator<Item = (PrefixKind, IpNetwork)> {
+        let is_self =
+            (*source == OWN && *name == self.settings.node) || node.index == Some(NODE_INDEX_LOCAL);
+        let counts = !is_self && self.sources.cluster_id(*source).is_some();
+        let pods = node.record.pod_cidrs.iter().filter(|cidr| routable(cidr));
+        let addresses = node.record.underlay.iter().filter(move |ip| {
+            !node
+                .index
+                .is_some_and(|index| self.nodes.local.keeps(index, **ip))
+        });
+        pods.map(|cidr| (PrefixKind::Pods, *cidr))
+            .chain(addresses.map(|ip| (PrefixKind::Node, IpNetwork::from(*ip))))
+            .filter(move |_| counts)
+    }
+
+    /// Those prefixes alone, once for each node that has them.
+    pub fn mesh_networks(&self) -> impl Iterator<Item = IpNetwork> {
+        self.nodes
+            .by_name
+            .iter()
+            .flat_map(|(name, node)| self.prefixes_of(name, node))
+            .map(|(_, prefix)| prefix)
+    }
+
+    /// Their changes, with true for those that have come; `None` if the caller must read all.
+    #[must_use]
+    pub fn mesh_networks_since(&self, before: &Self) -> Option<Vec<(IpNetwork, bool)>> {
+        if !self.has_sources_of(before) || self.nodes.local != before.nodes.local {
+            return None;
         }
-        found
+        let mut changes = Vec::new();
+        for name in self.nodes.by_name.changed_since(&before.nodes.by_name) {
+            let [old, new] = [before, self].map(|of| {
+                Vec::from_iter(
+                    of.nodes
+                        .by_name
+                        .get(name)
+                        .into_iter()
+                        .flat_map(|node| of.prefixes_of(name, node)),
+                )
+            });
+            if old != new {
+                changes.extend(new.into_iter().map(|(_, prefix)| (prefix, true)));
+                changes.extend(old.into_iter().map(|(_, prefix)| (prefix, false)));
+            }
+        }
+        Some(changes)
     }
 
     /// Whether the records name everything of that cluster, so that all else is gone. They must have been listed in
@@ -77,9 +116,8 @@ impl Model {
             .record;
         let others = self
             .nodes
-            .by_name
-            .iter()
-            .filter(|((source, name), _)| *source == OWN && *name != self.settings.node);
+            .of(OWN)
+            .filter(|(name, _)| **name != *self.settings.node);
         let further = others.flat_map(|(_, of)| {
             of.record
                 .other_addresses

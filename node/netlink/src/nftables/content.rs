@@ -84,12 +84,12 @@ fn generation_by(socket: &Socket) -> io::Result<u32> {
 }
 
 /// Fails if the table is gone, or if any program commits meanwhile.
-pub async fn read(table: TableId) -> io::Result<Content> {
+pub async fn read(table: TableId, with_elements: bool) -> io::Result<Content> {
     let socket = open()?;
-    tokio::task::spawn_blocking(move || read_by(&socket, table)).await?
+    tokio::task::spawn_blocking(move || read_by(&socket, table, with_elements)).await?
 }
 
-fn read_by(socket: &Socket, table: TableId) -> io::Result<Content> {
+fn read_by(socket: &Socket, table: TableId, with_elements: bool) -> io::Result<Content> {
     let name = terminated(table.name());
     let request = [
         vec![table.family(), 0, 0, 0],
@@ -138,7 +138,7 @@ fn read_by(socket: &Socket, table: TableId) -> io::Result<Content> {
         sets.extend(set.map(<[u8]>::to_vec));
     })?;
     let mut by_set = BTreeMap::new();
-    for set in sets {
+    for set in sets.into_iter().filter(|_| with_elements) {
         let mut found = Elements::new();
         ask(
             GET_ELEMENTS,

@@ -65,6 +65,14 @@ proptest! {
             settle(&mut model);
             let cidrs = |of: &Model| BTreeMap::from_iter(of.remote_pod_cidrs());
             assert!(leads(cidrs(&before), model.remote_pod_cidrs_since(&before), &cidrs(&model)));
+            let mut networks = Vec::from_iter(before.mesh_networks());
+            for (prefix, is_added) in model.mesh_networks_since(&before).unwrap() {
+                match networks.iter().position(|of| *of == prefix && !is_added) {
+                    Some(place) => _ = networks.swap_remove(place),
+                    None => networks.push(prefix),
+                }
+            }
+            assert!(BTreeSet::from_iter(networks) == model.mesh_networks().collect());
             let named = |to: PathTarget| (NodeName { cluster: (*to.cluster).into(), node: to.node.clone() }, to);
             let paths = |of: &Model| BTreeMap::from_iter(of.path_targets().into_iter().map(named));
             assert!(leads(paths(&before), model.changed_nodes(&before).map(|all| all.iter().map(|of| (of.clone(), model.path_named(of))).collect()), &paths(&model)));
