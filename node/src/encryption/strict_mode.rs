@@ -49,6 +49,8 @@ pub(super) struct Inner {
     /// The contents of the map.
     written: HashMap<MeshKey, MeshValue>,
     left_out: usize,
+    /// The snapshot from which they were learnt.
+    seen: Option<Snapshot>,
 }
 
 impl MeshGuard {
@@ -66,6 +68,7 @@ impl MeshGuard {
             is_attached: false,
             written: node.maps.mesh.entries()?.into_iter().collect(),
             left_out: 0,
+            seen: None,
         };
         Ok(Some(Arc::new(Self {
             node,
@@ -136,6 +139,13 @@ impl MeshGuard {
         // An attacker who cuts the node off from the records must not make it forget prefixes.
         if !*self.node.signals.connected.borrow() {
             inner.prefixes.restart_grace(now_ms);
+        }
+        let changes = inner
+            .seen
+            .replace(model.clone())
+            .and_then(|seen| model.mesh_networks_since(&seen));
+        if inner.prefixes.is_exact() && changes.is_some_and(|all| all.is_empty()) {
+            return !inner.is_stored;
         }
         let named = model.mesh_prefixes();
         let is_complete = |cluster: &str| model.is_complete(cluster);

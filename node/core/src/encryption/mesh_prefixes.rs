@@ -63,6 +63,7 @@ pub struct MeshPrefixes {
     left_out: usize,
     /// Capacity beyond [`MESH_PREFIXES_LEARNT_MAX`].
     more: usize,
+    is_exact: bool,
 }
 
 impl MeshPrefixes {
@@ -78,6 +79,7 @@ impl MeshPrefixes {
                 .map(|prefix| (prefix, None))
                 .collect(),
             left_out: 0,
+            is_exact: false,
         }
     }
 
@@ -92,7 +94,7 @@ impl MeshPrefixes {
         is_complete: impl Fn(&str) -> bool,
         now_ms: u64,
     ) -> bool {
-        let before = self.learnt.len();
+        let (before, named_count) = (self.learnt.len(), named.len());
         self.learnt.retain(|held, absent_since_ms| {
             if named.contains(held) || !is_complete(&held.cluster) {
                 *absent_since_ms = None;
@@ -114,6 +116,7 @@ impl MeshPrefixes {
                 self.left_out += 1;
             }
         }
+        self.is_exact = self.learnt.len() + self.left_out == named_count;
         has_changed
     }
 
@@ -127,6 +130,12 @@ impl MeshPrefixes {
     #[cfg(test)]
     fn has_absent(&self) -> bool {
         self.learnt.values().any(Option::is_some)
+    }
+
+    /// Whether it has exactly the prefixes that the records named last, so that only a change of these matters.
+    #[must_use]
+    pub const fn is_exact(&self) -> bool {
+        self.is_exact
     }
 
     /// All learnt prefixes, sorted.
