@@ -2,7 +2,7 @@
 
 use futures_util::StreamExt as _;
 use rtnetlink::MulticastGroup;
-use rtnetlink::packet_core::NetlinkPayload;
+use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use tokio::sync::watch;
 
@@ -26,17 +26,42 @@ const GROUPS: [MulticastGroup; 7] = [
 /// # Errors
 /// No netlink socket.
 pub fn changes() -> Result<watch::Receiver<()>, NetlinkError> {
+    watch(|_, ()| true)
+}
+
+/// The same without the routes that the connection with this port writes. The value counts the events that may concern our routes.
+///
+/// # Errors
+/// No netlink socket.
+pub fn changes_by_others(port: u32) -> Result<watch::Receiver<u64>, NetlinkError> {
+    watch(move |message, count: &mut u64| {
+        let is_of_routes = match &message.payload {
+            NetlinkPayload::InnerMessage(
+                RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route),
+            ) => route.header.destination_prefix_length != 0,
+            other => matches!(other, NetlinkPayload::Overrun(_)),
+        };
+        let is_own = is_of_routes && message.header.port_number == port;
+        *count += u64::from(is_of_routes && !is_own);
+        !is_own
+    })
+}
+
+/// `note` returns whether a message is news.
+fn watch<T: Default + Send + Sync + 'static>(
+    note: impl Fn(&NetlinkMessage<RouteNetlinkMessage>, &mut T) -> bool + Send + 'static,
+) -> Result<watch::Receiver<T>, NetlinkError> {
     let (connection, _, mut messages) = rtnetlink::new_multicast_connection(&GROUPS)
         .map_err(|error| NetlinkError::other("open a netlink socket for events", error))?;
     tokio::spawn(connection);
-    let (sender, receiver) = watch::channel(());
+    let (sender, receiver) = watch::channel(T::default());
     tokio::spawn(async move {
         while let Some((message, _)) = messages.next().await {
             if sender.is_closed() {
                 return;
             }
             if !is_detail(&message.payload, message.header.flags) {
-                sender.send_replace(());
+                sender.send_if_modified(|value| note(&message, value));
             }
         }
     });
@@ -77,6 +102,23 @@ mod tests {
             let address = "192.0.2.1".parse().unwrap();
             add_address(&handle, lo.index, address).await.unwrap();
             changes.changed().await.unwrap();
+        });
+    }
+
+    #[test]
+    fn only_the_routes_that_others_delete_count() {
+        in_own_namespace(async {
+            let ((own, port), other) = (crate::connect_with_port().unwrap(), connect().unwrap());
+            crate::set_link(&own, 1, 65_536, false).await.unwrap();
+            let mut changes = changes_by_others(port).unwrap();
+            let route = crate::Route::on_link(Table::First, "10.1.2.0/24".parse().unwrap());
+            for handle in [&own, &other] {
+                crate::put_route(&own, 1, &route).await.unwrap();
+                crate::delete_route(handle, 1, route.table, route.destination)
+                    .await
+                    .unwrap();
+            }
+            assert_eq!(*changes.wait_for(|count| *count > 0).await.unwrap(), 1);
         });
     }
 }

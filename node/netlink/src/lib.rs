@@ -26,7 +26,7 @@ mod transparent;
 
 use std::io;
 
-pub use changes::changes;
+pub use changes::{changes, changes_by_others};
 pub use conntrack::{
     Original, Originals, Tracked, Translation, Translations, forget_connections, put_translations,
     translations,
@@ -65,6 +65,7 @@ pub use sysctl::{
 };
 pub use transparent::route_transparently;
 
+use netlink_sys::AsyncSocket as _;
 use rtnetlink::Handle;
 
 /// A request that the kernel refused.
@@ -112,10 +113,23 @@ impl NetlinkError {
 /// # Errors
 /// No netlink socket.
 pub fn connect() -> Result<Handle, NetlinkError> {
-    let (mut connection, handle, _) = rtnetlink::new_connection()
-        .map_err(|error| NetlinkError::other("open a netlink socket", error))?;
+    Ok(connect_with_port()?.0)
+}
+
+/// The same, with the port number by which events name the connection.
+///
+/// # Errors
+/// No netlink socket.
+pub fn connect_with_port() -> Result<(Handle, u32), NetlinkError> {
+    let failed = |error| NetlinkError::other("open a netlink socket", error);
+    let (mut connection, handle, _) = rtnetlink::new_connection().map_err(failed)?;
+    let address = connection
+        .socket_mut()
+        .socket_mut()
+        .bind_auto()
+        .map_err(failed)?;
     // The last message of a list says whether the list is whole. So every list must be read through `list::list`.
     connection.set_forward_done(true);
     tokio::spawn(connection);
-    Ok(handle)
+    Ok((handle, address.port_number()))
 }

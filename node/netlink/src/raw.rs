@@ -12,7 +12,7 @@ pub const ERROR: u16 = 2;
 const DONE: u16 = 3;
 const HEADER_BYTES: usize = 16;
 /// Largest datagram that the kernel sends.
-const DATAGRAM_BYTES_MAX: usize = 64 << 10;
+pub const DATAGRAM_BYTES_MAX: usize = 64 << 10;
 /// Flag in the type of an attribute that consists of others.
 const NESTED: u16 = 0x8000;
 /// Removes the flags from an attribute's type.

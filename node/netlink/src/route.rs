@@ -1,6 +1,8 @@
 //! Routes and neighbours.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod scan;
+
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -21,6 +23,8 @@ use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::list::list;
 use super::{NetlinkError, interface_name, sysctl};
+
+pub use scan::{held_routes, routes_of};
 
 /// Protocol number of our routes and rules (`RTPROT_*`, free range). We never change those with another number.
 pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(ROUTE_PROTOCOL);
@@ -238,55 +242,6 @@ pub(super) async fn delete(handle: &Handle, route: RouteMessage) -> Result<(), N
         .or_else(|e| NetlinkError::new(format!("delete the route to {to}"), e).unless(libc::ESRCH))
 }
 
-/// Returns our own routes through a device, each as its table and destination.
-///
-/// # Errors
-/// The kernel refused the question.
-pub async fn routes_of(
-    handle: &Handle,
-    index: u32,
-) -> Result<BTreeSet<(Table, IpNetwork)>, NetlinkError> {
-    Ok(held_routes(handle, index).await?.into_keys().collect())
-}
-
-/// Like [`routes_of`], with the content of each route except its tunnel.
-///
-/// # Errors
-/// The kernel refused the question.
-pub async fn held_routes(
-    handle: &Handle,
-    index: u32,
-) -> Result<BTreeMap<(Table, IpNetwork), Route>, NetlinkError> {
-    let mut found = BTreeMap::new();
-    for message in dump(handle).await? {
-        let through = message.attributes.contains(&RouteAttribute::Oif(index));
-        let table = [Table::Main, Table::First, Table::Sealed]
-            .into_iter()
-            .find(|table| table.number() == message.header.table);
-        let is_ours = message.header.protocol == PROTOCOL && through;
-        let Some((table, to)) = table.zip(destination(&message)).filter(|_| is_ours) else {
-            continue;
-        };
-        let mut route = Route::on_link(table, to);
-        for attribute in &message.attributes {
-            match attribute {
-                RouteAttribute::Gateway(address) => route.gateway = ip_of(address),
-                RouteAttribute::PrefSource(address) => route.source = ip_of(address),
-                RouteAttribute::Metrics(metrics) => {
-                    for metric in metrics {
-                        if let RouteMetric::Mtu(mtu) = metric {
-                            route.mtu = *mtu;
-                        }
-                    }
-                }
-                _ => {}
-            }
-        }
-        found.insert((table, to), route);
-    }
-    Ok(found)
-}
-
 pub(super) fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
     match address {
         RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
@@ -352,11 +307,11 @@ pub struct DefaultRoute {
 ///
 /// # Errors
 /// The kernel refused the question.
-pub async fn default_route(handle: &Handle) -> Result<DefaultRoute, NetlinkError> {
+pub async fn default_route() -> Result<DefaultRoute, NetlinkError> {
     let mut found = Vec::new();
     let mut sources = Vec::new();
-    for message in dump(handle).await? {
-        if !is_default(&message) || message.header.table != RouteHeader::RT_TABLE_MAIN {
+    for message in scan::main_defaults().await? {
+        if !is_default(&message) {
             continue;
         }
         let mut metric = 0;
@@ -554,28 +509,27 @@ mod tests {
                 assert!(is_there && shown.lines().count() == 1, "{shown}");
             }
             let destination = "10.1.2.0/24".parse().unwrap();
-            let held = routes_of(&handle, index).await.unwrap();
+            let held = routes_of(index).await.unwrap();
             assert!(held.contains(&(Table::First, destination)), "{held:?}");
             delete_route(&handle, index, Table::First, destination)
                 .await
                 .unwrap();
-            assert!(routes_of(&handle, index).await.unwrap().is_empty());
+            assert!(routes_of(index).await.unwrap().is_empty());
         });
     }
 
     #[test]
     fn a_machine_with_two_equal_ways_out_has_a_default_route() {
         in_own_namespace(async {
-            let handle = crate::connect().unwrap();
             for (device, number) in [("up1", 1), ("up2", 2)] {
                 ip(&format!("link add {device} type veth peer name {device}x"));
                 ip(&format!("link set {device} up"));
                 ip(&format!("link set {device}x up"));
                 ip(&format!("address add 192.0.{number}.2/24 dev {device}"));
             }
-            assert!(default_route(&handle).await.unwrap().devices.is_empty());
+            assert!(default_route().await.unwrap().devices.is_empty());
             ip("route add default nexthop via 192.0.1.1 nexthop via 192.0.2.1");
-            let found = default_route(&handle).await.unwrap();
+            let found = default_route().await.unwrap();
             let devices = ["up1", "up2"].map(|name| nix::net::if_::if_nametoindex(name).unwrap());
             assert_eq!(found.devices, devices);
         });

@@ -5,6 +5,7 @@ mod checks;
 mod devices;
 mod reduced;
 mod repair;
+mod routes;
 mod underlay;
 mod vpn;
 
@@ -19,7 +20,7 @@ use clustermesh_api::stand_in::tunnel_address;
 use clustermesh_ebpf::Datapath;
 use clustermesh_ebpf::abi::{IdentitySplit, LAYOUT_VERSION};
 use clustermesh_node_core::decode::Decoder;
-use clustermesh_node_core::records::is_tunnel_address;
+
 use clustermesh_node_core::{
     ABSENCE_GRACE_MS, IPCACHE_WANTED_MAX, Model, Observation, Settings, Snapshot,
 };
@@ -43,8 +44,8 @@ use crate::endpoints::{Vanished, work_off_queue};
 use crate::flows::config::Hubble;
 use crate::kernel::host::{self, HostPair, TunnelTables, Underlay, Warnings};
 use crate::kernel::maps::read_tables;
-use crate::nat64::{self, Nat64Feature};
-use crate::netlink::{self, Route, Table};
+use crate::nat64::Nat64Feature;
+use crate::netlink::{self, Table, Tunnel};
 
 /// Each map layout numbers its backend lists from another place. The upper half of the numbers is for ports of pods.
 const LISTS_AFTER: u32 = (LAYOUT_VERSION % 127) << 24;
@@ -52,7 +53,7 @@ const LISTS_AFTER: u32 = (LAYOUT_VERSION % 127) << 24;
 const NETWORK_CHECKED_EVERY: Duration = Duration::from_secs(5);
 /// Shortest time between two checks when the kernel reports changes.
 const NETWORK_CHECKED_APART: Duration = Duration::from_millis(500);
-/// A check lists all routes, so in a large mesh both intervals grow with its duration: these are the factors and the limits.
+/// A check may list all routes, so in a large mesh both intervals grow with its duration: these are the factors and the limits.
 const CHECKED_EVERY_SCALED: (u32, Duration) = (300, Duration::from_secs(300));
 const CHECKED_APART_SCALED: (u32, Duration) = (10, Duration::from_secs(10));
 /// Interval for the parts of the host's state whose changes the kernel does not report.
@@ -104,8 +105,14 @@ pub(super) struct MainLoop {
     remote_cidrs: host::RemoteCidrs,
     /// The snapshot that the routes match.
     routed: Option<Snapshot>,
-    /// Routes to pods as they were last written.
-    routes_written: BTreeMap<(Table, IpNetwork), Route>,
+    /// The tunnels of routes as they were last written, in reduced mode.
+    routes_written: BTreeMap<(Table, IpNetwork), Option<Tunnel>>,
+    /// When all routes were last compared; `None` if another program has changed one since.
+    routes_listed: Option<Instant>,
+    /// Some of their destinations.
+    routes_sampled: Vec<IpNetwork>,
+    /// The connection that writes them, and its port.
+    route_writer: (rtnetlink::Handle, u32),
     /// Rules for the tunnel as they were last written, where the kernel takes no programs.
     tunnel_tables: TunnelTables,
 }
@@ -152,6 +159,9 @@ impl MainLoop {
             startup: startup.clone(),
             routes_written: BTreeMap::new(),
             routed: None,
+            routes_listed: None,
+            routes_sampled: Vec::new(),
+            route_writer: netlink::connect_with_port()?,
             remote_cidrs: host::RemoteCidrs::default(),
             tunnel_tables: TunnelTables::default(),
         };
@@ -179,7 +189,7 @@ impl MainLoop {
         if self.facts.is_none() {
             facts.mark_changed();
         }
-        let mut network = netlink::changes()?;
+        let (mut network, mut route_events) = (netlink::changes_by_others(self.route_writer.1)?, 0);
         let mut checked = Instant::now();
         let mut check_at = checked;
         let (mut apart, mut is_large) = (NETWORK_CHECKED_APART, false);
@@ -209,7 +219,12 @@ impl MainLoop {
                         None => checked + scaled(NETWORK_CHECKED_EVERY, CHECKED_EVERY_SCALED),
                     };
                 }
-                Ok(()) = network.changed() => check_at = check_at.min(checked + apart),
+                Ok(()) = network.changed() => {
+                    if std::mem::replace(&mut route_events, *network.borrow()) != route_events {
+                        self.routes_listed = None;
+                    }
+                    check_at = check_at.min(checked + apart);
+                }
                 // Only the MTUs of encrypted host traffic cannot wait for the periodic check.
                 Ok(()) = nodes.changed(), if !is_large || is_reduced || node.config.encryption.nodes => {
                     check_at = check_at.min(checked + apart);
@@ -472,81 +487,6 @@ impl MainLoop {
         self.attach_to_devices()?;
         self.ensure_translator().await?;
         self.handles.endpoints.attach_all().await?;
-        Ok(())
-    }
-
-    /// Writes only the routes of nodes that have changed, where that is enough.
-    async fn follow_routes(&mut self) -> anyhow::Result<()> {
-        let now = self
-            .node
-            .reconciler
-            .snapshot()
-            .filter(|now| now.translated().is_none() && !self.is_reduced());
-        if let (Some(before), Some(now), Some(facts)) = (self.routed.take(), now, &self.facts)
-            && before.is_settled()
-            && now.is_settled()
-            && let Some(delta) = now.remote_pod_cidrs_since(&before)
-            && host::change_routes(
-                &self.handles.netlink,
-                self.pair,
-                facts,
-                &self.underlay,
-                &delta,
-                &mut self.routes_written,
-            )
-            .await?
-        {
-            self.routed = Some(now);
-            return Ok(());
-        }
-        self.ensure_routes().await
-    }
-
-    async fn ensure_routes(&mut self) -> anyhow::Result<()> {
-        let Some(facts) = &self.facts else {
-            return Ok(());
-        };
-        let now = self
-            .node
-            .reconciler
-            .read(Snapshot::clone)
-            .or(self.routed.take());
-        match &now {
-            Some(now) => {
-                (self.remote_cidrs.cidrs, self.remote_cidrs.complete) =
-                    (now.remote_pod_cidrs(), now.is_settled())
-            }
-            // The list may lack the last deltas.
-            None => self.remote_cidrs.complete &= self.is_reduced(),
-        }
-        let mut remote = self.remote_cidrs.clone();
-        if self.is_reduced() {
-            // A route to a tunnel address would lead the tunnel into itself.
-            remote.cidrs.retain(|(cidr, _)| !is_tunnel_address(*cidr));
-        } else {
-            let has_v6 = facts.pod_cidr_v6.is_some();
-            remote.translated = nat64::routes(&self.node, &self.underlay, has_v6);
-        }
-        let tunnels = self.is_reduced().then(|| self.tunnels());
-        if let Some(tunnels) = &tunnels {
-            // Earlier ways into WireGuard stay until no route needs them.
-            self.seal(tunnels, false).await?;
-        }
-        host::ensure_addresses_and_routes(
-            &self.handles.netlink,
-            self.pair,
-            facts,
-            &self.underlay,
-            &remote,
-            tunnels.as_ref(),
-            &mut self.routes_written,
-        )
-        .await?;
-        if let Some(tunnels) = &tunnels {
-            self.seal(tunnels, remote.complete).await?;
-            self.guard_tunnel().await?;
-        }
-        self.routed = now;
         Ok(())
     }
 }

@@ -97,24 +97,22 @@ impl Model {
                 .flat_map(|of| of.record.routed())
                 .filter(routable),
         );
-        let mtu_bytes = |cidr: &IpNetwork| {
-            let sizes = self
-                .addresses
-                .claiming_nodes(&ipcache_key(*cidr))
-                .into_iter()
-                .filter_map(|index| {
-                    let node = self.remote_node_at(index)?;
-                    let is_routed =
-                        self.is_routed(node) && node.record.routed().any(|of| of == *cidr);
-                    is_routed.then_some(self.wanted.nodes.get(&index)?.path_mtu_bytes)
-                });
-            sizes.min()
-        };
+        let sizes = cidrs.into_iter().map(|cidr| (cidr, self.routed_mtu(cidr)));
         Some(
-            cidrs
-                .into_iter()
-                .map(|cidr| (cidr, mtu_bytes(&cidr)))
+            sizes
+                .filter(|(cidr, bytes)| before.routed_mtu(*cidr) != *bytes)
                 .collect(),
         )
+    }
+
+    /// The size that [`Self::remote_pod_cidrs`] has for a CIDR of nodes.
+    fn routed_mtu(&self, cidr: IpNetwork) -> Option<u16> {
+        let indexes = self.addresses.claiming_nodes(&ipcache_key(cidr));
+        let sizes = indexes.into_iter().filter_map(|index| {
+            let node = self.remote_node_at(index)?;
+            let is_routed = self.is_routed(node) && node.record.routed().any(|of| of == cidr);
+            is_routed.then_some(self.wanted.nodes.get(&index)?.path_mtu_bytes)
+        });
+        sizes.min()
     }
 }

@@ -169,7 +169,7 @@ impl MainLoop {
                 false => faults.push(fault),
             }
         }
-        if let Err(error) = self.ensure_routes().await {
+        if let Err(error) = self.restore_routes().await {
             unrepaired.push(format!("pods may not reach the host: {error:#}"));
         }
         if let Err(error) = self

@@ -6,10 +6,7 @@ use super::MainLoop;
 use crate::base::config::Routing;
 use crate::health::HealthFeature;
 use crate::kernel::host::{self, HOST_DEVICE, Topic};
-use crate::netlink::{self, Table};
-
-/// Limit of pod CIDRs whose route is looked up in one check.
-const ROUTES_CHECKED_MAX: usize = 16;
+use crate::netlink;
 
 impl MainLoop {
     /// Restores sysctls and the tables of reduced mode. Returns true if a whole check is due, which also reports their errors.
@@ -67,6 +64,7 @@ impl MainLoop {
                 self.pair = before;
                 return Err(error);
             }
+            self.routes_listed = None;
             self.node.metrics.host_repairs.inc();
             info!("restored {HOST_DEVICE}, which another program had changed or deleted");
         }
@@ -102,29 +100,15 @@ impl MainLoop {
         if !self.unrepaired.is_empty() {
             return None;
         }
-        let places = self.routes_written.keys();
-        let cidrs: Vec<_> = places
-            .filter(|(table, _)| *table == Table::First)
-            .map(|(_, cidr)| *cidr)
-            .collect();
-        let step = cidrs.len().div_ceil(ROUTES_CHECKED_MAX).max(1);
-        for cidr in cidrs.into_iter().step_by(step) {
-            let to = cidr.network();
-            let device = netlink::route_to(&self.handles.netlink, None, to)
-                .await
-                .map(|route| route.device);
-            if device != Some(self.pair.host_ifindex) {
-                let name = device.and_then(netlink::interface_name);
-                let effect = name.map_or("have no route".to_owned(), |name| {
-                    format!("leave by {name}")
-                });
-                return Some(format!(
-                    "this host's packets to the pods in {cidr} {effect} instead of going to {HOST_DEVICE}. A routing rule of \
+        let (cidr, device) = self.first_misrouted().await?;
+        let name = device.and_then(netlink::interface_name);
+        let effect = name.map_or("have no route".to_owned(), |name| {
+            format!("leave by {name}")
+        });
+        Some(format!(
+            "this host's packets to the pods in {cidr} {effect} instead of going to {HOST_DEVICE}. A routing rule of \
                      another program, such as a VPN, may precede ours: see `ip rule`, and give it a priority above 3000"
-                ));
-            }
-        }
-        None
+        ))
     }
 
     /// If the node is cut off, names another device than the default route's that leads to the server.

@@ -13,7 +13,7 @@ use super::pair::{HOST_DEVICE, HostPair, LOOPBACK_DEVICE, ensure_forwarding};
 use super::tunnels::Tunnels;
 use super::underlay::Underlay;
 use crate::base::state::NodeFacts;
-use crate::netlink::{self, Route, Table};
+use crate::netlink::{self, Route, Table, Tunnel};
 
 /// Smallest MTU that IPv6 allows for a link, bytes (RFC 8200, 5).
 const IPV6_LINK_BYTES: u32 = 1_280;
@@ -44,8 +44,8 @@ pub fn health_addresses(facts: &NodeFacts) -> Vec<IpAddr> {
     }
 }
 
-/// Gives the pair its addresses and its routes to the pod CIDRs of the cluster and of nodes. `written` holds routes
-/// that need not be written again. Other existing routes may be from an earlier run. `tunnels` are the paths to other
+/// Gives the pair its addresses and its routes to the pod CIDRs of the cluster and of nodes. `written` holds the tunnels
+/// of routes, which the kernel's list lacks. `tunnels` are the paths to other
 /// nodes where routes carry the packets; `None` = eBPF programs do.
 pub async fn ensure_addresses_and_routes(
     handle: &Handle,
@@ -54,7 +54,7 @@ pub async fn ensure_addresses_and_routes(
     underlay: &Underlay,
     remote: &RemoteCidrs,
     tunnels: Option<&Tunnels>,
-    written: &mut BTreeMap<(Table, IpNetwork), Route>,
+    written: &mut BTreeMap<(Table, IpNetwork), Option<Tunnel>>,
 ) -> anyhow::Result<()> {
     let ipam = ipam_of(facts);
     let routers = ipam.routers();
@@ -99,7 +99,7 @@ pub async fn ensure_addresses_and_routes(
     for (range, mtu) in &remote.translated {
         wanted.extend([Table::Main, Table::First].map(|table| ((table, *range), *mtu)));
     }
-    let held = netlink::held_routes(handle, pair.host_ifindex).await?;
+    let held = netlink::held_routes(pair.host_ifindex).await?;
     for (place, mtu) in &wanted {
         let (table, destination) = *place;
         let source = routers
@@ -121,11 +121,11 @@ pub async fn ensure_addresses_and_routes(
                 tunnel: None,
                 ..route
             });
-        if is_held && written.get(place) == Some(&route) {
+        if is_held && (tunnels.is_none() || written.get(place) == Some(&route.tunnel)) {
             continue;
         }
         netlink::put_route(handle, pair.host_ifindex, &route).await?;
-        written.insert(*place, route);
+        written.extend(tunnels.map(|_| (*place, route.tunnel)));
     }
     // A restarted agent does not know the other clusters' ranges before the first listing. Losing the server removes no
     // route.
@@ -165,7 +165,6 @@ pub async fn change_routes(
     facts: &NodeFacts,
     underlay: &Underlay,
     delta: &[(IpNetwork, Option<u16>)],
-    written: &mut BTreeMap<(Table, IpNetwork), Route>,
 ) -> anyhow::Result<bool> {
     let routers = ipam_of(facts).routers();
     for &(cidr, path_bytes) in delta {
@@ -178,21 +177,21 @@ pub async fn change_routes(
             .iter()
             .copied()
             .find(|ip| ip.is_ipv4() == cidr.is_ipv4());
+        if source.is_none() {
+            continue;
+        }
         for table in [Table::Main, Table::First] {
-            let route = source.and(path_bytes).map(|bytes| Route {
+            let route = path_bytes.map(|bytes| Route {
                 source,
                 mtu: pod_mtu(underlay, &cidr, bytes),
                 ..Route::on_link(table, cidr)
             });
             match route {
-                _ if written.get(&(table, cidr)) == route.as_ref() => {}
                 Some(route) => {
                     netlink::put_route(handle, pair.host_ifindex, &route).await?;
-                    written.insert((table, cidr), route);
                 }
                 None => {
                     netlink::delete_route(handle, pair.host_ifindex, table, cidr).await?;
-                    written.remove(&(table, cidr));
                 }
             }
         }

@@ -116,7 +116,7 @@ pub async fn seal(
     netlink::refuse_without_route(handle, Table::Sealed, &ends, complete).await?;
     let mut held = BTreeMap::new();
     for device in devices {
-        let routes = netlink::routes_of(handle, *device).await?;
+        let routes = netlink::routes_of(*device).await?;
         let sealed = routes.iter().filter(|(table, _)| *table == Table::Sealed);
         held.extend(sealed.map(|(_, end)| (*end, *device)));
     }

@@ -181,7 +181,7 @@ impl Underlay {
     /// A configured device is missing, or there is no address.
     pub async fn find(handle: &Handle, config: &Config, held: &[IpAddr]) -> anyhow::Result<Self> {
         let mut devices = configured_devices(handle, config).await?;
-        let default = netlink::default_route(handle).await?;
+        let default = netlink::default_route().await?;
         if devices.is_empty() && config.underlay_addresses.is_empty() {
             devices = devices_with(handle, &config.node_ips).await?;
             if !devices.is_empty() {

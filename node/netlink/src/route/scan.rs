@@ -1,0 +1,130 @@
+//! Reads routes one by one, in the network namespace of the calling thread. A large mesh has too many to parse and collect them all.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+
+use clustermesh_ebpf_abi::ROUTE_PROTOCOL;
+use ipnetwork::IpNetwork;
+use netlink_sys::protocols::NETLINK_ROUTE;
+use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_route::route::RouteMessage;
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+
+use super::{Route, Table};
+use crate::NetlinkError;
+use crate::raw::{self, find, number};
+
+/// `struct rtmsg`, and the places of its fields.
+type Header = [u8; 12];
+const PREFIX_LENGTH: usize = 1;
+const TABLE: usize = 4;
+const PROTOCOL: usize = 5;
+const RTAX_MTU: u16 = 2;
+
+/// Gives `note` the header and the attributes of each route, until it returns false for that family.
+async fn scan<T: Default + Send + 'static>(
+    table: u8,
+    note: impl Fn(&mut T, &Header, &[u8]) -> bool + Send + 'static,
+) -> Result<T, NetlinkError> {
+    let sockets = [AddressFamily::Inet, AddressFamily::Inet6]
+        .map(|family| (u8::from(family), raw::open(NETLINK_ROUTE)));
+    let read = move || {
+        let (mut found, mut datagram) = (T::default(), Vec::with_capacity(raw::DATAGRAM_BYTES_MAX));
+        for (family, socket) in sockets {
+            let (socket, mut request, mut goes_on) = (socket?, Header::default(), true);
+            (request[0], request[TABLE]) = (family, table);
+            // Without this, as before Linux 4.20, the kernel lists all tables.
+            drop(socket.set_netlink_get_strict_chk(true));
+            socket.send(&raw::request(libc::RTM_GETROUTE, raw::DUMP, &request)?, 0)?;
+            while goes_on {
+                datagram.clear();
+                socket.recv(&mut datagram, 0)?;
+                let has_ended = raw::read(&datagram, |_, body| {
+                    if let Some((header, attributes)) = body.split_first_chunk::<12>() {
+                        // A kernel without this family answers with the others.
+                        goes_on =
+                            goes_on && header[0] == family && note(&mut found, header, attributes);
+                    }
+                });
+                goes_on &= match has_ended {
+                    // The table has never had a route.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+                    other => !other?,
+                };
+            }
+        }
+        Ok(found)
+    };
+    let found = tokio::task::spawn_blocking(read)
+        .await
+        .unwrap_or_else(|error| Err(io::Error::from(error)));
+    found.map_err(|error| NetlinkError::other("list routes", error))
+}
+
+fn address(attributes: &[u8], kind: u16) -> Option<IpAddr> {
+    let bytes = find(attributes, kind);
+    number::<4, _>(bytes, IpAddr::from).or(number::<16, _>(bytes, IpAddr::from))
+}
+
+/// Returns the default routes of the main table.
+pub(super) async fn main_defaults() -> Result<Vec<RouteMessage>, NetlinkError> {
+    scan(
+        libc::RT_TABLE_MAIN,
+        |found: &mut Vec<_>, header, attributes| {
+            if header[TABLE] != libc::RT_TABLE_MAIN {
+                return true;
+            }
+            if header[PREFIX_LENGTH] == 0
+                && let Ok(bytes) =
+                    raw::request(libc::RTM_NEWROUTE, 0, &[&header[..], attributes].concat())
+                && let Ok(message) = NetlinkMessage::deserialize(&bytes)
+                && let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)) =
+                    message.payload
+            {
+                found.push(route);
+            }
+            // The kernel lists the IPv4 routes of a table by their addresses.
+            address(attributes, libc::RTA_DST).is_none_or(|to| to.is_ipv6() || to.is_unspecified())
+        },
+    )
+    .await
+}
+
+/// Returns our own routes through a device, each as its table and destination.
+///
+/// # Errors
+/// The kernel refused the question.
+pub async fn routes_of(index: u32) -> Result<BTreeSet<(Table, IpNetwork)>, NetlinkError> {
+    Ok(held_routes(index).await?.into_keys().collect())
+}
+
+/// Like [`routes_of`], with the content of each route except its tunnel.
+///
+/// # Errors
+/// The kernel refused the question.
+pub async fn held_routes(index: u32) -> Result<BTreeMap<(Table, IpNetwork), Route>, NetlinkError> {
+    scan(
+        libc::RT_TABLE_UNSPEC,
+        move |found: &mut BTreeMap<_, _>, header, attributes| {
+            let mut tables = [Table::Main, Table::First, Table::Sealed].into_iter();
+            if header[PROTOCOL] == ROUTE_PROTOCOL
+                && number(find(attributes, libc::RTA_OIF), u32::from_ne_bytes) == Some(index)
+                && let Some(table) = tables.find(|table| table.number() == header[TABLE])
+                && let Some(Ok(to)) = address(attributes, libc::RTA_DST)
+                    .map(|to| IpNetwork::new(to, header[PREFIX_LENGTH]))
+            {
+                let mtu = find(attributes, libc::RTA_METRICS).and_then(|all| find(all, RTAX_MTU));
+                let route = Route {
+                    gateway: address(attributes, libc::RTA_GATEWAY),
+                    source: address(attributes, libc::RTA_PREFSRC),
+                    mtu: number(mtu, u32::from_ne_bytes).unwrap_or(0),
+                    ..Route::on_link(table, to)
+                };
+                found.insert((table, to), route);
+            }
+            true
+        },
+    )
+    .await
+}

@@ -1,0 +1,147 @@
+//! Keeps the host's routes to other nodes' pods. A large mesh writes only changes, and lists all routes only for a reason.
+
+use std::time::{Duration, Instant};
+
+use clustermesh_node_core::Snapshot;
+use clustermesh_node_core::records::is_tunnel_address;
+use clustermesh_process::memory;
+use ipnetwork::IpNetwork;
+
+use super::MainLoop;
+use crate::kernel::host;
+use crate::{nat64, netlink};
+
+/// Interval at which a large mesh lists its routes without one.
+const LISTED_EVERY: Duration = Duration::from_secs(600);
+/// Limit of pod CIDRs whose route is looked up in one check.
+const ROUTES_CHECKED_MAX: usize = 16;
+
+impl MainLoop {
+    /// Restores addresses and routes that another program has changed.
+    pub(super) async fn restore_routes(&mut self) -> anyhow::Result<()> {
+        if let Some(facts) = &self.facts
+            && self.routed.as_ref().is_some_and(|now| now.is_large_mesh())
+            && self
+                .routes_listed
+                .is_some_and(|at| at.elapsed() < LISTED_EVERY)
+        {
+            // The kernel drops IPv4 routes without an event when their address goes, or their device goes down.
+            let present = netlink::addresses(&self.handles.netlink, self.pair.host_ifindex).await?;
+            let wanted = [
+                host::ipam_of(facts).routers(),
+                host::health_addresses(facts),
+            ]
+            .concat();
+            if wanted.iter().all(|ip| present.contains(ip))
+                && self.first_misrouted().await.is_none()
+            {
+                return self.follow_routes().await;
+            }
+        }
+        self.ensure_routes().await
+    }
+
+    /// Looks up a sample of pod CIDRs. Returns one that does not lead into the mesh, and its device.
+    pub(super) async fn first_misrouted(&self) -> Option<(IpNetwork, Option<u32>)> {
+        for cidr in &self.routes_sampled {
+            let route = netlink::route_to(&self.handles.netlink, None, cidr.network()).await;
+            let device = route.map(|route| route.device);
+            if device != Some(self.pair.host_ifindex) {
+                return Some((*cidr, device));
+            }
+        }
+        None
+    }
+
+    /// Writes only the routes of nodes that have changed, where that is enough.
+    pub(super) async fn follow_routes(&mut self) -> anyhow::Result<()> {
+        let now = self
+            .node
+            .reconciler
+            .snapshot()
+            .filter(|now| now.translated().is_none() && !self.is_reduced());
+        if let (Some(before), Some(now), Some(facts)) = (self.routed.take(), now, &self.facts)
+            && before.is_settled()
+            && now.is_settled()
+            && let Some(delta) = now.remote_pod_cidrs_since(&before)
+            && host::change_routes(
+                &self.route_writer.0,
+                self.pair,
+                facts,
+                &self.underlay,
+                &delta,
+            )
+            .await?
+        {
+            self.routes_sampled
+                .retain(|cidr| !delta.contains(&(*cidr, None)));
+            self.routed = Some(now);
+            return Ok(());
+        }
+        self.ensure_routes().await
+    }
+
+    pub(super) async fn ensure_routes(&mut self) -> anyhow::Result<()> {
+        let Some(facts) = &self.facts else {
+            return Ok(());
+        };
+        let now = self
+            .node
+            .reconciler
+            .read(Snapshot::clone)
+            .or(self.routed.take());
+        match &now {
+            Some(now) => {
+                (self.remote_cidrs.cidrs, self.remote_cidrs.complete) =
+                    (now.remote_pod_cidrs(), now.is_settled())
+            }
+            // The list may lack the last deltas.
+            None => self.remote_cidrs.complete &= self.is_reduced(),
+        }
+        let mut remote = self.remote_cidrs.clone();
+        if self.is_reduced() {
+            // A route to a tunnel address would lead the tunnel into itself.
+            remote.cidrs.retain(|(cidr, _)| !is_tunnel_address(*cidr));
+        } else {
+            let has_v6 = facts.pod_cidr_v6.is_some();
+            remote.translated = nat64::routes(&self.node, &self.underlay, has_v6);
+        }
+        let tunnels = self.is_reduced().then(|| self.tunnels());
+        if let Some(tunnels) = &tunnels {
+            // Earlier ways into WireGuard stay until no route needs them.
+            self.seal(tunnels, false).await?;
+        }
+        host::ensure_addresses_and_routes(
+            &self.route_writer.0,
+            self.pair,
+            facts,
+            &self.underlay,
+            &remote,
+            tunnels.as_ref(),
+            &mut self.routes_written,
+        )
+        .await?;
+        let routers = host::ipam_of(facts).routers();
+        let own = [facts.pod_cidr_v4, facts.pod_cidr_v6]
+            .into_iter()
+            .flatten()
+            .filter(|_| !facts.is_chained);
+        let others = remote
+            .cidrs
+            .iter()
+            .map(|(cidr, _)| *cidr)
+            .filter(|cidr| routers.iter().any(|ip| ip.is_ipv4() == cidr.is_ipv4()));
+        self.routes_sampled = own
+            .chain(others.step_by(remote.cidrs.len().div_ceil(ROUTES_CHECKED_MAX).max(1)))
+            .collect();
+        if let Some(tunnels) = &tunnels {
+            self.seal(tunnels, remote.complete).await?;
+            self.guard_tunnel().await?;
+        }
+        if now.as_ref().is_some_and(|now| now.is_large_mesh()) {
+            tokio::task::spawn_blocking(memory::give_back);
+        }
+        (self.routed, self.routes_listed) = (now, Some(Instant::now()));
+        Ok(())
+    }
+}
