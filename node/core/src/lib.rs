@@ -35,6 +35,6 @@ pub mod srv6;
 
 pub use model::{
     ABSENCE_GRACE_MS, EMPTY_NODE, IPCACHE_WANTED_MAX, KeylessNode, Model, Observation, PathTarget,
-    PeerState, Protection, ProvableNode, Snapshot, WireguardPeer, WireguardState,
+    PeerState, Protection, ProvableNode, Snapshot, WireguardNodes, WireguardPeer, WireguardState,
 };
 pub use settings::{EncryptionMode, EncryptionSettings, Settings, UnderlayPath, VpnDevice};

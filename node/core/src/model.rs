@@ -76,7 +76,7 @@ pub use absence::ABSENCE_GRACE_MS;
 pub use addresses::IPCACHE_WANTED_MAX;
 pub use deltas::Delta;
 pub use encryption::{
-    KeylessNode, PeerState, Protection, ProvableNode, WireguardPeer, WireguardState,
+    KeylessNode, PeerState, Protection, ProvableNode, WireguardNodes, WireguardPeer, WireguardState,
 };
 pub use enforcement::{PolicyInputs, PolicyJob, PolicyMark};
 pub use local_networks::{SharedNetworks, UnprovenNode};

@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use clustermesh_ebpf::abi::NODE_ENCRYPTED;
 use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::key::PublicKey;
-use clustermesh_node_core::WireguardPeer;
+use clustermesh_node_core::encryption::census::SPREAD_MS;
 use clustermesh_node_core::encryption::rotation::{
     CHANGE_MS_MIN, Decision, EndStep, OwnKeys, PeerKeys, Remains, decide, end_step, is_data,
     is_unreached,
@@ -37,6 +37,8 @@ struct Turn {
     key_since: Instant,
     /// Traffic from each peer of the present key's device.
     heard: HashMap<PublicKey, Heard>,
+    /// The number of nodes without a next key, and since when it is the same.
+    behind: (Option<u32>, Instant),
 }
 
 /// Traffic from one peer.
@@ -88,6 +90,7 @@ impl Turn {
             started: Instant::now(),
             key_since: Instant::now(),
             heard: HashMap::new(),
+            behind: (None, Instant::now()),
         }
     }
 
@@ -164,11 +167,12 @@ impl KeyChange {
         std::mem::take(&mut self.has_changed)
     }
 
-    /// Checks whether keys must change, and does the next step. `configured` holds the peers that the devices were last
-    /// given, and whether all records were known then. It is `None` if the devices have changed since.
+    /// Checks whether keys must change, and does the next step. `is_settled` says whether all records were known when the
+    /// devices last got their peers. It is `None` if the devices have changed since.
     pub(super) async fn step(
         &mut self,
-        configured: Option<&(Vec<WireguardPeer>, bool)>,
+        is_settled: Option<bool>,
+        is_large: bool,
     ) -> anyhow::Result<()> {
         self.unreached.clear();
         // Programs of an earlier build know only the earlier devices, and their maps say to which of them they send.
@@ -179,9 +183,13 @@ impl KeyChange {
         self.open_kept().await?;
         let leaving = self.encryption.lock().leaving;
         if let Some(leaving) = leaving {
-            return self.end_change(leaving).await;
+            if !*self.node.signals.connected.borrow() {
+                self.turn.since = Some(Instant::now());
+            }
+            let lingers = is_large && self.turn.since_ms(true) < SPREAD_MS;
+            return self.end_change(leaving, lingers).await;
         }
-        let Some((peers, is_settled)) = configured.filter(|_| !self.has_changed) else {
+        let Some(is_settled) = is_settled.filter(|_| !self.has_changed) else {
             return Ok(());
         };
         // Other nodes learn keys from the records. So without a session no change begins, and no node counts as silent.
@@ -204,15 +212,23 @@ impl KeyChange {
             age_ms: self.turn.key_age_ms(keys::age(&state_dir)?),
             next,
             since_ms: self.turn.since_ms(next.is_some()),
-            is_settled: *is_settled,
+            is_settled,
         };
-        let (names, others): (Vec<String>, Vec<PeerKeys>) =
-            self.peer_keys(peers, current, next).into_iter().unzip();
+        let (names, mut others): (Vec<String>, Vec<PeerKeys>) =
+            self.peer_keys(current, next).into_iter().unzip();
         let with_names = names.into_iter().zip(&others);
         self.unreached = with_names
             .filter_map(|(name, peer)| is_unreached(&own, peer).then_some(name))
             .collect();
         self.unreached.sort_unstable();
+        if is_large {
+            let census = self.encryption.lock().report.census.clone();
+            let behind = next.map(|epoch| census.behind(epoch));
+            if self.turn.behind.0 != behind {
+                self.turn.behind = (behind, Instant::now());
+            }
+            others = census.peer_keys(&own, others, millis(self.turn.behind.1.elapsed()));
+        }
         let every_ms = u64::from(self.node.config.encryption.rotate_hours) * 60 * 60 * 1_000;
         let is_asked = self.encryption.is_change_asked.load(Ordering::Relaxed);
         match decide(own, &others, every_ms, is_asked) {
@@ -226,12 +242,7 @@ impl KeyChange {
     }
 
     /// Returns how far each other node has come, with its cluster and name, by the last reading of the devices.
-    fn peer_keys(
-        &mut self,
-        peers: &[WireguardPeer],
-        current: u32,
-        next: Option<u32>,
-    ) -> Vec<(String, PeerKeys)> {
+    fn peer_keys(&mut self, current: u32, next: Option<u32>) -> Vec<(String, PeerKeys)> {
         let report = self.encryption.report();
         let now = Instant::now();
         let heard = &mut self.turn.heard;
@@ -245,7 +256,7 @@ impl KeyChange {
             heard.retain(|key, _| present.contains(key));
         }
         let mut by_node: HashMap<(&str, &str), Vec<NodeKey>> = HashMap::new();
-        for peer in peers {
+        for peer in &report.peers {
             let node = (&*peer.cluster, &*peer.node);
             by_node.entry(node).or_default().push(peer.key);
         }
@@ -345,8 +356,8 @@ impl KeyChange {
     }
 
     /// Continues the end of a change as far as possible, even one that an earlier run began. Before the call, a round
-    /// has updated the devices and the kernel.
-    async fn end_change(&mut self, leaving: Leaving) -> anyhow::Result<()> {
+    /// has updated the devices and the kernel. While the old device `lingers`, it serves nodes that still have the old record.
+    async fn end_change(&mut self, leaving: Leaving, lingers: bool) -> anyhow::Result<()> {
         let state_dir = self.node.config.state_dir.clone();
         let Some(present) = self.encryption.devices().first().cloned() else {
             return Ok(());
@@ -362,7 +373,11 @@ impl KeyChange {
                 None | Some(EndStep::Redirect) => return Ok(()),
                 Some(EndStep::Promote) => {
                     tokio::task::block_in_place(|| keys::promote(&state_dir))?;
+                    if lingers {
+                        self.changed.send_replace(());
+                    }
                 }
+                Some(EndStep::Remove) if lingers => return Ok(()),
                 Some(EndStep::Remove) => {
                     let device = name_of(leaving.slot);
                     netlink::delete_link(&self.encryption.netlink, device).await?;

@@ -1,7 +1,9 @@
 //! This node's keys and WireGuard devices. The agent finds or starts the devices, configures them and reads their
 //! state.
 
-use std::collections::HashMap;
+mod large;
+
+use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,12 +14,13 @@ use clustermesh_api::v1::{WireguardKey as KeyMessage, WireguardKeys};
 use clustermesh_ebpf::abi::{WIREGUARD_DEVICES_MAX, WIREGUARD_MARK};
 use clustermesh_encryption::kernel::{self, KernelDevice};
 use clustermesh_encryption::process::{ProcessDevice, ProcessOptions, end_silent};
-use clustermesh_encryption::{Backend, Device, DeviceError, Origin, Others};
+use clustermesh_encryption::{Backend, Device, DeviceError, DeviceStatus, Origin, Others};
 use clustermesh_encryption_core::config::{Change, DeviceConfig, PeerChange, PeerConfig};
 use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::control_client::AnswerError;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::encryption::rotation::EPOCH_ANY;
+use clustermesh_node_core::shared::SharedMap;
 use clustermesh_node_core::{PeerState, WireguardPeer, WireguardState};
 use clustermesh_process::clock::since_epoch;
 use rtnetlink::Handle;
@@ -46,7 +49,27 @@ pub(super) struct OpenDevice {
     pub(super) device: Box<dyn Device>,
     pub(super) ifindex: u32,
     pub(super) key: StoredKey,
+    public_key: PublicKey,
     pub(super) port: u16,
+}
+
+impl OpenDevice {
+    fn report(&self, status: DeviceStatus) -> report::DeviceReport {
+        report::DeviceReport {
+            name: self.device.name().to_owned(),
+            backend: self.device.backend(),
+            epoch: self.key.epoch,
+            status,
+        }
+    }
+
+    /// Whether the peer belongs into this device. `is_present`: it has the present key.
+    const fn takes(&self, peer: &WireguardPeer, is_present: bool) -> bool {
+        match peer.key.epoch {
+            EPOCH_ANY => is_present,
+            epoch => epoch == self.key.epoch,
+        }
+    }
 }
 
 /// The device of an old key. It accepts what other nodes still send to it, until it is removed.
@@ -78,7 +101,7 @@ pub(super) struct Inner {
     /// A next key of an earlier run whose device could not be opened yet.
     pub(super) unopened: Option<StoredKey>,
     /// Peer addresses that the devices were given. A peer that has moved since is not moved back.
-    pub(super) given: HashMap<PublicKey, SocketAddr>,
+    pub(super) given: SharedMap<PublicKey, SocketAddr>,
     pub(super) report: Report,
 }
 
@@ -126,7 +149,7 @@ impl Encryption {
                 }
             }
         }
-        tokio::task::block_in_place(|| encryption.poll())?;
+        tokio::task::block_in_place(|| encryption.poll(true, |_| true))?;
         Ok(Some(Arc::new(encryption)))
     }
 
@@ -224,6 +247,7 @@ impl Encryption {
         Ok(OpenDevice {
             device,
             ifindex,
+            public_key: key.private.public(),
             key,
             port,
         })
@@ -299,34 +323,68 @@ impl Encryption {
         };
         let devices = self.devices();
         let device = devices.iter().find(|open| open.ifindex == known.ifindex);
-        device.map_or(Ok(()), |open| open.device.apply(&[Change::Peer(change)]))
+        device.map_or(Ok(()), |open| open.device.apply(&[Change::Peer(change)]))?;
+        self.lock().report.set_endpoint(peer, endpoint);
+        Ok(())
     }
 
-    /// Reads the state of the devices.
-    pub(super) fn poll(&self) -> anyhow::Result<()> {
-        let open_devices = self.devices();
+    /// Reads the state of all peers, or only of those with recent traffic. The report keeps an idle peer if it `is_watched`.
+    pub(super) fn poll(
+        &self,
+        is_whole: bool,
+        is_watched: impl Fn(&PublicKey) -> bool,
+    ) -> anyhow::Result<()> {
+        let (open_devices, before) = (self.devices(), self.state().peers);
         let mut state = WireguardState {
             epoch: open_devices.first().map_or(0, |open| open.key.epoch),
             ..WireguardState::default()
         };
+        if !is_whole {
+            state.peers = before.clone();
+        }
+        let now = since_epoch(SystemTime::now());
+        let stays = |key: &PublicKey, peer: &PeerStatus| {
+            peer.endpoint.as_ref().is_some_and(report::is_relayed) || is_watched(key)
+        };
         let mut devices = Vec::new();
-        for open in &open_devices {
-            let status = open.device.status()?;
-            state.own_keys.insert(open.key.private.public().0);
+        for (place, open) in open_devices.iter().enumerate() {
+            let mut status = if is_whole {
+                open.device.status()?
+            } else {
+                open.device.recent_status()?
+            };
+            state.own_keys.insert(open.public_key.0);
             for (key, peer) in &status.peers {
                 let peer = PeerState {
                     ifindex: open.ifindex,
                     has_answered: peer.last_handshake.is_some(),
                 };
-                state.peers.insert(key.0, peer);
+                if state.peers.get(&key.0) != Some(&peer) {
+                    state.peers.insert(key.0, peer);
+                }
             }
-            devices.push(report::DeviceReport {
-                name: open.device.name().to_owned(),
-                backend: open.device.backend(),
-                epoch: open.key.epoch,
-                status,
+            if !is_whole {
+                let fresh: HashSet<PublicKey> = status.peers.iter().map(|(key, _)| *key).collect();
+                let inner = self.lock();
+                let earlier = inner
+                    .report
+                    .devices
+                    .get(place)
+                    .into_iter()
+                    .flat_map(|device| &device.status.peers);
+                status.peers.extend(earlier.filter(|(key, peer)| {
+                    !fresh.contains(key) && state.peers.contains_key(&key.0) && stays(key, peer)
+                }));
+            }
+            status.peers.retain(|(key, peer)| {
+                peers::has_session(peer, now)
+                    || (peer.last_handshake.is_none() && peer.tx_bytes > 0)
+                    || stays(key, peer)
             });
+            status.peers.shrink_to_fit();
+            devices.push(open.report(status));
         }
+        state.peers.share_with(&before);
         self.lock().report.set_devices(state, devices);
         Ok(())
     }
@@ -336,6 +394,7 @@ impl Encryption {
         &self,
         wanted: &[WireguardPeer],
         is_settled: bool,
+        is_large: bool,
     ) -> anyhow::Result<usize> {
         let (devices, given) = {
             let inner = self.lock();
@@ -349,15 +408,12 @@ impl Encryption {
         // A wrong clock must not keep a peer out.
         let now = since_epoch(SystemTime::now());
         let mut steps = 0;
-        let mut given_now = HashMap::new();
+        let mut given_now = SharedMap::new();
         for (place, open) in devices.iter().enumerate() {
             let is_present = place == 0;
-            let of_epoch = wanted.iter().filter(|peer| match peer.key.epoch {
-                EPOCH_ANY => is_present,
-                epoch => epoch == open.key.epoch,
-            });
-            // Under a new key, one side has to begin.
-            let chosen_seconds = if is_present {
+            let of_epoch = wanted.iter().filter(|peer| open.takes(peer, is_present));
+            // Under a new key, one side has to begin. A large mesh leaves that to `greet_next`.
+            let chosen_seconds = if is_present || is_large {
                 self.settings.keepalive_seconds
             } else {
                 CHANGE_KEEPALIVE_SECONDS
@@ -381,7 +437,12 @@ impl Encryption {
             // The device is new and has no sessions. Without a greeting, peers would continue for a while with the
             // sessions of the one before.
             if known.is_empty() {
-                let greeted = peers.iter().map(peers::greeted).collect();
+                let talking = self.talking();
+                let greeted = peers
+                    .iter()
+                    .filter(|peer| !is_large || talking.contains(&peer.public_key))
+                    .map(peers::greeted)
+                    .collect();
                 let greeting = device_config(&open.key, open.port, greeted);
                 open.device.configure(&greeting, Others::Kept)?;
             }

@@ -22,6 +22,7 @@ use super::strict_mode::{self, MESH_FILE, MeshGuard};
 use super::{EncryptionFeature, further_addresses, left_over, paths, task, verify};
 use crate::base::config::Config;
 use crate::base::config::encryption::Switch;
+use crate::base::threads;
 use crate::contract::feature::{Admission, Feature, Ports};
 use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
@@ -62,8 +63,27 @@ impl EncryptionFeature {
     /// Answers `clustermesh encryption status`.
     pub fn describe(&self) -> Result<EncryptionStatusResponse, clustermesh_ebpf::Error> {
         let config = &self.node.config;
-        let report = self.devices.as_ref().map(|devices| devices.report());
-        let mut response = report.unwrap_or_default().to_message(&config.encryption);
+        let mut report = self
+            .devices
+            .as_ref()
+            .map(|devices| devices.report())
+            .unwrap_or_default();
+        if let Some(devices) = &self.devices
+            && let Some(now) = self
+                .node
+                .reconciler
+                .snapshot()
+                .filter(|now| now.is_listed() && now.is_large_mesh())
+        {
+            threads::blocking(|| {
+                match devices.read_all(&mut report) {
+                    Ok(()) => report.set_nodes(now.wireguard_nodes()),
+                    Err(error) => report.fault = error.to_string(),
+                }
+                report.read_sent(&self.node.maps)
+            })?;
+        }
+        let mut response = report.to_message(&config.encryption);
         response
             .warnings
             .extend(paths::plaintext_warning(&self.node));
@@ -173,7 +193,7 @@ impl Feature for EncryptionFeature {
         report.encryption = self
             .devices
             .as_ref()
-            .map(|of| of.report().summary(&self.node.config.cluster));
+            .map(|of| of.lock().report.summary(&self.node.config.cluster));
         let settings = &self.node.config.encryption;
         let sending = report.sending.get_or_insert_default();
         sending.encryption = settings.mode.name().to_owned();

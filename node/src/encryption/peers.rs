@@ -10,7 +10,7 @@ use clustermesh_encryption_core::session::REJECT_AFTER_TIME;
 use clustermesh_node_core::WireguardPeer;
 
 /// Interval of keepalives in a greeting, seconds. Only the first one matters.
-const GREETING_SECONDS: u16 = 25;
+pub const GREETING_SECONDS: u16 = 25;
 /// Interval of keepalives of a node behind a NAT, seconds. Many NATs forget a mapping after 30 seconds without a
 /// datagram.
 const NAT_KEEPALIVE_SECONDS: u16 = 25;
@@ -33,10 +33,15 @@ pub fn has_moved(
         (Some(_), Some(told)) => told != recorded,
         // An earlier run gave the device an address. A peer with a session was heard at its present one, perhaps behind
         // a NAT.
-        (Some(known), None) => known
-            .last_handshake
-            .is_none_or(|then| now.saturating_sub(then) >= REJECT_AFTER_TIME),
+        (Some(known), None) => !has_session(known, now),
     }
+}
+
+/// `now` is the time since 1970.
+pub fn has_session(status: &PeerStatus, now: Duration) -> bool {
+    status
+        .last_handshake
+        .is_some_and(|then| now.saturating_sub(then) < REJECT_AFTER_TIME)
 }
 
 /// Returns the interval of keepalives to the peer, seconds; 0 = none. `chosen` is the interval that the settings or a

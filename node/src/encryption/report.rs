@@ -7,12 +7,15 @@ use std::time::{Duration, Instant, SystemTime};
 use clustermesh_api::v1::{
     EncryptionReport, EncryptionStatusResponse, PathReport, WireguardDevice, WireguardPeerStatus,
 };
+use clustermesh_ebpf::Maps;
 use clustermesh_ebpf::abi::SentValue;
 use clustermesh_encryption::{Backend, DeviceStatus};
 use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::key::PublicKey;
-use clustermesh_node_core::health::reachability::SMALL_MESH_NODES_MAX;
-use clustermesh_node_core::{KeylessNode, Protection, WireguardPeer, WireguardState};
+use clustermesh_node_core::encryption::census::Census;
+use clustermesh_node_core::{
+    KeylessNode, Protection, WireguardNodes, WireguardPeer, WireguardState,
+};
 use clustermesh_process::clock::since_epoch;
 use clustermesh_relay::forwarder::feed::Chosen;
 
@@ -31,7 +34,7 @@ const HANDSHAKE_WAIT: Duration = Duration::from_secs(30);
 
 const NO_FORWARDER: &str = "the forwarder is not running, or hangs, so relayed peers have no paths: see this agent's log, or restart the pod clustermesh-forwarder";
 
-/// Devices, peers and nodes without a key.
+/// Devices, peers and nodes without a key. In a large mesh it has only the peers with recent traffic, and those that may use a relay.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// State of the devices as the model gets it.
@@ -49,8 +52,10 @@ pub struct Report {
     pub lacks_forwarder: bool,
     /// Round trips to clusters by the health probes, milliseconds.
     pub round_trips: BTreeMap<Box<str>, u64>,
+    /// Of all other nodes.
+    pub census: Census,
     handshakes: Handshakes,
-    peers: Vec<WireguardPeer>,
+    pub peers: Vec<WireguardPeer>,
     without_key: Vec<KeylessNode>,
     /// Bytes sent to nodes, by their index.
     sent: HashMap<u32, SentValue>,
@@ -103,10 +108,8 @@ impl Report {
     }
 
     /// Sets the facts from the records.
-    pub fn set_nodes(&mut self, peers: Vec<WireguardPeer>, without_key: Vec<KeylessNode>) {
-        self.peers = peers;
-        self.is_listed = true;
-        self.without_key = without_key;
+    pub fn set_nodes(&mut self, nodes: WireguardNodes) {
+        (self.peers, self.without_key, self.is_listed) = (nodes.peers, nodes.keyless, true);
     }
 
     /// Returns the indexes of all other nodes.
@@ -114,9 +117,25 @@ impl Report {
         self.nodes().into_keys().collect()
     }
 
-    /// Sets the bytes sent to nodes, by their index.
-    pub fn set_sent(&mut self, sent: HashMap<u32, SentValue>) {
-        self.sent = sent;
+    /// Reads the kernel's counters of bytes sent to each node.
+    pub fn read_sent(&mut self, maps: &Maps) -> Result<(), clustermesh_ebpf::Error> {
+        let sent = self
+            .node_indexes()
+            .into_iter()
+            .map(|index| maps.sent_to(index).map(|sent| (index, sent)));
+        self.sent = sent.collect::<Result<_, _>>()?;
+        Ok(())
+    }
+
+    /// Notes a new endpoint, because a large mesh does not read idle peers again.
+    pub fn set_endpoint(&mut self, key: &PublicKey, endpoint: SocketAddr) {
+        let mut peers = self
+            .devices
+            .iter_mut()
+            .flat_map(|device| &mut device.status.peers);
+        if let Some((_, status)) = peers.find(|(held, _)| held == key) {
+            status.endpoint = Some(endpoint);
+        }
     }
 
     fn sent_to(&self, node_index: u32) -> SentValue {
@@ -286,17 +305,6 @@ impl Report {
         with_key.chain(without).collect()
     }
 
-    /// Counts other nodes by how packets to them travel.
-    fn nodes_by_traffic(&self) -> BTreeMap<&'static str, u32> {
-        let mut nodes: BTreeMap<&'static str, u32> = ["clear", "withheld", "encrypted"]
-            .map(|name| (name, 0))
-            .into();
-        for (_, _, protection) in self.nodes().into_values() {
-            *nodes.entry(protection_name(protection)).or_default() += 1;
-        }
-        nodes
-    }
-
     /// Returns the kind of path and its round trip in microseconds. Without `relay`, that is the median of the node's cluster.
     fn path_to(&self, peer: &WireguardPeer, status: &PeerStatus) -> Option<(&str, u32)> {
         if self.relayed.iter().any(|name| **name == *peer.cluster) {
@@ -354,21 +362,19 @@ impl Report {
 
     /// Formats the summary for the server.
     pub fn summary(&self, own_cluster: &str) -> EncryptionReport {
-        let nodes = self.nodes_by_traffic();
-        let of = |name| nodes.get(name).copied().unwrap_or(0);
         let backend = self.devices.first().map(|device| device.backend.name());
         EncryptionReport {
             backend: backend.unwrap_or_default().to_owned(),
-            encrypted: of("encrypted"),
-            clear: of("clear"),
-            withheld: of("withheld"),
+            encrypted: self.census.encrypted,
+            clear: self.census.clear,
+            withheld: self.census.withheld,
             fault: !self.fault.is_empty(),
             paths: self.path_reports(own_cluster),
         }
     }
 
     /// Updates the metrics.
-    pub fn publish(&self, metrics: &DeviceMetrics) {
+    pub fn publish(&self, metrics: &DeviceMetrics, is_small: bool) {
         let (statuses, now) = (self.statuses(), Instant::now());
         let set = |family: &Gauges, of: &[(&str, &str)], number: u64| {
             let number = i64::try_from(number).unwrap_or(i64::MAX);
@@ -376,7 +382,6 @@ impl Report {
         };
         let nodes = self.nodes();
         // `clustermesh encryption status` has the figures of each node in any mesh.
-        let is_small = nodes.len() <= SMALL_MESH_NODES_MAX;
         if !is_small {
             metrics.clear_peers();
         }
@@ -412,7 +417,11 @@ impl Report {
             );
             set(&metrics.node_sent_bytes, &of("clear"), sent.clear_bytes);
         }
-        for (name, count) in self.nodes_by_traffic() {
+        for (name, count) in [
+            ("clear", self.census.clear),
+            ("withheld", self.census.withheld),
+            ("encrypted", self.census.encrypted),
+        ] {
             set(&metrics.nodes, &[("traffic", name)], count.into());
         }
         for device in &self.devices {
@@ -490,7 +499,10 @@ mod tests {
             },
         };
         let mut report = Report::default();
-        report.set_nodes(peers.to_vec(), Vec::new());
+        report.set_nodes(WireguardNodes {
+            peers: peers.to_vec(),
+            keyless: Vec::new(),
+        });
         report.set_devices(WireguardState::default(), vec![device]);
         let now = Instant::now();
         assert_eq!(report.unanswered(now), Vec::<String>::new());

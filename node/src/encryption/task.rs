@@ -1,13 +1,15 @@
 //! Keeps keys and devices in step with the records, in rounds. A failed step is tried again in the next round.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::EncryptionReport;
 use clustermesh_encryption::DeviceError;
-use clustermesh_node_core::{Observation, WireguardPeer};
-use clustermesh_process::{Drain, LastFault};
+use clustermesh_encryption_core::key::PublicKey;
+use clustermesh_node_core::encryption::census::Census;
+use clustermesh_node_core::health::reachability::SMALL_MESH_NODES_MAX;
+use clustermesh_node_core::{Observation, Snapshot, WireguardPeer};
+use clustermesh_process::{Drain, LastFault, memory};
 use nix::net::if_::if_nametoindex;
 use tracing::{error, info, warn};
 
@@ -20,6 +22,11 @@ use crate::contract::inputs::Input;
 
 /// Interval of rounds when no record changes.
 const POLL_EVERY: Duration = Duration::from_secs(1);
+/// A large mesh spends one part in so many of its time on reading the devices: the kernel's can only list all peers.
+const POLL_SHARE: u32 = 300;
+/// The same while keys change, or relays depend on the readings.
+const BUSY_POLL_SHARE: u32 = 10;
+const POLL_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Time limit for the eBPF programs of a new device. After it the device gets its peers in any case.
 const PROGRAMS_WAIT: Duration = Duration::from_secs(2);
 /// A round trip that has changed by a millisecond and a tenth causes a report, at most this often.
@@ -41,6 +48,10 @@ pub async fn run(
         change: KeyChange::new(feature.node.clone(), Arc::clone(&encryption), changed),
         feature,
         encryption,
+        seen: None,
+        watched: Vec::new(),
+        is_large: false,
+        poll_at: Instant::now(),
         configured: None,
         last_fault: LastFault::default(),
         reported: EncryptionReport::default(),
@@ -49,16 +60,22 @@ pub async fn run(
         warnings: Warnings::default(),
     };
     loop {
-        tokio::select! {
-            () = polls.tick() => {}
-            () = input.changed() => tokio::time::sleep(GATHER).await,
-            Ok(()) = underlay.changed() => {}
+        let is_tick = tokio::select! {
+            () = polls.tick() => true,
+            () = input.changed() => {
+                tokio::time::sleep(GATHER).await;
+                false
+            }
+            Ok(()) = underlay.changed() => true,
             () = drain.draining() => return,
-        }
-        let ended = task.round(&mut input).await;
+        };
+        let checks = is_tick || task.seen.is_none() || task.last_fault.current().is_some();
+        let ended = task.round(&mut input, checks).await;
         task.note_fault(ended);
-        task.note_warnings();
-        task.report_to_server();
+        if checks {
+            task.note_warnings();
+            task.report_to_server();
+        }
     }
 }
 
@@ -66,8 +83,13 @@ pub async fn run(
 struct Task {
     feature: Arc<EncryptionFeature>,
     encryption: Arc<Encryption>,
-    /// Peers that the devices were last given, and whether all records were known then.
+    /// Peers that the devices were last given, and whether all records were known then. A large mesh has `seen` in their place.
     configured: Option<(Vec<WireguardPeer>, bool)>,
+    seen: Option<Snapshot>,
+    /// The clusters whose nodes may use a relay.
+    watched: Vec<String>,
+    is_large: bool,
+    poll_at: Instant,
     change: KeyChange,
     last_fault: LastFault,
     reported: EncryptionReport,
@@ -146,6 +168,10 @@ impl Task {
                 path.round_trip_micros = old;
             }
         }
+        // A large mesh counts only the nodes with a session, and those change all the time.
+        if self.is_large && !is_due {
+            summary.paths.clone_from(&self.reported.paths);
+        }
         if summary != self.reported {
             (self.reported, self.reported_at) =
                 (report.summary(&node.config.cluster), Instant::now());
@@ -153,56 +179,129 @@ impl Task {
         }
     }
 
-    async fn round(&mut self, input: &mut Input) -> anyhow::Result<()> {
+    /// Without `checks`, it only passes on changed peers.
+    async fn round(&mut self, input: &mut Input, checks: bool) -> anyhow::Result<()> {
         let pass = input.begin();
-        self.revive().await?;
-        let wanted = self.feature.node.reconciler.read(|model| {
-            let without = model.nodes_without_key();
-            (model.wireguard_peers(), without, model.is_trusted())
-        });
-        let is_listed = wanted.is_some();
-        tokio::task::block_in_place(|| {
-            if let Some((wanted, without, is_settled)) = wanted {
-                self.configure(&wanted, is_settled)?;
-                self.encryption.lock().report.set_nodes(wanted, without);
-            }
-            self.publish_state()
-        })?;
+        let polls = checks && (!self.is_large || Instant::now() >= self.poll_at);
+        if checks {
+            self.revive(polls || self.last_fault.current().is_some())
+                .await?;
+        }
+        let now = self.feature.node.reconciler.read(Snapshot::clone);
+        tokio::task::block_in_place(|| self.follow(now.as_ref(), polls))?;
         // The peers are in the devices, and the maps lead there. A key rotation may take days, so the revision does not
         // wait for it.
-        if is_listed && !self.feature.node.reconciler.has_missed() {
+        if now.is_some() && !self.feature.node.reconciler.has_missed() {
             input.finish(pass);
         }
-        let ended = self.change.step(self.configured.as_ref()).await;
+        if !checks {
+            return Ok(());
+        }
+        let is_settled = self.configured.as_ref().map(|(_, is_settled)| *is_settled);
+        let ended = self.change.step(is_settled, self.is_large).await;
         if self.change.take_changed() {
-            self.configured = None;
+            (self.configured, self.seen) = (None, None);
         }
         ended
     }
 
-    /// Tells the model the present state of the devices, and makes the kernel follow.
-    fn publish_state(&self) -> anyhow::Result<()> {
-        self.encryption.poll()?;
-        self.read_sent()?;
-        let state = self.encryption.state();
-        self.encryption
-            .report()
-            .publish(&self.feature.device_metrics);
+    /// Gives the devices their peers, tells the model the devices' state, and makes the kernel follow.
+    fn follow(&mut self, now: Option<&Snapshot>, polls: bool) -> anyhow::Result<()> {
+        let handled = match now {
+            Some(now) => self.give_peers(now)?,
+            None => {
+                // While keys change, each node is two peers.
+                self.is_large |= self.encryption.state().peers.len() > 2 * SMALL_MESH_NODES_MAX;
+                (self.is_large && (self.configured.is_some() || !polls)).then_some(0)
+            }
+        };
+        if polls || handled.is_none() {
+            self.poll(now, handled.is_none())?;
+        }
         self.feature
             .node
             .reconciler
-            .observe(Observation::Wireguard(state));
+            .observe(Observation::Wireguard(self.encryption.state()));
+        // After an error, or during a listing, it is `None`. The next round with records then compares everything.
+        self.seen = now.filter(|_| self.is_large).cloned();
+        if self.is_large && handled.is_none_or(|count| count > SMALL_MESH_NODES_MAX) {
+            memory::give_back();
+        }
         Ok(())
     }
 
-    /// Reads the kernel's counters of bytes sent to each node.
-    fn read_sent(&self) -> anyhow::Result<()> {
-        let indexes = self.encryption.report().node_indexes();
-        let mut sent = HashMap::with_capacity(indexes.len());
-        for index in indexes {
-            sent.insert(index, self.feature.node.maps.sent_to(index)?);
+    /// Returns the number of changed peers; `None` if it has compared all.
+    fn give_peers(&mut self, now: &Snapshot) -> anyhow::Result<Option<usize>> {
+        let feature = Arc::clone(&self.feature);
+        let (config, is_settled) = (&feature.node.config, now.is_trusted());
+        let mut watched = feature
+            .node
+            .signals
+            .relayed_peers
+            .borrow()
+            .clone()
+            .unwrap_or_default();
+        watched.extend((!config.relay.servers.is_empty()).then(|| config.cluster.clone()));
+        let seen = self
+            .seen
+            .take()
+            .filter(|seen| seen.is_trusted() == is_settled && self.watched == watched);
+        if let Some([old, new]) = seen.and_then(|seen| now.wireguard_nodes_since(&seen)) {
+            self.encryption
+                .change_peers(&old.peers, &new.peers, is_settled)?;
+            let census = &mut self.encryption.lock().report.census;
+            census.count(&old, &config.cluster, false);
+            census.count(&new, &config.cluster, true);
+            return Ok(Some(new.peers.len()));
         }
-        self.encryption.lock().report.set_sent(sent);
+        if self.is_large || now.is_large_mesh() {
+            self.configured = None;
+        }
+        (self.is_large, self.watched) = (now.is_large_mesh(), watched);
+        let (nodes, mut census) = (now.wireguard_nodes(), Census::default());
+        self.configure(&nodes.peers, is_settled)?;
+        census.count(&nodes, &config.cluster, true);
+        let report = &mut self.encryption.lock().report;
+        report.census = census;
+        if !self.is_large {
+            report.set_nodes(nodes);
+        }
+        Ok(None)
+    }
+
+    /// Reads the devices into the report and the metrics.
+    fn poll(&mut self, now: Option<&Snapshot>, is_whole: bool) -> anyhow::Result<()> {
+        let (begun, large) = (Instant::now(), now.filter(|_| self.is_large));
+        let is_watched = |key: &PublicKey| {
+            large.is_none_or(|now| {
+                self.watched
+                    .iter()
+                    .any(|cluster| now.holders_of(&key.0).any(|(of, _)| of == cluster))
+            })
+        };
+        self.encryption.poll(is_whole, is_watched)?;
+        let is_busy = (is_whole && now.is_some())
+            || !self.watched.is_empty()
+            || self.encryption.ifindexes().len() > 1;
+        self.poll_at = begun
+            + POLL_PAUSE_MAX
+                .min(begun.elapsed() * if is_busy { BUSY_POLL_SHARE } else { POLL_SHARE });
+        {
+            let report = &mut self.encryption.lock().report;
+            if let Some(now) = large {
+                let peers = report
+                    .devices
+                    .iter()
+                    .flat_map(|device| &device.status.peers);
+                report.set_nodes(now.wireguard_nodes_with(peers.map(|(key, _)| key.0)));
+            } else {
+                report.read_sent(&self.feature.node.maps)?;
+            }
+            report.publish(&self.feature.device_metrics, !self.is_large);
+        }
+        if large.is_some() {
+            self.encryption.greet_next()?;
+        }
         Ok(())
     }
 
@@ -213,7 +312,9 @@ impl Task {
         if is_same {
             return Ok(());
         }
-        let steps = self.encryption.configure(wanted, is_settled)?;
+        let steps = self
+            .encryption
+            .configure(wanted, is_settled, self.is_large)?;
         if steps > 0 {
             info!(
                 steps,
@@ -222,16 +323,23 @@ impl Task {
             );
         }
         self.feature.device_metrics.clear_peers();
-        self.configured = Some((wanted.to_vec(), is_settled));
+        self.configured = Some((
+            if self.is_large {
+                Vec::new()
+            } else {
+                wanted.to_vec()
+            },
+            is_settled,
+        ));
         Ok(())
     }
 
-    /// Restarts devices that have ended, and those that have been silent for too long.
-    async fn revive(&mut self) -> anyhow::Result<()> {
+    /// Restarts devices that have ended, and those that have been silent for too long. Only a call that `asks` notices silence.
+    async fn revive(&mut self, asks: bool) -> anyhow::Result<()> {
         for open in self.encryption.devices() {
             let slot = open.key.slot;
-            let answer = tokio::task::block_in_place(|| open.device.status());
-            match answer {
+            let answer = asks.then(|| tokio::task::block_in_place(|| open.device.recent_status()));
+            match answer.transpose() {
                 Err(error @ DeviceError::Silent { .. }) => {
                     let since = match self.silent {
                         Some((silent, since)) if silent == slot => since,
@@ -288,7 +396,7 @@ impl Task {
             }
             inner.given.clear();
         }
-        self.configured = None;
+        (self.configured, self.seen) = (None, None);
         // The programs learn of the device first, because peers answer as soon as the device knows them.
         let _ = tokio::time::timeout(PROGRAMS_WAIT, self.feature.signals.until_attached()).await;
         Ok(())

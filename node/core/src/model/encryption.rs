@@ -1,7 +1,7 @@
 //! Decides to which nodes packets are encrypted: by settings, by the keys in the records, and by the peers that this
 //! node's WireGuard devices know.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::NODE_ENCRYPTED;
@@ -33,7 +33,7 @@ pub struct WireguardState {
     /// Epoch of the present one.
     pub epoch: u32,
     /// Peers that a device has.
-    pub peers: BTreeMap<WireguardKey, PeerState>,
+    pub peers: SharedMap<WireguardKey, PeerState>,
 }
 
 /// How packets to a node travel.
@@ -86,6 +86,15 @@ pub struct KeylessNode {
     pub node_index: u32,
 }
 
+/// Other nodes, by cluster and name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WireguardNodes {
+    /// One for each key.
+    pub peers: Vec<WireguardPeer>,
+    /// Those without a key.
+    pub keyless: Vec<KeylessNode>,
+}
+
 /// Another node, as a proof of encryption needs it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProvableNode {
@@ -114,7 +123,10 @@ pub(super) struct KeyHolders(SharedMap<WireguardKey, Holders>);
 type Holders = SmallVec<[(SourceId, Box<str>); 1]>;
 
 impl KeyHolders {
-    fn of(&self, key: &WireguardKey) -> impl Iterator<Item = &(SourceId, Box<str>)> {
+    fn of<'a>(
+        &'a self,
+        key: &WireguardKey,
+    ) -> impl Iterator<Item = &'a (SourceId, Box<str>)> + use<'a> {
         self.0.get(key).into_iter().flatten()
     }
 }
@@ -131,19 +143,22 @@ impl Model {
             self.renew_nodes(|_| true);
             return;
         }
-        let is_same = |key: &WireguardKey| {
-            before.peers.get(key) == after.peers.get(key)
-                && before.own_keys.contains(key) == after.own_keys.contains(key)
-        };
-        let touched: BTreeSet<(SourceId, Box<str>)> = before
+        let own = before.own_keys.symmetric_difference(&after.own_keys);
+        let keys = after
             .peers
-            .keys()
-            .chain(after.peers.keys())
-            .chain(&before.own_keys)
-            .chain(&after.own_keys)
-            .filter(|key| !is_same(key))
-            .flat_map(|key| self.nodes.keys.of(key).cloned())
-            .collect();
+            .changed_since(&before.peers)
+            .into_iter()
+            .chain(own);
+        let mut touched =
+            BTreeSet::from_iter(keys.flat_map(|key| self.nodes.keys.of(key).cloned()));
+        // Most first handshakes change nothing.
+        touched.retain(|(source, name)| {
+            let node = self.nodes.get(*source, name);
+            node.is_some_and(|node| {
+                self.node_value(*source, name, &node.record).as_ref()
+                    != node.index.and_then(|index| self.wanted.nodes.get(&index))
+            })
+        });
         self.renew_named(touched.into_iter().collect());
     }
 
@@ -162,9 +177,97 @@ impl Model {
     /// sent to in clear may send encrypted. No key is there twice, and no prefix twice among keys of one epoch.
     #[must_use]
     pub fn wireguard_peers(&self) -> Vec<WireguardPeer> {
-        let mut peers = Vec::new();
-        for node in self.remote_nodes().filter(|of| !of.record.keys.is_empty()) {
+        self.wireguard_nodes().peers
+    }
+
+    /// The same, and the nodes without a key.
+    #[must_use]
+    pub fn wireguard_nodes(&self) -> WireguardNodes {
+        self.wireguard_among(self.sorted_remote_nodes())
+    }
+
+    /// Those of them that claim one of these keys.
+    pub fn wireguard_nodes_with(&self, keys: impl Iterator<Item = WireguardKey>) -> WireguardNodes {
+        let mut names = BTreeSet::new();
+        for key in keys {
+            names.extend(self.holders_of(&key));
+        }
+        self.wireguard_among(
+            names
+                .into_iter()
+                .filter_map(|(cluster, node)| self.remote_node(cluster, node)),
+        )
+    }
+
+    /// Cluster and name of the nodes that claim a key.
+    pub fn holders_of<'a>(
+        &'a self,
+        key: &WireguardKey,
+    ) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
+        self.nodes
+            .keys
+            .of(key)
+            .map(|(source, name)| (self.sources.name(*source), &**name))
+    }
+
+    /// The nodes that may have changed, as they were `before` and as they are now; `None` if the caller must read all.
+    #[must_use]
+    pub fn wireguard_nodes_since(&self, before: &Self) -> Option<[WireguardNodes; 2]> {
+        if !self.has_sources_of(before) || self.wireguard.own_keys != before.wireguard.own_keys {
+            return None;
+        }
+        let (changed, both) = (self.changed_nodes(before)?, [before, self]);
+        let mut names = BTreeSet::from_iter(changed.iter().map(|of| (&*of.cluster, &*of.node)));
+        // One node's change may give its key, address or pod CIDR to another.
+        let addresses = self
+            .wanted
+            .node_addresses
+            .changed_since(&before.wanted.node_addresses);
+        for of in both {
+            let owners = addresses
+                .iter()
+                .filter_map(|address| of.wanted.node_addresses.get(*address));
+            names.extend(owners.filter_map(|owner| of.node_at(owner.node_index)));
+            for node in changed
+                .iter()
+                .filter_map(|name| of.node_named(&name.cluster, &name.node))
+            {
+                names.extend(
+                    node.record
+                        .keys
+                        .iter()
+                        .flat_map(|key| of.holders_of(&key.key)),
+                );
+                let rivals = node
+                    .record
+                    .pod_cidrs
+                    .iter()
+                    .flat_map(|cidr| of.addresses.claiming_nodes(&tables::ipcache_key(*cidr)));
+                names.extend(rivals.filter_map(|index| of.node_at(index)));
+            }
+        }
+        Some(both.map(|of| {
+            of.wireguard_among(
+                names
+                    .iter()
+                    .filter_map(|(cluster, node)| of.remote_node(cluster, node)),
+            )
+        }))
+    }
+
+    fn wireguard_among<'a>(&self, nodes: impl Iterator<Item = RemoteNode<'a>>) -> WireguardNodes {
+        let (mut peers, mut keyless) = (Vec::new(), Vec::new());
+        for node in nodes {
             let (source, record) = (node.source, node.record);
+            if record.keys.is_empty() {
+                keyless.push(KeylessNode {
+                    cluster: node.cluster.into(),
+                    node: node.name.into(),
+                    protection: self.protection(source, node.name, record),
+                    node_index: node.index,
+                });
+                continue;
+            }
             let Some((endpoint, _)) = self.path_to(record) else {
                 continue;
             };
@@ -187,28 +290,13 @@ impl Model {
         peers.sort_unstable_by(|a, b| {
             (&a.cluster, &a.node, a.key.epoch).cmp(&(&b.cluster, &b.node, b.key.epoch))
         });
-        peers
+        WireguardNodes { peers, keyless }
     }
 
     fn sorted_remote_nodes(&self) -> impl Iterator<Item = RemoteNode<'_>> {
         let mut nodes: Vec<_> = self.remote_nodes().collect();
         nodes.sort_unstable_by_key(|node| (node.cluster, node.name));
         nodes.into_iter()
-    }
-
-    /// Nodes that have no key, by cluster and name.
-    #[must_use]
-    pub fn nodes_without_key(&self) -> Vec<KeylessNode> {
-        let keyless = self
-            .sorted_remote_nodes()
-            .filter(|of| of.record.keys.is_empty());
-        let keyless = keyless.map(|node| KeylessNode {
-            cluster: node.cluster.into(),
-            node: node.name.into(),
-            protection: self.protection(node.source, node.name, node.record),
-            node_index: node.index,
-        });
-        keyless.collect()
     }
 
     /// Whether there is such a cluster in the mesh; `None` while the server does not say.

@@ -14,12 +14,17 @@ fn west(number: u16, place: Option<u16>) -> Change {
         let [high, low] = number.to_be_bytes();
         IpAddr::from([first, 100 + high, low, last])
     };
-    let record = |place| NodeRecord {
-        underlay: vec![at(172, number, 1)],
+    let record = |place: u16| NodeRecord {
+        underlay: vec![at(172, number, 1), at(173, place, 1)],
         health: vec![at(10, place, 2)],
         other_addresses: vec![at(10, place + 1, 9)],
         pod_cidrs: vec![ipnetwork::IpNetwork::new(at(10, place, 0), 24).unwrap()],
         is_ours: true,
+        keys: Vec::from_iter(u8::try_from(place).map(|byte| crate::records::NodeKey {
+            epoch: 0,
+            key: [byte; 32],
+            port: 51_871,
+        })),
         ..NodeRecord::default()
     };
     Change::Node {
@@ -73,6 +78,12 @@ proptest! {
                 }
             }
             assert!(BTreeSet::from_iter(networks) == model.mesh_networks().collect());
+            let ([old, new], mut peers) = (model.wireguard_nodes_since(&before).unwrap(), before.wireguard_peers());
+            assert!(new.peers.len() <= 5);
+            peers.retain(|of| !old.peers.contains(of));
+            peers.extend(new.peers);
+            peers.sort_by(|a, b| a.node.cmp(&b.node));
+            assert!(peers == model.wireguard_peers());
             let named = |to: PathTarget| (NodeName { cluster: (*to.cluster).into(), node: to.node.clone() }, to);
             let paths = |of: &Model| BTreeMap::from_iter(of.path_targets().into_iter().map(named));
             assert!(leads(paths(&before), model.changed_nodes(&before).map(|all| all.iter().map(|of| (of.clone(), model.path_named(of))).collect()), &paths(&model)));
