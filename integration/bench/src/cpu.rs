@@ -46,12 +46,17 @@ fn busy(stat: &str) -> Option<Duration> {
 /// # Errors
 /// When the process is gone.
 pub(super) fn resident_mib(process: Pid) -> Result<f64> {
+    status_mib(process, "VmRSS:")
+}
+
+/// A line of the process's status.
+pub(super) fn status_mib(process: Pid, name: &str) -> Result<f64> {
     let path = format!("/proc/{process}/status");
     let status = std::fs::read_to_string(&path).with_context(|| path.clone())?;
     let line = status
         .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))
-        .with_context(|| format!("no VmRSS in {path}"))?;
+        .find_map(|line| line.strip_prefix(name))
+        .with_context(|| format!("no {name} in {path}"))?;
     let kib = line.trim().trim_end_matches("kB").trim();
     let kib: u32 = kib.parse().with_context(|| line.to_owned())?;
     Ok(f64::from(kib) / 1024.0)

@@ -1,7 +1,7 @@
 //! One real agent and server among synthetic nodes.
 //!
 //! Of 33 nodes, four are of the own cluster, with 30 pods each and five policies. The others are of 29 peers, whose copies
-//! are written straight into the store. Their pods are left out, as a large mesh leaves them out of an agent's stream.
+//! are written straight into the store. They have 30 pods each, too.
 
 mod nodes;
 
@@ -17,12 +17,16 @@ use clustermesh_ebpf_abi::BackendKey;
 use clustermesh_integration::compare::{Figure, Named, Target, against, alone};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::{ip_batch, netns_path, sh};
+use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::tap::{in_netns, open_tun, poll_tap};
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::{NAMESPACE, map_address, until_after, workload};
 use clustermesh_integration::traffic::percentile;
+use clustermesh_node_core::health::focus::IN_USE_MS;
 use clustermesh_node_core::kernel::tables::frontend_key;
+use futures_util::TryStreamExt as _;
 use nix::sys::signal::Signal;
+use nix::unistd::Pid;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -34,12 +38,16 @@ const PEERS: u32 = 29;
 const PODS_PER_NODE: u32 = 30;
 const BACKENDS: u32 = 20;
 const ADDS: u32 = 20;
+/// Each pod is added so many times. Its identity is new to the node each time.
+const ADD_ROUNDS: u32 = 5;
+/// Changes in a second, while their cost is measured.
+const CHANGES: u32 = 4;
 const WAIT_SECONDS: u64 = 600;
 
-const ROWS: [(&str, &str, &str, Target); 8] = [
+const ROWS: [(&str, &str, &str, Target); 13] = [
     (
         "dead",
-        "a dead node leaves a Service, under churn; worst of 3",
+        "a dead node in use leaves a Service, under churn; worst of 3",
         "ms",
         Target::AtMost(2_000.0),
     ),
@@ -57,7 +65,7 @@ const ROWS: [(&str, &str, &str, Target); 8] = [
     ),
     (
         "cni",
-        "CNI ADD under churn, 99th percentile of 20",
+        "CNI ADD under churn, 99th percentile of 100",
         "ms",
         Target::RatioAtMost(1.5),
     ),
@@ -80,6 +88,31 @@ const ROWS: [(&str, &str, &str, Target); 8] = [
         Target::AtMost(1_000.0),
     ),
     ("rss", "its agent's memory", "MiB", Target::AtMost(150.0)),
+    (
+        "failed",
+        "connections that failed while those three nodes died",
+        "connections",
+        Target::AtMost(0.0),
+    ),
+    (
+        "cni-median",
+        "CNI ADD under churn, median",
+        "ms",
+        Target::Report,
+    ),
+    (
+        "rss-peak",
+        "the agent's most memory, while it starts",
+        "MiB",
+        Target::Report,
+    ),
+    (
+        "device-cpu",
+        "processor time of the idle WireGuard process",
+        "% of a core",
+        Target::Report,
+    ),
+    ("device-rss", "its memory", "MiB", Target::Report),
 ];
 
 /// Measures the rows for meshes of these sizes.
@@ -132,15 +165,19 @@ async fn put(a: &Cluster, records: Vec<Record>) -> Result<()> {
     let all = Vec::from_iter(records.into_iter().map(operation));
     a.store()?
         .call(move |client| async move {
-            for part in all.chunks(128) {
-                client
-                    .txn(TxnRequest {
-                        success: part.to_vec(),
-                        ..TxnRequest::default()
-                    })
-                    .await?;
-            }
-            Ok(())
+            let client = &client;
+            let parts = futures_util::stream::iter(all.chunks(128).map(Ok));
+            parts
+                .try_for_each_concurrent(8, |part| async move {
+                    client
+                        .txn(TxnRequest {
+                            success: part.to_vec(),
+                            ..TxnRequest::default()
+                        })
+                        .await?;
+                    anyhow::Ok(())
+                })
+                .await
         })
         .await
 }
@@ -158,11 +195,7 @@ async fn fill(a: &Cluster, size: u32, has_keys: bool) -> Result<()> {
         }));
         for node in (0..if id == 1 { own } else { size / 33 }).map(|number| Synthetic(id, number)) {
             records.extend([node.node(has_keys), node.identity()]);
-            records.extend(
-                (0..PODS_PER_NODE)
-                    .filter(|_| id == 1)
-                    .map(|pod| node.pod(pod)),
-            );
+            records.extend((0..PODS_PER_NODE).map(|pod| node.pod(pod)));
         }
         put(a, records).await?;
     }
@@ -194,38 +227,79 @@ async fn fill(a: &Cluster, size: u32, has_keys: bool) -> Result<()> {
 }
 
 /// Each second: 20 own pods, five remote identities and a remote node.
-async fn churn(a: &Cluster, has_keys: bool) -> Result<()> {
+async fn churn(a: &Cluster, peer: u32, has_keys: bool) -> Result<()> {
     for step in 0..3_000 {
         let mut records = Vec::from_iter((0..4).map(|pod| {
-            Synthetic(1, step % BACKENDS).pod(PODS_PER_NODE + step / BACKENDS % 7 * 4 + pod)
+            let (node, round) = (Synthetic(1, step % BACKENDS), step / BACKENDS);
+            let (key, value) = node.pod(PODS_PER_NODE + pod);
+            // The address goes to a pod with another identity.
+            let other = Synthetic(1, (peer + round) % BACKENDS).identity_number();
+            (
+                key,
+                value.replace(&node.identity_number().to_string(), &other.to_string()),
+            )
         }));
-        records.push(Synthetic(2, 1_000 + step).identity());
-        records.extend((step % 5 == 0).then(|| Synthetic(2, 1_000 + step).node(has_keys)));
+        records.push(Synthetic(peer, 1_000 + step).identity());
+        records.extend((step % 5 == 0).then(|| Synthetic(peer, 1_000 + step).node(has_keys)));
         let (written, ()) = tokio::join!(put(a, records), sleep(Duration::from_millis(200)));
         written?;
     }
     Ok(())
 }
 
-/// Returns the times of the rows `dead` and `cni`.
-async fn under_churn(a: &Cluster, silent: &AtomicU32) -> Result<[f64; 2]> {
-    let mut adds = Vec::new();
+async fn under_churn<T>(
+    a: &Cluster,
+    peer: u32,
+    has_keys: bool,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    tokio::select! {
+        measured = work => measured,
+        ended = churn(a, peer, has_keys) => ended.and(Err(anyhow::anyhow!("the churn has ended first"))),
+    }
+}
+
+/// Returns the pods, and the sorted times of their ADD calls.
+async fn add_pods(a: &Cluster) -> Result<(Vec<Pod>, Vec<f64>)> {
+    let (mut pods, mut adds) = (Vec::new(), Vec::new());
     for number in 0..ADDS {
         let pod = a
             .node(0)
             .prepare_pod(NAMESPACE, &format!("p{number}"))
             .await?;
-        let begun = Instant::now();
-        pod.cni("ADD").await?;
-        adds.push(begun.elapsed().as_secs_f64() * 1e3);
+        for round in 0..ADD_ROUNDS {
+            if round > 0 {
+                pod.cni("DEL").await?;
+            }
+            let begun = Instant::now();
+            pod.cni("ADD").await?;
+            adds.push(begun.elapsed().as_secs_f64() * 1e3);
+        }
+        pods.push(pod);
     }
     adds.sort_by(f64::total_cmp);
+    Ok((pods, adds))
+}
+
+/// Returns the rows `dead` and `failed`.
+async fn fail_over(a: &Cluster, client: &Pod, silent: &AtomicU32) -> Result<[f64; 2]> {
+    let vip = a.service_address(NAMESPACE, "s0", false).await?;
+    let probe = client
+        .start(
+            "probe",
+            &[
+                "probe",
+                "--to",
+                &format!("{vip}:80"),
+                "--timeout-ms",
+                "5000",
+            ],
+        )
+        .await?;
+    // By then each backend has had connections.
+    sleep(Duration::from_secs(3)).await;
     let maps = Maps::open_pinned(&a.node(0).bpffs())?;
-    let frontend = frontend_key(
-        a.service_address(NAMESPACE, "s0", false).await?.parse()?,
-        80,
-        6,
-    );
+    let frontend = frontend_key(vip.parse()?, 80, 6);
     let mut slowest = Duration::ZERO;
     for victim in [0, 7, 14].map(|number| Synthetic(1, number)) {
         let address = map_address(IpAddr::V4(victim.pod_address(0)));
@@ -259,24 +333,39 @@ async fn under_churn(a: &Cluster, silent: &AtomicU32) -> Result<[f64; 2]> {
         slowest = slowest.max(begun.elapsed());
     }
     silent.store(0, Ordering::Relaxed);
-    Ok([slowest.as_secs_f64() * 1e3, percentile(&adds, 99)])
+    let counts = probe.finish().await?;
+    ensure!(
+        counts["ok"].as_u64() > Some(100),
+        "too few connections: {counts}"
+    );
+    Ok([
+        slowest.as_secs_f64() * 1e3,
+        counts["failed"].as_f64().context("no count of failures")?,
+    ])
 }
 
-/// Returns the agent's processor time for each second in which it gets one such record, milliseconds.
+/// Unlike the sum over threads, this clock counts those that have ended.
+fn cpu_ms(process: Pid) -> Result<f64> {
+    Ok(Duration::from(nix::time::clock_getcpuclockid(process)?.now()?).as_secs_f64() * 1e3)
+}
+
+/// Returns the agent's processor time for one such record, beyond the `idle_ms` of each second.
 async fn cost_ms(
     a: &Cluster,
     seconds: u32,
-    record: impl Fn(Synthetic) -> Option<Record>,
+    idle_ms: f64,
+    record: impl Fn(Synthetic) -> Record,
 ) -> Result<f64> {
-    // Unlike the sum over threads, this clock counts those that have ended.
-    let clock = nix::time::clock_getcpuclockid(a.node(0).agent()?.pid())?;
-    let before = clock.now()?;
-    for second in 0..seconds {
-        let records = Vec::from_iter(record(Synthetic(3, 1_000 + second)));
-        let (written, ()) = tokio::join!(put(a, records), sleep(Duration::from_secs(1)));
+    let (agent, count) = (a.node(0).agent()?.pid(), seconds * CHANGES);
+    let (before, begun) = (cpu_ms(agent)?, Instant::now());
+    for number in 0..count {
+        let (written, ()) = tokio::join!(
+            put(a, vec![record(Synthetic(3, 1_000 + number))]),
+            sleep(Duration::from_secs(1) / CHANGES)
+        );
         written?;
     }
-    Ok(Duration::from(clock.now()? - before).as_secs_f64() * 1e3 / f64::from(seconds))
+    Ok((cpu_ms(agent)? - before - idle_ms * begun.elapsed().as_secs_f64()) / f64::from(count))
 }
 
 /// `status --wait` would also wait for the synthetic nodes.
@@ -296,7 +385,7 @@ async fn until_applied(a: &Cluster) -> Result<()> {
     .await
 }
 
-async fn measure(lab: &mut Lab, size: u32, seconds: u32) -> Result<[f64; 8]> {
+async fn measure(lab: &mut Lab, size: u32, seconds: u32) -> Result<[f64; 13]> {
     lab.start().await?;
     let a = lab.cluster_mut(0);
     a.wait_converged().await?;
@@ -320,28 +409,24 @@ async fn measure(lab: &mut Lab, size: u32, seconds: u32) -> Result<[f64; 8]> {
     .await?;
     let (silent, mut answering) = (Arc::new(AtomicU32::new(0)), JoinSet::new());
     answering.spawn(nodes::answer(poll_tap(device)?, key, Arc::clone(&silent)));
+    let begun = Instant::now();
+    let step = |what: &str| eprintln!("bench: {:>3} s: {what}", begun.elapsed().as_secs());
     fill(a, size, key.is_some()).await?;
+    step("the agent starts");
     a.node_mut(0).start_agent().await?;
     let (a, node) = (lab.cluster(0), lab.cluster(0).node(0));
     until_applied(a).await?;
-    until_after(WAIT_SECONDS, "the own nodes have answered", || async {
-        let status = node.agent_status().await?;
-        let answered = status["paths"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|of| of["cluster"] == "a" && of["answers"] == true);
-        Ok((answered.count() >= (size / 33 * 4 * 9 / 10) as usize).then_some(()))
-    })
-    .await?;
-
-    let [dead, cni] = tokio::select! {
-        measured = under_churn(a, &silent) => measured?,
-        ended = churn(a, key.is_some()) => return ended.and(Err(anyhow::anyhow!("the churn has ended first"))),
-    };
+    // An agent begins by probing the nodes of its cluster, unless that needs handshakes.
+    sleep(Duration::from_millis(
+        5_000 + IN_USE_MS * u64::from(key.is_none()),
+    ))
+    .await;
+    step("new pods");
+    let (pods, adds) = under_churn(a, 2, key.is_some(), add_pods(a)).await?;
     until_applied(a).await?;
-    // After a death, the agent probes more for ten seconds.
-    sleep(Duration::from_secs(12)).await;
+    sleep(Duration::from_secs(3)).await;
+    step("idle");
+    let (agent, device) = (node.agent()?.pid(), node.wireguard_pid().ok());
     let sent_kb = || async {
         let text = sh(
             "ip",
@@ -356,11 +441,27 @@ async fn measure(lab: &mut Lab, size: u32, seconds: u32) -> Result<[f64; 8]> {
         .await?;
         anyhow::Ok(text.trim().parse::<f64>()? / 1e3)
     };
-    let before = sent_kb().await?;
-    let idle_ms = cost_ms(a, seconds, |_| None).await?;
-    let traffic = (sent_kb().await? - before) / f64::from(seconds);
-    let identity = cost_ms(a, seconds, |new| Some(new.identity())).await? - idle_ms;
-    let joined = cost_ms(a, seconds, |new| Some(new.node(key.is_some()))).await? - idle_ms;
+    let counters = || async {
+        anyhow::Ok([
+            sent_kb().await?,
+            cpu_ms(agent)?,
+            device.map_or(Ok(0.0), cpu_ms)?,
+        ])
+    };
+    let before = counters().await?;
+    sleep(Duration::from_secs(seconds.into())).await;
+    let after = counters().await?;
+    let [traffic, idle_ms, device_ms] =
+        [0, 1, 2].map(|at| (after[at] - before[at]) / f64::from(seconds));
+    step("new identities");
+    let identity = cost_ms(a, seconds.div_ceil(2), idle_ms, Synthetic::identity).await?;
+    step("new nodes");
+    let joined = cost_ms(a, seconds.div_ceil(2), idle_ms, |new| {
+        new.node(key.is_some())
+    })
+    .await?;
+    step("dead nodes");
+    let [dead, failed] = under_churn(a, 4, key.is_some(), fail_over(a, &pods[0], &silent)).await?;
     let series = node
         .metrics()
         .await?
@@ -371,10 +472,15 @@ async fn measure(lab: &mut Lab, size: u32, seconds: u32) -> Result<[f64; 8]> {
         dead,
         joined,
         identity,
-        cni,
+        percentile(&adds, 99),
         traffic,
         idle_ms / 10.0,
         series,
-        cpu::resident_mib(node.agent()?.pid())?,
+        cpu::resident_mib(agent)?,
+        failed,
+        percentile(&adds, 50),
+        cpu::status_mib(agent, "VmHWM:")?,
+        device_ms / 10.0,
+        device.map_or(Ok(0.0), cpu::resident_mib)?,
     ])
 }

@@ -1,4 +1,4 @@
-//! Synthetic nodes. They live behind a TUN device of the lab's router, shake hands, and answer echo requests in the tunnel.
+//! Synthetic nodes. They live behind a TUN device of the lab's router, shake hands, and answer echo requests and connections.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -17,7 +17,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 /// The underlay addresses of all of them.
-pub(super) const UNDERLAY: &str = "172.16.0.0/15";
+pub(super) const UNDERLAY: &str = "172.16.0.0/14";
 const TUNNEL_PORT: u16 = 8_472;
 const IP_BYTES: usize = 20;
 const UDP_END: usize = IP_BYTES + 8;
@@ -45,7 +45,8 @@ impl Synthetic {
     }
 
     pub(super) const fn underlay(self) -> Ipv4Addr {
-        Ipv4Addr::from_bits(0xac10_0000 | self.place())
+        // As in a cloud, they merge into no ranges.
+        Ipv4Addr::from_bits(0xac10_0000 | self.place() << 1)
     }
 
     const fn inside(self, host: u32) -> Ipv4Addr {
@@ -70,7 +71,10 @@ impl Synthetic {
         );
         node["IPv4AllocCIDR"]["Mask"] = json!(BASE64_STANDARD.encode([255_u8, 255, 255, 192]));
         node["IPv4HealthIP"] = json!(self.inside(2));
-        node["Labels"] = json!({"kubernetes.io/hostname": name, "kubernetes.io/os": "linux"});
+        node["Labels"] = json!({"kubernetes.io/hostname": name, "kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64",
+            "topology.kubernetes.io/zone": format!("zone-{}", self.1 % 3)});
+        node["IPAddresses"] = json!([{"Type": "InternalIP", "IP": self.underlay()}, {"Type": "CiliumInternalIP", "IP": self.inside(1)}]);
+        node["clustermesh.io"] = json!({"agentVersion": "0.1.0", "tunnelPort": TUNNEL_PORT});
         if has_key {
             node["WireguardPubKey"] =
                 json!(BASE64_STANDARD.encode(PublicKey::from(&secret(self.underlay())).as_bytes()));
@@ -79,7 +83,7 @@ impl Synthetic {
     }
 
     /// Each node's pods have an identity of their own.
-    const fn identity_number(self) -> u32 {
+    pub(super) const fn identity_number(self) -> u32 {
         self.0 << 16 | (10_000 + self.1)
     }
 
@@ -99,18 +103,21 @@ impl Synthetic {
         )
     }
 
-    /// Only for the own cluster.
     pub(super) fn pod(self, pod: u32) -> Record {
         let (address, host) = (
             self.pod_address(pod).to_string(),
             self.underlay().to_string(),
         );
-        let (key, value) = ip_record(
+        let (mut key, mut value) = ip_record(
             &address,
             self.identity_number(),
             &host,
             &format!("app-{}-{pod}", self.1),
         );
+        value["clustermesh.io"] = json!({"node": format!("s{}", self.1)});
+        if self.0 != 1 {
+            key = format!("cilium/cache/ip/v1/{}/{address}", self.cluster());
+        }
         (key, value.to_string())
     }
 }
@@ -140,8 +147,8 @@ pub(super) async fn answer(
             continue;
         };
         let Some(agent) = agent else {
-            if echo(packet) {
-                device.get_ref().write_all(packet)?;
+            if let Some(reply) = reply_to(packet) {
+                device.get_ref().write_all(&reply)?;
             }
             continue;
         };
@@ -156,20 +163,16 @@ pub(super) async fn answer(
             ))
         });
         let result = match session.decapsulate(None, &packet[UDP_END..], &mut opened) {
-            TunnResult::WriteToTunnelV4(inner, _) => match echo(inner) {
-                true => session.encapsulate(inner, &mut sealed),
-                false => continue,
+            TunnResult::WriteToTunnelV4(inner, _) => match reply_to(inner) {
+                Some(reply) => session.encapsulate(&reply, &mut sealed),
+                None => continue,
             },
             other => other,
         };
         if let TunnResult::WriteToNetwork(payload) = result {
             let mut reply = [&packet[..UDP_END], &payload[..]].concat();
-            let length = u16::try_from(reply.len())?;
-            reply[2..4].copy_from_slice(&length.to_be_bytes());
             reply[IP_BYTES..IP_BYTES + 4].rotate_left(2);
-            reply[IP_BYTES + 4..IP_BYTES + 6].copy_from_slice(&(length - 20).to_be_bytes());
             turn_around(&mut reply);
-            set_checksum(&mut reply[..IP_BYTES], 10);
             device.get_ref().write_all(&reply)?;
         }
     }
@@ -181,25 +184,72 @@ fn udp_destination(packet: &[u8]) -> Option<Ipv4Addr> {
         .then(|| Ipv4Addr::new(header[16], header[17], header[18], header[19]))
 }
 
-/// Swaps the addresses of a datagram, and leaves out its checksum.
-fn turn_around(datagram: &mut [u8]) {
-    datagram[12..IP_BYTES].rotate_left(4);
-    datagram[UDP_END - 2..UDP_END].fill(0);
+/// Swaps the addresses of a packet, and sets its lengths. A datagram gets no checksum.
+fn turn_around(packet: &mut [u8]) {
+    let length = packet.len();
+    packet[12..IP_BYTES].rotate_left(4);
+    packet[2..4].copy_from_slice(&short(length));
+    set_checksum(&mut packet[..IP_BYTES], 10);
+    if packet[9] == 17 {
+        packet[IP_BYTES + 4..IP_BYTES + 6].copy_from_slice(&short(length - IP_BYTES));
+        packet[UDP_END - 2..UDP_END].fill(0);
+    }
 }
 
-/// Turns an echo request in the tunnel into its answer; false for any other packet.
-fn echo(packet: &mut [u8]) -> bool {
-    let icmp = INNER_START + IP_BYTES;
-    let is_request = packet.len() >= icmp + 8
-        && packet[22..24] == TUNNEL_PORT.to_be_bytes()
-        && (packet[INNER_START + 9], packet[icmp]) == (1, 8);
-    if is_request {
-        turn_around(packet);
-        packet[icmp - 8..icmp].rotate_left(4);
-        packet[icmp] = 0;
-        set_checksum(&mut packet[icmp..], 2);
+fn short(length: usize) -> [u8; 2] {
+    u16::try_from(length).unwrap_or(u16::MAX).to_be_bytes()
+}
+
+/// Answers an echo request or a TCP segment in the tunnel.
+fn reply_to(packet: &[u8]) -> Option<Vec<u8>> {
+    let (headers, transport) = packet.split_at_checked(INNER_START + IP_BYTES)?;
+    let (mut reply, inner) = (headers.to_vec(), &headers[INNER_START..]);
+    if headers[22..24] != TUNNEL_PORT.to_be_bytes() {
+        return None;
     }
-    is_request
+    match (inner[9], transport) {
+        (1, [8, _, _, _, ..]) => {
+            reply.extend([0].iter().chain(&transport[1..]));
+            set_checksum(&mut reply[headers.len()..], 2);
+        }
+        (6, _) => {
+            let segment = next_segment(transport.first_chunk()?)?;
+            let mut summed = [&inner[12..], &[0, 6], &short(segment.len()), &segment].concat();
+            set_checksum(&mut summed, 12 + 16);
+            reply.extend(&summed[12..]);
+            let place = udp_destination(packet)?.to_bits() >> 1;
+            let identity = Synthetic((place >> 12) & 0x1f, place & 0xfff).identity_number();
+            reply[UDP_END + 4..UDP_END + 7].copy_from_slice(&identity.to_be_bytes()[1..]);
+        }
+        _ => return None,
+    }
+    turn_around(&mut reply[INNER_START..]);
+    turn_around(&mut reply);
+    Some(reply)
+}
+
+/// A server without state. Its first sequence number is 0, and it sends one line.
+fn next_segment(header: &[u8; 20]) -> Option<Vec<u8>> {
+    const FIN: u8 = 1;
+    const SYN: u8 = 2;
+    const ACK: u8 = 16;
+    let word = |at: usize| u32::from_be_bytes(header.as_chunks().0[at]);
+    let (flags, acknowledged) = (header[13], word(2));
+    let (own_flags, data): (u8, &[u8]) = match flags {
+        _ if flags & SYN != 0 => (SYN | ACK, b""),
+        _ if flags & FIN != 0 => (ACK, b""),
+        ACK if acknowledged == 1 => (FIN | ACK, b"synthetic\n"),
+        _ => return None,
+    };
+    let next = word(1).wrapping_add((flags & (SYN | FIN) != 0).into());
+    let words = [
+        word(0).rotate_left(16),
+        acknowledged,
+        next,
+        0x5000_ffff | u32::from(own_flags) << 16,
+        0,
+    ];
+    Some([words.map(u32::to_be_bytes).as_flattened(), data].concat())
 }
 
 /// RFC 1071.
