@@ -21,6 +21,7 @@ use clustermesh_ebpf_abi::{
 };
 use ipnetwork::IpNetwork;
 
+use crate::hashes::hash;
 use crate::kernel::tables;
 use crate::policy::{PolicyName, PolicyNode, Subject};
 use crate::shared::SharedMap;
@@ -344,15 +345,6 @@ pub fn group(gateways: &[PlannedGateway]) -> u32 {
     let names = names.iter().flat_map(|(cluster, node)| [*cluster, *node]);
     let hash = hash(names);
     (((hash >> 16) ^ hash) << EGRESS_GROUP_SHIFT) & EGRESS_GROUP_MASK
-}
-
-/// The same after each start of the agent (FNV-1a).
-pub(crate) fn hash<'a>(names: impl IntoIterator<Item = &'a str>) -> u32 {
-    let names = names.into_iter();
-    let bytes = names.flat_map(|name| name.bytes().chain([0]));
-    bytes.fold(0x811c_9dc5, |hash, byte| {
-        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
-    })
 }
 
 /// Returns the best gateway, and whether this node is one of them.

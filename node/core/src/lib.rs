@@ -16,6 +16,7 @@ pub mod encryption;
 pub mod endpoints;
 pub mod exclusions;
 mod fair;
+mod hashes;
 pub mod health;
 pub mod kernel;
 pub mod labels;

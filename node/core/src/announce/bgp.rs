@@ -13,7 +13,7 @@ use clustermesh_api::manifest::{
 use ipnetwork::IpNetwork;
 
 use super::Vip;
-use crate::egress::hash;
+use crate::hashes::hash;
 use crate::records::NodeRecord;
 use crate::srv6::Locator;
 

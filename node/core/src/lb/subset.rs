@@ -2,7 +2,7 @@
 
 use clustermesh_ebpf_abi::BackendValue;
 
-use crate::announce::election::weight;
+use crate::hashes::weight;
 use crate::kernel::tables::ip;
 
 /// Keeps `most` backends, in their order. By rendezvous hashing, one backend's change replaces at most one other.

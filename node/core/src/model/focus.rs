@@ -7,7 +7,7 @@ use clustermesh_ebpf_abi::{NODE_ENCRYPTED, NODE_NARROW, NODE_WITHHELD};
 
 use super::sources::OWN;
 use super::{Model, PathTarget};
-use crate::egress::hash;
+use crate::hashes::hash;
 use crate::health::reachability::{NodeName, Target};
 use crate::kernel::tables::{address, ip};
 

@@ -8,7 +8,7 @@ use clustermesh_ebpf_abi::{IDENTITY_ANY, IdentitySplit, RESERVED_IDENTITY_MAX, a
 
 use super::Rule;
 use super::prefixes::{names_of, port_prefixes};
-use crate::egress::hash;
+use crate::hashes::hash;
 use crate::policy::Subject;
 use crate::policy::meant::Meant;
 use crate::shared::SharedMap;
