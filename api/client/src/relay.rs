@@ -27,8 +27,8 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Longest HTTP/2 frame. Each frame is flushed by itself, so the default of 16 KiB takes eight system calls for a batch.
 pub const FRAME_BYTES_MAX: u32 = 128 << 10;
 const LINK_BYTES: usize = 128;
-/// After a larger message, other tasks get their turn.
-const YIELD_BYTES: usize = 4 << 10;
+/// A reader gives other tasks their turn after so many bytes, a quarter of a queue. Each turn costs a poll of all sockets.
+pub const TURN_BYTES: usize = 256 << 10;
 /// Memory of a queued message besides its data and names.
 const OVERHEAD_BYTES: usize = 512;
 /// Heartbeats also keep the mappings of NATs and load balancers alive.
@@ -108,16 +108,17 @@ pub async fn receive(
 ) -> Status {
     let mut ticks = interval(HEARTBEAT_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut silent = 0_u32;
+    let (mut silent, mut bytes) = (0_u32, 0);
     loop {
         tokio::select! {
             next = incoming.next() => match next {
                 Some(Ok(message)) => {
                     silent = 0;
-                    let bytes = message.datagram.as_ref().map_or(0, |of| of.data.len());
+                    bytes += message.datagram.as_ref().map_or(0, |of| of.data.len());
                     take(message);
                     // HTTP/2 may have megabytes ready, and the task that empties the queue needs its turn.
-                    if bytes > YIELD_BYTES {
+                    if bytes >= TURN_BYTES {
+                        bytes = 0;
                         tokio::task::yield_now().await;
                     } else {
                         tokio::task::coop::consume_budget().await;

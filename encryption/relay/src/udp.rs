@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use clustermesh_client::relay::TURN_BYTES;
 use nix::errno::Errno;
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
@@ -121,21 +122,25 @@ impl Socket {
         self.socket.local_addr().map(|address| address.port())
     }
 
+    fn is_turn_over(&self) -> bool {
+        self.turn_bytes.load(Ordering::Relaxed) >= TURN_BYTES
+    }
+
     /// Waits for a batch. Cancelling this loses none.
     pub async fn receive<'a>(&self, buffer: &'a mut [u8]) -> Batch<'a> {
+        // The tasks that empty the queues need their turn. After each small datagram, that would cost a TLS record for each.
+        if self.is_turn_over() {
+            self.turn_bytes.store(0, Ordering::Relaxed);
+            tokio::task::yield_now().await;
+        }
         loop {
-            // The tasks that empty the queues need their turn. After each small datagram, that would cost a TLS record for each.
-            if self.turn_bytes.load(Ordering::Relaxed) >= BATCH_BYTES {
-                self.turn_bytes.store(0, Ordering::Relaxed);
-                tokio::task::yield_now().await;
-            }
             let read = self
                 .socket
                 .async_io(Interest::READABLE, || self.read(buffer));
             // An error concerns one datagram, because the socket is not connected.
             if let Ok((flow, bytes, segment)) = read.await {
                 self.turn_bytes
-                    .fetch_add(bytes.max(BATCH_BYTES / TURN_BATCHES_MAX), Ordering::Relaxed);
+                    .fetch_add(bytes.max(TURN_BYTES / TURN_BATCHES_MAX), Ordering::Relaxed);
                 return Batch {
                     flow,
                     data: buffer.get(..bytes).unwrap_or_default(),
@@ -153,7 +158,7 @@ impl Socket {
         loop {
             let next = tokio::select! {
                 biased;
-                batch = self.receive(&mut buffer) => Some(batch),
+                batch = self.receive(&mut buffer), if held.is_none() || !self.is_turn_over() => Some(batch),
                 () = std::future::ready(()), if held.is_some() => None,
             };
             if let Some((flow, segment)) = held {
@@ -180,8 +185,7 @@ impl Socket {
                     held = None;
                 }
                 Some(next) => joined.extend_from_slice(next.data),
-                // `receive` may have stopped to give other tasks their turn.
-                None => tokio::task::yield_now().await,
+                None => {}
             }
         }
     }
