@@ -75,7 +75,9 @@ class Answers:
         nodes = [{"name": f"node-{number}", "state": "connected" if number else "stale",
                   "applied": {"east": {"revision": revision, "behind": 0}, "west": {"revision": 70, "behind": number % 2}},
                   "lastReportAgeMs": 40, "agentVersion": "0.1.0", "podCIDRs": [f"10.1.{number}.0/24"],
-                  "encryption": {"backend": "kernel", "encrypted": 5, "clear": 0, "withheld": 0, "fault": False}}
+                  "encryption": {"backend": "kernel", "encrypted": 5, "clear": 0, "withheld": 0, "fault": False,
+                                 "paths": [{"cluster": "west", "path": "direct" if number else "relay-tcp", "nodes": 6,
+                                            "roundTripMicros": 1500 * (number + 1)}]}}
                  for number in range(6)]
         services = [self.service(number) for number in range(SERVICES)]
         problems = [] if self.is_well else [
@@ -284,6 +286,10 @@ def check_everything_is_there(browser, _):
     until("flows", lambda: rows(browser, "flow-rows") == FLOWS)
     until("services", lambda: rows(browser, "service-rows") == SERVICES)
     assert rows(browser, "cluster-rows") == 3
+    paths = browser.run("""const body = document.getElementById('cluster-rows');
+        const column = [...body.parentNode.tHead.rows[0].cells].findIndex((cell) => cell.textContent === 'Paths');
+        return [...body.rows].map((row) => row.cells[column].textContent)""")
+    assert sorted(paths) == ["", "", "30 direct (9.0 ms), 6 relay-tcp (1.5 ms)"], paths
     assert rows(browser, "node-rows") == 6
     assert browser.run("return document.querySelectorAll('#drawing rect').length") > 20
     assert "node-0 (Connection refused)" in browser.run("return document.getElementById('flow-note').textContent")
