@@ -64,6 +64,10 @@ pub async fn run_all(program: &Path, rounds: u16, execs: u32) -> Result<Vec<Figu
         for (id, value) in scene.traced(&runtime).await? {
             on.entry(id).or_default().push(value);
         }
+        for (series, has_selector) in [(&mut on, true), (&mut off, false)] {
+            let cost = scene.system_call(lab.cluster(0), has_selector).await?;
+            series.entry("selector").or_default().push(cost);
+        }
         runtime.process.stop(Signal::SIGTERM).await?;
     }
     let node = lab.cluster(0).node(0);
@@ -93,6 +97,10 @@ pub async fn run_all(program: &Path, rounds: u16, execs: u32) -> Result<Vec<Figu
         (
             named("connect", "connections per processor second", "1/s"),
             Target::RatioAtLeast(0.95),
+        ),
+        (
+            named("selector", "a system call beside a containerSelector", "ns"),
+            Target::Report,
         ),
     ];
     let mut figures = Vec::from(
@@ -303,6 +311,19 @@ impl Scene {
             ));
         }
         Ok(values)
+    }
+
+    /// Returns the time of a trivial system call, ns. Another pod's `containerSelector` adds a program to each.
+    async fn system_call(&self, cluster: &Cluster, has_selector: bool) -> Result<f64> {
+        let mut spec = forbidding(&[&self.forbidden, &format!("{}-touch", self.forbidden)]);
+        if has_selector {
+            spec["containerSelector"] = serde_json::json!({"matchLabels": {"name": "app"}});
+        }
+        cluster.apply(&policy("one", "one", spec)).await?;
+        cluster.wait_converged().await?;
+        let million_calls = "dd if=/dev/zero of=/dev/null bs=1 count=500000 status=none";
+        let [micros, _] = repeat(&self.plain, None, 2, million_calls).await?;
+        Ok(micros / 1e3)
     }
 
     /// Returns how often the forbidden binary ran in a loop, while the process was started and killed.
