@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Prints the deepest call chain of each program in an eBPF object, and fails if one needs too much stack.
 
-Usage: stack.py OBJECT, or stack.py --self-test
+Usage: stack.py OBJECT [BYTES], or stack.py --self-test
 
 It counts as Linux 5.10 and 6.1 do. Newer kernels round less, so a program that loads on them may not load on those.
 """
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-STACK_BYTES_MAX = 512
+KERNEL_BYTES_MAX = 512
 FRAME_ROUNDING_BYTES = 32
 
 # Opcode, registers, offset, immediate.
@@ -108,13 +108,13 @@ def self_test() -> None:
     assert chains(found) == [(544, "hook (33) > stage (448) > leaf (0)")]
 
 
-def main(path: Path) -> None:
+def main(path: Path, bytes_max: int) -> None:
     found = chains(functions(path.read_bytes()))
     for size, names in found:
         print(f"{size:4} {names}")
     size, names = found[0]
-    if size > STACK_BYTES_MAX:
-        sys.exit(f"{names} needs {size} of {STACK_BYTES_MAX} bytes of stack. Move large locals to per-CPU memory.")
+    if size > bytes_max:
+        sys.exit(f"{names} needs {size} of {bytes_max} bytes of stack. Move large locals to per-CPU memory.")
 
 
 if __name__ == "__main__":
@@ -122,6 +122,8 @@ if __name__ == "__main__":
         case ["--self-test"]:
             self_test()
         case [argument]:
-            main(Path(argument))
+            main(Path(argument), KERNEL_BYTES_MAX)
+        case [argument, limit] if limit.isdigit():
+            main(Path(argument), int(limit))
         case _:
             sys.exit(__doc__)

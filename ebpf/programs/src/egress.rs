@@ -26,7 +26,7 @@ use clustermesh_ebpf_abi::{
     NODE_GATEWAY, NodeConfig, NodeValue, RESERVED_IDENTITY_MAX,
 };
 
-use crate::forward::route::{endpoint, ipcache};
+use crate::lookup::{endpoint, ipcache};
 use crate::maps::{EGRESS, EgressData};
 use crate::packet::frame::Frame;
 use crate::packet::parse::{Packet, Words};
@@ -44,7 +44,7 @@ struct EgressWords {
     address: [u32; 4],
 }
 
-/// The entry of an identity and an external address. Plain numbers: see [`crate::forward::route::Next`].
+/// The entry of an identity and an external address. Plain numbers: see [`crate::pipeline::route::Next`].
 #[derive(Clone, Copy)]
 pub struct Entry {
     /// `EGRESS_*` bits; 0 where there is no entry.

@@ -20,10 +20,8 @@
 //! connect, sendmsg, recvmsg, getpeername ─▶ socket_*: VIP to backend, and back
 //! ```
 //!
-//! **Stages.** A program is a short entry point in `hooks/` that calls stages ([`scratch`]) and ends in [`verdict`].
-//! `from_network` classifies a frame, then enters one of them: tunnel, direct routing or host. A frame that they pass on may be an
-//! egress reply or be for a service. New work belongs in a new stage, where it adds to the verifier's steps instead of
-//! multiplying them.
+//! **Stages.** A program is a short entry point in `hooks/` that calls stages ([`scratch`]) and ends in [`verdict`]. [`pipeline`] has
+//! their order. New work belongs in a new stage, where it adds to the verifier's steps instead of multiplying them.
 //!
 //! **What the host's stack sees.** The programs pass pod packets on themselves, with three exceptions: packets for external
 //! networks or the host itself, packets for DNAT by the host (kube-proxy), and packets that are too big for the path. The
@@ -71,16 +69,19 @@
     reason = "a key or value that is passed itself is copied on the stack"
 )]
 
+mod answer;
 mod conntrack;
 mod egress;
 mod features;
 mod forward;
 mod hooks;
 mod lb;
+mod lookup;
 mod maps;
 mod nat;
 mod nat64;
 mod packet;
+mod pipeline;
 mod policy;
 mod scratch;
 mod verdict;

@@ -1,4 +1,4 @@
-//! All maps of all programs. Keys and values are those of `clustermesh-ebpf-abi`.
+//! The maps that the programs share with user space. Keys and values are those of `clustermesh-ebpf-abi`.
 //!
 //! Hash maps take memory per entry (`BPF_F_NO_PREALLOC`): their limits are far above what a usual node holds. The
 //! kernel still reuses the memory of a deleted entry at once. A program that reads two related entries must check that
@@ -9,26 +9,18 @@ use aya_ebpf::btf_maps::SkStorage;
 use aya_ebpf::macros::{btf_map, map};
 use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf};
 use clustermesh_ebpf_abi::{
-    AFFINITIES_MAX, Address, AffinityKey, AffinityValue, BACKENDS_MAX, BEGUN_MAX, BLOCKS_MAX,
-    BackendKey, BackendValue, BlockValue, CONNECTIONS_MAX, ConnectionKey, ConnectionValue,
-    DROP_REASONS_MAX, EGRESS_ENTRIES_MAX, EgressValue, EndpointValue, FLOW_RING_BYTES,
-    FRONTENDS_MAX, FrontendKey, FrontendValue, HANDSHAKES_MAX, HandshakeCounts,
+    AFFINITIES_MAX, ALIASES_MAX, Address, AffinityKey, AffinityValue, AliasValue, BACKENDS_MAX,
+    BEGUN_MAX, BLOCKS_MAX, BackendKey, BackendValue, BlockValue, CONNECTIONS_MAX, ConnectionKey,
+    ConnectionValue, DROP_REASONS_MAX, EGRESS_ENTRIES_MAX, EgressValue, EndpointValue,
+    FLOW_RING_BYTES, FRONTENDS_MAX, FrontendKey, FrontendValue, HANDSHAKES_MAX, HandshakeCounts,
     IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheValue, KEPT_MAX, LOCAL_ENDPOINTS_MAX,
     MAGLEV_PAGES_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue, MeshValue,
-    NODES_MAX, NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeValue, OUTSIDE_MAX,
-    OVERFLOW_MAX, OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyValue,
-    QUOTA_SLOTS, QuotaUsage, ROUTED_MAX, RoutedKey, SOURCE_RANGES_MAX, SOURCES_MAX, SUSPECTS_MAX,
-    SentValue, SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX,
-    TrafficValue, UdpSocketChoices,
+    NODES_MAX, NOTICE_RING_BYTES, Nat64Config, NodeAddressValue, NodeConfig, NodeValue,
+    OUTSIDE_MAX, OVERFLOW_MAX, OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue,
+    PolicyValue, QUOTA_SLOTS, QuotaUsage, ROUTED_MAX, RoutedKey, SOURCE_RANGES_MAX, SOURCES_MAX,
+    SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX,
+    TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
 };
-use clustermesh_ebpf_abi::{ALIASES_MAX, AliasValue, Nat64Config};
-
-use crate::lb::moved::refusal::{FIRST_SYNS_MAX, FirstSyn};
-use crate::nat::NatScratch;
-use crate::nat64::header::Work;
-use crate::packet::answer::QUOTED_V6_WORDS_MAX;
-use crate::scratch::Scratch;
-use crate::verdict::repeats::RECORDED_MAX;
 
 /// An `IpcacheKey` without the prefix length, as the trie's key type wants it:
 /// cluster id, zero, address. `Address` has no alignment, so there is no padding.
@@ -166,7 +158,7 @@ pub static QUOTA_USAGE: Array<QuotaUsage> = Array::with_max_entries(QUOTA_SLOTS,
 #[map]
 pub static QUOTA_CEILINGS: Array<u32> = Array::with_max_entries(QUOTA_SLOTS, 0);
 
-/// The second until which new connections are refused, see [`crate::conntrack::is_full`]; as [`SCRATCH`].
+/// The second until which new connections are refused, see [`crate::conntrack::is_full`]; as in [`crate::scratch`].
 #[map]
 pub static FULL_UNTIL: PerCpuArray<u32> = PerCpuArray::with_max_entries(1, 0);
 
@@ -204,22 +196,6 @@ pub static NAT64: Array<Nat64Config> = Array::with_max_entries(1, 0);
 pub static ALIASES: HashMap<u32, AliasValue> =
     HashMap::with_max_entries(ALIASES_MAX, BPF_F_NO_PREALLOC);
 
-/// The packet that the translator works on; as [`SCRATCH`].
-#[map]
-pub static NAT64_SCRATCH: PerCpuArray<Work> = PerCpuArray::with_max_entries(1, 0);
-
-/// The packet that NAT works on; as [`SCRATCH`].
-#[map]
-pub static NAT_SCRATCH: PerCpuArray<NatScratch> = PerCpuArray::with_max_entries(1, 0);
-
-/// The packet that is being handled. Each CPU, and each load of the programs, has its own.
-#[map]
-pub static SCRATCH: PerCpuArray<Scratch> = PerCpuArray::with_max_entries(1, 0);
-
-/// The part of a packet that an ICMP error quotes, while the error is being made; as [`SCRATCH`].
-#[map]
-pub static QUOTED: PerCpuArray<[u32; QUOTED_V6_WORDS_MAX]> = PerCpuArray::with_max_entries(1, 0);
-
 /// Drop counters by `DropReason`.
 #[map]
 pub static DROPS: PerCpuArray<u64> = PerCpuArray::with_max_entries(DROP_REASONS_MAX, 0);
@@ -241,10 +217,6 @@ pub static DESTINATIONS: HashMap<Address, u32> =
 /// Flow records, while somebody listens.
 #[map]
 pub static FLOWS: RingBuf = RingBuf::with_byte_size(FLOW_RING_BYTES, 0);
-
-/// Fingerprints of the latest flow records; as [`SCRATCH`].
-#[map]
-pub static RECORDED: PerCpuArray<u64> = PerCpuArray::with_max_entries(RECORDED_MAX, 0);
 
 /// VIPs.
 #[map]
@@ -284,10 +256,6 @@ pub static AFFINITIES: LruHashMap<AffinityKey, AffinityValue> =
 /// The filter of ports that moved connections have.
 #[map]
 pub static MOVED_PORTS: Array<u32> = Array::with_max_entries(MOVED_SLOTS, 0);
-
-/// The latest first SYNs, by their fingerprints. Each load of the programs has its own.
-#[map]
-pub static FIRST_SYNS: Array<FirstSyn> = Array::with_max_entries(FIRST_SYNS_MAX, 0);
 
 /// Service and backend of a connected UDP socket.
 #[btf_map]

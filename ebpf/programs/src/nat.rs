@@ -8,12 +8,17 @@ pub mod session;
 use core::marker::PhantomPinned;
 
 use aya_ebpf::bindings::{bpf_fib_lookup, bpf_redir_neigh};
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::PerCpuArray;
 use clustermesh_ebpf_abi::{BackendKey, frontend_tag, mixed};
 
 use crate::conntrack::entry::{Key, Value};
-use crate::forward::route::AddressKey;
-use crate::maps::NAT_SCRATCH;
+use crate::lookup::AddressKey;
 use crate::packet::parse::PROTOCOL_TCP;
+
+/// The packet that NAT works on; as in [`crate::scratch`].
+#[map]
+static NAT_SCRATCH: PerCpuArray<NatScratch> = PerCpuArray::with_max_entries(1, 0);
 
 /// Kinds of packets, beside 0 for one to which NAT does not apply.
 pub const WHOLE: u8 = 1;

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The node of the IPv4 side translates. So between nodes a packet is always IPv6, with one address inside the prefix. The programs
-//! evaluate only this form, and [`enter`] puts the real IPv4 address into [`Seen::packet`] first. Source checks, policies, egress
+//! evaluate only this form, and [`source`] and [`destination`] put the real IPv4 address into [`Seen::packet`] first. Source checks, policies, egress
 //! gateways, encryption and flows then see both real addresses, and need no entries of their own. [`leave`] corrects the last step.
 //!
 //! No route leads to the translator. Only the functions here redirect to it, after their checks.
@@ -24,15 +24,14 @@ use clustermesh_ebpf_abi::{
     PROXY_MTLS_EGRESS_MARK, TrafficPath, is_alias,
 };
 
+use crate::answer::{self, Why};
 use crate::features;
 use crate::forward::deliver::{back_to_pod, redirect_to_host};
-use crate::forward::route::{endpoint, ipcache};
-use crate::maps::{CONFIG, NAT64};
-use crate::packet::answer::{self, Why};
+use crate::lookup::{endpoint, ipcache, is_own_host, mesh};
+use crate::maps::{CONFIG, INTERFACES, NAT64};
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
-use crate::packet::parse::{self, Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Words};
-use crate::policy::{dns, is_own_host, mesh};
-use crate::scratch::{Scratch, Seen, stage};
+use crate::packet::parse::{self, Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
+use crate::scratch::{Scratch, Seen, Sender, stage};
 use crate::verdict::Action;
 
 /// Values of [`Seen::translated`]: the end of an IPv6 packet that stands for an IPv4 address.
@@ -40,7 +39,7 @@ const SOURCE: u32 = 1;
 const DESTINATION: u32 = 2;
 
 /// The place at which a packet has entered the programs.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Origin {
     Pod,
@@ -72,56 +71,92 @@ pub const fn embedded(settings: &Nat64Config, address: u32) -> Words {
     Words([a, b, c, address])
 }
 
-/// Puts the real address into a parsed packet. A pod's packet for an alias goes to the translator instead.
-/// Anything but [`Action::PASS`] has been the end of the packet's way.
+/// Whether the packet is for an alias, which looks like a broadcast address.
 #[inline(always)]
-pub fn enter(frame: Frame, origin: Origin) -> Action {
-    if !features::nat64() {
-        return Action::PASS;
+pub fn is_for_alias(packet: &Packet) -> bool {
+    settings().is_some()
+        && packet.family == Family::V4
+        && is_alias(u32::from_be(packet.destination.0[3]))
+}
+
+/// Puts the real source into a parsed packet.
+#[inline(always)]
+pub fn source() {
+    if features::nat64() {
+        nat64_source();
     }
-    Action::of_stage(nat64_enter(frame.skb, origin as u32))
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn nat64_enter(skb: *mut __sk_buff, origin: u32) -> u32 {
+extern "C" fn nat64_source() -> u32 {
+    if let (Some(settings), Ok(seen)) = (settings(), Seen::here()) {
+        if has_prefix(settings, &seen.packet.source) {
+            seen.packet.source = Words::mapped(seen.packet.source.0[3]);
+            seen.translated = SOURCE;
+        }
+        // `leave` reads it.
+        seen.action = Action::PASS;
+    }
+    0
+}
+
+/// Puts the real destination into a packet that has its backend. A packet of this node for an alias goes to the translator instead,
+/// so its source must have been checked. Anything but [`Action::PASS`] has been the end of the packet's way.
+#[inline(always)]
+pub fn destination(frame: Frame, origin: Origin) -> Action {
+    if !features::nat64() {
+        return Action::PASS;
+    }
+    Action::of_stage(nat64_destination(frame.skb, origin as u32))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn nat64_destination(skb: *mut __sk_buff, origin: u32) -> u32 {
     stage(|config, seen| {
         let (frame, packet) = (Frame { skb }, &mut seen.packet);
         let Some(settings) = settings() else {
             return Ok(Action::PASS);
         };
-        if packet.family == Family::V4 {
-            if origin != Origin::Pod as u32 || !is_alias(u32::from_be(packet.destination.0[3])) {
-                return Ok(Action::PASS);
-            }
-            if endpoint(&packet.source).is_none_or(|pod| pod.ifindex != frame.ifindex()) {
-                return Err(DropReason::SourceNotOwn);
-            }
-            if packet.datagram == 0 {
-                to_translator(settings);
-            } else {
+        if origin != Origin::Tunnel as u32 && is_for_alias(packet) {
+            if seen.sender == Sender::Pod && packet.datagram != 0 {
                 // The host's route cuts the large fragments again. The last one must not overtake them.
                 redirect_to_host(frame, config, Family::V4)?;
+            } else if matches!(seen.sender, Sender::Pod | Sender::Host) {
+                to_translator(settings);
+            } else {
+                return Err(DropReason::Nat64Refused);
             }
             return Ok(Action::REDIRECTED);
         }
-        if has_prefix(settings, &packet.source) {
-            if has_prefix(settings, &packet.destination) {
+        if has_prefix(settings, &packet.destination) {
+            if seen.translated == SOURCE {
                 return Err(DropReason::Nat64Refused);
             }
-            packet.source = Words::mapped(packet.source.0[3]);
-            seen.translated = SOURCE;
-        } else if has_prefix(settings, &packet.destination) {
             packet.destination = Words::mapped(packet.destination.0[3]);
             seen.translated = DESTINATION;
         }
-        // `leave` reads it.
-        seen.action = Action::PASS;
         Ok(Action::PASS)
     })
 }
 
-/// Undoes [`enter`], for a stage that writes the packet's addresses into an answer.
+/// The backend for which an address in a list stands.
+#[inline(always)]
+pub fn real(mut listed: Words) -> Words {
+    if let Some(settings) = settings() {
+        let last = listed.0[3];
+        if has_prefix(settings, &listed) {
+            return Words::mapped(last);
+        }
+        if listed.is_mapped() {
+            alias::resolve(last, &mut listed);
+        }
+    }
+    listed
+}
+
+/// Undoes [`source`] and [`destination`], for a stage that writes the packet's addresses into an answer.
 #[inline(always)]
 pub fn restore(seen: &mut Seen) {
     if features::nat64()
@@ -213,7 +248,7 @@ fn correct(
     }
     let (mark, mut kept_mark) = (frame.mark(), 0);
     if action == Action::forward(TrafficPath::ToHost) {
-        if dns::is_redirected(frame) || mark & PROXY_MTLS_EGRESS_MARK == PROXY_MTLS_EGRESS_MARK {
+        if frame.is_for_resolver() || mark & PROXY_MTLS_EGRESS_MARK == PROXY_MTLS_EGRESS_MARK {
             return Err(DropReason::Nat64Refused);
         }
         if !is_own_host(config, &seen.packet.destination) {
@@ -305,7 +340,10 @@ extern "C" fn nat64_from_stack(skb: *mut __sk_buff) -> u32 {
                 Ok(Action::PASS)
             };
         }
-        if !is_alias(u32::from_be(packet.destination.0[3])) {
+        // A VM's own SYN may move, so it gets to the translator by `from_host`.
+        if !is_alias(u32::from_be(packet.destination.0[3]))
+            || (device == 0 && INTERFACES.get_ptr(config.host_ifindex).is_some())
+        {
             return Ok(Action::PASS);
         }
         // The translated packet gets the identity of its source. `from_pod` has checked those that come by `cm_host`.

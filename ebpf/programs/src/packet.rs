@@ -1,6 +1,5 @@
 //! Reading and writing headers.
 
-pub mod answer;
 pub mod bytes;
 pub mod checksum;
 pub mod encap;

@@ -8,27 +8,25 @@ pub mod cleartext;
 pub mod dns;
 pub mod host;
 pub mod identity;
-pub mod mesh;
 pub mod proxy;
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::maps::lpm_trie::Key;
 use clustermesh_ebpf_abi::{
     BLOCK_BASE_BITS, CONFIG_POLICY, DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_INGRESS,
-    DIRECTION_OUTSIDE, DropReason, ENDPOINT_HOST, EndpointValue, IDENTITY_ANY, IDENTITY_HEALTH,
-    IDENTITY_HOST, IDENTITY_WORLD, IPCACHE_PREFIX_BASE_BITS, MARK_MASK, NodeConfig, POLICED_BLOCKS,
-    POLICED_DENIES, POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS, POLICED_OBSERVED,
-    POLICED_PROXIED, POLICED_TO_HOST, POLICY_ALLOW, POLICY_PORT_BITS, PROBE_MARK,
-    RESERVED_IDENTITY_MAX, all_of_cluster,
+    DIRECTION_OUTSIDE, DropReason, EndpointValue, IDENTITY_ANY, IDENTITY_HEALTH, IDENTITY_HOST,
+    IDENTITY_WORLD, MARK_MASK, NodeConfig, POLICED_BLOCKS, POLICED_DENIES, POLICED_EGRESS,
+    POLICED_HOST, POLICED_INGRESS, POLICED_OBSERVED, POLICED_PROXIED, POLICED_TO_HOST,
+    POLICY_ALLOW, POLICY_PORT_BITS, PROBE_MARK, RESERVED_IDENTITY_MAX, all_of_cluster,
 };
 
 use crate::conntrack::pod::{self, Standing};
 use crate::egress::Entry;
-use crate::forward::route::{AddressKey, endpoint, ipcache, ipcache_in};
+use crate::lookup::{Keys, PolicyWords, endpoint, ipcache, is_own_host};
 use crate::maps::{BLOCKS, CONFIG, INTERFACES, POLICED, POLICIES};
 use crate::nat64;
 use crate::packet::frame::Frame;
-use crate::packet::parse::{Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
+use crate::packet::parse::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
 use crate::scratch::{Scratch, Seen};
 use crate::verdict::Action;
 
@@ -43,34 +41,6 @@ const MALFORMED: u32 = 3;
 const FULL: u32 = 4;
 const OVER_QUOTA: u32 = 5;
 const FORGED: u32 = 6;
-
-/// Proof that somebody asked whether a packet may enter a pod.
-pub struct Admitted(());
-
-/// Keys of lookups.
-#[repr(C)]
-pub struct Keys {
-    address: AddressKey,
-    policy: PolicyWords,
-    block: BlockWords,
-}
-
-/// A `PolicyKey`, written by words.
-#[repr(C)]
-struct PolicyWords {
-    prefix_len_bits: u32,
-    own: u32,
-    other: u32,
-    direction_protocol_port: u32,
-}
-
-/// A `BlockKey`, written by words.
-#[repr(C)]
-struct BlockWords {
-    prefix_len_bits: u32,
-    own: u32,
-    address: [u32; 4],
-}
 
 /// Evaluates what a pod sends. Anything but [`Action::PASS`] has been the end of the packet's way.
 ///
@@ -117,13 +87,13 @@ pub fn may_enter(
     endpoint: &EndpointValue,
     seen: &Seen,
     is_hosts: bool,
-) -> Result<Admitted, DropReason> {
+) -> Result<(), DropReason> {
     let flags = policed(config, endpoint.identity);
     // A pod that may not send to the node needs the conntrack entry for its replies.
     if is_hosts && flags & (POLICED_HOST | POLICED_TO_HOST) == 0 {
-        return Ok(Admitted(()));
+        return Ok(());
     }
-    sent_to(frame, seen, endpoint.identity, flags).map(Admitted)
+    sent_to(frame, seen, endpoint.identity, flags)
 }
 
 /// Evaluates what comes to a pod of identity `own`. `flags` are its `POLICED_*` bits.
@@ -137,7 +107,7 @@ fn sent_to(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropRe
 
 /// The verdict of the pod's ingress rules.
 #[inline(always)]
-fn ingress(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropReason> {
+pub fn ingress(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropReason> {
     if flags & POLICED_PROXIED != 0 {
         return proxy::enter(frame, seen, own, flags);
     }
@@ -354,12 +324,6 @@ extern "C" fn policy_allows(own: u32, other: u32, how: u32, port: u32) -> u32 {
 }
 
 impl Keys {
-    /// See [`identity_at`].
-    #[inline(always)]
-    pub fn identity_of(&mut self, address: &Words) -> u32 {
-        identity_at(&mut self.address, address)
-    }
-
     #[inline(always)]
     fn allow(
         &mut self,
@@ -371,7 +335,7 @@ impl Keys {
     ) -> bool {
         let is_egress = how & IS_EGRESS != 0;
         let (direction, other) = if is_egress {
-            let receiver = identity_at(&mut self.address, &packet.destination);
+            let receiver = self.identity_of(&packet.destination);
             (DIRECTION_EGRESS, receiver)
         } else {
             (DIRECTION_INGRESS, other)
@@ -446,53 +410,4 @@ fn has_entry(key: &PolicyWords) -> bool {
     POLICIES
         .get(key)
         .is_some_and(|value| value.action == POLICY_ALLOW)
-}
-
-/// Identity of an address: of a pod, this node itself ([`IDENTITY_HOST`]), another node, or the world.
-#[inline(always)]
-fn identity_at(key: &mut AddressKey, address: &Words) -> u32 {
-    if let Some(endpoint) = endpoint(address) {
-        return if endpoint.flags & ENDPOINT_HOST == 0 {
-            endpoint.identity
-        } else {
-            IDENTITY_HOST
-        };
-    }
-    if let Some(value) = ipcache_in(key, address) {
-        return value.identity;
-    }
-    match CONFIG.get(0) {
-        Some(config) if is_underlay(config, address) => IDENTITY_HOST,
-        _ => further_identity(key),
-    }
-}
-
-/// Identity of an address that the ipcache lacks. Its key there is also its `BlockKey` among the further addresses of nodes.
-#[inline(always)]
-fn further_identity(key: &AddressKey) -> u32 {
-    const _: () = assert!(IPCACHE_PREFIX_BASE_BITS == BLOCK_BASE_BITS && IDENTITY_ANY == 0);
-    // SAFETY: same size and layout, weaker alignment.
-    let key: &Key<[u32; 5]> = unsafe { &*core::ptr::from_ref(key).cast() };
-    BLOCKS.get(key).map_or(IDENTITY_WORLD, |found| found.other)
-}
-
-/// True for the node's own addresses: those on its side of the pair between host and pods, and of the underlay.
-#[inline(always)]
-pub fn is_own_host(config: &NodeConfig, address: &Words) -> bool {
-    is_underlay(config, address)
-        || endpoint(address).is_some_and(|endpoint| endpoint.flags & ENDPOINT_HOST != 0)
-}
-
-#[inline(always)]
-fn is_underlay(config: &NodeConfig, address: &Words) -> bool {
-    let family = if address.is_mapped() {
-        Family::V4
-    } else {
-        Family::V6
-    };
-    let own = match family {
-        Family::V4 => Words::from_value(&config.underlay_v4),
-        Family::V6 => Words::from_value(&config.underlay_v6),
-    };
-    !own.is_zero() && own.equals(address)
 }

@@ -9,16 +9,20 @@
 
 use core::marker::PhantomPinned;
 
-use clustermesh_ebpf_abi::{CONFIG_FLOWS, DropReason, NodeConfig};
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::PerCpuArray;
+use clustermesh_ebpf_abi::{CONFIG_FLOWS, DropReason, EndpointValue, NodeConfig};
 
 use crate::conntrack::pod::Connection;
-use crate::forward::classify::Outer;
-use crate::maps::SCRATCH;
+use crate::lookup::Keys;
 use crate::packet::frame::Frame;
-use crate::packet::parse::Packet;
+use crate::packet::parse::{Family, Packet, Words};
 use crate::packet::transport::flow_fields;
-use crate::policy::Keys;
 use crate::verdict::{Action, config};
+
+/// The packet that is being handled. Each CPU, and each load of the programs, has its own.
+#[map]
+static SCRATCH: PerCpuArray<Scratch> = PerCpuArray::with_max_entries(1, 0);
 
 /// Holds what an earlier packet left, until it is written.
 #[repr(C)]
@@ -43,6 +47,30 @@ impl Scratch {
     }
 }
 
+/// Contents of the outer headers.
+pub struct Outer {
+    pub family: Family,
+    pub source: Words,
+    pub congested: bool,
+    /// Bytes behind the IP header, as that says.
+    pub payload_bytes: u32,
+}
+
+/// The sender of a packet on its way out.
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+pub enum Sender {
+    Pod,
+    /// The proxy, for a pod or VM.
+    Proxy,
+    /// The host itself.
+    Host,
+    /// The host, for somebody else.
+    HandedOn,
+    /// The node's resolver under the identity of a pod, or its gateway. Only the tunnel carries an identity that is not the source's.
+    OtherIdentity,
+}
+
 /// Facts about the packet that is being handled. Flow records are made of them.
 #[repr(C)]
 pub struct Seen {
@@ -54,7 +82,7 @@ pub struct Seen {
     pub recorded_identity: u32,
     /// Ports as they stand in the packet; 0 where there are none or flow records are off.
     pub ports: u32,
-    /// See [`crate::forward::route::Next::Done`].
+    /// See [`crate::pipeline::route::Next::Done`].
     pub action: Action,
     /// Largest packet that the path to its receiver takes, if this one is longer.
     pub path_mtu_bytes: u32,
@@ -66,8 +94,15 @@ pub struct Seen {
     pub translated: u32,
     /// The bits in which the mapped destination on the wire differs from the real one in `packet`.
     pub mapped_bits: u32,
-    /// Identity of the destination, once [`crate::forward::route::forward`] has found it on another node.
+    /// Identity of the destination, once [`crate::pipeline::route::forward`] has found it on another node.
     pub receiver: u32,
+    pub sender: Sender,
+    /// The `INTERFACE_*` bits of the pod that has sent it.
+    pub interface_flags: u32,
+    /// After [`Action::ARRIVED`]: its receiver, the bits of [`crate::pipeline::inbound`], and the action that counts its delivery.
+    pub endpoint: EndpointValue,
+    pub arrival: u32,
+    pub delivered: Action,
     /// Of a packet that is addressed to the host.
     pub outer: Outer,
     /// The RST or ICMP error that has replaced the packet.
@@ -97,7 +132,7 @@ impl Seen {
     }
 
     #[inline(always)]
-    fn here() -> Result<&'static mut Self, DropReason> {
+    pub fn here() -> Result<&'static mut Self, DropReason> {
         Ok(&mut Scratch::here().ok_or(DropReason::NotConfigured)?.seen)
     }
 

@@ -39,6 +39,14 @@ impl Action {
     pub const REDIRECTED: Self = Self(2);
     /// Rewritten by a NAT stage for the host's stack, past the tc filters of others. Not counted.
     pub const TO_STACK: Self = Self(3);
+    /// For a pod or the host of this node: [`crate::pipeline::inbound`] goes on.
+    pub const ARRIVED: Self = Self(4);
+
+    /// Runs the next stage, unless this one has ended the packet's way.
+    #[inline(always)]
+    pub fn then(self, next: impl FnOnce() -> Self) -> Self {
+        if self == Self::PASS { next() } else { self }
+    }
 
     /// Redirected. The helpers fail for unknown flags only, so their result is not carried around.
     #[inline(always)]
@@ -49,7 +57,13 @@ impl Action {
     /// Counted as forwarded, but left to the kernel. Only [`conclude_chained`] knows it.
     #[inline(always)]
     pub const fn pass_on(path: TrafficPath) -> Self {
-        Self(PASSED_ON | FORWARDED | path as u32)
+        Self::forward(path).passed_on()
+    }
+
+    /// Turns [`Self::forward`] into [`Self::pass_on`].
+    #[inline(always)]
+    pub const fn passed_on(self) -> Self {
+        Self(PASSED_ON | self.0)
     }
 
     /// Refused, and the packet turned into the answer to its sender, which was redirected.

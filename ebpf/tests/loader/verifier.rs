@@ -10,12 +10,14 @@ use crate::node::in_node;
 /// Most instructions that the verifier may walk for one program. Its own limit is a million (Linux 5.2 and later).
 /// Older kernels prune less. Each hundred thousand costs a fifth of a second at every start.
 const WALKED_MAX: u32 = 60_000;
+/// The kernel allows 512. The rest is room for a fix, and for another compiler.
+const STACK_BYTES_MAX: &str = "448";
 
 #[test]
 fn every_call_chain_fits_the_stack_of_older_kernels() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/stack.py");
     let status = std::process::Command::new(script)
-        .arg(env!("CLUSTERMESH_BPF_OBJECT"))
+        .args([env!("CLUSTERMESH_BPF_OBJECT"), STACK_BYTES_MAX])
         .status();
     assert!(status.unwrap().success());
 }

@@ -2,24 +2,14 @@
 
 use clustermesh_ebpf_abi::{DropReason, NodeConfig, TRANSLATED_MARK_BIT};
 
-use crate::forward::route::in_pod_cidr;
+use crate::lookup::{in_pod_cidr, is_node};
 use crate::packet::encap::{ECN_MASK, UDP_BYTES};
 use crate::packet::frame::{
     ETHERNET_BYTES, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IPV6_BYTES,
 };
 use crate::packet::parse::{self, Family, PROTOCOL_UDP, Packet, Words};
-use crate::policy::cleartext;
-use crate::scratch::Seen;
+use crate::scratch::{Outer, Seen};
 use crate::verdict::Action;
-
-/// Contents of the outer headers.
-pub struct Outer {
-    pub family: Family,
-    pub(super) source: Words,
-    pub congested: bool,
-    /// Bytes behind the IP header, as that says.
-    pub(super) payload_bytes: u32,
-}
 
 /// Kind of a frame from the underlay. No [`Action`] has these numbers, so that a stage can return either.
 #[repr(u32)]
@@ -36,7 +26,7 @@ pub enum Kind {
     Skipped,
 }
 
-/// The result of a stage that classifies, for [`super::ingress::dispatch`].
+/// The result of a stage that classifies, for [`crate::pipeline::network::dispatch`].
 #[inline(always)]
 pub const fn class(outcome: Result<Kind, DropReason>) -> u32 {
     match outcome {
@@ -47,7 +37,7 @@ pub const fn class(outcome: Result<Kind, DropReason>) -> u32 {
 
 /// See [`TRANSLATED_MARK_BIT`].
 #[inline(always)]
-pub(super) fn is_translated(frame: Frame) -> bool {
+pub fn is_translated(frame: Frame) -> bool {
     frame.mark() & TRANSLATED_MARK_BIT != 0
 }
 
@@ -128,7 +118,7 @@ fn odd_v4(
     {
         return Ok(Kind::Host);
     }
-    if [ports[2], ports[3]] == config.tunnel_port_be && cleartext::is_node(source) {
+    if [ports[2], ports[3]] == config.tunnel_port_be && is_node(source) {
         Err(DropReason::TunnelMalformed)
     } else {
         Ok(Kind::Host)
@@ -193,7 +183,7 @@ fn odd_v6(
     }
     let first = u16::from_be_bytes([head[2], head[3]]) & 0xfff8 == 0;
     let is_tunnels = head[0] == PROTOCOL_UDP && [head[10], head[11]] == config.tunnel_port_be;
-    if is_tunnels && first && cleartext::is_node(source) {
+    if is_tunnels && first && is_node(source) {
         return Err(DropReason::TunnelMalformed);
     }
     Ok(Kind::Host)

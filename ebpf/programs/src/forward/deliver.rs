@@ -8,15 +8,14 @@ use aya_ebpf::helpers::generated::{
     bpf_redirect, bpf_redirect_neigh, bpf_redirect_peer, bpf_skb_change_type,
 };
 use clustermesh_ebpf_abi::{
-    CONFIG_BY_SOURCE, DropReason, ENDPOINT_BALANCED, ENDPOINT_QUEUED, EndpointValue, MARK_MASK,
-    NODE_DIRECT, NODE_ENCRYPTED, NODE_NARROW, NODE_PRESENT, NODE_WITHHELD, NodeConfig, NodeValue,
-    PROBE_MARK, TUNNEL_MAC_SOURCE, TrafficPath, WireTraffic,
+    CONFIG_BY_SOURCE, DropReason, ENDPOINT_QUEUED, EndpointValue, MARK_MASK, NODE_DIRECT,
+    NODE_ENCRYPTED, NODE_NARROW, NODE_PRESENT, NODE_WITHHELD, NodeConfig, NodeValue, PROBE_MARK,
+    TUNNEL_MAC_SOURCE, TrafficPath, WireTraffic,
 };
 
 use crate::features;
 use crate::forward::fib::{AF_INET, lookup};
 use crate::forward::srv6;
-use crate::lb::{moved, sidecar};
 use crate::maps::NODES;
 use crate::nat::mapped;
 use crate::packet::encap::{TUNNEL_BYTES, UDP_BYTES, encapsulate, forget_segments};
@@ -24,7 +23,6 @@ use crate::packet::frame::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IP
 use crate::packet::mss;
 use crate::packet::parse::{Family, PROTOCOL_UDP, Packet, Words};
 use crate::packet::transport::TCP_LENGTH_OFFSET;
-use crate::policy::Admitted;
 use crate::scratch::{Seen, stage};
 use crate::verdict::{Action, count_sent, count_wire, is_guarded};
 
@@ -51,8 +49,7 @@ fn write_ethernet(frame: Frame, addresses: [u32; 3], family: Family) -> Result<(
     Ok(())
 }
 
-/// Sends the packet into a pod's namespace, past the host's stack. This is the only way in, and [`Admitted`] proves
-/// that the pod's policies were asked. They may have chosen the proxy's namespace instead.
+/// Sends the packet into a pod's namespace, past the host's stack. Only [`crate::pipeline::inbound`] may call it.
 ///
 /// # Errors
 /// `Malformed`.
@@ -60,33 +57,28 @@ fn write_ethernet(frame: Frame, addresses: [u32; 3], family: Family) -> Result<(
 pub fn to_endpoint(
     frame: Frame,
     endpoint: &EndpointValue,
-    seen: &Seen,
-    path: TrafficPath,
-    _: Admitted,
-) -> Result<Action, DropReason> {
+    family: Family,
+) -> Result<(), DropReason> {
     // SAFETY: the pod's address (destination) and the host end's (source) lie next to each other, from offset 8 on.
     let addresses = unsafe { *(&raw const endpoint.pod_mac).cast::<[u32; 3]>() };
-    write_ethernet(frame, addresses, seen.packet.family)?;
+    write_ethernet(frame, addresses, family)?;
     for_this_host(frame);
-    moved::refusal::answer(frame, &seen.packet);
-    moved::reply(frame);
-    // SAFETY: the field is read anew, because a stage may have written it.
-    let proxy_ifindex = unsafe { (&raw const seen.proxy_ifindex).read_volatile() };
-    sidecar::reply(
-        frame,
-        endpoint.flags & ENDPOINT_BALANCED != 0 && proxy_ifindex == 0,
-    );
     // SAFETY: the helpers take two numbers.
     unsafe {
-        if proxy_ifindex != 0 {
-            bpf_redirect_peer(proxy_ifindex, 0);
-        } else if endpoint.flags & ENDPOINT_QUEUED == 0 {
+        if endpoint.flags & ENDPOINT_QUEUED == 0 {
             bpf_redirect_peer(endpoint.ifindex, 0);
         } else {
             bpf_redirect(endpoint.ifindex, 0);
         }
     }
-    Ok(Action::forward(path))
+    Ok(())
+}
+
+/// Lets the packet arrive at a device of the host.
+#[inline(always)]
+pub fn to_ingress(ifindex: u32) {
+    // SAFETY: takes two numbers.
+    unsafe { bpf_redirect(ifindex, BPF_F_INGRESS.into()) };
 }
 
 /// Sends a pod's packet into the proxy's namespace.
@@ -99,7 +91,7 @@ pub fn to_proxy(frame: Frame, ifindex: u32) {
 
 /// A frame that was sent to somebody else's MAC address would be dropped by the IP layer.
 #[inline(always)]
-fn for_this_host(frame: Frame) {
+pub fn for_this_host(frame: Frame) {
     if frame.packet_type() != PACKET_HOST {
         // SAFETY: the context is valid. It can only fail for types that no frame from the network has.
         unsafe { bpf_skb_change_type(frame.skb, PACKET_HOST) };
@@ -151,24 +143,6 @@ pub fn to_host(frame: Frame, config: &NodeConfig, family: Family) -> Result<Acti
     Ok(Action::forward(TrafficPath::ToHost))
 }
 
-/// As [`to_host`], for a packet that the policies of a machine have seen. They may have chosen the proxy's namespace instead.
-///
-/// # Errors
-/// `Malformed`.
-#[inline(always)]
-pub fn to_machine(frame: Frame, config: &NodeConfig, seen: &Seen) -> Result<Action, DropReason> {
-    let action = to_host(frame, config, seen.packet.family)?;
-    moved::refusal::answer(frame, &seen.packet);
-    moved::reply(frame);
-    // SAFETY: the field is read anew, because a stage may have written it.
-    let proxy_ifindex = unsafe { (&raw const seen.proxy_ifindex).read_volatile() };
-    if proxy_ifindex != 0 {
-        // The last redirect counts.
-        to_proxy(frame, proxy_ifindex);
-    }
-    Ok(action)
-}
-
 /// As [`to_host`], without counting it as traffic.
 ///
 /// # Errors
@@ -187,8 +161,7 @@ pub fn redirect_to_host(
         u32::from_ne_bytes([s2, s3, s4, s5]),
     ];
     write_ethernet(frame, addresses, family)?;
-    // SAFETY: takes two numbers.
-    unsafe { bpf_redirect(config.host_ifindex, u64::from(BPF_F_INGRESS)) };
+    to_ingress(config.host_ifindex);
     Ok(())
 }
 

@@ -14,8 +14,6 @@
 //!
 //! Kernels before 6.8 verify a global function even if no live code calls it. So each stage begins with the load-time constant.
 
-mod receive;
-
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::bpf_get_hash_recalc;
 use aya_ebpf::maps::lpm_trie::Key;
@@ -28,8 +26,7 @@ use clustermesh_ebpf_abi::{
 
 use crate::features::srv6;
 use crate::forward::deliver::{direct, exceeds, forward_to_node};
-use crate::forward::route::endpoint;
-use crate::lb;
+use crate::lookup::endpoint;
 use crate::maps::{NODES, SRV6};
 use crate::packet::encap::{ECN_MASK, TTL, grow_for_ipv6};
 use crate::packet::frame::{ETHERNET_BYTES, ETHERTYPE_IPV6, Frame};
@@ -37,21 +34,20 @@ use crate::packet::mss;
 use crate::packet::parse::{Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
 use crate::scratch::{Seen, stage};
 use crate::verdict::{Action, count_sent, count_wire, is_guarded};
-pub use receive::receive;
 
-const NEXT_IPV4: u8 = 4;
-const NEXT_IPV6: u8 = 41;
+pub const NEXT_IPV4: u8 = 4;
+pub const NEXT_IPV6: u8 = 41;
 const PROBE_BYTES_MAX: u32 = 256;
 const FLOW_LABEL_MASK: u32 = 0xf_ffff;
 /// The block's part of the second word of a SID.
-const BLOCK_MASK: u32 = 0xffff_0000_u32.to_be();
+pub const BLOCK_MASK: u32 = 0xffff_0000_u32.to_be();
 /// Last words of a node's SIDs.
-const END_DT4: u32 = ((SRV6_END_DT4 as u32) << 16).to_be();
-const END_DT6: u32 = ((SRV6_END_DT6 as u32) << 16).to_be();
+pub const END_DT4: u32 = ((SRV6_END_DT4 as u32) << 16).to_be();
+pub const END_DT6: u32 = ((SRV6_END_DT6 as u32) << 16).to_be();
 
 /// As [`stage`], but empty in other routing modes.
 #[inline(always)]
-fn srv6_stage(body: impl FnOnce(&NodeConfig, &mut Seen) -> Result<Action, DropReason>) -> u32 {
+pub fn srv6_stage(body: impl FnOnce(&NodeConfig, &mut Seen) -> Result<Action, DropReason>) -> u32 {
     if srv6() {
         stage(body)
     } else {
@@ -60,7 +56,7 @@ fn srv6_stage(body: impl FnOnce(&NodeConfig, &mut Seen) -> Result<Action, DropRe
 }
 
 #[inline(always)]
-fn find(kind: u32, address: &Words) -> Option<&'static Srv6Value> {
+pub fn find(kind: u32, address: &Words) -> Option<&'static Srv6Value> {
     let [a, b, c, d] = address.0;
     let words = [SRV6_BASE_BITS + 128, kind, a, b, c, d];
     // SAFETY: same size and layout, weaker alignment.
@@ -70,13 +66,13 @@ fn find(kind: u32, address: &Words) -> Option<&'static Srv6Value> {
 
 /// This node's source address, once the agent knows its locator.
 #[inline(always)]
-fn own_source() -> Option<Words> {
+pub fn own_source() -> Option<Words> {
     find(SRV6_LOCAL, &Words::ZERO).map(|own| Words::from_value(&own.sid))
 }
 
 /// The address with that last word in a node's locator. `own` is any address of the block.
 #[inline(always)]
-fn in_locator(own: &Words, node: &NodeValue, last: u32) -> Words {
+pub fn in_locator(own: &Words, node: &NodeValue, last: u32) -> Words {
     let second = (own.0[1] & BLOCK_MASK) | u32::from(node.cluster_id).to_be();
     Words([own.0[0], second, node.srv6_node.to_be(), last])
 }
@@ -161,22 +157,18 @@ fn has_identity_of_source(seen: &Seen) -> bool {
 /// With `TooBig` it sets [`Seen::path_mtu_bytes`].
 #[inline(always)]
 pub fn to_router(frame: Frame) -> Action {
-    if !srv6() {
-        return Action::PASS;
-    }
     Action::of_stage(srv6_to_router(frame.skb))
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn srv6_to_router(skb: *mut __sk_buff) -> u32 {
-    srv6_stage(|config, seen| {
+    srv6_stage(|_, seen| {
         let (frame, packet) = (Frame { skb }, &seen.packet);
         let Some(route) = find(SRV6_ROUTE, &packet.destination) else {
             return Ok(Action::PASS);
         };
-        // The reply to a client of a Service needs reverse NAT.
-        if Words::from_value(&route.sid).is_zero() || lb::is_reply_to_node(frame, config) {
+        if Words::from_value(&route.sid).is_zero() {
             return Ok(Action::PASS);
         }
         if exceeds(frame, packet, route.mtu_bytes.into()) {

@@ -3,66 +3,75 @@
 //! The program redirects only packets for the tunnel. All others go on to the host's stack or the bridge, so the first
 //! plugin's routes, rules, marks and conntrack entries apply to them as before.
 
+use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::{
-    DropReason, ENDPOINT_HOST, HOOK_FROM_POD, NODE_INDEX_LOCAL, NodeConfig, TrafficPath,
+    DropReason, ENDPOINT_HOST, FROM_PROXY_MARK, HOOK_FROM_POD, NODE_INDEX_LOCAL, NodeConfig,
+    TrafficPath,
 };
 
-use super::from_pod::may_send;
-use crate::forward::chained::{is_native, is_of_link};
-use crate::forward::deliver::{back_to_pod, to_host, to_node};
-use crate::forward::route::{Next, Sender, endpoint, forward, in_pod_cidr, ipcache};
-use crate::lb::{moved, sidecar};
-use crate::maps::{INTERFACES, NODES};
-use crate::packet::answer::{self, Why};
+use crate::answer::{self, Why};
+use crate::forward::deliver::{back_to_pod, for_this_host, to_host, to_node};
+use crate::lookup::{endpoint, in_pod_cidr, ipcache, is_node, mesh};
+use crate::maps::NODES;
+use crate::nat64::Origin;
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
 use crate::packet::own_device::{self, Inside};
 use crate::packet::parse;
-use crate::policy::cleartext::{is_node, must_encrypt};
-use crate::policy::{dns, may_leave, mesh};
-use crate::scratch::Seen;
+use crate::pipeline::chained::{is_native, is_of_link};
+use crate::pipeline::outbound;
+use crate::pipeline::route::{Next, forward};
+use crate::policy::cleartext::must_encrypt;
+use crate::scratch::{Seen, Sender, stage};
 use crate::verdict::{Action, conclude_chained, config};
 
 /// Entry point.
 #[classifier]
+#[inline(always)]
 pub fn from_chained(context: TcContext) -> i32 {
-    let outcome = handle(Frame::of(&context));
-    conclude_chained(HOOK_FROM_POD, Action::of(outcome))
+    let frame = Frame::of(&context);
+    let identify = || Action::of_stage(chained_identify(frame.skb));
+    let route = || Action::of_stage(chained_route(frame.skb));
+    conclude_chained(
+        HOOK_FROM_POD,
+        outbound::run(frame, Origin::Pod, identify, route),
+    )
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn chained_identify(skb: *mut __sk_buff) -> u32 {
+    Action::of(identify(Frame { skb })).number()
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn chained_route(skb: *mut __sk_buff) -> u32 {
+    stage(|config, seen| route(Frame { skb }, config, seen))
 }
 
 #[inline(always)]
-fn handle(frame: Frame) -> Result<Action, DropReason> {
+fn identify(frame: Frame) -> Result<Action, DropReason> {
     let seen = Seen::begin()?;
     let config = config()?;
     if own_device::read(frame, &mut seen.packet)? == Inside::Arp
         || is_of_link(frame, config, &seen.packet, true)?
     {
-        return Ok(Action::PASS);
+        return Ok(outbound::NOT_OURS);
     }
     seen.read_ports(config, frame);
-    // SAFETY: the entry may be replaced while it is read, which no packet can provoke.
-    let interface = INTERFACES
-        .get_ptr(frame.ifindex())
-        .map(|value| unsafe { &*value })
-        .ok_or(DropReason::SourceNotOwn)?;
-    seen.identity = interface.identity;
-    if !may_send(interface, &seen.packet) {
-        return Err(DropReason::SourceNotOwn);
+    outbound::identify_pod(
+        outbound::interface(frame).ok_or(DropReason::SourceNotOwn)?,
+        seen,
+    )?;
+    // The pod's own packets lose their marks on the veth pair.
+    if frame.mark() == FROM_PROXY_MARK {
+        frame.set_mark(0);
+        for_this_host(frame);
+        seen.sender = Sender::Proxy;
     }
-    let taken = sidecar::request(frame, interface.flags);
-    if taken != Action::PASS {
-        return Ok(taken);
-    }
-    moved::request(frame, seen);
-    let action = sidecar::settle(frame, may_leave(frame, config, seen))?;
-    if action != Action::PASS {
-        return Ok(action);
-    }
-    if dns::is_redirected(frame) {
-        return to_host(frame, config, seen.packet.family);
-    }
-    route(frame, config, seen)
+    Ok(Action::PASS)
 }
 
 #[inline(always)]
@@ -99,7 +108,7 @@ fn route(frame: Frame, config: &NodeConfig, seen: &mut Seen) -> Result<Action, D
     let action = to_node(frame, node_index, true);
     if action != Action::refuse(DropReason::TooBig) {
         Ok(action)
-    } else if to_a_node {
+    } else if to_a_node || seen.sender == Sender::Proxy {
         too_big(frame, seen)
     } else {
         // The kernel fragments it or tells the sender: its route for these pods is as narrow as the path.
@@ -127,8 +136,6 @@ fn too_big(frame: Frame, seen: &Seen) -> Result<Action, DropReason> {
     if answer::make(frame, ETHERNET_BYTES, Why::too_big(seen.path_mtu_bytes)) != Action::PASS {
         return Err(DropReason::TooBig);
     }
-    moved::reply(frame);
-    sidecar::answer(frame);
     back_to_pod(frame, seen.packet.family)?;
     Ok(Action::answer(DropReason::TooBig))
 }

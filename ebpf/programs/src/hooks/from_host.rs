@@ -1,31 +1,35 @@
 //! Hook: ingress of `cm_net`, that is, what the host routes into `cm_host` for pods.
 
+use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::{
     DropReason, HOOK_FROM_HOST, HOOK_FROM_PROBE, IDENTITY_INGRESS, INGRESS_MARK, MARK_MASK,
-    PROBE_MARK, RESERVED_IDENTITY_MAX,
+    NodeConfig, PROBE_MARK, RESERVED_IDENTITY_MAX,
 };
 
+use crate::answer::{self, Why};
 use crate::forward::deliver::{redirect_to_host, to_host};
-use crate::forward::route::{Next, Sender, forward};
 use crate::lb;
 use crate::lb::host_snat::is_clients;
-use crate::lb::moved;
 use crate::nat64::{self, Origin};
-use crate::packet::answer::{self, Why};
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
 use crate::packet::own_device::{self, Inside};
 use crate::packet::parse;
-use crate::policy::{dns, host, machine_may_send};
-use crate::scratch::Seen;
+use crate::pipeline::outbound;
+use crate::pipeline::route::{Next, forward};
+use crate::policy::{dns, host};
+use crate::scratch::{Seen, Sender, stage};
 use crate::verdict::{Action, conclude, config};
 
 /// Entry point.
 #[classifier]
+#[inline(always)]
 pub fn from_host(context: TcContext) -> i32 {
     let frame = Frame::of(&context);
-    let action = nat64::leave(frame, Origin::Host, Action::of(handle(frame)));
+    let identify = || Action::of_stage(host_identify(frame.skb));
+    let route = || Action::of_stage(host_route(frame.skb));
+    let action = outbound::run(frame, Origin::Host, identify, route);
     let hook = if frame.mark() & MARK_MASK == PROBE_MARK {
         HOOK_FROM_PROBE
     } else {
@@ -34,43 +38,55 @@ pub fn from_host(context: TcContext) -> i32 {
     conclude(hook, action)
 }
 
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn host_identify(skb: *mut __sk_buff) -> u32 {
+    Action::of(identify(Frame { skb })).number()
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn host_route(skb: *mut __sk_buff) -> u32 {
+    stage(|config, seen| route(Frame { skb }, config, seen))
+}
+
 #[inline(always)]
-fn handle(frame: Frame) -> Result<Action, DropReason> {
+fn identify(frame: Frame) -> Result<Action, DropReason> {
     let seen = Seen::begin()?;
     let config = config()?;
     if own_device::read(frame, &mut seen.packet)? == Inside::Arp {
-        return Ok(Action::PASS);
+        return Ok(outbound::NOT_OURS);
     }
-    if parse::is_link_scoped(&seen.packet) {
+    if parse::is_link_scoped(&seen.packet) && !nat64::is_for_alias(&seen.packet) {
         return Ok(Action::IGNORE);
     }
-    let refused = nat64::enter(frame, Origin::Host);
-    if refused != Action::PASS {
-        return Ok(refused);
-    }
+    nat64::source();
     seen.read_ports(config, frame);
     let is_hosts = host::identify_sender(frame);
     let asker = dns::take_asker(frame, config)?;
-    let sender = if asker != 0 {
+    seen.sender = if asker != 0 {
         seen.identity = asker;
         Sender::OtherIdentity
     } else if is_hosts {
-        // Not for a node: nftables has already evaluated its policies, for the first backend.
-        if seen.identity > RESERVED_IDENTITY_MAX {
-            moved::request(frame, seen);
-        }
-        let action = machine_may_send(frame, config, seen)?;
-        if action != Action::PASS {
-            return Ok(action);
-        }
-        if frame.mark() & MARK_MASK == INGRESS_MARK && seen.identity <= RESERVED_IDENTITY_MAX {
-            seen.identity = IDENTITY_INGRESS;
-            Sender::OtherIdentity
-        } else {
-            Sender::Host
-        }
+        Sender::Host
     } else {
         Sender::HandedOn
+    };
+    Ok(Action::PASS)
+}
+
+#[inline(always)]
+fn route(frame: Frame, config: &NodeConfig, seen: &mut Seen) -> Result<Action, DropReason> {
+    let sender = match seen.sender {
+        Sender::Host
+            if frame.mark() & MARK_MASK == INGRESS_MARK
+                && seen.identity <= RESERVED_IDENTITY_MAX =>
+        {
+            seen.identity = IDENTITY_INGRESS;
+            Sender::OtherIdentity
+        }
+        sender @ (Sender::Host | Sender::OtherIdentity) => sender,
+        _ => Sender::HandedOn,
     };
     let (why, reason) = match forward(frame, config, seen, sender) {
         Next::Done => return Ok(seen.action),
@@ -83,7 +99,7 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
         }
         // The host's stack would only send it here again.
         Next::Elsewhere => return Err(DropReason::NoRoute),
-        Next::TooBig if !is_hosts && lb::has_snat(config, &seen.packet) => {
+        Next::TooBig if sender == Sender::HandedOn && lb::has_snat(config, &seen.packet) => {
             if lb::may_fragment(frame, &seen.packet) {
                 return to_host(frame, config, seen.packet.family);
             }
@@ -104,7 +120,6 @@ fn handle(frame: Frame) -> Result<Action, DropReason> {
     if answer::make(frame, ETHERNET_BYTES, why) != Action::PASS {
         return Err(reason);
     }
-    moved::reply(frame);
     redirect_to_host(frame, config, seen.packet.family)?;
     Ok(Action::answer(reason))
 }

@@ -7,9 +7,9 @@ use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_NETWORK};
 
 use crate::egress::snat;
 use crate::forward::classify::{Kind, class, kind};
-use crate::forward::ingress::{self, Wire};
 use crate::lb;
 use crate::packet::frame::{ETHERTYPE_SERVICE_VLAN, ETHERTYPE_VLAN, Frame};
+use crate::pipeline::network::{self, Wire};
 use crate::scratch::Seen;
 use crate::verdict::{Action, conclude, config};
 
@@ -18,7 +18,7 @@ use crate::verdict::{Action, conclude, config};
 #[inline(always)]
 pub fn from_network(context: TcContext) -> i32 {
     let frame = Frame::of(&context);
-    let mut action = ingress::dispatch(frame, Wire::Clear, classify_network(frame.skb));
+    let mut action = network::dispatch(frame, Wire::Clear, classify_network(frame.skb));
     if action == Action::PASS {
         action = external(frame);
     } else if action.is_sent() {
@@ -61,7 +61,7 @@ fn classify(frame: Frame) -> Result<Kind, DropReason> {
     }
     Ok(match kind(frame, config, seen)? {
         // Spares the host's own traffic a stage.
-        Kind::Host if !ingress::examines_host_traffic(frame, config) => Kind::Skipped,
+        Kind::Host if !network::examines_host_traffic(frame, config) => Kind::Skipped,
         found => found,
     })
 }

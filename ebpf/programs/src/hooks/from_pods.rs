@@ -8,14 +8,13 @@ use aya_ebpf::programs::TcContext;
 use crate::egress::snat;
 use crate::lb;
 use crate::packet::frame::Frame;
-use crate::policy::dns;
 use crate::verdict::{Action, uncounted};
 
 /// Entry point.
 #[classifier]
 pub fn from_pods(context: TcContext) -> i32 {
     let frame = Frame::of(&context);
-    if dns::is_redirected(frame) {
+    if frame.is_for_resolver() {
         return uncounted(Action::PASS);
     }
     uncounted(match lb::from_pods(frame) {

@@ -8,9 +8,9 @@ use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_NETWORK};
 
 use crate::forward::classify::{Kind, class, kind};
-use crate::forward::ingress::{self, Wire};
 use crate::packet::frame::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IPV6_BYTES};
 use crate::packet::parse::PROTOCOL_UDP;
+use crate::pipeline::network::{self, Wire};
 use crate::scratch::Seen;
 use crate::verdict::{conclude, config};
 
@@ -19,7 +19,7 @@ use crate::verdict::{conclude, config};
 #[inline(always)]
 pub fn from_vpn(context: TcContext) -> i32 {
     let frame = Frame::of(&context);
-    let action = ingress::dispatch(frame, Wire::Clear, classify_vpn(frame.skb));
+    let action = network::dispatch(frame, Wire::Clear, classify_vpn(frame.skb));
     conclude(HOOK_FROM_NETWORK, action)
 }
 

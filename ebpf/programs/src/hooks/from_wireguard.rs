@@ -12,9 +12,9 @@ use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_WIREGUARD};
 
 use crate::forward::classify::{Kind, class, kind};
-use crate::forward::ingress::{self, Wire};
 use crate::nat::mapped;
 use crate::packet::frame::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame};
+use crate::pipeline::network::{self, Wire};
 use crate::scratch::Seen;
 use crate::verdict::{conclude, config};
 
@@ -23,7 +23,7 @@ use crate::verdict::{conclude, config};
 #[inline(always)]
 pub fn from_wireguard(context: TcContext) -> i32 {
     let frame = Frame::of(&context);
-    let action = ingress::dispatch(frame, Wire::Encrypted, classify_wireguard(frame.skb));
+    let action = network::dispatch(frame, Wire::Encrypted, classify_wireguard(frame.skb));
     conclude(HOOK_FROM_WIREGUARD, action)
 }
 

@@ -2,35 +2,47 @@
 //!
 //! The source address decides the sender's identity. Packets from the tunnel do not come here: they are redirected into the pod.
 
+use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::{
-    DropReason, EndpointValue, HOOK_FROM_HOST, HOOK_FROM_NETWORK, HOOK_FROM_POD, IDENTITY_HOST,
-    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NodeConfig, RESERVED_IDENTITY_MAX, TrafficPath,
+    DropReason, ENDPOINT_BALANCED, EndpointValue, HOOK_FROM_HOST, HOOK_FROM_NETWORK, HOOK_FROM_POD,
+    IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NodeConfig, RESERVED_IDENTITY_MAX,
+    TrafficPath,
 };
 
-use crate::egress;
-use crate::forward::chained::{is_native, is_of_link};
-use crate::forward::route::{endpoint, ipcache};
-use crate::lb::{moved, sidecar};
+use crate::lookup::{endpoint, ipcache, is_node, is_own_host, mesh};
 use crate::maps::INTERFACES;
 use crate::packet::frame::Frame;
 use crate::packet::own_device::{self, Inside};
 use crate::packet::parse::Packet;
-use crate::policy::{cleartext, dns, host, is_own_host, may_enter, mesh};
+use crate::pipeline::chained::{is_native, is_of_link};
+use crate::pipeline::inbound;
+use crate::policy::{cleartext, dns, host};
 use crate::scratch::Seen;
 use crate::verdict::{Action, conclude_chained, config};
 
 /// Entry point. Flow records name the hook that would have delivered the packet with direct routing.
 #[classifier]
+#[inline(always)]
 pub fn to_chained(context: TcContext) -> i32 {
+    let frame = Frame::of(&context);
+    let both = chained_arrive(frame.skb);
+    let action = inbound::run(frame, Action::of_stage(both as u32), || Action::PASS);
+    conclude_chained((both >> 32) as u8, action)
+}
+
+/// Returns that hook above the action.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn chained_arrive(skb: *mut __sk_buff) -> u64 {
     let mut hook = HOOK_FROM_HOST;
-    let outcome = handle(Frame::of(&context), &mut hook);
-    conclude_chained(hook, Action::of(outcome))
+    let found = Action::of(identify(Frame { skb }, &mut hook));
+    u64::from(hook) << 32 | u64::from(found.number())
 }
 
 #[inline(always)]
-fn handle(frame: Frame, hook: &mut u8) -> Result<Action, DropReason> {
+fn identify(frame: Frame, hook: &mut u8) -> Result<Action, DropReason> {
     let seen = Seen::begin()?;
     let config = config()?;
     if own_device::read(frame, &mut seen.packet)? == Inside::Arp
@@ -59,25 +71,20 @@ fn handle(frame: Frame, hook: &mut u8) -> Result<Action, DropReason> {
         identity: own,
         pod_mac: [0; 6],
         host_mac: [0; 6],
-        flags: 0,
+        flags: if flags == 0 { 0 } else { ENDPOINT_BALANCED },
     };
-    let is_exempt = is_hosts && !host::is_ambient_probe(&seen.packet.source);
-    may_enter(frame, config, &pod, seen, is_exempt)?;
-    // No proxy is attached on such a node, and this hook could not redirect into its namespace.
-    if seen.proxy_ifindex != 0 {
-        return Err(DropReason::PolicyDenied);
+    let mut arrival = inbound::AT_INTERFACE;
+    if is_hosts && !host::is_ambient_probe(&seen.packet.source) {
+        arrival |= inbound::FROM_OWN_HOST;
+    } else if seen.identity == IDENTITY_WORLD {
+        arrival |= inbound::EXTERNAL;
     }
-    if seen.identity == IDENTITY_WORLD {
-        egress::arrived(frame, config, &seen.packet, own);
-    }
-    moved::refusal::answer(frame, &seen.packet);
-    moved::reply(frame);
-    sidecar::reply(frame, flags != 0);
-    Ok(Action::pass_on(if *hook == HOOK_FROM_NETWORK {
+    let path = if *hook == HOOK_FROM_NETWORK {
         TrafficPath::DirectIn
     } else {
         TrafficPath::Local
-    }))
+    };
+    Ok(inbound::at_pod(seen, &pod, path, arrival))
 }
 
 /// Identity of the sender of a packet that the host hands on.
@@ -106,7 +113,7 @@ fn sender(
         return Ok(known.identity);
     }
     // Pods of all other nodes come through the tunnel. The nodes themselves also reach node ports.
-    if known.identity > RESERVED_IDENTITY_MAX || !cleartext::is_node(source) {
+    if known.identity > RESERVED_IDENTITY_MAX || !is_node(source) {
         return Err(DropReason::DirectForgedSource);
     }
     cleartext::routed_to_pod(config, packet)?;

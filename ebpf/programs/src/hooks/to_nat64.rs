@@ -14,21 +14,21 @@ use clustermesh_ebpf_abi::{
     TUNNEL_MAC_SOURCE, is_translatable,
 };
 
+use crate::answer::{self, Why};
 use crate::forward::deliver::exceeds;
-use crate::forward::route::endpoint;
 use crate::lb::may_fragment;
+use crate::lookup::{endpoint, is_own_host};
 use crate::nat64::header::{Work, put};
 use crate::nat64::{icmp, settings, transport};
-use crate::packet::answer::{self, Why};
 use crate::packet::frame::{
     ETHERNET_BYTES, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IPV6_BYTES,
 };
 use crate::packet::ip::{IP_OFFSET, V4_SOURCE};
 use crate::packet::mss;
 use crate::packet::own_device::{self, Inside};
-use crate::packet::parse::{Family, Words};
+use crate::packet::parse::{self, Family, Words};
 use crate::packet::transport::is_icmp_error;
-use crate::policy::is_own_host;
+use crate::pipeline::inbound;
 use crate::scratch::{Seen, stage};
 use crate::verdict::{Action, conclude, config};
 
@@ -193,6 +193,10 @@ extern "C" fn nat64_send(skb: *mut __sk_buff) -> u32 {
     stage(|config, seen| {
         let frame = Frame { skb };
         if frame.protocol() == ETHERTYPE_IPV4 {
+            // The receiver's NAT sessions are of its own family.
+            if parse::ipv4(frame, ETHERNET_BYTES, &mut seen.reply).is_ok() {
+                inbound::reverse_nat(frame, &seen.reply, false);
+            }
             return send_v4(frame, config);
         }
         // A pod's packet returns to its interface, where `from_pod` evaluates it.

@@ -23,13 +23,13 @@ use clustermesh_ebpf_abi::{
     NodeConfig, OUTSIDE_DSR,
 };
 
+use crate::answer::{self, Why};
 use crate::egress::snat::fragments::{snat_first_fragment, snat_later_fragment};
 use crate::egress::snat::{discard, icmp, read};
 use crate::forward::deliver::{back_to_pod, to_node};
-use crate::forward::route::in_pod_cidr;
 use crate::lb::may_fragment;
+use crate::lookup::{in_pod_cidr, mesh};
 use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch};
-use crate::packet::answer::{self, Why};
 use crate::packet::encap::{UDP_BYTES, VXLAN_BYTES, decapsulate};
 use crate::packet::frame::{ETHERNET_BYTES, ETHERTYPE_IPV4, Frame, IPV4_BYTES, IPV6_BYTES};
 use crate::packet::ip::IP_OFFSET;
@@ -37,7 +37,6 @@ use crate::packet::mss;
 use crate::packet::parse::{self, Family};
 use crate::packet::split::split_fragment;
 use crate::packet::transport::TCP_SYN;
-use crate::policy::mesh;
 use crate::scratch::{Scratch, Seen, stage};
 use crate::verdict::Action;
 use select::dsr_select;

@@ -3,6 +3,7 @@
 use clustermesh_ebpf_abi::{BackendKey, MAGLEV_ROOM, MAGLEV_SLOTS, MaglevValue, maglev_pages};
 
 use crate::maps::{MAGLEV, MAGLEV_PAGES};
+use crate::nat::session::part;
 
 /// The place in a list of `count` backends that a hash leads to. The list's largest table decides it. Until the agent has made
 /// one, the number of backends does.
@@ -35,10 +36,4 @@ fn owner(table: *const MaglevValue, slot: u32) -> u32 {
         let slots = (&raw const (*table).slots).cast::<u16>();
         slots.add(slot & (MAGLEV_ROOM - 1)).read().into()
     }
-}
-
-/// A number below `count` for a hash.
-#[inline(always)]
-pub const fn part(hash: u32, count: u32) -> u32 {
-    ((hash as u64 * count as u64) >> 32) as u32
 }

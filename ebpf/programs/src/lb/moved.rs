@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! pod ─▶ from_pod: retransmitted SYN? select, DNAT ─▶ policies ─▶ new backend
-//! new backend ─▶ policies ─▶ to_endpoint: reverse NAT ─▶ pod
+//! new backend ─▶ policies ─▶ reverse NAT ─▶ pod
 //! ```
 //!
 //! The source port changes too, because the pod may have another connection from that port to the new backend. If the first

@@ -9,19 +9,17 @@ use clustermesh_ebpf_abi::{
 
 use crate::conntrack::entry::lookup;
 use crate::conntrack::{self, seconds};
-use crate::forward::route::{endpoint, ipcache_in};
 use crate::lb::affinity::{KEPT, REPLACED, UNKNOWN, lb_recall, lb_remember};
 use crate::lb::dsr::select::{dsr_is_external, dsr_named};
 use crate::lb::host_snat::first_of_pods;
 use crate::lb::maglev::maglev_place;
 use crate::lb::source_ranges::lb_admits;
+use crate::lookup::{endpoint, ipcache_in, is_node, is_own_host};
 use crate::maps::{BACKENDS, CONFIG, FRONTENDS, OUTSIDE};
 use crate::nat::NatScratch;
 use crate::nat::session::PORT_TRIES_MAX;
 use crate::nat64;
 use crate::packet::parse::Words;
-use crate::policy::cleartext::is_node;
-use crate::policy::is_own_host;
 
 /// Attempts to read a list that user space replaces and deletes meanwhile.
 const LIST_LOOKUPS_MAX: u32 = 2;

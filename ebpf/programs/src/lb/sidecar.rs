@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! pod ─▶ from_pod: for a VIP? select, DNAT ─▶ policies ─▶ backend
-//! backend ─▶ policies ─▶ to_endpoint: reverse NAT ─▶ pod
+//! backend ─▶ policies ─▶ reverse NAT ─▶ pod
 //! ```
 //!
 //! So policies, flows and egress gateways see the same addresses as with socket load balancing. The source port moves below the
@@ -14,21 +14,20 @@ use clustermesh_ebpf_abi::{
     HAIRPIN_V4, HAIRPIN_V6, INTERFACE_SIDECAR, OUTSIDE_NOT_PODS, TrafficPath, frontend_tag, mixed,
 };
 
-use super::maglev::part;
 use super::select::lb_choose;
 use super::socket::{contains, frontend};
 use super::socket_address::SocketAddress;
 use super::{BROKEN, FOUND, REFUSED, lb_find_reply, lb_rewrite};
+use crate::answer::{self, Why};
 use crate::conntrack::entry::{forget, lookup};
 use crate::conntrack::{is_full, seconds};
 use crate::egress::snat::fragments::{snat_first_fragment, snat_later_fragment};
 use crate::egress::snat::{icmp, read};
 use crate::forward::deliver::into_sender;
 use crate::maps::INTERFACES;
-use crate::nat::session::PORT_TRIES_MAX;
+use crate::nat::session::{PORT_TRIES_MAX, part};
 use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch, WHOLE};
 use crate::nat64;
-use crate::packet::answer::{self, Why};
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
 use crate::packet::parse::{Family, Words};
 use crate::scratch::{Scratch, stage};
@@ -76,15 +75,9 @@ pub fn reply(frame: Frame, is_balanced: bool) {
     }
 }
 
-/// As [`reply`], for the RST or ICMP error into which the node has turned a pod's packet.
-#[inline(always)]
-pub fn answer(frame: Frame) {
-    reply(frame, is_balanced(frame));
-}
-
 /// Whether the pod that has sent the frame may have sessions.
 #[inline(always)]
-fn is_balanced(frame: Frame) -> bool {
+pub fn is_balanced(frame: Frame) -> bool {
     let interface = INTERFACES.get_ptr(frame.ifindex());
     // SAFETY: one number, read at once.
     interface.is_some_and(|of| unsafe { (*of).flags } != 0)
@@ -168,7 +161,7 @@ extern "C" fn sidecar_conclude(skb: *mut __sk_buff, outcome: u32) -> u32 {
         let action = match (outcome, NatScratch::here()) {
             (FOUND, Some(scratch)) => {
                 seen.packet.destination = Words(scratch.to.destination);
-                // Policies would not see the real backend, and replies would miss the reverse NAT.
+                // `settle` would not find the session of a packet that policies deny after its translation.
                 if nat64::is_translated(&seen.packet.destination) {
                     return Err(DropReason::Nat64Refused);
                 }

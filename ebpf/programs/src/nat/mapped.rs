@@ -209,12 +209,6 @@ pub fn arrive(frame: Frame, seen: &Seen) -> Result<(), DropReason> {
     )
 }
 
-/// Whether the sender of the present packet knows its receiver `pod` as `address`.
-#[inline(always)]
-pub fn is_of(address: u32, pod: u32) -> bool {
-    Scratch::here().is_some_and(|all| address ^ pod == all.seen.mapped_bits)
-}
-
 #[inline(always)]
 fn change(frame: Frame, offset: u32, rule: Rule) -> Result<(), DropReason> {
     if replace_prefix(frame.skb, offset, rule.from, rule.to, rule.mask) == DONE {

@@ -12,7 +12,6 @@ use clustermesh_ebpf_abi::{
 
 use crate::conntrack;
 use crate::conntrack::entry::{Value, forget, lookup, lookup_entry, note, write};
-use crate::lb::maglev::part;
 use crate::nat::NatScratch;
 use crate::packet::parse::Words;
 use crate::packet::transport::{TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN};
@@ -195,4 +194,10 @@ impl NatScratch {
             || conntrack::quiet_seconds(self.back.seen_seconds, now)
                 > connection_idle_seconds(protocol as u8, (protocol >> 8) as u8, flags)
     }
+}
+
+/// A number below `count` for a hash.
+#[inline(always)]
+pub const fn part(hash: u32, count: u32) -> u32 {
+    ((hash as u64 * count as u64) >> 32) as u32
 }

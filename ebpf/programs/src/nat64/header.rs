@@ -2,10 +2,11 @@
 
 use aya_ebpf::bindings::BPF_F_RECOMPUTE_CSUM;
 use aya_ebpf::helpers::generated::{bpf_get_prandom_u32, bpf_skb_store_bytes};
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::PerCpuArray;
 use clustermesh_ebpf_abi::{DropReason, Nat64Config, is_alias};
 
 use super::{alias, embedded, has_prefix};
-use crate::maps::NAT64_SCRATCH;
 use crate::packet::checksum::{fold, sum};
 use crate::packet::encap::UDP_BYTES;
 use crate::packet::frame::{Frame, IPV4_BYTES, IPV6_BYTES};
@@ -14,6 +15,10 @@ use crate::packet::parse::{
     EXTENSION_HEADERS_MAX, FRAGMENT, PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_SCTP, PROTOCOL_TCP,
     PROTOCOL_UDP, Words,
 };
+
+/// The packet that the translator works on; as in [`crate::scratch`].
+#[map]
+static NAT64_SCRATCH: PerCpuArray<Work> = PerCpuArray::with_max_entries(1, 0);
 
 const HOP_BY_HOP: u8 = 0;
 const ROUTING: u8 = 43;

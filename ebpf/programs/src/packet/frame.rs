@@ -5,7 +5,7 @@ use aya_ebpf::helpers::generated::{
     bpf_skb_change_head, bpf_skb_load_bytes, bpf_skb_pull_data, bpf_skb_store_bytes,
 };
 use aya_ebpf::programs::TcContext;
-use clustermesh_ebpf_abi::DropReason;
+use clustermesh_ebpf_abi::{DNS_MARK, DNS_STANDBY_MARK, DropReason};
 
 use crate::packet::bytes::Bytes;
 
@@ -35,6 +35,12 @@ pub struct Frame {
 }
 
 impl Frame {
+    /// Whether [`crate::policy::dns::redirect`] has marked the packet.
+    #[inline(always)]
+    pub fn is_for_resolver(self) -> bool {
+        matches!(self.mark(), DNS_MARK | DNS_STANDBY_MARK)
+    }
+
     /// The frame that a program is run for.
     #[inline(always)]
     pub fn of(context: &TcContext) -> Self {

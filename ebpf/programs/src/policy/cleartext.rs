@@ -21,15 +21,14 @@ use clustermesh_ebpf_abi::{
 };
 
 use crate::forward::deliver::{check_key, into_wireguard};
-use crate::forward::route::{endpoint, in_pod_cidr, ipcache};
-use crate::maps::{NODE_ADDRESSES, NODES};
+use crate::lookup::{endpoint, in_pod_cidr, ipcache, is_node, mesh};
+use crate::maps::NODES;
 use crate::packet::encap::forget_segments;
 use crate::packet::frame::{ETHERNET_BYTES, Frame, IPV6_BYTES};
 use crate::packet::ip::{IP_OFFSET, V6_PROTOCOL};
 use crate::packet::mss;
 use crate::packet::parse::{Family, PROTOCOL_ICMPV6, PROTOCOL_TCP, PROTOCOL_UDP, Packet, Words};
 use crate::packet::transport::{TCP_ACK, TCP_FLAGS_OFFSET, TCP_SYN};
-use crate::policy::mesh;
 use crate::scratch::Seen;
 use crate::verdict::{Action, count_sent, count_wire};
 
@@ -294,12 +293,6 @@ fn leaving_to_unknown(
 #[inline(always)]
 const fn covers_nodes(config: &NodeConfig, mesh: u32) -> bool {
     mesh & MESH_LISTED != 0 || config.flags & CONFIG_ENCRYPT_NODES != 0
-}
-
-/// True for an address of a node itself; routers, health addresses and pods have no part in node to node.
-#[inline(always)]
-pub fn is_node(address: &Words) -> bool {
-    NODE_ADDRESSES.get_ptr(address.as_key()).is_some()
 }
 
 /// True if nothing may go to the node in clear.

@@ -11,8 +11,9 @@ use clustermesh_ebpf_abi::{
     MARK_MASK, NodeConfig, POLICED_DNS, POLICED_DNS_OTHER_PORTS, POLICY_PORT_BITS,
 };
 
-use super::{IS_EGRESS, host, is_own_host};
+use super::{IS_EGRESS, host};
 use crate::conntrack::pod::{self, Standing};
+use crate::lookup::is_own_host;
 use crate::maps::CONFIG;
 use crate::packet::frame::Frame;
 use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP, Words};
@@ -35,13 +36,6 @@ pub fn redirect(frame: Frame, own: u32, flags: u32) -> Result<(), DropReason> {
         return Err(DropReason::PolicyDenied);
     }
     Ok(())
-}
-
-/// Whether [`redirect`] has marked the packet.
-#[inline(always)]
-pub fn is_redirected(frame: Frame) -> bool {
-    let mark = frame.mark();
-    mark == DNS_MARK || mark == DNS_STANDBY_MARK
 }
 
 /// Returns the identity of the pod for which the resolver sends this packet, and removes the mark; 0 for all other packets.

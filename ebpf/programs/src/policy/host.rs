@@ -6,9 +6,9 @@ use clustermesh_ebpf_abi::{
     POLICED_HOST, POLICED_TO_HOST, RESERVED_IDENTITY_MAX,
 };
 
-use super::{IS_EGRESS, is_icmp, is_underlay};
-use crate::forward::route::{endpoint, ipcache};
+use super::{IS_EGRESS, is_icmp};
 use crate::lb::host_snat::first_of_pods;
+use crate::lookup::{endpoint, ipcache, is_underlay};
 use crate::maps::CONFIG;
 use crate::packet::frame::Frame;
 use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP, Words};

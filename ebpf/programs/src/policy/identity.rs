@@ -20,7 +20,7 @@ use clustermesh_ebpf_abi::{
 
 use super::{machine, policed, policy_allows};
 use crate::egress::Entry;
-use crate::forward::route::endpoint;
+use crate::lookup::endpoint;
 use crate::maps::{CONFIG, NODE_IDENTITIES, NODES};
 use crate::packet::frame::Frame;
 use crate::packet::parse::PROTOCOL_TCP;

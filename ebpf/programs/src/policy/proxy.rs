@@ -21,14 +21,13 @@ use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
     CONFIG_MTLS, CONNECTION_FROM_POD, CONNECTION_OBSERVED, CONNECTION_PROXIED, DIRECTION_DENIES,
     DIRECTION_INGRESS, DIRECTION_PROXIED, DropReason, ENDPOINT_HOST, NodeConfig, POLICED_DENIES,
-    POLICED_OBSERVED, POLICED_PROXIED, POLICY_PORT_BITS, PROXY_OBSERVED_MARK_BIT, TrafficPath,
-    proxy_mark,
+    POLICED_OBSERVED, POLICED_PROXIED, POLICY_PORT_BITS, PROXY_OBSERVED_MARK_BIT, proxy_mark,
 };
 
-use super::{Admitted, enforce_policy, machine, policed};
+use super::{enforce_policy, machine, policed};
 use crate::conntrack::pod::{Connection, Known, Place, Standing};
-use crate::forward::deliver::{redirect_to_host, to_endpoint, to_proxy};
-use crate::forward::route::endpoint;
+use crate::forward::deliver::to_proxy;
+use crate::lookup::endpoint;
 use crate::maps::PROXY;
 use crate::packet::frame::Frame;
 use crate::packet::parse::{PROTOCOL_TCP, Words};
@@ -237,18 +236,11 @@ extern "C" fn proxy_egress(skb: *mut __sk_buff) -> u32 {
     })
 }
 
-/// Handles a packet from a device that is no pod's. [`Action::PASS`]: it is the proxy's reply to a client, or its request for a
-/// pod. It leaves as a packet of the pod with [`Seen::identity`].
+/// Handles a packet of the proxy that is none of mTLS. [`Action::PASS`]: it is a reply to a client, or a request for a pod. It leaves
+/// as a packet of the pod with [`Seen::identity`]. [`Action::ARRIVED`]: it may enter the workload at its destination.
 #[inline(always)]
 pub fn from_proxy(frame: Frame, config: &NodeConfig, seen: &Seen) -> Action {
-    if !is_sender(frame) {
-        return Action::refuse(DropReason::SourceNotOwn);
-    }
-    let mut action = mtls::from_proxy(frame, config);
-    if action != Action::TO_STACK {
-        return action;
-    }
-    action = Action::of_stage(proxy_downstream(frame.skb));
+    let mut action = Action::of_stage(proxy_downstream(frame.skb));
     if action == Action::TO_STACK {
         action = Action::of_stage(outgoing::proxy_request(frame.skb));
     }
@@ -308,16 +300,8 @@ extern "C" fn proxy_to_pod(skb: *mut __sk_buff) -> u32 {
             (standing, more) = (Standing::Request, 0);
         }
         connection.note_with(place, false, standing, known, more);
-        match endpoint(&seen.packet.destination) {
-            Some(pod) if pod.flags & ENDPOINT_HOST == 0 => {
-                to_endpoint(frame, pod, seen, TrafficPath::Local, Admitted(()))?;
-            }
-            _ => {
-                redirect_to_host(frame, config()?, seen.packet.family)?;
-                crate::lb::moved::reply(frame);
-            }
-        }
-        Ok(Action::REDIRECTED)
+        seen.endpoint.identity = own;
+        Ok(Action::ARRIVED)
     })
 }
 

@@ -3,16 +3,21 @@
 //! The agent joins such records to one flow anyway. Writing and reading them would cost a sixth of the packet rate.
 
 use aya_ebpf::helpers::generated::bpf_jiffies64;
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::PerCpuArray;
 
-use crate::maps::RECORDED;
 use crate::packet::parse::PROTOCOL_TCP;
 use crate::packet::transport::{TCP_FIN, TCP_RST, TCP_SYN};
 use crate::scratch::Seen;
 
+/// Fingerprints of the latest flow records; as in [`crate::scratch`].
+#[map]
+static RECORDED: PerCpuArray<u64> = PerCpuArray::with_max_entries(RECORDED_MAX, 0);
+
 /// Bits of a fingerprint that choose its place.
 const PLACE_BITS: u32 = 12;
 /// Fingerprints that a CPU remembers. If two want one place, both packets are recorded.
-pub const RECORDED_MAX: u32 = 1 << PLACE_BITS;
+const RECORDED_MAX: u32 = 1 << PLACE_BITS;
 /// A fingerprint counts for 32 ticks of the kernel at most: 32 to 320 ms, by how the kernel was built.
 const TICKS_BITS: u32 = 5;
 /// 2^64 divided by the golden ratio. Multiplying by it carries every bit into the highest ones.

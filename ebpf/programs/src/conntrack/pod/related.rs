@@ -5,7 +5,6 @@
 //! sender. Anybody may send one to a pod, because routers do. A pod may send one only about a packet for itself.
 
 use super::Connection;
-use crate::nat::mapped;
 use crate::packet::bytes::Bytes;
 use crate::packet::frame::{IPV4_BYTES, IPV6_BYTES};
 use crate::packet::ip::{V6_FRAGMENT_BYTES, V6_OFFSET_MASK};
@@ -13,6 +12,7 @@ use crate::packet::parse::{
     self, FRAGMENT, Family, MAPPED_WORD, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words,
 };
 use crate::packet::transport::{ICMP_BYTES, is_icmp_error};
+use crate::scratch::Scratch;
 
 /// In `Key::protocol`. No entry has it.
 const UNRELATED: u32 = u32::MAX;
@@ -86,7 +86,7 @@ impl Connection {
             && header_bytes >= IPV4_BYTES as u32
             && !parse::ipv4_is_later_fragment(fragment)
             // Policies are evaluated before the 1:1 NAT of mapped addresses.
-            && (source == receiver.0[3] || mapped::is_of(source, receiver.0[3]));
+            && (source == receiver.0[3] || is_known_as(source, receiver.0[3]));
         is_usable.then_some(((protocol >> 8) as u8, offset + header_bytes))
     }
 
@@ -116,4 +116,10 @@ impl Connection {
         let is_first = self.read[0] & V6_OFFSET_MASK == 0;
         is_first.then_some((self.read[0] as u8, offset + V6_FRAGMENT_BYTES))
     }
+}
+
+/// Whether the sender of the present packet knows its receiver `pod` as `address`.
+#[inline(always)]
+fn is_known_as(address: u32, pod: u32) -> bool {
+    Scratch::here().is_some_and(|all| address ^ pod == all.seen.mapped_bits)
 }

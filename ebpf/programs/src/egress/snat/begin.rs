@@ -11,7 +11,7 @@ use clustermesh_ebpf_abi::{
 use super::{events, snat_route};
 use crate::conntrack::entry::write;
 use crate::conntrack::{self, seconds};
-use crate::forward::route::endpoint;
+use crate::lookup::endpoint;
 use crate::maps::{CONFIG, SOURCES};
 use crate::nat::NatScratch;
 use crate::nat::session::PORT_TRIES_MAX;

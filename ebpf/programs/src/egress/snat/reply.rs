@@ -14,7 +14,7 @@ use super::{KNOWN, discard, fragments, icmp, is_on, read};
 use crate::conntrack::entry::note;
 use crate::conntrack::seconds;
 use crate::forward::deliver::PACKET_HOST;
-use crate::forward::route::ipcache_in;
+use crate::lookup::ipcache_in;
 use crate::maps::NODES;
 use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch, WHOLE};
 use crate::nat64;

@@ -9,16 +9,15 @@ use clustermesh_ebpf_abi::{
 use super::{DISPATCHED, IN_TUNNEL};
 use crate::conntrack::entry::{forget, lookup, lookup_entry, write};
 use crate::conntrack::seconds;
-use crate::forward::route::{endpoint, ipcache_in};
 use crate::lb::host_snat::first_of_pods;
 use crate::lb::select::lb_choose;
 use crate::lb::socket::contains;
 use crate::lb::socket_address::SocketAddress;
 use crate::lb::source_ranges::lb_admits;
+use crate::lookup::{endpoint, ipcache_in, mesh};
 use crate::maps::{CONFIG, NODES};
 use crate::nat::NatScratch;
 use crate::packet::parse::Words;
-use crate::policy::mesh;
 
 /// Puts the packet's backend and the index of its node into [`NatScratch::to`]; 0 = the packet is not dispatched. `is_quoted`: the
 /// tuple is from an ICMP error, which begins no flow.

@@ -9,12 +9,14 @@
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::bpf_l4_csum_replace;
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::Array;
 use clustermesh_ebpf_abi::{CONNECTION_MOVED_REPLY, FRONTEND_RETRIES, FrontendKey, mixed};
 
 use super::{SYN_BYTES_MAX, handshakes};
 use crate::lb::socket::{TCP, frontend_key, vip_of};
 use crate::lb::socket_address::SocketAddress;
-use crate::maps::{FIRST_SYNS, SUSPECTS, TCP_CHOICES};
+use crate::maps::{SUSPECTS, TCP_CHOICES};
 use crate::nat::NatScratch;
 use crate::packet::frame::{ETHERNET_BYTES, Frame, IPV4_BYTES, IPV6_BYTES};
 use crate::packet::parse::{Family, PROTOCOL_TCP, Packet};
@@ -22,8 +24,12 @@ use crate::packet::transport::{
     TCP_ACK, TCP_ACK_OFFSET, TCP_CHECKSUM_OFFSET, TCP_FLAGS_OFFSET, TCP_RST, TCP_SEQUENCE_OFFSET,
 };
 
+/// The latest first SYNs, by their fingerprints. Each load of the programs has its own.
+#[map]
+static FIRST_SYNS: Array<FirstSyn> = Array::with_max_entries(FIRST_SYNS_MAX, 0);
+
 /// Slots of [`FIRST_SYNS`]. With 1,000 handshakes under way, three in a hundred lose theirs.
-pub const FIRST_SYNS_MAX: u32 = 1 << 15;
+const FIRST_SYNS_MAX: u32 = 1 << 15;
 /// The flags of a refusal.
 const REFUSAL: u8 = TCP_RST | TCP_ACK;
 /// A refusal has no options.

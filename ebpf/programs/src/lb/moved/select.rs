@@ -8,14 +8,13 @@ use clustermesh_ebpf_abi::{
 };
 
 use crate::conntrack::entry::lookup;
-use crate::forward::route::{endpoint, ipcache_in};
 use crate::lb::socket::{TCP, backend_of, contains, vip_of};
 use crate::lb::socket_address::SocketAddress;
+use crate::lookup::{endpoint, ipcache_in, is_node};
 use crate::maps::{CONFIG, NODES, TCP_CHOICES};
 use crate::nat::NatScratch;
 use crate::nat64;
 use crate::packet::parse::Words;
-use crate::policy::cleartext::is_node;
 
 /// Backends that are compared. They are spread over the list, which is sorted by address, and so by cluster and node.
 const SAMPLE: u32 = 8;
@@ -95,8 +94,8 @@ extern "C" fn moved_sample(count: u32) -> u32 {
     let Some(scratch) = NatScratch::here().filter(|_| count != 0) else {
         return 0;
     };
-    let first = scratch.locate(Words(scratch.failed[0]));
-    let last = scratch.locate(Words(scratch.failed[1]));
+    let first = locate(scratch.failed[0]);
+    let last = locate(scratch.failed[1]);
     // SAFETY: a plain helper.
     let start = unsafe { bpf_get_prandom_u32() } % count;
     // The rank stands above the slot. Among equals the first one wins, which is a random one.
@@ -125,11 +124,7 @@ extern "C" fn moved_rank(slot: u32, first: u32, last: u32) -> u32 {
     if address.equals(&Words(scratch.failed[1])) || address.equals(&scratch.packet.source) {
         return 0;
     }
-    // The session would not match the replies, and policies would not see the real backend.
-    if nat64::is_translated(&address) || nat64::is_translated(&Words(scratch.failed[0])) {
-        return 0;
-    }
-    let location = scratch.locate(address);
+    let location = locate(address.0);
     // A VM reaches itself and other hosts outside the mesh, so their replies would miss the reverse NAT.
     if endpoint(&scratch.packet.source).is_some_and(|client| client.flags & ENDPOINT_HOST != 0)
         && (location == HERE || location == OUTSIDE_THE_MESH || is_node(&address))
@@ -150,6 +145,19 @@ extern "C" fn moved_forget() -> u32 {
         scratch.forget_session();
     }
     scratch.read_backend().into()
+}
+
+#[inline(always)]
+fn locate([a, b, c, d]: [u32; 4]) -> u32 {
+    moved_locate(a, b, c, d)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn moved_locate(a: u32, b: u32, c: u32, d: u32) -> u32 {
+    NatScratch::here().map_or(HERE, |scratch| {
+        scratch.locate(nat64::real(Words([a, b, c, d])))
+    })
 }
 
 /// The own cluster is farthest from a failure elsewhere, because the link to all others may be the cause.

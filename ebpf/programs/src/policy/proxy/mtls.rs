@@ -14,8 +14,8 @@
 use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
     CONFIG_MTLS, CONNECTION_ASKED, CONNECTION_FROM_POD, CONNECTION_PROXIED, DIRECTION_EGRESS,
-    DIRECTION_INGRESS, DIRECTION_MTLS, DropReason, ENDPOINT_HOST, HOOK_PROXY, IDENTITY_ANY,
-    IDENTITY_HOST, IDENTITY_WORLD, MTLS_PORT, NodeConfig, POLICED_MTLS, POLICED_MTLS_KNOWN_ONLY,
+    DIRECTION_INGRESS, DIRECTION_MTLS, DropReason, ENDPOINT_HOST, IDENTITY_ANY, IDENTITY_HOST,
+    IDENTITY_WORLD, MTLS_PORT, NodeConfig, POLICED_MTLS, POLICED_MTLS_KNOWN_ONLY,
     POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT, POLICY_PORT_BITS, PROXY_MTLS_EGRESS_MARK,
     PROXY_MTLS_MARK_BIT, RESERVED_IDENTITY_MAX, TrafficPath, identity_of_proxy_mark,
     mtls_tunnel_mark, proxy_mark,
@@ -24,14 +24,13 @@ use clustermesh_ebpf_abi::{
 use super::outgoing::{proxy_receiver, socket_mark};
 use super::{device, with_tcp, workload_at};
 use crate::conntrack::pod::{self, Connection};
-use crate::forward::deliver::{to_endpoint, to_machine, to_proxy};
-use crate::forward::route::{endpoint, ipcache_in};
+use crate::forward::deliver::to_proxy;
+use crate::lookup::{endpoint, ipcache_in};
 use crate::packet::frame::Frame;
 use crate::packet::parse::PROTOCOL_TCP;
-use crate::policy::dns::is_redirected;
-use crate::policy::{Admitted, IS_EGRESS, has_entry, ingress, policed};
+use crate::policy::{IS_EGRESS, has_entry};
 use crate::scratch::Scratch;
-use crate::verdict::{Action, conclude, config};
+use crate::verdict::Action;
 
 /// Results of [`mtls_kind`].
 const NONE: u32 = 0;
@@ -59,7 +58,7 @@ extern "C" fn mtls_leave(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
         let frame = Frame { skb };
         let place = connection.find_tcp(frame, &seen.packet, true)?;
         let other = proxy_receiver();
-        if other == IDENTITY_HOST || is_redirected(frame) {
+        if other == IDENTITY_HOST || frame.is_for_resolver() {
             return Ok(Action::PASS);
         }
         if place.is_first || mtls_kind() != INNER {
@@ -174,7 +173,7 @@ extern "C" fn mtls_enter(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
 }
 
 /// Handles a packet of the proxy. [`Action::PASS`]: it is a tunnel's, and leaves as a packet of its pod. [`Action::TO_STACK`]: it is
-/// none of mTLS.
+/// none of mTLS. [`Action::ARRIVED`]: it has come out of a tunnel, and needs the ingress rules and then [`mtls_settle`].
 #[inline(always)]
 pub fn from_proxy(frame: Frame, config: &NodeConfig) -> Action {
     if config.flags & CONFIG_MTLS == 0 {
@@ -184,17 +183,7 @@ pub fn from_proxy(frame: Frame, config: &NodeConfig) -> Action {
     if action != Action::TO_STACK {
         return action;
     }
-    let action = Action::of_stage(mtls_inner(frame.skb));
-    if action == Action::TO_STACK {
-        return action;
-    }
-    // No pod of this node has sent it, so its flow has another hook.
-    conclude(HOOK_PROXY, action);
-    if action.is_sent() {
-        Action::REDIRECTED
-    } else {
-        Action::IGNORE
-    }
+    Action::of_stage(mtls_inner(frame.skb))
 }
 
 #[unsafe(no_mangle)]
@@ -230,7 +219,7 @@ extern "C" fn mtls_tunnel(skb: *mut __sk_buff) -> u32 {
     })
 }
 
-/// Gives a packet out of a tunnel to the pod's ingress rules.
+/// Identifies the sender of a packet out of a tunnel.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn mtls_inner(skb: *mut __sk_buff) -> u32 {
@@ -257,28 +246,24 @@ extern "C" fn mtls_inner(skb: *mut __sk_buff) -> u32 {
             identity_of_proxy_mark(mark)
         };
         mtls_note(0, 0);
-        let action = Action::of_stage(mtls_deliver(skb, own));
-        if is_first && seen.proxy_ifindex != 0 {
-            // The listener for HTTP rules answers. A client on this node may have had these ports in a tunnel before.
-            connection.find_tcp(frame, &seen.packet, true)?;
-            mtls_forget();
-        }
-        Ok(action)
+        seen.endpoint.identity = own;
+        Ok(Action::ARRIVED)
     })
 }
 
+/// If the listener for HTTP rules answers a SYN, a client on this node may have had these ports in a tunnel before.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn mtls_deliver(skb: *mut __sk_buff, own: u32) -> u32 {
-    with_tcp(Action::IGNORE, |seen, _| {
-        let (frame, config) = (Frame { skb }, config()?);
-        ingress(frame, seen, own, policed(config, own))?;
-        match endpoint(&seen.packet.destination) {
-            Some(pod) if pod.flags & ENDPOINT_HOST == 0 => {
-                to_endpoint(frame, pod, seen, TrafficPath::Local, Admitted(()))
-            }
-            _ => to_machine(frame, config, seen),
+pub extern "C" fn mtls_settle(skb: *mut __sk_buff) -> u32 {
+    with_tcp(Action::PASS, |seen, connection| {
+        if seen.proxy_ifindex != 0
+            && connection
+                .find_tcp(Frame { skb }, &seen.packet, true)?
+                .is_first
+        {
+            mtls_forget();
         }
+        Ok(Action::PASS)
     })
 }
 

@@ -22,7 +22,7 @@ use crate::conntrack::pod::Standing;
 use crate::forward::deliver::to_proxy;
 use crate::packet::frame::Frame;
 use crate::packet::parse::PROTOCOL_TCP;
-use crate::policy::dns::{has_egress_entry, is_redirected};
+use crate::policy::dns::has_egress_entry;
 use crate::policy::{IS_EGRESS, policed};
 use crate::scratch::Scratch;
 use crate::verdict::{Action, config};
@@ -97,7 +97,7 @@ extern "C" fn proxy_leave(skb: *mut __sk_buff, how: u32) -> u32 {
 extern "C" fn proxy_observe_egress(skb: *mut __sk_buff, own: u32) -> u32 {
     let frame = Frame { skb };
     // The proxy would take a query past `rules.dns`.
-    if is_redirected(frame) {
+    if frame.is_for_resolver() {
         return 0;
     }
     let Some(Scratch { connection, .. }) = Scratch::here() else {

@@ -7,23 +7,21 @@ use clustermesh_ebpf_abi::{
     NODE_LOCATOR, SRV6_MESH, SRV6_ROUTE, SRV6_ROUTER, TrafficPath, WireTraffic,
 };
 
-use super::{
+use super::{answer_directly, routed_identity};
+use crate::features::srv6;
+use crate::forward::srv6::{
     BLOCK_MASK, END_DT4, END_DT6, NEXT_IPV4, NEXT_IPV6, find, in_locator, own_source, srv6_stage,
 };
-use crate::egress;
-use crate::features::srv6;
-use crate::forward::classify::Outer;
-use crate::forward::deliver::{to_endpoint, to_host};
-use crate::forward::ingress::{answer_directly, is_underlay, routed_identity};
-use crate::forward::route::{endpoint, in_pod_cidr, ipcache};
+use crate::lookup::{endpoint, in_pod_cidr, ipcache, is_underlay, mesh};
 use crate::maps::{CONFIG, NODES};
 use crate::packet::encap::{ECN_MASK, remove_outer};
 use crate::packet::frame::{
     ETHERNET_BYTES, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IPV6_BYTES,
 };
 use crate::packet::parse::{self, Family, Words};
-use crate::policy::{may_enter, mesh, policed};
-use crate::scratch::Seen;
+use crate::pipeline::inbound;
+use crate::policy::policed;
+use crate::scratch::{Outer, Seen};
 use crate::verdict::{Action, count_wire};
 
 const NEXT_ROUTING: u8 = 43;
@@ -47,7 +45,7 @@ pub fn receive(frame: Frame) -> Action {
         action = Action::of_stage(srv6_identify(sender.number()));
     }
     if action == Action::PASS {
-        action = Action::of_stage(srv6_deliver(skb, sender.number()));
+        action = Action::of_stage(srv6_arrive(skb, sender.number()));
     }
     action
 }
@@ -210,7 +208,7 @@ extern "C" fn srv6_identify(sender: u32) -> u32 {
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn srv6_deliver(skb: *mut __sk_buff, sender: u32) -> u32 {
+extern "C" fn srv6_arrive(skb: *mut __sk_buff, sender: u32) -> u32 {
     srv6_stage(|config, seen| {
         let frame = Frame { skb };
         seen.read_ports(config, frame);
@@ -225,11 +223,8 @@ extern "C" fn srv6_deliver(skb: *mut __sk_buff, sender: u32) -> u32 {
                 {
                     return Err(DropReason::TunnelForgedIdentity);
                 }
-                let admitted = may_enter(frame, config, pod, seen, false)?;
-                if is_foreign {
-                    egress::arrived(frame, config, packet, pod.identity);
-                }
-                return to_endpoint(frame, pod, seen, TrafficPath::TunnelIn, admitted);
+                let arrival = if is_foreign { inbound::EXTERNAL } else { 0 };
+                return Ok(inbound::at_pod(seen, pod, TrafficPath::TunnelIn, arrival));
             }
             None if in_pod_cidr(config, packet.family, &packet.destination) => {
                 // A node gets the answer through the tunnel.
@@ -237,12 +232,12 @@ extern "C" fn srv6_deliver(skb: *mut __sk_buff, sender: u32) -> u32 {
                 return Ok(answer_directly(frame, source.node_index));
             }
             Some(_) => true,
-            None => is_underlay(config, packet),
+            None => is_underlay(config, &packet.destination),
         };
         // The host has no route back to a foreign router's networks.
         if !is_for_host || is_foreign {
             return Err(DropReason::TunnelNotHere);
         }
-        to_host(frame, config, packet.family)
+        Ok(inbound::at_host(seen, 0))
     })
 }

@@ -1,11 +1,13 @@
-//! Questions that both hooks at a chained pod's interface ask.
+//! The parts of CNI chaining that several hooks share.
 
-use clustermesh_ebpf_abi::{DropReason, NODE_NATIVE, NodeConfig};
+use clustermesh_ebpf_abi::{DropReason, ENDPOINT_HOST, FROM_PROXY_MARK, NODE_NATIVE, NodeConfig};
 
-use crate::forward::route::in_pod_cidr;
+use crate::forward::deliver::to_ingress;
+use crate::lookup::{endpoint, in_pod_cidr};
 use crate::maps::NODES;
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
 use crate::packet::parse::{self, Family, PROTOCOL_ICMPV6, Packet};
+use crate::verdict::Action;
 
 /// Place of the hop limit in a frame with IPv6.
 const HOP_LIMIT_OFFSET: u32 = ETHERNET_BYTES as u32 + 7;
@@ -46,4 +48,23 @@ pub fn is_of_link(
         return Ok(is_discovery || (matches!(kind, 130..=132 | 143) && hop_limit == 1));
     }
     Ok(matches!(kind, 135 | 136) && in_pod_cidr(config, Family::V6, &packet.destination))
+}
+
+/// Lets a packet of the proxy arrive at its pod's interface. The first plugin's bridge, rules and conntrack then take it for the pod's.
+///
+/// # Errors
+/// `SourceNotOwn`, `Malformed`.
+#[inline(always)]
+pub fn send_as_pod(frame: Frame, packet: &Packet) -> Result<Action, DropReason> {
+    let pod = endpoint(&packet.source).ok_or(DropReason::SourceNotOwn)?;
+    // A bridge gives frames for the address of one of its ports to the host.
+    let next_hop = match endpoint(&packet.destination) {
+        Some(neighbour) if neighbour.flags & ENDPOINT_HOST == 0 => &neighbour.pod_mac,
+        _ => &pod.host_mac,
+    };
+    frame.store(0, next_hop)?;
+    frame.store(size_of_val(next_hop) as u32, &pod.pod_mac)?;
+    frame.set_mark(FROM_PROXY_MARK);
+    to_ingress(pod.ifindex);
+    Ok(Action::REDIRECTED)
 }

@@ -1,27 +1,25 @@
 //! Decides where a packet from a pod or from the host goes.
 
-use aya_ebpf::maps::lpm_trie::Key;
 use clustermesh_ebpf_abi::{
-    CONFIG_DIRECT, DropReason, EGRESS_FROM_OUTSIDE, ENDPOINT_HOST, EndpointValue, IDENTITY_HOST,
-    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, IPCACHE_PREFIX_BASE_BITS, IpcacheValue, NODE_INDEX_LOCAL,
-    NodeConfig, RESERVED_IDENTITY_MAX, TrafficPath,
+    CONFIG_DIRECT, DropReason, EGRESS_FROM_OUTSIDE, ENDPOINT_HOST, IDENTITY_HOST,
+    IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NODE_INDEX_LOCAL, NodeConfig, RESERVED_IDENTITY_MAX,
+    TrafficPath,
 };
 
-use crate::egress::{self, Entry, gateway};
-use crate::forward::deliver::{to_endpoint, to_node};
+use super::inbound;
+use crate::egress::{Entry, gateway};
+use crate::forward::deliver::to_node;
 use crate::lb;
-use crate::maps::{ENDPOINTS, IPCACHE, IpcacheData};
+use crate::lookup::{endpoint, in_pod_cidr, ipcache, is_own_host, mesh};
 use crate::packet::frame::Frame;
-use crate::packet::parse::{Family, Words, in_network};
-use crate::policy::mesh;
-use crate::policy::{host, is_own_host, may_enter};
-use crate::scratch::Seen;
+use crate::policy::host;
+use crate::scratch::{Seen, Sender};
 use crate::verdict::Action;
 
 /// The decision where a packet goes. Its details stand in [`Seen`], not here. The compiler would copy the contents of
 /// an enum also where there are none, and the verifier refuses that.
 pub enum Next {
-    /// It was sent on or refused: [`Seen::action`].
+    /// It has arrived, or was sent on or refused: [`Seen::action`].
     Done,
     /// An address of the host.
     Host,
@@ -35,80 +33,6 @@ pub enum Next {
     TooBig,
     /// For an egress gateway, but larger than the path takes. No route of the host says so.
     TooBigForGateway,
-}
-
-/// An `IpcacheKey` for one address, aligned so that it is written by words.
-#[repr(C, align(8))]
-pub struct AddressKey {
-    prefix_len_bits: u32,
-    cluster_id_and_zero: u32,
-    address: [u32; 4],
-}
-
-/// Identity and node of an address.
-#[inline(always)]
-pub fn ipcache(address: &Words) -> Option<&'static IpcacheValue> {
-    let key = AddressKey {
-        prefix_len_bits: IPCACHE_PREFIX_BASE_BITS + 128,
-        cluster_id_and_zero: 0,
-        address: address.0,
-    };
-    ipcache_by(&key)
-}
-
-/// As [`ipcache`], with a key that lies in `key` and not on the stack.
-#[inline(always)]
-pub fn ipcache_in(key: &mut AddressKey, address: &Words) -> Option<&'static IpcacheValue> {
-    key.prefix_len_bits = IPCACHE_PREFIX_BASE_BITS + 128;
-    key.cluster_id_and_zero = 0;
-    key.address = address.0;
-    ipcache_by(key)
-}
-
-#[inline(always)]
-fn ipcache_by(key: &AddressKey) -> Option<&'static IpcacheValue> {
-    // SAFETY: same size and layout, weaker alignment.
-    let key: &Key<IpcacheData> = unsafe { &*core::ptr::from_ref(key).cast() };
-    IPCACHE.get(key)
-}
-
-/// The endpoint of this node that has an address.
-#[inline(always)]
-pub fn endpoint(address: &Words) -> Option<&'static EndpointValue> {
-    // SAFETY: the entry may be replaced while it is read; a packet then goes by a mixture, once.
-    ENDPOINTS
-        .get_ptr(address.as_key())
-        .map(|value| unsafe { &*value })
-}
-
-/// True if the address is in this node's pod CIDR.
-#[inline(always)]
-pub fn in_pod_cidr(config: &NodeConfig, family: Family, address: &Words) -> bool {
-    match family {
-        Family::V4 => in_network(
-            address,
-            &Words::from_value(&config.pod_cidr_v4),
-            config.pod_cidr_v4_bits,
-        ),
-        Family::V6 => in_network(
-            address,
-            &Words::from_value(&config.pod_cidr_v6),
-            config.pod_cidr_v6_bits,
-        ),
-    }
-}
-
-/// The sender of a packet that is given to [`forward`].
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Sender {
-    /// A pod.
-    Pod,
-    /// The host itself.
-    Host,
-    /// The host, for somebody else.
-    HandedOn,
-    /// The node's resolver under the identity of a pod, or its gateway. Only the tunnel carries an identity that is not the source's.
-    OtherIdentity,
 }
 
 /// Sends the packet to the pod or node that has its destination, or to the pod's egress gateway.
@@ -145,14 +69,10 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
                     // Policies and flow records tell it from other nodes.
                     seen.identity = IDENTITY_HOST;
                 }
-                let outcome =
-                    may_enter(frame, config, endpoint, seen, is_hosts).and_then(|admitted| {
-                        if is_external {
-                            egress::arrived(frame, config, &seen.packet, endpoint.identity);
-                        }
-                        to_endpoint(frame, endpoint, seen, TrafficPath::Local, admitted)
-                    });
-                return done(seen, outcome);
+                let arrival = (u32::from(is_hosts) * inbound::FROM_OWN_HOST)
+                    | (u32::from(is_external) * inbound::EXTERNAL);
+                seen.action = inbound::at_pod(seen, endpoint, TrafficPath::Local, arrival);
+                return Next::Done;
             }
             None if own_cidr => return Next::UnknownPod,
             // Of all hosts, only a machine that is a workload has an identity that policies can select.

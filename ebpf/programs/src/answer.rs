@@ -12,9 +12,10 @@ use aya_ebpf::bindings::{
     __sk_buff, BPF_F_ADJ_ROOM_FIXED_GSO, bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
 };
 use aya_ebpf::helpers::generated::{bpf_skb_adjust_room, bpf_skb_change_tail};
+use aya_ebpf::macros::map;
+use aya_ebpf::maps::PerCpuArray;
 use clustermesh_ebpf_abi::DropReason;
 
-use crate::maps::QUOTED;
 use crate::packet::checksum::{self, fold, pseudo, sum};
 use crate::packet::frame::{ETHERNET_BYTES, Frame, IPV4_BYTES, IPV6_BYTES};
 use crate::packet::ip::{V6_DESTINATION, V6_SOURCE};
@@ -23,6 +24,10 @@ use crate::packet::parse::{
 };
 use crate::scratch::stage;
 use crate::verdict::Action;
+
+/// The part of a packet that an ICMP error quotes, while the error is being made; as in [`crate::scratch`].
+#[map]
+static QUOTED: PerCpuArray<[u32; QUOTED_V6_WORDS_MAX]> = PerCpuArray::with_max_entries(1, 0);
 
 const TTL: u32 = 64;
 const TCP_BYTES: usize = 20;
@@ -34,7 +39,7 @@ const QUOTED_V6_WORDS: usize = (IPV6_BYTES + QUOTED_PAYLOAD_BYTES) / 4;
 /// Words that ICMPv6 quotes of all other packets. A kernel discards an error that quotes less than 8 bytes of the
 /// transport header, and extension headers come before that. There is room for 48 bytes of them (a fragment header has
 /// 8).
-pub const QUOTED_V6_WORDS_MAX: usize = QUOTED_V6_WORDS + 12;
+const QUOTED_V6_WORDS_MAX: usize = QUOTED_V6_WORDS + 12;
 
 const TCP_FIN: u32 = 1 << 16;
 const TCP_SYN: u32 = 1 << 17;
