@@ -191,10 +191,6 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         [Nat64, MovedSyns],
         "New connections to a dead translated backend fail until it has left its Service. Let clients retry",
     ),
-    warned(
-        [Dsr, MovedSyns],
-        "New external connections to a dead backend fail until it has left its Service. Let clients retry, or use SNAT",
-    ),
 ];
 
 /// Those whose features are both in use.

@@ -37,7 +37,11 @@ pub fn from_driver(context: XdpContext) -> u32 {
 #[inline(never)]
 extern "C" fn xdp_read(context: *mut xdp_md) -> u32 {
     NatScratch::here().map_or(0, |scratch| {
-        scratch.read(Buffer(context), CONNECTION_DSR).into()
+        let is_read = scratch.read(Buffer(context), CONNECTION_DSR);
+        if is_read && scratch.begins() {
+            scratch.read_syn(Buffer(context));
+        }
+        is_read.into()
     })
 }
 

@@ -29,7 +29,7 @@ use crate::egress::snat::{discard, icmp, read};
 use crate::forward::deliver::{back_to_pod, to_node};
 use crate::lb::may_fragment;
 use crate::lookup::{in_pod_cidr, mesh};
-use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch};
+use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch, WHOLE};
 use crate::packet::encap::{UDP_BYTES, VXLAN_BYTES, decapsulate};
 use crate::packet::frame::{ETHERNET_BYTES, ETHERTYPE_IPV4, Frame, IPV4_BYTES, IPV6_BYTES};
 use crate::packet::ip::IP_OFFSET;
@@ -90,6 +90,12 @@ pub fn dispatch(frame: Frame, config: &NodeConfig) -> Action {
 #[inline(always)]
 fn find(skb: *mut __sk_buff) -> u32 {
     let kind = read(skb, CONNECTION_DSR);
+    if kind == WHOLE
+        && let Some(scratch) = NatScratch::here()
+        && scratch.begins()
+    {
+        scratch.read_syn(Frame { skb });
+    }
     let found = match kind {
         0 => 0,
         LATER_FRAGMENT => snat_later_fragment(),

@@ -15,6 +15,7 @@
 //!
 //! [`MOVED_PORTS`] spares other connections the conntrack lookups.
 
+pub mod direct;
 pub mod external;
 mod handshakes;
 pub mod refusal;

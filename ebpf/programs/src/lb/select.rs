@@ -13,6 +13,7 @@ use crate::lb::affinity::{KEPT, REPLACED, UNKNOWN, lb_recall, lb_remember};
 use crate::lb::dsr::select::{dsr_is_external, dsr_named};
 use crate::lb::host_snat::first_of_pods;
 use crate::lb::maglev::maglev_place;
+use crate::lb::moved::direct::{direct_begin, direct_slot};
 use crate::lb::source_ranges::lb_admits;
 use crate::lookup::{endpoint, ipcache_in, is_node, is_own_host};
 use crate::maps::{BACKENDS, CONFIG, FRONTENDS, OUTSIDE};
@@ -96,6 +97,9 @@ impl NatScratch {
             }
             if self.can_retry() {
                 return Selection::FirstSyn;
+            }
+            if self.may_move_directly() {
+                direct_begin();
             }
         }
         Selection::Backend
@@ -247,7 +251,8 @@ impl NatScratch {
                 continue;
             }
             if found != KEPT {
-                self.backend.slot = maglev_place(list_id, count, self.draw(found));
+                self.backend.slot =
+                    direct_slot(maglev_place(list_id, count, self.draw(found)), count);
                 if !self.read_backend() {
                     continue;
                 }

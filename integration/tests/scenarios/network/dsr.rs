@@ -13,6 +13,8 @@ use clustermesh_integration::lab::capture::{Capture, PODS_IN_CLEAR};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::{command_in, ip_batch, netns_path, run};
 use clustermesh_integration::lab::node::Node;
+use clustermesh_integration::lab::pod::Pod;
+use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::tap::in_netns;
 use clustermesh_integration::scenario::encrypted::{nothing_in_clear, until_traffic};
 use clustermesh_integration::scenario::{
@@ -72,17 +74,23 @@ async fn route_via(cluster: &Cluster, nodes: &[usize]) -> Result<()> {
     ip_batch(Some(cluster.router_netns()), &(lines.join("\n") + "\n")).await
 }
 
-/// Opens connections to both backends, each of which must see the client's own address.
+/// Returns a connection and the name of its backend, which must see the client's own address.
+fn greeted(vip: &str) -> Result<(TcpStream, String)> {
+    let stream = TcpStream::connect((vip, 80))?;
+    stream.set_read_timeout(Some(WAIT))?;
+    let mut line = String::new();
+    BufReader::new(&stream).read_line(&mut line)?;
+    let (backend, client) = line.trim().split_once('@').context("no greeting")?;
+    assert_eq!(client, stream.local_addr()?.ip().to_string());
+    Ok((stream, backend.to_owned()))
+}
+
+/// Opens connections to both backends.
 fn connect() -> Result<Vec<TcpStream>> {
     let (mut streams, mut backends) = (Vec::new(), BTreeSet::new());
     for vip in VIPS.repeat(16) {
-        let stream = TcpStream::connect((vip, 80))?;
-        stream.set_read_timeout(Some(WAIT))?;
-        let mut line = String::new();
-        BufReader::new(&stream).read_line(&mut line)?;
-        let (backend, client) = line.trim().split_once('@').context("no greeting")?;
-        assert_eq!(client, stream.local_addr()?.ip().to_string());
-        backends.insert(backend.to_owned());
+        let (stream, backend) = greeted(vip)?;
+        backends.insert(backend);
         streams.push(stream);
     }
     assert_eq!(backends.len(), 2);
@@ -122,9 +130,7 @@ async fn has_used_xdp(node: &Node) -> Result<bool> {
     Ok(count.context("no such metric")? != "0")
 }
 
-async fn no_connection_breaks(lab: &mut Lab) -> Result<()> {
-    let cluster = lab.cluster(0);
-    let router = netns_path(cluster.router_netns());
+async fn serve(cluster: &Cluster) -> Result<Vec<(Process, Pod)>> {
     cluster.apply(SERVICE).await?;
     let mut backends = Vec::new();
     for node in &cluster.nodes()[1..] {
@@ -157,6 +163,13 @@ async fn no_connection_breaks(lab: &mut Lab) -> Result<()> {
         WAIT_SECONDS_MAX,
     )
     .await?;
+    Ok(backends)
+}
+
+async fn no_connection_breaks(lab: &mut Lab) -> Result<()> {
+    let cluster = lab.cluster(0);
+    let router = netns_path(cluster.router_netns());
+    let _backends = serve(cluster).await?;
     let streams = in_netns(&router, connect)?;
     for nodes in [&[0, 1, 2][..], &[1, 2], &[2], &[1], &[0]] {
         route_via(cluster, nodes).await?;
@@ -224,6 +237,39 @@ async fn with_encryption_nothing_is_dispatched_in_clear() -> Result<()> {
     no_connection_breaks(&mut lab).await?;
     nothing_in_clear(vec![capture]).await?;
     assert!(!has_used_xdp(lab.cluster(0).node(0)).await?);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
+}
+
+/// No node can find that out, because the backend's agent is down and its policy admits no probe.
+#[tokio::test(flavor = "multi_thread")]
+async fn syns_leave_a_refusing_backend_and_keep_their_source() -> Result<()> {
+    let mut lab = lab("load_balancer.mode = \"dsr\"").await?;
+    lab.start().await?;
+    let mut backends = serve(lab.cluster(0)).await?;
+    lab.cluster_mut(0)
+        .node_mut(1)
+        .stop_agent(Signal::SIGKILL)
+        .await?;
+    let (server, refusing) = backends.remove(0);
+    server.stop(Signal::SIGKILL).await?;
+    let cluster = lab.cluster(0);
+    let router = netns_path(cluster.router_netns());
+    // By XDP, at the node of the refusing backend, and at that of the other one.
+    for node in 0..3 {
+        route_via(cluster, &[node]).await?;
+        in_netns(&router, || {
+            let clients = VIPS
+                .repeat(8)
+                .into_iter()
+                .map(|vip| std::thread::spawn(move || greeted(vip)));
+            Vec::from_iter(clients)
+                .into_iter()
+                .try_for_each(|client| client.join().unwrap().map(drop))
+        })
+        .with_context(|| format!("via {node}"))?;
+    }
+    drop((backends, refusing));
     assert_eq!(lab.remove().await, Vec::<String>::new());
     Ok(())
 }

@@ -10,6 +10,7 @@ use super::{DISPATCHED, IN_TUNNEL};
 use crate::conntrack::entry::{forget, lookup, lookup_entry, write};
 use crate::conntrack::seconds;
 use crate::lb::host_snat::first_of_pods;
+use crate::lb::moved::direct::{direct_note, direct_suspect};
 use crate::lb::select::lb_choose;
 use crate::lb::socket::contains;
 use crate::lb::socket_address::SocketAddress;
@@ -41,6 +42,7 @@ pub extern "C" fn dsr_select(is_quoted: u32) -> u32 {
     if dsr_recall(now) != 0 {
         return 1;
     }
+    let is_unanswered = direct_note() != 0;
     let is_dispatched = dsr_has_session(now) == 0
         && dsr_is_external() != 0
         && (scratch.frontend_flags & OUTSIDE_RESTRICTED == 0 || lb_admits() != 0)
@@ -52,6 +54,9 @@ pub extern "C" fn dsr_select(is_quoted: u32) -> u32 {
         scratch.to.flags = scratch.end();
         // Without memory the next packet chooses again.
         write(&scratch.packet, &scratch.to, 0);
+        if is_unanswered {
+            direct_suspect();
+        }
     }
     is_dispatched.into()
 }

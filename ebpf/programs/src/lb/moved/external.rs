@@ -3,7 +3,7 @@
 //! The client's entry has the sequence number of its SYN, by which a retransmission differs from a new connection. It has the
 //! complement if that SYN had data, because the retransmission has none (RFC 7413, 4.2.2).
 //!
-//! With direct server return nothing moves: the node that selects does not see whether the backend has answered.
+//! For direct server return, see [`super::direct`].
 
 use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
@@ -137,7 +137,7 @@ impl NatScratch {
     }
 
     #[inline(always)]
-    const fn translated_syn(&self) -> Fingerprint {
+    pub(super) const fn translated_syn(&self) -> Fingerprint {
         Fingerprint::of(
             &self.to.source,
             &self.to.destination,

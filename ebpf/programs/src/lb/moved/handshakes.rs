@@ -22,9 +22,12 @@ pub fn are_counted() -> bool {
 /// The time in microseconds, which wraps; 0 while nothing is counted.
 #[inline(always)]
 pub fn now_us() -> u32 {
-    if !are_counted() {
-        return 0;
-    }
+    if are_counted() { clock_us() } else { 0 }
+}
+
+/// The same at any time. It is never 0.
+#[inline(always)]
+pub fn clock_us() -> u32 {
     // SAFETY: takes nothing.
     (unsafe { bpf_ktime_get_ns() } / 1_000) as u32 | 1
 }

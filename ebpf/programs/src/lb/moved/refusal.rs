@@ -11,13 +11,14 @@ use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::bpf_l4_csum_replace;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::Array;
-use clustermesh_ebpf_abi::{CONNECTION_MOVED_REPLY, FRONTEND_RETRIES, FrontendKey, mixed};
+use clustermesh_ebpf_abi::{CONNECTION_MOVED_REPLY, FRONTEND_RETRIES, mixed};
 
 use super::{SYN_BYTES_MAX, handshakes};
 use crate::lb::socket::{TCP, frontend_key, vip_of};
 use crate::lb::socket_address::SocketAddress;
 use crate::maps::{SUSPECTS, TCP_CHOICES};
 use crate::nat::NatScratch;
+use crate::packet::bytes::Bytes;
 use crate::packet::frame::{ETHERNET_BYTES, Frame, IPV4_BYTES, IPV6_BYTES};
 use crate::packet::parse::{Family, PROTOCOL_TCP, Packet};
 use crate::packet::transport::{
@@ -35,14 +36,30 @@ const REFUSAL: u8 = TCP_RST | TCP_ACK;
 /// A refusal has no options.
 const REFUSAL_TCP_BYTES: usize = 20;
 
-/// A first SYN without data.
+/// In place of a cookie: the SYN does not move with its first retransmission, so all its refusals are hidden for [`PATIENCE_US`].
+pub const PATIENT: u64 = u64::MAX;
+pub const PATIENCE_US: u32 = 5_000_000;
+
+/// A first SYN.
 #[repr(C)]
 pub struct FirstSyn {
-    /// Of its socket; 0 for a client that gets its backend by packets.
+    /// Of its socket; 0 for a client that gets its backend by packets. [`super::direct`] has further values.
     pub cookie: u64,
     fingerprint: u32,
     /// See [`handshakes::now_us`].
     pub sent_us: u32,
+}
+
+impl FirstSyn {
+    /// Another CPU's clock may be a little ahead.
+    #[inline(always)]
+    pub fn age_us(&self) -> u32 {
+        handshakes::clock_us()
+            .wrapping_sub(self.sent_us)
+            .cast_signed()
+            .max(0)
+            .cast_unsigned()
+    }
 }
 
 /// A hash of a SYN as its backend gets it.
@@ -146,10 +163,11 @@ extern "C" fn refusal_retry(skb: *mut __sk_buff) -> u32 {
         return 0;
     };
     let syn = scratch.read_answer(frame);
-    if syn.find().is_none() {
-        return 0;
+    match syn.find() {
+        Some(first) if first.cookie != PATIENT => syn.forget(),
+        Some(first) if first.age_us() < PATIENCE_US => {}
+        _ => return 0,
     }
-    syn.forget();
     let before = scratch.sequence.wrapping_add(1).to_be();
     let after = scratch.sequence.to_be();
     let offset = scratch.transport_offset;
@@ -158,18 +176,24 @@ extern "C" fn refusal_retry(skb: *mut __sk_buff) -> u32 {
         // SAFETY: the context is valid. If it fails, the client drops the packet, and retransmits later.
         unsafe { bpf_l4_csum_replace(skb, checksum, before.into(), after.into(), bytes) };
     }
-    let backend = scratch.sender();
+    suspect(scratch.packet.source.0, scratch.packet.ports as u16);
+    1
+}
+
+/// Makes the agent probe a backend.
+#[inline(always)]
+pub fn suspect(address: [u32; 4], port: u16) {
+    let backend = frontend_key(&SocketAddress { address, port }, TCP);
     // A lookup takes no lock, a write does.
     if SUSPECTS.get_ptr(&backend).is_none() {
         let _full = SUSPECTS.insert(&backend, &1_u32, 0);
     }
-    1
 }
 
 impl NatScratch {
     /// Reads `sequence` and `has_data` of the SYN in `packet`.
     #[inline(always)]
-    pub fn read_syn(&mut self, frame: Frame) {
+    pub fn read_syn(&mut self, frame: impl Bytes) {
         let mut words = [0_u32; 3];
         let _ = frame.load(self.transport_offset + TCP_SEQUENCE_OFFSET, &mut words);
         self.sequence = u32::from_be(words[0]);
@@ -195,15 +219,5 @@ impl NatScratch {
             self.packet.ports.rotate_right(16),
             self.sequence,
         )
-    }
-
-    /// The backend that has sent `packet`, as the agent's maps name it.
-    #[inline(always)]
-    fn sender(&self) -> FrontendKey {
-        let backend = SocketAddress {
-            address: self.packet.source.0,
-            port: self.packet.ports as u16,
-        };
-        frontend_key(&backend, TCP)
     }
 }

@@ -1,9 +1,11 @@
 //! An external client's SYN that its backend refuses, or does not answer.
 
+use std::time::{Duration, Instant};
+
 use aya::maps::RingBuf;
 use clustermesh_ebpf_abi::{
-    CONFIG_FLOWS, FLOW_MOVED, FORWARDED_MARK_BIT, FRONTEND_RETRIES, FRONTEND_STANDBY, FlowRecord,
-    OUTSIDE_DSR,
+    CONFIG_DSR, CONFIG_FLOWS, FLOW_MOVED, FORWARDED_MARK_BIT, FRONTEND_RETRIES, FRONTEND_STANDBY,
+    FlowRecord, NODE_PRESENT, OUTSIDE_DSR,
 };
 
 use super::*;
@@ -112,7 +114,7 @@ fn the_first_refusal_makes_the_client_retransmit_and_the_second_reaches_it() {
 }
 
 #[test]
-fn fast_open_session_affinity_and_dsr_keep_a_syn_with_its_backend() {
+fn fast_open_and_session_affinity_keep_a_syn_with_its_backend() {
     let datapath = serving(&V4, FRONTEND_RETRIES);
     let first = send(&datapath, &V4, &tcp(SYN, b"hello"));
     let other = V4.backends.into_iter().filter(|of| ip(of) != first.backend);
@@ -125,13 +127,45 @@ fn fast_open_session_affinity_and_dsr_keep_a_syn_with_its_backend() {
 
     let sticky = serving(&V4, FRONTEND_STICKY);
     assert_eq!(syn(&sticky, &V4), syn(&sticky, &V4));
+}
 
-    let direct = serving(&V4, FRONTEND_RETRIES);
+#[test]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the programs decide by the age of a SYN"
+)]
+fn with_dsr_refusals_are_hidden_until_an_old_syn_has_moved() {
+    let datapath = serving(&V4, FRONTEND_RETRIES);
+    datapath.set_config(&NodeConfig {
+        flags: CONFIG_BALANCE | CONFIG_DSR,
+        ..config()
+    });
+    // A backend in another cluster has its session here, as the local one has.
+    datapath.set_node(2, &node("192.168.2.1", 2, NODE_PRESENT));
     let (port, service) = (frontend(V4.node, TCP), frontend(V4.service, TCP));
-    direct.set_outside(&port, &service, addr(V4.router), OUTSIDE_DSR);
-    let first = syn(&direct, &V4);
-    assert_eq!(answered(&direct, &V4, first, RST | ACK), Some(SEQUENCE + 1));
-    assert_eq!(syn(&direct, &V4), first);
+    datapath.set_outside(&port, &service, addr(V4.router), OUTSIDE_DSR);
+    let other = |port, data: &[u8]| send(&datapath, &V4, &edited(tcp(SYN, data), 0, &[port]));
+    let wait = |ms| std::thread::sleep(Duration::from_millis(ms));
+
+    let began = Instant::now();
+    let (first, slow, fast_open) = (syn(&datapath, &V4), other(8, b""), other(9, b"hello"));
+    let refusal = || answered(&datapath, &V4, first, RST | ACK);
+    wait(2);
+    let early = (refusal(), syn(&datapath, &V4), refusal());
+    wait(1_500);
+    let later = (syn(&datapath, &V4) == first, other(8, b"") == slow);
+    // The programs read the kernel's clock.
+    if began.elapsed() < Duration::from_secs(2) {
+        assert_eq!(early, (Some(SEQUENCE), first, Some(SEQUENCE)));
+        assert_eq!(later, (false, true));
+    }
+    wait(3_500);
+    assert_eq!(refusal(), Some(SEQUENCE + 1));
+    let second = syn(&datapath, &V4);
+    assert_ne!(second.backend, first.backend);
+    assert_eq!(send(&datapath, &V4, &tcp(ACK, b"hello")), second);
+    assert_ne!(other(8, b"").backend, slow.backend);
+    assert_eq!(other(9, b""), fast_open);
 }
 
 #[test]
