@@ -31,7 +31,6 @@ fn is_configured(config: &Config, part: Part) -> bool {
         Part::HostFirewall => config.host_firewall,
         Part::Nat64 => Nat64::prefix(config).is_some(),
         Part::Vm => config.machine.is_some(),
-        Part::MovedSyns => true,
         // The records decide.
         Part::L7Rules
         | Part::DnsRules

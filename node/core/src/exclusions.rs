@@ -26,7 +26,6 @@ pub enum Part {
     ServiceRoutes,
     EgressGateway,
     Overlap,
-    MovedSyns,
 }
 
 impl fmt::Display for Part {
@@ -50,7 +49,6 @@ impl fmt::Display for Part {
             ServiceRoutes => "routes between Services",
             EgressGateway => "being an egress gateway",
             Overlap => "overlapping pod CIDRs",
-            MovedSyns => "moved SYNs",
         })
     }
 }
@@ -186,10 +184,6 @@ pub const EXCLUSIONS: &[Exclusion] = &[
     warned(
         [Nat64, Overlap],
         "Pods of those clusters are not translated for each other. Give both a common address family",
-    ),
-    warned(
-        [Nat64, MovedSyns],
-        "New connections to a dead translated backend fail until it has left its Service. Let clients retry",
     ),
 ];
 

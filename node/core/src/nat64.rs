@@ -211,6 +211,21 @@ impl Translation {
         }
     }
 
+    /// The addresses under which the other family knows those of a range.
+    #[must_use]
+    pub fn ranges_of(&self, range: IpNetwork) -> Vec<IpNetwork> {
+        match range {
+            IpNetwork::V4(v4) => {
+                let first = self.prefix.embed(v4.network()).into();
+                Vec::from_iter(IpNetwork::new(first, PREFIX_BITS + v4.prefix()))
+            }
+            IpNetwork::V6(v6) => {
+                let inside = self.aliases.iter().filter(|(_, real)| v6.contains(**real));
+                inside.map(|(alias, _)| IpAddr::V4(*alias).into()).collect()
+            }
+        }
+    }
+
     /// Forgets all aliases but these.
     pub fn keep(&mut self, used: &HashSet<Ipv4Addr>) {
         self.aliases.retain(|alias, _| used.contains(alias));
@@ -285,6 +300,7 @@ mod tests {
             prop_assert!(ALIAS_NETWORK.contains(other) || Prefix::default().network().contains(other));
             prop_assert_ne!(other.is_ipv4(), address.is_ipv4());
             prop_assert_eq!(translation.real(other), address);
+            prop_assert_eq!(translation.ranges_of(address.into()), [IpNetwork::from(other)]);
             prop_assert_eq!(translation.translate(address), Some(other));
             prop_assert_eq!(translation.unwritten.len(), usize::from(address.is_ipv6()));
         }

@@ -59,20 +59,25 @@ impl Detector {
     /// Returns false if nothing is watched.
     fn pass(&mut self, now_ms: u64) -> Result<bool, Error> {
         let lb = Arc::clone(&self.lb);
-        let Some(watched) = lb
-            .node
-            .reconciler
-            .read(|model| model.watched_frontends().clone())
-        else {
+        let Some((watched, real_by_listed)) = lb.node.reconciler.read(|model| {
+            let (watched, mut real_by_listed) = (model.watched_frontends(), BTreeMap::new());
+            for (key, of) in watched {
+                let pair = |real: &SocketAddr| (model.listed_socket(key, *real), *real);
+                real_by_listed.extend(of.backends.iter().map(pair));
+            }
+            (watched.clone(), real_by_listed)
+        }) else {
             return Ok(true);
         };
-        let new = self.count(
-            watched
-                .values()
-                .flat_map(|of| &of.backends)
-                .copied()
-                .collect(),
-        )?;
+        let mut new = Counts::new();
+        for (listed, counts) in self.count(real_by_listed.keys().copied().collect())? {
+            let sum = new
+                .entry(*real_by_listed.get(&listed).unwrap_or(&listed))
+                .or_default();
+            sum.answered += counts.answered;
+            sum.answered_us += counts.answered_us;
+            sum.failed += counts.failed;
+        }
         for ejection in self.core.evaluate(&watched, &new, now_ms) {
             let cause = match ejection.cause {
                 Cause::Failures => "failures",

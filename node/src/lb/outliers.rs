@@ -139,7 +139,15 @@ impl Detector {
             return;
         }
         let serving = match self.lb.node.reconciler.snapshot().as_ref() {
-            Some(model) if model.is_listed() => model.serving_among(&suspects),
+            Some(model) if model.is_listed() => {
+                let real = |listed: &SocketAddr| model.real_socket(*listed);
+                let serving = model.serving_among(&suspects.iter().map(real).collect());
+                BTreeSet::from_iter(
+                    suspects
+                        .into_iter()
+                        .filter(|of| serving.contains(&real(of))),
+                )
+            }
             _ => return,
         };
         let before = self.core.refusing();
@@ -153,7 +161,11 @@ impl Detector {
 
     /// Makes services follow the findings.
     fn publish(&self) {
-        let refusing: BTreeSet<SocketAddr> = self.core.refusing();
+        // A backend of the other family is noted and probed at its translated address.
+        let mut refusing = self.core.refusing();
+        if let Some(model) = self.lb.node.reconciler.snapshot().as_ref() {
+            refusing = refusing.iter().map(|of| model.real_socket(*of)).collect();
+        }
         let count = i64::try_from(refusing.len()).unwrap_or(i64::MAX);
         self.lb.metrics.refusing_backends.set(count);
         self.lb

@@ -116,7 +116,7 @@ impl LbFeature {
         let lost = self.node.reconciler.read(|model| {
             let lost = connections
                 .into_iter()
-                .filter(|(_, backend)| model.is_on_dead_node(*backend));
+                .filter(|(_, backend)| model.is_on_dead_node(model.real_backend(*backend)));
             lost.map(|(connection, _)| connection).collect()
         });
         lost.unwrap_or_default()

@@ -392,3 +392,73 @@ async fn dual_stack_pods_reach_servers_of_one_family_with_native_routing_and_str
     drop((near, far));
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn syns_move_to_and_from_translated_backends() -> anyhow::Result<()> {
+    let mut lab = Lab::build(LabConfig::two_by_two()?).await?;
+    lab.cluster_mut(0).leave_out_ranges("_v4");
+    lab.cluster_mut(1).leave_out_ranges("_v6");
+    start(&mut lab).await;
+    let (mut clients, mut backends, mut servers) = (Vec::new(), Vec::new(), Vec::new());
+    let serve = async |pod: &Pod| {
+        pod.start("serve", &["serve", "--name", pod.name(), "--tcp=8080"])
+            .await
+    };
+    for (cluster, name) in lab.clusters().iter().zip(["six", "four"]) {
+        cluster
+            .apply(
+                &(workload(name, "web")
+                    + &workload("client", "client")
+                    + &service("web", 30_080, "")),
+            )
+            .await?;
+        let pod = cluster.node(0).add_pod(NAMESPACE, name).await?;
+        servers.push(serve(&pod).await?);
+        backends.push(pod);
+        let vip = cluster
+            .service_address(NAMESPACE, "web", name == "six")
+            .await?;
+        clients.push((
+            cluster.node(1).add_pod(NAMESPACE, "client").await?,
+            socket(&vip, 80),
+        ));
+    }
+    let probe = async |(client, to): &(Pod, String)| {
+        client
+            .traffic(&["probe", "--attempts=20", "--timeout-ms=30000", "--to", to])
+            .await
+    };
+    for refusing in [0, 1] {
+        for client in &clients {
+            until("both backends answer", || async {
+                let names = &probe(client).await?["by_name"];
+                Ok((names["six"].is_u64() && names["four"].is_u64()).then_some(()))
+            })
+            .await?;
+        }
+        lab.cluster_mut(refusing)
+            .node_mut(0)
+            .stop_agent(Signal::SIGKILL)
+            .await?;
+        servers.remove(0).stop(Signal::SIGKILL).await?;
+        for (client, cluster) in clients.iter().zip(lab.clusters()) {
+            let report = probe(client).await?;
+            assert_eq!(
+                report["by_name"][backends[1 - refusing].name()],
+                20,
+                "{report}"
+            );
+            until("the client's node names the real backend", || async {
+                let warnings = cluster.node(1).agent_status().await?.to_string();
+                let real = socket(backends[refusing].address(refusing == 0)?, 8080);
+                anyhow::ensure!(warnings.contains(&real), "{warnings}");
+                Ok(Some(()))
+            })
+            .await?;
+        }
+        servers.push(serve(&backends[refusing]).await?);
+    }
+    drop((clients, backends, servers));
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
+}

@@ -24,6 +24,10 @@ impl Model {
                 }),
             );
         }
+        if let Some(translation) = self.translated() {
+            let others = Vec::from_iter(ranges.iter().flat_map(|of| translation.ranges_of(*of)));
+            ranges.extend(others);
+        }
         ranges
     }
 

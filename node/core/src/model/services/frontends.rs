@@ -89,14 +89,11 @@ impl Model {
             let detection = declaration.failover.outlier_detection;
             let detection = detection.filter(|_| key.protocol == PROTOCOL_TCP);
             let watched = detection.map(|settings| (key, self.eject(&key, &mut list, settings)));
-            // A SYN cannot move to or from a translated backend.
             let is_translated = list.iter().any(|of| is_foreign(&key, of));
-            choices.retain(|of| !is_foreign(&key, &of.value));
             let mut flags = declaration.affinity_seconds.map_or(0, affinity_flags);
             if key.protocol == PROTOCOL_TCP
                 && declaration.affinity_seconds.is_none()
                 && !are_all_dead
-                && !is_translated
             {
                 let standby = match &list[..] {
                     [only] => self.set_standby((id, &key), only, choices, declaration),

@@ -1,7 +1,7 @@
 //! Backends whose family is not their frontend's.
 
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use clustermesh_ebpf_abi::{BackendValue, FRONTEND_HERE, FrontendKey, is_alias};
 
@@ -51,6 +51,22 @@ impl Model {
         self.translation
             .as_ref()
             .map_or(listed, |of| of.real(listed))
+    }
+
+    /// As [`Self::real_backend`], with its port.
+    #[must_use]
+    pub fn real_socket(&self, listed: SocketAddr) -> SocketAddr {
+        SocketAddr::new(self.real_backend(listed.ip()), listed.port())
+    }
+
+    /// The inverse, in the list of that frontend.
+    #[must_use]
+    pub fn listed_socket(&self, frontend: &FrontendKey, real: SocketAddr) -> SocketAddr {
+        let translation = self
+            .translated()
+            .filter(|_| ip(&frontend.address).is_ipv4() != real.is_ipv4());
+        let other = translation.and_then(|of| of.find(real.ip()));
+        other.map_or(real, |other| SocketAddr::new(other, real.port()))
     }
 
     /// Gives an IPv6-only node of another cluster an alias, so that an IPv4-only node can probe it.

@@ -79,6 +79,12 @@ impl Model {
                 );
             }
         }
+        if let Some(translation) = self.translated() {
+            let other =
+                |of: &SocketAddr| Some(SocketAddr::new(translation.find(of.ip())?, of.port()));
+            let others = Vec::from_iter(backends.iter().filter_map(other));
+            backends.extend(others);
+        }
         Resets {
             frontends,
             backends,

@@ -76,7 +76,8 @@ impl Model {
                 })
                 .count(),
             is_standby: standbys.iter().any(|held| {
-                (held.address, held.port_be) == (choice.value.address, choice.value.port_be)
+                self.real_backend(ip(&held.address)) == ip(&choice.value.address)
+                    && held.port_be == choice.value.port_be
             }),
         };
         let mut backends: Vec<SeenBackend> = choices.iter().map(seen).collect();

@@ -2,7 +2,9 @@
 
 use clustermesh_ebpf_abi::{BackendValue, FRONTEND_STANDBY, FrontendKey};
 
+use super::nat64::is_foreign;
 use super::{Choice, FRONTENDS_WANTED_MAX, Model, ServiceId};
+use crate::kernel::tables::ip;
 use crate::lb::select::{Wish, spread};
 use crate::records::{Condition, ServiceDeclaration};
 
@@ -43,6 +45,7 @@ impl Model {
                 && of.condition == Condition::Ready
                 && !of.on_dead_node
                 && !of.evacuated
+                && (!is_foreign(frontend, &of.value) || self.is_translatable(ip(&of.value.address)))
         });
         let (parts, _) = spread(choices, &Wish::of(declaration));
         let tagged = |of: &Choice| BackendValue {
@@ -54,7 +57,8 @@ impl Model {
         all.dedup();
         // Neighbours in the list share a node or cluster.
         let step = all.len().div_ceil(STANDBYS_MAX).max(1);
-        let list = all.into_iter().step_by(step).collect();
+        let mut list = all.into_iter().step_by(step).collect();
+        self.translate_list((id, &key), &mut list);
         self.set_frontend(id, key, list, 0).then_some(key)
     }
 }

@@ -1,6 +1,8 @@
 //! Backends of the other family.
 
-use clustermesh_ebpf_abi::FRONTEND_RETRIES;
+use std::net::SocketAddr;
+
+use clustermesh_ebpf_abi::{FRONTEND_RETRIES, FRONTEND_STANDBY, FrontendKey};
 
 use super::*;
 use crate::nat64::{Prefix, alias_candidates};
@@ -82,15 +84,30 @@ fn an_anycast_address_is_served_by_translated_backends() {
 }
 
 #[test]
-fn syns_move_while_no_translated_backend_is_in_use() {
+fn a_translated_backend_takes_moved_syns_also_as_a_standby() {
     let mut model = model(true, true);
     let key = frontend(V4_VIP);
-    let both = [("10.1.0.4", Ready), ("10.1.0.5", Ready)];
-    model.apply(slice("east", "web-e", &both));
-    for (in_west, moves) in [(Ready, false), (Unusable, true)] {
-        model.apply(slice("west", "web-w", &[(WEST, in_west)]));
-        settle(&mut model);
-        let flags = model.wanted().frontends[&key].flags;
-        assert_eq!(flags & FRONTEND_RETRIES != 0, moves);
+    assert_ne!(model.wanted().frontends[&key].flags & FRONTEND_RETRIES, 0);
+
+    let mut web = service(V4_VIP, Affinity::Local);
+    if let Change::Service {
+        declaration: Some(declaration),
+        ..
+    } = &mut web
+    {
+        declaration.translates = true;
     }
+    model.apply(web);
+    settle(&mut model);
+    let standby = FrontendKey {
+        reserved: FRONTEND_STANDBY,
+        ..key
+    };
+    let real = SocketAddr::new(parse(WEST), 80);
+    let listed = model.listed_socket(&key, real);
+    assert!(listed.is_ipv4() && model.real_socket(listed) == real);
+    assert_eq!(
+        crate::kernel::tables::ip(&model.wanted().backends_of(&standby)[0].address),
+        listed.ip()
+    );
 }
