@@ -8,6 +8,9 @@ const KERNEL_MIN: (u32, u32) = (5, 10);
 /// The first kernel whose VXLAN devices filter identifiers.
 const VNI_FILTER_MIN: (u32, u32) = (5, 18);
 
+/// The first kernel that keeps the mark of a packet which is redirected to an ingress in the same namespace.
+const KEPT_MARKS_MIN: (u32, u32) = (5, 14);
+
 /// Differences between the kernels on which the programs run (5.10 and later).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Features {
@@ -32,6 +35,12 @@ impl Features {
             ethernet_inside: probe::ethernet_inside(),
             closed_vxlan: kernel().is_some_and(|(version, _)| version >= VNI_FILTER_MIN),
         }
+    }
+
+    /// Whether the programs can lead the pods of another CNI plugin through the proxy.
+    #[must_use]
+    pub fn can_proxy_chained_pods() -> bool {
+        kernel().is_some_and(|(version, _)| version >= KEPT_MARKS_MIN)
     }
 
     /// Constants of the object with the kernel programs, by name, as they must be on this kernel.

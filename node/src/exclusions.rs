@@ -18,6 +18,7 @@ use crate::policy::PolicyFeature;
 fn is_configured(config: &Config, part: Part) -> bool {
     match part {
         Part::Chaining => config.chaining.enabled,
+        Part::ChainingOnOldKernel => config.chaining.excludes_proxy(),
         Part::CloudAddresses => config.cloud_addresses,
         Part::Encapsulation => config.routing != Routing::Direct,
         Part::NativeRouting => config.routing == Routing::Direct,

@@ -9,6 +9,7 @@ use Part::*;
 #[expect(missing_docs, reason = "`Display` describes each")]
 pub enum Part {
     Chaining,
+    ChainingOnOldKernel,
     CloudAddresses,
     Encapsulation,
     NativeRouting,
@@ -32,6 +33,7 @@ impl fmt::Display for Part {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Chaining => "chaining",
+            ChainingOnOldKernel => "chaining before Linux 5.14",
             CloudAddresses => "`cloud_addresses`",
             Encapsulation => "a tunnel or SRv6",
             NativeRouting => "`routing = \"direct\"`",
@@ -146,15 +148,15 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         "Set `routing = \"tunnel\"`, by which SRv6 nodes reach this one",
     ),
     warned(
-        [Chaining, L7Rules],
-        "The proxy cannot serve pods of another CNI plugin, so those ports are closed. Remove the L7 rules",
+        [ChainingOnOldKernel, L7Rules],
+        "Those ports are closed. Upgrade the kernel, or remove the L7 rules",
     ),
     warned(
-        [Chaining, Mtls],
+        [ChainingOnOldKernel, Mtls],
         "Connections that need it are dropped. Label the pods `clustermesh.io/mtls=disabled`",
     ),
     warned(
-        [Chaining, ServiceRoutes],
+        [ChainingOnOldKernel, ServiceRoutes],
         "Connections go to the Services' own backends. Use a gateway for those routes",
     ),
     warned(

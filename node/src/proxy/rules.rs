@@ -71,8 +71,8 @@ pub(super) async fn run(
                 listening = if is_confirmed { ports } else { BTreeSet::new() };
             }
         }
-        // The first plugin's conntrack would see only half of a proxied connection.
-        let can_redirect = !node.config.chaining.enabled && node.signals.reduced.borrow().is_none();
+        let can_redirect =
+            !node.config.chaining.excludes_proxy() && node.signals.reduced.borrow().is_none();
         let device = if_nametoindex(DEVICE).ok().filter(|_| can_redirect);
         let has_proxy = device.is_some() || (can_redirect && *serving.borrow());
         if had_proxy.replace(has_proxy) != Some(has_proxy) {

@@ -108,7 +108,11 @@ impl Follower {
         };
         let mut applied = Applied::default();
         let unable = config.machine.as_ref().map(|_| Part::Vm);
-        if let Some(why) = unable.or(config.chaining.enabled.then_some(Part::Chaining)) {
+        if let Some(why) = unable.or(config
+            .chaining
+            .excludes_proxy()
+            .then_some(Part::ChainingOnOldKernel))
+        {
             self.attachments.clear();
             let has_routes = !self.routes.is_empty();
             applied

@@ -1,5 +1,6 @@
 //! Cluster A runs `ptp` on one node and `bridge` on the other. Clustermesh comes, serves its pods, and goes again.
 
+mod proxy;
 mod vpc;
 
 use std::io::{Read as _, Write as _};
