@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tracing::warn;
 
+use crate::mesh::agents::dead::Evidence;
 use crate::mesh::gossip::Gossip;
 use crate::mesh::reader::StateReader;
 use crate::store::Store;
@@ -80,7 +81,10 @@ impl Events {
                 .collect(),
             is_restored: self.is_restored,
             peers: self.gossip.peers.all(store),
-            dead_nodes: self.gossip.sessions.dead_nodes(&self.cluster),
+            dead_nodes: self
+                .gossip
+                .sessions
+                .dead_nodes(&self.cluster, Evidence::Witnesses),
             is_settled,
         };
         let planned = || store.read(|state| plan(&StateReader(state), &observed));

@@ -7,11 +7,24 @@ use clustermesh_api::v1::ReachabilityReport;
 /// Cluster and name of a node.
 pub type NodeName = (String, String);
 
+/// In a large mesh, only so many nodes probe one that they do not use.
+const WITNESSES: usize = 2;
+
+/// The reports by which a node counts as dead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Evidence {
+    /// Those of most nodes. All of them probe the egress gateways.
+    Majority,
+    /// Also those of its witnesses, for an own node without a session. That does not show that it has given its addresses up.
+    Witnesses,
+}
+
 /// Nodes that are dead to more than half of the connected nodes of the cluster `own`, themselves left out. `told` is what each of
 /// these reports. Those that report nothing ask nobody, and do not count.
 pub(super) fn dead_to_most(
     own: &str,
     told: &BTreeMap<String, Option<ReachabilityReport>>,
+    evidence: Evidence,
 ) -> BTreeSet<NodeName> {
     let mut silent_to: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     let mut observers = 0;
@@ -33,7 +46,9 @@ pub(super) fn dead_to_most(
     }
     let is_dead = |(cluster, node): &(&str, &str), count: usize| {
         let asks = *cluster == own && told.get(*node).is_some_and(Option::is_some);
+        let is_gone = *cluster == own && !told.contains_key(*node);
         2 * count > observers - usize::from(asks)
+            || (evidence == Evidence::Witnesses && is_gone && count >= WITNESSES)
     };
     silent_to
         .into_iter()
@@ -66,7 +81,7 @@ mod tests {
             // The last one asks nobody.
             let reports = reports.map(says).into_iter().chain([None]);
             let told = names.into_iter().zip(reports).collect();
-            let found = dead_to_most("a", &told);
+            let found = dead_to_most("a", &told, Evidence::Majority);
             found.into_iter().map(|(_, node)| node).collect()
         };
         assert!(dead([&[], &[], &[]]).is_empty());
@@ -78,5 +93,15 @@ mod tests {
         assert!(dead([&["n9"], &[], &[]]).is_empty());
         assert_eq!(dead([&["n9"], &["n9"], &[]]), ["n9"]);
         assert_eq!(dead([&["n4"], &["n4"], &[]]), ["n4"]);
+
+        let report = |number: u8| says(if number < 2 { &["n7", "gone"] } else { &[] });
+        let told = (0..9)
+            .map(|number| (format!("n{number}"), report(number)))
+            .collect();
+        assert!(dead_to_most("a", &told, Evidence::Majority).is_empty());
+        assert_eq!(
+            dead_to_most("a", &told, Evidence::Witnesses),
+            [("a".to_owned(), "gone".to_owned())].into()
+        );
     }
 }

@@ -13,7 +13,7 @@ use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use super::dead::{NodeName, dead_to_most};
+use super::dead::{Evidence, NodeName, dead_to_most};
 use super::elsewhere::{Elsewhere, MAX_SESSIONS_PER_MESSAGE, session_to_wire};
 use super::report::Report;
 use super::traffic::Traffic;
@@ -237,15 +237,15 @@ impl Registry {
         here.or_else(|| self.inner.elsewhere.report(node))
     }
 
-    /// Nodes that give no answer to most connected nodes of the cluster `own`.
+    /// Nodes that give no answer to the connected nodes of the cluster `own`.
     #[must_use]
-    pub fn dead_nodes(&self, own: &str) -> BTreeSet<NodeName> {
+    pub fn dead_nodes(&self, own: &str, evidence: Evidence) -> BTreeSet<NodeName> {
         let mut told = self.inner.elsewhere.reachability();
         let nodes = self.inner.nodes.lock();
         let here = nodes.open.iter();
         told.extend(here.map(|(node, entry)| (node.clone(), entry.report.observed())));
         drop(nodes);
-        dead_to_most(own, &told)
+        dead_to_most(own, &told, evidence)
     }
 
     /// Connected nodes whose agents lack capabilities, with those.

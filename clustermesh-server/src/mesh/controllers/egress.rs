@@ -17,7 +17,7 @@ use clustermesh_raft::{WatchItem, WatchSpec};
 use tonic::Status;
 use tracing::{info, warn};
 
-use crate::mesh::agents::dead::NodeName;
+use crate::mesh::agents::dead::{Evidence, NodeName};
 use crate::mesh::agents::registry::Registry;
 use crate::mesh::planner::Planner;
 use crate::metrics::ControllerMetrics;
@@ -77,7 +77,10 @@ pub async fn follow_nodes(
             _ = tick.tick() => {}
             () = drain.draining() => return,
         }
-        let now = fence.passed(sessions.dead_nodes(&settings.name), Instant::now());
+        let now = fence.passed(
+            sessions.dead_nodes(&settings.name, Evidence::Majority),
+            Instant::now(),
+        );
         if now != *dead {
             dead = Arc::new(now);
             is_due = true;
