@@ -365,7 +365,7 @@ bench-proxy: setup-demo ## The node's proxy against HAProxy, Traefik and an inst
 		$(CARGO_TARGET_DIR)/release/clustermesh-bench-proxy \
 		--proxy $(CARGO_TARGET_DIR)/release/clustermesh-proxy --agent $(CARGO_TARGET_DIR)/release/clustermesh-node \
 		--nginx $(TOOLS)/nginx/usr/sbin/nginx --haproxy $(TOOLS)/haproxy/usr/sbin/haproxy \
-		$${traefik:+--traefik "$$traefik/traefik"} $${envoy:+--envoy "$$envoy"} \
+		$${traefik:+--traefik "$$traefik/traefik"} $${envoy:+--envoy "$$envoy"} $(RELEASED:%=--released %) \
 		$(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 bench-fabric: setup-demo setup-fabric ## The balancer, BGP, L2 failover and NAT64 against nftables, GoBGP, keepalived and tayga (ROUNDS=3, ONLY=bgp-time,l2-failover)

@@ -13,14 +13,15 @@ use anyhow::{Result, ensure};
 use clustermesh_integration::compare::{Figure, Named, Series, Target, against, alone};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
+use nix::sys::signal::Signal;
 
 use super::cpu;
 use load::{Load, Protocol, ROUND_SECONDS};
 use references::Reference;
-use scene::{FOUR_BACKENDS_PORT, Scene, Side, UNPROXIED_PORT};
+use scene::{FOUR_BACKENDS_PORT, Scene, Side, UNPROXIED_PORT, start_proxy};
 
 /// Rows beside those of the form `PROTOCOL-REFERENCE`, such as `h2c-haproxy`.
-const IDS: [&str; 12] = [
+const IDS: [&str; 14] = [
     "proxy-rss",
     "proxy-agent",
     "proxy-lost",
@@ -32,6 +33,8 @@ const IDS: [&str; 12] = [
     "routes-outlier",
     "routes-cpu",
     "routes-rss",
+    "release-http1",
+    "release-connect",
     mtls::ID,
 ];
 const ROUTES: usize = 5_000;
@@ -58,6 +61,9 @@ pub struct Programs {
     /// Envoy; without it, its rows are left out
     #[arg(long)]
     envoy: Option<PathBuf>,
+    /// An optimised clustermesh-proxy of the last release; without it, its rows are left out
+    #[arg(long)]
+    released: Option<PathBuf>,
 }
 
 struct Run<'a> {
@@ -126,6 +132,7 @@ pub async fn run_all(
         figures.extend(run.outlier(&scene).await?);
         figures.extend(changes::run_all(&run, &mut scene).await?);
         // Last, because the second node gets a proxy.
+        figures.extend(run.release(&scene).await?);
         figures.extend(run.many_routes(&scene).await?);
         Ok(figures)
     });
@@ -253,6 +260,49 @@ impl Run<'_> {
             &theirs,
             Target::RatioAtMost(0.05),
         )))
+    }
+
+    async fn release(&self, scene: &Scene<'_>) -> Result<Vec<Figure>> {
+        let Some(program) = &scene.programs.released else {
+            return Ok(Vec::new());
+        };
+        let (first, second) = (&scene.first, &scene.second);
+        let released = start_proxy(scene.node(second), program).await?;
+        scene
+            .apply(&[first, second].map(|side| side.policy(Some("/orders/.*"))))
+            .await?;
+        let rows = [
+            (
+                "release-http1",
+                "the proxy's processor time for a request",
+                false,
+            ),
+            ("release-connect", "the same on a new connection", true),
+        ];
+        let mut figures = Vec::new();
+        for (id, row, closes) in rows.into_iter().filter(|(id, ..)| self.wants(id)) {
+            let sides = [
+                ("ours", &scene.proxy, first),
+                ("release", &released, second),
+            ];
+            let contenders = sides.map(|(name, process, side)| Contender {
+                name,
+                process,
+                side,
+                load: Load::orders(Protocol::Http1, &side.backend).closing(closes),
+            });
+            let samples = self.interleave(scene, &contenders).await?;
+            figures.push(against(
+                named(id, row, "µs"),
+                &samples[0].request_micros,
+                "the last release",
+                &samples[1].request_micros,
+                Target::RatioAtMost(1.05),
+            ));
+        }
+        scene.apply(&[second.policy(None)]).await?;
+        released.stop(Signal::SIGKILL).await?;
+        Ok(figures)
     }
 
     async fn many_routes(&self, scene: &Scene<'_>) -> Result<Vec<Figure>> {

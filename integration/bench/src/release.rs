@@ -34,7 +34,7 @@ const CHECKED_PORT: &str = "9000";
 pub async fn run_all(rounds: usize, progress: &dyn Fn(&str)) -> Result<Vec<Figure>> {
     progress("release: building the labs");
     let programs = tempfile::tempdir()?;
-    older::lab_programs(older::LAYOUT_6, programs.path()).await?;
+    older::lab_programs(older::RELEASES[0], programs.path()).await?;
     let released = LabConfig {
         binaries: programs.path().to_owned(),
         ..LabConfig::one_cluster(2)?
@@ -110,7 +110,7 @@ async fn measure(
             against(
                 Named { id, row, unit },
                 &series[0],
-                older::LAYOUT_6,
+                older::RELEASES[0],
                 &series[1],
                 target,
             )

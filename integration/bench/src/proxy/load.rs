@@ -20,12 +20,12 @@ const BACKGROUND_SECONDS_MAX: u64 = 900;
 /// It begins so long before the changes, and ends so long after them.
 const BACKGROUND_MARGIN: Duration = Duration::from_secs(1);
 
-/// A script for wrk. Its argument is the number of hosts that it asks for in turn.
+/// A script for wrk. Its arguments are the number of hosts that it asks for in turn, and perhaps the header `Connection`.
 pub(super) const SCRIPT: &str = r#"
 local requests, turn = {}, 0
 function init(arguments)
   for number = 1, tonumber(arguments[1]) do
-    requests[number] = wrk.format(nil, nil, {Host = "site-" .. number .. ".example"})
+    requests[number] = wrk.format(nil, nil, {Host = "site-" .. number .. ".example", Connection = arguments[2]})
   end
 end
 function request()
@@ -54,6 +54,7 @@ pub(super) struct Load {
     path: &'static str,
     hosts: usize,
     connections: u16,
+    closes: bool,
 }
 
 #[derive(Debug, PartialEq)]
@@ -84,6 +85,7 @@ impl Load {
             path: "/orders/7",
             hosts: 1,
             connections,
+            closes: false,
         }
     }
 
@@ -97,6 +99,11 @@ impl Load {
 
     pub(super) fn hosts(self, hosts: usize) -> Self {
         Self { hosts, ..self }
+    }
+
+    /// Each request gets a new connection.
+    pub(super) fn closing(self, closes: bool) -> Self {
+        Self { closes, ..self }
     }
 
     fn command(&self, side: &Side, seconds: u64) -> Command {
@@ -114,6 +121,7 @@ impl Load {
         } else {
             command.args(["--timeout=10", "--script"]).arg(&side.script);
             command.args([url, self.hosts.to_string()]);
+            command.args(self.closes.then_some("close"));
         }
         command
     }
