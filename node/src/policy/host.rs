@@ -245,6 +245,10 @@ fn compile_policies(
     server_ports.sort_unstable();
     server_ports.dedup();
     let own_traffic = is_own.then(|| model.own_traffic(POD_DEVICES));
+    let mut passing = own_traffic.clone().unwrap_or_default();
+    if config.encryption.is_on() {
+        passing.add_relays(&server_ports);
+    }
     let host = Host {
         table: scope.table(),
         cluster: &config.cluster,
@@ -258,7 +262,7 @@ fn compile_policies(
         relay_port: config.relay.listen().map(|address| address.port()),
         server_ports: &server_ports,
         dns_port: ports.dns,
-        own_traffic: &own_traffic.clone().unwrap_or_default(),
+        own_traffic: &passing,
         mode,
     };
     let table = match scope {

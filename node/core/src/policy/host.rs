@@ -63,6 +63,14 @@ pub struct OwnTraffic {
     pub going: Vec<Rule>,
 }
 
+impl OwnTraffic {
+    /// Adds the datagrams in which a node sends relayed bulk traffic to its servers.
+    pub fn add_relays(&mut self, server_ports: &[u16]) {
+        self.going
+            .push(Rule::new().ports(&[Udp], Destination, server_ports));
+    }
+}
+
 /// The netfilter log group of denied packets. The prefix is the name of the table, and [`HOST_LOG_AUDITED`] if they pass.
 pub const HOST_LOG_GROUP: u16 = 25_453;
 /// It also ends the names of the chains for audit mode.
