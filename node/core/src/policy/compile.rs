@@ -441,7 +441,12 @@ fn rules_of(
             rule.blocks = blocks.filter_map(IpBlock::ranges).collect();
             rules.extend(records.split_internet(&mut rule, own));
             let mut with_hosts = records.with_hosts(rule, false);
-            if let Some(rule) = with_hosts.first_mut().filter(|of| of.has_ranges()) {
+            let spares_peers =
+                |(whole, holes): &(IpNetwork, Vec<IpNetwork>)| records.spares_peers(whole, holes);
+            if let Some(rule) = with_hosts
+                .first_mut()
+                .filter(|of| of.blocks.iter().any(spares_peers))
+            {
                 let of_peers = peer_pods.get_or_init(|| records.aggregated_pod_ranges(true));
                 rules.extend(records.without_peer_pods(rule, of_peers));
             }
