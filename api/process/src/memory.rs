@@ -1,5 +1,5 @@
 //! Memory of this process: its size, and the return of unused memory from the allocator to the system.
-#![expect(unsafe_code, reason = "malloc_trim has no safe wrapper")]
+#![expect(unsafe_code, reason = "malloc_trim and mallopt have no safe wrappers")]
 
 /// Returns free memory to the system. True if there was any. For the end of a start, which uses much that is not needed
 /// later.
@@ -16,6 +16,21 @@ pub fn give_back() -> bool {
     }
     #[cfg(not(target_env = "gnu"))]
     false
+}
+
+/// Makes all threads share one heap, with little free memory at its end. For a process with few busy threads, before it starts them.
+///
+/// Otherwise no thread fills another's gaps, and each heap keeps up to 64 MiB that [`give_back`] does not reach.
+pub fn keep_little() {
+    #[cfg(target_env = "gnu")]
+    for (parameter, value) in [
+        (libc::M_ARENA_MAX, 1),
+        (libc::M_MMAP_THRESHOLD, 512 << 10),
+        (libc::M_TRIM_THRESHOLD, 2 << 20),
+    ] {
+        // SAFETY: only sets a number of the allocator, within its valid range (mallopt(3)).
+        unsafe { libc::mallopt(parameter, value) };
+    }
 }
 
 /// Resident memory of the process; `None` where the system does not say.

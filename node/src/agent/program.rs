@@ -136,6 +136,7 @@ fn check(config: &Config, without_files: bool) -> anyhow::Result<()> {
 }
 
 fn start(config: Config, command: OfAgent) -> anyhow::Result<()> {
+    clustermesh_process::memory::keep_little();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()

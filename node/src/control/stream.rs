@@ -324,7 +324,12 @@ impl Follower {
         let pending = &mut self.pending;
         let mut take = |kv: &KeyValue, is_put: bool| {
             if kv.key == HEARTBEAT_KEY.as_bytes() {
-                self.store_heartbeat = is_put.then(|| kv.clone());
+                // A clone would keep the whole message in memory.
+                self.store_heartbeat = is_put.then(|| KeyValue {
+                    key: kv.key.to_vec().into(),
+                    value: kv.value.to_vec().into(),
+                    ..*kv
+                });
             }
             match self
                 .decoder

@@ -408,7 +408,8 @@ impl Encryption {
         // A wrong clock must not keep a peer out.
         let now = since_epoch(SystemTime::now());
         let mut steps = 0;
-        let mut given_now = SharedMap::new();
+        // A map that grew in the loop would lie between its garbage, and keep those pages.
+        let mut given_now = Vec::new();
         for (place, open) in devices.iter().enumerate() {
             let is_present = place == 0;
             let of_epoch = wanted.iter().filter(|peer| open.takes(peer, is_present));
@@ -428,7 +429,7 @@ impl Encryption {
                     }
                     let endpoint = peers::endpoint(peer);
                     let key = PublicKey(peer.key.key);
-                    given_now.insert(key, endpoint);
+                    given_now.push((key, endpoint));
                     let (given, known) = (given.get(&key).copied(), known.get(&key));
                     let has_moved = peers::has_moved(endpoint, given, known, now);
                     peers::config(peer, has_moved, keepalive_seconds)
@@ -449,6 +450,7 @@ impl Encryption {
             let wanted = device_config(&open.key, open.port, peers);
             steps += open.device.configure(&wanted, others)?;
         }
+        let given_now = SharedMap::from_iter(given_now);
         self.lock().given = given_now;
         Ok(steps)
     }

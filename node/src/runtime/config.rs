@@ -50,11 +50,17 @@ pub enum FailurePolicy {
 
 impl Runtime {
     pub(super) fn export_filters(&self) -> anyhow::Result<Filters> {
+        // The parser's descriptors take over a megabyte.
+        let parse = |text: &str| {
+            if text.is_empty() {
+                Ok(Vec::new())
+            } else {
+                Filter::from_lines(text)
+            }
+        };
         let request = GetEventsRequest {
-            allow_list: Filter::from_lines(&self.export_allow_list)
-                .context("runtime.export_allow_list")?,
-            deny_list: Filter::from_lines(&self.export_deny_list)
-                .context("runtime.export_deny_list")?,
+            allow_list: parse(&self.export_allow_list).context("runtime.export_allow_list")?,
+            deny_list: parse(&self.export_deny_list).context("runtime.export_deny_list")?,
             ..GetEventsRequest::default()
         };
         Filters::new(request).context("runtime.export_allow_list or export_deny_list")

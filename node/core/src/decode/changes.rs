@@ -346,7 +346,8 @@ fn policy(policy: PolicyName, record: Option<StoredManifest>) -> Change {
         }
         Some(StoredManifest::NetworkPolicy(stored)) => Change::Policy {
             policy,
-            spec: Some(Arc::new(stored.spec)),
+            // A clone has no spare capacity.
+            spec: Some(Arc::new(stored.spec.clone())),
         },
         _ => Change::Policy { policy, spec: None },
     }
