@@ -7,7 +7,6 @@ use std::ops::RangeInclusive;
 
 use clustermesh_process::TlsConnection;
 use futures_util::future::BoxFuture;
-use rtnetlink::Handle;
 
 use crate::duty::{Faults, Numbers};
 
@@ -20,7 +19,7 @@ pub trait Agent: Send + Sync {
     fn source_ports(&self) -> Option<RangeInclusive<u16>>;
 
     /// Makes the host forward packets between its devices.
-    fn forward<'a>(&self, netlink: &'a Handle) -> BoxFuture<'a, anyhow::Result<()>>;
+    fn forward(&self) -> BoxFuture<'static, anyhow::Result<()>>;
 
     /// Switches SNAT in the eBPF programs on or off.
     ///

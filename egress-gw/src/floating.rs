@@ -203,7 +203,7 @@ impl Addresses for Floating<'_> {
     }
 
     async fn forward(&mut self) -> anyhow::Result<()> {
-        self.gateway.agent.forward(self.netlink).await
+        self.gateway.agent.forward().await
     }
 
     async fn route(&mut self, numbers: &Numbers) -> anyhow::Result<()> {

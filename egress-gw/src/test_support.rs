@@ -10,7 +10,6 @@ use clustermesh_ebpf::{AttachMode, Datapath, Error, Maps, Options};
 use clustermesh_process::TlsConnection;
 use futures_util::future::BoxFuture;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use rtnetlink::Handle;
 use tokio::sync::watch;
 
 use crate::{Agent, Config, Faults, Gateway, Holder, LogFile, Metrics, Numbers, Owner, State};
@@ -77,7 +76,7 @@ impl Agent for FakeAgent {
         self.ports.lock().unwrap().clone()
     }
 
-    fn forward<'a>(&self, _: &'a Handle) -> BoxFuture<'a, anyhow::Result<()>> {
+    fn forward(&self) -> BoxFuture<'static, anyhow::Result<()>> {
         Box::pin(async { Ok(()) })
     }
 

@@ -10,7 +10,7 @@ use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteNextHop, RouteProtocol};
 
 use super::NetlinkError;
-use super::route::{Table, delete, destination, dump, ip_of, own_route};
+use super::route::{Table, delete, destination, ip_of, own_route, routes_by};
 
 /// Not `RTPROT_BGP`, because FRR on the same host would delete those. Our other routes have other owners in the agent.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(ROUTE_PROTOCOL + 1);
@@ -39,15 +39,14 @@ fn gateways(attributes: &[RouteAttribute]) -> Vec<IpAddr> {
     attributes.iter().flat_map(of).collect()
 }
 
-async fn held(handle: &Handle) -> Result<NextHops, NetlinkError> {
+async fn held() -> Result<NextHops, NetlinkError> {
     let mut held = NextHops::new();
-    for route in dump(handle).await? {
+    for route in routes_by(PROTOCOL).await? {
         let any = match route.header.address_family {
             AddressFamily::Inet => IpAddr::from(Ipv4Addr::UNSPECIFIED),
             _ => Ipv6Addr::UNSPECIFIED.into(),
         };
-        if route.header.protocol == PROTOCOL
-            && route.header.table == Table::Main.number()
+        if route.header.table == Table::Main.number()
             && let Some(to) = destination(&route).or(IpNetwork::new(any, 0).ok())
         {
             held.entry(to)
@@ -67,7 +66,7 @@ pub async fn set_learnt_routes(
     wanted: &NextHops,
     complete: bool,
 ) -> Result<BTreeMap<IpNetwork, NetlinkError>, NetlinkError> {
-    let (held, mut refused) = (held(handle).await?, BTreeMap::new());
+    let (held, mut refused) = (held().await?, BTreeMap::new());
     for (to, hops) in wanted
         .iter()
         .filter(|(to, hops)| held.get(to) != Some(hops))

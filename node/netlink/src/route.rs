@@ -25,6 +25,7 @@ use super::list::list;
 use super::{NetlinkError, interface_name, sysctl};
 
 pub use scan::{held_routes, routes_of};
+pub(crate) use scan::{routes_by, routes_in};
 
 /// Protocol number of our routes and rules (`RTPROT_*`, free range). We never change those with another number.
 pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(ROUTE_PROTOCOL);
@@ -200,12 +201,9 @@ pub async fn refuse_without_route(
     complete: bool,
 ) -> Result<(), NetlinkError> {
     let mut held = BTreeSet::new();
-    for message in dump(handle).await? {
+    for message in routes_in(table).await? {
         let header = &message.header;
-        if header.kind == RouteType::Unreachable
-            && header.table == table.number()
-            && header.protocol == PROTOCOL
-        {
+        if header.kind == RouteType::Unreachable && header.protocol == PROTOCOL {
             held.extend(destination(&message));
         }
     }
@@ -377,11 +375,9 @@ fn next_devices(message: &RouteMessage) -> Vec<u32> {
 ///
 /// # Errors
 /// The kernel refused the question, or a setting cannot be written.
-pub async fn keep_advertised_routes(handle: &Handle) -> Result<(), NetlinkError> {
-    for message in dump(handle).await? {
-        if message.header.destination_prefix_length != 0
-            || message.header.protocol != RouteProtocol::Ra
-        {
+pub async fn keep_advertised_routes() -> Result<(), NetlinkError> {
+    for message in routes_by(RouteProtocol::Ra).await? {
+        if message.header.destination_prefix_length != 0 {
             continue;
         }
         let device = message.attributes.iter().find_map(|a| match a {
@@ -398,7 +394,7 @@ pub async fn keep_advertised_routes(handle: &Handle) -> Result<(), NetlinkError>
     Ok(())
 }
 
-pub(super) async fn dump(handle: &Handle) -> Result<Vec<RouteMessage>, NetlinkError> {
+async fn dump(handle: &Handle) -> Result<Vec<RouteMessage>, NetlinkError> {
     let mut found = Vec::new();
     let families = [
         RouteMessageBuilder::<Ipv4Addr>::new().build(),
@@ -455,7 +451,6 @@ mod tests {
     #[test]
     fn only_devices_with_an_advertised_default_route_go_on_taking_advertisements() {
         in_own_namespace(async {
-            let handle = crate::connect().unwrap();
             for device in ["advertised", "configured", "handled"] {
                 ip(&format!(
                     "link add {device} type veth peer name {}x",
@@ -468,7 +463,7 @@ mod tests {
             ip("-6 route add default via fe80::1 dev advertised proto ra metric 1");
             ip("-6 route add default via fe80::1 dev configured proto static metric 2");
             ip("-6 route add default via fe80::1 dev handled proto ra metric 3");
-            keep_advertised_routes(&handle).await.unwrap();
+            keep_advertised_routes().await.unwrap();
             for (device, expected) in [("advertised", "2"), ("configured", "1"), ("handled", "0")] {
                 let setting = format!("net/ipv6/conf/{device}/accept_ra");
                 assert_eq!(sysctl::read(&setting).unwrap(), expected, "{device}");

@@ -16,7 +16,7 @@ use rtnetlink::packet_route::route::{
 };
 
 use super::NetlinkError;
-use super::route::{PROTOCOL, Table, delete, destination, dump};
+use super::route::{PROTOCOL, Table, delete, destination, routes_in};
 
 /// Limits the machine's own packets to these addresses to the given sizes, bytes. All other addresses lose their limit.
 ///
@@ -28,7 +28,11 @@ pub async fn limit_sizes(
 ) -> Result<(), NetlinkError> {
     let mut machines: BTreeMap<IpNetwork, RouteMessage> = BTreeMap::new();
     let mut held: BTreeMap<IpAddr, RouteMessage> = BTreeMap::new();
-    for route in dump(handle).await? {
+    let mut routes = routes_in(Table::Sizes).await?;
+    if !most_bytes.is_empty() {
+        routes.extend(routes_in(Table::Main).await?);
+    }
+    for route in routes {
         let prefix = destination(&route).or_else(|| everything(&route));
         let Some(prefix) = prefix else { continue };
         if route.header.table == Table::Sizes.number() && route.header.protocol == PROTOCOL {
@@ -67,9 +71,8 @@ pub async fn limit_sizes(
 /// As [`limit_sizes`].
 pub async fn follow_routes(handle: &Handle) -> Result<(), NetlinkError> {
     let mut most_bytes = BTreeMap::new();
-    for route in dump(handle).await? {
-        if route.header.table == Table::Sizes.number()
-            && route.header.protocol == PROTOCOL
+    for route in routes_in(Table::Sizes).await? {
+        if route.header.protocol == PROTOCOL
             && let (Some(prefix), Some(bytes)) = (destination(&route), size(&route))
         {
             most_bytes.insert(prefix.network(), bytes);

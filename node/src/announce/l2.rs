@@ -342,7 +342,7 @@ impl Task {
         // A VM forwards packets only once it balances, whether by L2 or by BGP.
         let is_own = |vip: &Vip| vip.nodes.contains(node.config.node.as_str());
         if node.config.machine.is_some() && records.vips.iter().any(is_own) {
-            ensure_forwarding(&self.netlink, true).await?;
+            ensure_forwarding(true).await?;
         }
         let present = netlink::held_addresses(&self.netlink).await?;
         let own = present

@@ -12,7 +12,6 @@ use clustermesh_egress_gw::{Agent, Faults, Holder, LogFile, Numbers, Owner, Stat
 use clustermesh_node_core::egress::{deciding, may_have_next};
 use clustermesh_process::TlsConnection;
 use futures_util::future::BoxFuture;
-use rtnetlink::Handle;
 use serde_json::json;
 
 use super::{EgressFeature, LOG_DIR};
@@ -38,8 +37,8 @@ impl Agent for EgressFeature {
         self.source_ports.borrow().clone()
     }
 
-    fn forward<'a>(&self, netlink: &'a Handle) -> BoxFuture<'a, anyhow::Result<()>> {
-        Box::pin(async { Ok(host::ensure_forwarding(netlink, true).await?) })
+    fn forward(&self) -> BoxFuture<'static, anyhow::Result<()>> {
+        Box::pin(async { Ok(host::ensure_forwarding(true).await?) })
     }
 
     fn set_fast(&self, is_fast: bool) -> Result<(), Error> {

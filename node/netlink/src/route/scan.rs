@@ -8,7 +8,7 @@ use clustermesh_ebpf_abi::ROUTE_PROTOCOL;
 use ipnetwork::IpNetwork;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
-use rtnetlink::packet_route::route::RouteMessage;
+use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::{Route, Table};
@@ -67,6 +67,34 @@ fn address(attributes: &[u8], kind: u16) -> Option<IpAddr> {
     number::<4, _>(bytes, IpAddr::from).or(number::<16, _>(bytes, IpAddr::from))
 }
 
+fn parse(header: &Header, attributes: &[u8]) -> Option<RouteMessage> {
+    let bytes = raw::request(libc::RTM_NEWROUTE, 0, &[&header[..], attributes].concat()).ok()?;
+    match NetlinkMessage::deserialize(&bytes).ok()?.payload {
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)) => Some(route),
+        _ => None,
+    }
+}
+
+/// Returns the routes of one table.
+pub(crate) async fn routes_in(table: Table) -> Result<Vec<RouteMessage>, NetlinkError> {
+    select(table.number(), TABLE, table.number()).await
+}
+
+/// Returns the routes of one protocol.
+pub(crate) async fn routes_by(protocol: RouteProtocol) -> Result<Vec<RouteMessage>, NetlinkError> {
+    select(libc::RT_TABLE_UNSPEC, PROTOCOL, protocol.into()).await
+}
+
+async fn select(table: u8, field: usize, value: u8) -> Result<Vec<RouteMessage>, NetlinkError> {
+    scan(table, move |found: &mut Vec<_>, header, attributes| {
+        if header[field] == value {
+            found.extend(parse(header, attributes));
+        }
+        true
+    })
+    .await
+}
+
 /// Returns the default routes of the main table.
 pub(super) async fn main_defaults() -> Result<Vec<RouteMessage>, NetlinkError> {
     scan(
@@ -75,14 +103,8 @@ pub(super) async fn main_defaults() -> Result<Vec<RouteMessage>, NetlinkError> {
             if header[TABLE] != libc::RT_TABLE_MAIN {
                 return true;
             }
-            if header[PREFIX_LENGTH] == 0
-                && let Ok(bytes) =
-                    raw::request(libc::RTM_NEWROUTE, 0, &[&header[..], attributes].concat())
-                && let Ok(message) = NetlinkMessage::deserialize(&bytes)
-                && let NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route)) =
-                    message.payload
-            {
-                found.push(route);
+            if header[PREFIX_LENGTH] == 0 {
+                found.extend(parse(header, attributes));
             }
             // The kernel lists the IPv4 routes of a table by their addresses.
             address(attributes, libc::RTA_DST).is_none_or(|to| to.is_ipv6() || to.is_unspecified())

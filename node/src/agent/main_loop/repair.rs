@@ -12,7 +12,7 @@ impl MainLoop {
     /// Restores sysctls and the tables of reduced mode. Returns true if a whole check is due, which also reports their errors.
     pub(super) async fn poll_host(&mut self) -> bool {
         let config = &self.node.config;
-        drop(host::ensure_forwarding(&self.handles.netlink, config.forwards()).await);
+        drop(host::ensure_forwarding(config.forwards()).await);
         // Replies to masqueraded connections arrive by these.
         for name in self.underlay.names.iter().filter(|_| config.forwards()) {
             drop(host::forward_from(name));

@@ -51,7 +51,7 @@ impl HostPair {
 
 /// Lets the host communicate with pods. If it `has_pods`, the host also forwards packets between them and outside
 /// networks. A program that applies the machine's settings again may turn that off.
-pub async fn ensure_forwarding(handle: &Handle, has_pods: bool) -> Result<(), NetlinkError> {
+pub async fn ensure_forwarding(has_pods: bool) -> Result<(), NetlinkError> {
     if has_pods {
         netlink::write_sysctl("net/ipv4/ip_forward", "1")?;
         forward_from(HOST_DEVICE)?;
@@ -59,7 +59,7 @@ pub async fn ensure_forwarding(handle: &Handle, has_pods: bool) -> Result<(), Ne
     if has_pods && netlink::has_ipv6() {
         let forwarding = "net/ipv6/conf/all/forwarding";
         if netlink::read_sysctl(forwarding)? == "0" {
-            netlink::keep_advertised_routes(handle).await?;
+            netlink::keep_advertised_routes().await?;
         }
         netlink::write_sysctl(forwarding, "1")?;
     }
@@ -79,7 +79,7 @@ pub async fn ensure_pair(handle: &Handle, has_pods: bool) -> anyhow::Result<Host
     let net = set_up(handle, NET_DEVICE, true).await?;
     // Packets of the host to pods all go to one place, whatever their MAC address, so this end needs no ARP.
     let host = set_up(handle, HOST_DEVICE, false).await?;
-    ensure_forwarding(handle, has_pods).await?;
+    ensure_forwarding(has_pods).await?;
     if !has_pods {
         end_reduced_mode(handle).await?;
     }

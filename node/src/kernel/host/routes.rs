@@ -215,7 +215,7 @@ pub async fn put_back(
     has_pods: bool,
     has_programs: bool,
 ) -> Vec<(String, bool)> {
-    let forwards = ensure_forwarding(handle, has_pods).await;
+    let forwards = ensure_forwarding(has_pods).await;
     // Clouds and machines with several uplinks have rules that choose routes by a packet's source. Without this table
     // the host would answer pods by a network card.
     let priority = match facts.pod_networks.is_empty() {

@@ -90,7 +90,7 @@ pub async fn ensure_tunnel_device(handle: &Handle, port: u16) -> anyhow::Result<
         );
     }
     // Containers often cannot write settings, and rarely need this one.
-    if let Err(error) = ensure_forwarding(handle, false).await {
+    if let Err(error) = ensure_forwarding(false).await {
         warn!(%error, "if this machine checks reverse paths, it may drop packets of pods");
     }
     Ok(HostPair {
