@@ -199,7 +199,10 @@ impl View<'_> {
             let mut own_ranges = own_record.iter().flat_map(|record| &record.pod_cidrs);
             let text = if own_ranges.any(|range| range.contains(to.address)) {
                 "no pod has the address, and this node refuses"
-            } else if to.kind == Kind::Outside && to.cluster.is_empty() {
+            } else if to.kind == Kind::Outside
+                && ["", self.world.cluster()].contains(&to.cluster.as_str())
+            {
+                // An external backend has the cluster of its Service.
                 return self.travel_outside(from, to);
             } else {
                 "this node has no route to the address; `clustermesh-node status` there names \
