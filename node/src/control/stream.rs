@@ -321,7 +321,7 @@ impl Follower {
 
     fn apply(&mut self, message: AgentWatchResponse) -> anyhow::Result<()> {
         let now_ms = self.clock.now_ms();
-        let pending = &mut self.pending;
+        let (first, pending) = (self.pending.len(), &mut self.pending);
         let mut take = |kv: &KeyValue, is_put: bool| {
             if kv.key == HEARTBEAT_KEY.as_bytes() {
                 // A clone would keep the whole message in memory.
@@ -418,7 +418,8 @@ impl Follower {
                     let Some(kv) = &event.kv else { continue };
                     take(kv, event.r#type() == EventType::Put);
                 }
-                pending.extend(remote_pods);
+                // The model tells by the new selection which deleted pods have ended.
+                pending.splice(first..first, remote_pods);
                 self.revision = events.revision;
             }
             Some(Message::Progress(progress)) => self.revision = progress.revision,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clustermesh_nftables::{Table, TableId};
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::policy::{
-    Host, HostMode, OwnTraffic, PolicyRecords, PolicyRef, RemoteSet,
+    Awaited, Host, HostMode, OwnTraffic, PolicyRecords, PolicyRef, RemoteSet,
 };
 use clustermesh_process::Drain;
 use futures_util::future::OptionFuture;
@@ -59,8 +59,8 @@ struct Compiled {
     table: Option<Table>,
     /// Rules name pods, whose addresses may change without a policy.
     names_pods: bool,
-    /// Those of other clusters among them.
-    remote: Option<RemoteSet>,
+    /// Those of other clusters among them, with the snapshot of this compilation.
+    remote: Option<(RemoteSet, Snapshot)>,
     /// Number of such pods beyond the limit.
     left_out: usize,
     /// Set if the table depends on it.
@@ -86,6 +86,7 @@ pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Port
     let mut latest: Option<Compiled> = None;
     let mut has_left_out = false;
     let mut ignored = None;
+    let (mut awaited, mut lacks_pods) = (Awaited::default(), false);
     let is_own = scope == Scope::OwnNode;
     policies.mark_changed();
     loop {
@@ -105,12 +106,7 @@ pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Port
         let is_due = has_changed || latest.as_ref().is_none_or(|latest| latest.is_stale(&node));
         if is_due {
             latest = compile(&node, scope, &ports, HostMode::LogAndDrop);
-            if is_own && let Some(latest) = &mut latest {
-                node.signals.remote_pods().set(
-                    "host policies",
-                    latest.remote.take().unwrap_or(RemoteSet::EMPTY),
-                );
-            }
+            lacks_pods = is_own && !has_remote_pods(&node, &mut latest, &mut awaited);
         }
         let left_out = latest.as_ref().map_or(0, |latest| latest.left_out);
         if !std::mem::replace(&mut has_left_out, left_out > 0) && has_left_out {
@@ -144,6 +140,7 @@ pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Port
         checks.next_as_every(keeper.next_check().max(CHECK_EVERY));
         if let Some((input, pass)) = input.as_ref().zip(pass)
             && outcome.is_ok()
+            && !lacks_pods
             && (latest.is_some() || !is_own || has_nothing_new(&node))
         {
             input.finish(pass);
@@ -152,6 +149,31 @@ pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Port
             }
         }
     }
+}
+
+/// Asks for the remote pods that the rules name, and returns whether it has them. Rules that must wait for them are taken away.
+fn has_remote_pods(node: &Node, latest: &mut Option<Compiled>, awaited: &mut Awaited) -> bool {
+    let Some(compiled) = latest else { return true };
+    let (need, model) = compiled.remote.take().unzip();
+    let need = need.unwrap_or(RemoteSet::EMPTY);
+    node.signals
+        .remote_pods()
+        .set("host policies", need.clone());
+    let Some(model) = model else {
+        *awaited = Awaited::default();
+        return true;
+    };
+    let has_all = model.remote_pods().covers(&need);
+    let waiting = awaited.waiting(
+        &[(0, need)].into(),
+        model.remote_pods(),
+        &model.policies().subjects,
+    );
+    // Audit mode must end a lock-out from the servers.
+    if !waiting.is_empty() && node.config.policy_mode != PolicyMode::Audit {
+        *latest = None;
+    }
+    has_all
 }
 
 /// False while the records are not listed, or lack policies or nodes. Rules without those nodes would cut them off.
@@ -272,7 +294,7 @@ fn compile_policies(
     Some(Compiled {
         table,
         names_pods,
-        remote: Some(model.numbering().remote(identities)),
+        remote: is_own.then(|| (model.numbering().remote(identities), model.clone())),
         own_traffic,
         left_out,
     })

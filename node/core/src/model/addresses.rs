@@ -124,13 +124,12 @@ impl Model {
             self.resolve_address(key);
         }
         let Some(owner) = owner else {
-            let was_known = self.wanted.ipcache.contains_key(&key);
+            let before = self.wanted.ipcache.get(&key).map(|of| of.identity);
             self.drop_key(key, source, Origin::Record(None));
             // Another claim may keep the address alive, and a pod that is left out from now on has not ended.
-            let is_left_out = self
-                .entry_of(prefix.ip())
-                .is_some_and(|(_, of)| self.numbering().is_anonymous(of.identity));
-            if was_known && !is_left_out && !self.wanted.ipcache.contains_key(&key) {
+            if before.is_some_and(|identity| !self.leaves_out(prefix.ip(), identity))
+                && !self.wanted.ipcache.contains_key(&key)
+            {
                 self.note_deleted(prefix.ip());
             }
             return;

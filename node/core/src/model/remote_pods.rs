@@ -95,6 +95,14 @@ impl Model {
         }
     }
 
+    /// Whether the records would lack a pod of this identity at an address that has no entry.
+    pub(super) fn leaves_out(&self, address: IpAddr, identity: u32) -> bool {
+        matches!(self.remote_pods(), RemoteSet::Of(held) if !held.contains(&identity))
+            && self
+                .entry_of(address)
+                .is_some_and(|(_, of)| self.numbering().is_anonymous(of.identity))
+    }
+
     /// Returns the identity for a node's claim. A pod CIDR that stands for pods must not count as `world`.
     pub(super) fn claimed_identity(
         &self,

@@ -127,3 +127,19 @@ fn addresses_are_new_until_the_kernel_has_those_that_were_left_out() {
             .contains_key(&host_key(parse("10.2.0.4")))
     );
 }
+
+#[test]
+fn a_deleted_address_is_flushed_unless_its_identity_has_left_the_selection() {
+    let (pod, identity) = (parse("10.2.0.4"), 2 << 16 | 300);
+    let selected = RemoteSet::Of([identity].into());
+    for (next, has_ended) in [(selected.clone(), true), (RemoteSet::EMPTY, false)] {
+        let mut model = listed_with_few();
+        let west = model.sources.find("west").unwrap();
+        model.set_remote_pods(selected.clone());
+        let host = Some(parse("192.0.2.21"));
+        model.apply_address(west, pod.into(), Some(AddressOwner { identity, host }));
+        model.set_remote_pods(next);
+        model.apply_address(west, pod.into(), None);
+        assert_eq!(model.deleted_pods().contains(&pod), has_ended);
+    }
+}
