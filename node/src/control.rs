@@ -26,14 +26,12 @@ const RECONNECT: Backoff = Backoff::new(Duration::from_millis(50), Duration::fro
 /// leave a session several attempts within its time to live.
 const RECONNECT_FACTOR_MAX: u32 = 4;
 
-/// The number of other nodes; 0 before the first listing.
-fn mesh_nodes(node: &Node) -> usize {
-    node.reconciler
-        .read(|now| now.wanted().nodes.len())
-        .unwrap_or(0)
+/// It is 0 before the first listing.
+fn cluster_nodes(node: &Node) -> usize {
+    node.reconciler.read(|now| now.cluster_nodes()).unwrap_or(0)
 }
 
 fn reconnect_pause(node: &Node, backoff: &mut Backoff) -> Duration {
-    let thousands = u32::try_from(mesh_nodes(node) / 1_000).unwrap_or(u32::MAX);
+    let thousands = u32::try_from(cluster_nodes(node) / 1_000).unwrap_or(u32::MAX);
     backoff.jittered_pause() * thousands.clamp(1, RECONNECT_FACTOR_MAX)
 }

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::{RECONNECT, mesh_nodes, reconnect_pause};
+use super::{RECONNECT, cluster_nodes, reconnect_pause};
 use crate::base::channels::send_if_new;
 use crate::base::metrics::label;
 use crate::base::state::NodeFacts;
@@ -371,7 +371,7 @@ async fn talk(
             () = tokio::time::sleep_until(next_report), if applied_waits => {
                 let applied = applied.borrow_and_update().clone();
                 let report = report(sessions, &claims, applied);
-                let (is_due, next) = pacer.offer(&report, mesh_nodes(node), Instant::now());
+                let (is_due, next) = pacer.offer(&report, cluster_nodes(node), Instant::now());
                 (applied_waits, next_report) = (!is_due, next);
                 if is_due {
                     sender.send(Request::ReportApplied(report)).await?;

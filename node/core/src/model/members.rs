@@ -10,6 +10,12 @@ use super::sources::OWN;
 use crate::kernel::tables::host_key;
 
 impl Model {
+    /// The number of nodes that share this one's servers.
+    #[must_use]
+    pub fn cluster_nodes(&self) -> usize {
+        self.nodes.of(OWN).count()
+    }
+
     /// Whether the holder of a certificate for `node` is a node of this cluster. `machine_key` is the key of a machine's
     /// certificate. That stays valid after a revocation, when another machine or a node may have the name.
     #[must_use]

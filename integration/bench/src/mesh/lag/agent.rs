@@ -207,7 +207,7 @@ impl Agent {
                     self.session.sender.send(Request::DeleteEndpoint(DeleteEndpoint { request_id: 2, addresses })).await?;
                 }
                 () = &mut pause, if has_news => {
-                    let (is_due, next) = pacer.offer(&self.report, own.nodes as usize / 4 * 33, Instant::now());
+                    let (is_due, next) = pacer.offer(&self.report, own.nodes as usize, Instant::now());
                     pause.as_mut().reset(next);
                     has_news = !is_due;
                     if is_due {
