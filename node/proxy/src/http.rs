@@ -30,7 +30,7 @@ pub use server::{Ending, serve};
 pub(crate) use tls::PROVIDER;
 pub use tls::Tls;
 pub use upstream::{ForwardError, Protocol, Upstream, forward};
-pub(crate) use upstream::{forward_kept, forward_redirected, is_server_gone};
+pub(crate) use upstream::{forward_kept, forward_redirected, is_server_gone, is_server_lost};
 
 /// Limit of the head of a request or response, as Envoy's.
 const HEAD_BYTES_MAX: u32 = 60 << 10;

@@ -21,6 +21,8 @@ use crate::telemetry::Fault;
 
 /// Marks the answer on a redirected connection that has outlived its server (RFC 9209).
 const SERVER_GONE: (&str, &str) = ("proxy-status", "clustermesh; error=destination_unavailable");
+/// The same if the server may have got the request.
+const SERVER_LOST: (&str, &str) = ("proxy-status", "clustermesh; error=connection_terminated");
 
 /// The protocol towards a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -166,12 +168,15 @@ pub(crate) async fn forward_redirected(
     upstream: &Upstream,
 ) -> Response<Body> {
     let mut response = forward(request, upstream).await.unwrap_or_else(|error| {
-        let is_unsent = error.is_unsent();
+        let status = match error {
+            ForwardError::NodeLost | ForwardError::Exchange(_) => Some(SERVER_LOST),
+            _ => error.is_unsent().then_some(SERVER_GONE),
+        };
         let mut response = error.into_response();
-        if is_unsent {
+        if let Some((name, value)) = status {
             response
                 .headers_mut()
-                .insert(SERVER_GONE.0, HeaderValue::from_static(SERVER_GONE.1));
+                .insert(name, HeaderValue::from_static(value));
         }
         response
     });
@@ -190,6 +195,15 @@ pub(crate) fn is_server_gone(response: &Response<Body>) -> bool {
             .headers()
             .get(SERVER_GONE.0)
             .is_some_and(|of| of == SERVER_GONE.1)
+}
+
+/// Whether such a proxy says that its connection has ended without a response.
+pub(crate) fn is_server_lost(response: &Response<Body>) -> bool {
+    response.status() == StatusCode::BAD_GATEWAY
+        && response
+            .headers()
+            .get(SERVER_LOST.0)
+            .is_some_and(|of| of == SERVER_LOST.1)
 }
 
 /// As [`forward`], for a request whose body comes from `replay`.

@@ -16,6 +16,7 @@ use super::Shared;
 use crate::gateway::policy;
 use crate::http::{
     Body, ForwardError, Protocol, Replay, Tls, Upstream, answer, forward_kept, is_server_gone,
+    is_server_lost,
 };
 use crate::limits::Limits;
 use crate::namespace::Namespace;
@@ -261,6 +262,7 @@ impl Forwarder {
                     body = replay.body();
                     continue;
                 }
+                Ok(ref response) if is_server_lost(response) => Ended::Broken,
                 Ok(ref response) => Ended::Status(response.status()),
                 Err(Failure::TimedOut) => Ended::TimedOut,
                 Err(_) => Ended::Broken,

@@ -201,6 +201,37 @@ async fn a_request_that_waits_on_a_dead_node_ends_or_is_repeated_if_that_is_safe
     }
 }
 
+#[tokio::test]
+async fn a_connection_that_breaks_behind_http_rules_is_retried_as_without_them() {
+    for (method, expected) in [("GET", 204_u16), ("POST", 502)] {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let upstream = crate::http::Upstream {
+            address: server.local_addr().unwrap(),
+            source: None,
+            mark: 0,
+            namespace: None,
+            protocol: crate::http::Protocol::Http1,
+            tls: None,
+            dedicated: None,
+            connect_within: None,
+        };
+        tokio::spawn(async move {
+            server.accept().await.unwrap().0.read_u8().await.unwrap();
+            answer_once(server.accept().await.unwrap().0, "").await;
+        });
+        let rules = move |request: Request<Body>| {
+            let upstream = upstream.clone();
+            async move { crate::http::forward_redirected(request, &upstream).await }
+        };
+        let gateway = Gateway::new();
+        gateway.service("web", &[gateway.backend(None, rules).await]);
+        gateway.route(json!({}));
+        let request = Request::builder().method(method).body(full("")).unwrap();
+        let response = patiently(gateway.connection.clone().handle(request)).await;
+        assert_eq!(response.status(), expected, "{method}");
+    }
+}
+
 /// Answers one request, and closes when the next one arrives, as if that had crossed the FIN.
 async fn answer_once(mut io: TcpStream, header: &str) {
     let mut head = Vec::new();
