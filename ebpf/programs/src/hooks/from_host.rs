@@ -12,6 +12,7 @@ use crate::answer::{self, Why};
 use crate::forward::deliver::{redirect_to_host, to_host};
 use crate::lb;
 use crate::lb::host_snat::is_clients;
+use crate::lookup::is_underlay;
 use crate::nat64::{self, Origin};
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
 use crate::packet::own_device::{self, Inside};
@@ -93,7 +94,9 @@ fn route(frame: Frame, config: &NodeConfig, seen: &mut Seen) -> Result<Action, D
         Next::Host | Next::EgressSnat => return to_host(frame, config, seen.packet.family),
         // For a service whose backend is this host or outside the mesh.
         Next::Elsewhere
-            if lb::host_backend::is_marked(frame) || is_clients(config, &seen.packet) =>
+            if lb::host_backend::is_marked(frame)
+                || is_clients(config, &seen.packet)
+                || (seen.translated != 0 && is_underlay(config, &seen.packet.destination)) =>
         {
             return to_host(frame, config, seen.packet.family);
         }
