@@ -10,8 +10,8 @@ use crate::maps::INTERFACES;
 use crate::nat64::{self, Origin};
 use crate::packet::frame::Frame;
 use crate::packet::parse::Words;
-use crate::policy::proxy;
-use crate::policy::{machine_may_send, may_leave};
+use crate::policy::proxy::{self, mtls};
+use crate::policy::{machine_may_send, may_leave, policed};
 use crate::scratch::{Seen, Sender, stage};
 use crate::verdict::Action;
 
@@ -134,10 +134,12 @@ extern "C" fn outbound_pod_policy(skb: *mut __sk_buff) -> u32 {
 #[inline(never)]
 extern "C" fn outbound_host_policy(skb: *mut __sk_buff) -> u32 {
     stage(|config, seen| {
-        if seen.sender != Sender::Host {
-            return Ok(Action::PASS);
+        let (frame, own) = (Frame { skb }, seen.identity);
+        match seen.sender {
+            Sender::Host => machine_may_send(frame, config, seen),
+            Sender::OtherIdentity => Ok(mtls::of_resolver(frame, own, policed(config, own))),
+            _ => Ok(Action::PASS),
         }
-        machine_may_send(Frame { skb }, config, seen)
     })
 }
 

@@ -1,10 +1,10 @@
 //! Transparent mTLS: which packets go to the proxy, and which clear text is dropped.
 
 use clustermesh_ebpf_abi::{
-    DIRECTION_EGRESS, DIRECTION_INGRESS, DIRECTION_MTLS, DropReason, IDENTITY_ANY, IDENTITY_WORLD,
-    MTLS_PORT, POLICED_EGRESS, POLICED_MTLS, POLICED_MTLS_KNOWN_ONLY, POLICED_MTLS_LABELLED,
-    POLICED_MTLS_STRICT, POLICED_OBSERVED, POLICY_BASE_BITS, PROXY_MTLS_EGRESS_MARK,
-    PROXY_MTLS_MARK_BIT, PolicyKey, proxy_mark,
+    DIRECTION_EGRESS, DIRECTION_INGRESS, DIRECTION_MTLS, DNS_IDENTITY_SHIFT, DNS_UPSTREAM_MARK,
+    DropReason, IDENTITY_ANY, IDENTITY_WORLD, MTLS_PORT, POLICED_EGRESS, POLICED_MTLS,
+    POLICED_MTLS_KNOWN_ONLY, POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT, POLICED_OBSERVED,
+    POLICY_BASE_BITS, PROXY_MTLS_EGRESS_MARK, PROXY_MTLS_MARK_BIT, PolicyKey, proxy_mark,
 };
 
 use crate::support::bpf::{Datapath, addr};
@@ -217,4 +217,23 @@ fn a_permissive_server_refuses_clear_text_from_a_strict_client_that_can_tunnel()
         label_peer(&datapath, DIRECTION_EGRESS);
         assert_eq!(received(&datapath, (40_001, 80), SYN), expected);
     }
+}
+
+#[test]
+fn the_resolver_sends_no_clear_text_where_its_strict_client_would_not() {
+    let datapath = policed(STRICT | POLICED_MTLS_KNOWN_ONLY);
+    let ask = |query: &[u8]| {
+        let mark = DNS_UPSTREAM_MARK | ((POD & 0xffff) << DNS_IDENTITY_SHIFT);
+        datapath
+            .run_marked("from_host", &ethernet(query), mark)
+            .verdict
+    };
+    let syn = segment(("10.1.0.1", 40_000), (PEER, 53), SYN);
+    assert_eq!(ask(&syn), REDIRECT, "the server has no label");
+    label_peer(&datapath, DIRECTION_EGRESS);
+    assert_eq!(ask(&syn), DROP);
+    assert_eq!(
+        ask(&packet("10.1.0.1", PEER, UDP, &udp(40_000, 53, b""))),
+        REDIRECT
+    );
 }

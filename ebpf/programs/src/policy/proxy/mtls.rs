@@ -98,6 +98,29 @@ extern "C" fn mtls_leave(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
     })
 }
 
+/// Refuses the clear text that a resolver without a proxy sends for a strict pod, if the pod itself would use a tunnel.
+#[inline(always)]
+pub fn of_resolver(frame: Frame, own: u32, flags: u32) -> Action {
+    // Upgraded clusters lack this bit, and may have proxies that cannot connect for the resolver.
+    if flags & POLICED_MTLS_KNOWN_ONLY == 0 {
+        return Action::PASS;
+    }
+    Action::of_stage(mtls_resolver(frame.skb, own, flags | IS_EGRESS))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn mtls_resolver(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
+    with_tcp(Action::PASS, |seen, connection| {
+        connection.find_tcp(Frame { skb }, &seen.packet, true)?;
+        if mtls_is_due(own, proxy_receiver(), how) == 0 {
+            Ok(Action::PASS)
+        } else {
+            Err(DropReason::MtlsRequired)
+        }
+    })
+}
+
 /// Whether a packet for a pod is that of a tunnel. It then goes to the proxy, by [`Seen::proxy_ifindex`](crate::scratch::Seen).
 ///
 /// # Errors
