@@ -1,4 +1,4 @@
-//! HTTP rules on each path between two pods: routed or tunnelled, encrypted, and between clusters.
+//! HTTP rules that change, on an IPv6 underlay. The matrix has the other paths.
 
 use clustermesh_integration::lab::capture::{Capture, PODS_IN_CLEAR};
 use clustermesh_integration::lab::{Lab, LabConfig, RoutingMode};
@@ -8,45 +8,25 @@ use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 
 use super::{ECHO, EGRESS, echoes};
 
-const ENCRYPTED: &str = "mode = \"all\"\nstrict = true";
-
-#[tokio::test(flavor = "multi_thread")]
-async fn http_rules_hold_between_clusters_in_an_encrypted_tunnel() {
-    between_clusters(RoutingMode::Tunnel, ENCRYPTED, false).await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn http_rules_hold_between_clusters_that_route_encrypted_over_ipv6() {
-    between_clusters(RoutingMode::Direct, ENCRYPTED, true).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn http_rules_hold_between_clusters_that_route_in_clear() {
-    between_clusters(RoutingMode::Direct, "", false).await;
-}
-
-async fn between_clusters(routing_mode: RoutingMode, encryption: &'static str, underlay_v6: bool) {
     let config = LabConfig {
         nodes_per_cluster: 1,
         agents_per_cluster: 1,
-        routing_mode,
-        encryption,
-        underlay_v6,
+        routing_mode: RoutingMode::Direct,
+        encryption: "mode = \"all\"\nstrict = true",
+        underlay_v6: true,
         ..LabConfig::two_by_two().unwrap()
     };
     let lab = Lab::running(config).await.unwrap();
     let (a, b) = (lab.cluster(0), lab.cluster(1));
-    let (mut proxies, mut taps) = (Vec::new(), Vec::new());
-    if !encryption.is_empty() {
-        taps = Capture::everywhere(&lab, PODS_IN_CLEAR).await.unwrap();
-    }
+    let mut proxies = Vec::new();
+    let taps = Capture::everywhere(&lab, PODS_IN_CLEAR).await.unwrap();
     for cluster in [a, b] {
         let node = cluster.node(0);
         cluster.route_to_pods().await.unwrap();
         proxies.push(node.start_proxy().await.unwrap());
-        if !encryption.is_empty() {
-            until_traffic(node, "encrypted", 1).await.unwrap();
-        }
+        until_traffic(node, "encrypted", 1).await.unwrap();
     }
     let (api, _server) = add_api(a, 0).await.unwrap();
     b.apply(&workload("web", "web")).await.unwrap();
