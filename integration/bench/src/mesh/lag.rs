@@ -233,11 +233,12 @@ async fn measure(
         sleep(Duration::from_secs(1) * rounds * 33 / CHANGES_PER_SECOND / 2).await;
         timed("all agents have reported", converged(&operator)).await
     };
-    let (((), seconds), ((), wait)) = tokio::try_join!(
-        timed("the churn has ended", churn(shared, &agents, rounds)),
-        waiting
-    )?;
-    let after = used()?;
+    let churning = async {
+        churn(shared, &agents, rounds).await?;
+        used()
+    };
+    let ((after, seconds), ((), wait)) =
+        tokio::try_join!(timed("the churn has ended", churning), waiting)?;
     let [servers, generator, reports] = [0, 1, 2].map(|of| (after[of] - before[of]) / seconds);
     let expected = u64::from(nodes) * u64::from(rounds) * 33;
     timed(
