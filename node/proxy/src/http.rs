@@ -7,6 +7,7 @@ mod linger;
 mod pool;
 mod replay;
 mod server;
+pub(crate) mod silence;
 mod stall;
 mod tap;
 mod tls;

@@ -125,6 +125,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     ending.spawn("faults", events.clone().report_faults());
     let (changes, changed) = mpsc::channel(1);
     let socket = arguments.run_dir.join(SOCKET_NAME);
+    crate::http::silence::find_agent_in(&arguments.run_dir);
     let process = Tasks::clone(&ending);
     ending.spawn("feed", async move {
         let apply = |change| {

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Shared;
 use crate::gateway::policy;
+use crate::http::silence::until_silent;
 use crate::http::{
     Body, ForwardError, Protocol, Replay, Tls, Upstream, answer, forward_kept, is_server_gone,
     is_server_lost,
@@ -193,6 +194,7 @@ impl Forwarder {
         let deadline = now().saturating_add(rule.timeout.unwrap_or(Duration::MAX));
         let left = move || deadline.saturating_sub(now());
         let (head, body) = request.into_parts();
+        let is_repeatable = head.method.is_idempotent() && body.is_end_stream();
         let mut retries = rule.retries(&head.method, body.is_end_stream());
         let kept_bytes_max = protocol(&plan.destination).kept_bytes_max();
         let replay = Replay::new(body, retries.replay_bytes_max().max(kept_bytes_max));
@@ -230,6 +232,7 @@ impl Forwarder {
                 biased;
                 sent = forward_kept(request, &replay, &upstream) => sent.map_err(Failure::Forward),
                 () = replay.timed_out(total, idle) => Err(Failure::TimedOut),
+                () = until_silent(&upstream, is_repeatable) => Err(Failure::Forward(ForwardError::NodeLost)),
             };
             // A backend may only have passed that answer on, so this is a retry like any other.
             let moves_on = sent.as_ref().is_ok_and(is_server_gone)
