@@ -78,7 +78,15 @@ impl ExclusionsFeature {
                     || records.read(|snapshot| snapshot.uses(part)) == Some(true)
             }
         };
-        among(is_used).map(ToString::to_string).collect()
+        let mut warnings = Vec::from_iter(among(is_used).map(ToString::to_string));
+        if config.host_firewall {
+            warnings.extend(
+                records
+                    .read(|snapshot| snapshot.closed_listeners(config.kube_proxy_replacement))
+                    .unwrap_or_default(),
+            );
+        }
+        warnings
     }
 }
 

@@ -142,6 +142,8 @@ pub struct Ports {
     pub udp: Vec<u16>,
     /// Port of the resolver for pods.
     pub dns: u16,
+    /// Port at which operators read flows.
+    pub flows: Option<u16>,
 }
 
 /// The features that are open, in the order of their list. Clones share them.

@@ -12,7 +12,7 @@ use super::hubble::{self, ExportMetrics, HISTORY_DIR, HubbleMetrics, Outside, Sp
 use super::ring::Flows;
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
-use crate::contract::feature::Feature;
+use crate::contract::feature::{Feature, Ports};
 use crate::contract::lifecycle::{Lifecycle, Setup};
 
 #[tonic::async_trait(?Send)]
@@ -48,6 +48,11 @@ impl Lifecycle for FlowsFeature {
 }
 
 impl Feature for FlowsFeature {
+    fn ports(&self, ports: &mut Ports) {
+        let hubble = self.node.config.section::<Hubble>();
+        ports.flows = Some(hubble.port).filter(|port| hubble.enabled && *port != 0);
+    }
+
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
         hubble::export_process_events(&self, drain)?;
         if self.outside.is_some() {

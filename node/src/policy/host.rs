@@ -268,6 +268,9 @@ fn compile_policies(
     server_ports.dedup();
     let own_traffic = is_own.then(|| model.own_traffic(POD_DEVICES));
     let mut passing = own_traffic.clone().unwrap_or_default();
+    if let Some(port) = ports.flows {
+        passing.add_flows(port);
+    }
     if config.encryption.is_on() {
         passing.add_relays(&server_ports);
     }

@@ -64,6 +64,12 @@ pub struct OwnTraffic {
 }
 
 impl OwnTraffic {
+    /// Adds the clients of flows, who must see a policy's drops. They need a certificate.
+    pub fn add_flows(&mut self, port: u16) {
+        self.coming
+            .push(Rule::new().ports(&[Tcp], Destination, &[port]));
+    }
+
     /// Adds the datagrams in which a node sends relayed bulk traffic to its servers.
     pub fn add_relays(&mut self, server_ports: &[u16]) {
         self.going
@@ -270,6 +276,43 @@ impl PolicyRecords {
     pub fn for_node(&self, cluster: &str, name: &str) -> Vec<PolicyRef> {
         let names: BTreeSet<_> = self.selecting_node(cluster, name).map(|of| of.0).collect();
         names.into_iter().map(PolicyRef::of_cilium).collect()
+    }
+
+    /// Whether a node denies ingress by default, and no rule opens that port to any external address.
+    #[must_use]
+    pub fn closes_port(
+        &self,
+        cluster: &str,
+        node: &str,
+        protocol: PolicyProtocol,
+        port: u16,
+    ) -> bool {
+        let names_port = |of: &PolicyPort| {
+            of.protocol == protocol
+                && match of.port {
+                    Some(PortNumberOrName::Number(first)) => {
+                        (first..=of.end_port.map_or(first, i64::from)).contains(&i64::from(port))
+                    }
+                    _ => of.port.is_none(),
+                }
+        };
+        let opens = |side: CiliumSide<'_>| {
+            let mut entities = side.entities.unwrap_or_default().iter();
+            let is_external = !side.names_peers()
+                || side.cidr.is_some()
+                || side.cidr_set.is_some()
+                || entities.any(|of| matches!(of, CiliumEntity::All | CiliumEntity::World));
+            side.direction == PolicyType::Ingress
+                && !side.is_deny
+                && is_external
+                && side.icmps.is_none()
+                && side
+                    .enforced_ports()
+                    .is_some_and(|all| all.is_empty() || all.iter().any(names_port))
+        };
+        let rules = || self.selecting_node(cluster, node).map(|(_, rule)| rule);
+        rules().any(|rule| rule.is_default_deny(PolicyType::Ingress))
+            && !rules().flat_map(CiliumRule::sides).any(opens)
     }
 
     fn sets(&self, host: &Host<'_>) -> Vec<Set> {

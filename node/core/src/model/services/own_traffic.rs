@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use clustermesh_ebpf_abi::{MARK_MASK, PROBE_MARK};
+use clustermesh_api::manifest::{ListenerProtocol, PolicyProtocol, StoredManifest};
+use clustermesh_ebpf_abi::{INGRESS_MARK, MARK_MASK, PROBE_MARK};
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Tcp, Udp};
 use clustermesh_nftables::{Ip, Rule, tcp};
@@ -19,7 +20,13 @@ impl Model {
     #[must_use]
     pub fn own_traffic(&self, pod_devices: &str) -> OwnTraffic {
         let mut coming = self.traffic_of_services(pod_devices);
-        let mut going = vec![Rule::new().mark(MARK_MASK, &[PROBE_MARK])];
+        let mut going = vec![
+            Rule::new().mark(MARK_MASK, &[PROBE_MARK]),
+            // The policies of gateways and backends judge these.
+            Rule::new()
+                .oif(pod_devices)
+                .mark(MARK_MASK, &[INGRESS_MARK]),
+        ];
         let to = |at: SocketAddr| {
             Rule::new()
                 .address(Destination, at.ip())
@@ -56,6 +63,40 @@ impl Model {
             }
         }
         OwnTraffic { coming, going }
+    }
+
+    /// Names the gateways' listeners on this node that its host policies close to external clients.
+    #[must_use]
+    pub fn closed_listeners(&self, replaces_kube_proxy: bool) -> Vec<String> {
+        let (cluster, node) = (&*self.settings.cluster, &*self.settings.node);
+        let mut warnings = Vec::new();
+        for record in self.routing_records() {
+            let StoredManifest::ProxyGateway(gateway) = &**record else {
+                continue;
+            };
+            if !gateway.spec.nodes.iter().any(|of| of == node) {
+                continue;
+            }
+            for listener in &gateway.spec.listeners {
+                // The clients of its Service need no rule.
+                if replaces_kube_proxy && listener.host_port.is_some() {
+                    continue;
+                }
+                let port = listener.host_port.unwrap_or(listener.port);
+                let protocol = match listener.protocol {
+                    ListenerProtocol::Udp => PolicyProtocol::Udp,
+                    _ => PolicyProtocol::Tcp,
+                };
+                if self.policies().closes_port(cluster, node, protocol, port) {
+                    let (namespace, name) = (&gateway.metadata.namespace, &gateway.metadata.name);
+                    warnings.push(format!(
+                        "host policies admit no external client at port {port} of gateway {namespace}/{name}. Allow it, unless clients come by \
+                         the kube-proxy replacement"
+                    ));
+                }
+            }
+        }
+        warnings
     }
 
     /// Health checks of load balancers, and the clients of other nodes' NodePorts whose backend is this host.
