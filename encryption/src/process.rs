@@ -64,14 +64,32 @@ impl ProcessDevice {
     /// # Errors
     /// When it does not run and cannot be started.
     pub fn open(name: &str, options: &ProcessOptions) -> Result<(Self, Origin), DeviceError> {
+        Self::find_or_start(name, options, false)
+    }
+
+    fn find_or_start(
+        name: &str,
+        options: &ProcessOptions,
+        adopts_any: bool,
+    ) -> Result<(Self, Origin), DeviceError> {
         let device = Self {
             name: name.to_owned(),
             socket: socket_of(&options.socket_dir, name),
             is_boringtun: options.is_boringtun,
         };
         match device.read_status() {
-            Ok(found) if found.is_boringtun != options.is_boringtun => device.remove()?,
-            Ok(_) => return Ok((device, Origin::Adopted)),
+            Ok(found) if !adopts_any && found.is_boringtun != options.is_boringtun => {
+                device.remove()?
+            }
+            Ok(Description { is_boringtun, .. }) => {
+                return Ok((
+                    Self {
+                        is_boringtun,
+                        ..device
+                    },
+                    Origin::Adopted,
+                ));
+            }
             Err(DeviceError::Io { source, .. }) if is_unserved(&source) => {}
             // The device exists and may carry packets, so it stays. The caller tries again.
             Err(error) => return Err(error),
@@ -87,6 +105,25 @@ impl ProcessDevice {
             start_here(name, options)?;
         }
         Ok((device, Origin::Started))
+    }
+
+    /// As [`Self::open`], but a running device stays whatever its engine, so that an upgrade interrupts nothing.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn open_any(name: &str, options: &ProcessOptions) -> Result<(Self, Origin), DeviceError> {
+        match Self::find_or_start(name, options, true) {
+            // The program may be of a release that has only our engine.
+            Err(DeviceError::NotStarted { .. }) if options.is_boringtun => Self::find_or_start(
+                name,
+                &ProcessOptions {
+                    is_boringtun: false,
+                    ..options.clone()
+                },
+                true,
+            ),
+            other => other,
+        }
     }
 
     /// Path of its control socket.
@@ -351,7 +388,12 @@ mod tests {
                 stream.write_all(answer.as_bytes()).unwrap();
             }
         });
-        let (_, origin) = ProcessDevice::open(NAME, &options(dir.path())).unwrap();
+        let options = ProcessOptions {
+            is_boringtun: true,
+            ..options(dir.path())
+        };
+        let (device, origin) = ProcessDevice::open_any(NAME, &options).unwrap();
+        assert_eq!(device.backend(), Backend::Userspace);
         server.join().unwrap();
         assert_eq!(origin, Origin::Adopted);
     }

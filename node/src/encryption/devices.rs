@@ -242,7 +242,7 @@ impl Encryption {
             anyhow::Ok((device, origin))
         })?;
         let ifindex = link::set_up(&self.netlink, name, mtu).await?;
-        info!(device = name, backend = %self.backend, port, mtu, adopted = origin == Origin::Adopted,
+        info!(device = name, backend = %device.backend(), port, mtu, adopted = origin == Origin::Adopted,
             public_key = %key.private.public(), epoch = key.epoch, "WireGuard device is ready");
         Ok(OpenDevice {
             device,
@@ -491,7 +491,7 @@ fn choose(settings: &Settings) -> anyhow::Result<Backend> {
         (_, Ok(())) => Ok(Backend::Kernel),
         (BackendChoice::Auto, Err(error)) => {
             info!(%error, "this kernel has no WireGuard: the device runs in user space");
-            Ok(Backend::Userspace)
+            Ok(Backend::Boringtun)
         }
         (BackendChoice::Kernel, Err(source)) => {
             Err(DeviceError::NoKernelDevice { source }).context("encryption.backend")
@@ -517,7 +517,10 @@ fn open_device(
         follows: Some(name_of(1 - slot).to_owned()),
         is_boringtun: backend == Backend::Boringtun,
     };
-    let (device, origin) = ProcessDevice::open(name, &options)?;
+    let (device, origin) = match settings.backend {
+        BackendChoice::Auto => ProcessDevice::open_any(name, &options)?,
+        _ => ProcessDevice::open(name, &options)?,
+    };
     Ok((Box::new(device), origin))
 }
 

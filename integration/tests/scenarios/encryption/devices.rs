@@ -95,7 +95,7 @@ async fn until_fault(node: &Node, word: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_that_hangs_is_a_fault_with_a_remedy_and_hangs_nothing_else() {
-    let lab = one_cluster("backend = \"userspace\"\nmode = \"all\"\nstrict = true").await;
+    let lab = one_cluster("backend = \"boringtun\"\nmode = \"all\"\nstrict = true").await;
     let node = lab.cluster(0).node(0);
     until_proved(node, 1).await;
     let device = node.wireguard_pid().unwrap();
@@ -204,7 +204,7 @@ async fn a_next_key_whose_device_is_not_to_be_had_at_a_start_is_kept_until_it_is
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interface_that_is_removed_is_made_again() {
-    let lab = one_cluster("backend = \"userspace\"\nmode = \"all\"\nstrict = true").await;
+    let lab = one_cluster("backend = \"boringtun\"\nmode = \"all\"\nstrict = true").await;
     let node = lab.cluster(0).node(0);
     until_proved(node, 1).await;
     let device = node.wireguard_pid().unwrap();

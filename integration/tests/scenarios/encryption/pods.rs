@@ -175,7 +175,7 @@ async fn nodes_without_a_key_are_reached_in_clear_until_they_have_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_that_dies_is_started_again_and_nothing_leaves_in_clear_meanwhile() {
     let mut lab = lab_with(
-        "backend = \"userspace\"\nmode = \"all\"\nstrict = true",
+        "backend = \"boringtun\"\nmode = \"all\"\nstrict = true",
         false,
     )
     .await;
@@ -360,7 +360,11 @@ async fn keys_change_on_every_node_without_losing_a_packet() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_change_on_nodes_of_which_half_have_moved_to_boringtun() {
-    let mut lab = lab_with("mode = \"all\"\nstrict = true", false).await;
+    let mut lab = lab_with(
+        "mode = \"all\"\nstrict = true\nbackend = \"userspace\"",
+        false,
+    )
+    .await;
     for cluster in 0..2 {
         let node = lab.cluster_mut(cluster).node_mut(0);
         node.stop_agent(Signal::SIGTERM).await.unwrap();

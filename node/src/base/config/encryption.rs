@@ -106,7 +106,7 @@ impl Mode {
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendChoice {
-    /// The kernel if it can, else a process of ours.
+    /// The kernel if it can, else boringtun. A running device keeps its engine until the next key.
     #[default]
     Auto,
     /// The kernel.
