@@ -1,0 +1,12 @@
+# For a cluster of up to 4,000 nodes in a mesh of up to 33,000: docs/reference/limits.md#sizing
+server:
+  replicas: 3
+  resources: {requests: {cpu: "2", memory: 3Gi}}
+
+controller:
+  resources: {requests: {cpu: 500m, memory: 1Gi}}
+
+node:
+  config: |
+    map_scale = 2
+  resources: {requests: {cpu: 100m, memory: 512Mi}}
