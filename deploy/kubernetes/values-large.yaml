@@ -9,4 +9,4 @@ controller:
 node:
   config: |
     map_scale = 2
-  resources: {requests: {cpu: 100m, memory: 512Mi}}
+  resources: {requests: {cpu: 100m, memory: 384Mi}}
