@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, bail, ensure};
 use clap::{Args, Subcommand};
+use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::hubble::Timestamp;
 use clustermesh_api::hubble::flow::layer4::Protocol;
 use clustermesh_api::hubble::flow::{DropReason, Endpoint, Flow, FlowFilter, Verdict};
@@ -314,7 +315,8 @@ pub async fn records(
                     ..
                 } if *name == *cluster => {
                     records.local_cluster = config.is_policy_local.then(|| cluster.into());
-                    records.has_strict_peers = config.has_strict_peers;
+                    records.has_strict_peers =
+                        config.defaults.has(ChangedDefault::StrictPolicyPeers);
                 }
                 Change::Policy {
                     policy,

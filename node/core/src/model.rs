@@ -229,6 +229,7 @@ impl Model {
         self.workloads.clear();
         self.drills.order = None;
         let before = std::mem::take(&mut self.policies);
+        self.policies.defaults = before.defaults;
         self.retained.begin_listing(before.records);
         self.tracing = tracing::Tracing::default();
         self.egress = Egress::default();
@@ -338,9 +339,8 @@ impl Model {
                 if let Some(own) = config.filter(|_| *name == *self.settings.cluster) {
                     let local = own.is_policy_local.then(|| Box::from(&*name));
                     self.policies.set_local_cluster(local);
-                    self.policies.set_strict_peers(own.has_strict_peers);
-                    self.policies.set_strict_clients(own.has_strict_clients);
-                    self.routing.set_default(own.has_nginx_routing);
+                    self.policies.set_defaults(own.defaults);
+                    self.routing.set_defaults(own.defaults);
                 }
                 self.apply_cluster(&name, config);
                 if let Some(source) = self.source(&name) {

@@ -7,7 +7,6 @@ use clustermesh_api::runtime::DETAILS_ANNOTATION;
 use clustermesh_api::{
     Record, RecordKey, Tree,
     address::AddressOrPrefix,
-    defaults::ChangedDefault,
     keys::Origin,
     limits::MAX_PEERS,
     manifest::{ManifestKind, StoredManifest},
@@ -19,7 +18,9 @@ use super::{Decoder, declaration, legacy_groups, node_record, service_name, slic
 use crate::announce::Announced;
 use crate::change::Change;
 use crate::policy::{PolicyName, Rules, Subject};
-use crate::records::{AddressOwner, ClusterConfig, ClusterName, PodName, WorkloadDeclaration};
+use crate::records::{
+    AddressOwner, ClusterConfig, ClusterName, Defaults, PodName, WorkloadDeclaration,
+};
 use crate::refused::{Reason, Refusal};
 use crate::spiffe::Roots;
 
@@ -298,9 +299,7 @@ impl Decoder {
                 ),
                 evacuated: config.evacuated_since_unix_ms().is_some(),
                 is_policy_local: config.policy_default_local_cluster(),
-                has_strict_peers: config.has_default(ChangedDefault::StrictPolicyPeers),
-                has_strict_clients: config.has_default(ChangedDefault::StrictMtlsClients),
-                has_nginx_routing: config.has_default(ChangedDefault::NginxRouting),
+                defaults: Defaults::new(|default| config.has_default(default)),
             }),
             _ => None,
         };

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
+use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::manifest::{CidrGroupManifest, CiliumService, WorkloadManifest};
 use clustermesh_ebpf_abi::{
     Address, DNS_PORT, IpcacheKey, NODE_INDEX_LOCAL, RESERVED_IDENTITY_MAX,
@@ -18,7 +19,7 @@ use crate::policy::{
     Attempt, Denial, FqdnCache, PolicyGateway, PolicyName, PolicyNode, PolicyRecords, Rules,
     Subject, names_service,
 };
-use crate::records::{NodeRecord, ServiceDeclaration, ServiceName};
+use crate::records::{Defaults, NodeRecord, ServiceDeclaration, ServiceName};
 use crate::shared::{Shared, SharedMap};
 
 /// Namespace and name of the service by which pods reach Kubernetes' API server.
@@ -57,6 +58,8 @@ pub(super) struct Policies {
     reassigned: Vec<IpcacheKey>,
     /// Labels of identities have changed since somebody last asked.
     have_subjects_changed: bool,
+    /// Those of the own cluster, once its record has come. They outlast a listing.
+    pub(super) defaults: Option<Defaults>,
 }
 
 /// With more changed prefixes than this, all nodes are read again.
@@ -158,12 +161,10 @@ impl Policies {
         self.records.local_cluster = cluster;
     }
 
-    pub(super) fn set_strict_clients(&mut self, is_strict: bool) {
-        self.has_changed |= self.records.has_strict_clients != is_strict;
-        self.records.has_strict_clients = is_strict;
-    }
-
-    pub(super) fn set_strict_peers(&mut self, is_strict: bool) {
+    pub(super) fn set_defaults(&mut self, defaults: Defaults) {
+        self.has_changed |= self.defaults.replace(defaults).unwrap_or_default() != defaults;
+        self.records.has_strict_clients = defaults.has(ChangedDefault::StrictMtlsClients);
+        let is_strict = defaults.has(ChangedDefault::StrictPolicyPeers);
         if self.records.has_strict_peers != is_strict {
             self.records.has_strict_peers = is_strict;
             self.has_changed = true;
@@ -195,6 +196,13 @@ impl Policies {
 }
 
 impl Model {
+    /// Whether the own cluster has adopted a changed default; `None` until that is known.
+    #[must_use]
+    pub fn has_default(&self, default: ChangedDefault) -> Option<bool> {
+        let known = self.policies.defaults.map(|all| all.has(default));
+        known.or(self.is_listed().then_some(false))
+    }
+
     /// Policies and the labels of identities.
     #[must_use]
     pub fn policies(&self) -> &PolicyRecords {

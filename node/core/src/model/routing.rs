@@ -4,26 +4,27 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::manifest::{ManifestKind, StoredManifest};
 use clustermesh_ebpf_abi::BackendValue;
 
 use super::Model;
 use crate::kernel::tables::{frontend_key, ip};
 use crate::policy::PolicyGateway;
-use crate::records::ServiceName;
+use crate::records::{Defaults, ServiceName};
 use crate::shared::Shared;
 
 #[derive(Clone, Default)]
 pub(super) struct Routing {
     records: Shared<BTreeMap<(ManifestKind, ServiceName), Arc<StoredManifest>>>,
     version: u64,
-    has_nginx_routing: bool,
+    defaults: Defaults,
 }
 
 impl Routing {
-    pub(super) fn set_default(&mut self, has_nginx_routing: bool) {
-        self.version += u64::from(self.has_nginx_routing != has_nginx_routing);
-        self.has_nginx_routing = has_nginx_routing;
+    pub(super) fn set_defaults(&mut self, defaults: Defaults) {
+        self.version += u64::from(self.defaults != defaults);
+        self.defaults = defaults;
     }
 
     pub(super) fn begin_listing(&mut self) {
@@ -68,10 +69,10 @@ impl Model {
     /// Whether the cluster has adopted the default `nginx_routing`.
     #[must_use]
     pub fn has_nginx_routing(&self) -> bool {
-        self.routing.has_nginx_routing
+        self.routing.defaults.has(ChangedDefault::NginxRouting)
     }
 
-    /// A number that changes with both.
+    /// A number that changes with those records, and with the defaults.
     #[must_use]
     pub fn routing_version(&self) -> u64 {
         self.routing.version

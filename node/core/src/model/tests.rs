@@ -121,9 +121,7 @@ fn config(name: &str, id: u16) -> Change {
             slices: true,
             evacuated: false,
             is_policy_local: false,
-            has_strict_peers: false,
-            has_strict_clients: false,
-            has_nginx_routing: false,
+            defaults: Default::default(),
         }),
     }
 }

@@ -120,9 +120,7 @@ fn older_peers_are_read_from_their_service_records() {
             slices: false,
             evacuated: false,
             is_policy_local: false,
-            has_strict_peers: false,
-            has_strict_clients: false,
-            has_nginx_routing: false,
+            defaults: Default::default(),
         }),
     });
     changes.push(pod("west", "10.2.0.5", WEST_ID << 16 | 300, "192.0.2.21"));

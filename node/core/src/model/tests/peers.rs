@@ -89,9 +89,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
             slices: true,
             evacuated,
             is_policy_local: false,
-            has_strict_peers: false,
-            has_strict_clients: false,
-            has_nginx_routing: false,
+            defaults: Default::default(),
         }),
     };
     model.apply(said(true));
@@ -108,9 +106,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
             slices: true,
             evacuated: false,
             is_policy_local: false,
-            has_strict_peers: false,
-            has_strict_clients: false,
-            has_nginx_routing: false,
+            defaults: Default::default(),
         }),
     };
     let mut after = |orders: &[&str]| {

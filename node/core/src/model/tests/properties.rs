@@ -84,9 +84,7 @@ fn change_of(op: &Op) -> Option<Change> {
                 slices: *slices,
                 evacuated: false,
                 is_policy_local: false,
-                has_strict_peers: false,
-                has_strict_clients: false,
-                has_nginx_routing: false,
+                defaults: Default::default(),
             }),
         },
         Op::Service(n, Some((vip, affinity))) => {
