@@ -18,6 +18,8 @@ pub enum ChangedDefault {
     InterClusterEncryption,
     /// Routes pass paths as they were sent and keep hosts apart, and gateways remove `ssl-client-*` headers.
     NginxRouting,
+    /// A host policy's default deny spares the traffic of other features.
+    HostPolicyExemptions,
 }
 
 impl ChangedDefault {
@@ -28,6 +30,7 @@ impl ChangedDefault {
         Self::StrictWait,
         Self::InterClusterEncryption,
         Self::NginxRouting,
+        Self::HostPolicyExemptions,
     ];
 
     /// Its key in the server's `[cluster.defaults]`, and its name in the store.
@@ -39,6 +42,7 @@ impl ChangedDefault {
             Self::StrictWait => "strict_wait",
             Self::InterClusterEncryption => "inter_cluster_encryption",
             Self::NginxRouting => "nginx_routing",
+            Self::HostPolicyExemptions => "host_policy_exemptions",
         }
     }
 
@@ -54,6 +58,9 @@ impl ChangedDefault {
             }
             Self::StrictWait => "`status --wait` only warns of what nodes refuse or do not enforce",
             Self::InterClusterEncryption => "traffic to other clusters is not encrypted",
+            Self::HostPolicyExemptions => {
+                "host policies need rules for BGP, BFD, health checks, flows, relays, gateways and NodePorts with hostNetwork backends"
+            }
             Self::NginxRouting => {
                 "routes normalise paths and refuse %2F, wildcard hosts serve other hosts' missing paths, and ssl-client-* headers pass"
             }

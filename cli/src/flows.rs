@@ -227,7 +227,7 @@ pub async fn run(global: &GlobalArgs, args: &FlowsArgs) -> Result<()> {
     if !print_answers(nodes, &args.node, &request, args.last_max(), print).await? {
         bail!(
             "no node has answered: agents do if `[hubble] enabled = true` stands in their configuration, which on Kubernetes is the \
-             Helm value node.config"
+             Helm value node.config. Host policies and firewalls must admit this client at `hubble.port`"
         );
     }
     Ok(())

@@ -114,10 +114,14 @@ async fn dependents(
                 .map(|key| key.replacen(prefix, "ProxyRoute ", 1))
                 .collect())
         }
-        ChangedDefault::StrictPolicyPeers => {
+        ChangedDefault::StrictPolicyPeers | ChangedDefault::HostPolicyExemptions => {
             let split = explain::split(client, own).await?;
             let records = policy::records(client, own, split, &BTreeSet::new()).await?;
-            let policies = records.with_loose_peers();
+            let policies = if default == ChangedDefault::StrictPolicyPeers {
+                records.with_loose_peers()
+            } else {
+                records.closing_hosts()
+            };
             Ok(policies.iter().map(ToString::to_string).collect())
         }
     }

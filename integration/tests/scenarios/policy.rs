@@ -5,6 +5,7 @@ mod audit;
 mod dns;
 mod enforcement;
 mod fqdn;
+mod host_exemptions;
 mod http;
 mod identities;
 mod node_addresses;

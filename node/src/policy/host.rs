@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_nftables::{Table, TableId};
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::policy::{
@@ -266,12 +267,13 @@ fn compile_policies(
     server_ports.extend(endpoints.filter_map(|url| port_of(url)));
     server_ports.sort_unstable();
     server_ports.dedup();
-    let own_traffic = is_own.then(|| model.own_traffic(POD_DEVICES));
+    let exempts = is_own && model.has_default(ChangedDefault::HostPolicyExemptions)?;
+    let own_traffic = exempts.then(|| model.own_traffic(POD_DEVICES));
     let mut passing = own_traffic.clone().unwrap_or_default();
-    if let Some(port) = ports.flows {
+    if let Some(port) = ports.flows.filter(|_| exempts) {
         passing.add_flows(port);
     }
-    if config.encryption.is_on() {
+    if exempts && config.encryption.is_on() {
         passing.add_relays(&server_ports);
     }
     let host = Host {

@@ -64,10 +64,11 @@ pub struct OwnTraffic {
 }
 
 impl OwnTraffic {
-    /// Adds the clients of flows, who must see a policy's drops. They need a certificate.
+    /// Adds the nodes as clients of flows, so that a policy's drops can be read. They need a certificate.
     pub fn add_flows(&mut self, port: u16) {
+        let from_nodes = Ip::BOTH.map(|ip| Rule::new().in_set(Source, ip, NODES));
         self.coming
-            .push(Rule::new().ports(&[Tcp], Destination, &[port]));
+            .extend(from_nodes.map(|of| of.ports(&[Tcp], Destination, &[port])));
     }
 
     /// Adds the datagrams in which a node sends relayed bulk traffic to its servers.
@@ -276,6 +277,20 @@ impl PolicyRecords {
     pub fn for_node(&self, cluster: &str, name: &str) -> Vec<PolicyRef> {
         let names: BTreeSet<_> = self.selecting_node(cluster, name).map(|of| of.0).collect();
         names.into_iter().map(PolicyRef::of_cilium).collect()
+    }
+
+    /// The host policies that deny by default.
+    #[must_use]
+    pub fn closing_hosts(&self) -> Vec<PolicyRef> {
+        let closes = |rule: &CiliumRule| {
+            rule.node_selector.is_some()
+                && DIRECTIONS.into_iter().any(|of| rule.is_default_deny(of))
+        };
+        let found = self
+            .cilium
+            .iter()
+            .filter(|(_, rules)| rules.iter().any(closes));
+        found.map(|(name, _)| PolicyRef::of_cilium(name)).collect()
     }
 
     /// Whether a node denies ingress by default, and no rule opens that port to any external address.

@@ -1,0 +1,101 @@
+//! The traffic of other features under a host policy's default deny, in new and in upgraded clusters.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use clustermesh_integration::lab::host::{command_in, run_unchecked};
+use clustermesh_integration::lab::proxy::curl;
+use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::scenario::mtls::add_pod;
+use clustermesh_integration::scenario::until;
+
+use crate::old_defaults::keep_old_default;
+
+const MANIFESTS: &str = "
+{apiVersion: v1, kind: Service, metadata: {namespace: shop, name: api}, spec: {selector: {app: api}, ports: [{port: 8000}]}}
+---
+apiVersion: clustermesh.io/v1
+kind: ProxyGateway
+metadata: {namespace: shop, name: edge}
+spec: {nodes: [n1], listeners: [{name: open, protocol: HTTP, port: 8080}, {name: closed, protocol: HTTP, port: 8081}]}
+---
+apiVersion: clustermesh.io/v1
+kind: ProxyRoute
+metadata: {namespace: shop, name: api}
+spec: {parents: [{gateway: {name: edge}}], rules: [{idleTimeoutMs: 2000, backends: [{service: {name: api}, port: 8000}]}]}
+---
+apiVersion: cilium.io/v2
+kind: CiliumClusterwideNetworkPolicy
+metadata: {name: hosts}
+spec: {nodeSelector: {}, ingress: [{toPorts: [{ports: [{port: '8080'}]}]}], egress: [{toCIDR: [198.51.100.0/24]}]}
+";
+
+/// Whether a shell in that namespace can write to `PROTOCOL/ADDRESS/PORT`. A dropped datagram fails with EPERM.
+async fn writes(netns: &str, to: &str) -> Result<bool> {
+    let mut shell = command_in(netns, None, Path::new("timeout"));
+    shell.args(["2", "bash", "-c", &format!("echo > /dev/{to}")]);
+    Ok(run_unchecked(&mut shell).await?.status.success())
+}
+
+/// Whether these pass: the gateway to another node's pod, a node to the flows, a datagram to the relay.
+async fn passing(lab: &Lab) -> Result<[bool; 3]> {
+    let cluster = lab.cluster(0);
+    let first = cluster.node(0).underlay_addresses().0;
+    let client = command_in(cluster.router_netns(), None, Path::new("curl"));
+    let relay = format!("udp/{}/2379", cluster.replica(0).address());
+    Ok([
+        curl(client, &[&format!("http://{first}:8080/")]).await?.0 == 200,
+        writes(cluster.node(1).netns(), &format!("tcp/{first}/4244")).await?,
+        writes(cluster.node(0).netns(), &relay).await?,
+    ])
+}
+
+async fn scenario(lab: &mut Lab) -> Result<()> {
+    for index in 0..2 {
+        let node = lab.cluster_mut(0).node_mut(index);
+        node.set_encryption("mode = \"inter-cluster\"");
+        node.edit_config(|text| format!("host_firewall = true\nhubble.enabled = true\n{text}"));
+    }
+    lab.start().await?;
+    let cluster = lab.cluster(0);
+    let _proxy = cluster.node(0).start_proxy().await?;
+    let api = add_pod(cluster, 1, "api", "api", "").await?;
+    let _server = api.start("http", &["http", "--port", "8000"]).await?;
+    cluster.apply(MANIFESTS).await?;
+    cluster.wait_converged().await?;
+    until("the exempt traffic passes", || async {
+        let found = passing(lab).await?;
+        ensure!(found == [true; 3], "{found:?}");
+        let status = cluster.run_cli(&["status"]).await?;
+        let names = |port| status.contains(&format!("port {port} of gateway shop/edge"));
+        ensure!(names(8081) && !names(8080), "{status}");
+        Ok(Some(()))
+    })
+    .await?;
+    let flows = format!("tcp/{}/4244", cluster.node(0).underlay_addresses().0);
+    ensure!(
+        !writes(cluster.router_netns(), &flows).await?,
+        "the port of flows is open to the world"
+    );
+
+    keep_old_default(lab.cluster_mut(0), "host_policy_exemptions").await?;
+    let found = passing(lab).await?;
+    ensure!(found == [false; 3], "an upgraded cluster has {found:?}");
+    until("status names the policy", || async {
+        let status = lab.cluster(0).run_cli(&["status"]).await?;
+        let old = status.split_once("host_policy_exemptions is off");
+        ensure!(
+            old.is_some_and(|of| of.1.contains("NetworkPolicy hosts")),
+            "{status}"
+        );
+        Ok(Some(()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gateways_flows_and_relays_pass_unless_the_cluster_keeps_the_old_default() {
+    Lab::within(LabConfig::one_cluster(2).unwrap(), scenario)
+        .await
+        .unwrap();
+}
