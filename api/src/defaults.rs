@@ -20,6 +20,8 @@ pub enum ChangedDefault {
     NginxRouting,
     /// A host policy's default deny spares the traffic of other features.
     HostPolicyExemptions,
+    /// The proxy serves the pods of another CNI plugin.
+    ChainedProxy,
 }
 
 impl ChangedDefault {
@@ -31,6 +33,7 @@ impl ChangedDefault {
         Self::InterClusterEncryption,
         Self::NginxRouting,
         Self::HostPolicyExemptions,
+        Self::ChainedProxy,
     ];
 
     /// Its key in the server's `[cluster.defaults]`, and its name in the store.
@@ -43,6 +46,7 @@ impl ChangedDefault {
             Self::InterClusterEncryption => "inter_cluster_encryption",
             Self::NginxRouting => "nginx_routing",
             Self::HostPolicyExemptions => "host_policy_exemptions",
+            Self::ChainedProxy => "chained_proxy",
         }
     }
 
@@ -60,6 +64,9 @@ impl ChangedDefault {
             Self::InterClusterEncryption => "traffic to other clusters is not encrypted",
             Self::HostPolicyExemptions => {
                 "host policies need rules for BGP, BFD, health checks, flows, relays, gateways and NodePorts with hostNetwork backends"
+            }
+            Self::ChainedProxy => {
+                "with CNI chaining, L7 rules and mTLS close their ports, and routes between Services and L7 visibility do nothing"
             }
             Self::NginxRouting => {
                 "routes normalise paths and refuse %2F, wildcard hosts serve other hosts' missing paths, and ssl-client-* headers pass"

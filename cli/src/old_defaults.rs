@@ -100,6 +100,10 @@ async fn dependents(
             let split = explain::split(client, own).await?;
             policy::strict_namespaces(client, own, split).await
         }
+        ChangedDefault::ChainedProxy => {
+            let split = explain::split(client, own).await?;
+            policy::chained_nodes(client, own, split).await
+        }
         ChangedDefault::NginxRouting => {
             let prefix = ManifestKind::ProxyRoute.prefix();
             let request = RangeRequest {

@@ -271,6 +271,29 @@ pub async fn strict_namespaces(
     Ok(Vec::from_iter(found))
 }
 
+/// The nodes that run behind another CNI plugin.
+pub async fn chained_nodes(
+    client: &Client,
+    cluster: &str,
+    split: IdentitySplit,
+) -> Result<Vec<String>> {
+    let decoder = Decoder::new(cluster.into(), split);
+    let prefix = Kind::Nodes.state_prefix(cluster);
+    let mut found = Vec::new();
+    for kv in client.list_prefix(&prefix).collect(RECORDS_MAX).await?.kvs {
+        if let Ok(Change::Node {
+            name,
+            node: Some(record),
+            ..
+        }) = decoder.decode(&kv.key, Some(&*kv.value))
+            && record.is_chained
+        {
+            found.push(format!("node {name}"));
+        }
+    }
+    Ok(found)
+}
+
 /// The policies in force, and the labels of these identities.
 pub async fn records(
     client: &Client,

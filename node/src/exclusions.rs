@@ -18,7 +18,6 @@ use crate::policy::PolicyFeature;
 fn is_configured(config: &Config, part: Part) -> bool {
     match part {
         Part::Chaining => config.chaining.enabled,
-        Part::ChainingOnOldKernel => config.chaining.excludes_proxy(),
         Part::CloudAddresses => config.cloud_addresses,
         Part::Encapsulation => config.routing != Routing::Direct,
         Part::NativeRouting => config.routing == Routing::Direct,
@@ -33,7 +32,8 @@ fn is_configured(config: &Config, part: Part) -> bool {
         Part::Nat64 => Nat64::prefix(config).is_some(),
         Part::Vm => config.machine.is_some(),
         // The records decide.
-        Part::L7Rules
+        Part::ChainingWithoutProxy
+        | Part::L7Rules
         | Part::DnsRules
         | Part::Mtls
         | Part::ServiceRoutes
@@ -71,6 +71,7 @@ impl ExclusionsFeature {
         let (config, records) = (&self.node.config, &self.node.reconciler);
         let is_used = |part| match part {
             Part::L7Rules => self.policy.http_grants().is_some_and(|all| !all.is_empty()),
+            Part::ChainingWithoutProxy => self.node.excludes_proxy() == Some(true),
             Part::DnsRules => self.policy.has_dns_rules(),
             Part::Mtls => self.policy.uses_mtls(),
             _ => {

@@ -9,7 +9,7 @@ use Part::*;
 #[expect(missing_docs, reason = "`Display` describes each")]
 pub enum Part {
     Chaining,
-    ChainingOnOldKernel,
+    ChainingWithoutProxy,
     CloudAddresses,
     Encapsulation,
     NativeRouting,
@@ -33,7 +33,7 @@ impl fmt::Display for Part {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Chaining => "chaining",
-            ChainingOnOldKernel => "chaining before Linux 5.14",
+            ChainingWithoutProxy => "chaining without Linux 5.14 or the default `chained_proxy`",
             CloudAddresses => "`cloud_addresses`",
             Encapsulation => "a tunnel or SRv6",
             NativeRouting => "`routing = \"direct\"`",
@@ -148,15 +148,15 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         "Set `routing = \"tunnel\"`, by which SRv6 nodes reach this one",
     ),
     warned(
-        [ChainingOnOldKernel, L7Rules],
-        "Those ports are closed. Upgrade the kernel, or remove the L7 rules",
+        [ChainingWithoutProxy, L7Rules],
+        "Those ports are closed. Provide both, or remove the L7 rules",
     ),
     warned(
-        [ChainingOnOldKernel, Mtls],
+        [ChainingWithoutProxy, Mtls],
         "Connections that need it are dropped. Label the pods `clustermesh.io/mtls=disabled`",
     ),
     warned(
-        [ChainingOnOldKernel, ServiceRoutes],
+        [ChainingWithoutProxy, ServiceRoutes],
         "Connections go to the Services' own backends. Use a gateway for those routes",
     ),
     warned(

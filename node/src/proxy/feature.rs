@@ -119,8 +119,8 @@ impl ProxyFeature {
             (!is_serving && self.has_entry(is_audited)).then(|| NOT_AUDITED.to_owned())
         } else if self.node.signals.reduced.borrow().is_some() && has_rules() {
             Some(REDUCED.to_owned())
-        } else if self.node.config.chaining.excludes_proxy() && has_rules() {
-            exclusions::message([Part::ChainingOnOldKernel, Part::L7Rules])
+        } else if self.node.excludes_proxy() == Some(true) && has_rules() {
+            exclusions::message([Part::ChainingWithoutProxy, Part::L7Rules])
         } else if is_serving {
             let fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
             let fault = fault.as_ref()?;

@@ -108,11 +108,8 @@ impl Follower {
         };
         let mut applied = Applied::default();
         let unable = config.machine.as_ref().map(|_| Part::Vm);
-        if let Some(why) = unable.or(config
-            .chaining
-            .excludes_proxy()
-            .then_some(Part::ChainingOnOldKernel))
-        {
+        let is_excluded = node.excludes_proxy() == Some(true);
+        if let Some(why) = unable.or(is_excluded.then_some(Part::ChainingWithoutProxy)) {
             self.attachments.clear();
             let has_routes = !self.routes.is_empty();
             applied
@@ -261,7 +258,9 @@ impl Follower {
         let (node, entries) = (&feature.node, &self.routed.entries);
         if !entries.is_empty() {
             // The proxy may just have created its device, which the agent would notice only a second later.
-            if let Ok(device) = if_nametoindex(DEVICE) {
+            if node.excludes_proxy() == Some(false)
+                && let Ok(device) = if_nametoindex(DEVICE)
+            {
                 feature.endpoints.attach_proxy(Some(device))?;
             }
             node.settings.set_flag(CONFIG_ROUTES, true)?;

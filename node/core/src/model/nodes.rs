@@ -64,7 +64,7 @@ pub(super) struct Nodes {
     /// This node's zone, by its own record.
     pub(super) own_zone: Zone,
     /// Another CNI plugin attaches this node's pods.
-    is_chained: bool,
+    pub(super) is_chained: bool,
     /// This node routes by SRv6.
     pub(super) srv6_block: Option<ipnetwork::Ipv6Network>,
     next_index: u32,

@@ -25,11 +25,3 @@ impl Default for Chaining {
         }
     }
 }
-
-impl Chaining {
-    /// Returns whether chaining keeps the proxy from this node's pods.
-    #[must_use]
-    pub fn excludes_proxy(&self) -> bool {
-        self.enabled && !clustermesh_ebpf::Features::can_proxy_chained_pods()
-    }
-}
