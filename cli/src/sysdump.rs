@@ -291,7 +291,8 @@ async fn from_server(client: &Client, dump: &mut Dump) {
     {
         let name = &format!("{}.json", kind.name());
         let asked = get::records(client, kind, &status.cluster);
-        if let Some((records, missing)) = dump.ask(name, asked).await {
+        if let Some((mut records, missing)) = dump.ask(name, asked).await {
+            clustermesh_history::hide_credentials(&mut records);
             dump.add_json(name, records);
             for missing in missing {
                 dump.leave_out(name, &missing);

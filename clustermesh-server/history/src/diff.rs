@@ -8,6 +8,21 @@ use serde_json::Value;
 
 const DIFF_BYTES_MAX: usize = 16 << 10;
 const TEXT_CHARACTERS_MAX: usize = 512;
+/// Beginnings of the annotations that the mesh reads. Other tools keep credentials and copies of the manifest in theirs.
+const OPEN_ANNOTATIONS: [&str; 12] = [
+    "clustermesh.io/",
+    "port.clustermesh.io/",
+    "service.cilium.io/",
+    "lbipam.cilium.io/",
+    "policy.cilium.io/",
+    "io.cilium",
+    "metallb.",
+    "service.kubernetes.io/",
+    "topology.kubernetes.io/",
+    "kubernetes.io/ingress-bandwidth",
+    "kubernetes.io/egress-bandwidth",
+    "kubernetes.io/change-cause",
+];
 
 /// How much of a value is shown. Its fields inherit that.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -15,19 +30,25 @@ pub(crate) enum Secrecy {
     Open,
     /// A header of any name can carry a credential, so only names are shown.
     Headers,
+    /// An item of a list of them: `NAME: VALUE`, or an object with a `name`.
+    Header,
+    Annotations,
     Secret,
 }
 
 impl Secrecy {
     fn of_field(self, name: &str, is_text: bool) -> Self {
         let lower = name.to_ascii_lowercase();
-        // kubectl's annotation repeats the whole manifest.
-        let is_secret = redact::is_secret_name(name)
-            || name == "secretSha256"
-            || name.ends_with("last-applied-configuration");
         match self {
-            _ if is_secret => Self::Secret,
-            Self::Headers if is_text && name != "name" => Self::Secret,
+            // A reference to a Secret.
+            Self::Open if name == "passwordSecret" && !is_text => Self::Open,
+            _ if redact::is_secret_name(name) || name == "secretSha256" => Self::Secret,
+            Self::Header if name == "name" => Self::Open,
+            Self::Headers | Self::Header if is_text => Self::Secret,
+            Self::Annotations if !OPEN_ANNOTATIONS.iter().any(|of| name.starts_with(of)) => {
+                Self::Secret
+            }
+            Self::Open if name == "annotations" => Self::Annotations,
             Self::Open
                 if lower.contains("header")
                     || lower.contains("query")
@@ -39,18 +60,63 @@ impl Secrecy {
         }
     }
 
+    fn of_item(self) -> Self {
+        if self == Self::Headers {
+            Self::Header
+        } else {
+            self
+        }
+    }
+
+    /// The text without what may be a credential in this place.
+    fn hide(self, text: &str) -> String {
+        match (self, text.split_once([':', ' ', '='])) {
+            (Self::Secret, _) => LEFT_OUT.to_owned(),
+            (Self::Headers | Self::Header, Some((name, _))) => format!("{name}: {LEFT_OUT}"),
+            _ => Vec::from_iter(text.split(' ').map(without_query_values)).join(" "),
+        }
+    }
+
     fn show(self, value: Option<&Value>) -> String {
         let text = match (self, value) {
             (_, None) => return String::new(),
             (Self::Secret, Some(value)) if !value.is_boolean() => LEFT_OUT.to_owned(),
-            (_, Some(Value::String(text))) => match text.split_once([':', ' ', '=']) {
-                Some((name, _)) if self == Self::Headers => format!("{}: {LEFT_OUT}", clean(name)),
-                _ => clean(text),
-            },
+            (_, Some(Value::String(text))) => clean(&self.hide(text)),
             (_, Some(other)) => return other.to_string(),
         };
         Value::from(text).to_string()
     }
+
+    fn hide_all(self, value: &mut Value) {
+        match value {
+            Value::Object(fields) => {
+                for (name, field) in fields {
+                    self.of_field(name, field.is_string()).hide_all(field);
+                }
+            }
+            Value::Array(items) => items
+                .iter_mut()
+                .for_each(|item| self.of_item().hide_all(item)),
+            Value::String(text) => *text = self.hide(text),
+            _ => {}
+        }
+    }
+}
+
+/// Replaces the values of headers, query parameters and other tools' annotations in manifests.
+pub fn hide_credentials(manifests: &mut Value) {
+    Secrecy::Open.hide_all(manifests);
+}
+
+fn without_query_values(word: &str) -> String {
+    let Some((path, query)) = word.split_once('?') else {
+        return word.to_owned();
+    };
+    let hidden = query.split('&').map(|pair| match pair.split_once('=') {
+        Some((name, _)) => format!("{name}={LEFT_OUT}"),
+        None => pair.to_owned(),
+    });
+    format!("{path}?{}", Vec::from_iter(hidden).join("&"))
 }
 
 /// Redacts first, because a cut secret is no longer recognised.
@@ -123,7 +189,7 @@ impl Diff {
             self.add(
                 &format!("{path}[{index}]"),
                 lists.map(|list| list.get(index)),
-                secrecy,
+                secrecy.of_item(),
             );
         }
     }
@@ -179,7 +245,10 @@ mod tests {
     fn a_changed_secret_is_named_but_not_shown() {
         let with = |secret: &str| {
             json!({
-                "annotations": { "db-password": secret, "url": format!("https://u:{secret}@db") },
+                "annotations": { "db-password": secret, "qbec.io/last-applied": secret },
+                "url": format!("https://u:{secret}@db"),
+                "path": format!("/health?key={secret}&token={secret}"),
+                "query": { "name": secret },
                 "headers": [format!("X-Door: {secret}")],
                 "headerMatches": [{ "name": "X-Door", "value": secret }],
                 "requestHeaders": { "set": { "x-door": secret } },
@@ -187,8 +256,23 @@ mod tests {
             })
         };
         let found = lines(&with("hunter1"), &with("hunter2"));
-        assert_eq!(found.len(), 6, "{found:?}");
+        assert_eq!(found.len(), 9, "{found:?}");
         assert!(!found.concat().contains("hunter"), "{found:?}");
+        let mut whole = with("hunter1");
+        hide_credentials(&mut whole);
+        redact::value(&mut whole);
+        assert!(!whole.to_string().contains("hunter"), "{whole}");
+    }
+
+    #[test]
+    fn names_and_the_mesh_s_annotations_are_shown() {
+        let new = json!({
+            "annotations": { "service.cilium.io/affinity": "local" },
+            "headerMatches": [{ "name": "X-Door" }],
+            "passwordSecret": { "name": "tor" },
+            "path": "/orders?",
+        });
+        assert!(!lines(&json!({}), &new).concat().contains(LEFT_OUT));
     }
 
     #[test]

@@ -19,6 +19,7 @@ mod journal;
 mod segment;
 
 pub use describe::{SERVER, is_recorded, of_key};
+pub use diff::hide_credentials;
 pub use feed::{Feed, Position, Taken};
 pub use gaps::common;
 pub use journal::{Journal, Limits};

@@ -8,6 +8,8 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 const PASSWORD: &str = "apiVersion: clustermesh.io/v1\nkind: BGPPassword\nmetadata: {name: tor}\nspec: {password: hunter2}\n";
+const ROUTE: &str = "{apiVersion: clustermesh.io/v1, kind: ProxyRoute, metadata: {name: r, annotations: {hook: hunter2}}, spec: \
+    {parents: [{gateway: {name: g}}], rules: [{status: 403, requestHeaders: {set: {x-door: hunter2}}}]}}";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn running_daemons_change_their_log_filter_and_show_their_configuration() -> Result<()> {
@@ -85,11 +87,13 @@ async fn running_daemons_change_their_log_filter_and_show_their_configuration() 
         String::from_utf8_lossy(&refused.stderr).contains("only operators"),
         "{refused:?}"
     );
+    cluster.apply(ROUTE).await?;
     let dump = lab.folder().join("dump.tar.gz").display().to_string();
     cluster.run_cli(&["sysdump", &dump, &socket]).await?;
     let text = sh("tar", &["-xzOf", &dump]).await?;
     for part in [
         "[left out]@127.0.0.1:9",
+        "x-door",
         "\"quota_bytes\"",
         "\"tunnel_port\"",
         "\"drain-seconds\"",
@@ -105,6 +109,7 @@ async fn each_role_gets_only_its_own_and_no_secret_is_recorded() -> Result<()> {
     let lab = one_cluster(0).await?;
     let cluster = lab.cluster(0);
     cluster.apply(PASSWORD).await?;
+    cluster.apply(ROUTE).await?;
     for (role, entries) in [
         ("operator", Some(1)),
         ("reader", Some(0)),
