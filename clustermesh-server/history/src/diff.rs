@@ -1,6 +1,6 @@
 //! The fields in which two JSON documents differ, without the values of secrets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use clustermesh_api::v1::FieldChange;
 use clustermesh_process::redact::{self, LEFT_OUT};
@@ -176,21 +176,29 @@ impl Diff {
                 secrecy.of_field(name, is_text),
             );
         }
-        // Without their common end, an inserted item does not shift all later ones.
-        let [old, new] = sides.map(items);
-        let same = old
-            .iter()
-            .rev()
-            .zip(new.iter().rev())
-            .take_while(|(a, b)| a == b)
-            .count();
-        let lists = [old, new].map(|list| &list[..list.len() - same]);
-        for index in 0..lists[0].len().max(lists[1].len()) {
-            self.add(
-                &format!("{path}[{index}]"),
-                lists.map(|list| list.get(index)),
-                secrecy.of_item(),
-            );
+        self.add_items(path, sides.map(items), secrecy.of_item());
+    }
+
+    /// An inserted or removed item does not make the later ones count as changed.
+    fn add_items(&mut self, path: &str, [old, new]: [&[Value]; 2], secrecy: Secrecy) {
+        let [had, has] = [old, new].map(HashSet::<&Value>::from_iter);
+        let (mut from, mut to) = (0, 0);
+        loop {
+            let (index, pair) = match [old.get(from), new.get(to)] {
+                [None, None] => return,
+                [Some(gone), next]
+                    if next.is_none_or(|next| had.contains(next) && !has.contains(gone)) =>
+                {
+                    (from, [Some(gone), None])
+                }
+                [Some(next), Some(added)] if has.contains(next) && !had.contains(added) => {
+                    (to, [None, Some(added)])
+                }
+                pair => (to, pair),
+            };
+            self.add(&format!("{path}[{index}]"), pair, secrecy);
+            from += usize::from(pair[0].is_some());
+            to += usize::from(pair[1].is_some());
         }
     }
 
@@ -238,6 +246,14 @@ mod tests {
                 "selector >{}",
                 "selector.app \"db\">"
             ]
+        );
+    }
+
+    #[test]
+    fn items_between_two_edits_of_a_list_are_not_listed() {
+        assert_eq!(
+            lines(&json!([1, 2, 3, 4, 5]), &json!([2, 3, 7, 5, 6])),
+            ["[0] 1>", "[2] 4>7", "[4] >6"]
         );
     }
 
