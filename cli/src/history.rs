@@ -130,9 +130,9 @@ pub async fn fetch(client: &Client, args: &HistoryArgs) -> Result<HistoryRespons
     // Other kinds have no entries there, so those gaps do not concern them.
     if ["", "Node", "Service", "Workload"].contains(&kind) {
         request.push_categories(Category::Workloads);
-        if args.pods || kind == "Workload" {
-            request.push_categories(Category::Pods);
-        }
+    }
+    if args.pods || kind == "Workload" {
+        request.push_categories(Category::Pods);
     }
     let mut all = HistoryResponse::default();
     loop {

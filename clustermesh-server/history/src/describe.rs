@@ -194,16 +194,32 @@ fn of_manifest(
     take(&mut sides, "", "status");
     let is_only_status = sides[0] == sides[1];
     take(&mut sides, "/spec", "workloads");
-    take(&mut sides, "/spec", "endpoints");
+    take(&mut sides, "/spec", "nodes");
+    sides.iter_mut().flatten().for_each(remove_endpoints);
     entry.set_category(match kind {
         ManifestKind::Workload if is_owned => Category::Pods,
         ManifestKind::Workload if !is_edit || is_only_status => Category::Workloads,
         _ if is_only_status => Category::Events,
-        ManifestKind::Service if is_owned && sides[0] == sides[1] => Category::Pods,
+        ManifestKind::Service | ManifestKind::ProxyRoute if is_owned && sides[0] == sides[1] => {
+            Category::Pods
+        }
+        ManifestKind::ProxyGateway if is_owned && sides[0] == sides[1] => Category::Events,
         ManifestKind::CloudNode | ManifestKind::LoadBalancerIp if is_owned => Category::Events,
         _ => Category::Changes,
     });
     entry
+}
+
+/// A route has the pods of a headless Service in each of its backends.
+fn remove_endpoints(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|name, field| name != "endpoints" || !field.is_array());
+            fields.values_mut().for_each(remove_endpoints);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_endpoints),
+        _ => {}
+    }
 }
 
 fn of_bookkeeping(
@@ -323,7 +339,20 @@ mod tests {
     fn pod_churn_is_told_from_changes_by_people() {
         let service = |pod: &str, port: u16| json!({ "metadata": { "owner": "k" }, "spec": { "workloads": [pod], "port": port } });
         let (plain, none) = (json!({ "spec": {} }), Value::Null);
+        let route = |pod: &str, port: u16| json!({ "metadata": { "owner": "k" }, "spec": { "backends": [{ "endpoints": [pod], "port": port }] } });
         for (kind, old, new, category) in [
+            (
+                ManifestKind::ProxyRoute,
+                &route("a", 1),
+                &route("b", 1),
+                Category::Pods,
+            ),
+            (
+                ManifestKind::ProxyRoute,
+                &route("a", 1),
+                &route("b", 2),
+                Category::Changes,
+            ),
             (
                 ManifestKind::Service,
                 &service("a", 1),
