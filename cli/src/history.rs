@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
 use clustermesh_api::hubble::Timestamp;
 use clustermesh_api::manifest::{DEFAULT_NAMESPACE, ManifestKind, Scope};
@@ -11,6 +11,7 @@ use clustermesh_api::v1::{
     HistoryResponse,
 };
 use clustermesh_client::Client;
+use clustermesh_history::{GATEWAY_KINDS, as_written};
 use clustermesh_process::clock::{millis, unix_ms};
 use serde_json::{Value, json};
 
@@ -27,9 +28,12 @@ const SHORT_DIFF_LINES: usize = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq, Args)]
 pub struct HistoryArgs {
-    /// A kind of manifest, or node, peer, vm, token, store, alarm, user or role; with a name, one object [default: all]
+    /// A kind of manifest, or ingress, gateway, httproute, pod, node, peer, vm, token, store, alarm, user or role; with a name, one object [default: all]
     #[arg(value_name = "KIND[/[NAMESPACE/]NAME]", value_parser = parse_object)]
     pub object: Option<Object>,
+    /// Namespace of the named object [default: default]
+    #[arg(short, long, requires = "object")]
+    pub namespace: Option<String>,
     /// Only the entries of this last time: a number with s, m, h or d
     #[arg(long, value_name = "DURATION", value_parser = parse_life)]
     pub since: Option<Duration>,
@@ -46,31 +50,69 @@ pub struct Object {
     kind: &'static str,
     /// Empty: all of that kind.
     name: String,
+    is_namespaced: bool,
+}
+
+impl Object {
+    /// Its kind and name in the entries.
+    fn resolve(&self, namespace: Option<&str>) -> Result<(&'static str, String)> {
+        if !self.is_namespaced || self.name.is_empty() {
+            ensure!(
+                namespace.is_none(),
+                "--namespace needs KIND/NAME of a kind that has namespaces"
+            );
+            return Ok((self.kind, self.name.clone()));
+        }
+        let (namespace, name) = self
+            .name
+            .split_once('/')
+            .unwrap_or((namespace.unwrap_or(DEFAULT_NAMESPACE), &self.name));
+        let (kind, name) = as_written(self.kind, name);
+        Ok((kind, format!("{namespace}/{name}")))
+    }
+}
+
+impl HistoryArgs {
+    fn wanted(&self) -> Result<(&'static str, String)> {
+        self.object
+            .clone()
+            .unwrap_or_default()
+            .resolve(self.namespace.as_deref())
+    }
 }
 
 pub fn parse_object(text: &str) -> Result<Object, String> {
     let (word, name) = text.split_once('/').unwrap_or((text, ""));
+    // As kubectl has them.
+    let word = match word.to_ascii_lowercase().as_str() {
+        "svc" => "Service",
+        "po" | "pod" | "pods" => "Workload",
+        "ing" | "ingresses" => "Ingress",
+        "clusterconnection" | "clusterconnections" => "Peer",
+        _ => word,
+    };
     let is = |known: &str| known.eq_ignore_ascii_case(word);
     let manifest = ManifestKind::api_kinds()
         .find(|(_, of)| is(of.name) || is(of.plural) || of.short_names.iter().copied().any(is));
     let other = OTHER_KINDS
         .into_iter()
+        .chain(GATEWAY_KINDS)
         .find(|of| is(of) || is(&format!("{of}s")));
     let (kind, is_namespaced) = match (manifest, other) {
         (Some((_, of)), _) => (of.stored_name(), of.scope == Scope::Namespace),
-        (None, Some(kind)) => (kind, false),
+        (None, Some(kind)) => (kind, GATEWAY_KINDS.contains(&kind)),
         (None, None) => {
             return Err(format!(
                 "{word:?} is no kind; write one that `clustermesh delete --help` lists, or {}",
-                OTHER_KINDS.join(", ")
+                [&GATEWAY_KINDS[..], &OTHER_KINDS[..]].concat().join(", ")
             ));
         }
     };
-    let name = match is_namespaced && !name.is_empty() && !name.contains('/') {
-        true => format!("{DEFAULT_NAMESPACE}/{name}"),
-        false => name.to_owned(),
-    };
-    Ok(Object { kind, name })
+    Ok(Object {
+        kind,
+        name: name.to_owned(),
+        is_namespaced,
+    })
 }
 
 pub async fn run(global: &GlobalArgs, args: &HistoryArgs) -> Result<()> {
@@ -78,11 +120,10 @@ pub async fn run(global: &GlobalArgs, args: &HistoryArgs) -> Result<()> {
     if global.output == Output::Json {
         return output::json(&to_json(&found));
     }
-    let one = args.object.as_ref().filter(|of| !of.name.is_empty());
+    let wanted = args.wanted()?;
+    let one = Some(&wanted).filter(|(_, name)| !name.is_empty());
     match (found.entries.is_empty(), one) {
-        (true, Some(Object { kind, name })) => {
-            output::note(&format!("No entries of {kind}/{name}."))
-        }
+        (true, Some((kind, name))) => output::note(&format!("No entries of {kind}/{name}.")),
         (true, None) => output::note("No entries."),
         (false, _) => output::print(&render(
             &found.entries,
@@ -115,7 +156,7 @@ pub async fn run(global: &GlobalArgs, args: &HistoryArgs) -> Result<()> {
 
 /// All pages up to the limit, as one.
 pub async fn fetch(client: &Client, args: &HistoryArgs) -> Result<HistoryResponse> {
-    let Object { kind, name } = args.object.clone().unwrap_or_default();
+    let (kind, name) = args.wanted()?;
     let since = args
         .since
         .map_or(0, |since| unix_ms().saturating_sub(millis(since)).max(1));
@@ -294,15 +335,25 @@ mod tests {
             ("Service/shop/cart", "Service", "shop/cart"),
             ("vms", "VM", ""),
             ("evacuation/b", "Evacuation", "b"),
+            ("ing/shop/web", "Ingress", "shop/web"),
+            ("proxyroute/httproute.web", "HTTPRoute", "default/web"),
+            (
+                "proxygateway/ingress.web",
+                "ProxyGateway",
+                "default/ingress.web",
+            ),
         ] {
             assert_eq!(
-                parse_object(text),
-                Ok(Object {
-                    kind,
-                    name: name.into()
-                })
+                parse_object(text).unwrap().resolve(None).unwrap(),
+                (kind, name.to_owned())
             );
         }
+        let in_shop = |text| parse_object(text).unwrap().resolve(Some("shop")).ok();
+        assert_eq!(
+            in_shop("svc/cart"),
+            Some(("Service", "shop/cart".to_owned()))
+        );
+        assert_eq!(in_shop("svc"), None);
         assert!(parse_object("shop/cart").is_err());
     }
 

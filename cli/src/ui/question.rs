@@ -79,6 +79,7 @@ impl Question {
                 Ok(Some(Self::History(HistoryArgs {
                     object: value("object").map(parse_object).transpose()?,
                     since: value("since").map(parse_life).transpose()?,
+                    namespace: None,
                     last: ENTRIES_MAX,
                     pods: value("pods").is_some(),
                 })))

@@ -19,6 +19,35 @@ const NODES_PREFIX: &str = "cilium/state/nodes/v1/";
 const NODE_FIELDS: [&str; 2] = ["IPAddresses", "Labels"];
 const SERVICES_PREFIXES: [&str; 2] = ["cilium/state/services/v1/", "cilium/cache/services/v1/"];
 
+/// Kubernetes' kinds that are stored as a `ProxyRoute` or `ProxyGateway` with the name `[mesh-]kind.NAME`.
+pub const GATEWAY_KINDS: [&str; 7] = [
+    "Ingress",
+    "Gateway",
+    "HTTPRoute",
+    "GRPCRoute",
+    "TLSRoute",
+    "TCPRoute",
+    "UDPRoute",
+];
+
+/// The kind and name under which people know a stored object. `name` has no namespace.
+#[must_use]
+pub fn as_written<'a>(kind: &'static str, name: &'a str) -> (&'static str, &'a str) {
+    let written = name.split_once('.').and_then(|(prefix, rest)| {
+        let prefix = prefix.trim_start_matches("mesh-");
+        let written = GATEWAY_KINDS
+            .into_iter()
+            .find(|of| of.eq_ignore_ascii_case(prefix))?;
+        let stored = if written == "Gateway" {
+            "ProxyGateway"
+        } else {
+            "ProxyRoute"
+        };
+        (kind == stored).then_some((written, rest))
+    });
+    written.unwrap_or((kind, name))
+}
+
 /// A value before and after a change.
 pub(crate) type Sides<T> = [Option<T>; 2];
 
@@ -105,9 +134,10 @@ pub fn of_key(mut entry: HistoryEntry, key: &[u8], values: Sides<&[u8]>) -> Opti
                 .iter()
                 .find(|of| written == of.name)
                 .or(kinds.first())?;
+            let (shown, name) = as_written(api_kind.stored_name(), &name);
             named(
                 &mut entry,
-                api_kind.stored_name(),
+                shown,
                 format!("{namespace}/{name}").trim_start_matches('/'),
                 action,
             );
@@ -398,6 +428,15 @@ mod tests {
                 "{old} {new}"
             );
         }
+    }
+
+    #[test]
+    fn a_translated_route_has_the_name_that_its_author_wrote() {
+        let key = ManifestKind::ProxyRoute
+            .key("shop", "mesh-httproute.a.b")
+            .to_string();
+        let entry = described(&key, &Value::Null, &json!({})).unwrap();
+        assert_eq!([entry.kind, entry.name], ["HTTPRoute", "shop/a.b"]);
     }
 
     #[test]

@@ -18,7 +18,7 @@ mod gaps;
 mod journal;
 mod segment;
 
-pub use describe::{SERVER, is_recorded, of_key};
+pub use describe::{GATEWAY_KINDS, SERVER, as_written, is_recorded, of_key};
 pub use diff::hide_credentials;
 pub use feed::{Feed, Position, Taken};
 pub use gaps::common;
