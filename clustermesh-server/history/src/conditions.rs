@@ -97,12 +97,14 @@ fn of_store(old: Option<Value>, observed: &Observed) -> Option<Value> {
 }
 
 fn of_peer(old: Option<Value>, peer: &PeerStatus) -> Option<Value> {
-    match (old.map(|old| old["action"] == "lost"), peer.state()) {
-        (None, State::Synced) => Some(json!({ "action": "connected" })),
-        (Some(true), State::Synced) => Some(json!({ "action": "back" })),
-        (Some(false), State::Unreachable | State::Refused) => {
-            Some(json!({ "action": "lost", "error": clean(&peer.last_error) }))
+    let failed = |action: &str| Some(json!({ "action": action, "error": clean(&peer.last_error) }));
+    match (old.unwrap_or_default()["action"].as_str(), peer.state()) {
+        (None | Some("added, not reached"), State::Synced) => {
+            Some(json!({ "action": "connected" }))
         }
+        (Some("lost"), State::Synced) => Some(json!({ "action": "back" })),
+        (None, State::Unreachable | State::Refused) => failed("added, not reached"),
+        (Some("connected" | "back"), State::Unreachable | State::Refused) => failed("lost"),
         _ => None,
     }
 }
@@ -141,6 +143,10 @@ mod tests {
             events.join(", ")
         };
         assert_eq!(step(|_| ()), "Store/a history started");
+        assert_eq!(
+            step(|of| of.peers[0].set_state(State::Refused)),
+            "Peer/b added, not reached"
+        );
         assert_eq!(
             step(|of| of.peers[0].set_state(State::Synced)),
             "Peer/b connected"
