@@ -137,6 +137,13 @@ async fn to_servers(global: &GlobalArgs, way: &Way, peer: Option<&str>) -> Vec<C
             let text = "this certificate may ask for the status of the mesh";
             checks.push(Check::ok(&place, "rights", text));
             checks.extend(mesh::judge(&status, peer));
+            if let Ok(Ok(store)) = timeout(CALL_TIMEOUT, client.store_status()).await {
+                let failing = store
+                    .errors
+                    .iter()
+                    .find(|of| *of == clustermesh_history::FAILING);
+                checks.extend(failing.map(|text| Check::wrong(&place, "history", text, "")));
+            }
         }
         Ok(Err(error)) if error.is_unimplemented() => {
             checks.push(Check::ok(&place, "rights", "a plain store, without a mesh"));

@@ -77,6 +77,7 @@ pub fn add_services(
             MaintenanceServer::new(maintenance::MaintenanceService::new(
                 store.clone(),
                 budget.clone(),
+                metrics.history.clone(),
             ))
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .accept_compressed(CompressionEncoding::Gzip),

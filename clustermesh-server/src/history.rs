@@ -99,6 +99,7 @@ impl History {
             metrics
                 .gaps
                 .set(journal.missing().len().try_into().unwrap_or(i64::MAX));
+            metrics.failing.set(journal.is_failing().into());
             then(&mut journal, now)
         });
         done.await

@@ -48,6 +48,8 @@ metrics! {
         bytes: Gauge,
         /// Gaps that no other replica has filled, counted once for each category; `clustermesh history` says why
         gaps: Gauge,
+        /// 1 while its disk is full or fails
+        failing: Gauge,
     }
 }
 

@@ -103,6 +103,7 @@ pub struct Journal {
     saved: Catalog,
     /// When a fault last made us wait for the disk.
     failed_ms: Option<i64>,
+    is_unsaved: bool,
     recycled_ms: i64,
     last_fault: LastFault,
     /// Whether the disk has more room than the Raft log needs. Otherwise entries are dropped.
@@ -140,6 +141,7 @@ impl Journal {
             gaps: saved.gaps.clone(),
             saved,
             failed_ms: None,
+            is_unsaved: false,
             recycled_ms: 0,
             last_fault: LastFault::default(),
             has_room: true,
@@ -156,6 +158,12 @@ impl Journal {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.segments.values().map(|segment| segment.bytes).sum()
+    }
+
+    /// Whether the disk is short of room, or has failed in the last seconds.
+    #[must_use]
+    pub fn is_failing(&self) -> bool {
+        !self.has_room || self.is_unsaved || self.failed_ms.is_some()
     }
 
     /// The gaps that another replica may be able to fill.
@@ -212,7 +220,9 @@ impl Journal {
         }
         is_complete &= self.for_each(now_ms, Self::sync);
         self.evict(now_ms);
-        if let Err(error) = self.save()
+        let saved = self.save();
+        self.is_unsaved = saved.is_err();
+        if let Err(error) = saved
             && self.last_fault.raise(&error)
         {
             warn!(%error, directory = %self.directory.display(), "cannot write the history's catalog; retrying");

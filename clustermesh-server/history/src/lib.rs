@@ -24,3 +24,7 @@ pub use feed::{Feed, Position, Taken};
 pub use gaps::common;
 pub use journal::{Journal, Limits};
 pub use segment::{Fault, Summary, Survey, survey};
+
+/// Among the errors in a replica's status while [`Journal::is_failing`]. The CLI recognises this text.
+pub const FAILING: &str =
+    "the change history cannot be written: free space in data_dir, or see the server's log";

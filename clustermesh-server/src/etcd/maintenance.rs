@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status};
 
 use crate::auth::Caller;
 use crate::client_port::response_budget::ResponseBudget;
+use crate::metrics::HistoryMetrics;
 use crate::store::Store;
 
 /// The service.
@@ -23,12 +24,17 @@ use crate::store::Store;
 pub struct MaintenanceService {
     store: Store,
     budget: ResponseBudget,
+    history: HistoryMetrics,
 }
 
 impl MaintenanceService {
     /// Uses `store`. Snapshots in progress count against `budget`.
-    pub fn new(store: Store, budget: ResponseBudget) -> Self {
-        Self { store, budget }
+    pub fn new(store: Store, budget: ResponseBudget, history: HistoryMetrics) -> Self {
+        Self {
+            store,
+            budget,
+            history,
+        }
     }
 }
 
@@ -58,7 +64,11 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<StatusResponse>, Status> {
         Caller::of(&request)?.check_known()?;
         self.store.asked_by(&request)?.permit_named()?;
-        Ok(Response::new(self.store.maintenance_status()))
+        let mut status = self.store.maintenance_status();
+        if self.history.failing.get() != 0 {
+            status.errors.push(clustermesh_history::FAILING.to_owned());
+        }
+        Ok(Response::new(status))
     }
 
     /// Does nothing: compactions free history and memory, and snapshots shorten the log.

@@ -181,7 +181,20 @@ async fn a_full_disk_under_the_history_is_a_gap_and_stops_no_write() -> Result<(
         }
         let text = cluster.run_cli(&["history", "--last", "1"]).await?;
         ensure!(text.contains("the disk was full"), "{text}");
+        for command in ["status", "troubleshoot"] {
+            until(command, || async {
+                cluster.apply(&service("more", 80)).await?;
+                cluster.apply(&service("more", 81)).await?;
+                let text = String::from_utf8(cluster.try_cli(&[command]).await?.stdout)?;
+                Ok(text.contains("history cannot be written").then_some(()))
+            })
+            .await?;
+        }
         disk.set_capacity_bytes(1 << 30);
+        until("a clean status", || async {
+            Ok((!cluster.run_cli(&["status"]).await?.contains("history")).then_some(()))
+        })
+        .await?;
         recorded(cluster, "service/shop/before", "created").await?;
         cluster.apply(&service("after", 80)).await?;
         recorded(cluster, "service/shop/after", "created").await?;
