@@ -1,11 +1,13 @@
 //! `snapshot`: backups of a cluster's store, what is in them, and a new store made of one.
 
+mod history;
 mod save;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand};
+use clustermesh_history::backup::{BYTES_MAX, restore as restore_history};
 use clustermesh_raft::{BackupFile, BackupSummary, InitialMember, Restore};
 use openraft_rt_tokio::TokioRuntime;
 use serde_json::json;
@@ -28,6 +30,9 @@ pub enum SnapshotCommand {
     Save {
         /// File to write; an older one is replaced
         file: PathBuf,
+        /// Add so much of the change history, operators' newest changes first; 0: none
+        #[arg(long, value_name = "BYTES", default_value_t = 16 << 20, value_parser = clap::value_parser!(u64).range(..=BYTES_MAX))]
+        history_bytes: u64,
     },
     /// Check a backup and show its contents
     Status {
@@ -71,9 +76,13 @@ pub struct RestoreArgs {
 
 pub async fn run(global: &GlobalArgs, args: &SnapshotArgs) -> Result<()> {
     match &args.command {
-        SnapshotCommand::Save { file } => {
+        SnapshotCommand::Save {
+            file,
+            history_bytes,
+        } => {
             let client = connect(global).await?;
-            let saved = save::run(&client, file).await?;
+            let history = history::fetch(&client, *history_bytes).await;
+            let saved = save::run(&client, file, &history).await?;
             match global.output {
                 Output::Table => output::print(&format!(
                     "{}: {} bytes, SHA-256 {}\n",
@@ -196,6 +205,11 @@ async fn restore(args: &RestoreArgs, form: Output) -> Result<()> {
     };
     let backup = BackupFile::open(&args.file)?;
     let restored = backup.restore::<TokioRuntime>(&wanted).await?;
+    if let Err(error) = restore_history(&args.file, &args.data_dir) {
+        output::note(&format!(
+            "the store is restored without its change history: {error}"
+        ));
+    }
     match form {
         Output::Table => {
             let mut text = format!(

@@ -7,10 +7,12 @@ mod mallopt;
 mod service;
 pub mod survey;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::v1::history_server::HistoryServer;
+use clustermesh_history::backup::RESTORED;
 use clustermesh_history::{Feed, Journal};
 use clustermesh_process::TaskGroup;
 use clustermesh_raft::{OnApply, wall_clock};
@@ -50,11 +52,14 @@ impl History {
         (config.history.enabled && config.cluster.is_some()).then(|| {
             #[cfg(target_env = "gnu")]
             mallopt::map_large_allocations();
-            let journal = Journal::new(
+            let mut journal = Journal::new(
                 config.data_dir.join(DIRECTORY),
                 config.history.limits(),
                 survey::chosen(),
             );
+            if let Ok(archive) = std::fs::read(config.data_dir.join(RESTORED)) {
+                journal.restore(&archive);
+            }
             Self {
                 feed: Arc::new(Feed::after(journal.position()).into()),
                 journal: Arc::new(journal.into()),
@@ -134,12 +139,21 @@ pub(crate) fn start(
             backfill::run(history.clone(), store.clone(), config.server_tls_paths()),
         );
     }
-    tasks.spawn("history", keep_writing(history, store));
+    tasks.spawn(
+        "history",
+        keep_writing(history, store, config.data_dir.join(RESTORED)),
+    );
 }
 
-async fn keep_writing(history: History, store: Store) {
+async fn keep_writing(history: History, store: Store, restored: PathBuf) {
+    // The first write takes the entries of a backup. If it fails, the next start tries again.
+    let _ = history
+        .with(&store, move |journal, _| {
+            (!journal.is_failing()).then(|| std::fs::remove_file(restored))
+        })
+        .await;
     loop {
-        history.write(&store).await;
         tokio::time::sleep(WRITE_INTERVAL).await;
+        history.write(&store).await;
     }
 }

@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -27,7 +27,7 @@ pub struct Saved {
     pub sha256: [u8; DIGEST_BYTES],
 }
 
-pub async fn run(client: &Client, file: &Path) -> Result<Saved> {
+pub async fn run(client: &Client, file: &Path, history: &[u8]) -> Result<Saved> {
     let mut partial = Partial::create(file)?;
     output::note("the server writes the backup");
     let mut pieces = client.snapshot().await?;
@@ -43,7 +43,7 @@ pub async fn run(client: &Client, file: &Path) -> Result<Saved> {
         pieces.endpoint(),
         progress.left
     );
-    partial.finish()
+    partial.finish(history)
 }
 
 #[derive(Default)]
@@ -118,13 +118,18 @@ impl Partial {
         Ok(())
     }
 
-    fn finish(mut self) -> Result<Saved> {
+    /// Checks the stream, and puts `history` before a new checksum.
+    fn finish(mut self, history: &[u8]) -> Result<Saved> {
         let digest = self.digest.clone().finalize();
         ensure!(
             digest.as_slice() == self.last,
             "the backup does not have the SHA-256 that the server sent with it: it was altered on its way; nothing was saved, try again"
         );
+        let digest = self.digest.clone().chain_update(history).finalize();
         let named = || -> io::Result<()> {
+            let end = [history, digest.as_slice()].concat();
+            self.file
+                .write_all_at(&end, self.bytes - DIGEST_BYTES as u64)?;
             self.file.sync_all()?;
             fs::rename(&self.path, &self.wanted)?;
             let folder = self.wanted.parent().filter(|path| *path != Path::new(""));
@@ -133,7 +138,7 @@ impl Partial {
         named().with_context(|| format!("cannot write {}", self.wanted.display()))?;
         self.finished = true;
         Ok(Saved {
-            bytes: self.bytes,
+            bytes: self.bytes + history.len() as u64,
             sha256: digest.into(),
         })
     }
@@ -168,7 +173,7 @@ mod tests {
             assert!(!path.exists());
             partial.write(piece).unwrap();
         }
-        let saved = partial.finish().unwrap();
+        let saved = partial.finish(&[]).unwrap();
         assert_eq!(saved.bytes, 1032);
         assert_eq!(fs::read(&path).unwrap(), stream);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
@@ -184,7 +189,7 @@ mod tests {
         for sent in [stream.as_slice(), &stream[..20], &[]] {
             let mut partial = Partial::create(&path).unwrap();
             partial.write(sent).unwrap();
-            let error = partial.finish().unwrap_err().to_string();
+            let error = partial.finish(&[]).unwrap_err().to_string();
             assert!(error.contains("SHA-256"), "{error}");
         }
         assert_eq!(fs::read(&path).unwrap(), b"old");

@@ -24,6 +24,17 @@ pub struct Position {
     time_unix_ms: i64,
 }
 
+impl Position {
+    /// The end of a backup's entries. A restored store has another id, so the time since then becomes a gap.
+    pub(crate) fn of_backup(time_unix_ms: i64) -> Self {
+        Self {
+            store_id: u64::MAX,
+            revision: 0,
+            time_unix_ms,
+        }
+    }
+}
+
 struct Queued {
     entry: HistoryEntry,
     /// A key's versions before and after. Without them the entry is complete.

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
-use clustermesh_api::v1::{HistoryCategory as Category, HistoryEntry, HistoryGap};
+use clustermesh_api::v1::{HistoryCategory as Category, HistoryEntry, HistoryGap, HistoryResponse};
 use clustermesh_process::{LastFault, files};
 use prost::Message as _;
 use tracing::warn;
@@ -100,6 +100,8 @@ pub struct Journal {
     segments: BTreeMap<Name, Segment>,
     position: Position,
     gaps: Vec<HistoryGap>,
+    /// Of a backup, until the first write.
+    restored: Vec<HistoryEntry>,
     saved: Catalog,
     /// When a fault last made us wait for the disk.
     failed_ms: Option<i64>,
@@ -139,6 +141,7 @@ impl Journal {
             segments,
             position: saved.position,
             gaps: saved.gaps.clone(),
+            restored: Vec::new(),
             saved,
             failed_ms: None,
             is_unsaved: false,
@@ -146,6 +149,22 @@ impl Journal {
             last_fault: LastFault::default(),
             has_room: true,
         }
+    }
+
+    /// Takes the entries of a backup. Unreadable ones end up as a gap.
+    pub fn restore(&mut self, archive: &[u8]) {
+        let mut found = HistoryResponse::decode(archive).unwrap_or_default();
+        // Eviction takes whole segments, so each must cover a short time.
+        found.entries.sort_by_key(|entry| entry.time_unix_ms);
+        if let Some(newest) = found.entries.last()
+            && self.position == Position::default()
+        {
+            self.position = Position::of_backup(newest.time_unix_ms);
+            for gap in found.gaps {
+                gaps::add(&mut self.gaps, gap);
+            }
+        }
+        self.restored = found.entries;
     }
 
     /// The feed continues behind this.
@@ -192,7 +211,8 @@ impl Journal {
         for gap in std::mem::take(&mut taken.gaps) {
             gaps::add(&mut self.gaps, gap);
         }
-        self.add(&mut taken.entries(), now_ms);
+        let restored = std::mem::take(&mut self.restored);
+        self.add(&mut restored.into_iter().chain(taken.entries()), now_ms);
     }
 
     /// Writes the entries that are new, durably, and keeps the limits. Returns false if any was lost.

@@ -8,8 +8,9 @@
 //! puts the mesh's own events into that log as [`conditions`]. Apply never waits for the history. A restart derives unwritten
 //! entries again from the log, and whatever is lost becomes a gap.
 //!
-//! Only `journal` and `segment` do I/O. Time is always an argument.
+//! Only `journal`, `segment` and `backup` do I/O. Time is always an argument.
 
+pub mod backup;
 pub mod conditions;
 mod describe;
 mod diff;

@@ -213,6 +213,11 @@ pub async fn nodes_replaced(scene: &mut Scene) -> Result<Measured> {
             .is_some_and(|all| all.len() == 1),
         "the evacuation is lost: {status}"
     );
+    let history = json(tools, a, "history").await?.to_string();
+    ensure!(
+        history.contains("Evacuation"),
+        "the history is lost: {history}"
+    );
     run(evacuate.arg("--undo")).await?;
     until_shop_works(scene).await?;
     let b = &scene.clusters[1];

@@ -1,6 +1,7 @@
 use clustermesh_api::v1::HistoryRequest;
 
 use super::*;
+use crate::backup::{self, Archive};
 use crate::segment::survey;
 
 const DAY_MS: i64 = 86_400_000;
@@ -147,4 +148,33 @@ fn a_full_disk_leaves_a_gap_that_outlives_a_restart_until_it_is_filled() {
     assert!(add(&mut journal, Category::Changes, 1..3));
     journal.narrow(&gap, Vec::new());
     assert_eq!(all(&mut journal, "", NOW), (vec![1, 2], vec![]));
+}
+
+#[test]
+fn a_backup_has_the_newest_entries_that_fit_and_a_gap_for_the_others() {
+    let directory = tempfile::tempdir().unwrap();
+    let [file, restored] = ["backup", backup::RESTORED].map(|name| directory.path().join(name));
+    let restore = |history: &[u8]| {
+        assert_eq!(history.len() % 512, 0);
+        fs::write(&file, [&[7; 512][..], history, &[9; 32]].concat()).unwrap();
+        backup::restore(&file, directory.path())
+    };
+    restore(&[]).unwrap();
+    assert!(restore(&[&[0xff; 504][..], b"history1"].concat()).is_err());
+    assert!(!restored.exists());
+
+    let page = |revisions: [i64; 2]| HistoryResponse {
+        entries: revisions.map(|of| entry(Category::Changes, of)).into(),
+        next_page: vec![1].into(),
+        ..HistoryResponse::default()
+    };
+    let mut archive = Archive::new(1_800);
+    assert!(archive.add(page([9, 8])) && !archive.add(page([7, 6])));
+    restore(&archive.finish()).unwrap();
+    let mut journal = open(&directory.path().join("history"));
+    journal.restore(&fs::read(restored).unwrap());
+    assert_eq!(journal.position(), Position::of_backup(NOW + 9));
+    journal.write(Taken::default(), NOW);
+    let (revisions, gaps) = all(&mut journal, "", NOW);
+    assert_eq!((revisions, gaps[0].to_unix_ms), (vec![7, 8, 9], NOW + 6));
 }

@@ -29,6 +29,8 @@ const FROM: &str = "clustermesh.io/from-node";
 const CLUSTER: &str = "clustermesh.io/cluster";
 /// Kubernetes' limit for a Secret.
 const SECRET_BYTES_MAX: usize = 1 << 20;
+/// Sizes of the change history that are tried until the snapshot fits. Entries compress well.
+const HISTORY_BYTES: [usize; 3] = [4 << 20, 256 << 10, 0];
 /// Time limit for the decision. Every stop of the server waits for it.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Taints by which the cluster autoscaler and Karpenter announce a node's removal.
@@ -68,10 +70,16 @@ pub async fn hand_over(client: &Client, args: &ServerArgs) -> Result<()> {
         return Ok(());
     }
     let path = args.out.join("handover.db");
-    snapshots::save(args, path.clone()).await?;
-    let mut packed = GzEncoder::new(Vec::new(), Compression::default());
-    packed.write_all(&std::fs::read(&path)?)?;
-    let packed = packed.finish()?;
+    let mut packed = Vec::new();
+    for history_bytes in HISTORY_BYTES {
+        snapshots::save(args, path.clone(), Some(history_bytes)).await?;
+        let mut packer = GzEncoder::new(Vec::new(), Compression::default());
+        packer.write_all(&std::fs::read(&path)?)?;
+        packed = packer.finish()?;
+        if packed.len() <= SECRET_BYTES_MAX {
+            break;
+        }
+    }
     ensure!(
         packed.len() <= SECRET_BYTES_MAX,
         "the server's data stays on {}: compressed it has {} bytes, and a Secret holds {SECRET_BYTES_MAX}. Uncordon the node, and set \

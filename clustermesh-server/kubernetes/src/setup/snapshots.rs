@@ -236,10 +236,16 @@ async fn take(args: &ServerArgs, now_unix_s: u64) -> Result<Option<PathBuf>> {
     let Some(shelf) = Shelf::of(args)? else {
         return Ok(None);
     };
-    shelf.take_if_due(now_unix_s, |path| save(args, path)).await
+    shelf
+        .take_if_due(now_unix_s, |path| save(args, path, None))
+        .await
 }
 
-pub(super) async fn save(args: &ServerArgs, path: PathBuf) -> Result<()> {
+pub(super) async fn save(
+    args: &ServerArgs,
+    path: PathBuf,
+    history_bytes: Option<usize>,
+) -> Result<()> {
     let mut command = Command::new(PROGRAM);
     command
         .env(
@@ -250,6 +256,7 @@ pub(super) async fn save(args: &ServerArgs, path: PathBuf) -> Result<()> {
         .env("CLUSTERMESH_CERT", args.out.join("operator.crt"))
         .env("CLUSTERMESH_KEY", args.out.join("operator.key"))
         .args(["snapshot", "save"])
+        .args(history_bytes.map(|bytes| format!("--history-bytes={bytes}")))
         .arg(path);
     run(&mut command).await
 }

@@ -299,3 +299,42 @@ async fn the_mesh_s_own_events_are_recorded() -> Result<()> {
     })
     .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_history_outlives_its_disk_in_a_backup() -> Result<()> {
+    in_lab(LabConfig::one_cluster(0)?, async |lab| {
+        lab.start().await?;
+        let backup = lab.folder().join("backup.db").display().to_string();
+        let cluster = lab.cluster_mut(0);
+        cluster.apply(&service("api", 80)).await?;
+        let kept = recorded(cluster, "service", "created").await?;
+        cluster.run_cli(&["snapshot", "save", &backup]).await?;
+        cluster.apply(&service("api", 81)).await?;
+        let lost = recorded(cluster, "service", "changed").await?;
+        cluster.stop_server(Signal::SIGKILL).await?;
+        std::fs::remove_dir_all(cluster.server_data())?;
+        let data = format!("--data-dir={}", cluster.server_data().display());
+        cluster
+            .run_cli(&["snapshot", "restore", &backup, "--cluster=a", &data])
+            .await?;
+        for _ in 0..2 {
+            cluster.restart_server().await?;
+            recorded(cluster, "store", "restored").await?;
+            let found = shown(cluster, "service").await?;
+            let gap = &found["gaps"][0];
+            let times = [
+                &kept["timeUnixMs"],
+                &gap["fromUnixMs"],
+                &lost["timeUnixMs"],
+                &gap["toUnixMs"],
+            ];
+            ensure!(
+                found["entries"] == json!([kept]) && times.map(Value::as_i64).is_sorted(),
+                "{found}"
+            );
+            cluster.stop_server(Signal::SIGKILL).await?;
+        }
+        Ok(())
+    })
+    .await
+}
