@@ -69,6 +69,11 @@ impl Services {
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
         let caller = request.extensions().get::<Arc<Caller>>();
+        tracing::debug!(
+            method = request.uri().path(),
+            by = caller.map(|of| of.describe(None)),
+            "received a call"
+        );
         let conditions = Conditions {
             needs_leader: needs_leader(request.headers()),
             node: caller.cloned().filter(|caller| caller.node().is_some()),

@@ -87,7 +87,21 @@ async fn running_daemons_change_their_log_filter_and_show_their_configuration() 
         String::from_utf8_lossy(&refused.stderr).contains("only operators"),
         "{refused:?}"
     );
+    for target in ["--server", socket.as_str()] {
+        cluster.run_cli(&["log-level", "debug", target]).await?;
+    }
     cluster.apply(ROUTE).await?;
+    cluster.apply(PASSWORD).await?;
+    for (process, line) in [
+        (cluster.server()?, "Mesh/Apply"),
+        (node.agent()?, "finished a round"),
+    ] {
+        let log = until(line, || async {
+            Ok(Some(std::fs::read_to_string(process.log())?).filter(|log| log.contains(line)))
+        })
+        .await?;
+        ensure!(!log.contains("hunter2"));
+    }
     let dump = lab.folder().join("dump.tar.gz").display().to_string();
     cluster.run_cli(&["sysdump", &dump, &socket]).await?;
     let text = sh("tar", &["-xzOf", &dump]).await?;

@@ -139,6 +139,9 @@ impl Reconciler {
                 .into_iter()
                 .filter_map(|(topic, is)| is.then_some(topic)),
         );
+        if !changed.is_empty() {
+            tracing::debug!(?changed, is_complete, "finished a round");
+        }
         send_if_new(&self.trusted, is_trusted);
         let refused = model.problem_counts();
         self.inputs
@@ -183,6 +186,11 @@ impl Reconciler {
                 missed.push(step);
                 continue;
             }
+            tracing::debug!(
+                map = step.extent().0,
+                entries = step.extent().1,
+                "writing to an eBPF map"
+            );
             match take(&self.maps, step) {
                 Ok(()) => model.commit(step),
                 Err(cause) => {
