@@ -356,7 +356,7 @@ async fn of_agent(
     let answer = answer.unwrap_or_else(|_| Err(tonic::Status::unavailable("no answer"))).map_err(|status| match status.code() {
         tonic::Code::Unimplemented => anyhow!("it is of an older release; upgrade it"),
         tonic::Code::PermissionDenied => anyhow!("{}", status.message()),
-        _ => anyhow!("{}; its port needs hubble.enabled. Otherwise run this command as root on the node, without --node", status.message()),
+        _ => anyhow!("{}; its port needs hubble.enabled. Otherwise run this command as root on the node, without --node; on a VM, with clustermesh-vm", status.message()),
     })?;
     let reports: BTreeMap<_, _> = serde_json::from_slice(&answer.get_ref().report_json)?;
     ensure!(

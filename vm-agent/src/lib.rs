@@ -4,6 +4,7 @@
 
 mod clock;
 mod doctor;
+mod inspect;
 mod join;
 mod leave;
 mod place;
@@ -69,6 +70,10 @@ enum Command {
 Example, before this machine is switched off:
   clustermesh-vm egress-drain --wait-seconds 600")]
     EgressDrain(command::DrainArgs),
+    /// Change the log filter of the running daemons for a while
+    LogLevel(inspect::LogLevelArgs),
+    /// Print the settings in force of each running daemon as JSON, without secrets
+    Config,
     /// Find out why this machine cannot reach its cluster, and what helps
     Doctor {
         /// How to print it
@@ -129,6 +134,8 @@ pub fn main() -> ExitCode {
     };
     let ended = match arguments.command {
         Command::Status { output } => runtime.block_on(status::run(&config, output)),
+        Command::LogLevel(args) => runtime.block_on(inspect::run(&config, Some(args))),
+        Command::Config => runtime.block_on(inspect::run(&config, None)),
         Command::Leave => runtime.block_on(leave::run(&config, &arguments.config)),
         Command::EgressDrain(args) => runtime.block_on(command::egress_drain(&config, args)),
         _ => runtime.block_on(serve(config)),

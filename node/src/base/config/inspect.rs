@@ -1,6 +1,9 @@
 //! The configuration as `clustermesh config` shows it.
 
-use clustermesh_process::inspect::to_value;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use clustermesh_process::inspect::{sockets, to_value};
 use clustermesh_process::redact::LEFT_OUT;
 use serde::Serialize;
 use serde_json::Value;
@@ -17,6 +20,18 @@ struct Whole<'a> {
 }
 
 impl Config {
+    /// The sockets at which this node's daemons can be inspected.
+    #[must_use]
+    pub fn inspection_sockets(&self) -> BTreeSet<PathBuf> {
+        let parts = std::fs::read_dir(&self.run_dir)
+            .into_iter()
+            .flatten()
+            .flatten();
+        let own = [&self.run_dir, &self.state_dir, &self.encryption.socket_dir];
+        let directories = parts.map(|entry| entry.path()).chain(own.map(Clone::clone));
+        directories.flat_map(|of| sockets(&of)).collect()
+    }
+
     /// All settings, without the secrets that have no telling name.
     #[must_use]
     pub fn into_shown(mut self) -> Value {

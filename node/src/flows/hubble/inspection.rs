@@ -1,6 +1,6 @@
 //! Passes an operator's `clustermesh config` or `log-level` on to the daemons of this node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
 
@@ -39,29 +39,12 @@ impl Inspection for Service {
         let wanted = metadata
             .get("clustermesh-process")
             .map_or(&[][..], |value| value.as_bytes());
-        let (config, request) = (
-            &self.config,
-            inspect::Request {
-                log_filter,
-                seconds,
-            },
-        );
-        let mut directories = BTreeSet::from(
-            [
-                &config.run_dir,
-                &config.state_dir,
-                &config.encryption.socket_dir,
-            ]
-            .map(Clone::clone),
-        );
-        directories.extend(
-            std::fs::read_dir(&config.run_dir)?
-                .flatten()
-                .map(|entry| entry.path()),
-        );
+        let request = inspect::Request {
+            log_filter,
+            seconds,
+        };
         let mut answers = BTreeMap::new();
-        let sockets = Vec::from_iter(directories.iter().flat_map(|of| inspect::sockets(of)));
-        for path in sockets {
+        for path in self.config.inspection_sockets() {
             let name = path
                 .file_stem()
                 .unwrap_or_default()

@@ -268,6 +268,7 @@ async fn the_mesh_s_own_events_are_recorded() -> Result<()> {
             )
             .await?;
         recorded(a, "vm/db", "joined").await?;
+        machine.paste("clustermesh-vm log-level unused=debug --for 1h && clustermesh-vm config | grep unused=debug").await?;
         a.run_cli(&["vm", "revoke", "db"]).await?;
 
         let (aside, a) = (lab.folder().join("aside"), lab.cluster_mut(0));
