@@ -16,7 +16,7 @@ SYNCED := deploy/synced.sh
 CARGO := $(SYNCED) cargo
 
 .PHONY: help setup setup-demo setup-test setup-fabric setup-kafka references http-clients peers older build layout-next check scenario demo-programs test-programs reference lint test test-changed test-loaded test-all \
-	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui image \
+	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui site image \
 	kernels count-policies bench bench-store bench-kube bench-encryption bench-mesh bench-scale bench-vm bench-proxy bench-runtime bench-fabric soak clean
 
 # Targets with a text after `##`, in the order of this file; `#!` instead puts one at the top.
@@ -133,7 +133,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 
 # Scripts that are older than these checks are not in the lists.
 TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
-	integration/websockets/echo.py
+	integration/book.py integration/websockets/echo.py
 SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
 	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/count-policies
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
@@ -292,6 +292,11 @@ ui: build ## The page of `clustermesh ui` in Chromium, on made-up answers and on
 	@deploy/setup.sh browser
 	@integration/ui/browser.py $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
 	@$(if $(SCREENSHOTS),SCREENSHOTS=$(abspath $(SCREENSHOTS))/busy) $(CARGO) test $(WORKSPACE) --test scenarios network::page -- --ignored --nocapture
+
+site: ## The docs as a site with search, in dist/site (CHECK=1 tries it in Chromium)
+	@deploy/setup.sh site $(if $(filter 1,$(CHECK)),browser)
+	@python3 -B integration/book.py
+	@$(if $(filter 1,$(CHECK)),integration/ui/browser.py --site dist/site)
 
 cilium: setup build ## Cilium's `clustermesh-apiserver` as a peer of ours (ten minutes to build it and Kubernetes, once)
 	$(STEP) "building Cilium's clustermesh-apiserver" integration/hubble/build.sh clustermesh-apiserver

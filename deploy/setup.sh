@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # Installs what a fresh Debian 12 with rustup lacks, for the purposes that are named. Does nothing where all is there.
-# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, arm64, browser, websockets, moto, proxies, fabric)
+# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, arm64, browser, site, websockets, moto, proxies, fabric)
 set -euo pipefail
 
 bpf_linker_version=0.13.0
 cargo_deny_version=0.19.0
 cargo_nextest_version=0.9.132
+mdbook_version=0.5.2
+mdbook_mermaid_version=0.17.0
 actionlint_version=1.7.12
 # Tools that are compiled here. CI and people keep this folder; ~/.cargo/bin gets links to them.
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/tools
@@ -49,9 +51,9 @@ unpack() {
 tool() {
     local name=$1 version=$2 begun=$SECONDS
     shift 2
-    if [ "$("$tools/bin/$name" --version 2>/dev/null | awk 'NR == 1 {print $2}')" != "$version" ]; then
+    if [ "$("$tools/bin/$name" --version 2>/dev/null | awk 'NR == 1 {sub(/^v/, "", $2); print $2}')" != "$version" ]; then
         # Somebody may have it already.
-        [ "$("$name" --version 2>/dev/null | awk 'NR == 1 {print $2}')" != "$version" ] || return 0
+        [ "$("$name" --version 2>/dev/null | awk 'NR == 1 {sub(/^v/, "", $2); print $2}')" != "$version" ] || return 0
         say "compiling $name $version (a few minutes, once)"
         # These run for seconds: optimising them takes longer than it saves.
         env -u CARGO_TARGET_DIR CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off \
@@ -188,6 +190,12 @@ for_browser() {
     packages chromium chromium-driver fonts-dejavu-core python3
 }
 
+for_site() {
+    packages python3
+    prebuilt_tool mdbook "$mdbook_version" --features search
+    prebuilt_tool mdbook-mermaid "$mdbook_mermaid_version"
+}
+
 for_websockets() {
     python_client websockets
 }
@@ -234,7 +242,7 @@ for_lint() {
 
 for purpose in "$@"; do
     case "$purpose" in
-        build | demo | test | go | monitoring | lint | kafka | kube | conformance | image | arm64 | browser | websockets | moto | proxies | fabric) "for_$purpose" ;;
-        *) say "unknown purpose $purpose: build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, arm64, browser, websockets, moto, proxies or fabric"; exit 2 ;;
+        build | demo | test | go | monitoring | lint | kafka | kube | conformance | image | arm64 | browser | site | websockets | moto | proxies | fabric) "for_$purpose" ;;
+        *) say "unknown purpose $purpose: build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, arm64, browser, site, websockets, moto, proxies or fabric"; exit 2 ;;
     esac
 done

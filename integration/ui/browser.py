@@ -4,6 +4,7 @@
     integration/ui/browser.py [--screenshots FOLDER]            runs all checks
     integration/ui/browser.py --url URL --screenshots FOLDER    takes pictures of a real page, checks nothing
     integration/ui/browser.py --url URL --busy                  tries a real page, on a mesh of that size with 2,000 flows a second
+    integration/ui/browser.py --site FOLDER                     tries the site of the docs instead
 
 Needs Debian's packages chromium and chromium-driver (`deploy/setup.sh browser`). Nothing leaves this machine.
 Exit codes: 0 all is well, 1 a check failed, 2 wrong usage or no browser.
@@ -449,6 +450,31 @@ def check_no_complaints(browser, _):
     assert severe == [], severe
 
 
+def check_search(browser, site):
+    """A word from the middle of a page leads to its section."""
+    browser.call("POST", "/url", {"url": (site / "index.html").as_uri()})
+    browser.press("s")
+    until("the search field", lambda: browser.run("return document.activeElement.type") == "search")
+    for key in "outlier":
+        browser.press(key)
+    link = "document.querySelector('#mdbook-searchresults a[href$=outlier-detection]')"
+    until("a result", lambda: browser.run(f"return {link}"))
+    browser.run(f"{link}.click()")
+    until("its page", lambda: browser.run("return location.pathname").endswith("services.html"))
+
+
+def check_diagrams(browser, site):
+    """Mermaid draws each of them, without a network."""
+    counts = {page: page.read_text().count('class="mermaid"') for page in site.rglob("*.html")}
+    assert any(counts.values())
+    drawn = "return document.querySelectorAll('.mermaid > svg[aria-roledescription]:not([aria-roledescription=error])').length"
+    for page, count in counts.items():
+        if count:
+            browser.call("POST", "/url", {"url": page.as_uri()})
+            until(f"{count} diagrams in {page}", lambda: browser.run(drawn) == count)
+
+
+SITE_CHECKS = [check_search, check_diagrams, check_no_complaints]
 CHECKS = [check_everything_is_there, check_wrong_first, check_names_stay_text, check_keyboard, check_filters,
           check_process_tree, check_timeline, check_screen_readers, check_contrast, check_stays_quick, check_no_complaints]
 BUSY_CHECKS = [check_all_of_a_busy_mesh, check_flows_are_new, check_stays_quick, check_no_complaints]
@@ -479,6 +505,7 @@ def main():
     parser.add_argument("--screenshots", metavar="FOLDER", type=pathlib.Path)
     parser.add_argument("--url", help="address that `clustermesh ui` prints")
     parser.add_argument("--busy", action="store_true")
+    parser.add_argument("--site", metavar="FOLDER", type=pathlib.Path)
     arguments = parser.parse_args()
     if arguments.url and not (arguments.screenshots or arguments.busy):
         parser.error("--url needs --screenshots or --busy")
@@ -494,6 +521,8 @@ def main():
     if arguments.url:
         checks = BUSY_CHECKS if arguments.busy else []
     try:
+        if arguments.site:
+            return 1 if run_checks(browser, arguments.site.resolve(), SITE_CHECKS) else 0
         browser.call("POST", "/url", {"url": url})
         if arguments.url:
             until("an answer", lambda: browser.run("return document.getElementById('age').textContent"))
