@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use clustermesh_api::records::ClusterConfig;
 use clustermesh_api::v1::{
-    AgentStatusResponse, MeshStatusResponse, PathStatus, PeerStatus, peer_status,
+    AgentStatusResponse, MeshStatusResponse, PathStatus, PeerStatus, node_status, peer_status,
 };
 
 use super::judge::Check;
@@ -65,6 +65,7 @@ pub fn judge(status: &MeshStatusResponse, peer: Option<&str>) -> Vec<Check> {
             "`clustermesh status` names all such objects",
         ));
     }
+    checks.extend(dead_nodes(&place, status).filter(|_| peer.is_none()));
     let is_wanted = |known: &&PeerStatus| peer.is_none_or(|peer| known.cluster == peer);
     for known in status.peers.iter().filter(is_wanted) {
         checks.push(connection(known));
@@ -90,6 +91,44 @@ fn store(place: &str, status: &MeshStatusResponse) -> Check {
         return Check::wrong(place, "store", "it has no quorum", remedy);
     }
     Check::ok(place, "store", format!("revision {}", status.revision))
+}
+
+/// A machine that is switched off is no fault of the mesh, as long as its Services have other backends.
+fn dead_nodes(place: &str, status: &MeshStatusResponse) -> Option<Check> {
+    let reports = || {
+        status
+            .nodes
+            .iter()
+            .filter_map(|of| of.reachability.as_ref())
+    };
+    let own = reports()
+        .flat_map(|of| &of.dead)
+        .filter(|of| of.cluster == status.cluster);
+    let dead: BTreeSet<&String> = own.flat_map(|of| &of.nodes).collect();
+    let found = format!(
+        "at least {} of its nodes answer no probes, such as {}",
+        dead.len(),
+        dead.first()?
+    );
+    let mut connected = status
+        .nodes
+        .iter()
+        .filter(|of| of.state() == node_status::State::Connected);
+    let harm = if let Some(running) = connected.find(|of| dead.contains(&of.node)) {
+        format!("the agent of {} is connected", running.node)
+    } else if let Some(service) = reports().find_map(|of| of.services_without_others.first()) {
+        format!("Service {service} has no other backends")
+    } else {
+        return Some(Check::ok(place, "nodes", found));
+    };
+    let remedy =
+        "check these machines and the network between the nodes: `clustermesh status` names them";
+    Some(Check::wrong(
+        place,
+        "nodes",
+        format!("{found}; {harm}"),
+        remedy,
+    ))
 }
 
 /// Agents may be older than the server, never newer.
@@ -350,6 +389,34 @@ mod tests {
         });
         let checks = judge(&status, Some("west"));
         assert!(checks.iter().any(|of| of.check == "packets" && !of.ok));
+    }
+
+    #[test]
+    fn a_dead_node_is_wrong_while_its_agent_runs_or_a_service_needs_it() {
+        use node_status::State::{Connected, Stale};
+        assert!(dead_nodes("", &status()).is_none());
+        for (state, services, is_ok) in [(Stale, 0, true), (Stale, 1, false), (Connected, 0, false)]
+        {
+            let mut status = status();
+            status.nodes.push(NodeStatus {
+                node: "w2".to_owned(),
+                state: state.into(),
+                ..NodeStatus::default()
+            });
+            let report = status.nodes[0].reachability.get_or_insert_default();
+            report.services_without_others = vec!["shop/web".to_owned(); services];
+            report.dead.push(clustermesh_api::v1::DeadNodes {
+                cluster: "east".to_owned(),
+                nodes: vec!["w2".to_owned()],
+                dead_total: 1,
+                nodes_total: 9,
+            });
+            assert!(
+                judge(&status, None)
+                    .iter()
+                    .any(|of| of.check == "nodes" && of.ok == is_ok)
+            );
+        }
     }
 
     #[test]
