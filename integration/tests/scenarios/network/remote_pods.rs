@@ -2,12 +2,15 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use clustermesh_ebpf::Maps;
+use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::{Lab, LabConfig, RoutingMode};
 use clustermesh_integration::scenario::encrypted::{PORT, all_backends_answer, pods};
 use clustermesh_integration::scenario::{NAMESPACE, ipcache_identity, until, workload};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
+use super::stale_addresses::{UDP_PORT, ask_and_answer, socket};
 use crate::verdict::Drops;
 
 /// A connection attempt that takes longer has failed.
@@ -49,6 +52,19 @@ async fn pods_are_reached_without_their_addresses_until_a_policy_needs_these() {
 #[tokio::test(flavor = "multi_thread")]
 async fn native_routing_also_takes_the_pods_that_ingress_rules_name() {
     run(RoutingMode::Direct).await;
+}
+
+/// The next owner of the address would inherit them.
+async fn flows_end_with_their_pod(lab: &Lab, near: &Pod, far: &Pod) {
+    ask_and_answer(&socket(near).unwrap(), &socket(far).unwrap()).unwrap();
+    let maps = Maps::open_pinned(&lab.cluster(0).node(0).bpffs()).unwrap();
+    let flows = || maps.connections_where(|key| key.source_port_be == UDP_PORT.to_be_bytes());
+    assert!(!flows().unwrap().is_empty());
+    far.cni("DEL").await.unwrap();
+    let flushed = until("the flow to a selected pod is flushed", || async {
+        Ok(flows()?.is_empty().then_some(()))
+    });
+    flushed.await.unwrap();
 }
 
 async fn run(routing_mode: RoutingMode) {
@@ -136,6 +152,7 @@ async fn run(routing_mode: RoutingMode) {
     assert_eq!(report["failed"], 0, "{report}");
     assert!(report["ok"].as_u64() > Some(0), "{report}");
 
+    flows_end_with_their_pod(&lab, near, far).await;
     for server in servers {
         server.stop(Signal::SIGTERM).await.unwrap();
     }

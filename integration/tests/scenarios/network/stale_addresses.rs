@@ -26,16 +26,16 @@ const MANIFESTS: &str = "apiVersion: clustermesh.io/v1\nkind: Service\nmetadata:
      {podSelector: {}, policyTypes: [Ingress]}\n---\n\
      apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {namespace: shop, name: web}\nspec: \
      {podSelector: {matchLabels: {app: web}}, ingress: [{}]}\n";
-const UDP_PORT: u16 = 7_000;
+pub const UDP_PORT: u16 = 7_000;
 
-fn socket(pod: &Pod) -> Result<UdpSocket> {
+pub fn socket(pod: &Pod) -> Result<UdpSocket> {
     let own = format!("{}:{UDP_PORT}", pod.address(false)?);
     let socket = in_netns(&netns_path(pod.netns()), || Ok(UdpSocket::bind(own)?))?;
     socket.set_read_timeout(Some(Duration::from_secs(WAIT_SECONDS.parse()?)))?;
     Ok(socket)
 }
 
-fn ask_and_answer(client: &UdpSocket, server: &UdpSocket) -> Result<()> {
+pub fn ask_and_answer(client: &UdpSocket, server: &UdpSocket) -> Result<()> {
     for (from, to) in [(client, server), (server, client)] {
         from.send_to(b"!", to.local_addr()?)?;
         to.recv(&mut [0])?;
