@@ -101,9 +101,15 @@ pub async fn check(scene: &Scene<'_>, cells: &[Cell], report: &mut Report) -> Re
     let excluded = cells
         .iter()
         .filter_map(|&cell| Some((promise(plan, cell).exclusion?.to_string(), cell)));
-    let status = scene.lab.cluster(0).try_cli(&["status"]).await?;
     for (warning, cell) in BTreeMap::from_iter(excluded) {
-        if !String::from_utf8_lossy(&status.stdout).contains(&warning) {
+        // Warnings come with a node's next report.
+        let said = until("the warning", || async {
+            let status = scene.lab.cluster(0).try_cli(&["status"]).await?;
+            Ok(String::from_utf8_lossy(&status.stdout)
+                .contains(&warning)
+                .then_some(()))
+        });
+        if said.await.is_err() {
             report.add(cell, &format!("status does not say that {warning}"));
         }
     }

@@ -249,12 +249,16 @@ impl<'a> Scene<'a> {
             &mut proxy,
             &lab.folder().join("vm-proxy.log"),
         )?);
-        let pods = try_join_all(pods().map(|end| add_pod(lab, plan, end))).await?;
+        // A CNI call has a timeout, which must not cover the work for all pods.
+        let mut added = HashMap::new();
+        for some in Vec::from_iter(pods()).chunks(3) {
+            added.extend(try_join_all(some.iter().map(|&end| add_pod(lab, plan, end))).await?);
+        }
         let mut scene = Self {
             lab,
             plan,
             sites: HashMap::new(),
-            pods: pods.into_iter().collect(),
+            pods: added,
             vm,
             services: Service::all(plan),
             endpoints: Default::default(),

@@ -20,7 +20,8 @@ use super::manifests::host_addresses;
 use super::oracle::{promise, survivors};
 use super::scene::Scene;
 
-pub const GAP_MS: u64 = 300;
+/// A client waits so long for a response before its next request. With less, a slow machine gets requests faster than it serves them.
+pub const GAP_MS: u64 = 2_000;
 pub const TIMEOUT_MS: u64 = 20_000;
 const WORD_START: &str = "cell-";
 const WORD_DIGITS: usize = 16;
