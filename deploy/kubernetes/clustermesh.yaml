@@ -725,9 +725,9 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: clustermesh-node
-  # One node at a time up to 100 nodes, and at most 100 steps in any cluster.
+  # One node at a time up to 50 nodes, and at most 50 steps in any cluster.
   updateStrategy:
-    rollingUpdate: {maxUnavailable: 1%}
+    rollingUpdate: {maxUnavailable: 2%}
   template:
     metadata:
       labels:
@@ -860,7 +860,7 @@ spec:
     matchLabels:
       app.kubernetes.io/name: clustermesh-forwarder
   updateStrategy:
-    rollingUpdate: {maxUnavailable: 1%}
+    rollingUpdate: {maxUnavailable: 2%}
   template:
     metadata:
       labels:
