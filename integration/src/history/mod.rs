@@ -255,6 +255,8 @@ impl Load {
         (&mut self.thread)
             .await
             .context("the thread of the load")??;
+        // The servers write records of their own, so a watcher may have seen revisions after the clients' last one.
+        let last = verdict::last_revision(cluster).await?;
         verdict::judge(cluster, &self.shared, last).await
     }
 }
