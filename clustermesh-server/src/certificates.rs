@@ -9,22 +9,15 @@ use rustls_pki_types::pem::PemObject;
 use crate::config::Config;
 use crate::enrolment::load_authority;
 
-/// The files of all parties that this server is.
-#[must_use]
-pub fn all(config: &Config) -> Vec<TlsPaths> {
-    let peers = config.peers.iter().map(|peer| config.peer_tls_paths(peer));
-    let replica = config.replica.iter();
-    let replica = replica.map(|section| section.tls_paths(&config.tls));
-    let own = std::iter::once(config.server_tls_paths());
-    own.chain(peers).chain(replica).collect()
-}
-
 /// Sees that none has ended. A server starts with such a certificate all the same: its clock may be what is wrong.
 ///
 /// # Errors
 /// The file, and when it is valid.
 pub fn check_valid_now(config: &Config) -> Result<(), String> {
-    let checked = all(config).iter().try_for_each(tls::check_valid_now);
+    let checked = config
+        .all_tls_paths()
+        .iter()
+        .try_for_each(tls::check_valid_now);
     checked.map_err(|error| error.to_string())
 }
 

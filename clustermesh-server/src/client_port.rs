@@ -3,5 +3,4 @@
 pub mod gateway;
 pub mod grpc;
 pub mod pages;
-pub mod response_budget;
 pub mod serve;

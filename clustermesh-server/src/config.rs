@@ -381,6 +381,16 @@ impl Config {
         relayed.map(|peer| peer.name.clone()).collect()
     }
 
+    /// TLS files of the client port, of each peer, and of the replicas' port.
+    #[must_use]
+    pub fn all_tls_paths(&self) -> Vec<TlsPaths> {
+        let peers = self.peers.iter().map(|peer| self.peer_tls_paths(peer));
+        let replica = self.replica.iter();
+        let replica = replica.map(|section| section.tls_paths(&self.tls));
+        let own = std::iter::once(self.server_tls_paths());
+        own.chain(peers).chain(replica).collect()
+    }
+
     /// TLS files of the client port.
     #[must_use]
     pub fn server_tls_paths(&self) -> TlsPaths {

@@ -9,7 +9,6 @@ mod lock;
 mod maintenance;
 mod own_urls;
 mod recipe;
-pub(crate) mod status;
 mod watch;
 
 pub use own_urls::OwnUrls;
@@ -29,8 +28,8 @@ use clustermesh_process::Drain;
 use tonic::codec::CompressionEncoding;
 use tonic::service::RoutesBuilder;
 
-use crate::client_port::response_budget::ResponseBudget;
 use crate::metrics::Metrics;
+use crate::response_budget::ResponseBudget;
 use crate::store::Store;
 
 /// Largest message of a client, compressed or not: etcd's limit for a request, plus some space around it.

@@ -27,7 +27,6 @@ use crate::certificates;
 use crate::client_port::gateway::Gateway;
 use crate::client_port::grpc::Services;
 use crate::client_port::pages::Pages;
-use crate::client_port::response_budget::ResponseBudget;
 use crate::client_port::serve::{ClientPort, ClientPortParts};
 use crate::config::Config;
 use crate::connections::ports::not_bound;
@@ -38,6 +37,7 @@ use crate::inspection::InspectionService;
 use crate::mesh::gossip::Gossip;
 use crate::metrics::{Metrics, ReplicaPortMetrics};
 use crate::replication::{GrpcTransport, ReplicaPort};
+use crate::response_budget::ResponseBudget;
 use crate::store::{Store, TokioReplica};
 use cluster::Base;
 

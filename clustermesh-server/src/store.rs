@@ -23,7 +23,7 @@ pub use peer_view::{BeforeUnknown, PeerView, peer_view_key};
 
 use self::maintenance::is_learner;
 use crate::auth::{Caller, Credentials, TokenUses};
-use crate::etcd::status::{kv_status, mixed_up, propose_status, read_status};
+use crate::status::{kv_status, mixed_up, propose_status, read_status};
 
 /// A leader that heard from no quorum for so long does not count as one.
 const LEADER_SILENCE_MAX: Duration = Duration::from_secs(5);

@@ -5,7 +5,7 @@ use clustermesh_core::{KvError, State, auth::Actor};
 use tonic::Status;
 
 use super::{Caller, Role, TokenUses, ready_made::REMOTE, token_digest};
-use crate::etcd::status::kv_status;
+use crate::status::kv_status;
 
 /// etcd's text for a token that is not valid, or not any more.
 const INVALID_TOKEN: &str = "etcdserver: invalid auth token";

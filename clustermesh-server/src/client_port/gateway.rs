@@ -25,7 +25,7 @@ pub use self::json::Objects;
 pub use self::methods::{Method as GatewayMethod, Methods};
 use crate::auth::Caller;
 use crate::client_port::grpc::Services;
-use crate::client_port::response_budget::{Reservation, ResponseBudget};
+use crate::response_budget::{Reservation, ResponseBudget};
 
 /// Beginnings of paths: today's, and the one for clients of etcd 3.3.
 const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];

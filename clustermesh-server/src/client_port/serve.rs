@@ -34,7 +34,6 @@ use crate::auth::Caller;
 use crate::client_port::gateway::{self, Gateway};
 use crate::client_port::grpc::Services;
 use crate::client_port::pages::Pages;
-use crate::client_port::response_budget::hold_until_sent;
 use crate::config::LimitsConfig;
 use crate::connections::coalesce::Coalesced;
 use crate::connections::pending::{Evicted, PendingConnection, PendingConnections};
@@ -42,6 +41,7 @@ use crate::connections::ports::not_bound;
 use crate::connections::tcp;
 use crate::enrolment::hex;
 use crate::metrics::ServeMetrics;
+use crate::response_budget::hold_until_sent;
 
 /// Receive window of one stream.
 const HTTP2_STREAM_WINDOW_BYTES: u32 = 1 << 20;

@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::auth::{Caller, PERMISSION_DENIED};
-use crate::client_port::response_budget::ResponseBudget;
+use crate::response_budget::ResponseBudget;
 use crate::store::Store;
 
 /// The service.

@@ -15,8 +15,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::auth::Caller;
-use crate::client_port::response_budget::ResponseBudget;
 use crate::metrics::HistoryMetrics;
+use crate::response_budget::ResponseBudget;
 use crate::store::Store;
 
 /// The service.

@@ -15,7 +15,6 @@ use tokio::task::spawn_blocking;
 use tracing::{info, warn};
 
 use crate::auth::ReadingPeers;
-use crate::certificates;
 use crate::config::Config;
 use crate::mesh::peering::client_config;
 use crate::metrics::ControllerMetrics;
@@ -29,7 +28,7 @@ pub(super) struct Certificates(pub watch::Receiver<Arc<Config>>);
 
 impl Collector for Certificates {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let files = certificates::all(&self.0.borrow());
+        let files = self.0.borrow().all_tls_paths();
         CertificateEnds::new(files).encode(encoder)
     }
 }

@@ -12,7 +12,6 @@ use clustermesh_process::clock::unix_seconds;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use crate::certificates;
 use crate::config::{Config, SpiffeSection};
 use crate::enrolment::read_signing_key;
 
@@ -93,7 +92,7 @@ fn check_apart(
     section: &SpiffeSection,
     ca: &WorkloadAuthority,
 ) -> Result<(), String> {
-    for paths in certificates::all(config) {
+    for paths in config.all_tls_paths() {
         let trusted =
             CertificateDer::pem_file_iter(&paths.ca).map_err(|error| at(&paths.ca, error))?;
         let mut trusted = trusted.flatten().filter_map(|der| public_key_of(&der));

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::Store;
 use crate::auth::{Caller, Credentials, RECORDS, new_token, password, token_digest};
-use crate::etcd::status::{kv_status, mixed_up};
+use crate::status::{kv_status, mixed_up};
 
 /// Times that a password is checked anew because users changed meanwhile.
 const MAX_AUTHENTICATE_ATTEMPTS: usize = 10;

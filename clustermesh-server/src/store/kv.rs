@@ -11,7 +11,7 @@ use prost::Message;
 use tonic::Status;
 
 use super::Store;
-use crate::etcd::status::{kv_status, mixed_up};
+use crate::status::{kv_status, mixed_up};
 
 /// Keys that are read at once: writers wait for one or two milliseconds.
 const PAGE_KEYS: i64 = 5_000;

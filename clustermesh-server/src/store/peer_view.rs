@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::Store;
 use crate::auth::PERMISSION_DENIED;
-use crate::etcd::status::kv_status;
+use crate::status::kv_status;
 
 /// Records that are read at once: the state is not locked while they are judged.
 const PAGE_KEYS: i64 = 512;

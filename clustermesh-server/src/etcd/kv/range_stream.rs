@@ -8,7 +8,7 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::etcd::status::kv_status;
+use crate::status::kv_status;
 use crate::store::Store;
 
 /// Keys of the first message. Later numbers follow from the keys' actual size.

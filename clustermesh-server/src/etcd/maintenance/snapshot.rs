@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::etcd::status::read_status;
+use crate::status::read_status;
 use crate::store::Store;
 use crate::version::ETCD_CLUSTER_VERSION;
 

@@ -4,10 +4,10 @@ use std::collections::{BTreeSet, HashMap};
 
 use clustermesh_api::keys::{CLUSTER_CONFIG_PREFIX, SECRETS_PREFIX, WORKLOADS_PREFIX};
 use clustermesh_api::manifest::ManifestKind;
+use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode};
 use clustermesh_core::{EventKind, StoredEvent, Version};
 use serde::Deserialize;
 
-use super::node_view::has_slices;
 use super::private_keys::{KeyAccess, named_nodes};
 
 /// Prefix of the copies of other clusters' addresses.
@@ -153,6 +153,17 @@ pub(super) fn classify<'a>(
             is_uncertain,
             effect: effect.map(Box::new),
         }
+    })
+}
+
+/// Agents decide by the same field.
+pub(super) fn has_slices(config: &[u8]) -> bool {
+    ClusterConfig::decode(config).is_ok_and(|config| {
+        matches!(
+            config.capabilities.endpoint_slices_export_mode,
+            EndpointSlicesExportMode::ServicesAndEndpointSlices
+                | EndpointSlicesExportMode::EndpointSlicesOnly
+        )
     })
 }
 

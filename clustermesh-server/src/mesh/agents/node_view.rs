@@ -6,12 +6,11 @@ use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::CLUSTER_CONFIG_PREFIX;
 use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
-use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode};
 use clustermesh_api::v1::{RemoteIdentities, Watermark};
 use clustermesh_core::{Compacted, KeyRange, State};
 use clustermesh_mesh::prefix_end;
 
-use super::audience::{Audience, Classified, Effect, below};
+use super::audience::{Audience, Classified, Effect, below, has_slices};
 use super::catalog::Catalog;
 use super::message::Changes;
 use super::records::Records;
@@ -226,17 +225,6 @@ fn configs(state: &State) -> Vec<KeyValue> {
     // The newest revision can be neither compacted nor in the future.
     let found = state.range_page(&request);
     found.map(|response| response.kvs).unwrap_or_default()
-}
-
-/// Agents decide by the same field.
-pub(super) fn has_slices(config: &[u8]) -> bool {
-    ClusterConfig::decode(config).is_ok_and(|config| {
-        matches!(
-            config.capabilities.endpoint_slices_export_mode,
-            EndpointSlicesExportMode::ServicesAndEndpointSlices
-                | EndpointSlicesExportMode::EndpointSlicesOnly
-        )
-    })
 }
 
 #[cfg(test)]
