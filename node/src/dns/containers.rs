@@ -1,7 +1,6 @@
 //! The containers of a VM. They get a copy of its `resolv.conf`, and ask from the network of a bridge such as `docker0`.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use clustermesh_process::{Drain, LastFault};
 use ipnetwork::IpNetwork;
@@ -10,7 +9,6 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::CHECK_EVERY;
-use super::resolver::AgentResolver;
 use crate::base::ticks;
 use crate::contract::node::Node;
 use crate::kernel::host::HOST_DEVICE;
@@ -26,7 +24,8 @@ pub(super) fn machine_address(node: &Node) -> Option<IpAddr> {
 /// Keeps the resolver's list of container networks up to date, until the drain. It follows the kernel's `changes`, because
 /// Compose starts containers right after it has made their bridge.
 pub(super) async fn run(
-    resolver: Arc<AgentResolver>,
+    node: Node,
+    containers: watch::Sender<Vec<IpNetwork>>,
     handle: Handle,
     mut changes: watch::Receiver<()>,
     drain: Drain,
@@ -39,14 +38,14 @@ pub(super) async fn run(
             () = drain.draining() => return,
         }
         // Until the VM is a workload, no policy would apply to its containers.
-        if machine_address(&resolver.node).is_none() {
+        if machine_address(&node).is_none() {
             continue;
         }
-        let underlay = resolver.node.signals.underlay.borrow().device_names();
+        let underlay = node.signals.underlay.borrow().device_names();
         match networks(&handle, &underlay).await {
             Ok(found) => {
                 fault.clear();
-                resolver.containers.send_replace(found);
+                containers.send_replace(found);
             }
             Err(error) if fault.raise(&error) => {
                 warn!(%error, "containers on new bridges resolve no names of the mesh; retrying");

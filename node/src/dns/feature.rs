@@ -85,11 +85,20 @@ impl Feature for DnsFeature {
             .inputs
             .track("dns", &[Topic::Services, Topic::Workloads]);
         let policies = node.inputs.track("dns-redirect", &[Topic::Policies]);
-        let redirect = redirect::run(Arc::clone(&resolver), policies, drain.clone());
+        let served = resolver.resolvers.subscribe();
+        let redirect = redirect::run(
+            node.clone(),
+            Arc::clone(&policy),
+            served,
+            policies,
+            drain.clone(),
+        );
         drain.spawn("dns-redirect", redirect);
         if node.config.machine.is_some() {
             let (handle, changes) = (netlink::connect()?, netlink::changes()?);
-            let containers = containers::run(Arc::clone(&resolver), handle, changes, drain.clone());
+            let networks = resolver.containers.clone();
+            let containers =
+                containers::run(node.clone(), networks, handle, changes, drain.clone());
             drain.spawn("dns-containers", containers);
         }
         drain.spawn("dns-fallback", fallback::run(node, policy, drain.clone()));

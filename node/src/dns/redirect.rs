@@ -13,14 +13,15 @@ use clustermesh_nftables::{Chain, Hook, Ip, Rule, Table, TableId};
 use clustermesh_node_core::dns::{Reply, asked_name, failure, hidden, screen};
 use clustermesh_node_core::policy::{DnsRules, DnsServer};
 use clustermesh_process::Drain;
+use tokio::sync::watch;
 
 use super::config::Dns;
-use super::resolver::AgentResolver;
 use super::router_addresses;
 use crate::base::ticks;
 use crate::contract::inputs::Input;
 use crate::contract::node::Node;
 use crate::netlink::{Keeper, NetlinkError, Originals};
+use crate::policy::PolicyFeature;
 
 pub const TABLE: TableId = TableId::inet("clustermesh_dns");
 /// Conntrack zones of redirected queries. Programs repeat a UDP query from the same port, and conntrack would send it to the
@@ -72,10 +73,14 @@ pub(super) fn check(rules: Option<&DnsRules>, server: &DnsServer, query: &[u8]) 
     bytes.map_or(Reply::Ignore, |bytes| Reply::Answer { bytes, outcome })
 }
 
-/// Keeps the table while policies have `rules.dns`. It stays while no agent runs.
-pub(super) async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
-    let node = &resolver.node;
-    let mut served = resolver.resolvers.subscribe();
+/// Keeps the table while policies have `rules.dns`. It stays while no agent runs. The resolver listens on `served`.
+pub(super) async fn run(
+    node: Node,
+    policy: Arc<PolicyFeature>,
+    mut served: watch::Receiver<Option<Vec<IpAddr>>>,
+    mut input: Input,
+    drain: Drain,
+) {
     let mut keeper = Keeper::new(TABLE);
     let mut checks = ticks::every(keeper.next_check());
     loop {
@@ -89,7 +94,7 @@ pub(super) async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: D
         let routers = node.signals.facts.borrow().as_ref().map(router_addresses);
         let listening = served.borrow_and_update().clone();
         let routers = match routers.zip(listening) {
-            _ if !resolver.policy.has_dns_rules() => None,
+            _ if !policy.has_dns_rules() => None,
             // Another program that has the port must not get the queries.
             Some((routers, listening)) => {
                 Some(routers).filter(|all| all.iter().all(|router| listening.contains(router)))
@@ -98,7 +103,7 @@ pub(super) async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: D
             None => continue,
         };
         let table = routers.map(|routers| rules(&routers, &node.config.section::<Dns>()));
-        let kept = keep(node, &mut keeper, table.as_ref()).await;
+        let kept = keep(&node, &mut keeper, table.as_ref()).await;
         keeper.report(
             &kept,
             "cannot redirect DNS queries to this node's resolver; toFQDNs learns no addresses, and pods with a list in \

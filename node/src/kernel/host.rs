@@ -14,7 +14,6 @@ mod warnings;
 
 pub use last_session::{last_session, remember_session};
 pub use own_addresses::{HostAddresses, device_with, host_addresses, is_behind_nat, own_addresses};
-pub use pair::HOST_DEVICE;
 pub(crate) use pair::{
     HostPair, NET_DEVICE, ensure_forwarding, ensure_pair, forward_from, keep_receive_offload,
     recreate_pair, remove,
@@ -33,3 +32,6 @@ pub(crate) use warnings::{
     Topic, Warnings, nodes_over_ipv6, programs_before_ours, queue_without_packets, silent_nodes,
     tunnel_port,
 };
+
+/// The host's end of the pair. It has the router and health addresses, and the routes to pods.
+pub const HOST_DEVICE: &str = "cm_host";

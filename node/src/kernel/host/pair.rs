@@ -7,12 +7,11 @@ use clustermesh_ebpf::Features;
 use rtnetlink::Handle;
 use tracing::warn;
 
+use super::HOST_DEVICE;
 use super::tunnel_guard::remove_tunnel_guard;
 use super::tunnels::unseal;
 use crate::netlink::{self, Link, NetlinkError, VethPair};
 
-/// The host's end. It has the router and health addresses, and the routes to pods.
-pub const HOST_DEVICE: &str = "cm_host";
 /// Devices that own the tunnel's UDP port, over IPv4 and over IPv6. Only the kernel's receive offload needs them.
 const OFFLOAD_DEVICES: [(&str, bool); 2] = [("cm_gro", false), ("cm_gro6", true)];
 /// Device by which the machine's own packets come to routing rules.

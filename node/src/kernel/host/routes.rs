@@ -9,7 +9,8 @@ use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
 use tracing::debug;
 
-use super::pair::{HOST_DEVICE, HostPair, LOOPBACK_DEVICE, ensure_forwarding};
+use super::HOST_DEVICE;
+use super::pair::{HostPair, LOOPBACK_DEVICE, ensure_forwarding};
 use super::tunnels::Tunnels;
 use super::underlay::Underlay;
 use crate::base::state::NodeFacts;

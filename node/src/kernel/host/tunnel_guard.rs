@@ -12,7 +12,7 @@ use clustermesh_nftables::Protocol::Udp;
 use clustermesh_nftables::{Chain, Hook, Ip, Rule, Set, Table, TableId, priority};
 use tracing::{debug, info, warn};
 
-use super::pair::HOST_DEVICE;
+use super::HOST_DEVICE;
 use super::tunnel_sender;
 use crate::netlink::{self, Keeper, NetlinkError, Wanted};
 

@@ -6,7 +6,7 @@
 use clustermesh_ebpf::abi::TUNNEL_MAC_SOURCE;
 use clustermesh_nftables::{Chain, Hook, Rule, Table, TableId, priority};
 
-use super::pair::HOST_DEVICE;
+use super::HOST_DEVICE;
 
 pub const TABLE: TableId = TableId::netdev("clustermesh_tunnel");
 

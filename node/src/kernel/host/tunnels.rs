@@ -15,7 +15,8 @@ use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
 use tracing::warn;
 
-use super::pair::{HOST_DEVICE, HostPair, ensure_forwarding, set_up};
+use super::HOST_DEVICE;
+use super::pair::{HostPair, ensure_forwarding, set_up};
 use super::tunnel_guard::TunnelTables;
 use super::underlay::Underlay;
 use crate::netlink::{self, NetlinkError, Route, Table, Tunnel};
