@@ -11,3 +11,4 @@ pub mod older;
 pub mod promise;
 pub mod scenario;
 pub mod traffic;
+mod wait;

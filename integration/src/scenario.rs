@@ -13,12 +13,10 @@ pub mod routers;
 pub mod runtime;
 pub mod spiffe;
 
-use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clustermesh_ebpf_abi::{
     Address, IPCACHE_PREFIX_BASE_BITS, LAYOUT_VERSION, SHARED_ADDRESS_SPACE, v4_mapped,
 };
@@ -30,59 +28,10 @@ use crate::lab::host::run_unchecked;
 use crate::lab::machine::Machine;
 use crate::lab::pod::Pod;
 use crate::lab::{Lab, LabConfig};
+pub use crate::wait::{WAIT, WAIT_MS, WAIT_SECONDS, WAIT_SECONDS_MAX, until, until_after};
 
 /// Namespace of everything in the scenarios.
 pub const NAMESPACE: &str = "shop";
-/// Longest time for anything that the tests wait for, unless it is slow by design.
-pub const WAIT_SECONDS_MAX: u64 = 60;
-/// The same as a duration. It only ends a hang: no test may depend on reaching it.
-pub const WAIT: Duration = Duration::from_secs(WAIT_SECONDS_MAX);
-/// The same as an argument, in seconds.
-pub const WAIT_SECONDS: &str = "60";
-/// The same as an argument, in milliseconds.
-pub const WAIT_MS: &str = "60000";
-/// Shortest and longest pause between two looks. Most looks start a large program, which others would have to wait for.
-const PAUSES: [Duration; 2] = [Duration::from_millis(25), Duration::from_millis(250)];
-
-/// Calls `look` until it returns a value, for at most [`WAIT_SECONDS_MAX`].
-///
-/// # Errors
-/// The last error of `look`, or that `what` did not happen.
-pub async fn until<T, F>(what: &str, look: impl FnMut() -> F) -> Result<T>
-where
-    F: Future<Output = Result<Option<T>>>,
-{
-    until_after(WAIT_SECONDS_MAX, what, look).await
-}
-
-/// As [`until`], for things that take long by design.
-///
-/// # Errors
-/// As [`until`].
-pub async fn until_after<T, F>(
-    seconds_max: u64,
-    what: &str,
-    mut look: impl FnMut() -> F,
-) -> Result<T>
-where
-    F: Future<Output = Result<Option<T>>>,
-{
-    let begun = Instant::now();
-    loop {
-        let seen = look().await;
-        if let Ok(Some(value)) = seen {
-            return Ok(value);
-        }
-        if begun.elapsed() > Duration::from_secs(seconds_max) {
-            return match seen {
-                Err(error) => Err(error.context(format!("waited for: {what}"))),
-                _ => bail!("after {seconds_max} s still not: {what}"),
-            };
-        }
-        let pause = (begun.elapsed() / 10).clamp(PAUSES[0], PAUSES[1]);
-        tokio::time::sleep(pause).await;
-    }
-}
 
 /// One cluster of two nodes. The first `agents` of them run their agents.
 ///

@@ -12,7 +12,7 @@ use super::cluster::Cluster;
 use super::host::{command_in, run};
 use super::node::Node;
 use super::process::Process;
-use crate::scenario::until;
+use crate::wait::until;
 
 /// Filter for unencrypted packets of pods: tunnel packets, pods' addresses, and virtual addresses of services.
 pub const PODS_IN_CLEAR: &str = "udp port 8472 or net 10.1.0.0/16 or net 10.2.0.0/16 or net fd0c:1::/48 or \

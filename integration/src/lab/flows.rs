@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use super::node::Node;
 
 /// How long a record may take to be read.
-const RECORD_SECONDS_MAX: u64 = crate::scenario::WAIT_SECONDS_MAX;
+const RECORD_SECONDS_MAX: u64 = crate::wait::WAIT_SECONDS_MAX;
 
 impl Node {
     /// The first record that `is_wanted` accepts. Runs `traffic` again and again until then: the reader may start late,

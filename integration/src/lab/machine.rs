@@ -217,7 +217,7 @@ impl Machine {
         let begun = Instant::now();
         while !machine.is_up() {
             let tail = machine.holder.log_tail();
-            ensure!(begun.elapsed() < crate::scenario::WAIT, "machine: {tail}");
+            ensure!(begun.elapsed() < crate::wait::WAIT, "machine: {tail}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(machine)

@@ -14,7 +14,7 @@ pub const PRIVATE_ADDRESS: &str = "192.168.77.2";
 /// The NAT's address on the node's side.
 const GATEWAY: &str = "192.168.77.1";
 /// Time limit for the node's new link.
-const LINK_SECONDS_MAX: u64 = crate::scenario::WAIT_SECONDS_MAX;
+const LINK_SECONDS_MAX: u64 = crate::wait::WAIT_SECONDS_MAX;
 
 /// How WireGuard's datagrams pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use super::host::run;
 use super::node::Node;
 use super::pod::Pod;
 use super::process::Process;
-use crate::scenario::{WAIT_SECONDS, until};
+use crate::wait::{WAIT_SECONDS, until};
 
 impl Node {
     /// Starts `clustermesh-proxy`, and waits until the agent no longer misses one. Dropping the result kills it.

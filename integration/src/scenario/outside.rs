@@ -11,11 +11,10 @@ use crate::lab::host::{command_in, ip_batch, run};
 use crate::lab::node::Node;
 use crate::lab::pod::Pod;
 use crate::lab::process::Process;
+pub use crate::traffic::requests::ADDRESSES;
 
 /// The outside networks, as policies write them: IPv4, IPv6.
 pub const NETWORKS: [&str; 2] = ["203.0.113.0/24", "2001:db8:ffff::/48"];
-/// The host's addresses in these networks.
-pub const ADDRESSES: [&str; 2] = ["203.0.113.9", "2001:db8:ffff::9"];
 /// Port of its server.
 pub const PORT: u16 = 7_000;
 /// Seconds after which Linux forgets an idle TCP connection.

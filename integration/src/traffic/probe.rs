@@ -10,7 +10,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::tcp_info::{FIRST_RETRANSMISSION, TcpInfo};
 use super::{Counts, end_signal};
-use crate::scenario::WAIT;
+use crate::wait::WAIT;
 
 /// End of a probe. SIGTERM always ends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

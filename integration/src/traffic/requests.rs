@@ -12,8 +12,9 @@ use tokio::time::timeout;
 
 use super::lookup::{Socket, lookup};
 use super::{http, names};
-use crate::scenario::outside::ADDRESSES;
 
+/// The addresses of the host outside the mesh.
+pub const ADDRESSES: [&str; 2] = ["203.0.113.9", "2001:db8:ffff::9"];
 /// A site's port for HTTP.
 pub const HTTP_PORT: u16 = 8000;
 /// The same for IPv4 alone, so that IPv6 clients need NAT64.

@@ -15,7 +15,7 @@ use super::end_signal;
 /// Smallest size of a message: its number, bytes.
 const MESSAGE_BYTES_MIN: usize = 8;
 /// Longest wait for the last message's echo. After an outage, TCP may wait as long again before it repeats a segment.
-const LAST_ECHO_MAX: Duration = crate::scenario::WAIT;
+const LAST_ECHO_MAX: Duration = crate::wait::WAIT;
 
 /// Result of the connection.
 #[derive(Debug, Serialize)]

@@ -8,7 +8,7 @@ use tokio::process::Command;
 
 use super::Cluster;
 use crate::lab::host::{command_in, run, run_unchecked};
-use crate::scenario::{WAIT_SECONDS_MAX, until};
+use crate::wait::{WAIT_SECONDS_MAX, until};
 
 impl Cluster {
     /// The operator's command against this cluster, not yet started.

@@ -1,0 +1,57 @@
+//! Bounded waiting.
+
+use std::future::Future;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+
+/// Longest time for anything that the tests wait for, unless it is slow by design.
+pub const WAIT_SECONDS_MAX: u64 = 60;
+/// The same as a duration. It only ends a hang: no test may depend on reaching it.
+pub const WAIT: Duration = Duration::from_secs(WAIT_SECONDS_MAX);
+/// The same as an argument, in seconds.
+pub const WAIT_SECONDS: &str = "60";
+/// The same as an argument, in milliseconds.
+pub const WAIT_MS: &str = "60000";
+/// Shortest and longest pause between two looks. Most looks start a large program, which others would have to wait for.
+const PAUSES: [Duration; 2] = [Duration::from_millis(25), Duration::from_millis(250)];
+
+/// Calls `look` until it returns a value, for at most [`WAIT_SECONDS_MAX`].
+///
+/// # Errors
+/// The last error of `look`, or that `what` did not happen.
+pub async fn until<T, F>(what: &str, look: impl FnMut() -> F) -> Result<T>
+where
+    F: Future<Output = Result<Option<T>>>,
+{
+    until_after(WAIT_SECONDS_MAX, what, look).await
+}
+
+/// As [`until`], for things that take long by design.
+///
+/// # Errors
+/// As [`until`].
+pub async fn until_after<T, F>(
+    seconds_max: u64,
+    what: &str,
+    mut look: impl FnMut() -> F,
+) -> Result<T>
+where
+    F: Future<Output = Result<Option<T>>>,
+{
+    let begun = Instant::now();
+    loop {
+        let seen = look().await;
+        if let Ok(Some(value)) = seen {
+            return Ok(value);
+        }
+        if begun.elapsed() > Duration::from_secs(seconds_max) {
+            return match seen {
+                Err(error) => Err(error.context(format!("waited for: {what}"))),
+                _ => bail!("after {seconds_max} s still not: {what}"),
+            };
+        }
+        let pause = (begun.elapsed() / 10).clamp(PAUSES[0], PAUSES[1]);
+        tokio::time::sleep(pause).await;
+    }
+}
