@@ -17,7 +17,7 @@ use clustermesh_api::records::{
 use clustermesh_api::v1::{EgressReport, Hello, WireguardKey};
 use ipnetwork::IpNetwork;
 
-use super::underlay::{accepted, is_for_tunnels_only, is_unusable, others, predecessor};
+use super::underlay::{accepted, is_for_tunnels_only, is_unusable, others, predecessors};
 use super::wireguard::check_keys;
 use super::{ClaimError, HEALTH_INDEX, ROUTER_INDEX, parse_all};
 use crate::address::{Family, nth};
@@ -76,7 +76,7 @@ pub fn plan_hello_from(
         MAX_UNDERLAY_ADDRESSES,
     )?;
     let mut draft = Draft::new(reader);
-    if let Some(gone) = predecessor(reader, settings, node, &underlay, seen) {
+    for gone in predecessors(reader, settings, node, &underlay, seen) {
         remove_node(&mut draft, settings, &gone)?;
     }
     let underlay = accepted(&draft, settings, hello, underlay, seen)?;

@@ -86,23 +86,34 @@ pub(super) fn accepted(
     }
 }
 
-/// The node whose address the network has given to `node`, as after autoscaling. Its session has expired, and the server sees the
+/// The nodes whose address the network has given to `node`, as after autoscaling. Their sessions have expired, and the server sees the
 /// new one come from that address. A VM replaces nobody, because it may be behind a node's NAT, and it has an expiry of its own.
-pub(super) fn predecessor(
+pub(super) fn predecessors(
     reader: &dyn Reader,
     settings: &ClusterSettings,
     node: &str,
     named: &[IpAddr],
     seen: Option<IpAddr>,
-) -> Option<String> {
-    let seen = seen?.to_canonical();
-    let Err(ClaimError::UnderlayTaken { holder, .. }) =
-        check_underlay(reader, settings, node, &[seen])
-    else {
-        return None;
+) -> Vec<String> {
+    let seen = seen.map(|seen| seen.to_canonical());
+    let seen = seen.filter(|seen| named.contains(seen) && member(reader, node).is_none());
+    let mut found = seen.map_or_else(Vec::new, |seen| holders(reader, settings, seen));
+    found.retain(|of| of != node && member(reader, of).is_none() && is_stale(reader, of));
+    found
+}
+
+/// The nodes whose records have an underlay address. Only writes that bypass the sessions make them several.
+fn holders(reader: &dyn Reader, settings: &ClusterSettings, address: IpAddr) -> Vec<String> {
+    let has = |name: &String| {
+        let record = reader.get(&keys::node(&settings.name, name));
+        let record = record.and_then(|kv| Node::decode(&kv.value).ok());
+        record.is_some_and(|of| {
+            of.addresses_of(&AddressType::InternalIP)
+                .any(|held| held == address)
+        })
     };
-    let are_nodes = member(reader, node).is_none() && member(reader, &holder).is_none();
-    (are_nodes && named.contains(&seen) && is_stale(reader, &holder)).then_some(holder)
+    let named = reader.nodes_at(&settings.name, address);
+    named.into_iter().filter(has).collect()
 }
 
 /// The further addresses for a node's record. Those that could not be its underlay addresses are left out.
@@ -144,24 +155,16 @@ fn check_underlay(
         }
     }
     for &address in underlay {
-        for name in reader.nodes_at(&settings.name, address) {
-            let has = |other: Node| {
-                other
-                    .addresses_of(&AddressType::InternalIP)
-                    .any(|held| held == address)
-            };
-            let taken = name != node
-                && reader
-                    .get(&keys::node(&settings.name, &name))
-                    .and_then(|kv| Node::decode(&kv.value).ok())
-                    .is_some_and(has);
-            if taken {
-                return Err(ClaimError::UnderlayTaken {
-                    node: node.to_owned(),
-                    address,
-                    holder: name,
-                });
-            }
+        // A node keeps what its record has, or a duplicate of that record would lock it out.
+        let holders = holders(reader, settings, address);
+        if let Some(holder) = holders.first()
+            && !holders.iter().any(|of| of == node)
+        {
+            return Err(ClaimError::UnderlayTaken {
+                node: node.to_owned(),
+                address,
+                holder: holder.clone(),
+            });
         }
     }
     Ok(())
@@ -283,6 +286,35 @@ mod tests {
                 .is_none()
         );
         assert!(asks(&lab, "old", OWN).is_err());
+    }
+
+    #[test]
+    fn duplicate_records_lock_no_node_out_and_go_once_they_are_stale() {
+        let mut lab = lab();
+        lab.node("live", OWN);
+        lab.connect("live");
+        let cluster = lab.settings.name.clone();
+        let key = |name: &str| keys::node(&cluster, name);
+        let mut record = Node::decode(&lab.reader.get(&key("live")).unwrap().value).unwrap();
+        for name in ["copy-1", "copy-2"] {
+            record.name = name.to_owned();
+            lab.reader.put(key(name), record.encode());
+        }
+        lab.node("live", OWN);
+
+        for name in ["copy-1", "copy-2"] {
+            lab.connect(name);
+            let plan = plan_session(&lab.reader, name, SessionState::Stale, "run", 5, 0);
+            commit(&mut lab.reader, plan);
+        }
+        let asks = hello("new", OWN);
+        let refused = plan_hello_from(&lab.reader, &lab.settings, &asks, OWN.parse().ok());
+        assert!(
+            matches!(refused, Err(ClaimError::UnderlayTaken { holder, .. }) if holder == "live")
+        );
+        lab.node("live", OWN);
+        let left = holders(&lab.reader, &lab.settings, OWN.parse().unwrap());
+        assert_eq!(left, ["live"]);
     }
 
     #[test]
