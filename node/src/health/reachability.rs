@@ -329,6 +329,9 @@ impl Task {
         self.node
             .reconciler
             .observe(Observation::DeadNodes(dead.clone()));
+        self.node
+            .reconciler
+            .observe(Observation::ProbeTime(self.clock.now_ms()));
         let answering = self.core.answering();
         if self.liveness.answering.send_replace(answering.clone()) != answering {
             self.node.inputs.report_again();

@@ -274,7 +274,7 @@ impl Model {
             let allowed_ips = self.allowed_ips(record, node.index);
             let protection = self.protection(source, node.name, record);
             let keys = record.keys.iter();
-            let usable = keys.filter(|key| self.is_holder(source, node.name, &key.key));
+            let usable = keys.filter(|key| self.is_holder(source, node.name, record, &key.key));
             peers.extend(usable.map(|key| WireguardPeer {
                 cluster: node.cluster.into(),
                 node: node.name.into(),
@@ -412,7 +412,7 @@ impl Model {
         let mut ready: Vec<(u32, PeerState)> = record
             .keys
             .iter()
-            .filter(|key| self.is_holder(source, name, &key.key))
+            .filter(|key| self.is_holder(source, name, record, &key.key))
             .filter_map(|key| Some((key.epoch, *self.wireguard.peers.get(&key.key)?)))
             .collect();
         ready.sort_unstable_by_key(|(epoch, _)| *epoch);
@@ -432,11 +432,20 @@ impl Model {
 
     /// Whether the key belongs to that node. Claims of our own cluster's nodes go before those of other clusters, then the
     /// earliest wins. The order is lost when the agent restarts, so servers refuse later claims, too.
-    fn is_holder(&self, source: SourceId, name: &str, key: &WireguardKey) -> bool {
+    fn is_holder(
+        &self,
+        source: SourceId,
+        name: &str,
+        record: &NodeRecord,
+        key: &WireguardKey,
+    ) -> bool {
         if self.wireguard.own_keys.contains(key) {
             return false;
         }
+        // A renamed machine keeps its key, which therefore goes with its address.
+        let duplicates = self.duplicates_of(source, record);
         let holders = self.nodes.keys.of(key);
+        let holders = holders.filter(|(of, name)| *of != source || !duplicates.contains(name));
         let accepted = holders.filter(|(source, _)| self.sources.cluster_id(*source).is_some());
         let first = accepted.min_by_key(|(source, _)| *source != OWN);
         first.is_some_and(|(holder, held)| *holder == source && **held == *name)

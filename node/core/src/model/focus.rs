@@ -82,6 +82,7 @@ impl Model {
             .map(|name| NodeName::new(&self.settings.cluster, name));
         own.chain(
             self.gateway_indexes()
+                .chain(self.contested_nodes())
                 .filter_map(|index| self.name_at(index)),
         )
     }

@@ -56,6 +56,7 @@ impl Model {
         backends
             .filter_map(|ip| self.node_of(ip))
             .chain(self.gateway_indexes())
+            .chain(self.contested_nodes())
             .chain(self.companions().into_iter().map(|(_, index)| index))
             .collect()
     }

@@ -1,5 +1,6 @@
 //! Nodes: a stable index for each, its place in the node map, and its addresses.
 
+mod duplicates;
 mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -43,6 +44,7 @@ pub(super) struct Nodes {
     address_claims: Claims<Address, AddressClaim>,
     /// Addresses that are in the map if it cannot take all: the same ones on every machine, whatever came first.
     address_places: Places<(AddressRank, Address)>,
+    duplicates: Shared<duplicates::Duplicates>,
     /// Nodes for which no index was free.
     waiting: Shared<BTreeSet<(SourceId, Box<str>)>>,
     /// Indexes of the nodes whose pods each need a route of the host.
@@ -137,6 +139,12 @@ impl Nodes {
 
     pub(super) fn index_of_host(&self, source: SourceId, host: IpAddr) -> Option<u32> {
         self.hosts.get(&(source, host)).copied()
+    }
+
+    /// The other node of a cluster that has named an underlay address first.
+    fn first_claimant(&self, source: SourceId, host: IpAddr) -> Option<u32> {
+        let mut claims = self.address_claims.of(&tables::address(host)).iter();
+        Some(claims.find(|of| of.source == source)?.index)
     }
 }
 
@@ -323,6 +331,7 @@ impl Model {
         if let Some(index) = index
             && index != NODE_INDEX_LOCAL
             && self.node_value(source, &name, &record).is_some()
+            && self.rival_of(source, &record, Some(index)).is_none()
         {
             self.replace_node(source, name, record, index);
         } else {
@@ -368,6 +377,10 @@ impl Model {
             self.nodes
                 .insert((source, name), record, Some(NODE_INDEX_LOCAL));
             self.services.mark_of_nodes();
+            return;
+        }
+        if self.sources.cluster_id(source).is_some() && self.queue_duplicate(source, &name, &record)
+        {
             return;
         }
         let Some(value) = self.node_value(source, &name, &record) else {
@@ -437,8 +450,8 @@ impl Model {
                 .address_claims
                 .insert(tables::address(*ip), claim);
             self.resolve_node_address(*ip);
-            if self.nodes.hosts.set((source, *ip), index) {
-                self.host_changed(source, *ip);
+            if self.nodes.index_of_host(source, *ip) != Some(NODE_INDEX_LOCAL) {
+                self.resolve_host(source, *ip);
             }
         }
         for (ip, identity) in claimed(&record) {
@@ -462,6 +475,7 @@ impl Model {
         let Some(index) = node.index else {
             self.refused.withdraw(&Item::Node(source, name.into()));
             self.nodes.waiting.remove(&named);
+            self.dequeue(source, name, &node.record);
             return Some(node.record);
         };
         for ip in &node.record.underlay {
@@ -488,8 +502,9 @@ impl Model {
         (NODES_MAX * self.map_scale).min(NODE_INDEXES_MAX)
     }
 
-    /// Gives indexes that have become free to nodes that wait for one.
+    /// Gives addresses and indexes that have become free to nodes that wait for them.
     pub(super) fn place_waiting_nodes(&mut self) {
+        self.promote_duplicates();
         // The search finds an index only after the kernel has released it.
         while self.wanted.nodes.len() < self.indexes_max() as usize - 1
             && let Some((source, name)) = self.nodes.waiting.first().cloned()

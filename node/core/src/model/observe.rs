@@ -70,6 +70,8 @@ pub enum Observation {
 
     /// The nodes that no longer answer.
     DeadNodes(DeadNodes),
+    /// The time of the probes, milliseconds. Unlike [`Self::Time`], it passes without a server.
+    ProbeTime(u64),
     /// A drill has started.
     DrillStarted(Order),
     /// The nodes that it has found dead.
@@ -121,6 +123,7 @@ impl Model {
         match observation {
             Observation::Wireguard(state) => *self.wireguard == *state,
             Observation::DeadNodes(dead) => *self.dead_nodes == *dead,
+            Observation::ProbeTime(now_ms) => self.ended_turns(*now_ms).is_empty(),
             Observation::DrilledNodes(dead) => *self.drills.dead == *dead,
             Observation::Nearest(order) => *self.nearest == *order,
             Observation::AvoidedGateways(doubts) => self.egress.doubts == *doubts,
@@ -166,6 +169,7 @@ impl Model {
             }
             Observation::PathMtu(to, None) => self.forget_path_mtu(&to.cluster, &to.node),
             Observation::DeadNodes(dead) => _ = self.set_dead_nodes(&dead),
+            Observation::ProbeTime(now_ms) => self.take_turns(now_ms),
             Observation::DrillStarted(order) => self.drills.is_new &= self.drill() != Some(&order),
             Observation::DrilledNodes(dead) => _ = self.set_drilled_nodes(dead),
             Observation::Nearest(order) => _ = self.set_nearest(order),

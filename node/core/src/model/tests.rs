@@ -17,6 +17,7 @@ mod absence;
 mod api_server;
 mod choice;
 mod deltas;
+mod duplicates;
 mod encryption;
 mod ended;
 mod enforcement;

@@ -71,7 +71,17 @@ impl Model {
             .remove(&tables::address(ip), &claim);
         self.resolve_node_address(ip);
         if self.nodes.hosts.get(&(source, ip)) == Some(&index) {
-            self.nodes.hosts.remove(&(source, ip));
+            self.resolve_host(source, ip);
+        }
+    }
+
+    /// Gives the pods whose records name this host to its first claimant.
+    pub(super) fn resolve_host(&mut self, source: SourceId, ip: IpAddr) {
+        let has_changed = match self.nodes.first_claimant(source, ip) {
+            Some(index) => self.nodes.hosts.set((source, ip), index),
+            None => self.nodes.hosts.remove(&(source, ip)).is_some(),
+        };
+        if has_changed {
             self.host_changed(source, ip);
         }
     }

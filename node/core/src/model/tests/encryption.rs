@@ -487,7 +487,12 @@ proptest! {
         let mut again = list(again, kept);
         settle(&mut again);
         let keys_again: BTreeSet<WireguardKey> = again.wireguard_peers().iter().map(|p| p.key.key).collect();
-        prop_assert_eq!(keys_again, keys);
+        // So does the holder of a disputed address, and with it the keys.
+        let is_disputed = model.problem_counts().contains_key("address-conflict");
+        prop_assert_eq!(again.problem_counts().contains_key("address-conflict"), is_disputed);
+        if !is_disputed {
+            prop_assert_eq!(keys_again, keys);
+        }
     }
 }
 
