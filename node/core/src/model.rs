@@ -16,6 +16,7 @@ mod ended;
 mod enforcement;
 mod exclusions;
 mod focus;
+mod foreign_hosts;
 mod gate;
 mod liveness;
 mod local_networks;
@@ -79,7 +80,8 @@ pub use encryption::{
     KeylessNode, PeerState, Protection, ProvableNode, WireguardNodes, WireguardPeer, WireguardState,
 };
 pub use enforcement::{PolicyInputs, PolicyJob, PolicyMark};
-pub use local_networks::{SharedNetworks, UnprovenNode};
+pub use foreign_hosts::ForeignHosts;
+pub use local_networks::{LocalFacts, SharedNetwork, UnprovenAddress};
 pub use nodes::NODE_ADDRESSES_WANTED_MAX;
 pub use observe::{Observation, Snapshot};
 pub use paths::{EMPTY_NODE, PathTarget};
@@ -251,6 +253,7 @@ impl Model {
         self.compare_all();
         self.held = Shared::default();
         self.listing = false;
+        self.forget_local_facts();
         self.services_changed = true;
         self.workloads_changed = true;
         self.policies.has_changed = true;

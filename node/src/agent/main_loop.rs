@@ -414,18 +414,9 @@ impl MainLoop {
         if !self.node.config.kube_proxy_replacement {
             model.set_service_ranges(&facts.service_cidrs);
         }
-        // These two promise that nothing reaches a node's address in plaintext, whether or not the node answers.
-        if !self.node.config.encryption.strict && !self.node.config.encryption.nodes {
-            model.guard_local_networks(self.node.files.shared_networks()?);
-        } else {
-            // It would lack the peers that are connected from now on.
-            let _ = std::fs::remove_file(
-                self.node
-                    .files
-                    .dir()
-                    .join(crate::base::state::SHARED_NETWORKS_FILE),
-            );
-        }
+        let encryption = &self.node.config.encryption;
+        let fails_closed = encryption.strict || encryption.nodes;
+        model.guard_local_networks(self.node.files.local_facts()?, fails_closed);
         model.set_vpn_routes(self.vpn.routes.clone());
         model.set_wireguard(self.handles.encryption.wireguard_state());
         Ok(model)

@@ -34,7 +34,7 @@ const STORE_FILE: &str = "store.json";
 const LEDGER_FILE: &str = "ledger.pb";
 /// The last damaged file that had restricted pods, until the records have replaced its contents.
 const DAMAGED_FILE: &str = "damaged";
-/// The networks of this node in which peers have answered.
+/// The networks of this node in which peers have answered, and the hosts there with addresses of peers' nodes.
 pub const SHARED_NETWORKS_FILE: &str = "shared-networks.json";
 /// The files that belong to no feature.
 pub const FILES: [&str; 7] = [
@@ -292,10 +292,10 @@ impl StateFiles {
         self.write(IDENTITIES_FILE, &identities)
     }
 
-    /// The networks of this node in which peers have answered.
-    pub fn shared_networks(
+    /// The results of probes in the networks of this node.
+    pub fn local_facts(
         &self,
-    ) -> Result<Option<clustermesh_node_core::model::SharedNetworks>, StateError> {
+    ) -> Result<Option<clustermesh_node_core::model::LocalFacts>, StateError> {
         read_intact(&self.dir.join(SHARED_NETWORKS_FILE))
     }
 

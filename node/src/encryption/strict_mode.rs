@@ -149,7 +149,8 @@ impl MeshGuard {
         }
         let named = model.mesh_prefixes();
         let is_complete = |cluster: &str| model.is_complete(cluster);
-        if inner.prefixes.learn(named, is_complete, now_ms) {
+        let has_forgotten = inner.prefixes.forget(model.external_prefixes());
+        if inner.prefixes.learn(named, is_complete, now_ms) || has_forgotten {
             inner.is_stored = false;
         }
         let left_out = inner.prefixes.left_out();

@@ -1,17 +1,21 @@
 //! Probes the nodes of peers whose addresses lie in a network of this node, until one answers there.
 
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use clustermesh_api::v1::Problem;
-use clustermesh_node_core::model::UnprovenNode;
+use clustermesh_node_core::model::{ForeignHosts, SharedNetwork, UnprovenAddress};
 use clustermesh_node_core::refused::Reason;
 use clustermesh_node_core::{Observation, Snapshot};
-use clustermesh_process::Drain;
+use clustermesh_process::{Drain, LastFault};
 use rand::seq::SliceRandom as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
+use super::closed_ports;
 use crate::base::state::SHARED_NETWORKS_FILE;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
@@ -21,13 +25,23 @@ const PROBES_MAX: usize = 16;
 /// A round lasts this long. It starts short, because a shared network is the usual case.
 const ROUND_MIN: Duration = Duration::from_millis(50);
 const ROUND_MAX: Duration = Duration::from_secs(2);
+/// A host of the local network refuses a datagram within this time.
+const REFUSAL_WAIT: Duration = Duration::from_millis(200);
 
 fn problem(model: &Snapshot) -> Option<Problem> {
-    let first = model.unproven_nodes().next()?;
+    let unproven = model.unproven_addresses().filter(|of| of.target.is_some());
+    // An address that is taken from the local network may be an outage.
+    let first = unproven.min_by_key(|of| of.is_external)?;
     let ((cluster, node), (_, network)) = (model.node_at(first.index)?, first.shares);
     let object = format!("address {} of node {cluster}/{node}", first.address);
+    let state = match first.is_external {
+        true => "it stays external until a node",
+        false => {
+            "a local host with it is cut off, because nothing may go there unencrypted, and no node"
+        }
+    };
     let detail = format!(
-        "it stays external until a node of {cluster} answers in our network {network}; if the networks differ, connect through an entry point"
+        "{state} of {cluster} answers in our network {network}; if the networks differ, connect through an entry point"
     );
     Some(Problem::new(
         Reason::AddressConflict.name(),
@@ -46,27 +60,18 @@ pub(super) async fn run(node: Node, shown: watch::Sender<Option<Problem>>, drain
 
 async fn follow(node: &Node, shown: &watch::Sender<Option<Problem>>) {
     let mut changes = node.inputs.subscribe(&[Topic::Mesh]);
-    let (mut stored, mut round) = (None, ROUND_MIN);
+    let mut hosts = ForeignHosts::new(node.config.tunnel_port);
+    let (mut stored, mut round, mut last) = (None, ROUND_MIN, LastFault::default());
     loop {
-        let read = node
-            .reconciler
-            .read(|now| Some((now.shared_networks()?, Vec::from_iter(now.unproven_nodes()))));
-        if let Some((mut shared, unproven)) = read.flatten() {
-            let is_done = unproven.is_empty();
-            if !is_done {
-                shared.extend(
-                    first_answer(node, unproven, round)
-                        .await
-                        .map(|of| of.shares),
-                );
-                round = ROUND_MAX.min(2 * round);
-            }
-            if stored.as_ref() != Some(&shared) {
-                node.files
-                    .write_behind(SHARED_NETWORKS_FILE, shared.clone());
-                node.reconciler
-                    .observe(Observation::SharedNetworks(shared.clone()));
-                stored = Some(shared);
+        let read = node.reconciler.read(|now| {
+            let unproven = now.unproven_addresses();
+            let unproven = unproven.filter(|of| of.target.is_some() || of.ports.is_some());
+            Some((now.local_facts()?.clone(), Vec::from_iter(unproven)))
+        });
+        if let Some((facts, mut unproven)) = read.flatten() {
+            if stored.as_ref() != Some(&facts) {
+                node.files.write_behind(SHARED_NETWORKS_FILE, facts.clone());
+                stored = Some(facts);
             }
             let found = node
                 .reconciler
@@ -79,7 +84,30 @@ async fn follow(node: &Node, shown: &watch::Sender<Option<Problem>>) {
                     warn!("{object}: {detail}");
                 }
             }
-            if !is_done {
+            unproven.shuffle(&mut rand::rng());
+            let deadline = Instant::now() + round;
+            let find_hosts = async {
+                let closed = refused(hosts.questions(&unproven)).await;
+                match &closed {
+                    Ok(_) => _ = last.clear(),
+                    Err(error) if last.raise(error) => {
+                        warn!(%error, "cannot probe local hosts with the addresses of peers' nodes; pods do not reach them");
+                    }
+                    Err(_) => {}
+                }
+                let found = hosts.conclude(&unproven, &closed.unwrap_or_default());
+                node.reconciler.observe(Observation::ForeignHosts(found));
+            };
+            let find_peer = async {
+                match first_answer(node, &unproven, deadline).await {
+                    Some(shared) => _ = node.reconciler.observe(Observation::PeerAnswered(shared)),
+                    None if unproven.is_empty() => {}
+                    None => sleep_until(deadline).await,
+                }
+            };
+            tokio::join!(find_hosts, find_peer);
+            if !unproven.is_empty() {
+                round = ROUND_MAX.min(2 * round);
                 continue;
             }
         }
@@ -90,25 +118,28 @@ async fn follow(node: &Node, shown: &watch::Sender<Option<Problem>>) {
     }
 }
 
+async fn refused(asked: BTreeSet<SocketAddr>) -> io::Result<BTreeSet<SocketAddr>> {
+    if asked.is_empty() {
+        return Ok(asked);
+    }
+    tokio::task::spawn_blocking(move || closed_ports::among(&asked, REFUSAL_WAIT)).await?
+}
+
 /// Each round has a new token, so a late answer is never taken for another node's.
 async fn first_answer(
     node: &Node,
-    mut nodes: Vec<UnprovenNode>,
-    within: Duration,
-) -> Option<UnprovenNode> {
-    let (echo, deadline) = (MeshEcho::open(|_, _| {}), Instant::now() + within);
-    nodes.shuffle(&mut rand::rng());
+    unproven: &[UnprovenAddress],
+    deadline: Instant,
+) -> Option<SharedNetwork> {
     // A node sees the token, and could answer with another sequence number. So one round proves one fact.
-    let asked = nodes.first()?.clone();
-    for other in nodes
-        .iter()
-        .filter(|of| of.shares == asked.shares)
-        .take(PROBES_MAX)
-    {
-        echo.ask(other.target, 0, node.signals.own_pod_cidrs());
+    let asked = &unproven.iter().find(|of| of.target.is_some())?.shares;
+    let echo = MeshEcho::open(|_, _| {});
+    let others = unproven.iter().filter(|of| of.shares == *asked);
+    for target in others.filter_map(|of| of.target).take(PROBES_MAX) {
+        echo.ask(target, 0, node.signals.own_pod_cidrs());
     }
     tokio::select! {
-        Some(_) = echo.answer() => Some(asked),
+        Some(_) = echo.answer() => Some(asked.clone()),
         () = sleep_until(deadline) => None,
     }
 }

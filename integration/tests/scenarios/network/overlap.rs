@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use clustermesh_api::stand_in::tunnel_address;
-use clustermesh_integration::lab::host::{ip_batch, run};
+use clustermesh_integration::lab::host::{command_in, ip_batch, run};
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::{all_backends_answer, pods, until_traffic};
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
@@ -91,23 +91,34 @@ async fn three_clusters_from_one_template_connect_and_policies_tell_them_apart()
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_peer_without_a_relay_gets_a_local_address_only_once_it_has_answered_there()
--> anyhow::Result<()> {
-    let config = clustermesh_integration::scenario::behind_nat::config(1)?;
+/// A's node has a second network with the numbers of B's, and a host there has the address of B's node.
+async fn a_local_host_keeps_its_address(encryption: &'static str) -> anyhow::Result<()> {
+    let config = LabConfig {
+        encryption,
+        ..clustermesh_integration::scenario::behind_nat::config(1)?
+    };
     Lab::within(config, async |lab| {
-        // A's node has a second network with the numbers of B's, and a host there has the address of B's node.
         let (own, host) = (lab.cluster(0).node(0).netns().to_owned(), format!("{}-host", lab.prefix()));
         let (address, _) = lab.cluster(1).node(0).underlay_addresses();
         ip_batch(None, &format!("netns add {host}")).await?;
         ip_batch(Some(&own), &format!("link add lan up type veth peer name eth0 netns {host}\naddr add 172.30.2.99/24 dev lan")).await?;
         ip_batch(Some(&host), &format!("link set eth0 up\naddr add {address}/24 dev eth0")).await?;
+        let is_strict = encryption.contains("strict");
+        let nft = async |rules: &str| run(command_in(&host, None, Path::new("nft")).arg(rules)).await;
+        if is_strict {
+            // So the host looks like a node behind a firewall.
+            nft("table ip quiet { chain in { type filter hook input priority 0; meta l4proto udp drop; }; }").await?;
+        }
         lab.start().await?;
         let node = lab.cluster(0).node(0);
         lab.cluster(0).apply(&workload("client", "client")).await?;
         let pod = node.add_pod(NAMESPACE, "client").await?;
         let is_named = async || anyhow::Ok(lab.cluster(0).status().await?.to_string().contains(&format!("address {address} of node b/")));
         until("status names the address", || async { Ok(is_named().await?.then_some(())) }).await?;
+        if is_strict {
+            anyhow::ensure!(pod.ping_within(&address, 1).await.is_err(), "a ping went to a silent host in plaintext");
+            nft("delete table ip quiet").await?;
+        }
         until("the host answers", || async { pod.ping(&address).await.map(Some) }).await?;
 
         ip_batch(Some(&own), &format!("route add {address} via 172.30.1.1")).await?;
@@ -123,4 +134,15 @@ async fn a_peer_without_a_relay_gets_a_local_address_only_once_it_has_answered_t
         anyhow::ensure!(pod.ping_within(&address, 1).await.is_err(), "the host answers");
         Ok(())
     }).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_without_a_relay_gets_a_local_address_only_once_it_has_answered_there()
+-> anyhow::Result<()> {
+    a_local_host_keeps_its_address("mode = \"inter-cluster\"").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn strict_mode_leaves_a_local_address_to_a_host_that_is_no_node() -> anyhow::Result<()> {
+    a_local_host_keeps_its_address("mode = \"all\"\nstrict = true\nnodes = true").await
 }

@@ -120,6 +120,15 @@ impl MeshPrefixes {
         has_changed
     }
 
+    /// Removes prefixes without a grace, because they are known not to be the mesh's. True if any went.
+    pub fn forget(&mut self, external: impl Iterator<Item = MeshPrefix>) -> bool {
+        let before = self.learnt.len();
+        for prefix in external {
+            self.learnt.remove(&prefix);
+        }
+        self.learnt.len() != before
+    }
+
     /// Begins the grace of absent prefixes anew. The records were out of reach, so that their absence means nothing.
     pub fn restart_grace(&mut self, now_ms: u64) {
         for since_ms in self.learnt.values_mut().flatten() {

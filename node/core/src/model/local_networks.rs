@@ -3,129 +3,217 @@
 //! Either the clusters share that network, or the peer has one with the same numbers, and a host of ours may have the address. So the
 //! address stays external, as before the clusters were connected, until any node of that peer has answered in that network.
 //! That holds until the peer is disconnected, so a dead node never becomes `world`.
+//!
+//! Strict mode and node encryption cannot go by silence, which may be that of the peer's node. There the peer gets the address at once,
+//! and loses it only while the host at that address shows that it is no node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use clustermesh_ebpf_abi::NodeValue;
+use clustermesh_ebpf_abi::{NODE_ENCRYPTED, NODE_WITHHELD};
 use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
 
 use super::Model;
 use super::sources::{OWN, SourceId};
+use crate::encryption::mesh_prefixes::{MeshPrefix, PrefixKind};
 use crate::kernel::tables::{host_key, ip};
 use crate::records::NodeRecord;
 
-/// The ids of peers, each with a network in which it has answered.
-pub type SharedNetworks = BTreeSet<(u16, IpNetwork)>;
+/// A peer by its name, with a network of this node. Its id would not do, because the next peer may get it.
+pub type SharedNetwork = (Box<str>, IpNetwork);
 
-/// A node whose address is left to the local network until it answers.
+/// The results of probes in the networks of this node. They outlast restarts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalFacts {
+    /// The networks in which peers have answered.
+    shared: BTreeSet<SharedNetwork>,
+    /// Addresses of peers' nodes at which a host that is no node has answered.
+    pub(super) foreign: BTreeSet<IpAddr>,
+}
+
+/// An address of a peer's node, in a network of this node in which that peer has not answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnprovenNode {
-    /// Its index.
+pub struct UnprovenAddress {
+    /// The node's index.
     pub index: u32,
     /// That address.
     pub address: IpAddr,
-    /// Its address for probes.
-    pub target: IpAddr,
+    /// Whether it is left to the local network.
+    pub is_external: bool,
+    /// The node's address for probes; `None` if an answer proves nothing.
+    pub target: Option<IpAddr>,
     /// The fact that an answer proves.
-    pub shares: (u16, IpNetwork),
+    pub shares: SharedNetwork,
+    /// The node's tunnel port (0: ours) and WireGuard port, if the address is external only while its host refuses them.
+    pub ports: Option<[u16; 2]>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+struct Unproven {
+    address: IpAddr,
+    network: IpNetwork,
+    is_external: bool,
 }
 
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct LocalNetworks {
     /// `None`: peers get all their addresses.
-    shared: Option<SharedNetworks>,
+    facts: Option<LocalFacts>,
+    /// Nothing may go to an encrypted node's address in plaintext, whether or not the node answers.
+    fails_closed: bool,
+    /// The ids of the peers that have their addresses from an earlier release, until the listing has named them.
+    inherited: BTreeSet<u16>,
     own: Vec<IpNetwork>,
-    /// By node: the addresses that it does not get, each with its network.
-    left: BTreeMap<u32, Vec<(IpAddr, IpNetwork)>>,
+    /// By node.
+    unproven: BTreeMap<u32, Vec<Unproven>>,
 }
 
 impl LocalNetworks {
     pub(super) fn without_records(&self) -> Self {
         Self {
-            shared: self.shared.clone(),
-            ..Self::default()
+            own: Vec::new(),
+            unproven: BTreeMap::new(),
+            ..self.clone()
         }
     }
 
     pub(super) fn keeps(&self, index: u32, address: IpAddr) -> bool {
-        self.left
-            .get(&index)
-            .is_some_and(|all| all.iter().any(|(left, _)| *left == address))
+        let mut all = self.unproven.get(&index).into_iter().flatten();
+        all.any(|of| of.is_external && of.address == address)
     }
 }
 
 impl Model {
     /// Turns the check on, with the facts of the last run. Without them, as after an upgrade, the kernel's peers keep their addresses.
-    pub fn guard_local_networks(&mut self, stored: Option<SharedNetworks>) {
-        let has_address = |node: &&NodeValue| {
-            self.actual
-                .ipcache
-                .contains_key(&host_key(ip(&node.endpoint)))
+    /// `fails_closed` is for strict mode and node encryption.
+    pub fn guard_local_networks(&mut self, stored: Option<LocalFacts>, fails_closed: bool) {
+        let ipcache = &self.actual.ipcache;
+        let nodes = self.actual.nodes.values().filter(|_| stored.is_none());
+        let nodes = nodes.filter(|node| ipcache.contains_key(&host_key(ip(&node.endpoint))));
+        *self.nodes.local = LocalNetworks {
+            inherited: nodes.map(|node| node.cluster_id).collect(),
+            facts: Some(stored.unwrap_or_default()),
+            fails_closed,
+            ..LocalNetworks::default()
         };
-        let ids = self
-            .actual
-            .nodes
-            .values()
-            .filter(has_address)
-            .map(|node| node.cluster_id);
-        let everywhere = ids.flat_map(|id| {
-            let families = [
+    }
+
+    /// The facts to store; `None` while the check is off.
+    #[must_use]
+    pub fn local_facts(&self) -> Option<&LocalFacts> {
+        self.nodes.local.facts.as_ref()
+    }
+
+    fn change_local_facts(&mut self, change: impl FnOnce(&mut LocalFacts)) {
+        let Some(mut facts) = self.nodes.local.facts.clone() else {
+            return;
+        };
+        change(&mut facts);
+        if self.local_facts() != Some(&facts) {
+            self.nodes.local.facts = Some(facts);
+            self.mesh_changed = true;
+            let indexes = self.nodes.local.unproven.keys();
+            let nodes = indexes.filter_map(|index| self.remote_node_at(*index));
+            self.renew_named(nodes.map(|of| (of.source, of.name.into())).collect());
+        }
+    }
+
+    pub(super) fn note_shared_network(&mut self, shared: SharedNetwork) {
+        self.change_local_facts(|facts| _ = facts.shared.insert(shared));
+        // The peer may have gone since it answered.
+        self.forget_local_facts();
+    }
+
+    pub(super) fn set_foreign_hosts(&mut self, addresses: BTreeSet<IpAddr>) {
+        self.change_local_facts(|facts| facts.foreign = addresses);
+        self.forget_local_facts();
+    }
+
+    /// Call this when a cluster gets its id, before its nodes are placed.
+    pub(super) fn inherit_local_networks(&mut self, source: SourceId) {
+        let id = self.sources.cluster_id(source).filter(|_| source != OWN);
+        if id.is_some_and(|id| self.nodes.local.inherited.contains(&id)) {
+            let any = [
                 IpAddr::from(Ipv4Addr::UNSPECIFIED),
                 Ipv6Addr::UNSPECIFIED.into(),
             ];
-            families
-                .into_iter()
-                .filter_map(move |any| Some((id, IpNetwork::new(any, 0).ok()?)))
+            let networks = any.into_iter().flat_map(|any| IpNetwork::new(any, 0));
+            let name = Box::<str>::from(self.sources.name(source));
+            let everywhere = networks.map(|network| (name.clone(), network));
+            self.change_local_facts(|facts| facts.shared.extend(everywhere));
+        }
+    }
+
+    /// Forgets disconnected peers, and hosts whose addresses no peer claims any more.
+    pub(super) fn forget_local_facts(&mut self) {
+        if self.listing || self.nodes.local.facts.is_none() {
+            return;
+        }
+        self.nodes.local.inherited.clear();
+        let claimed = self.nodes.local.unproven.values().flatten();
+        let claimed = BTreeSet::from_iter(claimed.map(|of| of.address));
+        // One sign alone is no disconnect: a new store lacks the records at first, and replicas get new settings one by one.
+        let is_gone = |peer: &str| {
+            let id = self
+                .sources
+                .find(peer)
+                .and_then(|of| self.sources.cluster_id(of));
+            id.is_none() && self.has_cluster(peer) == Some(false)
+        };
+        let peers = self.local_facts().into_iter().flat_map(|of| &of.shared);
+        let gone = BTreeSet::from_iter(peers.filter(|(peer, _)| is_gone(peer)).cloned());
+        self.change_local_facts(|facts| {
+            facts.shared.retain(|of| !gone.contains(of));
+            facts.foreign.retain(|of| claimed.contains(of));
         });
-        let shared = stored.unwrap_or_else(|| everywhere.collect());
-        self.set_shared_networks(shared);
     }
 
-    pub(super) fn set_shared_networks(&mut self, shared: SharedNetworks) {
-        self.nodes.local.shared = Some(shared);
-        if !self.nodes.local.left.is_empty() {
-            self.renew_nodes(|(source, _)| *source != OWN);
-        }
-    }
-
-    /// The facts to keep: those of disconnected peers are left out. `None` while the check is off.
-    #[must_use]
-    pub fn shared_networks(&self) -> Option<SharedNetworks> {
-        let mut shared = self.nodes.local.shared.clone()?;
-        let peers = self.configured_peers.as_ref();
-        if peers.is_some_and(|all| all.iter().all(|peer| self.is_complete(peer))) {
-            shared.retain(|(id, _)| self.sources.name_of_id(*id).is_some());
-        }
-        Some(shared)
-    }
-
-    /// The nodes to probe.
-    pub fn unproven_nodes(&self) -> impl Iterator<Item = UnprovenNode> {
-        self.nodes.local.left.iter().filter_map(|(&index, left)| {
-            let (cluster, name) = self.node_at(index)?;
-            let source = self.sources.find(cluster)?;
-            let record = &*self.nodes.get(source, name)?.record;
-            let &(address, network) = left.first().filter(|_| !record.has_tunnel_address())?;
-            let target = self.probe_address(super::nodes::RemoteNode {
-                source,
-                cluster,
-                name,
-                record,
-                index,
-            })?;
-            Some(UnprovenNode {
-                index,
-                address,
+    /// The addresses to probe.
+    pub fn unproven_addresses(&self) -> impl Iterator<Item = UnprovenAddress> {
+        let nodes = self.nodes.local.unproven.iter();
+        let nodes = nodes.filter_map(|(index, all)| Some((self.remote_node_at(*index)?, all)));
+        nodes.flat_map(move |(node, all)| {
+            let record = node.record;
+            // An answer through a relay proves nothing about the node's further addresses.
+            let target = self
+                .probe_address(node)
+                .filter(|_| !record.has_tunnel_address());
+            // Without a key, the node itself has no WireGuard port.
+            let key = record
+                .keys
+                .last()
+                .filter(|_| self.fails_closed_to(node.index));
+            all.iter().map(move |of| UnprovenAddress {
+                index: node.index,
+                address: of.address,
+                is_external: of.is_external,
                 target,
-                shares: (self.sources.cluster_id(source)?, network),
+                shares: (node.cluster.into(), of.network),
+                ports: key.map(|key| [record.tunnel_port, key.port]),
             })
         })
     }
 
+    /// The addresses of peers' nodes that are left to the local network. Strict mode must not remember them.
+    pub fn external_prefixes(&self) -> impl Iterator<Item = MeshPrefix> {
+        let external = self.unproven_addresses().filter(|of| of.is_external);
+        external.map(|of| MeshPrefix {
+            cluster: of.shares.0,
+            kind: PrefixKind::Node,
+            prefix: of.address.into(),
+        })
+    }
+
+    fn fails_closed_to(&self, index: u32) -> bool {
+        let node = self.wanted.nodes.get(&index);
+        self.nodes.local.fails_closed
+            && node.is_some_and(|of| of.flags & (NODE_ENCRYPTED | NODE_WITHHELD) != 0)
+    }
+
     pub(super) fn follow_own_networks(&mut self, own: Option<&NodeRecord>) {
         if let Some(own) = own
-            && self.nodes.local.shared.is_some()
+            && self.nodes.local.facts.is_some()
             && self.nodes.local.own != own.node_networks
         {
             self.nodes.local.own.clone_from(&own.node_networks);
@@ -133,7 +221,7 @@ impl Model {
         }
     }
 
-    /// Call this before a node claims its addresses, and without a record when it is gone.
+    /// Call this after a node has its value and before it claims its addresses, and without a record when it is gone.
     pub(super) fn note_local_addresses(
         &mut self,
         source: SourceId,
@@ -142,45 +230,46 @@ impl Model {
     ) {
         // Cilium's nodes need not answer our probes.
         let record = record.filter(|of| source != OWN && of.is_ours);
-        let left = record.map_or_else(Vec::new, |of| self.addresses_to_leave(source, of));
-        if self
-            .nodes
-            .local
-            .left
-            .get(&index)
-            .map_or(&[][..], Vec::as_slice)
-            == left
-        {
+        let after = record.map_or_else(Vec::new, |of| self.unproven_of(source, index, of));
+        let held = self.nodes.local.unproven.get(&index);
+        if held.map_or(&[][..], Vec::as_slice) == after {
             return;
         }
-        let before = self.nodes.local.left.remove(&index).unwrap_or_default();
-        if !left.is_empty() {
-            self.nodes.local.left.insert(index, left.clone());
+        let before = self.nodes.local.unproven.remove(&index).unwrap_or_default();
+        if !after.is_empty() {
+            self.nodes.local.unproven.insert(index, after.clone());
         }
         self.mesh_changed = true;
-        for (address, _) in before.into_iter().chain(left) {
-            self.resolve_address(host_key(address));
+        for of in before.into_iter().chain(after) {
+            self.resolve_address(host_key(of.address));
         }
     }
 
-    fn addresses_to_leave(
-        &self,
-        source: SourceId,
-        record: &NodeRecord,
-    ) -> Vec<(IpAddr, IpNetwork)> {
-        let (local, id) = (&self.nodes.local, self.sources.cluster_id(source));
+    fn unproven_of(&self, source: SourceId, index: u32, record: &NodeRecord) -> Vec<Unproven> {
+        let Some(facts) = self.local_facts() else {
+            return Vec::new();
+        };
         let is_its_own = |address: IpAddr| {
-            // An answer through a relay proves nothing about the node's further addresses.
             if record.has_tunnel_address() {
                 return self.path_to(record).is_some_and(|(end, _)| end == address);
             }
-            let mut shared = local.shared.iter().flatten();
-            shared.any(|(peer, network)| Some(*peer) == id && network.contains(address))
+            let (mut shared, name) = (facts.shared.iter(), self.sources.name(source));
+            shared.any(|(peer, network)| **peer == *name && network.contains(address))
         };
-        let left = record.underlay.iter().filter_map(|&address| {
-            let network = local.own.iter().find(|of| of.contains(address))?;
-            (!is_its_own(address)).then_some((address, *network))
+        let unproven = record.underlay.iter().filter_map(|&address| {
+            let network = *self
+                .nodes
+                .local
+                .own
+                .iter()
+                .find(|of| of.contains(address))?;
+            let is_foreign = facts.foreign.contains(&address) && !record.keys.is_empty();
+            (!is_its_own(address)).then(|| Unproven {
+                address,
+                network,
+                is_external: is_foreign || !self.fails_closed_to(index),
+            })
         });
-        left.collect()
+        unproven.collect()
     }
 }

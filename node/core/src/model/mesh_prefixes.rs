@@ -19,6 +19,7 @@ impl Model {
     /// The clusters that the store's server is configured to copy; `None` if it does not say.
     pub fn set_configured_peers(&mut self, peers: Option<BTreeSet<ClusterName>>) {
         self.configured_peers = peers.map(Shared::new);
+        self.forget_local_facts();
         self.mesh_changed = true;
     }
 

@@ -280,6 +280,7 @@ impl Model {
         let switched = slices_before != self.sources.has_slices(source)
             || evacuated_before != self.sources.is_evacuated(source);
         for source in &changed {
+            self.inherit_local_networks(*source);
             let names = self.nodes.by_name.keys().filter(|(of, _)| of == source);
             for (_, name) in names.cloned().collect::<Vec<_>>() {
                 if let Some(node) = self.withdraw_node(*source, &name) {
@@ -293,6 +294,7 @@ impl Model {
         }
         if !changed.is_empty() {
             self.renew_disputed();
+            self.forget_local_facts();
         }
         if switched {
             self.services.mark_source(source);

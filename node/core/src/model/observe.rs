@@ -58,8 +58,10 @@ pub enum Observation {
     Underlay(Vec<IpAddr>, [Option<UnderlayPath>; 2]),
     /// The addresses of peers' nodes that the host routes through a VPN device.
     VpnRoutes(BTreeMap<IpAddr, VpnDevice>),
-    /// The networks of this node in which peers have answered.
-    SharedNetworks(super::SharedNetworks),
+    /// A peer has answered in a network of this node.
+    PeerAnswered(super::SharedNetwork),
+    /// The addresses of peers' nodes that hosts of the local network have.
+    ForeignHosts(BTreeSet<IpAddr>),
 
     /// The cluster's own ranges of VIPs.
     ServiceRanges(Vec<IpNetwork>),
@@ -121,6 +123,9 @@ impl Model {
     #[must_use]
     pub fn knows(&self, observation: &Observation) -> bool {
         match observation {
+            Observation::ForeignHosts(addresses) => {
+                self.local_facts().is_none_or(|of| of.foreign == *addresses)
+            }
             Observation::Wireguard(state) => *self.wireguard == *state,
             Observation::DeadNodes(dead) => *self.dead_nodes == *dead,
             Observation::ProbeTime(now_ms) => self.ended_turns(*now_ms).is_empty(),
@@ -160,7 +165,8 @@ impl Model {
             }
             Observation::Underlay(addresses, [v4, v6]) => self.change_underlay(addresses, v4, v6),
             Observation::VpnRoutes(routes) => self.set_vpn_routes(routes),
-            Observation::SharedNetworks(shared) => self.set_shared_networks(shared),
+            Observation::PeerAnswered(shared) => self.note_shared_network(shared),
+            Observation::ForeignHosts(addresses) => self.set_foreign_hosts(addresses),
 
             Observation::ServiceRanges(ranges) => self.set_service_ranges(&ranges),
             Observation::Wireguard(state) => self.set_wireguard(state),
