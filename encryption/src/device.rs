@@ -16,8 +16,6 @@ pub enum Backend {
     Kernel,
     /// A process of ours, `clustermesh-wireguard`.
     Userspace,
-    /// That process, with boringtun as its engine.
-    Boringtun,
 }
 
 impl Backend {
@@ -27,7 +25,6 @@ impl Backend {
         match self {
             Self::Kernel => "kernel",
             Self::Userspace => "userspace",
-            Self::Boringtun => "boringtun",
         }
     }
 }
@@ -58,7 +55,6 @@ impl From<Description> for DeviceStatus {
             public_key,
             peers,
             counters,
-            ..
         } = description;
         let keys = config.peers.iter().map(|peer| peer.public_key);
         Self {

@@ -139,7 +139,7 @@ fn describe(device: &wireguard_control::Device) -> Description {
             peers: configs,
         },
         peers: statuses,
-        ..Description::default()
+        counters: Vec::new(),
     }
 }
 

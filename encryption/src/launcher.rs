@@ -1,7 +1,7 @@
 //! Starts and ends devices on behalf of an agent in another container. A process ends with its container, but a device must outlive
 //! its agent.
 //!
-//! A request is one line: `start NAME MTU IS_BORINGTUN [FOLLOWS]` or `end NAME`. The answer is an error's text, or empty.
+//! A request is one line: `start NAME MTU [FOLLOWS]` or `end NAME`. The answer is an error's text, or empty.
 
 use std::convert::Infallible;
 use std::fs::{self, Permissions};
@@ -65,13 +65,12 @@ fn talk(mut stream: &UnixStream, socket_dir: &Path) -> io::Result<()> {
 
 fn execute(request: &str, socket_dir: &Path) -> Result<()> {
     match request.split_whitespace().collect::<Vec<_>>()[..] {
-        ["start", name, mtu, is_boringtun, ref follows @ ..] if !name.starts_with('-') => {
+        ["start", name, mtu, ref follows @ ..] if !name.starts_with('-') => {
             let options = ProcessOptions {
                 program: std::env::current_exe()?,
                 socket_dir: socket_dir.to_owned(),
                 mtu: mtu.parse()?,
                 follows: follows.first().map(ToString::to_string),
-                is_boringtun: is_boringtun.parse()?,
             };
             Ok(start_here(name, &options)?)
         }

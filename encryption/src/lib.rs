@@ -1,6 +1,6 @@
 //! WireGuard devices behind one trait: the kernel's, and our own in user space.
 //!
-//! [`userspace`] opens a TUN device with segmentation offload and runs the protocol of `clustermesh-encryption-core` on
+//! [`userspace`] opens a TUN device with segmentation offload and runs boringtun's implementation of the protocol on
 //! it; it is the program `clustermesh-wireguard`. [`process`] starts that program, or finds it running. It speaks to
 //! the program over the cross-platform control socket. The device outlives the process that started it.
 

@@ -32,7 +32,7 @@ struct Arguments {
     #[arg(required_unless_present = "launcher")]
     name: Option<String>,
     /// Start devices for an agent with the same socket directory, so that they outlive that agent's container.
-    #[arg(long, conflicts_with_all = ["name", "workers", "mtu", "follows", "boringtun"])]
+    #[arg(long, conflicts_with_all = ["name", "workers", "mtu", "follows"])]
     launcher: bool,
     /// Stay in the foreground; otherwise the command returns when the device is ready.
     #[arg(short, long)]
@@ -50,9 +50,6 @@ struct Arguments {
     /// sent what it had, for 0.2 s at most.
     #[arg(long, value_name = "NAME")]
     follows: Option<String>,
-    /// Run handshakes, sessions and timers with the library boringtun, in place of our own engine.
-    #[arg(long)]
-    boringtun: bool,
     /// Leave the terminal's session: this is the process in the background.
     #[arg(long, hide = true)]
     detached: bool,
@@ -152,7 +149,6 @@ fn run(name: &str, arguments: &Arguments) -> Result<()> {
     let options = Options {
         workers: arguments.workers.map(usize::from),
         mtu: arguments.mtu,
-        is_boringtun: arguments.boringtun,
         follows: arguments
             .follows
             .as_ref()

@@ -46,8 +46,6 @@ pub struct ProcessOptions {
     pub mtu: u32,
     /// Name of the device with the previous key, in the same folder. A new device lets that one's packets go first.
     pub follows: Option<String>,
-    /// boringtun is the engine. A running device with the other engine is replaced.
-    pub is_boringtun: bool,
 }
 
 /// A device that runs in a process of its own.
@@ -55,41 +53,21 @@ pub struct ProcessOptions {
 pub struct ProcessDevice {
     name: String,
     socket: PathBuf,
-    is_boringtun: bool,
 }
 
 impl ProcessDevice {
-    /// Finds the device running or starts it, in the calling thread's network namespace.
+    /// Finds the device running or starts it, in the calling thread's network namespace. A running device of another
+    /// version stays, so that an upgrade or a rollback interrupts nothing.
     ///
     /// # Errors
     /// When it does not run and cannot be started.
     pub fn open(name: &str, options: &ProcessOptions) -> Result<(Self, Origin), DeviceError> {
-        Self::find_or_start(name, options, false)
-    }
-
-    fn find_or_start(
-        name: &str,
-        options: &ProcessOptions,
-        adopts_any: bool,
-    ) -> Result<(Self, Origin), DeviceError> {
         let device = Self {
             name: name.to_owned(),
             socket: socket_of(&options.socket_dir, name),
-            is_boringtun: options.is_boringtun,
         };
         match device.read_status() {
-            Ok(found) if !adopts_any && found.is_boringtun != options.is_boringtun => {
-                device.remove()?
-            }
-            Ok(Description { is_boringtun, .. }) => {
-                return Ok((
-                    Self {
-                        is_boringtun,
-                        ..device
-                    },
-                    Origin::Adopted,
-                ));
-            }
+            Ok(_) => return Ok((device, Origin::Adopted)),
             Err(DeviceError::Io { source, .. }) if is_unserved(&source) => {}
             // The device exists and may carry packets, so it stays. The caller tries again.
             Err(error) => return Err(error),
@@ -97,33 +75,11 @@ impl ProcessDevice {
         // A network device without its process is useless and only in the way.
         link::delete(name).map_err(|source| device.failed("replace", source))?;
         let follows = options.follows.as_deref().unwrap_or_default();
-        let request = format!(
-            "start {name} {} {} {follows}\n",
-            options.mtu, options.is_boringtun
-        );
+        let request = format!("start {name} {} {follows}\n", options.mtu);
         if !by_launcher(&options.socket_dir, &request) {
             start_here(name, options)?;
         }
         Ok((device, Origin::Started))
-    }
-
-    /// As [`Self::open`], but a running device stays whatever its engine, so that an upgrade interrupts nothing.
-    ///
-    /// # Errors
-    /// As [`Self::open`].
-    pub fn open_any(name: &str, options: &ProcessOptions) -> Result<(Self, Origin), DeviceError> {
-        match Self::find_or_start(name, options, true) {
-            // The program may be of a release that has only our engine.
-            Err(DeviceError::NotStarted { .. }) if options.is_boringtun => Self::find_or_start(
-                name,
-                &ProcessOptions {
-                    is_boringtun: false,
-                    ..options.clone()
-                },
-                true,
-            ),
-            other => other,
-        }
     }
 
     /// Path of its control socket.
@@ -202,7 +158,6 @@ pub(crate) fn start_here(name: &str, options: &ProcessOptions) -> Result<(), Dev
         .arg("--mtu")
         .arg(options.mtu.to_string())
         .args(follows)
-        .args(options.is_boringtun.then_some("--boringtun"))
         .env(KEEP_OUTPUT_VARIABLE, "1")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -295,11 +250,7 @@ impl Device for ProcessDevice {
     }
 
     fn backend(&self) -> Backend {
-        if self.is_boringtun {
-            Backend::Boringtun
-        } else {
-            Backend::Userspace
-        }
+        Backend::Userspace
     }
 
     fn describe(&self) -> Result<Description, DeviceError> {
@@ -353,7 +304,6 @@ mod tests {
             socket_dir: dir.to_owned(),
             mtu: 1_420,
             follows: None,
-            is_boringtun: false,
         }
     }
 
@@ -388,11 +338,7 @@ mod tests {
                 stream.write_all(answer.as_bytes()).unwrap();
             }
         });
-        let options = ProcessOptions {
-            is_boringtun: true,
-            ..options(dir.path())
-        };
-        let (device, origin) = ProcessDevice::open_any(NAME, &options).unwrap();
+        let (device, origin) = ProcessDevice::open(NAME, &options(dir.path())).unwrap();
         assert_eq!(device.backend(), Backend::Userspace);
         server.join().unwrap();
         assert_eq!(origin, Origin::Adopted);
@@ -428,7 +374,6 @@ mod tests {
         let device = ProcessDevice {
             name: NAME.to_owned(),
             socket: socket_of(dir.path(), NAME),
-            is_boringtun: false,
         };
         let listener = UnixListener::bind(&device.socket).unwrap();
         let server = std::thread::spawn(move || serve(listener.accept().unwrap().0));

@@ -1,8 +1,8 @@
-//! Our own WireGuard device in user space.
+//! The WireGuard device in user space: our TUN and UDP code around boringtun's implementation of the protocol.
 //!
 //! ```text
 //! TUN queue ─ read one super-packet (vnet_hdr) ─▶ split, checksums ─▶ seal side by side ─▶ one sendmsg (UDP_SEGMENT)
-//! TUN queue ◀─ one writev, a super-packet ◀─ join by the kernel's GRO rules, nothing copied ◀─ open in place ◀─ recvmmsg (UDP_GRO)
+//! TUN queue ◀─ one writev, a super-packet ◀─ join by the kernel's GRO rules ◀─ open ◀─ recvmmsg (UDP_GRO)
 //! ```
 //!
 //! **Threads.** One worker for each processor that the process may use, [`WORKERS_MAX`] at most. Worker *i* owns queue *i*
@@ -14,9 +14,9 @@
 //! that the worker sent last may still wait on the old processor and be overtaken. `docs/benchmarks.md` says how often that
 //! happens, and what pinning costs.
 //!
-//! **Per packet** there is no allocation and no lock. Workers hold the routing table and each peer's session by reference and
-//! compare one atomic number per batch to see that they still hold. One uncontended lock per run of received datagrams guards the
-//! session's replay window. With boringtun as the engine, one lock for each peer covers a run of either direction.
+//! **Per packet** there is no allocation. Workers hold the routing table and each peer's [`tunnel`] by reference, and compare
+//! one atomic number per batch to see that they still hold. The tunnel's lock covers a super-packet or a run of received
+//! datagrams, so one thread at a time seals or opens for a peer. Workers send after they have released it.
 //!
 //! **Super-packets have 45 segments at most** (`gso_max_segs`). The kernel's usual 64 KiB do not fit one call once they
 //! are sealed; the limit is worth 19 %. Redirected packets do not heed the device's limit, so pods and the host's
@@ -28,11 +28,7 @@
 //! four interleaved rounds on a busy machine. From host to host through the bare device it is 1.9. For a device without
 //! a link header, Linux 6.17 and 6.18 check the place of the outer UDP header as if there were one. So we pass a larger
 //! number first, and the true one once a kernel has refused that. If it refuses both, the device stops joining within tunnels.
-//!
-//! **Where the time goes.** Sealing and opening take half of the time on each side, the kernel's copies most of the rest, our own
-//! copy 1 %. Reading the TUN device piecewise to spare that copy is not worth it.
 
-pub mod cipher;
 mod control;
 pub mod control_socket;
 pub mod events;
@@ -41,11 +37,11 @@ pub mod handover;
 mod inbound;
 mod outbound;
 pub mod peer;
-mod protocol;
 mod release;
 pub mod shared;
 pub mod tun;
-mod tunnels;
+pub mod tunnel;
+pub mod tunnels;
 pub mod turn;
 pub mod udp;
 mod worker;
@@ -56,16 +52,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
-use clustermesh_encryption_core::engine::Engine;
 use clustermesh_process::tasks::panic_if_asked;
 
 use crate::link;
 use control::Control;
 use events::{ApplyError, Event, Events};
 use handover::Handover;
-use protocol::Protocol;
 use shared::Shared;
 use tun::Tun;
+use tunnels::Tunnels;
 
 /// Workers of one device.
 pub const WORKERS_MAX: usize = 8;
@@ -98,8 +93,6 @@ pub struct Options {
     pub mtu: Option<u32>,
     /// Control socket of the device that this one takes over from.
     pub follows: Option<PathBuf>,
-    /// boringtun runs the protocol, in place of our engine.
-    pub is_boringtun: bool,
 }
 
 /// A running device.
@@ -140,17 +133,13 @@ impl UserspaceDevice {
         }
         let mtu = tun::mtu(name).map_err(failed)?;
         link::set_segments_max(name, udp::segments_per_call(mtu)).map_err(failed)?;
-        let engine: Box<dyn Protocol> = if options.is_boringtun {
-            Box::new(tunnels::Tunnels::new())
-        } else {
-            Box::new(Engine::new(&mut protocol::random))
-        };
+        let tunnels = Tunnels::default();
         let handover = options.follows.clone().map(Handover::new);
-        let shared = Shared::new(count, engine.index_mask(), mtu, handover)
+        let shared = Shared::new(count, tunnels.index_mask, mtu, handover)
             .map_err(|error| OpenError::Threads(error.into()))?;
         let shared = Arc::new(shared);
         let (events, queue) = Events::queue();
-        let control = Control::new(name, count, &shared, engine, events.clone())?;
+        let control = Control::new(name, count, &shared, tunnels, events.clone())?;
         let mut device = Self {
             shared,
             events,

@@ -72,7 +72,6 @@ fn no_packet_costs_an_allocation() {
             workers: Some(1),
             mtu: None,
             follows: None,
-            is_boringtun: false,
         };
         let open = || UserspaceDevice::open(&names[side], &options).unwrap();
         let device = machines.within(side, open);

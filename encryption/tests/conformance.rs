@@ -37,10 +37,6 @@ const USER_SPACE: Kind = Kind {
     open: in_user_space,
     letter: 'u',
 };
-const BORINGTUN: Kind = Kind {
-    open: |name| with_engine(name, true),
-    letter: 'b',
-};
 const KERNEL: Kind = Kind {
     open: in_the_kernel,
     letter: 'k',
@@ -57,16 +53,11 @@ impl Kind {
 }
 
 fn in_user_space(name: &str) -> (Box<dyn Device>, Origin) {
-    with_engine(name, false)
-}
-
-fn with_engine(name: &str, is_boringtun: bool) -> (Box<dyn Device>, Origin) {
     let options = ProcessOptions {
         program: PathBuf::from(env!("CARGO_BIN_EXE_clustermesh-wireguard")),
         socket_dir: SOCKET_DIR.into(),
         mtu: 1_420,
         follows: None,
-        is_boringtun,
     };
     let (device, origin) = ProcessDevice::open(name, &options).unwrap();
     (Box::new(device), origin)
@@ -483,26 +474,6 @@ fn the_kernel_passes_the_same_suite() {
 }
 
 #[test]
-fn boringtun_passes_the_same_suite() {
-    apart(|| changes_by_difference_and_is_found_again(BORINGTUN));
-    apart(|| takes_a_thousand_prefixes_of_one_peer(BORINGTUN));
-    apart(|| keeps_a_live_session_while_others_change(BORINGTUN));
-}
-
-#[test]
-fn a_device_with_the_other_engine_is_replaced() {
-    apart(|| {
-        let name = BORINGTUN.name('x');
-        for is_boringtun in [false, true, false] {
-            let (device, origin) = with_engine(&name, is_boringtun);
-            assert_eq!(origin, Origin::Started);
-            assert_eq!(device.describe().unwrap().is_boringtun, is_boringtun);
-        }
-        in_user_space(&name).0.remove().unwrap();
-    });
-}
-
-#[test]
 fn a_launcher_in_another_pid_namespace_starts_and_ends_devices() {
     apart(|| {
         let (name, dir) = (name('l'), tempfile::tempdir().unwrap());
@@ -523,7 +494,6 @@ fn a_launcher_in_another_pid_namespace_starts_and_ends_devices() {
             socket_dir: dir.path().to_owned(),
             mtu: 1_420,
             follows: None,
-            is_boringtun: true,
         };
         let (open, begun) = (
             || ProcessDevice::open(&name, &options).ok().map(|of| of.1),

@@ -3,14 +3,18 @@
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_encryption::userspace::peer::Peer;
+use clustermesh_encryption::userspace::tunnel::{SCRATCH_BYTES, Unopened};
+use clustermesh_encryption::userspace::tunnels::{Action, Actions, Now, Tunnels};
+use clustermesh_encryption::userspace::turn::Turn;
 use clustermesh_encryption_core::checksum::{Sum, pseudo_header};
-use clustermesh_encryption_core::config::Config;
+use clustermesh_encryption_core::config::{Config, PeerConfig};
 use clustermesh_encryption_core::control::{PeerStatus, Request, Secrets, describe, parse};
 use clustermesh_encryption_core::control_client::{read_description, set_request};
 use clustermesh_encryption_core::difference::difference;
-use clustermesh_encryption_core::engine::{Engine, Now, Output};
 use clustermesh_encryption_core::key::PrivateKey;
 use clustermesh_encryption_core::message::{
     COOKIE_REPLY_BYTES, Message, TRANSPORT_HEADER_BYTES, TRANSPORT_OVERHEAD_BYTES,
@@ -18,7 +22,6 @@ use clustermesh_encryption_core::message::{
 };
 use clustermesh_encryption_core::packet;
 use clustermesh_encryption_core::secret_text::SecretText;
-use clustermesh_encryption_core::session::{Role, Session, SessionKeys};
 use clustermesh_encryption_core::test_support::{merge, split};
 use clustermesh_encryption_core::vnet::{
     GSO_ECN, GSO_NONE, GSO_UDP_L4, GSO_UDP_TUNNEL_IPV4, GSO_UDP_TUNNEL_IPV6, VNET_HEADER_BYTES,
@@ -31,180 +34,148 @@ const PACKETS_MAX: usize = 64;
 const LINK_HEADER_BYTES: u16 = 14;
 /// UDP, VXLAN and the inner link header of a tunnel.
 const TUNNEL_HEADER_BYTES: usize = 30;
-/// Index of the first end's session.
-const INDEX: u32 = 7;
 
-/// Random bytes that are the same every time: seeds must fit the devices of the target.
-fn fixed(room: &mut [u8]) {
-    room.fill(7);
+/// A WireGuard device that has one peer.
+struct Device {
+    tunnels: Tunnels,
+    peer: Arc<Peer>,
+    now: Now,
 }
 
-const NOW: Now = Now {
-    monotonic: Duration::from_secs(1_000),
-    wall: Duration::from_secs(1_700_000_000),
-};
+impl Device {
+    fn new(own: u8, other: u8) -> Self {
+        let key = |byte| PrivateKey::from_bytes([byte; 32]);
+        let mut tunnels = Tunnels::default();
+        tunnels.set_private_key(Some(&key(own)));
+        let peer = tunnels.set_peer(&PeerConfig::new(key(other).public()), Turn::Open);
+        let (monotonic, wall) = (Duration::ZERO, Duration::ZERO);
+        let now = Now { monotonic, wall };
+        Self { tunnels, peer, now }
+    }
 
-/// A device that has the other one as its peer.
-fn device(own: u8, other: u8) -> Engine {
-    let mut engine = Engine::new(&mut fixed);
-    engine.set_private_key(Some(PrivateKey::from_bytes([own; 32])), &mut Vec::new());
-    engine.add_peer(PrivateKey::from_bytes([other; 32]).public(), &mut fixed);
-    engine
+    fn initiate(&mut self) -> Vec<u8> {
+        let mut out = Actions::new();
+        self.tunnels.wanted(self.peer.slot, self.now, &mut out);
+        sent(out)
+    }
+
+    /// The answer to a handshake message, or `None` if it is refused.
+    fn take(&mut self, datagram: &[u8]) -> Option<Vec<u8>> {
+        // Later each time, so that nothing is refused for being early.
+        self.now.monotonic += Duration::from_secs(1);
+        let from = SocketAddr::from(([192, 0, 2, 9], 9)).into();
+        let mut out = Actions::new();
+        self.tunnels.take(datagram, from, self.now, &mut out).ok()?;
+        Some(sent(out))
+    }
+
+    fn seal(&self, packet: &[u8]) -> Vec<u8> {
+        let mut datagram = vec![0; packet.len() + TRANSPORT_OVERHEAD_BYTES];
+        let tunnel = self.peer.read(|state| state.tunnel.clone());
+        assert!(tunnel.is_some_and(|tunnel| tunnel.lock().seal(packet, &mut datagram)));
+        datagram
+    }
+
+    fn open(&self, datagram: &[u8]) -> Result<Vec<u8>, Unopened> {
+        let tunnel = self.peer.read(|state| state.tunnel.clone());
+        let (tunnel, mut datagram) = (tunnel.ok_or(Unopened::UnknownSession)?, datagram.to_vec());
+        let length = tunnel
+            .lock()
+            .open(&mut datagram, &mut vec![0; SCRATCH_BYTES])?;
+        Ok(datagram[TRANSPORT_HEADER_BYTES..][..length].to_vec())
+    }
 }
 
 /// The first datagram that a device sends.
-fn sent(out: Vec<Output>) -> Vec<u8> {
-    let mut datagrams = out.into_iter().filter_map(|output| match output {
-        Output::Send { datagram, .. } => Some(datagram),
+fn sent(out: Actions) -> Vec<u8> {
+    let mut datagrams = out.into_iter().filter_map(|(_, action)| match action {
+        Action::Send(datagram) => Some(datagram),
         _ => None,
     });
     datagrams.next().unwrap_or_default()
 }
 
-/// Two devices in the middle of a handshake. The initiator has sent its message, which the responder has not read yet.
-struct Handshake {
-    initiator: Engine,
+/// Devices in each state in which they read datagrams.
+struct Devices {
+    /// It has had no handshake.
+    fresh: Device,
+    /// It waits for the answer to `initiation`.
+    waiting: Device,
     initiation: Vec<u8>,
-    responder: Engine,
+    /// These two have a session.
+    sender: Device,
+    receiver: Device,
 }
 
-impl Handshake {
-    fn begun() -> Self {
-        let (mut initiator, mut out) = (device(1, 2), Vec::new());
-        initiator.wanted(0, NOW, &mut fixed, &mut out);
+impl Devices {
+    fn new() -> Self {
+        let (mut sender, mut receiver) = (Device::new(1, 2), Device::new(2, 1));
+        let response = receiver.take(&sender.initiate()).unwrap_or_default();
+        assert!(sender.take(&response).is_some());
+        let mut waiting = Device::new(1, 2);
         Self {
-            initiator,
-            initiation: sent(out),
-            responder: device(2, 1),
+            fresh: Device::new(2, 1),
+            initiation: waiting.initiate(),
+            waiting,
+            sender,
+            receiver,
         }
     }
 }
 
 thread_local! {
-    /// Kept for the next input, because keys take long to make. A refused message changes nothing; an accepted one ends
-    /// the handshake.
-    static HANDSHAKE: RefCell<Option<Handshake>> = const { RefCell::new(None) };
+    /// Kept for the next input, because handshakes take long.
+    static DEVICES: RefCell<Devices> = RefCell::new(Devices::new());
 }
 
-/// The two ends of a session, with nothing received yet.
-fn session() -> Option<(Session, Session)> {
-    let end = |local_index, remote_index, role, sending, receiving| {
-        let keys = SessionKeys {
-            local_index,
-            remote_index,
-            sending: [sending; 32],
-            receiving: [receiving; 32],
-            role,
-        };
-        Session::new(&keys, NOW.monotonic)
-    };
-    let initiator = end(INDEX, INDEX + 1, Role::Initiator, 3, 4)?;
-    let responder = end(INDEX + 1, INDEX, Role::Responder, 4, 3)?;
-    Some((initiator, responder))
-}
-
-/// Gives a datagram to a device: data to one that has a session, other messages to one in a handshake.
+/// Gives a datagram to the device that expects its kind. Indices and session keys are random, so the input gets the right index.
 pub(crate) fn datagram(bytes: &[u8]) -> bool {
     let Ok(message) = parse_message(bytes) else {
         return false;
     };
-    if let Message::Transport { receiver, counter } = message {
-        transport(bytes, receiver, counter);
-    } else {
-        HANDSHAKE.with_borrow_mut(|held| {
-            let mut handshake = held.take().unwrap_or_else(Handshake::begun);
-            if !shake(&mut handshake, &message) {
-                *held = Some(handshake);
+    let with_index = |at: usize, of: &[u8]| [&bytes[..at], &of[4..8], &bytes[at + 4..]].concat();
+    DEVICES.with_borrow_mut(|devices| match message {
+        Message::Initiation(_) => {
+            if devices.fresh.take(bytes).is_some() {
+                let again = devices.fresh.take(bytes);
+                assert!(again.is_none(), "the same initiation was taken twice");
+                devices.fresh = Device::new(2, 1);
             }
-        });
-    }
+        }
+        Message::Response(_) | Message::CookieReply(_) => {
+            let at = if bytes.len() == COOKIE_REPLY_BYTES {
+                4
+            } else {
+                8
+            };
+            let taken = devices.waiting.take(&with_index(at, &devices.initiation));
+            assert!(taken.is_none(), "a forged answer was taken");
+        }
+        Message::Transport { .. } => {
+            // The peer is foreign, too: it may seal any bytes.
+            let plain = &bytes[TRANSPORT_OVERHEAD_BYTES..];
+            let sealed = devices.sender.seal(plain);
+            let forged = devices.receiver.open(&with_index(4, &sealed));
+            assert!(forged.is_err(), "a forged message was taken");
+            if let Ok(mut opened) = devices.receiver.open(&sealed) {
+                assert!(plain.starts_with(&opened));
+                let _ = (packet::stated_len(&opened), packet::source(&opened));
+                let _ = packet::take_over_ecn(&mut opened, 3);
+                assert_eq!(devices.receiver.open(&sealed), Err(Unopened::Replayed));
+            }
+        }
+    });
     true
 }
 
-/// Returns whether the message was accepted.
-fn shake(handshake: &mut Handshake, message: &Message<'_>) -> bool {
-    let from = SocketAddr::from(([192, 0, 2, 9], 9)).into();
-    // Long after, so that nothing is refused for being early.
-    let later = Now {
-        monotonic: NOW.monotonic + Duration::from_secs(100),
-        wall: NOW.wall + Duration::from_secs(100),
-    };
-    let Handshake {
-        initiator,
-        responder,
-        ..
-    } = handshake;
-    let mut out = Vec::new();
-    let taken = match message {
-        Message::Initiation(message) => {
-            let taken = responder.take_initiation(message, from, later, &mut fixed, &mut out);
-            if taken.is_ok() {
-                let again = responder.take_initiation(message, from, later, &mut fixed, &mut out);
-                assert!(again.is_err(), "the same initiation was taken twice");
-            }
-            taken
-        }
-        Message::Response(message) => initiator.take_response(message, from, later, &mut out),
-        Message::CookieReply(message) => initiator.take_cookie(message, later),
-        Message::Transport { .. } => return false,
-    };
-    if taken.is_ok() {
-        for engine in [initiator, responder] {
-            engine.tick(later, |_| Default::default(), &mut fixed, &mut out);
-        }
-    }
-    taken.is_ok()
-}
-
-fn transport(bytes: &[u8], receiver: u32, counter: u64) {
-    let Some((session, _)) = session().filter(|(ours, _)| ours.local_index() == receiver) else {
-        return;
-    };
-    let mut datagram = bytes.to_vec();
-    let Ok(length) = session.opener().open(counter, &mut datagram) else {
-        return;
-    };
-    if let Some(plain) = datagram.get_mut(TRANSPORT_HEADER_BYTES..TRANSPORT_HEADER_BYTES + length) {
-        let _ = (packet::stated_len(plain), packet::source(plain));
-        let _ = packet::take_over_ecn(plain, 3);
-    }
-    let again = session.opener().open(counter, &mut bytes.to_vec());
-    assert!(again.is_err(), "the same message was taken twice");
-}
-
 pub(crate) fn datagram_seeds() -> Vec<Vec<u8>> {
-    let Handshake {
-        initiation,
-        mut responder,
-        ..
-    } = Handshake::begun();
-    let mut out = Vec::new();
-    if let Ok(Message::Initiation(message)) = parse_message(&initiation) {
-        let from = SocketAddr::from(([192, 0, 2, 1], 51_871)).into();
-        let taken = responder.take_initiation(message, from, NOW, &mut fixed, &mut out);
-        assert!(taken.is_ok(), "{taken:?}");
-    }
-    let index = initiation.get(4..8).unwrap_or_default().to_vec();
-    let mut seeds = vec![
-        initiation,
-        sent(out),
-        // For the handshake under way, but not authentic.
-        [&[3, 0, 0, 0][..], &index, &[0; COOKIE_REPLY_BYTES - 8]].concat(),
-    ];
-    for packet in [&b""[..], &[0x45; 32]] {
-        let mut sealed = vec![0; TRANSPORT_OVERHEAD_BYTES + packet.len()];
-        if let Some(room) = sealed.get_mut(TRANSPORT_HEADER_BYTES..) {
-            room.iter_mut()
-                .zip(packet)
-                .for_each(|(to, from)| *to = *from);
-        }
-        if let Some((_, peer)) = session()
-            && peer.seal(9, &mut sealed).is_ok()
-        {
-            seeds.push(sealed);
-        }
-    }
-    seeds
+    let initiation = Device::new(1, 2).initiate();
+    let response = Device::new(2, 1).take(&initiation).unwrap_or_default();
+    let message = |kind: u8, length: usize| [&[kind][..], &vec![0; length - 1]].concat();
+    let keepalive = message(4, TRANSPORT_OVERHEAD_BYTES);
+    let data = [&keepalive[..], &ipv4(17, 12)].concat();
+    let cookie_reply = message(3, COOKIE_REPLY_BYTES);
+    vec![initiation, response, cookie_reply, keepalive, data]
 }
 
 /// Positions of the headers that a super-packet's `VnetHeader` describes.

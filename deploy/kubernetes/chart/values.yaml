@@ -107,8 +107,8 @@ encryption:
   # A second pod on each node carries relayed traffic, which then continues while the agent restarts: docs/guides/paths.md.
   # It runs only while a peer is relayed, and never with `interCluster: false`.
   forwarder: true
-  # WireGuard implementation: kernel, userspace or boringtun. Empty: the kernel's if there is one, otherwise boringtun.
-  # With userspace or boringtun set here, the device has a pod of its own, so traffic continues while the agent restarts.
+  # WireGuard implementation: kernel, or userspace (also called boringtun). Empty: the kernel's if there is one, otherwise userspace.
+  # With userspace set here, the device has a pod of its own, so traffic continues while the agent restarts.
   backend: ""
 
 # One TCP address at which clusters of other networks connect: docs/guides/entry-point.md. One of two clusters needs it.

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::engine::REKEY_TIMEOUT;
+use crate::timers::REKEY_TIMEOUT;
 
 /// Messages that may wait. Each further one pushes out the oldest.
 pub const WAITING_MESSAGES_MAX: usize = 4_096;

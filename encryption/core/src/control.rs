@@ -16,8 +16,6 @@ pub const REQUEST_BYTES_MAX: usize = 16 << 20;
 
 /// Prefix of our own counters in an answer. Other programs ignore such lines.
 pub const COUNTER_PREFIX: &str = "counter.";
-/// Key of the line that a device adds if boringtun is its engine.
-pub const BORINGTUN: &str = "boringtun";
 /// Key of our public key in an answer without secrets.
 pub const OWN_PUBLIC_KEY: &str = "own_public_key";
 /// Key of the number of times that packets came from a peer.

@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 
 use crate::config::{Change, DeviceConfig, PeerChange, PeerConfig, canonical};
 use crate::control::{
-    BORINGTUN, COUNTER_PREFIX, ERRORS, HANDSHAKES, OWN_PUBLIC_KEY, PeerStatus, RECEIVED_DATA,
+    COUNTER_PREFIX, ERRORS, HANDSHAKES, OWN_PUBLIC_KEY, PeerStatus, RECEIVED_DATA,
 };
 use crate::key::{KEY_BYTES, PresharedKey, PrivateKey, PublicKey, from_hex, to_hex};
 use crate::secret_text::SecretText;
@@ -49,8 +49,6 @@ pub struct Description {
     pub peers: Vec<PeerStatus>,
     /// Counters of our own device, by name.
     pub counters: Vec<(String, u64)>,
-    /// It is our own device, with boringtun as its engine.
-    pub is_boringtun: bool,
 }
 
 /// The request for these steps, with the empty line at its end.
@@ -185,7 +183,6 @@ fn read_device_line(key: &str, value: &str, description: &mut Description) -> Op
         OWN_PUBLIC_KEY => {
             description.public_key = Some(PublicKey(from_hex(value).ok()?));
         }
-        BORINGTUN => description.is_boringtun = true,
         "listen_port" => config.listen_port = value.parse().ok()?,
         "fwmark" => config.fwmark = value.parse().ok()?,
         _ => {}

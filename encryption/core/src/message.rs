@@ -16,10 +16,10 @@ pub const TRANSPORT_OVERHEAD_BYTES: usize = TRANSPORT_HEADER_BYTES + TAG_BYTES;
 pub const PADDING_BYTES: usize = 16;
 
 /// Message types, each followed by three zero bytes.
-pub(crate) const TYPE_INITIATION: u32 = 1;
-pub(crate) const TYPE_RESPONSE: u32 = 2;
-pub(crate) const TYPE_COOKIE_REPLY: u32 = 3;
-pub(crate) const TYPE_TRANSPORT: u32 = 4;
+const TYPE_INITIATION: u32 = 1;
+const TYPE_RESPONSE: u32 = 2;
+const TYPE_COOKIE_REPLY: u32 = 3;
+const TYPE_TRANSPORT: u32 = 4;
 
 /// A datagram whose type and length match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,18 +80,6 @@ pub fn word(bytes: &[u8], offset: usize) -> Option<u32> {
     four.try_into().ok().map(u32::from_le_bytes)
 }
 
-/// Writes a transport header into the first 16 bytes of `datagram`.
-#[inline]
-pub(crate) fn write_transport_header(
-    header: &mut [u8; TRANSPORT_HEADER_BYTES],
-    receiver: u32,
-    counter: u64,
-) {
-    header[..4].copy_from_slice(&TYPE_TRANSPORT.to_le_bytes());
-    header[4..8].copy_from_slice(&receiver.to_le_bytes());
-    header[8..].copy_from_slice(&counter.to_le_bytes());
-}
-
 /// Length of a packet with padding, on a device with this MTU: a multiple of 16, but never more than the MTU.
 #[must_use]
 #[inline]
@@ -121,7 +109,7 @@ mod tests {
         datagram[1] = 1;
         assert!(parse(&datagram).is_err());
         let mut sealed = [0; 32];
-        write_transport_header(sealed.first_chunk_mut().unwrap(), 7, 1 << 33);
+        (sealed[0], sealed[4], sealed[12]) = (4, 7, 2);
         let (receiver, counter) = (7, 1 << 33);
         assert_eq!(parse(&sealed), Ok(Message::Transport { receiver, counter }));
         assert!(parse(&sealed[..31]).is_err());

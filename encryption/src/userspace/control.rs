@@ -1,7 +1,7 @@
 //! The control thread: configuration, handshakes and timers. Only this thread owns the protocol's state. Workers send it
 //! what they cannot do themselves.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -14,24 +14,21 @@ use boringtun::noise::errors::WireGuardError;
 use boringtun::noise::rate_limiter::RateLimiter;
 use clustermesh_encryption_core::backlog::Backlog;
 use clustermesh_encryption_core::config::{Change, Config, PeerConfig};
-use clustermesh_encryption_core::control::{
-    BORINGTUN, COUNTER_PREFIX, PeerStatus, Secrets, describe_peers,
-};
+use clustermesh_encryption_core::control::{COUNTER_PREFIX, PeerStatus, Secrets, describe_peers};
 use clustermesh_encryption_core::endpoint::Endpoint;
-use clustermesh_encryption_core::engine::{Now, Output, Slot, TICK};
 use clustermesh_encryption_core::key::{PrivateKey, PublicKey};
 use clustermesh_encryption_core::message::{Message, parse};
 use clustermesh_encryption_core::secret_text::SecretText;
-use clustermesh_encryption_core::session::REJECT_AFTER_TIME;
 use clustermesh_encryption_core::source_limit::SourceLimits;
+use clustermesh_encryption_core::timers::REJECT_AFTER_TIME;
 use nix::errno::Errno;
 
 use super::events::{ApplyError, EVENTS_MAX, Event, Events, Handshake};
 use super::outbound::{self, Outbound};
 use super::peer::Peer;
-use super::protocol::Protocol;
 use super::shared::{Shared, Sockets, Table, count};
 use super::tun;
+use super::tunnels::{Action, Actions, Now, TICK, Tunnels};
 use super::turn::Way;
 use super::udp::{self, HANDSHAKE_TOS, Socket};
 use crate::link;
@@ -46,7 +43,7 @@ pub struct Control {
     name: String,
     workers: usize,
     shared: Arc<Shared>,
-    engine: Box<dyn Protocol>,
+    tunnels: Tunnels,
     config: Config,
     backlog: Backlog<Handshake>,
     /// Checks codes and makes cookies. Its own limit is zero, because [`Self::handshake`] decides what load is.
@@ -55,7 +52,6 @@ pub struct Control {
     looked_at: u64,
     /// Limits each sender when there are many messages.
     sources: SourceLimits,
-    peers: HashMap<PublicKey, Arc<Peer>>,
     /// The next one that the workers get.
     table: Table,
     /// The peers that may have a session: each begins with a handshake message of ours.
@@ -63,7 +59,7 @@ pub struct Control {
     sockets: Vec<Arc<Sockets>>,
     listen_port: u16,
     outbound: Outbound,
-    out: Vec<Output>,
+    out: Actions,
 }
 
 impl std::fmt::Debug for Control {
@@ -81,20 +77,19 @@ impl Control {
         name: &str,
         workers: usize,
         shared: &Arc<Shared>,
-        engine: Box<dyn Protocol>,
+        tunnels: Tunnels,
         events: Events,
     ) -> Result<Self, ApplyError> {
         let mut control = Self {
             name: name.to_owned(),
             workers,
             shared: Arc::clone(shared),
-            engine,
+            tunnels,
             config: Config::default(),
             backlog: Backlog::default(),
             limiter: None,
             looked_at: 0,
             sources: SourceLimits::default(),
-            peers: HashMap::new(),
             table: Table::default(),
             recent: BTreeSet::new(),
             sockets: Vec::new(),
@@ -166,18 +161,16 @@ impl Control {
             Event::Handshake(handshake) => self.backlog.push(handshake, self.shared.now()),
             Event::Wanted(slot) => {
                 let now = self.now();
-                self.engine.wanted(slot, now, &mut self.out);
+                self.tunnels.wanted(slot, now, &mut self.out);
                 self.carry_out();
             }
-            Event::Confirmed if self.backlog.is_empty() => self.tick(),
             // The caller may be gone.
             Event::Apply(changes, answer) => drop(answer.send(self.apply(&changes))),
             Event::Describe(secrets, answer) => {
                 drop(answer.send(self.describe(secrets, self.config.peers())))
             }
             Event::Recent(answer) => drop(answer.send(self.describe_recent())),
-            // A tick looks at every peer. While handshakes wait, the next regular one notices all new keys at once.
-            Event::Confirmed | Event::Broken(_) | Event::Stop => {}
+            Event::Broken(_) | Event::Stop => {}
         }
     }
 
@@ -193,8 +186,7 @@ impl Control {
 
     fn tick(&mut self) {
         let now = self.now();
-        let table = self.shared.table();
-        self.engine.tick(&table, now, &mut self.out);
+        self.tunnels.tick(now, &mut self.out);
         self.carry_out();
     }
 
@@ -216,7 +208,7 @@ impl Control {
         Ok(())
     }
 
-    /// Checks authentication codes and cookies, then passes the message to the engine.
+    /// Checks authentication codes and cookies, then passes the message to its tunnel.
     fn handshake(&mut self, handshake: &Handshake) {
         let Some(limiter) = &self.limiter else {
             return count(&self.shared.counters.handshakes_refused);
@@ -245,12 +237,8 @@ impl Control {
         if is_under_load && !self.sources.allows(ip, now.monotonic) {
             return count(&self.shared.counters.handshakes_refused);
         }
-        match self.engine.take(datagram, from, now, &mut self.out) {
-            Ok(slot) => {
-                if let Some(peer) = self.shared.table().peer(slot) {
-                    peer.note_received(self.shared.now_ms(), datagram.len(), false);
-                }
-            }
+        match self.tunnels.take(datagram, from, now, &mut self.out) {
+            Ok(peer) => peer.note_received(self.shared.now_ms(), datagram.len(), false),
             Err(error) => {
                 count(&self.shared.counters.handshakes_refused);
                 tracing::debug!(device = %self.name, from = %from.remote, %error, "handshake message refused");
@@ -263,100 +251,56 @@ impl Control {
         self.sockets.first().and_then(|sockets| sockets.towards(to))
     }
 
-    fn send(&self, peer: &Peer, to: Endpoint, datagram: &[u8]) -> Result<(), Errno> {
-        let socket = self.socket(to).ok_or(Errno::EAFNOSUPPORT)?;
-        let length = datagram.len();
-        outbound::send(
-            &self.shared,
-            socket,
-            peer,
-            to,
-            HANDSHAKE_TOS,
-            datagram,
-            length,
-        )
+    fn send(&mut self, peer: &Peer, datagram: &[u8]) {
+        self.recent.insert(peer.key);
+        let Some(to) = peer.read(|state| state.endpoint) else {
+            count(&self.shared.counters.no_endpoint);
+            return count(&peer.errors);
+        };
+        let (shared, length) = (&self.shared, datagram.len());
+        peer.note_sent(shared.now_ms(), length);
+        let sent = self.socket(to).map_or(Err(Errno::EAFNOSUPPORT), |socket| {
+            outbound::send(shared, socket, peer, to, HANDSHAKE_TOS, datagram, length)
+        });
+        if let Err(error) = sent {
+            count(&shared.counters.send_errors);
+            count(&peer.errors);
+            tracing::debug!(device = %self.name, peer = %peer.key, to = %to.remote, %error, "handshake message not sent");
+        }
     }
 
     fn carry_out(&mut self) {
-        let table = self.shared.table();
-        for output in std::mem::take(&mut self.out) {
-            match output {
-                Output::Send { slot, to, datagram } => {
-                    let Some(peer) = table.peer(slot) else {
-                        continue;
-                    };
-                    self.recent.insert(peer.key);
-                    let Some(to) = to.or_else(|| peer.read(|state| state.endpoint)) else {
-                        count(&self.shared.counters.no_endpoint);
-                        count(&peer.errors);
-                        continue;
-                    };
-                    peer.note_sent(self.shared.now_ms(), datagram.len(), false);
-                    if let Err(error) = self.send(peer, to, &datagram) {
-                        count(&self.shared.counters.send_errors);
-                        count(&peer.errors);
-                        tracing::debug!(device = %self.name, peer = %peer.key, to = %to.remote, %error, "handshake message not sent");
-                    }
-                }
-                Output::Unheard { slot } => {
-                    if let Some(peer) = table.peer(slot) {
-                        peer.change(|state| {
-                            state.endpoint = state.endpoint.map(Endpoint::without_local);
-                        });
-                    }
-                }
-                Output::Heard { slot, from } => {
-                    if let Some(peer) = table.peer(slot) {
-                        peer.change(|state| state.endpoint = Some(from));
-                    }
-                }
-                Output::Sessions { slot, sessions } => {
-                    if let Some(peer) = table.peer(slot) {
-                        peer.change(|state| {
-                            state.sessions = sessions;
-                            // A worker may have heard from the peer meanwhile.
-                            state.sessions.promote();
-                        });
-                    }
-                }
-                Output::Flush { slot, confirm } => self.flush(&table, slot, confirm),
-                Output::Keepalive { slot } => self.keepalive(&table, slot),
-                Output::GiveUp { slot } => self.give_up(&table, slot),
+        for (peer, action) in std::mem::take(&mut self.out) {
+            match action {
+                Action::Send(datagram) => self.send(&peer, &datagram),
+                Action::Flush => self.flush(&peer),
+                Action::Keepalive => self.keepalive(&peer),
+                Action::GiveUp => self.give_up(&peer),
             }
         }
     }
 
-    fn flush(&mut self, table: &Table, slot: Slot, confirm: bool) {
-        let Some(peer) = table.peer(slot) else {
-            return;
-        };
+    fn flush(&mut self, peer: &Arc<Peer>) {
         peer.is_handshake_wanted.store(false, Ordering::Release);
         let ready = peer.read(|state| state.sealing().zip(state.endpoint));
-        let (Some((session, to)), Some(sockets)) = (ready, self.sockets.first()) else {
+        let (Some((tunnel, to)), Some(sockets)) = (ready, self.sockets.first()) else {
             return;
         };
         let is_held =
             peer.has_staged.load(Ordering::Acquire) && self.shared.holds(peer, Way::Outward);
-        let had_any = !is_held && self.outbound.send_staged(peer, &session, to, sockets);
-        if confirm && !had_any {
-            self.outbound.keepalive(peer, &session, to, sockets);
+        if !is_held {
+            self.outbound.send_staged(peer, &tunnel, to, sockets);
         }
     }
 
-    fn keepalive(&mut self, table: &Table, slot: Slot) {
-        let Some(peer) = table.peer(slot) else {
-            return;
-        };
+    fn keepalive(&mut self, peer: &Arc<Peer>) {
         let ready = peer.read(|state| state.sealing().zip(state.endpoint));
-        if let (Some((session, to)), Some(sockets)) = (ready, self.sockets.first()) {
-            self.outbound.keepalive(peer, &session, to, sockets);
+        if let (Some((tunnel, to)), Some(sockets)) = (ready, self.sockets.first()) {
+            self.outbound.keepalive(peer, &tunnel, to, sockets);
         }
     }
 
-    fn give_up(&self, table: &Table, slot: Slot) {
-        let Some(peer) = table.peer(slot) else {
-            return;
-        };
+    fn give_up(&self, peer: &Peer) {
         let mut staged = peer.staged.lock();
         while staged.pop().is_some() {
             count(&self.shared.counters.staged_dropped);
@@ -371,7 +315,6 @@ impl Control {
     fn apply(&mut self, changes: &[Change]) -> Result<(), ApplyError> {
         let result = changes.iter().try_for_each(|change| self.step(change));
         self.publish();
-        self.carry_out();
         result
     }
 
@@ -395,14 +338,12 @@ impl Control {
         }
         match change {
             Change::PrivateKey(key) => {
-                self.engine.set_private_key(key.clone(), &mut self.out);
+                self.tunnels.set_private_key(key.as_ref());
                 let public = key.as_ref().map(PrivateKey::public);
                 self.limiter = public.map(|public| RateLimiter::new(&public.0.into(), 0));
                 if let Some(public) = public {
                     self.remove(&public);
                 }
-                // Do this before peers change: the old sessions end with the old key.
-                self.carry_out();
             }
             Change::ListenPort(_) => {}
             Change::Fwmark(mark) => {
@@ -419,8 +360,8 @@ impl Control {
                 }
             }
             Change::RemoveAllPeers => {
-                let all: Vec<PublicKey> = self.peers.keys().copied().collect();
-                all.iter().for_each(|key| self.remove(key));
+                self.tunnels.remove_all_peers();
+                self.recent.clear();
                 self.table = Table::default();
             }
             Change::RemovePeer(key) => self.remove(key),
@@ -430,10 +371,9 @@ impl Control {
     }
 
     fn remove(&mut self, key: &PublicKey) {
-        self.engine.remove_peer(key);
         self.recent.remove(key);
-        if let Some(peer) = self.peers.remove(key) {
-            self.table.set_peer(peer.slot, None);
+        if let Some(slot) = self.tunnels.remove_peer(key) {
+            self.table.set_peer(slot, None);
         }
     }
 
@@ -442,17 +382,8 @@ impl Control {
         let Some(wanted) = self.config.peer(&key) else {
             return;
         };
-        let keepalive = wanted
-            .persistent_keepalive_seconds
-            .map(|seconds| Duration::from_secs(seconds.into()));
-        let turn = self.shared.first_turn();
-        let peer = self
-            .peers
-            .entry(key)
-            .or_insert_with(|| self.engine.add_peer(key, turn));
-        self.engine
-            .set_peer(peer.slot, wanted.preshared_key.clone(), keepalive);
-        self.table.set_peer(peer.slot, Some(Arc::clone(peer)));
+        let peer = self.tunnels.set_peer(wanted, self.shared.first_turn());
+        self.table.set_peer(peer.slot, Some(Arc::clone(&peer)));
         for prefix in &wanted.allowed_ips {
             self.table.allowed_ips.set(*prefix, Some(peer.slot));
         }
@@ -498,11 +429,11 @@ impl Control {
     }
 
     fn peer_status(&self, key: &PublicKey) -> PeerStatus {
-        let Some(peer) = self.peers.get(key) else {
+        let Some(peer) = self.tunnels.peer(key) else {
             return PeerStatus::default();
         };
         let (rx_bytes, tx_bytes) = peer.bytes();
-        let (handshakes, last_handshake) = self.engine.handshakes(peer.slot);
+        let (handshakes, last_handshake) = self.tunnels.handshakes(key);
         PeerStatus {
             endpoint: peer.read(|state| state.endpoint.map(|endpoint| endpoint.remote)),
             last_handshake,
@@ -521,10 +452,9 @@ impl Control {
         );
         let now = self.shared.now();
         self.recent.retain(|key| {
-            self.peers.get(key).is_some_and(|peer| {
-                let activity = peer.activity();
-                now < activity.any_sent.max(activity.any_received) + REJECT_AFTER_TIME + LOOK_AROUND
-            })
+            self.tunnels
+                .peer(key)
+                .is_some_and(|peer| now < peer.last_active() + REJECT_AFTER_TIME + LOOK_AROUND)
         });
         text
     }
@@ -541,9 +471,6 @@ impl Control {
         for (name, number) in self.shared.counters.read() {
             // Writing to a string does not fail.
             let _ = writeln!(text, "{COUNTER_PREFIX}{name}={number}");
-        }
-        if self.engine.is_boringtun() {
-            let _ = writeln!(text, "{BORINGTUN}=1");
         }
         let status = |key: &PublicKey| self.peer_status(key);
         describe_peers(

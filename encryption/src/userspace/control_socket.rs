@@ -323,7 +323,6 @@ mod tests {
             socket_dir: dir.path().to_owned(),
             mtu: 1_420,
             follows: None,
-            is_boringtun: false,
         };
         let error = ProcessDevice::open(NAME, &options).unwrap_err();
         assert!(matches!(error, DeviceError::Silent { .. }), "{error}");

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use clustermesh_encryption_core::config::{Change, ConfigError};
 use clustermesh_encryption_core::control::Secrets;
 use clustermesh_encryption_core::endpoint::Endpoint;
-use clustermesh_encryption_core::engine::Slot;
 use clustermesh_encryption_core::message::INITIATION_BYTES;
 use clustermesh_encryption_core::secret_text::SecretText;
+
+use super::peer::Slot;
 
 /// Events that may wait for the control thread.
 pub const EVENTS_MAX: usize = 4_096;
@@ -75,10 +76,8 @@ pub enum ApplyError {
 pub enum Event {
     /// A handshake message came.
     Handshake(Handshake),
-    /// A packet waits for a session with this peer.
+    /// A packet waits for a session with this peer, or the peer has used a new one.
     Wanted(Slot),
-    /// A peer used its new keys.
-    Confirmed,
     /// Carry out these steps.
     Apply(Vec<Change>, SyncSender<Result<(), ApplyError>>),
     /// Asks for a description in the control socket's format.

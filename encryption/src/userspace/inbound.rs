@@ -1,21 +1,22 @@
-//! From the network to the TUN device: opens a run of datagrams in place and joins them into super-packets.
+//! From the network to the TUN device: opens a run of datagrams and joins them into super-packets.
 
 use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 
 use clustermesh_encryption_core::endpoint::Endpoint;
-use clustermesh_encryption_core::engine::{Engine, Slot};
 use clustermesh_encryption_core::merge::{Joins, Merger, PIECES_MAX};
 use clustermesh_encryption_core::message::{Message, TRANSPORT_HEADER_BYTES, parse};
 use clustermesh_encryption_core::packet;
 use nix::errno::Errno;
+use parking_lot::Mutex;
 
-use super::cipher::{Cipher, SCRATCH_BYTES, Unopened};
 use super::events::{Event, Events, Handshake};
-use super::peer::Peer;
+use super::peer::{Peer, Slot};
 use super::shared::{Shared, Table, count};
 use super::tun::{Queue, Writer};
+use super::tunnel::{SCRATCH_BYTES, Tunnel, Unopened};
+use super::tunnels::slot_of_index;
 use super::turn::{HeldBytes, Turn, Way};
 use super::udp::{MESSAGES_MAX, Received, Receiver, Socket};
 
@@ -31,7 +32,7 @@ struct Open {
     index: u32,
     epoch: u32,
     peer: Arc<Peer>,
-    session: Cipher,
+    tunnel: Arc<Mutex<Tunnel>>,
     endpoint: Option<Endpoint>,
     /// Whether packets may have to be held.
     is_held: bool,
@@ -69,6 +70,8 @@ struct Opened {
     bytes: usize,
     has_data: bool,
     is_authentic: bool,
+    /// The peer has used a new session for the first time.
+    is_renewed: bool,
 }
 
 impl Inbound {
@@ -180,7 +183,7 @@ impl Inbound {
         next
     }
 
-    /// Selects the session with this index. Returns false if there is none.
+    /// Selects the tunnel of the session with this index. Returns false if there is none.
     fn find(&mut self, table: &Table, index: u32) -> bool {
         if let Some(open) = &self.open
             && open.index == index
@@ -188,19 +191,17 @@ impl Inbound {
         {
             return true;
         }
-        let slot = Engine::slot_of_index(self.shared.index_mask, index);
+        let slot = slot_of_index(self.shared.index_mask, index);
         self.open = table.peer(slot).and_then(|peer| {
             let epoch = peer.epoch();
-            let (session, endpoint, turn) = peer.read(|state| {
-                let session = state.opening(index);
-                (session, state.endpoint, state.inward)
-            });
+            let (tunnel, endpoint, turn) =
+                peer.read(|state| (state.tunnel.clone(), state.endpoint, state.inward));
             let has_held = self.held.iter().any(|held| Arc::ptr_eq(&held.peer, peer));
             Some(Open {
                 index,
                 epoch,
                 peer: Arc::clone(peer),
-                session: session?,
+                tunnel: tunnel?,
                 endpoint,
                 is_held: turn != Turn::Open || has_held,
             })
@@ -216,19 +217,20 @@ impl Inbound {
         open: &Open,
     ) -> (usize, Opened) {
         let mut opened = Opened::default();
-        let mut opener = open.session.opener();
+        let mut tunnel = open.tunnel.lock();
+        let was_renewed = tunnel.is_renewed;
         while at < message.range.end {
             let end = (at + message.segment).min(message.range.end);
             let Some(datagram) = self.receiver.buffer().get_mut(at..end) else {
                 break;
             };
-            let Ok(Message::Transport { receiver, counter }) = parse(datagram) else {
+            let Ok(Message::Transport { receiver, .. }) = parse(datagram) else {
                 break;
             };
             if receiver != open.index {
                 break;
             }
-            match opener.open(counter, datagram, &mut self.scratch) {
+            match tunnel.open(datagram, &mut self.scratch) {
                 Ok(length) => {
                     opened.is_authentic = true;
                     opened.bytes += end - at;
@@ -250,6 +252,7 @@ impl Inbound {
             }
             at = end;
         }
+        opened.is_renewed = tunnel.is_renewed && !was_renewed;
         (at, opened)
     }
 
@@ -348,16 +351,12 @@ impl Inbound {
         let now_ms = self.shared.now_ms();
         open.peer
             .note_received(now_ms, opened.bytes, opened.has_data);
-        let is_first = open.session.confirm(open.index);
-        if open.endpoint != Some(from) || is_first {
-            open.peer.change(|state| {
-                state.endpoint = Some(from);
-                state.sessions.promote();
-            });
+        if open.endpoint != Some(from) {
+            open.peer.change(|state| state.endpoint = Some(from));
         }
-        if is_first {
+        if opened.is_renewed {
             // If the queue is full, the next tick notices it.
-            self.events.offer(Event::Confirmed);
+            self.events.offer(Event::Wanted(open.peer.slot));
         }
     }
 

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use clustermesh_encryption_core::endpoint::Endpoint;
-use clustermesh_encryption_core::engine::Slot;
 use clustermesh_encryption_core::message::{TRANSPORT_OVERHEAD_BYTES, padded_len};
 use clustermesh_encryption_core::packet;
 use clustermesh_encryption_core::split::Split;
 use clustermesh_encryption_core::vnet::{VNET_HEADER_BYTES, VnetHeader};
 use nix::errno::Errno;
+use parking_lot::Mutex;
 
-use super::cipher::{Cipher, SCRATCH_BYTES};
 use super::events::{Event, Events};
-use super::peer::{Peer, Route};
+use super::peer::{Peer, Route, Slot};
 use super::shared::{Shared, Sockets, Table, count};
+use super::tunnel::{SCRATCH_BYTES, Tunnel};
 use super::turn::Way;
 use super::udp::{SEGMENTS_MAX, SEND_BYTES_MAX, Socket};
 
@@ -35,7 +35,6 @@ struct Batch {
     /// A shorter datagram ends a run.
     is_closed: bool,
     tos: u8,
-    has_data: bool,
     to: Option<(Arc<Peer>, Endpoint)>,
 }
 
@@ -66,7 +65,6 @@ impl Batch {
         self.segment = 0;
         self.count = 0;
         self.is_closed = false;
-        self.has_data = false;
     }
 }
 
@@ -96,7 +94,6 @@ impl Outbound {
                 count: 0,
                 is_closed: false,
                 tos: 0,
-                has_data: false,
                 to: None,
             },
             routes: BTreeMap::new(),
@@ -124,7 +121,7 @@ impl Outbound {
         let Some(route) = self.route(table, slot) else {
             return count(&self.shared.counters.no_peer);
         };
-        let Some((session, to)) = route.session.clone().zip(route.endpoint) else {
+        let Some((tunnel, to)) = route.tunnel.clone().zip(route.endpoint) else {
             let peer = Arc::clone(&route.peer);
             return self.stage(&peer, packet);
         };
@@ -134,9 +131,9 @@ impl Outbound {
         }
         if peer.has_staged.load(Ordering::Acquire) {
             // Keep the order: packets that waited go first.
-            self.send_staged(&peer, &session, to, sockets);
+            self.send_staged(&peer, &tunnel, to, sockets);
         }
-        if !self.seal(&peer, &session, to, sockets, packet) {
+        if !self.seal(&peer, &tunnel, to, sockets, packet) {
             self.stage(&peer, packet);
         }
     }
@@ -206,45 +203,42 @@ impl Outbound {
         }
     }
 
-    /// Seals and sends waiting packets. Returns whether there were any.
+    /// Seals and sends waiting packets.
     pub fn send_staged(
         &mut self,
         peer: &Arc<Peer>,
-        session: &Cipher,
+        tunnel: &Mutex<Tunnel>,
         to: Endpoint,
         sockets: &Sockets,
-    ) -> bool {
+    ) {
         // Keep the lock to the end, so that no other thread sends to this peer in between.
         let mut staged = peer.staged.lock();
-        let had_any = !staged.is_empty();
         while let Some(packet) = staged.pop() {
-            self.seal(peer, session, to, sockets, &packet);
+            if !self.seal(peer, tunnel, to, sockets, &packet) {
+                count(&self.shared.counters.staged_dropped);
+                count(&peer.errors);
+            }
         }
         staged.end_hold();
         // Send before others see that nothing waits, because their packets must come later.
         self.flush(sockets);
         peer.has_staged.store(false, Ordering::Release);
-        had_any
     }
 
     /// Sends an empty message.
     pub fn keepalive(
         &mut self,
         peer: &Arc<Peer>,
-        session: &Cipher,
+        tunnel: &Mutex<Tunnel>,
         to: Endpoint,
         sockets: &Sockets,
     ) {
         self.flush(sockets);
-        let Some(mut sealer) = session.sealer(1) else {
-            return;
-        };
         self.turn_to(peer, to, 0);
         let sealed = self
             .batch
             .grow(TRANSPORT_OVERHEAD_BYTES)
-            .is_some_and(|room| sealer.seal(room, &mut self.scratch, |_| true));
-        drop(sealer);
+            .is_some_and(|room| tunnel.lock().seal(&[], room));
         if sealed {
             self.flush(sockets);
         } else {
@@ -268,7 +262,7 @@ impl Outbound {
     fn seal(
         &mut self,
         peer: &Arc<Peer>,
-        session: &Cipher,
+        tunnel: &Mutex<Tunnel>,
         to: Endpoint,
         sockets: &Sockets,
         packet: &[u8],
@@ -295,30 +289,33 @@ impl Outbound {
             self.turn_to(peer, to, tos);
         }
         let segments = plan.count();
-        let Some(mut sealer) = session.sealer(segments) else {
+        let mut tunnel = tunnel.lock();
+        if !tunnel.can_seal() {
             return false;
-        };
+        }
         for index in 0..segments {
             let length = plan.segment_len(index);
-            let datagram = padded_len(length, self.mtu) + TRANSPORT_OVERHEAD_BYTES;
+            let padded = padded_len(length, self.mtu);
+            let datagram = padded + TRANSPORT_OVERHEAD_BYTES;
             if !self.batch.takes(datagram) {
                 self.flush(sockets);
             }
-            let sealed = self.batch.grow(datagram).is_some_and(|room| {
-                sealer.seal(room, &mut self.scratch, |padded| {
-                    let (segment, padding) = padded.split_at_mut(length);
-                    padding.fill(0);
-                    plan.copy(index, packet, segment).is_ok()
-                })
+            let rooms = self
+                .scratch
+                .get_mut(..padded)
+                .zip(self.batch.grow(datagram));
+            let sealed = rooms.is_some_and(|(padded, room)| {
+                let (segment, padding) = padded.split_at_mut(length);
+                padding.fill(0);
+                plan.copy(index, packet, segment).is_ok() && tunnel.seal(padded, room)
             });
             if !sealed {
                 self.batch.clear();
                 count(&self.shared.counters.malformed_packets);
                 return true;
             }
-            self.batch.has_data = true;
         }
-        drop(sealer);
+        drop(tunnel);
         if segments > 1 {
             self.flush(sockets);
         }
@@ -332,7 +329,7 @@ impl Outbound {
         }
         if let Some((peer, to)) = &self.batch.to {
             let now_ms = self.shared.now_ms();
-            peer.note_sent(now_ms, self.batch.len, self.batch.has_data);
+            peer.note_sent(now_ms, self.batch.len);
             let datagrams = self.batch.buffer.get(..self.batch.len).unwrap_or_default();
             let socket = sockets.towards(*to);
             let sent = socket.map_or(Err(Errno::EAFNOSUPPORT), |socket| {

@@ -8,17 +8,19 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering}
 use std::time::Duration;
 
 use clustermesh_encryption_core::endpoint::Endpoint;
-use clustermesh_encryption_core::engine::{Activity, Sessions, Slot};
 use clustermesh_encryption_core::key::PublicKey;
 use parking_lot::Mutex;
 
-use super::cipher::{Cipher, Tunnel};
+use super::tunnel::Tunnel;
 use super::turn::{HeldBytes, Turn, Way};
 
 /// Packets that wait for a handshake with one peer. Past it, the oldest is dropped.
 pub const STAGED_PACKETS_MAX: usize = 128;
 /// Their bytes.
 pub const STAGED_BYTES_MAX: usize = 1 << 20;
+
+/// Number of a peer within a device. Numbers of removed peers are reused.
+pub type Slot = u32;
 
 /// A packet from the TUN device, with its header.
 pub type StagedPacket = Vec<u8>;
@@ -66,23 +68,15 @@ impl Staged {
         self.bytes -= packet.len();
         Some(packet)
     }
-
-    /// Whether nothing waits.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.packets.is_empty()
-    }
 }
 
 /// Sessions and endpoint of a peer.
 #[derive(Debug, Default)]
 pub struct PathState {
-    /// Sessions that seal and open its messages.
-    pub sessions: Sessions,
-    /// The same with boringtun as the engine.
+    /// Seals and opens its messages, from the first handshake on.
     pub tunnel: Option<Arc<Mutex<Tunnel>>>,
-    /// It has a session for sending.
-    pub can_tunnel_seal: bool,
+    /// The tunnel had a session for sending when the control thread last looked.
+    pub can_seal: bool,
     /// The peer's endpoint, if known.
     pub endpoint: Option<Endpoint>,
     /// Whether packets to it are held.
@@ -92,22 +86,10 @@ pub struct PathState {
 }
 
 impl PathState {
-    /// The keys for sending.
+    /// The tunnel, if it has a session for sending.
     #[must_use]
-    pub fn sealing(&self) -> Option<Cipher> {
-        match &self.tunnel {
-            Some(tunnel) => self
-                .can_tunnel_seal
-                .then(|| Cipher::Boringtun(Arc::clone(tunnel))),
-            None => self.sessions.current.clone().map(Cipher::Own),
-        }
-    }
-
-    /// The keys for a message to the session `index`.
-    #[must_use]
-    pub fn opening(&self, index: u32) -> Option<Cipher> {
-        let own = || self.sessions.find(index).cloned().map(Cipher::Own);
-        self.tunnel.clone().map(Cipher::Boringtun).or_else(own)
+    pub fn sealing(&self) -> Option<Arc<Mutex<Tunnel>>> {
+        self.tunnel.clone().filter(|_| self.can_seal)
     }
 
     /// The turn of one direction.
@@ -136,10 +118,8 @@ pub struct Peer {
     pub is_handshake_wanted: AtomicBool,
     /// Smallest segment size that the path refused to cut; [`usize::MAX`] if none.
     pub refused_segment: AtomicUsize,
-    data_sent_ms: AtomicU64,
-    any_sent_ms: AtomicU64,
-    data_received_ms: AtomicU64,
-    any_received_ms: AtomicU64,
+    sent_ms: AtomicU64,
+    received_ms: AtomicU64,
     rx_bytes: AtomicU64,
     tx_bytes: AtomicU64,
     received_data: AtomicU64,
@@ -165,10 +145,8 @@ impl Peer {
             has_staged: AtomicBool::new(false),
             is_handshake_wanted: AtomicBool::new(false),
             refused_segment: AtomicUsize::new(usize::MAX),
-            data_sent_ms: AtomicU64::new(0),
-            any_sent_ms: AtomicU64::new(0),
-            data_received_ms: AtomicU64::new(0),
-            any_received_ms: AtomicU64::new(0),
+            sent_ms: AtomicU64::new(0),
+            received_ms: AtomicU64::new(0),
             rx_bytes: AtomicU64::new(0),
             tx_bytes: AtomicU64::new(0),
             received_data: AtomicU64::new(0),
@@ -212,37 +190,33 @@ impl Peer {
         self.change(|state| *state.turn(way) = Turn::Open);
     }
 
-    /// Records that `bytes` were sent in a session. `is_data` means more than a keepalive.
+    /// Records that `bytes` were sent.
     #[inline]
-    pub fn note_sent(&self, now_ms: u64, bytes: usize, is_data: bool) {
-        self.any_sent_ms.store(now_ms, Ordering::Relaxed);
-        if is_data {
-            self.data_sent_ms.store(now_ms, Ordering::Relaxed);
-        }
+    pub fn note_sent(&self, now_ms: u64, bytes: usize) {
+        self.sent_ms.store(now_ms, Ordering::Relaxed);
         self.tx_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Records that `bytes` of authentic messages were received.
+    /// Records that `bytes` of authentic messages were received. `is_data` means more than keepalives and handshakes.
     #[inline]
     pub fn note_received(&self, now_ms: u64, bytes: usize, is_data: bool) {
-        self.any_received_ms.store(now_ms, Ordering::Relaxed);
+        self.received_ms.store(now_ms, Ordering::Relaxed);
         if is_data {
-            self.data_received_ms.store(now_ms, Ordering::Relaxed);
             self.received_data.fetch_add(1, Ordering::Relaxed);
         }
         self.rx_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// For the timers.
+    /// Time of its last authentic message, since the device started; zero: never.
     #[must_use]
-    pub fn activity(&self) -> Activity {
-        let read = |time: &AtomicU64| Duration::from_millis(time.load(Ordering::Relaxed));
-        Activity {
-            data_sent: read(&self.data_sent_ms),
-            any_sent: read(&self.any_sent_ms),
-            data_received: read(&self.data_received_ms),
-            any_received: read(&self.any_received_ms),
-        }
+    pub fn last_received(&self) -> Duration {
+        Duration::from_millis(self.received_ms.load(Ordering::Relaxed))
+    }
+
+    /// Time of the last message in either direction.
+    #[must_use]
+    pub fn last_active(&self) -> Duration {
+        Duration::from_millis(self.sent_ms.load(Ordering::Relaxed)).max(self.last_received())
     }
 
     /// Number of times that packets arrived, without keepalives and handshakes.
@@ -261,13 +235,13 @@ impl Peer {
     }
 }
 
-/// The session to seal with, and the endpoint. Workers remember this until the peer changes.
+/// The tunnel to seal with, and the endpoint. Workers remember this until the peer changes.
 #[derive(Clone, Debug)]
 pub struct Route {
     /// The peer.
     pub peer: Arc<Peer>,
-    /// The session that seals messages.
-    pub session: Option<Cipher>,
+    /// Its tunnel, if that has a session for sending.
+    pub tunnel: Option<Arc<Mutex<Tunnel>>>,
     /// The peer's endpoint, if known.
     pub endpoint: Option<Endpoint>,
     /// Whether packets may have to be held.
@@ -281,11 +255,11 @@ impl Route {
     pub fn new(peer: &Arc<Peer>) -> Self {
         // Read the epoch first. Then a later change makes the route stale at worst.
         let epoch = peer.epoch();
-        let (session, endpoint, turn) =
+        let (tunnel, endpoint, turn) =
             peer.read(|state| (state.sealing(), state.endpoint, state.outward));
         Self {
             peer: Arc::clone(peer),
-            session,
+            tunnel,
             endpoint,
             is_held: turn != Turn::Open,
             epoch,

@@ -20,8 +20,8 @@ pub fn run(handover: &Handover, shared: &Arc<Shared>, events: &Events) {
                 continue;
             }
             let ready = peer.read(|state| state.sealing().zip(state.endpoint));
-            if let (Some((session, to)), Some(sockets)) = (ready, table.sockets.first()) {
-                outbound.send_staged(peer, &session, to, sockets);
+            if let (Some((tunnel, to)), Some(sockets)) = (ready, table.sockets.first()) {
+                outbound.send_staged(peer, &tunnel, to, sockets);
             } else {
                 // The packets go once there is a session.
                 events.offer(Event::Wanted(peer.slot));

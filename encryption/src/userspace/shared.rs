@@ -9,14 +9,13 @@ use std::time::{Duration, Instant};
 
 use clustermesh_encryption_core::allowed_ips::AllowedIps;
 use clustermesh_encryption_core::endpoint::Endpoint;
-use clustermesh_encryption_core::engine::Slot;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
 
 use super::fence::Fence;
 use super::handover::Handover;
-use super::peer::Peer;
+use super::peer::{Peer, Slot};
 use super::turn::{Turn, Way};
 use super::udp::Socket;
 

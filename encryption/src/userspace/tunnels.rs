@@ -1,32 +1,92 @@
-//! boringtun as the engine. Its `Tunn` has one peer's handshakes, sessions, timers and replay windows.
+//! The [`Tunnel`]s of all peers, as the control thread drives them: messages and ticks in, actions out.
 //!
-//! This file adds no cryptography. It finds the `Tunn` of a message, and sends persistent keepalives, whose interval a `Tunn` cannot change.
+//! This file adds no cryptography. It finds the tunnel of a message, and decides when a handshake is wanted. It also sends
+//! persistent keepalives, whose interval a `Tunn` cannot change.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
 use boringtun::noise::errors::WireGuardError;
 use boringtun::noise::handshake::parse_handshake_anon;
 use boringtun::noise::rate_limiter::RateLimiter;
-use boringtun::noise::{Packet, Tunn, TunnResult};
+use boringtun::noise::{Packet, Tunn};
 use boringtun::x25519;
+use clustermesh_encryption_core::config::{PEERS_MAX, PeerConfig};
 use clustermesh_encryption_core::endpoint::Endpoint;
-use clustermesh_encryption_core::engine::{
-    Engine, GREETINGS_PER_TICK_MAX, HANDSHAKE_ATTEMPTS_MAX, HandshakeError, INDEX_COUNTER_BITS,
-    Now, Output, REKEY_TIMEOUT, Slot,
-};
 use clustermesh_encryption_core::key::{PresharedKey, PrivateKey, PublicKey};
-use clustermesh_encryption_core::message::{INITIATION_BYTES, RESPONSE_BYTES, word};
+use clustermesh_encryption_core::message::{INITIATION_BYTES, word};
+use clustermesh_encryption_core::timers::{REKEY_ATTEMPT_TIME, REKEY_TIMEOUT};
 use parking_lot::Mutex;
 use tracing::{Dispatch, dispatcher};
 
-use super::cipher::Tunnel;
-use super::peer::Peer;
-use super::protocol::Protocol;
-use super::shared::Table;
+use super::peer::{Peer, Slot};
+use super::tunnel::Tunnel;
 use super::turn::Turn;
+
+/// How often to call [`Tunnels::tick`].
+pub const TICK: Duration = Duration::from_millis(100);
+/// First keepalives in one tick. If all were sent at once, the answers of many peers would look like a flood.
+const GREETINGS_PER_TICK_MAX: usize = 10;
+/// Shortest accepted interval between two initiations of one peer, as in Linux.
+const INITIATION_INTERVAL_MIN: Duration = Duration::from_millis(20);
+/// Bits of a session's index that a `Tunn` counts in. The others name the peer.
+const INDEX_COUNTER_BITS: u32 = 8;
+const _: () = assert!(PEERS_MAX <= 1 << (u32::BITS - INDEX_COUNTER_BITS));
+
+/// The slot of the peer that the session with this index belongs to, if it is one of ours.
+#[inline]
+pub(super) const fn slot_of_index(index_mask: u32, index: u32) -> Slot {
+    (index ^ index_mask) >> INDEX_COUNTER_BITS
+}
+
+/// Now, by both clocks.
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// Time since the device started. Never goes back.
+    pub monotonic: Duration,
+    /// Since the Unix epoch; may jump.
+    pub wall: Duration,
+}
+
+/// Something that the device must do for a peer.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Send this message to its endpoint.
+    Send(Vec<u8>),
+    /// A session for sealing exists: send waiting packets.
+    Flush,
+    /// Send an empty message.
+    Keepalive,
+    /// It does not answer: drop waiting packets.
+    GiveUp,
+}
+
+/// Actions in the order in which they are due.
+pub type Actions = Vec<(Arc<Peer>, Action)>;
+
+/// Why a handshake message gets no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum HandshakeError {
+    /// The device has no private key.
+    #[error("the device has no private key")]
+    NoPrivateKey,
+    /// Not a peer of ours.
+    #[error("{0} is no peer of this device")]
+    UnknownPeer(PublicKey),
+    /// Everyone can compute the shared secret of this key (RFC 7748, 6.1).
+    #[error("the key {0} is a point of small order, and proves nothing")]
+    WeakKey(PublicKey),
+    /// No handshake with this index is in progress.
+    #[error("no handshake with this index is under way")]
+    UnknownIndex,
+    /// Too fast.
+    #[error("{0} sends initiations faster than every {INITIATION_INTERVAL_MIN:?}")]
+    TooFast(PublicKey),
+    /// It is malformed, not authentic, or replayed.
+    #[error("boringtun refused it: {0:?}")]
+    Refused(WireGuardError),
+}
 
 /// This device.
 struct Local {
@@ -39,128 +99,174 @@ struct Local {
 
 struct Remote {
     peer: Arc<Peer>,
-    /// It takes two key exchanges and kilobytes, so the first handshake creates it.
+    /// It takes key exchanges and kilobytes, so the first handshake creates it. It stays when its sessions have ended,
+    /// because it knows which initiations are replays.
     tunnel: Option<Arc<Mutex<Tunnel>>>,
     preshared_key: Option<PresharedKey>,
     keepalive: Option<Duration>,
     is_keepalive_due: bool,
     /// A new session is tried for until then.
     wanted_until: Option<Duration>,
+    /// Time of our last initiation.
     initiated: Option<Duration>,
+    /// Sender index and time of the last initiation that we answered.
+    answered: Option<(u32, Duration)>,
+    /// The number of finished handshakes, and the wall time of the last.
     handshakes: (u64, Option<Duration>),
 }
 
 impl Remote {
-    fn tunnel(&mut self, local: &Local) -> Arc<Mutex<Tunnel>> {
-        Arc::clone(self.tunnel.get_or_insert_with(|| {
-            let tunn = Tunn::new(
-                local.private.clone(),
-                self.peer.key.0.into(),
-                self.preshared_key.as_ref().map(|key| *key.bytes()),
-                None,
-                self.peer.slot ^ (local.index_mask >> INDEX_COUNTER_BITS),
-                Some(Arc::clone(&local.limiter)),
-            );
-            let tunnel = Arc::new(Mutex::new(Tunnel {
-                tunn,
-                can_seal: false,
-                unconfirmed: None,
-                is_renewed: false,
-            }));
-            self.peer
-                .change(|state| state.tunnel = Some(Arc::clone(&tunnel)));
-            tunnel
-        }))
+    /// The tunnel, ready for a handshake.
+    fn tunnel(&mut self, local: &Local) -> Result<Arc<Mutex<Tunnel>>, HandshakeError> {
+        if let Some(tunnel) = &self.tunnel {
+            // Ticks are a `Tunn`'s clock, and an expired one may have had none for hours. Nothing is due in it.
+            let mut locked = tunnel.lock();
+            if locked.is_expired() {
+                locked.tick();
+            }
+            return Ok(Arc::clone(tunnel));
+        }
+        let key = x25519::PublicKey::from(self.peer.key.0);
+        if !local.private.diffie_hellman(&key).was_contributory() {
+            return Err(HandshakeError::WeakKey(self.peer.key));
+        }
+        let tunnel = Arc::new(Mutex::new(Tunnel::new(Tunn::new(
+            local.private.clone(),
+            key,
+            self.preshared_key.as_ref().map(|key| *key.bytes()),
+            None,
+            self.peer.slot ^ (local.index_mask >> INDEX_COUNTER_BITS),
+            Some(Arc::clone(&local.limiter)),
+        ))));
+        self.tunnel = Some(Arc::clone(&tunnel));
+        self.peer
+            .change(|state| state.tunnel = Some(Arc::clone(&tunnel)));
+        Ok(tunnel)
     }
 
     fn end_sessions(&mut self) {
         (self.tunnel, self.initiated) = (None, None);
         self.peer
-            .change(|state| (state.tunnel, state.can_tunnel_seal) = (None, false));
+            .change(|state| (state.tunnel, state.can_seal) = (None, false));
     }
 
     fn can_seal(&self) -> bool {
-        self.peer.read(|state| state.can_tunnel_seal)
+        self.peer.read(|state| state.can_seal)
     }
 
-    /// A `Tunn` needs its ticks even after it has expired, because they are its clock.
-    fn is_idle(&self) -> bool {
-        self.tunnel.is_none()
-            && !self.is_keepalive_due
-            && self.keepalive.or(self.wanted_until).is_none()
+    fn act(&self, action: Action, out: &mut Actions) {
+        out.push((Arc::clone(&self.peer), action));
     }
 
     fn want_session(&mut self, now: Now) {
-        self.wanted_until = Some(now.monotonic + REKEY_TIMEOUT * HANDSHAKE_ATTEMPTS_MAX);
+        self.wanted_until = Some(now.monotonic + REKEY_ATTEMPT_TIME);
     }
 
-    /// Tells the workers of new and expired sessions. It must follow each call that can change them, under the same lock.
-    fn follow(&mut self, tunnel: &mut Tunnel, now: Now, out: &mut Vec<Output>) {
-        let can_seal = tunnel.tunn.time_since_last_handshake().is_some();
-        if std::mem::replace(&mut tunnel.can_seal, can_seal) != can_seal {
-            self.peer.change(|state| state.can_tunnel_seal = can_seal);
-            // After two responses, the peer may use the earlier one.
-            tunnel.is_renewed = can_seal;
+    /// Tells the workers of new and expired sessions.
+    fn follow(&mut self, tunnel: &mut Tunnel, now: Now, out: &mut Actions) {
+        if tunnel.can_seal() != self.can_seal() {
+            self.peer.change(|state| state.can_seal = tunnel.can_seal());
         }
         if std::mem::take(&mut tunnel.is_renewed) {
-            (self.handshakes, self.wanted_until) = ((self.handshakes.0 + 1, Some(now.wall)), None);
-            out.push(Output::Flush {
-                slot: self.peer.slot,
-                confirm: false,
-            });
+            self.handshakes = (self.handshakes.0 + 1, Some(now.wall));
+            self.wanted_until = None;
+            self.act(Action::Flush, out);
         }
     }
 
-    fn send(&mut self, result: TunnResult<'_>, now: Now, out: &mut Vec<Output>) {
-        let TunnResult::WriteToNetwork(datagram) = result else {
-            return;
-        };
-        let slot = self.peer.slot;
-        if datagram.len() == INITIATION_BYTES {
-            let before = self.initiated.replace(now.monotonic);
-            if before > Some(self.peer.activity().any_received) {
-                out.push(Output::Unheard { slot });
-            }
+    fn send(&mut self, datagram: Option<Vec<u8>>, now: Now, out: &mut Actions) {
+        let Some(datagram) = datagram else { return };
+        if datagram.len() == INITIATION_BYTES
+            && let Some(before) = self.initiated.replace(now.monotonic)
+            && before.as_millis() > self.peer.last_received().as_millis()
+        {
+            // The peer does not answer. The machine's routes may know a better local address.
+            self.peer
+                .change(|state| state.endpoint = state.endpoint.map(Endpoint::without_local));
         }
-        out.push(Output::Send {
-            slot,
-            to: None,
-            datagram: datagram.to_vec(),
-        });
+        self.act(Action::Send(datagram), out);
     }
 
     /// `Tunn` repeats an initiation by itself, but stops once it has answered one of the peer.
-    fn initiate(&mut self, local: &Local, now: Now, out: &mut Vec<Output>) {
+    fn initiate(&mut self, local: &Local, now: Now, out: &mut Actions) {
         if self
             .initiated
-            .is_none_or(|at| now.monotonic >= at + REKEY_TIMEOUT)
+            .is_some_and(|at| now.monotonic < at + REKEY_TIMEOUT)
         {
-            let mut room = [0; INITIATION_BYTES];
-            let result = self
-                .tunnel(local)
-                .lock()
-                .tunn
-                .format_handshake_initiation(&mut room, false);
-            self.send(result, now, out);
+            return;
+        }
+        match self.tunnel(local) {
+            Ok(tunnel) => {
+                let initiation = tunnel.lock().initiate();
+                self.send(initiation, now, out);
+            }
+            Err(_) => self.initiated = Some(now.monotonic),
         }
     }
 
-    fn tick(&mut self, local: &Local, greetings: &mut usize, now: Now, out: &mut Vec<Output>) {
-        let slot = self.peer.slot;
+    fn take(
+        &mut self,
+        local: &Local,
+        datagram: &[u8],
+        from: Endpoint,
+        now: Now,
+        out: &mut Actions,
+    ) -> Result<(), HandshakeError> {
+        let initiation = word(datagram, 4).filter(|_| datagram.len() == INITIATION_BYTES);
+        let is_early = |(_, at): (u32, Duration)| now.monotonic < at + INITIATION_INTERVAL_MIN;
+        if initiation.is_some() && self.answered.is_some_and(is_early) {
+            return Err(HandshakeError::TooFast(self.peer.key));
+        }
+        let is_first = self.tunnel.is_none();
+        let tunnel = self.tunnel(local)?;
+        let mut tunnel = tunnel.lock();
+        let answer = tunnel.take(datagram).map_err(|error| {
+            if is_first {
+                // Anybody can put a peer's public key into an initiation. That must not cost memory.
+                self.end_sessions();
+            }
+            // Unless the network has duplicated the last initiation, the peer may have restarted with an earlier clock.
+            // Its clock does not matter in a handshake that we begin.
+            if matches!(error, WireGuardError::WrongTai64nTimestamp)
+                && initiation != self.answered.map(|(index, _)| index)
+            {
+                self.want_session(now);
+            }
+            HandshakeError::Refused(error)
+        })?;
+        if let Some(index) = initiation {
+            self.answered = Some((index, now.monotonic));
+        }
+        // A cookie reply gets no answer, and does not prove who sent it.
+        if answer.is_some() {
+            self.peer.change(|state| state.endpoint = Some(from));
+        }
+        self.send(answer, now, out);
+        self.follow(&mut tunnel, now, out);
+        Ok(())
+    }
+
+    /// Returns whether a timer may still be running.
+    fn tick(&mut self, local: &Local, greetings: &mut usize, now: Now, out: &mut Actions) -> bool {
+        let mut has_timers = false;
         if let Some(tunnel) = self.tunnel.clone() {
-            let (mut tunnel, mut room) = (tunnel.lock(), [0; INITIATION_BYTES]);
-            self.send(tunnel.tunn.update_timers(&mut room), now, out);
+            let mut tunnel = tunnel.lock();
+            self.send(tunnel.tick(), now, out);
             self.follow(&mut tunnel, now, out);
+            has_timers = !tunnel.is_expired();
+            if !has_timers {
+                // Nine minutes after its last session, a `Tunn` also forgets a handshake that has just begun.
+                self.initiated = None;
+            }
         }
         let is_greeting = *greetings > 0 && std::mem::take(&mut self.is_keepalive_due);
         *greetings -= usize::from(is_greeting);
-        let is_quiet = self.keepalive.is_some_and(|interval| {
-            let activity = self.peer.activity();
-            now.monotonic >= activity.any_sent.max(activity.any_received) + interval
-        });
+        let is_quiet = self
+            .keepalive
+            .is_some_and(|interval| now.monotonic >= self.peer.last_active() + interval);
         if is_greeting || is_quiet {
             if self.can_seal() {
-                out.push(Output::Keepalive { slot });
+                self.act(Action::Keepalive, out);
             } else if self.wanted_until.is_none() {
                 self.want_session(now);
             }
@@ -170,73 +276,42 @@ impl Remote {
             .take_if(|until| now.monotonic >= *until)
             .is_some()
         {
-            out.push(Output::GiveUp { slot });
+            self.act(Action::GiveUp, out);
         } else if self.wanted_until.is_some() {
             self.initiate(local, now, out);
         }
+        has_timers || self.is_keepalive_due || self.keepalive.or(self.wanted_until).is_some()
     }
 }
 
-/// The engine.
-#[derive(Default)]
-pub(super) struct Tunnels {
+/// The peers of one device.
+pub struct Tunnels {
     local: Option<Local>,
     remotes: BTreeMap<Slot, Remote>,
     slots: HashMap<PublicKey, Slot>,
     free: Vec<Slot>,
-    /// The peers that may have a running timer.
+    /// The peers that may have a running timer. In a large mesh, most have none.
     awake: BTreeSet<Slot>,
-    index_mask: u32,
+    /// Hides the order of indices from others.
+    pub(super) index_mask: u32,
+}
+
+impl Default for Tunnels {
+    fn default() -> Self {
+        Self {
+            local: None,
+            remotes: BTreeMap::new(),
+            slots: HashMap::new(),
+            free: Vec::new(),
+            awake: BTreeSet::new(),
+            index_mask: rand::random(),
+        }
+    }
 }
 
 impl Tunnels {
-    pub(super) fn new() -> Self {
-        Self {
-            index_mask: rand::random(),
-            ..Self::default()
-        }
-    }
-
-    fn sender_of(&self, local: &Local, datagram: &[u8]) -> anyhow::Result<Slot> {
-        let index = match Tunn::parse_incoming_packet(datagram).map_err(refused)? {
-            Packet::HandshakeInit(message) => {
-                let half = parse_handshake_anon(&local.private, &local.public, &message);
-                let key = PublicKey(half.map_err(refused)?.peer_static_public);
-                return self
-                    .slots
-                    .get(&key)
-                    .copied()
-                    .context(HandshakeError::UnknownPeer(key));
-            }
-            Packet::HandshakeResponse(message) => message.receiver_idx,
-            Packet::PacketCookieReply(message) => message.receiver_idx,
-            Packet::PacketData(_) => bail!("it is a transport message"),
-        };
-        let slot = Engine::slot_of_index(self.index_mask, index);
-        let has_tunnel = self
-            .remotes
-            .get(&slot)
-            .is_some_and(|of| of.tunnel.is_some());
-        has_tunnel
-            .then_some(slot)
-            .context(HandshakeError::UnknownIndex)
-    }
-}
-
-fn refused(error: WireGuardError) -> anyhow::Error {
-    anyhow!("boringtun: {error:?}")
-}
-
-impl Protocol for Tunnels {
-    fn is_boringtun(&self) -> bool {
-        true
-    }
-
-    fn index_mask(&self) -> u32 {
-        self.index_mask
-    }
-
-    fn set_private_key(&mut self, key: Option<PrivateKey>, _: &mut Vec<Output>) {
+    /// Sets or removes our key. If it changes, all sessions end.
+    pub fn set_private_key(&mut self, key: Option<&PrivateKey>) {
         let private = key.map(|key| x25519::StaticSecret::from(*key.bytes()));
         let public = private.as_ref().map(x25519::PublicKey::from);
         if public != self.local.as_ref().map(|local| local.public) {
@@ -250,50 +325,64 @@ impl Protocol for Tunnels {
         }
     }
 
-    fn add_peer(&mut self, key: PublicKey, turn: Turn) -> Arc<Peer> {
+    /// Adds a peer with this `turn`, or changes it. If keepalives were off, the first one is due now. A `Tunn` cannot change its
+    /// preshared key, so another one ends the peer's sessions.
+    pub fn set_peer(&mut self, config: &PeerConfig, turn: Turn) -> Arc<Peer> {
         let next = Slot::try_from(self.remotes.len()).unwrap_or(Slot::MAX);
-        let peer = Arc::new(Peer::new(self.free.pop().unwrap_or(next), key, turn));
-        let remote = Remote {
-            peer: Arc::clone(&peer),
+        let slot = self.slots.entry(config.public_key);
+        let slot = *slot.or_insert_with(|| self.free.pop().unwrap_or(next));
+        let remote = self.remotes.entry(slot).or_insert_with(|| Remote {
+            peer: Arc::new(Peer::new(slot, config.public_key, turn)),
             tunnel: None,
             preshared_key: None,
             keepalive: None,
             is_keepalive_due: false,
             wanted_until: None,
             initiated: None,
+            answered: None,
             handshakes: (0, None),
-        };
-        self.slots.insert(key, peer.slot);
-        self.remotes.insert(peer.slot, remote);
-        peer
-    }
-
-    fn remove_peer(&mut self, key: &PublicKey) {
-        if let Some(slot) = self.slots.remove(key) {
-            self.remotes.remove(&slot);
-            self.free.push(slot);
-        }
-    }
-
-    fn set_peer(
-        &mut self,
-        slot: Slot,
-        preshared_key: Option<PresharedKey>,
-        keepalive: Option<Duration>,
-    ) {
-        let Some(remote) = self.remotes.get_mut(&slot) else {
-            return;
-        };
-        if remote.preshared_key != preshared_key {
-            remote.preshared_key = preshared_key;
+        });
+        if remote.preshared_key != config.preshared_key {
+            remote.preshared_key.clone_from(&config.preshared_key);
             remote.end_sessions();
         }
-        remote.is_keepalive_due |= keepalive.is_some() && remote.keepalive.is_none();
-        remote.keepalive = keepalive;
+        let seconds = config.persistent_keepalive_seconds;
+        remote.is_keepalive_due |= seconds.is_some() && remote.keepalive.is_none();
+        remote.keepalive = seconds.map(|seconds| Duration::from_secs(seconds.into()));
         self.awake.insert(slot);
+        Arc::clone(&remote.peer)
     }
 
-    fn wanted(&mut self, slot: Slot, now: Now, out: &mut Vec<Output>) {
+    /// Removes a peer with all its keys. Returns its slot.
+    pub fn remove_peer(&mut self, key: &PublicKey) -> Option<Slot> {
+        let slot = self.slots.remove(key)?;
+        self.remotes.remove(&slot);
+        self.free.push(slot);
+        Some(slot)
+    }
+
+    pub(super) fn remove_all_peers(&mut self) {
+        self.slots.clear();
+        self.remotes.clear();
+        self.free.clear();
+    }
+
+    fn remote(&self, key: &PublicKey) -> Option<&Remote> {
+        self.remotes.get(self.slots.get(key)?)
+    }
+
+    pub(super) fn peer(&self, key: &PublicKey) -> Option<&Peer> {
+        self.remote(key).map(|remote| &*remote.peer)
+    }
+
+    /// The number of finished handshakes with a peer, and the time of the last since the Unix epoch.
+    #[must_use]
+    pub fn handshakes(&self, key: &PublicKey) -> (u64, Option<Duration>) {
+        self.remote(key).map_or((0, None), |of| of.handshakes)
+    }
+
+    /// Lets the packets go that wait for a peer, or starts a handshake for them.
+    pub fn wanted(&mut self, slot: Slot, now: Now, out: &mut Actions) {
         let Some(remote) = self.remotes.get_mut(&slot) else {
             return;
         };
@@ -302,10 +391,7 @@ impl Protocol for Tunnels {
             remote.follow(&mut tunnel.lock(), now, out);
         }
         if remote.can_seal() {
-            return out.push(Output::Flush {
-                slot,
-                confirm: false,
-            });
+            return remote.act(Action::Flush, out);
         }
         remote.want_session(now);
         if let Some(local) = &self.local {
@@ -313,67 +399,57 @@ impl Protocol for Tunnels {
         }
     }
 
-    fn take(
+    /// Takes a handshake message that has passed the limits on floods, and returns its sender.
+    ///
+    /// # Errors
+    /// When it is refused.
+    pub fn take(
         &mut self,
         datagram: &[u8],
         from: Endpoint,
         now: Now,
-        out: &mut Vec<Output>,
-    ) -> anyhow::Result<Slot> {
+        out: &mut Actions,
+    ) -> Result<&Peer, HandshakeError> {
         let local = self.local.as_ref().ok_or(HandshakeError::NoPrivateKey)?;
         let slot = self.sender_of(local, datagram)?;
-        let remote = self
-            .remotes
-            .get_mut(&slot)
-            .ok_or(HandshakeError::UnknownIndex)?;
+        let remote = self.remotes.get_mut(&slot);
+        let remote = remote.ok_or(HandshakeError::UnknownIndex)?;
         self.awake.insert(slot);
-        let tunnel = remote.tunnel(local);
-        let (mut tunnel, mut room) = (tunnel.lock(), [0; INITIATION_BYTES]);
-        match tunnel.tunn.decapsulate(None, datagram, &mut room) {
-            TunnResult::WriteToNetwork(answer) => {
-                // The answer to a response is the keepalive that confirms it.
-                if answer.len() == RESPONSE_BYTES {
-                    tunnel.unconfirmed = word(answer, 4);
-                } else {
-                    tunnel.is_renewed = true;
-                }
-                out.push(Output::Heard { slot, from });
-                out.push(Output::Send {
-                    slot,
-                    to: Some(from),
-                    datagram: answer.to_vec(),
-                });
-                remote.follow(&mut tunnel, now, out);
-            }
-            TunnResult::Err(error) => {
-                // The peer may have restarted with an earlier clock, which does not matter in a handshake that we begin.
-                if matches!(error, WireGuardError::WrongTai64nTimestamp) {
-                    remote.want_session(now);
-                }
-                return Err(refused(error));
-            }
-            _ => {}
-        }
-        Ok(slot)
+        remote.take(local, datagram, from, now, out)?;
+        Ok(&remote.peer)
     }
 
-    fn tick(&mut self, _: &Table, now: Now, out: &mut Vec<Output>) {
+    fn sender_of(&self, local: &Local, datagram: &[u8]) -> Result<Slot, HandshakeError> {
+        let index = match Tunn::parse_incoming_packet(datagram).map_err(HandshakeError::Refused)? {
+            Packet::HandshakeInit(message) => {
+                let half = parse_handshake_anon(&local.private, &local.public, &message);
+                let key = PublicKey(half.map_err(HandshakeError::Refused)?.peer_static_public);
+                let slot = self.slots.get(&key).copied();
+                return slot.ok_or(HandshakeError::UnknownPeer(key));
+            }
+            Packet::HandshakeResponse(message) => message.receiver_idx,
+            Packet::PacketCookieReply(message) => message.receiver_idx,
+            Packet::PacketData(_) => {
+                return Err(HandshakeError::Refused(WireGuardError::WrongPacketType));
+            }
+        };
+        let slot = slot_of_index(self.index_mask, index);
+        match self.remotes.get(&slot) {
+            Some(remote) if remote.tunnel.is_some() => Ok(slot),
+            _ => Err(HandshakeError::UnknownIndex),
+        }
+    }
+
+    /// Checks all running timers.
+    pub fn tick(&mut self, now: Now, out: &mut Actions) {
         let Some(local) = &self.local else { return };
         let mut greetings = GREETINGS_PER_TICK_MAX;
         // boringtun logs each retry as a warning and each idle peer as an error, without naming the peer.
         dispatcher::with_default(&Dispatch::none(), || {
             self.awake.retain(|slot| {
-                self.remotes.get_mut(slot).is_some_and(|remote| {
-                    remote.tick(local, &mut greetings, now, out);
-                    !remote.is_idle()
-                })
+                let remote = self.remotes.get_mut(slot);
+                remote.is_some_and(|remote| remote.tick(local, &mut greetings, now, out))
             });
         });
-    }
-
-    fn handshakes(&self, slot: Slot) -> (u64, Option<Duration>) {
-        self.remotes
-            .get(&slot)
-            .map_or((0, None), |of| of.handshakes)
     }
 }

@@ -87,7 +87,6 @@ impl Machines {
             socket_dir: socket_dir.to_owned(),
             mtu: MTU,
             follows,
-            is_boringtun: false,
         };
         let open = || ProcessDevice::open(name, &options).unwrap();
         let (device, _) = self.within(side, open);

@@ -37,8 +37,6 @@ const DEVICE_IDS: [&str; 11] = [
     "wg-latency-limit",
     "wg-peers",
 ];
-/// Rows that compare the two engines of our device.
-const ENGINE_IDS: [&str; 3] = ["wg-engine", "wg-engine-4streams", "wg-engine-cpu"];
 /// Seconds of one measurement.
 const MEASURE_SECONDS: &str = "3";
 /// Ports of iperf3, one for each measurement: a server that lost its client is busy for a while.
@@ -78,7 +76,6 @@ pub async fn run_all(
 ) -> Result<Vec<Figure>> {
     let known: BTreeSet<&str> = DEVICE_IDS
         .into_iter()
-        .chain(ENGINE_IDS)
         .chain(agents::IDS)
         .chain(relay::IDS)
         .collect();
@@ -90,12 +87,6 @@ pub async fn run_all(
     if DEVICE_IDS.into_iter().any(is_wanted) {
         let pair = Pair::new().await?;
         let measured = measure(&pair, rounds, progress).await;
-        pair.remove().await?;
-        figures.extend(measured?);
-    }
-    if ENGINE_IDS.into_iter().any(is_wanted) {
-        let pair = Pair::new().await?;
-        let measured = engines(&pair, rounds, progress).await;
         pair.remove().await?;
         figures.extend(measured?);
     }
@@ -204,49 +195,6 @@ async fn throughput(
         tunnel.stop().await?;
     }
     Ok(())
-}
-
-async fn engines(pair: &Pair, rounds: usize, progress: &dyn Fn(&str)) -> Result<[Figure; 3]> {
-    let contenders = [
-        contender("ours on boringtun", Maker::OursOnBoringtun, false),
-        OURS,
-    ];
-    let tunnels = start(pair, &contenders).await?;
-    let one = interleave(pair, &contenders, &tunnels, rounds, "1", progress).await?;
-    let four = interleave(pair, &contenders, &tunnels, rounds, "4", progress).await?;
-    for tunnel in tunnels {
-        tunnel.stop().await?;
-    }
-    let figure = |id, row, unit, all: &[Vec<Measured>], value: fn(&Measured) -> f64| {
-        let [other, own] = [0, 1].map(|place| all[place].iter().map(value).collect::<Series>());
-        against(
-            Named { id, row, unit },
-            &other,
-            "our engine",
-            &own,
-            Target::Report,
-        )
-    };
-    let [single, several, cpu] = ENGINE_IDS;
-    Ok([
-        figure(
-            single,
-            "our device on boringtun, one TCP stream",
-            "Gbit/s",
-            &one,
-            |of| of.gbit,
-        ),
-        figure(several, "the same, four streams", "Gbit/s", &four, |of| {
-            of.gbit
-        }),
-        figure(
-            cpu,
-            "processor time, one stream",
-            "cores/Gbit",
-            &one,
-            |of| of.cores_per_gbit,
-        ),
-    ])
 }
 
 /// Measures on an underlay that cannot cut runs of datagrams, but joins received ones. Many network cards are like

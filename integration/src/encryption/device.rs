@@ -30,8 +30,6 @@ const START_MAX: Duration = crate::scenario::WAIT;
 pub enum Maker {
     /// Ours, which chooses its number of threads itself.
     Ours,
-    /// Ours, with boringtun as its engine.
-    OursOnBoringtun,
     /// wireguard-go.
     WireguardGo,
     /// boringtun's, with this many threads.
@@ -201,11 +199,11 @@ fn socket(name: &str) -> PathBuf {
 
 fn program(netns: &str, maker: Maker, name: &str, running: Running) -> Result<Command> {
     let path: PathBuf = match maker {
-        Maker::Ours | Maker::OursOnBoringtun => binaries_folder()?.join("clustermesh-wireguard"),
+        Maker::Ours => binaries_folder()?.join("clustermesh-wireguard"),
         Maker::WireguardGo => cache_folder()?.join(WIREGUARD_GO),
         Maker::Boringtun(_) => cache_folder()?.join(BORINGTUN),
     };
-    let remedy = if matches!(maker, Maker::Ours | Maker::OursOnBoringtun) {
+    let remedy = if maker == Maker::Ours {
         "make build"
     } else {
         "make references"
@@ -225,7 +223,6 @@ fn program(netns: &str, maker: Maker, name: &str, running: Running) -> Result<Co
     words.push(path.display().to_string());
     match maker {
         Maker::Ours => words.push("--foreground".to_owned()),
-        Maker::OursOnBoringtun => words.extend(["--foreground", "--boringtun"].map(str::to_owned)),
         Maker::WireguardGo => words.push("-f".to_owned()),
         Maker::Boringtun(threads) => {
             let threads = threads.to_string();

@@ -274,7 +274,7 @@ const ROWS: &[(&str, &str)] = &[
     ),
     (
         "via",
-        "two clusters that only dial out meet at a third; both WireGuard engines carry traffic without their agents",
+        "two clusters that only dial out meet at a third; user-space WireGuard carries traffic without the agents",
     ),
 ];
 

@@ -53,11 +53,11 @@ pub async fn via(scene: &mut Scene) -> Result<Measured> {
         anyhow::bail!("this row needs three clusters");
     };
     let meeting = json!({"entryPoint": {"type": "LoadBalancer"}, "server": {"config": "meeting_point = true"}});
-    let engine = |name: &str| json!({"encryption": {"backend": name}});
+    let backend = |name: &str| json!({"encryption": {"backend": name}});
     tokio::try_join!(
         with_values(tools, hub, "install", meeting),
-        with_values(tools, b, "install", engine("boringtun")),
-        with_values(tools, c, "install", engine("userspace"))
+        with_values(tools, b, "install", backend("boringtun")),
+        with_values(tools, c, "install", backend("userspace"))
     )?;
     provide_load_balancer(scene, hub, "tcp", 0).await?;
     for spoke in [b, c] {

@@ -23,12 +23,6 @@ const ENCRYPTION_HEADING: &str = "\n[encryption]\n";
 fn encryption_section(folder: &Path, settings: &str) -> String {
     // Each node needs a folder of its own, because the sockets of all nodes have the same names.
     let sockets = folder.join("run/wireguard");
-    let settings = match std::env::var("WIREGUARD_BACKEND") {
-        Ok(backend) if !settings.contains("backend") => {
-            format!("backend = {backend:?}\n{settings}")
-        }
-        _ => settings.to_owned(),
-    };
     format!(
         "{ENCRYPTION_HEADING}socket_dir = {:?}\n{settings}\n",
         sockets.display().to_string()

@@ -487,11 +487,10 @@ fn device_config(key: &StoredKey, port: u16, peers: Vec<PeerConfig>) -> DeviceCo
 fn choose(settings: &Settings) -> anyhow::Result<Backend> {
     match (settings.backend, kernel::probe()) {
         (BackendChoice::Userspace, _) => Ok(Backend::Userspace),
-        (BackendChoice::Boringtun, _) => Ok(Backend::Boringtun),
         (_, Ok(())) => Ok(Backend::Kernel),
         (BackendChoice::Auto, Err(error)) => {
             info!(%error, "this kernel has no WireGuard: the device runs in user space");
-            Ok(Backend::Boringtun)
+            Ok(Backend::Userspace)
         }
         (BackendChoice::Kernel, Err(source)) => {
             Err(DeviceError::NoKernelDevice { source }).context("encryption.backend")
@@ -515,12 +514,8 @@ fn open_device(
         socket_dir: settings.socket_dir.clone(),
         mtu,
         follows: Some(name_of(1 - slot).to_owned()),
-        is_boringtun: backend == Backend::Boringtun,
     };
-    let (device, origin) = match settings.backend {
-        BackendChoice::Auto => ProcessDevice::open_any(name, &options)?,
-        _ => ProcessDevice::open(name, &options)?,
-    };
+    let (device, origin) = ProcessDevice::open(name, &options)?;
     Ok((Box::new(device), origin))
 }
 

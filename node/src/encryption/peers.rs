@@ -6,7 +6,7 @@ use std::time::Duration;
 use clustermesh_encryption_core::config::PeerConfig;
 use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::key::PublicKey;
-use clustermesh_encryption_core::session::REJECT_AFTER_TIME;
+use clustermesh_encryption_core::timers::REJECT_AFTER_TIME;
 use clustermesh_node_core::WireguardPeer;
 
 /// Interval of keepalives in a greeting, seconds. Only the first one matters.

@@ -246,36 +246,3 @@ async fn paths_that_lose_large_datagrams_are_used_with_a_lower_mtu() -> Result<(
     })
     .await
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn boringtun_takes_every_path_and_a_new_key_alone_and_beside_our_engine() -> Result<()> {
-    for other in ["boringtun", "userspace"] {
-        Lab::within(config(1)?, async |lab| {
-            for (cluster, backend) in ["boringtun", other].into_iter().enumerate() {
-                let settings = format!("mode = \"inter-cluster\"\nbackend = {backend:?}");
-                lab.cluster_mut(cluster)
-                    .node_mut(0)
-                    .set_encryption(&settings);
-            }
-            start(lab).await?;
-            add_paths(lab).await?;
-            let (pods, _servers) = pods(lab).await?;
-            let streams = Streams::begin(&pods).await?;
-            for path in ["direct", "public", "relay-udp", "relay-tcp"] {
-                move_to(lab, path).await?;
-                all_reach_all(&pods).await?;
-            }
-            for cluster in lab.clusters() {
-                cluster.node(0).rotate_keys().await?;
-            }
-            for (cluster, backend) in lab.clusters().iter().zip(["boringtun", other]) {
-                let status = until_epoch(cluster.node(0), 1).await?;
-                ensure!(status["devices"][0]["backend"] == backend, "{status}");
-            }
-            all_reach_all(&pods).await?;
-            streams.finish().await
-        })
-        .await?;
-    }
-    Ok(())
-}

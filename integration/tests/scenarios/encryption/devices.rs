@@ -95,7 +95,7 @@ async fn until_fault(node: &Node, word: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_that_hangs_is_a_fault_with_a_remedy_and_hangs_nothing_else() {
-    let lab = one_cluster("backend = \"boringtun\"\nmode = \"all\"\nstrict = true").await;
+    let lab = one_cluster("backend = \"userspace\"\nmode = \"all\"\nstrict = true").await;
     let node = lab.cluster(0).node(0);
     until_proved(node, 1).await;
     let device = node.wireguard_pid().unwrap();
@@ -207,6 +207,9 @@ async fn an_interface_that_is_removed_is_made_again() {
     let lab = one_cluster("backend = \"boringtun\"\nmode = \"all\"\nstrict = true").await;
     let node = lab.cluster(0).node(0);
     until_proved(node, 1).await;
+    // Both words select the same device.
+    let status = node.encryption_status().await.unwrap();
+    assert_eq!(status["devices"][0]["backend"], "userspace");
     let device = node.wireguard_pid().unwrap();
     sh("ip", &["-n", node.netns(), "link", "del", "cm_wg0"])
         .await

@@ -578,12 +578,8 @@ async fn a_key_changes_by_its_age_and_a_damaged_or_copied_one_is_refused_by_name
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_that_starts_with_an_earlier_clock_is_reached_within_seconds() {
-    earlier_clock("backend = \"userspace\"\nmode = \"all\"\nstrict = true\nnodes = true").await;
-    earlier_clock("backend = \"boringtun\"\nmode = \"all\"\nstrict = true\nnodes = true").await;
-}
-
-async fn earlier_clock(settings: &'static str) {
-    let mut lab = two_nodes(settings).await;
+    let mut lab =
+        two_nodes("backend = \"userspace\"\nmode = \"all\"\nstrict = true\nnodes = true").await;
     let clock = WallClock::new(lab.folder(), "n1").await.unwrap();
     clock.give_to_node(lab.cluster_mut(0).node_mut(0));
     lab.start().await.unwrap();

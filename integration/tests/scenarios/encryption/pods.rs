@@ -175,7 +175,7 @@ async fn nodes_without_a_key_are_reached_in_clear_until_they_have_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_that_dies_is_started_again_and_nothing_leaves_in_clear_meanwhile() {
     let mut lab = lab_with(
-        "backend = \"boringtun\"\nmode = \"all\"\nstrict = true",
+        "backend = \"userspace\"\nmode = \"all\"\nstrict = true",
         false,
     )
     .await;
@@ -355,28 +355,7 @@ fn pings(pods: &[Pod], folder: &Path) -> Vec<(Process, String)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_change_on_every_node_without_losing_a_packet() {
-    keys_change(lab_with("mode = \"all\"\nstrict = true", false).await).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn keys_change_on_nodes_of_which_half_have_moved_to_boringtun() {
-    let mut lab = lab_with(
-        "mode = \"all\"\nstrict = true\nbackend = \"userspace\"",
-        false,
-    )
-    .await;
-    for cluster in 0..2 {
-        let node = lab.cluster_mut(cluster).node_mut(0);
-        node.stop_agent(Signal::SIGTERM).await.unwrap();
-        node.set_encryption("mode = \"all\"\nstrict = true\nbackend = \"boringtun\"");
-        node.start_agent().await.unwrap();
-        let status = until_traffic(node, "encrypted", 3).await.unwrap();
-        assert_eq!(status["devices"][0]["backend"], "boringtun");
-    }
-    keys_change(lab).await;
-}
-
-async fn keys_change(lab: Lab) {
+    let lab = lab_with("mode = \"all\"\nstrict = true", false).await;
     let taps = Capture::everywhere(&lab, PODS_IN_CLEAR).await.unwrap();
     let nodes: Vec<&Node> = lab.clusters().iter().flat_map(Cluster::nodes).collect();
     let mut before = Vec::new();

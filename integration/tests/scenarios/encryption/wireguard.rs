@@ -171,12 +171,6 @@ async fn ours_works_with_boringtun_whoever_begins() {
         .unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn both_engines_work_together_whichever_begins() -> Result<()> {
-    works_between([Maker::OursOnBoringtun, Maker::Ours]).await?;
-    works_between([Maker::Ours, Maker::OursOnBoringtun]).await
-}
-
 /// The other machine gets another address and port while a connection is open. The connection goes on.
 async fn roams(maker: Maker) -> Result<()> {
     let pair = Pair::new().await?;
@@ -338,7 +332,7 @@ async fn rekeys(makers: [Maker; 2]) -> Result<()> {
     let tunnel = pair.tunnel(makers, Version::V4).await?;
     all_answer(&pair, &tunnel).await?;
     // boringtun reports the age of the last handshake, the others its time.
-    let ours = usize::from(!matches!(makers[0], Maker::Ours | Maker::OursOnBoringtun));
+    let ours = usize::from(makers[0] != Maker::Ours);
     let handshake = || async {
         let text = tunnel.devices[ours].show("latest-handshakes").await?;
         anyhow::Ok(text.parse::<u64>()?)
@@ -368,16 +362,6 @@ async fn keys_are_replaced_after_two_minutes_without_loss_whoever_began() {
         [Maker::Ours, Maker::Boringtun(1)],
         [Maker::Boringtun(1), Maker::Ours],
     ];
-    all_rekey(rounds).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn keys_are_replaced_with_boringtun_as_the_engine() {
-    let (own, other) = (Maker::Ours, Maker::OursOnBoringtun);
-    all_rekey([[other, other], [other, own], [own, other]]).await;
-}
-
-async fn all_rekey<const N: usize>(rounds: [[Maker; 2]; N]) {
     let all = rounds
         .map(|makers| async move { rekeys(makers).await.with_context(|| format!("{makers:?}")) });
     for result in futures_util::future::join_all(all).await {

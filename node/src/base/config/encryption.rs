@@ -106,15 +106,14 @@ impl Mode {
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendChoice {
-    /// The kernel if it can, else boringtun. A running device keeps its engine until the next key.
+    /// The kernel if it can, else a process of ours.
     #[default]
     Auto,
     /// The kernel.
     Kernel,
-    /// A process of ours.
+    /// A process of ours, which runs boringtun.
+    #[serde(alias = "boringtun")]
     Userspace,
-    /// That process, with boringtun as its engine.
-    Boringtun,
 }
 
 /// On or off.

@@ -65,7 +65,7 @@ Settings that may stand above [server], with their defaults:
   mode = "off"                 # "off", "inter-cluster" or "all"
   nodes = false                # also encrypt the nodes' own traffic to each other
   strict = false               # strict mode: drop packets between nodes if they cannot be encrypted
-  backend = "auto"             # WireGuard implementation: "auto", "kernel", "userspace" or "boringtun"
+  backend = "auto"             # WireGuard implementation: "auto", "kernel" or "userspace" (also called "boringtun")
   port = 51871                 # UDP port; key rotation also uses the next one
   keepalive_seconds = 0        # persistent keepalive, for nodes behind a NAT; 0 = none
   public_address = ""          # this node's address with 1:1 NAT, for peers with `relay`; "" = discover it

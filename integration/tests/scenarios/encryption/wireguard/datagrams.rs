@@ -6,15 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use clustermesh_encryption_core::key::{PrivateKey, PublicKey};
-use clustermesh_encryption_core::mac::Stamper;
-use clustermesh_encryption_core::noise::Initiator;
+use boringtun::noise::{Tunn, TunnResult};
+use clustermesh_encryption_core::key::PublicKey;
+use clustermesh_encryption_core::message::INITIATION_BYTES;
 use clustermesh_integration::encryption::device::Device;
 use clustermesh_integration::encryption::{Pair, Version};
 use clustermesh_integration::lab::host::{command_in, ip_batch, netns_path, run, sh};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::tap::in_netns;
-use zeroize::Zeroizing;
 
 use super::{all_answer, counter, end, eventually, two_of_ours};
 
@@ -34,13 +33,12 @@ fn flood(
     let peer = PublicKey::from_base64(public_key)?;
     let messages: Vec<_> = (1..=64_u8)
         .map(|number| {
-            let private = PrivateKey::from_bytes([number; 32]);
-            let seed = Zeroizing::new([number; 32]);
-            let begun =
-                Initiator::begin(&private, &peer, None, number.into(), &[number; 12], seed)?;
-            let mut message = begun.1;
-            Stamper::new(&peer).stamp(&mut message, Duration::ZERO);
-            Ok(message)
+            let private = [number; 32].into();
+            let mut stranger = Tunn::new(private, peer.0.into(), None, None, number.into(), None);
+            match stranger.format_handshake_initiation(&mut [0; INITIATION_BYTES], false) {
+                TunnResult::WriteToNetwork(message) => Ok(message.to_vec()),
+                other => anyhow::bail!("no initiation: {other:?}"),
+            }
         })
         .collect::<Result<_>>()?;
     let (netns, stop) = (netns_path(netns), Arc::clone(stop));
