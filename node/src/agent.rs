@@ -68,7 +68,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     // The state directory is locked, so an existing socket belongs to no running agent.
     let api = listen_for_root("the agent's socket", &config.socket())?;
     let _inspection = serve_inspection(&handles);
-    let startup = Startup::new();
+    let startup = handles.node.signals.startup.clone();
     let heartbeats = Heartbeats::new(SILENCE_MAX);
     let admin = bind_admin(config, registry, &startup, &heartbeats).await?;
     let (trigger, ending) = drain();

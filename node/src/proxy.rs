@@ -5,6 +5,7 @@
 mod config;
 mod feature;
 mod health;
+mod liveness;
 mod rules;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use tokio::sync::watch;
 use crate::base::metrics::{Counters, metrics};
 use crate::contract::node::Node;
 use crate::endpoints::Endpoints;
+use crate::endpoints::readiness::Prober;
 use crate::lb::LbFeature;
 
 metrics! {
@@ -45,6 +47,7 @@ type Subscriber = Box<dyn Fn(&Event) + Send + Sync>;
 pub struct ProxyFeature {
     node: Node,
     endpoints: Arc<Endpoints>,
+    prober: Arc<Prober>,
     metrics: ProxyMetrics,
     sources: Arc<Sources>,
     rules: Source,
@@ -55,6 +58,8 @@ pub struct ProxyFeature {
     fault: Mutex<Option<String>>,
     /// Why its connections do not fail over, likewise.
     without_failover: watch::Sender<Option<String>>,
+    /// It runs, and does not answer.
+    hangs: watch::Sender<bool>,
 }
 
 #[derive(Default)]

@@ -186,6 +186,12 @@ impl Sockets {
         }
     }
 
+    pub(crate) async fn until_owner(&self) {
+        let mut state = self.state.subscribe();
+        // The sender lives in `self`.
+        let _ = state.wait_for(|of| of.role == Role::Owner).await.map(drop);
+    }
+
     /// Waits until this proxy accepts no more connections.
     pub(crate) async fn until_ended(&self) {
         let mut state = self.state.subscribe();

@@ -11,6 +11,7 @@ mod hello;
 pub mod http;
 pub mod limits;
 mod link;
+mod liveness;
 mod mtls;
 pub mod namespace;
 mod policy;

@@ -15,7 +15,7 @@ use clustermesh_process::{
     DrainTrigger, LogFormat, ReadyToken, Startup, Tasks, drain, inspect, logging, notify_ready,
     raise_file_limit, shutdown_signal,
 };
-use clustermesh_proxy_core::feed::{Item, SOCKET_NAME};
+use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Item, LIVENESS_SOCKET_NAME, SOCKET_NAME};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -29,7 +29,7 @@ use crate::mtls::Mtls;
 use crate::policy::Enforcer;
 use crate::telemetry::{Events, Fault};
 use crate::workers::Workers;
-use crate::{Context, health, service};
+use crate::{Context, health, liveness, service};
 
 /// Time that open requests get without a successor. New connections fail meanwhile, so it is short.
 const ALONE_DRAIN_DEADLINE: Duration = Duration::from_secs(5);
@@ -97,10 +97,11 @@ pub fn main() -> ExitCode {
 #[tokio::main(flavor = "current_thread")]
 async fn run(arguments: Arguments) -> anyhow::Result<()> {
     if let Some(path) = &arguments.check_ready {
-        let connected = clustermesh_process::readiness::pending(path)
+        let fault = clustermesh_process::readiness::pending(path)
             .await
-            .map(drop);
-        return connected.context("the proxy is not ready; check its log, and that the agent runs");
+            .context("the proxy is not ready; check its log, and that the agent runs")?;
+        anyhow::ensure!(fault.is_empty(), "the proxy has {fault}; restart it");
+        return Ok(());
     }
     logging::init(arguments.log_format.parse::<LogFormat>()?)?;
     raise_file_limit()?;
@@ -119,7 +120,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let startup = Startup::new();
     let unready = startup.token("configuration and listeners");
     if let Some(path) = arguments.ready_socket.clone() {
-        ending.spawn("ready", service::show_ready(path, startup));
+        ending.spawn("ready", service::show_ready(path, startup.clone()));
     }
     let (events, queued) = Events::new();
     ending.spawn("faults", events.clone().report_faults());
@@ -149,6 +150,12 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
             has_successor: Arc::default(),
         },
     };
+    let heartbeats = liveness::watch(&context.workers);
+    ending.spawn("liveness", liveness::report(heartbeats.clone(), startup));
+    let directory = arguments.run_dir.join(DIRECTORY_NAME);
+    let path = directory.join(LIVENESS_SOCKET_NAME);
+    let answer = liveness::answer_as_owner(path, context.sockets.clone(), heartbeats);
+    ending.spawn_finite("liveness-socket", answer);
     let _inspection = inspect::serve(
         &arguments.run_dir.join("proxy"),
         "proxy",

@@ -62,6 +62,10 @@ impl Workers {
         self
     }
 
+    pub(crate) fn runtimes(&self) -> &[Handle] {
+        &self.runtimes
+    }
+
     pub(crate) fn next(&self) -> &Handle {
         &self.runtimes[self.turn.fetch_add(1, Ordering::Relaxed) % self.runtimes.len()]
     }

@@ -7,6 +7,7 @@ use std::time::Instant;
 use clustermesh_node_core::endpoints::ipam::Attachment;
 use clustermesh_node_core::health::reachability::NodeName;
 use clustermesh_node_core::policy::Interest;
+use clustermesh_process::Startup;
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 
@@ -52,6 +53,8 @@ pub struct Signals {
     pub warnings: watch::Sender<Vec<String>>,
     /// Further warnings, about the first CNI plugin and its pods. The task that follows it writes them.
     pub chaining_faults: watch::Sender<Vec<String>>,
+    /// `/readyz` fails while a task holds one of its tokens.
+    pub startup: Startup,
 }
 
 impl Signals {
@@ -77,6 +80,7 @@ impl Signals {
             hello_changes: watch::Sender::new(()),
             warnings: watch::Sender::new(Vec::new()),
             chaining_faults: watch::Sender::new(Vec::new()),
+            startup: Startup::new(),
         }
     }
 

@@ -3,7 +3,7 @@
 mod own_check;
 mod probe;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub struct Prober {
     visitor: Option<Visitor>,
     /// Namespace of each address, in which its sockets are.
     namespaces: Mutex<HashMap<IpAddr, String>>,
-    /// Result of the machine's own check.
+    /// Result of the machine's own check, and the ports behind a proxy that hangs.
     objection: Mutex<Objection>,
     targets_changed: Notify,
     /// Notifies the session when a port's readiness has changed.
@@ -44,6 +44,9 @@ pub struct Prober {
 
 /// Ports of one address with their readiness.
 pub type AddressReadiness = (IpAddr, Vec<PortHealth>);
+
+/// The TCP ports of each address that clients reach through the proxy; `None` stands for all.
+pub type BehindProxy = HashMap<IpAddr, Option<BTreeSet<u16>>>;
 
 impl Prober {
     /// Creates a prober without targets.
@@ -106,6 +109,13 @@ impl Prober {
             .iter()
             .flat_map(|pod| pod.addresses.iter().map(|ip| (*ip, pod.netns.clone())));
         *self.namespaces() = addresses.collect();
+    }
+
+    /// Replaces the ports that count as hanging because the proxy does. Probes do not pass the proxy.
+    pub fn set_behind_hung_proxy(&self, ports: BehindProxy) {
+        if self.objection().set_behind_hung_proxy(ports) {
+            self.changed.notify_one();
+        }
     }
 
     /// Replaces the ports to probe.

@@ -10,7 +10,7 @@ use clustermesh_process::Drain;
 use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Event, Item, SOCKET_NAME, Telemetry};
 
 use super::config::Proxy;
-use super::{ProxyFeature, ProxyMetrics, Source, Sources, health, rules};
+use super::{ProxyFeature, ProxyMetrics, Source, Sources, health, liveness, rules};
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
 use crate::base::metrics::{label, labels};
@@ -24,6 +24,8 @@ const MISSING: &str = "L7 rules, mTLS, routes or gateways need this node's proxy
      Set the Helm value proxy.enabled=true, or run `systemctl enable --now clustermesh-proxy`";
 const MISSING_ON_MACHINE: &str = "L7 rules, mTLS or gateways need this machine's proxy, and none accepts connections: their connections are \
      dropped. Install clustermesh-proxy with its unit, and run `systemctl enable --now clustermesh-proxy`";
+const HANGS: &str = "the proxy hangs: connections under L7 rules or mTLS, and those of routes and gateways, get no answer. \
+     Delete this node's pod of clustermesh-proxy, or run `systemctl kill --signal=KILL clustermesh-proxy`";
 const NOT_AUDITED: &str = "policies in audit mode have L7 rules, and no proxy is connected: flows do not show which requests \
      they would refuse. Set the Helm value proxy.enabled=true, or run `systemctl enable --now clustermesh-proxy`";
 const REDUCED: &str = "L7 rules select this machine, and its proxy needs eBPF programs, which reduced mode lacks. Give the \
@@ -46,6 +48,8 @@ impl Lifecycle for ProxyFeature {
         Ok(Self {
             node: setup.node.clone(),
             endpoints: Arc::clone(setup.endpoints),
+            prober: Arc::clone(setup.prober),
+            hangs: Default::default(),
             metrics: ProxyMetrics::register(setup.registry),
             rules: Source::new(&sources, "policy"),
             health: Source::new(&sources, "health"),
@@ -83,6 +87,7 @@ impl Feature for ProxyFeature {
         );
         let input = self.node.inputs.track("proxy", &[Topic::Policies]);
         drain.spawn("proxy-health", health::run(Arc::clone(&self)));
+        drain.spawn("proxy-liveness", liveness::run(Arc::clone(&self)));
         drain.spawn("proxy-rules", rules::run(self, input, drain.clone()));
         Ok(())
     }
@@ -115,7 +120,9 @@ impl ProxyFeature {
         let is_audited = |item: &Item| matches!(item, Item::Audit(_));
         let has_rules = || self.has_entry(|item| matches!(item, Item::Policy(_)));
         let is_serving = *self.serving().borrow();
-        if !self.has_entry(|item| !matches!(item, Item::Audit(_) | Item::Telemetry(_))) {
+        if *self.hangs.borrow() {
+            Some(HANGS.to_owned())
+        } else if !self.has_entry(|item| !matches!(item, Item::Audit(_) | Item::Telemetry(_))) {
             (!is_serving && self.has_entry(is_audited)).then(|| NOT_AUDITED.to_owned())
         } else if self.node.signals.reduced.borrow().is_some() && has_rules() {
             Some(REDUCED.to_owned())
@@ -134,7 +141,7 @@ impl ProxyFeature {
         }
     }
 
-    fn has_entry(&self, is_meant: impl Fn(&Item) -> bool) -> bool {
+    pub(super) fn has_entry(&self, is_meant: impl Fn(&Item) -> bool) -> bool {
         let all = self.sources.entries.borrow();
         let mut entries = all.values().flatten().flat_map(|of| of.values());
         entries.any(|entry| is_meant(&entry.value))

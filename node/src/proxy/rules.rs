@@ -39,6 +39,7 @@ pub(super) async fn run(
     let mut underlay = node.signals.underlay.subscribe();
     // Another source may be the first to need the proxy.
     let mut needed = proxy.sources.entries.subscribe();
+    let mut hangs = proxy.hangs.subscribe();
     let mut polls = ticks::every(DEVICE_POLLED_EVERY);
     let (mut attached, mut fault) = (None, LastFault::default());
     let (mut is_behind, mut reported, mut had_proxy) = (false, None, None);
@@ -49,6 +50,7 @@ pub(super) async fn run(
             () = input.changed() => true,
             Ok(()) = pods.changed() => true,
             Ok(()) = serving.changed() => true,
+            Ok(()) = hangs.changed() => true,
             Ok(()) = underlay.changed() => true,
             Ok(()) = needed.changed() => false,
             () = polls.tick(), if is_watched => is_behind,
@@ -63,8 +65,11 @@ pub(super) async fn run(
             };
             let ports = observed_ports(&policy, &mut ports_left_out);
             if let Some(entries) = entries(&proxy, &policy, device, &ports) {
+                let has_hung = async { hangs.wait_for(|hangs| *hangs).await.is_ok() };
                 tokio::select! {
+                    biased;
                     is_confirmed = proxy.rules.publish(entries) => published = Some((pass, is_confirmed)),
+                    true = has_hung => published = Some((pass, false)),
                     () = drain.draining() => return Ok(()),
                 }
                 let is_confirmed = matches!(published, Some((_, true)));
@@ -99,7 +104,7 @@ pub(super) async fn run(
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .is_some();
-        let observed = if is_faulty {
+        let observed = if is_faulty || *hangs.borrow() {
             BTreeSet::new()
         } else {
             listening.clone()

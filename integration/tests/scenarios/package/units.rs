@@ -60,6 +60,14 @@ fn the_servers_unit_gives_it_its_folder_and_nothing_else() {
 }
 
 #[test]
+fn the_proxys_unit_restarts_one_that_hangs() {
+    let unit = unit("clustermesh-proxy.service");
+    for line in ["WatchdogSec=60", "NotifyAccess=all", "Restart=always"] {
+        assert!(has(&unit, line), "{line}");
+    }
+}
+
+#[test]
 fn systemd_understands_the_units() {
     let dir = tempfile::tempdir().unwrap();
     for name in [

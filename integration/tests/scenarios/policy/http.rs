@@ -3,6 +3,7 @@
 mod audit;
 mod clients;
 mod handover;
+mod hang;
 mod paths;
 mod unusual;
 mod vms;

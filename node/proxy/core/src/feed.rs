@@ -19,6 +19,9 @@ pub const LOCK_NAME: &str = "owner.lock";
 /// A socket in that directory, by which the resolver connects for a pod.
 pub const RESOLVER_SOCKET_NAME: &str = "resolver.sock";
 
+/// A socket in that directory. The proxy writes its stuck threads to each connection, and closes it.
+pub const LIVENESS_SOCKET_NAME: &str = "live.sock";
+
 /// The host's end of the veth pair into the proxy's network namespace.
 pub const DEVICE: &str = "cm_proxy";
 

@@ -6,6 +6,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_node_core::records::PROTOCOL_TCP;
 use clustermesh_process::Drain;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -14,7 +15,7 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::{AddressReadiness, Prober};
+use super::{AddressReadiness, BehindProxy, Prober};
 use crate::base::config::MachineCheck;
 
 /// Number of failures in a row after which services stop using the machine. The first result counts at once.
@@ -24,10 +25,12 @@ const COMPLAINT_CHARACTERS_MAX: usize = 200;
 /// Bytes that are kept of a command's error output, from its end.
 const COMPLAINT_BYTES_MAX: usize = 4 << 10;
 
-/// Reason why no port of this machine is ready.
+/// Reasons why ports that pass their probes are not ready.
 #[derive(Debug, Default)]
 pub(super) struct Objection {
+    /// It holds for all ports of this machine.
     reason: Option<Box<str>>,
+    behind_hung_proxy: BehindProxy,
     /// True until the change has been reported.
     has_changed: bool,
 }
@@ -41,13 +44,32 @@ impl Objection {
         changes
     }
 
+    /// Returns whether that is a change.
+    pub(super) fn set_behind_hung_proxy(&mut self, ports: BehindProxy) -> bool {
+        let changes = self.behind_hung_proxy != ports;
+        self.behind_hung_proxy = ports;
+        self.has_changed |= changes;
+        changes
+    }
+
     /// Returns true once after a change.
     pub(super) const fn take_changed(&mut self) -> bool {
         std::mem::replace(&mut self.has_changed, false)
     }
 
-    /// Marks all ports as not ready while there is a reason.
+    /// Marks the ports to which a reason applies.
     pub(super) fn apply(&self, mut known: Vec<AddressReadiness>) -> Vec<AddressReadiness> {
+        for port in known.iter_mut().flat_map(|(_, ports)| ports) {
+            let target = port.target;
+            if port.is_ready
+                && target.protocol == PROTOCOL_TCP
+                && let Some(behind) = self.behind_hung_proxy.get(&target.address)
+                && behind.as_ref().is_none_or(|of| of.contains(&target.port))
+            {
+                (port.is_ready, port.hangs) = (false, true);
+                port.problem = "the node's proxy hangs".into();
+            }
+        }
         if let Some(reason) = &self.reason {
             for port in known.iter_mut().flat_map(|(_, ports)| ports) {
                 port.is_ready = false;

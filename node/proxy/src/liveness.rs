@@ -1,0 +1,161 @@
+//! Shows the agent, the kubelet and systemd whether the proxy's event loops run.
+//!
+//! The kernel goes on accepting and acknowledging for a process that hangs, so no client can tell.
+
+use std::io::{self, Write as _};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use clustermesh_process::notify::NOTIFY_SOCKET_VARIABLE;
+use clustermesh_process::{Heartbeat, Heartbeats, Startup};
+use tokio::time::sleep;
+use tracing::{debug, error, info};
+
+use crate::handover::Sockets;
+use crate::workers::Workers;
+
+const BEAT_EVERY: Duration = Duration::from_millis(500);
+/// A busy loop is late by one turn of its tasks, and the main one by one change of the configuration. Both take far less.
+const STUCK_AFTER: Duration = Duration::from_secs(10);
+
+/// Starts a heartbeat on each worker.
+pub(crate) fn watch(workers: &Workers) -> Heartbeats {
+    watch_within(workers, STUCK_AFTER)
+}
+
+fn watch_within(workers: &Workers, stuck_after: Duration) -> Heartbeats {
+    let heartbeats = Heartbeats::new(stuck_after);
+    for runtime in workers.runtimes() {
+        runtime.spawn(beat(heartbeats.watch("a worker thread")));
+    }
+    heartbeats
+}
+
+async fn beat(heartbeat: Heartbeat) {
+    loop {
+        sleep(BEAT_EVERY).await;
+        heartbeat.beat();
+    }
+}
+
+/// Beats for the main thread, for ever. While a loop is stuck, `--check-ready` fails and systemd's watchdog gets nothing.
+pub(crate) async fn report(heartbeats: Heartbeats, startup: Startup) {
+    let main = heartbeats.watch("the main thread");
+    let mut unready = None;
+    loop {
+        main.beat();
+        match heartbeats.check(Instant::now()) {
+            Ok(()) => {
+                if unready.take().is_some() {
+                    info!("all threads run again");
+                }
+                if let Err(error) = notify_watchdog() {
+                    debug!(%error, "cannot notify the watchdog of the service manager (systemd)");
+                }
+            }
+            Err(stuck) if unready.is_none() => {
+                error!(
+                    stuck,
+                    "connections hang; systemd or the kubelet restarts the proxy if this lasts"
+                );
+                unready = Some(startup.token("a stuck worker thread"));
+            }
+            Err(_) => {}
+        }
+        sleep(BEAT_EVERY).await;
+    }
+}
+
+/// It ignores `WATCHDOG_USEC` and `WATCHDOG_PID`, because a reload passes on the predecessor's environment.
+fn notify_watchdog() -> io::Result<()> {
+    let Ok(manager) = std::env::var(NOTIFY_SOCKET_VARIABLE) else {
+        return Ok(());
+    };
+    let address = match manager.strip_prefix('@') {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(&manager)?,
+    };
+    let socket = UnixDatagram::unbound()?;
+    socket.set_nonblocking(true)?;
+    socket.send_to_addr(b"WATCHDOG=1\n", &address).map(drop)
+}
+
+/// Answers the agent once this proxy owns the listeners. Only the owner holds SYNs, so it stands for all proxies of the node.
+pub(crate) async fn answer_as_owner(
+    path: PathBuf,
+    sockets: Sockets,
+    heartbeats: Heartbeats,
+) -> anyhow::Result<()> {
+    sockets.until_owner().await;
+    answer(&path, heartbeats).with_context(|| format!("cannot listen on {}", path.display()))
+}
+
+/// Writes the stuck loops to each connection. A thread of its own does that, so load does not delay the answer.
+fn answer(path: &Path, heartbeats: Heartbeats) -> io::Result<()> {
+    // The earlier owner has left one.
+    let _ = std::fs::remove_file(path);
+    let listener = UnixListener::bind(path)?;
+    let serve = move || {
+        for stream in listener.incoming() {
+            let Ok(mut stream) = stream else {
+                // The process is out of file descriptors.
+                std::thread::park_timeout(BEAT_EVERY);
+                continue;
+            };
+            if let Err(stuck) = heartbeats.check(Instant::now()) {
+                // The agent may have ended.
+                let _ = stream.write_all(stuck.as_bytes());
+            }
+        }
+    };
+    let thread = std::thread::Builder::new().name("liveness".to_owned());
+    thread.spawn(serve).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroUsize;
+
+    use clustermesh_process::permits::Permits;
+    use clustermesh_process::readiness::pending;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stuck_worker_fails_both_probes_until_it_runs_again_however_busy() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("live.sock");
+        let workers = Workers::start(NonZeroUsize::MIN, Permits::new(1, 1)).unwrap();
+        let (heartbeats, startup) = (watch_within(&workers, 2 * BEAT_EVERY), Startup::new());
+        answer(&path, heartbeats.clone()).unwrap();
+        tokio::spawn(report(heartbeats, startup.clone()));
+        let until = async |is_stuck: bool| {
+            let found = async {
+                while pending(&path).await.unwrap().contains("a worker thread") != is_stuck
+                    || startup.is_ready() == is_stuck
+                {
+                    sleep(BEAT_EVERY / 10).await;
+                }
+            };
+            let found = tokio::time::timeout(Duration::from_secs(60), found);
+            found.await.unwrap();
+        };
+        let (release, blocked) = std::sync::mpsc::channel::<()>();
+        workers.next().spawn(async move { blocked.recv() });
+        until(true).await;
+        let mut load = tokio::task::JoinSet::<()>::new();
+        for _ in 0..1_000 {
+            let spin = async {
+                loop {
+                    tokio::task::yield_now().await;
+                }
+            };
+            load.spawn_on(spin, workers.next());
+        }
+        drop(release);
+        until(false).await;
+    }
+}
