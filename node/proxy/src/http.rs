@@ -10,6 +10,7 @@ mod server;
 pub(crate) mod silence;
 mod stall;
 mod tap;
+mod tcp_info;
 mod tls;
 mod upstream;
 mod wire;

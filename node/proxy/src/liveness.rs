@@ -6,29 +6,52 @@ use std::io::{self, Write as _};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clustermesh_process::notify::NOTIFY_SOCKET_VARIABLE;
 use clustermesh_process::{Heartbeat, Heartbeats, Startup};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{debug, error, info};
 
 use crate::handover::Sockets;
-use crate::workers::Workers;
 
 const BEAT_EVERY: Duration = Duration::from_millis(500);
 /// A busy loop is late by one turn of its tasks, and the main one by one change of the configuration. Both take far less.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
+/// The agent asks about once a beat. After so many beats without a question it is down, hangs, or is of an earlier release.
+const UNASKED_BEATS_MAX: u32 = 2;
+
+static UNASKED_BEATS: AtomicU32 = AtomicU32::new(0);
+static IS_AGENT_AWAY: LazyLock<watch::Sender<bool>> = LazyLock::new(|| watch::Sender::new(true));
+
+/// Returns when no agent would name a dead node.
+pub(crate) async fn until_agent_is_away() {
+    // The sender is static.
+    let _ = IS_AGENT_AWAY.subscribe().wait_for(|is| *is).await.map(drop);
+}
+
+/// Follows the agent's questions, for ever.
+pub(crate) async fn follow_agent() {
+    loop {
+        sleep(BEAT_EVERY).await;
+        let is_away = UNASKED_BEATS.fetch_add(1, Ordering::Relaxed) >= UNASKED_BEATS_MAX;
+        IS_AGENT_AWAY.send_if_modified(|known| std::mem::replace(known, is_away) != is_away);
+    }
+}
 
 /// Starts a heartbeat on each worker.
-pub(crate) fn watch(workers: &Workers) -> Heartbeats {
+pub(crate) fn watch(workers: &[Handle]) -> Heartbeats {
     watch_within(workers, STUCK_AFTER)
 }
 
-fn watch_within(workers: &Workers, stuck_after: Duration) -> Heartbeats {
+fn watch_within(workers: &[Handle], stuck_after: Duration) -> Heartbeats {
     let heartbeats = Heartbeats::new(stuck_after);
-    for runtime in workers.runtimes() {
+    for runtime in workers {
         runtime.spawn(beat(heartbeats.watch("a worker thread")));
     }
     heartbeats
@@ -105,6 +128,7 @@ fn answer(path: &Path, heartbeats: Heartbeats) -> io::Result<()> {
                 std::thread::park_timeout(BEAT_EVERY);
                 continue;
             };
+            UNASKED_BEATS.store(0, Ordering::Relaxed);
             if let Err(stuck) = heartbeats.check(Instant::now()) {
                 // The agent may have ended.
                 let _ = stream.write_all(stuck.as_bytes());
@@ -123,13 +147,17 @@ mod tests {
     use clustermesh_process::readiness::pending;
 
     use super::*;
+    use crate::workers::Workers;
 
     #[tokio::test]
     async fn a_stuck_worker_fails_both_probes_until_it_runs_again_however_busy() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("live.sock");
         let workers = Workers::start(NonZeroUsize::MIN, Permits::new(1, 1)).unwrap();
-        let (heartbeats, startup) = (watch_within(&workers, 2 * BEAT_EVERY), Startup::new());
+        let (heartbeats, startup) = (
+            watch_within(workers.runtimes(), 2 * BEAT_EVERY),
+            Startup::new(),
+        );
         answer(&path, heartbeats.clone()).unwrap();
         tokio::spawn(report(heartbeats, startup.clone()));
         let until = async |is_stuck: bool| {

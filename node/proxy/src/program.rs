@@ -126,7 +126,6 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     ending.spawn("faults", events.clone().report_faults());
     let (changes, changed) = mpsc::channel(1);
     let socket = arguments.run_dir.join(SOCKET_NAME);
-    crate::http::silence::find_agent_in(&arguments.run_dir);
     let process = Tasks::clone(&ending);
     ending.spawn("feed", async move {
         let apply = |change| {
@@ -150,8 +149,9 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
             has_successor: Arc::default(),
         },
     };
-    let heartbeats = liveness::watch(&context.workers);
+    let heartbeats = liveness::watch(context.workers.runtimes());
     ending.spawn("liveness", liveness::report(heartbeats.clone(), startup));
+    ending.spawn("agent", liveness::follow_agent());
     let directory = arguments.run_dir.join(DIRECTORY_NAME);
     let path = directory.join(LIVENESS_SOCKET_NAME);
     let answer = liveness::answer_as_owner(path, context.sockets.clone(), heartbeats);

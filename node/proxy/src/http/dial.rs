@@ -12,7 +12,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use super::Upstream;
 use crate::health;
 
-pub(super) const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 
 /// A connection whose last ACK the kernel delays. Dropping it resets it, and the server's program then has not seen it.
 #[derive(Debug)]

@@ -20,6 +20,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::time::{Instant, sleep};
 
 use super::pool::{Pooled, Unused};
+use super::silence::{Awaited, Witness};
 use super::{Body, ForwardError, HEAD_BYTES_MAX, Replay, Upstream, pool};
 use crate::health;
 use crate::telemetry::Fault;
@@ -43,6 +44,7 @@ pub(super) struct Connection {
     sender: http2::SendRequest<Body>,
     /// Reads the backend's limit of streams, which may change at any time. It is 0 once the connection has ended.
     backend_limit: Arc<dyn Fn() -> usize + Send + Sync>,
+    witness: Witness,
     epoch: u64,
     opened: Instant,
 }
@@ -58,9 +60,9 @@ impl Pooled for Connection {
 }
 
 impl Connection {
-    async fn open(upstream: &Upstream) -> Result<Self, ForwardError> {
+    async fn open(upstream: &Upstream, awaited: &Awaited) -> Result<Self, ForwardError> {
         let epoch = health::epoch();
-        let io = TokioIo::new(pool::connect(upstream).await?);
+        let (io, witness) = pool::connect(upstream, awaited).await?;
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .max_header_list_size(HEAD_BYTES_MAX)
@@ -69,7 +71,7 @@ impl Connection {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             // The sum of all, so that a paused stream does not stall its client's others.
             .initial_connection_window_size(STREAMS_MAX * STREAM_WINDOW_BYTES);
-        let (sender, connection) = builder.handshake::<_, Body>(io).await?;
+        let (sender, connection) = builder.handshake::<_, Body>(TokioIo::new(io)).await?;
         let driven = Arc::new(Mutex::new(connection));
         let asked = Arc::downgrade(&driven);
         // Its error reaches its requests.
@@ -84,6 +86,7 @@ impl Connection {
         Ok(Self {
             sender,
             backend_limit: Arc::new(limit),
+            witness,
             epoch,
             opened: Instant::now(),
         })
@@ -181,6 +184,7 @@ async fn lease(
     own: Option<&Leases>,
     upstream: &Upstream,
     may_reuse: bool,
+    awaited: &Awaited,
 ) -> Result<Arc<Lease>, ForwardError> {
     let mut unused = None;
     if may_reuse {
@@ -207,7 +211,7 @@ async fn lease(
                 add(&mut lock(&own.0).connecting, &connecting);
             }
             // Boxed, because this rare step would make the future of every request large.
-            Box::pin(Connection::open(&connecting)).await?
+            Box::pin(Connection::open(&connecting, awaited)).await?
         }
     };
     let lease = Arc::new(Lease {
@@ -226,12 +230,16 @@ pub(super) async fn send(
     request: Request<Body>,
     replay: &Replay,
     upstream: &Upstream,
+    awaited: &Awaited,
 ) -> Result<Response<Body>, ForwardError> {
     let (mut head, mut body) = request.into_parts();
     let own = head.extensions.remove::<Leases>();
     let has_body = !body.is_end_stream();
     for earlier in 0..TRIES_MAX {
-        let stream = Arc::new(Stream(lease(own.as_ref(), upstream, earlier == 0).await?));
+        let stream = Arc::new(Stream(
+            lease(own.as_ref(), upstream, earlier == 0, awaited).await?,
+        ));
+        awaited.set(&stream.0.connection.witness);
         if has_body {
             body = Arc::clone(&stream).held_by(body, std::convert::identity);
         }

@@ -14,6 +14,7 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::time::Instant;
 
+use super::silence::{Awaited, Witness, Witnessed};
 use super::wire::Wire;
 use super::{Body, ForwardError, HEAD_BYTES_MAX, HalfOpen, Upstream, dial, lease, streamed};
 use crate::health;
@@ -105,6 +106,7 @@ impl Pooled for Http1 {
 struct Http1 {
     epoch: u64,
     sender: http1::SendRequest<Body>,
+    witness: Witness,
     /// The time of the last response's head. The backend's timer may start then, however slowly the client reads.
     answered: Instant,
     safe_for: Duration,
@@ -177,6 +179,7 @@ pub(super) fn put<T: Pooled>(upstream: &Upstream, connection: T) {
 pub(super) async fn send_http1(
     mut request: Request<Body>,
     upstream: &Upstream,
+    awaited: &Awaited,
 ) -> Result<Response<Body>, ForwardError> {
     let mut may_repeat = request.method().is_idempotent() && request.body().is_end_stream();
     loop {
@@ -186,10 +189,13 @@ pub(super) async fn send_http1(
         let (head, body) = request.into_parts();
         let is_at_risk = may_repeat && unused.as_ref().is_some_and(Http1::may_be_closing);
         let copy = is_at_risk.then(|| head.clone());
-        let mut sender = match unused {
-            Some(connection) => connection.sender,
+        let (mut sender, witness) = match unused {
+            Some(connection) => {
+                awaited.set(&connection.witness);
+                (connection.sender, connection.witness)
+            }
             // Boxed, because this rare step would make the future of every request large.
-            None => Box::pin(open_http1(upstream)).await?,
+            None => Box::pin(open_http1(upstream, awaited)).await?,
         };
         let sent = sender
             .try_send_request(Request::from_parts(head, body))
@@ -199,6 +205,7 @@ pub(super) async fn send_http1(
                 let connection = Http1 {
                     epoch,
                     sender,
+                    witness,
                     answered: Instant::now(),
                     safe_for: keep_alive::safe_for(response.headers()),
                 };
@@ -242,8 +249,11 @@ fn put_when_ready(upstream: &Upstream, mut connection: Http1) {
     });
 }
 
-async fn open_http1(upstream: &Upstream) -> Result<http1::SendRequest<Body>, ForwardError> {
-    let io = TokioIo::new(connect(upstream).await?);
+async fn open_http1(
+    upstream: &Upstream,
+    awaited: &Awaited,
+) -> Result<(http1::SendRequest<Body>, Witness), ForwardError> {
+    let (io, witness) = connect(upstream, awaited).await?;
     let keeps_case = upstream.protocol == super::Protocol::Http1Cased;
     let mut builder = http1::Builder::new();
     builder
@@ -251,20 +261,26 @@ async fn open_http1(upstream: &Upstream) -> Result<http1::SendRequest<Body>, For
         .title_case_headers(keeps_case)
         .max_buf_size(HEAD_BYTES_MAX as usize)
         .max_headers(HEADERS_MAX);
-    let (sender, connection) = builder.handshake(io).await?;
+    let (sender, connection) = builder.handshake(TokioIo::new(io)).await?;
     // Its error reaches its request.
     tokio::spawn(connection.with_upgrades());
-    Ok(sender)
+    Ok((sender, witness))
 }
 
-pub(super) async fn connect(upstream: &Upstream) -> Result<Wire, ForwardError> {
+pub(super) async fn connect(
+    upstream: &Upstream,
+    awaited: &Awaited,
+) -> Result<(Wire, Witness), ForwardError> {
     // A client may send its first request after the server has given up waiting.
     let io = match upstream.take_prepared().filter(HalfOpen::is_quiet) {
         Some(prepared) => prepared.complete()?,
         None => dial(upstream).await?,
     };
-    Ok(match &upstream.tls {
+    let (io, witness) = Witnessed::new(io);
+    awaited.set(&witness);
+    let wire = match &upstream.tls {
         Some(tls) => Wire::new(Box::pin(tls.connect(io, upstream, Some(upstream.protocol))).await?),
         None => Wire::new(io),
-    })
+    };
+    Ok((wire, witness))
 }

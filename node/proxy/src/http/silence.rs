@@ -1,60 +1,217 @@
-//! Finds dead nodes while the agent is down. A request on a pooled connection has no handshake that could fail.
+//! Finds dead nodes while the agent is down, by the connection on which a request waits.
+//!
+//! A live node's kernel acknowledges data and answers keepalive probes, however slow its program is. A new handshake would prove
+//! nothing: a server whose accept queue is full drops SYNs.
 
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
-use tokio::net::UnixStream;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use super::dial::CONNECT_WITHIN;
-use super::{HalfOpen, Upstream};
+use super::tcp_info::TcpInfo;
+use crate::liveness;
 
-/// The wait before the first probe. It doubles, so a long request causes few.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The requests on one connection share their looks, so its probes are at least so far apart.
+const LOOK_LASTS: Duration = Duration::from_millis(200);
+/// The least time that the kernel accepts for the first keepalive probe.
 const PROBE_AFTER: Duration = Duration::from_secs(1);
-/// Time for two SYNs.
-const ANSWER_WITHIN: Duration = Duration::from_millis(1_800);
+/// Neither a request nor a connection counts as silent earlier.
+const SILENT_AFTER: Duration = Duration::from_millis(2_250);
+/// So many probes, or so many retransmissions, must have got no answer.
+const PROBES_LOST: u8 = 5;
+const RETRANSMITS_LOST: u8 = 3;
+/// The kernel's own probes go on afterwards. They give a connection minutes, as a tunnel's other users expect.
+const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(PROBE_AFTER)
+    .with_interval(Duration::from_secs(15))
+    .with_retries(16);
 
-/// That of its local API. On the feed's socket, the agent would take each look for another proxy.
-static AGENT_SOCKET: OnceLock<PathBuf> = OnceLock::new();
+/// The client and the server of a connection.
+type Ends = (SocketAddr, SocketAddr);
 
-pub(crate) fn find_agent_in(run_dir: &Path) {
-    AGENT_SOCKET.get_or_init(|| run_dir.join("agent.sock"));
+/// The tunnel of each connection with mTLS. This node's own kernel acknowledges such a connection, so only its tunnel can tell.
+static TUNNELS: Mutex<BTreeMap<Ends, Witness>> = Mutex::new(BTreeMap::new());
+
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns if no agent runs, and the backend of a waiting request answers no handshake.
-pub(crate) async fn until_silent(upstream: &Upstream, is_repeatable: bool) {
-    let Some(agent) = AGENT_SOCKET.get() else {
-        return std::future::pending().await;
-    };
-    let mut wait = PROBE_AFTER;
-    if !is_repeatable {
-        // A connect that is under way ends first, so its request counts as unsent.
-        wait = wait.max(upstream.connect_within.unwrap_or(CONNECT_WITHIN));
-    }
-    loop {
-        sleep(wait).await;
-        // Boxed, because it would make the future of every request large.
-        if Box::pin(is_silent(agent, upstream)).await {
-            return;
+/// A connection that requests can inspect while a library reads and writes it.
+pub(crate) struct Witnessed(Arc<Mutex<Line>>);
+
+struct Line {
+    socket: TcpStream,
+    /// The time of the last look, and whether it has found silence.
+    looked: Option<(Instant, bool)>,
+}
+
+impl Line {
+    fn is_silent(&mut self) -> bool {
+        if let Some((_, is_silent)) = self.looked.filter(|of| of.0.elapsed() < LOOK_LASTS) {
+            return is_silent;
         }
-        wait = wait.saturating_mul(2);
+        let is_silent = self.look().unwrap_or(false);
+        self.looked = Some((Instant::now(), is_silent));
+        is_silent
+    }
+
+    fn look(&self) -> io::Result<bool> {
+        let info = TcpInfo::of(&self.socket)?;
+        if info.quiet >= PROBE_AFTER && info.probes < PROBES_LOST {
+            // Each call makes the kernel send a probe at once, unless data is waiting.
+            SockRef::from(&self.socket).set_tcp_keepalive(&KEEPALIVE)?;
+        }
+        // A full accept queue also drops the last ACK of a handshake, and all data after it.
+        let is_ignored = info.has_delivered && info.retransmits >= RETRANSMITS_LOST;
+        Ok(info.quiet >= SILENT_AFTER && (is_ignored || info.probes >= PROBES_LOST))
     }
 }
 
-async fn is_silent(agent: &Path, upstream: &Upstream) -> bool {
-    if UnixStream::connect(agent).await.is_ok() {
-        return false;
+/// Inspects a [`Witnessed`] connection, and does not keep it open.
+#[derive(Clone)]
+pub(crate) struct Witness(Weak<Mutex<Line>>);
+
+impl Witness {
+    fn is_silent(&self) -> bool {
+        let Some(line) = self.0.upgrade() else {
+            return false;
+        };
+        let ends = {
+            let socket = &lock(&line).socket;
+            socket.local_addr().ok().zip(socket.peer_addr().ok())
+        };
+        let tunnel = ends.and_then(|ends| lock(&TUNNELS).get(&ends)?.0.upgrade());
+        lock(&tunnel.unwrap_or(line)).is_silent()
     }
-    let probe = Upstream {
-        connect_within: Some(ANSWER_WITHIN),
-        ..upstream.clone()
-    };
-    HalfOpen::dial(&probe).await.is_err_and(|error| {
-        matches!(
-            error.kind(),
-            ErrorKind::TimedOut | ErrorKind::HostUnreachable
-        )
-    })
+
+    /// Notes that this tunnel carries a connection, until the result is dropped.
+    pub(crate) fn carry(&self, client: SocketAddr, server: SocketAddr) -> Carried {
+        lock(&TUNNELS).insert((client, server), self.clone());
+        Carried((client, server))
+    }
+}
+
+pub(crate) struct Carried(Ends);
+
+impl Drop for Carried {
+    fn drop(&mut self) {
+        lock(&TUNNELS).remove(&self.0);
+    }
+}
+
+/// The connection on which one request waits.
+#[derive(Default)]
+pub(crate) struct Awaited(Mutex<Option<Witness>>);
+
+impl Awaited {
+    pub(crate) fn set(&self, witness: &Witness) {
+        *lock(&self.0) = Some(witness.clone());
+    }
+
+    /// Returns when no agent watches the nodes, and the other end of the connection no longer answers.
+    pub(crate) async fn until_silent(&self) {
+        let began = Instant::now();
+        sleep(PROBE_AFTER).await;
+        loop {
+            // Boxed, because it would make the future of every request large.
+            Box::pin(liveness::until_agent_is_away()).await;
+            let witness = lock(&self.0).clone();
+            if witness.is_some_and(|of| of.is_silent()) && began.elapsed() >= SILENT_AFTER {
+                return;
+            }
+            sleep(LOOK_EVERY).await;
+        }
+    }
+}
+
+impl Witnessed {
+    pub(crate) fn new(socket: TcpStream) -> (Self, Witness) {
+        let looked = None;
+        let line = Arc::new(Mutex::new(Line { socket, looked }));
+        let witness = Witness(Arc::downgrade(&line));
+        (Self(line), witness)
+    }
+}
+
+impl AsyncRead for Witnessed {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut lock(&self.0).socket).poll_read(context, into)
+    }
+}
+
+impl AsyncWrite for Witnessed {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut lock(&self.0).socket).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut lock(&self.0).socket).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut lock(&self.0).socket).poll_flush(context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut lock(&self.0).socket).poll_shutdown(context)
+    }
+}
+
+/// Makes a socket drop all packets, as a dead node does.
+#[cfg(test)]
+pub(crate) fn deafen(socket: &impl std::os::fd::AsFd) {
+    const RETURN: u16 = 6;
+    let drop_all = [socket2::SockFilter::new(RETURN, 0, 0, 0)];
+    SockRef::from(socket).attach_filter(&drop_all).unwrap();
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_tunnel_decides_for_a_connection_that_it_carries() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server = listener.local_addr().unwrap();
+        let inner = TcpStream::connect(server).await.unwrap();
+        let (client, _local_proxy) = (inner.local_addr().unwrap(), listener.accept().await);
+        let outer = TcpStream::connect(server).await.unwrap();
+        let (other_proxy, _) = listener.accept().await.unwrap();
+        let ((_inner, witness), (_outer, tunnel)) = (Witnessed::new(inner), Witnessed::new(outer));
+        let (awaited, carried) = (Awaited::default(), tunnel.carry(client, server));
+        awaited.set(&witness);
+        deafen(&other_proxy);
+        let found = timeout(Duration::from_secs(60), awaited.until_silent());
+        found.await.unwrap();
+        drop(carried);
+        assert!(!witness.is_silent());
+    }
 }

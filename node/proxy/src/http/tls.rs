@@ -17,7 +17,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tracing::warn;
@@ -60,12 +60,12 @@ impl Hash for Tls {
 
 impl Tls {
     /// `protocol` is offered by ALPN.
-    pub(crate) async fn connect(
+    pub(crate) async fn connect<T: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        io: TcpStream,
+        io: T,
         upstream: &Upstream,
         protocol: Option<Protocol>,
-    ) -> Result<TlsStream<TcpStream>, ForwardError> {
+    ) -> Result<TlsStream<T>, ForwardError> {
         let config = self.config(protocol).map_err(ForwardError::Tls)?;
         // An address sends no SNI.
         let name = self.settings.server_name.clone();

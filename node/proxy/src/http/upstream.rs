@@ -14,6 +14,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tracing::debug;
 
+use super::silence::Awaited;
 use super::{Body, Dedicated, HalfOpen, Replay, Tls, answer, lease, pool};
 use crate::health;
 use crate::namespace::Namespace;
@@ -159,7 +160,7 @@ pub async fn forward(
         upstream.protocol.kept_bytes_max(),
     );
     *request.body_mut() = replay.body();
-    forward_kept(request, &replay, upstream).await
+    forward_kept(request, &replay, upstream, &Awaited::default()).await
 }
 
 /// As [`forward`], for a redirected client. If its server is gone, an HTTP/1 connection ends, so that the next one can fail over.
@@ -211,6 +212,7 @@ pub(crate) async fn forward_kept(
     mut request: Request<Body>,
     replay: &Replay,
     upstream: &Upstream,
+    awaited: &Awaited,
 ) -> Result<Response<Body>, ForwardError> {
     let is_connect = request.method() == Method::CONNECT;
     let may_switch = is_connect || request.headers().contains_key(UPGRADE);
@@ -219,11 +221,11 @@ pub(crate) async fn forward_kept(
         match upstream.protocol {
             Protocol::Http1 | Protocol::Http1Cased => {
                 as_http1(&mut request);
-                pool::send_http1(request, upstream).await
+                pool::send_http1(request, upstream, awaited).await
             }
             Protocol::H2c => {
                 as_http2(&mut request, upstream).ok_or(ForwardError::Protocol)?;
-                lease::send(request, replay, upstream).await
+                lease::send(request, replay, upstream, awaited).await
             }
         }
     };
@@ -236,6 +238,7 @@ pub(crate) async fn forward_kept(
         biased;
         response = exchange => response?,
         () = lost => return Err(ForwardError::NodeLost),
+        () = awaited.until_silent() => return Err(ForwardError::NodeLost),
     };
     let status = response.status();
     let protocol = response.headers().get(UPGRADE).cloned();

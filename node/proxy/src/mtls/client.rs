@@ -26,6 +26,7 @@ use super::{
 };
 use crate::health;
 use crate::http::Watched;
+use crate::http::silence::{Witness, Witnessed};
 
 /// A tunnel takes new connections for at most so long. The server's end allows more.
 pub(super) const USED_FOR_MAX: Duration = Duration::from_secs(600);
@@ -49,6 +50,7 @@ thread_local! {
 struct Tunnel {
     sender: SendRequest<Bytes>,
     ends: Arc<Ends>,
+    witness: Witness,
     /// It is closed when the tunnel takes no more connections.
     places: Arc<Semaphore>,
     usable_until: Instant,
@@ -60,6 +62,7 @@ struct Tunnel {
 struct Lease {
     sender: SendRequest<Bytes>,
     ends: Arc<Ends>,
+    witness: Witness,
     place: OwnedSemaphorePermit,
     is_reused: bool,
 }
@@ -79,6 +82,7 @@ impl Tunnel {
         Some(Lease {
             sender: self.sender.clone(),
             ends: Arc::clone(&self.ends),
+            witness: self.witness.clone(),
             place,
             is_reused,
         })
@@ -117,6 +121,8 @@ impl Call<'_> {
             return reset(&SockRef::from(io.socket()));
         };
         self.report(self.connection.destination.port(), Ok(&lease.ends));
+        let (client, server) = (self.connection.source, self.connection.destination);
+        let _carried = lease.witness.carry(client, server);
         relay(io.unwatched(), send, receive).await;
     }
 
@@ -235,6 +241,7 @@ impl Call<'_> {
             let socket = self.dial(MTLS_PORT, mark).await?;
             keep_alive(&socket)?;
             let handle = SockRef::from(&socket).try_clone()?;
+            let (socket, witness) = Witnessed::new(socket);
             let connector = TlsConnector::from(Arc::new(config));
             let tls = connector.connect(server.into(), socket).await?;
             let mut builder = h2::client::Builder::new();
@@ -245,10 +252,10 @@ impl Call<'_> {
                 .max_send_buffer_size(CHUNK_BYTES as usize)
                 .max_local_error_reset_streams(Some(STREAM_ERRORS_MAX))
                 .enable_push(false);
-            anyhow::Ok((handle, builder.handshake::<_, Bytes>(tls).await?))
+            anyhow::Ok((handle, witness, builder.handshake::<_, Bytes>(tls).await?))
         };
         let handshake = handshake.await.map_err(|error| self.failed(error));
-        let ((handle, (sender, connection)), peer) = verifier.conclude(handshake)?;
+        let ((handle, witness, (sender, connection)), peer) = verifier.conclude(handshake)?;
         // Half of the remaining time leaves room for clocks that differ.
         let expires_seconds = peer.expires_seconds.min(own.expires_seconds);
         let usable = Duration::from_secs(expires_seconds.saturating_sub(now_seconds())) / 2;
@@ -260,6 +267,7 @@ impl Call<'_> {
                 own: Arc::clone(own),
                 peer,
             }),
+            witness,
             places: Arc::new(Semaphore::new(STREAMS_MAX as usize)),
             usable_until: Instant::now() + usable.min(USED_FOR_MAX),
             used: Instant::now(),

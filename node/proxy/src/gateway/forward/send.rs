@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Shared;
 use crate::gateway::policy;
-use crate::http::silence::until_silent;
+use crate::http::silence::Awaited;
 use crate::http::{
     Body, ForwardError, Protocol, Replay, Tls, Upstream, answer, forward_kept, is_server_gone,
     is_server_lost,
@@ -194,7 +194,6 @@ impl Forwarder {
         let deadline = now().saturating_add(rule.timeout.unwrap_or(Duration::MAX));
         let left = move || deadline.saturating_sub(now());
         let (head, body) = request.into_parts();
-        let is_repeatable = head.method.is_idempotent() && body.is_end_stream();
         let mut retries = rule.retries(&head.method, body.is_end_stream());
         let kept_bytes_max = protocol(&plan.destination).kept_bytes_max();
         let replay = Replay::new(body, retries.replay_bytes_max().max(kept_bytes_max));
@@ -227,12 +226,11 @@ impl Forwarder {
             let total = rule.backend_timeout.unwrap_or(Duration::MAX).min(left());
             let idle = rule.idle_timeout.unwrap_or(Duration::MAX);
             let request = Request::from_parts(head.clone(), body);
-            let dialled = Instant::now();
+            let (dialled, awaited) = (Instant::now(), Awaited::default());
             let sent = tokio::select! {
                 biased;
-                sent = forward_kept(request, &replay, &upstream) => sent.map_err(Failure::Forward),
+                sent = forward_kept(request, &replay, &upstream, &awaited) => sent.map_err(Failure::Forward),
                 () = replay.timed_out(total, idle) => Err(Failure::TimedOut),
-                () = until_silent(&upstream, is_repeatable) => Err(Failure::Forward(ForwardError::NodeLost)),
             };
             // A backend may only have passed that answer on, so this is a retry like any other.
             let moves_on = sent.as_ref().is_ok_and(is_server_gone)

@@ -3,6 +3,7 @@
 mod access;
 mod connections;
 mod settings;
+mod silence;
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -14,7 +14,7 @@ use super::*;
 use crate::health;
 
 /// Only ends a hang.
-async fn patiently<T>(work: impl Future<Output = T>) -> T {
+pub(super) async fn patiently<T>(work: impl Future<Output = T>) -> T {
     let ended = tokio::time::timeout(Duration::from_secs(60), work).await;
     ended.expect("it hangs")
 }

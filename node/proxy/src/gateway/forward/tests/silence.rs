@@ -1,0 +1,81 @@
+//! Backends that are silent, and those that are only slow. No agent runs.
+
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::sleep;
+
+use super::connections::patiently;
+use super::*;
+use crate::http::silence::deafen;
+
+const DONE: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ndone";
+
+async fn listener() -> (TcpListener, SocketAddr) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    (listener, address)
+}
+
+async fn only_backend() -> (Gateway, TcpListener) {
+    let (gateway, (listener, address)) = (Gateway::new(), listener().await);
+    gateway.service("web", &[address]);
+    gateway.route(json!({}));
+    (gateway, listener)
+}
+
+/// Reads a request whose body ends with `!`.
+async fn read_request(io: &mut TcpStream) {
+    let mut request = Vec::new();
+    while request.last() != Some(&b'!') {
+        assert_ne!(io.read_buf(&mut request).await.unwrap(), 0);
+    }
+}
+
+#[tokio::test]
+async fn a_slow_post_to_a_live_backend_that_takes_no_connections_gets_its_answer() {
+    // The large one closes the window, so the backend gets window probes in place of keepalives.
+    let slow = async |bytes: usize| {
+        let (gateway, listener) = only_backend().await;
+        let backend = async {
+            let (mut io, _) = listener.accept().await.unwrap();
+            deafen(&listener);
+            sleep(Duration::from_secs(8)).await;
+            read_request(&mut io).await;
+            io.write_all(DONE).await.unwrap();
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            got = gateway.ask(full(&("x".repeat(bytes) + "!"))) => assert_eq!(got, "200 done"),
+            () = backend => {}
+        }
+    };
+    patiently(async { tokio::join!(slow(0), slow(16 << 20)) }).await;
+}
+
+#[tokio::test]
+async fn a_request_ends_when_its_connection_answers_neither_probes_nor_data() {
+    let dying = async |has_got_it: bool| {
+        let (gateway, listener) = only_backend().await;
+        let first = async {
+            let (mut io, _) = listener.accept().await.unwrap();
+            read_request(&mut io).await;
+            let lasting = b"HTTP/1.1 204 No Content\r\nkeep-alive: timeout=600\r\n\r\n";
+            io.write_all(lasting).await.unwrap();
+            io
+        };
+        let (got, mut io) = tokio::join!(gateway.ask(full("!")), first);
+        assert_eq!(got, "204 ");
+        let die = async {
+            if has_got_it {
+                read_request(&mut io).await;
+                socket2::SockRef::from(&io).set_tcp_quickack(true).unwrap();
+            }
+            deafen(&io);
+        };
+        let ((), got) = tokio::join!(biased; die, gateway.ask(full("!")));
+        assert_eq!(got, "502 the node of the backend is dead\n");
+    };
+    patiently(async { tokio::join!(dying(true), dying(false)) }).await;
+}
