@@ -117,6 +117,11 @@ impl Awaited {
         *lock(&self.0) = Some(witness.clone());
     }
 
+    /// The request has had no connection, so no backend has got it.
+    pub(crate) fn is_connecting(&self) -> bool {
+        lock(&self.0).is_none()
+    }
+
     /// Returns when no agent watches the nodes, and the other end of the connection no longer answers.
     pub(crate) async fn until_silent(&self) {
         let began = Instant::now();

@@ -58,7 +58,7 @@ impl Forwarder {
     }
 
     async fn send_copy(&self, copy: Request<Body>, to: &Destination) -> Option<()> {
-        let mut attempt = self.begin(to, &[])?;
+        let mut attempt = self.begin(to, &[], &[])?;
         let upstream = self.upstream(to, attempt.address).ok()?;
         let sent = forward(copy, &upstream).await;
         attempt.outcome = match &sent {

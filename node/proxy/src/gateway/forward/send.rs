@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Shared;
 use crate::gateway::policy;
+use crate::health;
 use crate::http::silence::Awaited;
 use crate::http::{
     Body, ForwardError, Protocol, Replay, Tls, Upstream, answer, forward_kept, is_server_gone,
@@ -25,6 +26,10 @@ use crate::telemetry::Fault;
 
 /// Limit of failed connects for one request.
 pub(super) const CONNECTS_MAX: usize = 8;
+/// A connect without an answer is given up for another backend after this time, at which a pod's own SYN moves, too.
+pub(super) const MOVE_AFTER: Duration = Duration::from_secs(1);
+/// Later connects get their whole time, because all backends may be that slow.
+pub(super) const MOVES_MAX: usize = 2;
 /// Pods end a moment before the node learns of it. After all backends have failed, a request waits so long for new ones.
 const NEW_BACKENDS_WITHIN: Duration = Duration::from_secs(3);
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -197,7 +202,7 @@ impl Forwarder {
         let mut retries = rule.retries(&head.method, body.is_end_stream());
         let kept_bytes_max = protocol(&plan.destination).kept_bytes_max();
         let replay = Replay::new(body, retries.replay_bytes_max().max(kept_bytes_max));
-        let (mut tried, mut unreachable) = (Vec::new(), Vec::new());
+        let (mut tried, mut unreachable, mut moves) = (Vec::new(), Vec::new(), 0);
         let mut refusal: Option<(ForwardError, Instant)> = None;
         let mut body = replay.body();
         while unreachable.len() < CONNECTS_MAX {
@@ -227,10 +232,34 @@ impl Forwarder {
             let idle = rule.idle_timeout.unwrap_or(Duration::MAX);
             let request = Request::from_parts(head.clone(), body);
             let (dialled, awaited) = (Instant::now(), Awaited::default());
+            let overdue = async {
+                while awaited.is_connecting() {
+                    sleep(MOVE_AFTER).await;
+                    // A lost packet must not end a session.
+                    let is_bound =
+                        pinned == Some(address) && !health::read(|of| of.is_lost(address.ip(), 0));
+                    if awaited.is_connecting()
+                        && !is_bound
+                        && self.has_other(&plan.destination, address, &tried)
+                    {
+                        return true;
+                    }
+                }
+                false
+            };
             let sent = tokio::select! {
                 biased;
                 sent = forward_kept(request, &replay, &upstream, &awaited) => sent.map_err(Failure::Forward),
                 () = replay.timed_out(total, idle) => Err(Failure::TimedOut),
+                true = overdue, if moves < MOVES_MAX => {
+                    // It may only be slow, so it does not count as unreachable.
+                    Fault::Retried.count();
+                    attempt.outcome = Outcome::Failed;
+                    tried.push(address);
+                    moves += 1;
+                    body = replay.body();
+                    continue;
+                }
             };
             // A backend may only have passed that answer on, so this is a retry like any other.
             let moves_on = sent.as_ref().is_ok_and(is_server_gone)
@@ -293,10 +322,39 @@ impl Forwarder {
         self.state.read().router.balancer(&to.backends).cloned()
     }
 
-    /// Chooses a backend that was not `tried`.
-    pub(super) fn begin(&self, to: &Destination, tried: &[SocketAddr]) -> Option<Attempt> {
+    /// Whether a backend is left beside the `current` one and those that were `tried`.
+    pub(super) fn has_other(
+        &self,
+        to: &Destination,
+        current: SocketAddr,
+        tried: &[SocketAddr],
+    ) -> bool {
         let policy = self.state.policy();
-        Attempt::begin(self.balancer(to)?, policy.as_deref(), None, tried, tried)
+        let allows = |address| {
+            policy
+                .as_ref()
+                .is_none_or(|of| of.allows(address, Transport::Tcp))
+        };
+        let fits = |of| of != current && !tried.contains(&of) && allows(of);
+        self.balancer(to)
+            .is_some_and(|of| of.with(|all| all.choose_among(now(), 0, fits).is_some()))
+    }
+
+    /// Chooses a backend that was not `tried`, or else one of those that is not `unreachable`.
+    pub(super) fn begin(
+        &self,
+        to: &Destination,
+        tried: &[SocketAddr],
+        unreachable: &[SocketAddr],
+    ) -> Option<Attempt> {
+        let policy = self.state.policy();
+        Attempt::begin(
+            self.balancer(to)?,
+            policy.as_deref(),
+            None,
+            tried,
+            unreachable,
+        )
     }
 
     /// One of the backends, if network policies allow none.

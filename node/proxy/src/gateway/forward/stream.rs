@@ -7,8 +7,9 @@ use clustermesh_proxy_core::balance::Outcome;
 use clustermesh_proxy_core::route::DeniedBackend;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::TcpStream;
+use tokio::time::sleep;
 
-use super::send::{CONNECTS_MAX, Forwarder};
+use super::send::{CONNECTS_MAX, Forwarder, MOVE_AFTER, MOVES_MAX};
 use crate::http::{Upstream, dial};
 use crate::telemetry::Fault;
 
@@ -48,14 +49,27 @@ impl Forwarder {
             Fault::NoRoute.count();
             return Err(io::Error::other("no route has a valid backend for it"));
         };
-        let mut tried = Vec::new();
-        while tried.len() < CONNECTS_MAX
-            && let Some(mut attempt) = self.begin(&to, &tried)
+        let (mut tried, mut unreachable) = (Vec::new(), Vec::new());
+        while unreachable.len() < CONNECTS_MAX
+            && let Some(mut attempt) = self.begin(&to, &tried, &unreachable)
             && let Ok(upstream) = self.upstream(&to, attempt.address)
         {
-            if let Ok(backend) = dial(&upstream).await {
-                attempt.outcome = Outcome::Served;
-                return Ok((backend, upstream));
+            let overdue = async {
+                sleep(MOVE_AFTER).await;
+                self.has_other(&to, upstream.address, &tried)
+            };
+            let dialled = tokio::select! {
+                biased;
+                dialled = dial(&upstream) => Some(dialled),
+                true = overdue, if tried.len() - unreachable.len() < MOVES_MAX => None,
+            };
+            match dialled {
+                Some(Ok(backend)) => {
+                    attempt.outcome = Outcome::Served;
+                    return Ok((backend, upstream));
+                }
+                Some(Err(_)) => unreachable.push(attempt.address),
+                None => {}
             }
             attempt.outcome = Outcome::Failed;
             tried.push(attempt.address);

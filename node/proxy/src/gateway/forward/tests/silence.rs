@@ -79,3 +79,44 @@ async fn a_request_ends_when_its_connection_answers_neither_probes_nor_data() {
     };
     patiently(async { tokio::join!(dying(true), dying(false)) }).await;
 }
+
+#[tokio::test]
+async fn a_connect_without_an_answer_moves_to_another_backend_before_its_timeout() {
+    let (gateway, (dead, address)) = (Gateway::new(), listener().await);
+    deafen(&dead);
+    let live = gateway.answering(200, "live").await;
+    // Far longer than the test waits.
+    gateway.route(json!({"connectTimeoutMs": 600_000}));
+    gateway.service("web", &[address, live]);
+    let all = (0..40).map(|_| gateway.ask(full("body")));
+    let got = patiently(futures_util::future::join_all(all)).await;
+    assert_eq!(got, ["200 live"; 40]);
+}
+
+#[tokio::test]
+async fn a_backend_whose_handshake_is_late_gets_the_request_if_the_others_refuse() {
+    let (gateway, (late, address)) = (Gateway::new(), listener().await);
+    deafen(&late);
+    gateway.route(json!({"connectTimeoutMs": 600_000}));
+    // It keeps the port from other tests, and refuses.
+    let bound = tokio::net::TcpSocket::new_v4().unwrap();
+    bound.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let closed = bound.local_addr().unwrap();
+    gateway.service("web", &[address, closed]);
+    let backend = async {
+        sleep(Duration::from_millis(1_500)).await;
+        socket2::SockRef::from(&late).detach_filter().unwrap();
+        loop {
+            let (mut io, _) = late.accept().await.unwrap();
+            tokio::spawn(async move {
+                read_request(&mut io).await;
+                io.write_all(DONE).await.unwrap();
+            });
+        }
+    };
+    let all = (0..10).map(|_| gateway.ask(full("!")));
+    tokio::select! {
+        got = patiently(futures_util::future::join_all(all)) => assert_eq!(got, ["200 done"; 10]),
+        () = backend => {}
+    }
+}
