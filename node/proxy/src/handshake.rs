@@ -56,7 +56,7 @@ pub(crate) enum Unprepared {
 }
 
 /// The client, the server, and the mark. One connection may pass the proxy for several reasons.
-type Key = (SocketAddr, SocketAddr, u32);
+pub(crate) type Key = (SocketAddr, SocketAddr, u32);
 
 struct Ready {
     prepared: Prepared,
@@ -68,7 +68,8 @@ struct Ready {
 #[derive(Clone, Default)]
 pub(crate) struct Handshakes(Arc<Mutex<HashMap<Key, Option<Ready>>>>);
 
-fn key(client: &TcpStream, source: SocketAddr) -> Option<Key> {
+/// Reads it from an accepted socket.
+pub(crate) fn key(client: &TcpStream, source: SocketAddr) -> Option<Key> {
     let (local, mark) = (
         client.local_addr().ok()?,
         SockRef::from(client).mark().ok()?,
@@ -98,8 +99,7 @@ impl Handshakes {
     }
 
     /// Takes that connection.
-    pub fn take(&self, client: &TcpStream, source: SocketAddr) -> Option<Prepared> {
-        let key = key(client, source)?;
+    pub fn take(&self, key: Key) -> Option<Prepared> {
         Some(self.lock().remove(&key)??.prepared)
     }
 

@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
 use crate::Context;
-use crate::handshake::Unprepared;
+use crate::handshake::{Key, Unprepared};
 use crate::http::{Protocol, Upstream, Watched, dial};
 use crate::namespace::Namespace;
 use tls::{Bundle, Bundles, Credential, Peer};
@@ -149,16 +149,14 @@ impl Mtls {
     pub async fn take(
         &self,
         io: Watched,
-        source: SocketAddr,
+        (source, local, mark): Key,
         opened: Option<Box<Opened>>,
         context: &Context,
         namespace: &Namespace,
     ) -> Option<Watched> {
-        let mark = SockRef::from(io.socket()).mark().unwrap_or(0);
         if mark & PROXY_MTLS_MARK_BIT == 0 {
             return Some(io);
         }
-        let local = io.socket().local_addr().ok()?;
         let call = Call {
             mtls: self,
             connection: Connection::marked(source, local, mark),

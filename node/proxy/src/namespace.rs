@@ -1,5 +1,6 @@
 //! Network namespaces in which the proxy opens sockets. A socket stays in its namespace, whichever thread uses it.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::hash::{Hash, Hasher};
@@ -7,6 +8,7 @@ use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use anyhow::Context as _;
@@ -81,18 +83,28 @@ impl Hash for Namespace {
 }
 
 /// Takes the thread back to its namespace when dropped.
-struct Return(File);
+struct Return(Rc<File>);
 
 impl Return {
     fn here() -> io::Result<Self> {
-        File::open(OF_THIS_THREAD).map(Self)
+        thread_local! {
+            /// It spares each connection a lookup in /proc. No caller enters one namespace from within another.
+            static HOME: OnceCell<Rc<File>> = const { OnceCell::new() };
+        }
+        HOME.with(|home| {
+            if let Some(known) = home.get() {
+                return Ok(Self(Rc::clone(known)));
+            }
+            let opened = Rc::new(File::open(OF_THIS_THREAD)?);
+            Ok(Self(Rc::clone(home.get_or_init(|| opened))))
+        })
     }
 }
 
 impl Drop for Return {
     fn drop(&mut self) {
         // Without the privilege the thread has not left.
-        if let Err(error) = setns(&self.0, CloneFlags::CLONE_NEWNET)
+        if let Err(error) = setns(&*self.0, CloneFlags::CLONE_NEWNET)
             && error != nix::Error::EPERM
         {
             error!(%error, "cannot return to the proxy's network namespace; exiting");

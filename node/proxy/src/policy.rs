@@ -7,7 +7,7 @@ mod visibility;
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,14 +20,13 @@ use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Device, Event, Item, RESOLVER
 
 use clustermesh_proxy_core::policy::{Connection, Rules};
 use http::{Request, Response, StatusCode, Version};
-use socket2::SockRef;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{debug, info, warn};
 
 use crate::gateway::ServiceRoutes;
 use crate::handover::Ports;
-use crate::handshake::{Handshakes, Prepared};
+use crate::handshake::{self, Handshakes, Key, Prepared};
 use crate::http::{
     Body, Dedicated, HalfOpen, Protocol, Upstream, Watched, answer, forward_redirected, serve,
 };
@@ -251,7 +250,8 @@ impl Enforcer {
             let handshakes = self.handshakes.clone();
             let workers = context.workers.clone().after(handshakes.clone());
             Ok(workers.accept(socket, move |io: Watched, client| {
-                let (server, opened) = match handshakes.take(io.socket(), client) {
+                let key = handshake::key(io.socket(), client);
+                let (server, opened) = match key.and_then(|key| handshakes.take(key)) {
                     Some(Prepared::Direct(server)) => (Some(server), None),
                     Some(Prepared::Tunnelled(opened)) => (None, Some(opened)),
                     None => (None, None),
@@ -260,10 +260,13 @@ impl Enforcer {
                 let (rules, workloads) = (rules.clone(), workloads.clone());
                 let (namespace, mtls) = (namespace.clone(), mtls.clone());
                 async move {
-                    if let Some(io) = mtls.take(io, client, opened, &context, &namespace).await
-                        && let Some(io) = routes.take(io, client, &context).await
+                    let Some(key @ (_, _, mark)) = key else {
+                        return debug!(%client, "cannot read a connection's destination");
+                    };
+                    if let Some(io) = mtls.take(io, key, opened, &context, &namespace).await
+                        && let Some(io) = routes.take(io, client, mark, &context).await
                     {
-                        connection(io, client, server, context, rules, workloads, namespace).await;
+                        connection(io, key, server, context, rules, workloads, namespace).await;
                     }
                 }
             }))
@@ -285,24 +288,21 @@ struct Client {
 
 async fn connection(
     io: Watched,
-    source: SocketAddr,
+    (source, destination, mark): Key,
     server: Option<HalfOpen>,
     context: Context,
     mut rules: watch::Receiver<Arc<Rules>>,
     workloads: watch::Receiver<Workloads>,
     namespace: Namespace,
 ) {
-    let connection = match redirected(&io, source) {
-        Ok(connection) => connection,
-        Err(error) => return debug!(%error, %source, "cannot read a connection's destination"),
-    };
+    let connection = Connection::marked(source, destination, mark);
     let dedicated = Dedicated::new(server);
     let upstreams = [Protocol::Http1, Protocol::H2c].map(|protocol| Upstream {
         protocol,
         dedicated: Some(dedicated.clone()),
         ..Upstream::transparent(&connection, &namespace)
     });
-    if visibility::is_observed(io.socket()) {
+    if visibility::is_observed(mark) {
         // Such pods have no entry in `workloads`, so each has a share of its own.
         let workload: Arc<str> = connection.pod_and_peer().0.to_string().into();
         let admitted = context.limits.connection(io, &workload, &context.ending);
@@ -392,12 +392,6 @@ async fn connection(
         Arc::clone(&client).respond(request, refusal, false)
     };
     serve(io, &context.ending, handle).await;
-}
-
-fn redirected(io: &Watched, source: SocketAddr) -> io::Result<Connection> {
-    let local = io.socket().local_addr()?;
-    let mark = SockRef::from(io.socket()).mark()?;
-    Ok(Connection::marked(source, local, mark))
 }
 
 impl Client {

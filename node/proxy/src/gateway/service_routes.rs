@@ -16,7 +16,6 @@ use clustermesh_proxy_core::route::{Arrival, ServiceCall};
 use clustermesh_proxy_core::service_routes::{Client, SOURCE, frontend_key};
 use http::header::CONNECTION;
 use http::{HeaderValue, Request, StatusCode};
-use socket2::SockRef;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::debug;
@@ -73,16 +72,15 @@ impl ServiceRoutes {
         &self,
         io: Watched,
         client: SocketAddr,
+        mark: u32,
         context: &Context,
     ) -> Option<Watched> {
-        match SockRef::from(io.socket()).mark() {
-            // Boxed, so that connections under HTTP rules do not have its size.
-            Ok(mark) if mark & PROXY_ROUTED_MARK_BIT != 0 => {
-                Box::pin(self.serve(io, client, mark, context)).await;
-                None
-            }
-            _ => Some(io),
+        if mark & PROXY_ROUTED_MARK_BIT == 0 {
+            return Some(io);
         }
+        // Boxed, so that connections under HTTP rules do not have its size.
+        Box::pin(self.serve(io, client, mark, context)).await;
+        None
     }
 
     async fn serve(&self, io: Watched, client: SocketAddr, mark: u32, context: &Context) {

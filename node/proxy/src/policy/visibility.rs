@@ -27,9 +27,8 @@ const HEAD_PAUSE: Duration = Duration::from_millis(5);
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(300);
 
 /// Whether the annotation or audit mode, and no enforced rule, has redirected the connection.
-pub(super) fn is_observed(client: &TcpStream) -> bool {
-    let mark = SockRef::from(client).mark();
-    mark.is_ok_and(|mark| mark & PROXY_OBSERVED_MARK_BIT != 0)
+pub(super) const fn is_observed(mark: u32) -> bool {
+    mark & PROXY_OBSERVED_MARK_BIT != 0
 }
 
 /// Ends when an HTTP rule begins to cover the connection. The client must then connect again, under that rule.
