@@ -68,7 +68,7 @@ pub struct Config {
     /// Peers with `relay` may reach each other through this server.
     #[serde(default)]
     pub meeting_point: bool,
-    /// Proxy for the connections to peers with `relay`; default: `HTTPS_PROXY`.
+    /// Proxy for the connections to peers with `relay` and to token issuers; default: `HTTPS_PROXY`.
     pub https_proxy: Option<String>,
     /// Hosts that are dialled without it; default: `NO_PROXY` and loopback.
     pub no_proxy: Option<String>,
@@ -296,6 +296,12 @@ pub enum ConfigError {
 }
 
 impl Config {
+    /// The proxy that the configuration or the environment names.
+    pub(crate) fn proxy(&self) -> Option<clustermesh_https::Proxy> {
+        let (url, exceptions) = (self.https_proxy.as_deref(), self.no_proxy.as_deref());
+        clustermesh_https::Proxy::new(url, exceptions, |name| std::env::var(name).ok())
+    }
+
     /// Reads and checks `path`; relative file names in it are relative to its folder.
     ///
     /// # Errors

@@ -106,7 +106,8 @@ pub async fn start(
         certificate_life: Duration::from_secs(section.certificate_life_seconds.into()),
         return_ms: i64::from(section.return_seconds) * 1_000,
         requests_max: usize::try_from(section.requests_max).unwrap_or(usize::MAX),
-        issuers: Issuers::new(&config.issuers).map_err(anyhow::Error::msg)?,
+        issuers: Issuers::new(&config.issuers, config.proxy().as_ref())
+            .map_err(anyhow::Error::msg)?,
         kubernetes: kubernetes.context("enrolment.kubernetes.url")?,
         admits_machines: section.machines,
         sessions: sessions.clone(),

@@ -21,7 +21,7 @@ use self::xml::Element;
 use crate::credentials::Session;
 use crate::driver::Scope;
 use crate::error::{invalid, misconfigured, unexpected};
-use crate::http::{Answer, Endpoint, FORM, PAGES_MAX, Request, form, too_many_pages};
+use crate::http::{Answer, Client, Endpoint, FORM, PAGES_MAX, Request, form, too_many_pages};
 use crate::{Endpoints, Environment, Error, ErrorKind, Subnet, prefix};
 
 /// More than a VPC can have.
@@ -105,7 +105,7 @@ impl Aws {
             region: region.to_owned(),
             endpoint: Endpoint::remote(&endpoints.api)?,
             session: Session::new(
-                &settings.ca_file,
+                Client::new(settings, environment),
                 KeySource::choose(environment, &endpoints)?,
             ),
             subnets: Mutex::default(),

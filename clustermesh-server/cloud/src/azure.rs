@@ -12,7 +12,9 @@ use self::token::TokenSource;
 use crate::credentials::Session;
 use crate::driver::Scope;
 use crate::error::misconfigured;
-use crate::http::{Answer, Endpoint, PAGES_MAX, Request, items, path, text, too_many_pages};
+use crate::http::{
+    Answer, Client, Endpoint, PAGES_MAX, Request, items, path, text, too_many_pages,
+};
 use crate::wait::Wait;
 use crate::{Endpoints, Environment, Error, ErrorKind, Subnet, prefix};
 
@@ -57,7 +59,7 @@ impl Azure {
         Ok(Self {
             endpoint: Endpoint::remote(&endpoints.api)?,
             session: Session::new(
-                &settings.ca_file,
+                Client::new(settings, environment),
                 TokenSource::choose(environment, &endpoints)?,
             ),
             routing: Mutex::default(),

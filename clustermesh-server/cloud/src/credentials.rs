@@ -1,6 +1,5 @@
 //! Calls with short-lived credentials, which are cached, and fetched anew when the provider rejects them.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,9 +29,9 @@ pub(crate) struct Session<S: Source> {
 }
 
 impl<S: Source> Session<S> {
-    pub fn new(ca_file: &Path, source: S) -> Self {
+    pub fn new(client: Client, source: S) -> Self {
         Self {
-            client: Client::new(ca_file.to_owned()),
+            client,
             source,
             cached: Mutex::new(None),
         }
@@ -177,7 +176,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn credentials_are_renewed_early_and_outlast_their_source_until_rejected() {
-        let session = Session::new(Path::new(""), Twice(AtomicU32::new(0)));
+        let settings = serde_json::from_str(r#"{"provider": "aws", "ranges": []}"#).unwrap();
+        let client = Client::new(&settings, &crate::Environment::default());
+        let session = Session::new(client, Twice(AtomicU32::new(0)));
         for wanted in [1, 2, 2] {
             assert_eq!(*session.credentials(None).await.unwrap(), wanted);
             assert_eq!(*session.credentials(None).await.unwrap(), wanted);

@@ -23,7 +23,7 @@ pub(crate) trait Driver {
 }
 
 /// The part of the cloud that belongs to this cluster.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct Scope {
     pub settings: Settings,
     pub cluster: String,

@@ -11,7 +11,7 @@ use crate::credentials::Session;
 use crate::driver::{Claim, Driver, Scope};
 use crate::error::{found, invalid, misconfigured, tolerate, unexpected};
 use crate::http::{
-    Answer, Endpoint, PAGES_MAX, Request, encode, form, items, path, text, too_many_pages,
+    Answer, Client, Endpoint, PAGES_MAX, Request, encode, form, items, path, text, too_many_pages,
 };
 use crate::prefix::{is_covered, is_within, parse};
 use crate::routes::{Route, Routing, Target, name_key};
@@ -127,7 +127,7 @@ impl Gcp {
                 .map_err(|error| error.about("`project`"))?,
             endpoint: Endpoint::remote(&endpoints.api)?,
             session: Session::new(
-                &settings.ca_file,
+                Client::new(settings, environment),
                 TokenSource::choose(environment, &endpoints)?,
             ),
             scope,

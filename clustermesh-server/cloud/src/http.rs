@@ -1,35 +1,26 @@
-//! One HTTP exchange with a provider, bounded in time and size. No redirect is followed.
+//! Requests to a provider, its endpoints and its answers.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clustermesh_process::tls::strangers::outside_config;
+use clustermesh_https::{Limits, Proxy};
 use http::header::{HOST, RETRY_AFTER};
 use http::{HeaderMap, Method, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use rustls_pki_types::ServerName;
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 
 use crate::error::{invalid, unexpected};
-use crate::{Error, ErrorKind};
+use crate::{Environment, Error, ErrorKind, Settings};
 
 /// Pages of one listing.
 pub(crate) const PAGES_MAX: usize = 200;
 pub(crate) const FORM: &str = "application/x-www-form-urlencoded";
-/// A page of Azure NICs is the largest answer: each has up to 256 IP configurations.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const LIMITS: Limits = Limits {
+    connect_timeout: Duration::from_secs(5),
+    answer_timeout: Duration::from_secs(30),
+    // A page of Azure NICs is the largest answer: each has up to 256 IP configurations.
+    answer_bytes_max: 16 << 20,
+};
 const RETRY_AFTER_SECONDS_MAX: u64 = 600;
 
 /// A base URL.
@@ -142,6 +133,30 @@ impl<'a> Request<'a> {
             ..self.header("content-type", content_type)
         }
     }
+
+    fn build(self) -> Result<http::Request<Bytes>, Error> {
+        let Endpoint {
+            is_tls,
+            authority,
+            path,
+            ..
+        } = self.endpoint;
+        let scheme = if *is_tls { "https" } else { "http" };
+        let mut builder = http::Request::builder()
+            .uri(format!("{scheme}://{authority}{path}{}", self.target))
+            // AWS's signature covers this spelling, and hyper would drop a default port.
+            .header(HOST, authority)
+            .header("user-agent", "clustermesh");
+        // hyper sends no length for an empty body, but the metadata service of AWS wants one with PUT.
+        if self.method == Method::PUT {
+            builder = builder.header("content-length", self.body.len());
+        }
+        for (name, value) in self.headers {
+            builder = builder.header(name, value);
+        }
+        let request = builder.method(self.method).body(Bytes::from(self.body));
+        request.map_err(|error| unexpected(format!("cannot form the request: {error}")))
+    }
 }
 
 pub(crate) struct Answer {
@@ -187,115 +202,41 @@ impl Answer {
     }
 }
 
-pub(crate) struct Client {
-    ca_file: PathBuf,
-    tls: OnceLock<TlsConnector>,
-}
+pub(crate) struct Client(clustermesh_https::Client);
 
 impl Client {
-    pub fn new(ca_file: PathBuf) -> Self {
-        Self {
-            ca_file,
-            tls: OnceLock::new(),
-        }
+    pub fn new(settings: &Settings, environment: &Environment) -> Self {
+        let proxy = Proxy::new(
+            settings.https_proxy.as_deref(),
+            settings.no_proxy.as_deref(),
+            |name| environment.get(name).map(str::to_owned),
+        );
+        Self(clustermesh_https::Client::new(
+            settings.ca_file.clone(),
+            proxy,
+            LIMITS,
+        ))
     }
 
     /// Returns any answer, whatever its status.
     pub async fn send(&self, request: Request<'_>) -> Result<Answer, Error> {
+        use clustermesh_https::Error::{CaFile, ProxyUrl, TooLarge, Unavailable};
         let endpoint = request.endpoint;
-        let answer = timeout(ANSWER_TIMEOUT, self.connect_and_send(request)).await;
-        let late = |_| unavailable(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs()));
-        answer
-            .map_err(late)
-            .flatten()
-            .map_err(|error| error.about(&endpoint.authority))
+        let answer = self.0.send(request.build()?).await.map_err(|error| {
+            let kind = match error {
+                CaFile(_) | ProxyUrl => ErrorKind::Invalid,
+                TooLarge(_) => ErrorKind::Unexpected,
+                Unavailable(_) => ErrorKind::Unavailable,
+            };
+            Error::new(kind, error.to_string()).about(&endpoint.authority)
+        });
+        let (head, body) = answer?.into_parts();
+        Ok(Answer {
+            status: head.status,
+            headers: head.headers,
+            body,
+        })
     }
-
-    async fn connect_and_send(&self, request: Request<'_>) -> Result<Answer, Error> {
-        let Endpoint {
-            is_tls, host, port, ..
-        } = request.endpoint;
-        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((host.as_str(), *port))).await;
-        let stream = stream.map_err(unavailable)?.map_err(unavailable)?;
-        if !is_tls {
-            return exchange(stream, request).await;
-        }
-        let name =
-            ServerName::try_from(host.clone()).map_err(|error| invalid(error.to_string()))?;
-        let stream = self
-            .tls()?
-            .connect(name, stream)
-            .await
-            .map_err(unavailable)?;
-        exchange(stream, request).await
-    }
-
-    fn tls(&self) -> Result<&TlsConnector, Error> {
-        if let Some(tls) = self.tls.get() {
-            return Ok(tls);
-        }
-        let config = outside_config(&self.ca_file)
-            .map_err(|error| invalid(format!("`ca_file`: {error}")))?;
-        Ok(self.tls.get_or_init(|| Arc::new(config).into()))
-    }
-}
-
-fn unavailable(cause: impl ToString) -> Error {
-    Error::new(ErrorKind::Unavailable, cause.to_string())
-}
-
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    request: Request<'_>,
-) -> Result<Answer, Error> {
-    let Request {
-        method,
-        endpoint,
-        target,
-        headers,
-        body,
-    } = request;
-    let target = format!("{}{target}", endpoint.path);
-    let mut builder = http::Request::builder().uri(if target.is_empty() { "/" } else { &target });
-    builder = builder
-        .header(HOST, &endpoint.authority)
-        .header("user-agent", "clustermesh");
-    // hyper sends no length for an empty body, but the metadata service of AWS wants one with PUT.
-    if method == Method::PUT {
-        builder = builder.header("content-length", body.len());
-    }
-    for (name, value) in headers {
-        builder = builder.header(name, value);
-    }
-    let request = builder.method(method).body(Full::new(Bytes::from(body)));
-    let request =
-        request.map_err(|error| unexpected(format!("cannot form the request: {error}")))?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(unavailable)?;
-    // The task ends with this call.
-    let mut tasks = JoinSet::new();
-    tasks.spawn(connection);
-    let (head, body) = sender
-        .send_request(request)
-        .await
-        .map_err(unavailable)?
-        .into_parts();
-    let body = Limited::new(body, ANSWER_BYTES_MAX)
-        .collect()
-        .await
-        .map_err(|error| {
-            if error.is::<LengthLimitError>() {
-                unexpected(format!("the answer has more than {ANSWER_BYTES_MAX} bytes"))
-            } else {
-                unavailable(error)
-            }
-        })?;
-    Ok(Answer {
-        status: head.status,
-        headers: head.headers,
-        body: body.to_bytes(),
-    })
 }
 
 pub(crate) fn too_many_pages() -> Error {
@@ -384,22 +325,5 @@ mod tests {
         for id in ["a/..", "a/", "a/b/c", "x/b"] {
             assert!(path(id, "a/*").is_err(), "{id}");
         }
-    }
-
-    #[tokio::test]
-    async fn an_endless_answer_is_cut_off() {
-        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-        let (near, mut far) = tokio::io::duplex(1 << 16);
-        tokio::spawn(async move {
-            far.read_u8().await.unwrap();
-            far.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
-            while far.write_all(&[b' '; 1 << 14]).await.is_ok() {}
-        });
-        let endpoint = Endpoint::remote("https://api.test").unwrap();
-        let error = exchange(near, Request::new(Method::GET, &endpoint, "/"))
-            .await
-            .err()
-            .unwrap();
-        assert_eq!(error.kind, ErrorKind::Unexpected, "{error}");
     }
 }

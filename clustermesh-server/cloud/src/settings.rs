@@ -29,8 +29,8 @@ pub enum Delivery {
     Routes,
 }
 
-/// The cloud and the part of it that the mesh may change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The cloud and the part of it that the mesh may change. The proxy's URL may hold a password, so there is no `Debug`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
     /// `aws`, `gcp` or `azure`.
@@ -61,6 +61,12 @@ pub struct Settings {
     /// PEM file with the CAs of the provider's endpoints.
     #[serde(default = "system_authorities")]
     pub ca_file: PathBuf,
+    /// The HTTP proxy for HTTPS endpoints; empty for none. Unset, it is `HTTPS_PROXY`.
+    #[serde(default, skip_serializing)]
+    pub https_proxy: Option<String>,
+    /// The hosts that are dialled without it. Unset, they are `NO_PROXY` and loopback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_proxy: Option<String>,
     /// Replaces all of the provider's public endpoints.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoints: Option<Endpoints>,

@@ -13,6 +13,12 @@ use clustermesh_cloud::{Cloud, Delivery, Endpoints, Environment, Provider, Setti
 use ipnetwork::IpNetwork;
 use serde::Deserialize;
 
+const SYSTEM_CA_FILE: &str = "/etc/ssl/certs/ca-certificates.crt";
+/// The chart mounts `cloud.caConfigMap` here.
+const MOUNTED_CA_FILE: &str = "/etc/clustermesh/cloud/ca.crt";
+/// The environment variable with the chart's value `server.config`.
+const SERVER_CONFIG: &str = "SERVER_CONFIG";
+
 /// Arguments of `controller` about the cloud.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct CloudArgs {
@@ -48,6 +54,16 @@ struct Values {
     resource_group: String,
     #[serde(default)]
     endpoints: Urls,
+    #[serde(default)]
+    ca_config_map: String,
+}
+
+/// The keys of `server.config` that the controller follows too, so that a cluster names its proxy once. `HTTPS_PROXY` in the
+/// controller's pod would also redirect its calls to Kubernetes.
+#[derive(Deserialize)]
+struct ProxyKeys {
+    https_proxy: Option<String>,
+    no_proxy: Option<String>,
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -109,6 +125,15 @@ impl CloudArgs {
             has_subnets: by_interfaces && !values.subnets.is_empty(),
             has_reserved_ends: values.provider != Provider::Gcp,
         };
+        let server_config = environment.0.get(SERVER_CONFIG).map_or("", String::as_str);
+        // The parser's error quotes the line, which may hold the proxy's password.
+        let proxy: ProxyKeys = toml::from_str(server_config).ok().context(
+            "the chart's value server.config is not TOML, or its https_proxy or no_proxy is no string",
+        )?;
+        let ca_file = match values.ca_config_map.as_str() {
+            "" => SYSTEM_CA_FILE,
+            _ => MOUNTED_CA_FILE,
+        };
         let settings = Settings {
             provider: values.provider,
             delivery: values.delivery,
@@ -119,7 +144,9 @@ impl CloudArgs {
             security_groups: values.security_groups,
             project: values.project,
             resource_group: values.resource_group,
-            ca_file: "/etc/ssl/certs/ca-certificates.crt".into(),
+            ca_file: ca_file.into(),
+            https_proxy: proxy.https_proxy,
+            no_proxy: proxy.no_proxy,
             endpoints: urls.api.map(|api| Endpoints {
                 api,
                 token: urls.token,
@@ -132,3 +159,6 @@ impl CloudArgs {
         Ok(Some((cloud, ranges)))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,5 +1,6 @@
 //! The clouds and CI systems whose signed tokens let machines in.
 
+use clustermesh_https::Proxy;
 use clustermesh_jwt::{JwtError, Token};
 use clustermesh_mesh::enrolment::EnrolmentError;
 use http::Uri;
@@ -42,9 +43,9 @@ impl Issuers {
     ///
     /// # Errors
     /// An issuer has no place for its keys.
-    pub fn new(sections: &[IssuerSection]) -> Result<Self, String> {
-        let issuers: Result<Vec<Issuer>, String> = sections.iter().map(Issuer::new).collect();
-        issuers.map(Self)
+    pub fn new(sections: &[IssuerSection], proxy: Option<&Proxy>) -> Result<Self, String> {
+        let issuers = sections.iter().map(|section| Issuer::new(section, proxy));
+        issuers.collect::<Result<_, _>>().map(Self)
     }
 
     /// Checks a token that the machine `node` brings.
@@ -85,13 +86,13 @@ impl Issuers {
 }
 
 impl Issuer {
-    fn new(section: &IssuerSection) -> Result<Self, String> {
+    fn new(section: &IssuerSection, proxy: Option<&Proxy>) -> Result<Self, String> {
         let keys = match (&section.jwks_file, &section.jwks_url) {
             (Some(path), _) => KeySource::File(path.clone()),
             (None, Some(url)) => {
                 let parsed = url.parse::<Uri>();
                 let url = parsed.map_err(|error| format!("jwks_url {url:?}: {error}"))?;
-                let published = Published::new(url, section.jwks_ca.clone());
+                let published = Published::new(url, section.jwks_ca.clone(), proxy);
                 KeySource::Published(Box::new(published))
             }
             (None, None) => return Err(format!("issuer {} has no keys", section.name)),

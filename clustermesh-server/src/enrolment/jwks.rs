@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_https::Proxy;
 use clustermesh_jwt::KeySet;
 use http::Uri;
 use tokio::sync::Mutex;
@@ -35,6 +36,8 @@ pub enum KeySource {
 pub struct Published {
     url: Uri,
     authorities: PathBuf,
+    /// `None` also if the host is exempt from it.
+    proxy: Option<Proxy>,
     attempt_interval: Duration,
     known: Mutex<Known>,
 }
@@ -74,8 +77,10 @@ async fn read(path: &Path) -> Result<KeySet, String> {
 
 impl Published {
     /// `authorities` is a PEM file with those that may vouch for the host of `url`.
-    pub fn new(url: Uri, authorities: PathBuf) -> Self {
+    pub fn new(url: Uri, authorities: PathBuf, proxy: Option<&Proxy>) -> Self {
+        let proxy = proxy.filter(|proxy| !matches!(proxy.hop_for(&url), Ok(None)));
         Self {
+            proxy: proxy.cloned(),
             url,
             authorities,
             attempt_interval: ATTEMPT_INTERVAL,
@@ -123,8 +128,21 @@ impl Published {
         }
     }
 
+    /// A proxy that was set up for peers, or for the whole host, may not lead to the issuer. A direct connection is as safe,
+    /// because TLS verifies the issuer on both paths.
     async fn fetch(&self) -> Result<KeySet, String> {
-        KeySet::parse(&https::ask(&self.url, &self.authorities, None).await?)
+        let reason = match self.fetch_by(self.proxy.as_ref()).await {
+            Err(reason) if self.proxy.is_some() => reason,
+            fetched => return fetched,
+        };
+        let direct = self.fetch_by(None).await;
+        let keys = direct.map_err(|direct| format!("{reason}; without the proxy: {direct}"))?;
+        warn!(url = %self.url, reason, "fetched the keys of an issuer directly, because the proxy has failed; add its host to NO_PROXY or `no_proxy`");
+        Ok(keys)
+    }
+
+    async fn fetch_by(&self, proxy: Option<&Proxy>) -> Result<KeySet, String> {
+        KeySet::parse(&https::ask(&self.url, &self.authorities, proxy, None).await?)
     }
 }
 
@@ -135,7 +153,7 @@ mod tests {
     use clustermesh_process::{ServerTls, TlsPaths};
     use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
     use tokio_rustls::TlsAcceptor;
 
     use super::*;
@@ -197,7 +215,7 @@ mod tests {
         let tls = ServerTls::load_for_strangers(paths.clone()).unwrap();
         let asked = Arc::new(AtomicU32::new(0));
         let server = tokio::spawn(publish(listener, tls, Arc::clone(&asked)));
-        let mut published = Published::new(url.parse().unwrap(), paths.ca);
+        let mut published = Published::new(url.parse().unwrap(), paths.ca, None);
 
         let first = published.keys(false).await.unwrap();
         assert_eq!(published.keys(false).await.unwrap(), first);
@@ -220,10 +238,52 @@ mod tests {
         let url = format!("https://{}/keys?v=1", listener.local_addr().unwrap());
         let tls = ServerTls::load_for_strangers(paths.clone()).unwrap();
         let server = tokio::spawn(publish(listener, tls, Arc::new(AtomicU32::new(1))));
-        let published = Published::new(url.parse().unwrap(), paths.ca);
+        let published = Published::new(url.parse().unwrap(), paths.ca, None);
         published.keys(false).await.unwrap_err();
         published.known.lock().await.tried = Some(Instant::now() - Duration::from_secs(2));
         published.keys(false).await.unwrap();
+        server.abort();
+    }
+
+    #[tokio::test]
+    async fn keys_come_through_the_proxy_or_directly_if_that_refuses() {
+        let folder = tempfile::tempdir().unwrap();
+        let paths = certificate(folder.path());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let issuer = listener.local_addr().unwrap();
+        let tls = ServerTls::load_for_strangers(paths.clone()).unwrap();
+        let server = tokio::spawn(publish(listener, tls, Arc::new(AtomicU32::new(2))));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://u:hunter2@{}", listener.local_addr().unwrap());
+        let proxy = Proxy::new(Some(&url), Some(""), |_| None);
+        // It leads port 1, where nothing listens, to the issuer, and refuses all others.
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut head = Vec::new();
+                while !head.ends_with(b"\r\n\r\n") {
+                    head.push(stream.read_u8().await.unwrap());
+                }
+                if head.starts_with(b"CONNECT 127.0.0.1:1 ") {
+                    stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+                    let mut far = TcpStream::connect(issuer).await.unwrap();
+                    let _ = tokio::io::copy_bidirectional(&mut stream, &mut far).await;
+                } else {
+                    stream.write_all(b"HTTP/1.1 403 No\r\n\r\n").await.unwrap();
+                }
+            }
+        });
+        let at = |port: u16| {
+            let url = format!("https://127.0.0.1:{port}/keys?v=1");
+            Published::new(url.parse().unwrap(), paths.ca.clone(), proxy.as_ref())
+        };
+        at(1).keys(false).await.unwrap();
+        at(issuer.port()).keys(false).await.unwrap();
+        let reason = at(2).keys(false).await.unwrap_err();
+        assert!(
+            reason.contains("NO_PROXY") && reason.contains("without the proxy"),
+            "{reason}"
+        );
+        assert!(!reason.contains("hunter2"), "{reason}");
         server.abort();
     }
 
@@ -236,7 +296,7 @@ mod tests {
         let asked = Arc::new(AtomicU32::new(0));
         let server = tokio::spawn(publish(listener, tls, Arc::clone(&asked)));
         let trusted = certificate(other.path()).ca;
-        let published = Published::new(url.parse().unwrap(), trusted);
+        let published = Published::new(url.parse().unwrap(), trusted, None);
         let reason = published.keys(false).await.unwrap_err();
         assert!(reason.contains(&url), "{reason}");
         assert_eq!(asked.load(Ordering::SeqCst), 0);

@@ -105,7 +105,8 @@ impl Kubernetes {
             bearer: own.trim(),
             document: asked.to_string(),
         };
-        let answer = https::ask(&self.url, &self.settings.ca, Some(posted)).await?;
+        // The API server is in the cluster, so the proxy for the internet is not used.
+        let answer = https::ask(&self.url, &self.settings.ca, None, Some(posted)).await?;
         let review: Review = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
         Ok(review.status)
     }

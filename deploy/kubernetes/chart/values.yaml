@@ -95,6 +95,8 @@ cloud:
   tenantID: ""
   # URLs in place of all public endpoints, with the keys api, token, metadata and podIdentity
   endpoints: {}
+  # A ConfigMap in the chart's namespace. Its key ca.crt has the CAs of those endpoints, in place of the image's.
+  caConfigMap: ""
   # Annotations of the controller's ServiceAccount, such as eks.amazonaws.com/role-arn
   serviceAccountAnnotations: {}
   # A Secret in the chart's namespace. Its keys become environment variables of the controller.

@@ -270,6 +270,8 @@ impl Mock {
             project: only(Provider::Gcp, gcp::PROJECT),
             resource_group: only(Provider::Azure, azure::GROUP),
             ca_file: "/nonexistent".into(),
+            https_proxy: None,
+            no_proxy: None,
             endpoints: Some(Endpoints {
                 api: url.clone(),
                 token: Some(format!("{url}/token")),

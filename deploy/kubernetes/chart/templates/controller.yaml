@@ -15,7 +15,16 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-controller
+      {{- if not .Values.cloud.provider }}
       annotations: {{ .Values.podAnnotations | toJson }}
+      {{- end }}
+      {{- if .Values.cloud.provider }}
+      annotations:
+        clustermesh.io/settings: {{ .Values.server.config | quote }}
+        {{- if .Values.podAnnotations }}
+        {{- .Values.podAnnotations | toYaml | nindent 8 }}
+        {{- end }}
+      {{- end }}
     spec:
       serviceAccountName: clustermesh-controller
       # No pod gets a network before the controller has told the mesh of it.
@@ -97,6 +106,9 @@ spec:
             {{- if .Values.cloud.provider }}
             - name: CLOUD
               value: {{ .Values.cloud | toJson | quote }}
+            # For its keys https_proxy and no_proxy. In a `value`, the kubelet would expand the `$` of a password.
+            - name: SERVER_CONFIG
+              valueFrom: {fieldRef: {fieldPath: "metadata.annotations['clustermesh.io/settings']"}}
             {{- end }}
             {{- if .Values.cloud.workloadIdentityProvider }}
             - name: GCP_WORKLOAD_IDENTITY_PROVIDER
@@ -147,6 +159,9 @@ spec:
             {{- if .Values.cloud.workloadIdentityProvider }}
             - {name: gcp, mountPath: /var/run/secrets/gcp, readOnly: true}
             {{- end }}
+            {{- if .Values.cloud.caConfigMap }}
+            - {name: cloud-ca, mountPath: /etc/clustermesh/cloud, readOnly: true}
+            {{- end }}
       volumes:
         - name: run
           emptyDir: {medium: Memory}
@@ -163,6 +178,10 @@ spec:
               - serviceAccountToken:
                   path: token
                   audience: https://iam.googleapis.com/{{ .Values.cloud.workloadIdentityProvider }}
+        {{- end }}
+        {{- if .Values.cloud.caConfigMap }}
+        - name: cloud-ca
+          configMap: {name: {{ .Values.cloud.caConfigMap | quote }} }
         {{- end }}
 ---
 apiVersion: policy/v1

@@ -1,9 +1,12 @@
 //! Each source of credentials, and where credentials may go.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use clustermesh_cloud::{Cloud, Delivery, Environment, ErrorKind, Provider};
 use clustermesh_cloud_mocks::{CLIENT_SECRET, SERVICE_ACCOUNT_TOKEN, STATIC_KEYS};
+use tempfile::NamedTempFile;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::{ServerConfig, crypto};
@@ -138,11 +141,9 @@ async fn a_token_does_not_follow_a_link_to_another_origin() {
     assert_eq!(other.mock.calls(), 0);
 }
 
-#[tokio::test]
-async fn https_trusts_only_the_configured_authorities() {
-    let lab = Lab::new(Provider::Aws, Delivery::Interfaces);
-    let [ours, other] =
-        [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap());
+/// Puts TLS in front of the mock's API. Returns its address, and a file with its CA.
+async fn with_tls(lab: &Lab) -> (SocketAddr, NamedTempFile) {
+    let ours = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(ours.signing_key.serialize_der().into());
     let config = ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
     let config = config
@@ -155,23 +156,28 @@ async fn https_trusts_only_the_configured_authorities() {
             .unwrap(),
     ));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut settings = lab.settings();
-    let api = &mut settings.endpoints.as_mut().unwrap().api;
-    let mock = std::mem::replace(api, format!("https://{}", listener.local_addr().unwrap()))
-        .replace("http://", "");
+    let address = listener.local_addr().unwrap();
+    let mock = lab.settings().endpoints.unwrap().api.replace("http://", "");
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             if let Ok(mut stream) = acceptor.accept(stream).await {
                 let mut mock = TcpStream::connect(&mock).await.unwrap();
-                tokio::spawn(
-                    async move { tokio::io::copy_bidirectional(&mut stream, &mut mock).await },
-                );
+                tokio::spawn(async move { copy_bidirectional(&mut stream, &mut mock).await });
             }
         }
     });
-    for (authority, is_trusted) in [(other.cert, false), (ours.cert, true)] {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, authority.pem()).unwrap();
+    let file = NamedTempFile::new().unwrap();
+    std::fs::write(&file, ours.cert.pem()).unwrap();
+    (address, file)
+}
+
+#[tokio::test]
+async fn https_trusts_only_the_configured_authorities() {
+    let lab = Lab::new(Provider::Aws, Delivery::Interfaces);
+    let ((address, ours), (_, other)) = (with_tls(&lab).await, with_tls(&lab).await);
+    let mut settings = lab.settings();
+    settings.endpoints.as_mut().unwrap().api = format!("https://{address}");
+    for (file, is_trusted) in [(other, false), (ours, true)] {
         settings.ca_file = file.path().into();
         let result = Cloud::new(settings.clone(), "west", Environment::default())
             .unwrap()
@@ -182,5 +188,51 @@ async fn https_trusts_only_the_configured_authorities() {
             (is_trusted, is_trusted),
             "{result:?}"
         );
+    }
+}
+
+#[tokio::test]
+async fn the_api_is_reached_through_the_proxy_and_the_metadata_service_without_it() {
+    let lab = Lab::new(Provider::Aws, Delivery::Interfaces);
+    let (api, ca_file) = with_tls(&lab).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let proxy = listener.local_addr().unwrap();
+    // It serves only the user u with the password p, and only port 1, where nothing listens. That leads to the API.
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") {
+                head.push(stream.read_u8().await.unwrap().into());
+            }
+            if head.starts_with("CONNECT 127.0.0.1:1 ") && head.contains("Basic dTpw\r\n") {
+                stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+                let mut far = TcpStream::connect(api).await.unwrap();
+                tokio::spawn(async move { copy_bidirectional(&mut stream, &mut far).await });
+            } else {
+                stream.write_all(b"HTTP/1.1 407 No\r\n\r\n").await.unwrap();
+            }
+        }
+    });
+    let cloud = |password: &str, port: u16, no_proxy: &str| {
+        let mut settings = lab.settings();
+        settings.endpoints.as_mut().unwrap().api = format!("https://127.0.0.1:{port}");
+        settings.ca_file = ca_file.path().into();
+        settings.no_proxy = Some(no_proxy.into());
+        let url = format!("http://u:{password}@{proxy}");
+        Cloud::new(settings, "west", environment(&[("HTTPS_PROXY", &url)])).unwrap()
+    };
+    cloud("p", 1, "").inspect(&lab.n1).await.unwrap();
+    let exempt = cloud("secret", api.port(), "127.0.0.0/8");
+    exempt.inspect(&lab.n1).await.unwrap();
+    let refused = cloud("secret", api.port(), "");
+    let error = refused.inspect(&lab.n1).await.unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Unavailable);
+    let text = format!("{error:?}");
+    for part in [
+        &*format!("proxy {proxy}: "),
+        "authorization required",
+        "NO_PROXY",
+    ] {
+        assert!(text.contains(part) && !text.contains("secret"), "{text}");
     }
 }

@@ -70,6 +70,8 @@ fn driver(vpc: &Value, delivery: Delivery) -> Cloud {
         project: String::new(),
         resource_group: String::new(),
         ca_file: "/nonexistent".into(),
+        https_proxy: None,
+        no_proxy: None,
         endpoints: Some(Endpoints {
             api: text(&vpc["url"]),
             token: None,

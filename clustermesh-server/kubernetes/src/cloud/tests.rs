@@ -1,0 +1,70 @@
+//! The chart's values, as the controller's pod gets them.
+
+use serde_json::Value;
+
+use super::*;
+
+/// The controller's pod for these values, and its environment.
+fn controller(values: &[&str]) -> (Value, Environment) {
+    let values = Vec::from_iter(values.iter().map(|pair| (*pair).to_owned()));
+    let text = crate::chart::render("mesh", "", &values).unwrap();
+    let mut objects = text.split("\n---\n");
+    let deployment = objects.find(|one| one.contains("kind: Deployment"));
+    let deployment: Value = serde_saphyr::from_str(deployment.unwrap()).unwrap();
+    let template = &deployment["spec"]["template"];
+    let pod = template["spec"].clone();
+    let variables = pod["containers"][0]["env"].as_array().unwrap().iter();
+    let variables = variables.filter_map(|one| {
+        let field = one["valueFrom"]["fieldRef"]["fieldPath"].as_str();
+        let value = match field.and_then(|field| field.split('\'').nth(1)) {
+            Some(annotation) => template["metadata"]["annotations"][annotation].as_str()?,
+            None => one["value"].as_str()?,
+        };
+        Some((one["name"].as_str()?.to_owned(), value.to_owned()))
+    });
+    let environment = Environment(variables.collect());
+    (pod, environment)
+}
+
+/// The first call fails before it dials anything: the proxy's URL is malformed, or the CA file is not mounted.
+#[tokio::test]
+async fn the_drivers_get_the_servers_proxy_and_the_mounted_ca_file() {
+    let proxy =
+        "server.config=https_proxy = 'socks5://u:hunter2@127.0.0.1:1'\nno_proxy = ''\n[log]";
+    for (value, expected) in [
+        (proxy, "`https_proxy` is not http://"),
+        ("cloud.caConfigMap=corp", MOUNTED_CA_FILE),
+        ("server.config=https_proxy = u:hunter2", "is not TOML"),
+    ] {
+        let (pod, environment) = controller(&[
+            "cloud.provider=gcp",
+            "cloud.project=shop",
+            "podAnnotations={a: b}",
+            "cloud.endpoints={api: 'https://127.0.0.1:1', metadata: 'https://127.0.0.1:1'}",
+            value,
+        ]);
+        let args = CloudArgs {
+            cloud: environment.0.get("CLOUD").cloned(),
+            cloud_pod_cidr: vec!["10.244.0.0/16".parse().unwrap()],
+        };
+        let error = match args.open("main", environment) {
+            Ok(opened) => {
+                let (cloud, _) = opened.unwrap();
+                let answer = cloud.inspect("gce://shop/a/n1").await;
+                answer.unwrap_err().to_string()
+            }
+            Err(error) => format!("{error:#}"),
+        };
+        assert!(
+            error.contains(expected) && !error.contains("hunter2"),
+            "{error}"
+        );
+        if expected == MOUNTED_CA_FILE {
+            let (mount, volume) = (&pod["containers"][0]["volumeMounts"][1], &pod["volumes"][1]);
+            assert_eq!(mount["name"], volume["name"]);
+            assert_eq!(volume["configMap"]["name"], "corp");
+            let directory = mount["mountPath"].as_str().unwrap();
+            assert_eq!(format!("{directory}/ca.crt"), MOUNTED_CA_FILE);
+        }
+    }
+}
