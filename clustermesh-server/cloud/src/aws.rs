@@ -83,6 +83,21 @@ fn is_plain(name: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
+/// The DNS suffix of the region's partition.
+fn domain(region: &str) -> &'static str {
+    const PARTITIONS: [(&str, &str); 6] = [
+        ("cn-", "amazonaws.com.cn"),
+        ("eusc-", "amazonaws.eu"),
+        ("us-iso-", "c2s.ic.gov"),
+        ("us-isob-", "sc2s.sgov.gov"),
+        ("eu-isoe-", "cloud.adc-e.uk"),
+        ("us-isof-", "csp.hci.ic.gov"),
+    ];
+    let mut partitions = PARTITIONS.into_iter();
+    let found = partitions.find(|(start, _)| region.starts_with(start));
+    found.map_or("amazonaws.com", |(_, domain)| domain)
+}
+
 impl Aws {
     pub fn new(scope: Scope, environment: &Environment) -> Result<Self, Error> {
         let settings = &scope.settings;
@@ -93,9 +108,10 @@ impl Aws {
         if !is_plain(region) {
             return Err(invalid("`region` or AWS_REGION must name an AWS region"));
         }
+        let domain = domain(region);
         let endpoints = settings.endpoints.clone().unwrap_or_else(|| Endpoints {
-            api: format!("https://ec2.{region}.amazonaws.com"),
-            token: Some(format!("https://sts.{region}.amazonaws.com")),
+            api: format!("https://ec2.{region}.{domain}"),
+            token: Some(format!("https://sts.{region}.{domain}")),
             metadata: Some("http://169.254.169.254".into()),
             pod_identity: environment
                 .get("AWS_CONTAINER_CREDENTIALS_FULL_URI")
@@ -185,7 +201,7 @@ impl Aws {
     /// The instance's ENIs, the primary one first.
     async fn attached(&self, instance: &str) -> Result<Vec<Eni>, Error> {
         let mut enis = self.enis(&[("attachment.instance-id", instance)]).await?;
-        enis.sort_by_key(Eni::position);
+        enis.sort_by_key(|eni| (eni.position().is_none(), eni.position()));
         if enis.first().is_some_and(Eni::is_primary) {
             return Ok(enis);
         }
@@ -267,4 +283,29 @@ pub(crate) fn is_resource(bytes: &[u8]) -> bool {
             | eni::Limits::read(&item).is_ok()
             | routes::read_table(&item).is_ok()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `Aws::new` contacts nobody, and these drivers are never called.
+    #[test]
+    fn a_region_has_the_domain_of_its_partition() {
+        for (region, domain) in [
+            ("eu-west-1", "amazonaws.com"),
+            ("us-gov-west-1", "amazonaws.com"),
+            ("cn-north-1", "amazonaws.com.cn"),
+            ("eusc-de-east-1", "amazonaws.eu"),
+            ("us-isob-east-1", "sc2s.sgov.gov"),
+        ] {
+            let settings = serde_json::json!({"provider": "aws", "ranges": [], "region": region});
+            let scope = Scope {
+                settings: serde_json::from_value(settings).unwrap(),
+                cluster: String::new(),
+            };
+            let aws = Aws::new(scope, &Environment::default()).unwrap();
+            assert_eq!(aws.endpoint.authority, format!("ec2.{region}.{domain}"));
+        }
+    }
 }

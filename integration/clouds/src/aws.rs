@@ -1,16 +1,22 @@
 //! EC2's Query API. IDs are names with a prefix, such as `i-n1`.
 
-use clustermesh_cloud::Provider;
+mod routes;
+
 use ipnetwork::IpNetwork;
 
-use crate::network::{Network, Nic, Route, single};
+use self::routes::{change_route, describe_tables};
+use crate::network::{Network, Nic, single};
 use crate::server::{Refusal, Reply, Request, State, page};
-use crate::{Fault, MachineSpec, tables};
+use crate::{Fault, MachineSpec};
 
 pub const REGION: &str = "eu-west-1";
 const GROUP: &str = "sg-nodes";
-/// The default quota of one table.
-const ROUTES_MAX: usize = 50;
+/// The names of connection tracking timeouts in requests and in answers.
+const TIMEOUTS: [(&str, &str); 3] = [
+    ("TcpEstablishedTimeout", "tcpEstablishedTimeout"),
+    ("UdpStreamTimeout", "udpStreamTimeout"),
+    ("UdpTimeout", "udpTimeout"),
+];
 
 fn error(status: u16, code: &str, message: &str) -> Reply {
     Reply::new(
@@ -199,12 +205,19 @@ fn show(network: &Network, nic: &Nic) -> String {
             ("attachmentId", &format!("eni-attach-{}", nic.number)),
             ("instanceId", &format!("i-{machine}")),
             ("deviceIndex", index),
-            ("networkCardIndex", &0),
+            ("networkCardIndex", &nic.card),
             ("status", &"attached"),
             ("deleteOnTermination", &nic.dies_with_machine),
         ]);
         xml(&[("attachment", &attachment)])
     });
+    // EC2's model requires no field of an attachment.
+    let bare = || xml(&[("attachment", &xml(&[("status", &"attached")]))]);
+    let attachment = nic.is_managed.then(bare).or(attachment);
+    let timeouts = TIMEOUTS.iter().zip(nic.timeouts);
+    let timeouts = String::from_iter(
+        timeouts.filter_map(|((_, name), seconds)| Some(xml(&[(*name, &seconds?)]))),
+    );
     xml(&[
         ("networkInterfaceId", &format!("eni-{}", nic.number)),
         ("subnetId", &format!("subnet-{}", nic.subnet)),
@@ -214,6 +227,7 @@ fn show(network: &Network, nic: &Nic) -> String {
         ),
         ("macAddress", &nic.mac_text(":")),
         ("sourceDestCheck", &!nic.forwards),
+        ("connectionTrackingConfiguration", &timeouts),
         ("groupSet", &items([xml(&[("groupId", &GROUP)])])),
         (
             "tagSet",
@@ -310,6 +324,11 @@ fn create(state: &mut State, request: &Request) -> Result<String, Reply> {
     nic.tags = tags
         .map(|(key, value)| (key.into(), value.into()))
         .collect();
+    nic.timeouts = TIMEOUTS.map(|(name, _)| {
+        let name = format!("ConnectionTrackingSpecification.{name}");
+        let seconds = request.parameters.get(&name);
+        seconds.map(|seconds| seconds.parse().unwrap())
+    });
     let nic = nic.clone();
     let answer = xml(&[("networkInterface", &show(&state.network, &nic))]);
     state
@@ -339,15 +358,19 @@ fn attach(state: &mut State, request: &Request) -> Result<String, Reply> {
         "InvalidParameterCombination",
         "The interface is in another zone",
     )?;
+    // Without a card's index, EC2 has refused a device index that is used on any card.
+    let card = request.get("NetworkCardIndex").parse::<usize>().ok();
+    let collides =
+        |nic: &Nic| nic.attachment == attachment && card.is_none_or(|card| card == nic.card);
     check(
-        network.nics.iter().all(|nic| nic.attachment != attachment),
+        !network.nics.iter().any(collides),
         "InvalidParameterValue",
         "Instance already has an interface attached at device index.",
     )?;
     let count = network
         .nics
         .iter()
-        .filter(|nic| nic.is_on(&machine.name))
+        .filter(|nic| nic.is_on(&machine.name) && nic.card == 0)
         .count();
     check(
         count < machine.interfaces_max,
@@ -517,90 +540,5 @@ fn change_eni(state: &mut State, request: &Request) -> Result<(), Reply> {
     }
     let number = nic.number;
     *state.change().nic_mut(number) = nic;
-    Ok(())
-}
-
-fn table(id: &str) -> Result<&str, Reply> {
-    id.strip_prefix("rtb-")
-        .filter(|name| tables(Provider::Aws).contains(name))
-        .ok_or_else(|| missing("InvalidRouteTableID", id))
-}
-
-fn describe_tables(network: &Network, request: &Request) -> Result<String, Reply> {
-    let show = |route: &Route| {
-        let machine = route
-            .nic
-            .and_then(|number| network.nic(number)?.attachment.as_ref());
-        let hop = match (route.nic, machine) {
-            (None, _) => xml(&[("transitGatewayId", &"tgw-1"), ("state", &"active")]),
-            (Some(number), None) => xml(&[
-                ("networkInterfaceId", &format!("eni-{number}")),
-                ("state", &"blackhole"),
-            ]),
-            (Some(number), Some((machine, _))) => xml(&[
-                ("networkInterfaceId", &format!("eni-{number}")),
-                ("instanceId", &format!("i-{machine}")),
-                ("state", &"active"),
-            ]),
-        };
-        xml(&[("destinationCidrBlock", &route.prefix)]) + &hop
-    };
-    let mut all = Vec::new();
-    for id in list(request, "RouteTableId", "") {
-        let name = table(id)?;
-        let routes = network
-            .routes
-            .iter()
-            .filter(|route| route.table == name)
-            .map(show);
-        let endpoint = xml(&[
-            ("destinationPrefixListId", &"pl-1"),
-            ("gatewayId", &"vpce-1"),
-        ]);
-        all.push(xml(&[
-            ("routeTableId", &id),
-            ("routeSet", &items(routes.chain([endpoint]))),
-        ]));
-    }
-    Ok(paged("routeTableSet", all, request))
-}
-
-fn change_route(state: &mut State, request: &Request) -> Result<(), Reply> {
-    let (action, table) = (request.get("Action"), table(request.get("RouteTableId"))?);
-    let prefix = request.get("DestinationCidrBlock").parse().unwrap();
-    let is_meant = |route: &Route| route.table == table && route.prefix == prefix;
-    let routes = &state.network.routes;
-    if action == "CreateRoute" {
-        check(
-            !routes.iter().any(is_meant),
-            "RouteAlreadyExists",
-            "The route already exists.",
-        )?;
-        check(
-            routes.iter().filter(|route| route.table == table).count() < ROUTES_MAX,
-            "RouteLimitExceeded",
-            "The table is full.",
-        )?;
-    } else {
-        check(
-            routes.iter().any(is_meant),
-            "InvalidRoute.NotFound",
-            "There is no such route.",
-        )?;
-    }
-    let nic = if action == "DeleteRoute" {
-        None
-    } else {
-        Some(eni(state, request.get("NetworkInterfaceId"))?.number)
-    };
-    let routes = &mut state.change().routes;
-    routes.retain(|route| !is_meant(route));
-    routes.extend(nic.map(|_| Route {
-        table: table.into(),
-        name: String::new(),
-        prefix,
-        nic,
-        address: None,
-    }));
     Ok(())
 }

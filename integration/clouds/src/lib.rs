@@ -65,6 +65,8 @@ pub struct MachineSpec {
     pub addresses_per_interface: usize,
     /// AWS: whether it takes prefixes.
     pub nitro: bool,
+    /// AWS: the primary ENI's connection tracking timeouts in seconds, for TCP, UDP streams and other UDP.
+    pub timeouts: [Option<u32>; 3],
     /// Azure: whether it is in a Uniform scale set.
     pub scale_set: bool,
     /// Whether it may forward from the start. `None`: only where no call can switch that on.
@@ -84,6 +86,7 @@ impl MachineSpec {
             interfaces_max: 3,
             addresses_per_interface: 10,
             nitro: true,
+            timeouts: [None; 3],
             scale_set: false,
             forwards: None,
         }
@@ -156,6 +159,7 @@ impl Mock {
                 .clone();
             let nic = network.add_nic(&spec.subnet, spec.address);
             nic.mac = spec.mac;
+            nic.timeouts = spec.timeouts;
             nic.attachment = Some((spec.name.clone(), 0));
             nic.dies_with_machine = provider != Provider::Azure || spec.scale_set;
             nic.forwards = spec
@@ -200,16 +204,34 @@ impl Mock {
                 .iter()
                 .find(|subnet| subnet.contains(network::single(address)));
             let subnet = subnet.expect("a subnet has the address").name.clone();
-            network.add_nic(&subnet, address);
+            network.add_nic(&subnet, address).is_managed = true;
         });
     }
 
-    /// AWS: attaches an EFA-only interface, which has no address, at device index 1.
-    pub fn attach_efa(&self, machine: &str) {
+    /// AWS: attaches an EFA-only interface, which has no address, at device index 1 of a network card.
+    pub fn attach_efa(&self, machine: &str, card: usize) {
         let mut state = self.state.lock();
         let network = state.change();
         let subnet = network.primary(machine).unwrap().subnet.clone();
-        network.add_nic(&subnet, Ipv4Addr::UNSPECIFIED).attachment = Some((machine.into(), 1));
+        let nic = network.add_nic(&subnet, Ipv4Addr::UNSPECIFIED);
+        (nic.attachment, nic.card) = (Some((machine.into(), 1)), card);
+    }
+
+    /// AWS: attaches a service's interface to the machine. Listings show neither its attachment's ID nor its device index.
+    pub fn attach_managed(&self, machine: &str, address: Ipv4Addr) {
+        self.edit(|network, _| {
+            let subnet = network.primary(machine).unwrap().subnet.clone();
+            let nic = network.add_nic(&subnet, address);
+            (nic.attachment, nic.is_managed) = (Some((machine.into(), 9)), true);
+        });
+    }
+
+    /// AWS: the [`MachineSpec::timeouts`] of each of the machine's interfaces.
+    #[must_use]
+    pub fn timeouts(&self, machine: &str) -> Vec<[Option<u32>; 3]> {
+        let state = self.state.lock();
+        let nics = state.network.nics.iter().filter(|nic| nic.is_on(machine));
+        nics.map(|nic| nic.timeouts).collect()
     }
 
     /// Adds someone else's route for `prefix` to the last table, with a gateway as its next hop.

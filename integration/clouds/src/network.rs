@@ -32,6 +32,12 @@ pub struct Nic {
     pub held: Vec<IpNetwork>,
     /// A machine's name and the device index.
     pub attachment: Option<(String, usize)>,
+    /// AWS: the network card of the attachment.
+    pub card: usize,
+    /// AWS: a service owns it, and its attachment is listed without ID and device index.
+    pub is_managed: bool,
+    /// AWS: connection tracking timeouts in seconds, for TCP, UDP streams and other UDP.
+    pub timeouts: [Option<u32>; 3],
     pub dies_with_machine: bool,
     pub forwards: bool,
     pub tags: BTreeMap<String, String>,
@@ -144,6 +150,9 @@ impl Network {
             address,
             held: Vec::new(),
             attachment: None,
+            card: 0,
+            is_managed: false,
+            timeouts: [None; 3],
             dies_with_machine: false,
             forwards: false,
             tags: BTreeMap::new(),

@@ -61,13 +61,16 @@ impl Aws {
             configured => configured,
         };
         let epoch = self.token_epoch.load(Ordering::Relaxed);
-        let call = Call::new("CreateNetworkInterface")
+        let timeouts = &primary.timeouts;
+        let mut call = Call::new("CreateNetworkInterface")
             .with("SubnetId", &subnet.id)
             .with("PrivateIpAddress", address.ip())
             .with("Description", format!("Clustermesh pods of {instance}"))
             .with(
                 "ClientToken",
-                sha256(&format!("{epoch} {instance} {address} {groups:?}")),
+                sha256(&format!(
+                    "{epoch} {instance} {address} {groups:?} {timeouts:?}"
+                )),
             )
             .list("SecurityGroupId", groups)
             .with("TagSpecification.1.ResourceType", "network-interface")
@@ -75,6 +78,10 @@ impl Aws {
             .with("TagSpecification.1.Tag.1.Value", &self.scope.cluster)
             .with("TagSpecification.1.Tag.2.Key", INSTANCE_TAG)
             .with("TagSpecification.1.Tag.2.Value", instance);
+        // Else pods would get the default, which on Nitro v6 forgets an idle TCP connection after 350 s.
+        for (name, seconds) in timeouts {
+            call = call.with(&format!("ConnectionTrackingSpecification.{name}"), seconds);
+        }
         let answer = self.call(&call).await.map_err(misconfigured)?;
         let eni = answer
             .find("networkInterface")

@@ -15,6 +15,12 @@ pub(super) const INSTANCE_TAG: &str = "clustermesh.io/instance";
 pub(super) const PREFIX_BITS: u8 = 28;
 /// Pods leave these slots of the primary ENI to floating addresses.
 const FLOATING_SLOTS: usize = 2;
+/// The names of connection tracking timeouts in listings and in requests.
+const TIMEOUTS: [(&str, &str); 3] = [
+    ("tcpEstablishedTimeout", "TcpEstablishedTimeout"),
+    ("udpStreamTimeout", "UdpStreamTimeout"),
+    ("udpTimeout", "UdpTimeout"),
+];
 
 #[derive(Debug, Clone)]
 pub(super) struct Eni {
@@ -27,17 +33,20 @@ pub(super) struct Eni {
     /// Prefixes and secondary addresses. Each takes one slot.
     pub held: Vec<IpNetwork>,
     pub groups: Vec<String>,
+    /// The connection tracking timeouts that are set, by their names in requests.
+    pub timeouts: Vec<(&'static str, u32)>,
     pub checks_addresses: bool,
     /// The value of [`CLUSTER_TAG`].
     pub cluster: String,
     pub attachment: Option<Attachment>,
 }
 
+/// EC2's model requires none of these fields, and listings include the ENIs of other services.
 #[derive(Debug, Clone)]
 pub(super) struct Attachment {
-    pub id: String,
+    pub id: Option<String>,
     pub card: usize,
-    pub index: usize,
+    pub index: Option<usize>,
     pub is_attached: bool,
     pub is_detaching: bool,
     pub is_deleted_on_termination: bool,
@@ -67,9 +76,9 @@ impl Eni {
         let attachment = match item.find("attachment") {
             Some(attachment) if !matches!(attachment.text("status"), "" | "detached") => {
                 Some(Attachment {
-                    id: attachment.required("attachmentId")?.to_owned(),
+                    id: attachment.required("attachmentId").ok().map(str::to_owned),
                     card: attachment.number("networkCardIndex").unwrap_or(0),
-                    index: attachment.number("deviceIndex")?,
+                    index: attachment.number("deviceIndex").ok(),
                     is_attached: attachment.text("status") == "attached",
                     is_detaching: attachment.text("status") == "detaching",
                     is_deleted_on_termination: attachment.text("deleteOnTermination") == "true",
@@ -77,6 +86,10 @@ impl Eni {
             }
             _ => None,
         };
+        let timeouts = TIMEOUTS.into_iter().filter_map(|(listed, name)| {
+            let seconds = item.find("connectionTrackingConfiguration")?.text(listed);
+            Some((name, seconds.parse().ok()?))
+        });
         Ok(Self {
             id: item.required("networkInterfaceId")?.to_owned(),
             subnet: item.required("subnetId")?.to_owned(),
@@ -89,6 +102,7 @@ impl Eni {
                 .iter()
                 .map(|group| group.text("groupId").to_owned())
                 .collect(),
+            timeouts: timeouts.collect(),
             checks_addresses: item.text("sourceDestCheck") != "false",
             cluster: tag.map_or("", |tag| tag.text("value")).to_owned(),
             attachment,
@@ -97,9 +111,8 @@ impl Eni {
 
     /// Network card and device index.
     pub fn position(&self) -> Option<(usize, usize)> {
-        self.attachment
-            .as_ref()
-            .map(|attachment| (attachment.card, attachment.index))
+        let attachment = self.attachment.as_ref()?;
+        Some((attachment.card, attachment.index?))
     }
 
     pub fn is_primary(&self) -> bool {

@@ -125,10 +125,11 @@ impl Assignment<'_> {
         let used: Vec<_> = self
             .enis
             .iter()
-            .filter_map(Eni::position)
-            .filter(|(card, _)| *card == 0)
+            .filter_map(|eni| eni.attachment.as_ref())
+            .filter(|attachment| attachment.card == 0)
+            .map(|attachment| attachment.index)
             .collect();
-        let free = (1..enis).find(|index| used.len() < enis && !used.contains(&(0, *index)));
+        let free = (1..enis).find(|index| used.len() < enis && !used.contains(&Some(*index)));
         let full = || {
             format!(
                 "instance {} has used its {enis} ENIs with {slots} slots each",
@@ -247,13 +248,13 @@ impl Aws {
     }
 
     async fn attach(&self, instance: &str, mut eni: Eni, index: usize) -> Result<Eni, Error> {
-        let call = Call::new("AttachNetworkInterface").with("NetworkInterfaceId", &eni.id);
-        let answer = self
-            .call_on_new(
-                &call.with("InstanceId", instance).with("DeviceIndex", index),
-                &eni.id,
-            )
-            .await;
+        let call = Call::new("AttachNetworkInterface")
+            .with("NetworkInterfaceId", &eni.id)
+            .with("InstanceId", instance)
+            .with("DeviceIndex", index)
+            // It is the default, but without it EC2 has refused a device index that only another card uses.
+            .with("NetworkCardIndex", 0);
+        let answer = self.call_on_new(&call, &eni.id).await;
         let answer = answer.inspect_err(|error| {
             // Someone may have deleted the ENI that the client token stands for.
             if error.kind == ErrorKind::Pending {
@@ -261,9 +262,9 @@ impl Aws {
             }
         })?;
         eni.attachment = Some(Attachment {
-            id: answer.required("attachmentId")?.to_owned(),
+            id: Some(answer.required("attachmentId")?.to_owned()),
             card: 0,
-            index,
+            index: Some(index),
             is_attached: true,
             is_detaching: false,
             is_deleted_on_termination: false,
@@ -275,12 +276,13 @@ impl Aws {
     /// Has EC2 delete the ENI with its instance, which frees its addresses even if no controller runs.
     async fn tie_to_instance(&self, eni: &Eni) -> Result<(), Error> {
         if let Some(attachment) = &eni.attachment
+            && let Some(id) = &attachment.id
             && !attachment.is_deleted_on_termination
             && !attachment.is_detaching
         {
             let call = Call::new("ModifyNetworkInterfaceAttribute")
                 .with("NetworkInterfaceId", &eni.id)
-                .with("Attachment.AttachmentId", &attachment.id)
+                .with("Attachment.AttachmentId", id)
                 .with("Attachment.DeleteOnTermination", true);
             self.call_on_new(&call, &eni.id).await?;
         }
@@ -370,13 +372,12 @@ impl Aws {
     async fn delete_eni(&self, eni: &Eni) -> Result<(), Error> {
         self.token_epoch.fetch_add(1, Ordering::Relaxed);
         if let Some(attachment) = &eni.attachment
+            && let Some(id) = &attachment.id
             && !attachment.is_detaching
         {
             found(
-                self.call(
-                    &Call::new("DetachNetworkInterface").with("AttachmentId", &attachment.id),
-                )
-                .await,
+                self.call(&Call::new("DetachNetworkInterface").with("AttachmentId", id))
+                    .await,
             )?;
         }
         let call = Call::new("DeleteNetworkInterface").with("NetworkInterfaceId", &eni.id);

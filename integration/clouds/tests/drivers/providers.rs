@@ -362,13 +362,42 @@ async fn a_new_eni_gets_the_highest_free_address_also_if_the_listing_lags() {
 async fn an_eni_without_an_address_only_takes_its_device_index() {
     let lab = Lab::new(Provider::Aws, Delivery::Interfaces);
     let pods = lab.pods("1.0/25");
-    lab.mock.attach_efa("n1");
+    lab.mock.attach_efa("n1", 0);
     // While the listing lacks it, its device index is a passing conflict.
     lab.mock.hide_last_change(10);
     let error = lab.cloud.assign(&lab.n1, &[pods]).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Conflict, "{error}");
     let machine = lab.assign(&lab.n1, pods).await;
     assert_eq!(machine.interfaces.len(), 3);
+}
+
+#[tokio::test]
+async fn an_eni_on_the_second_network_card_takes_no_device_index_of_the_first() {
+    let lab = Lab::new(Provider::Aws, Delivery::Interfaces);
+    lab.mock.attach_efa("n1", 1);
+    lab.assign(&lab.n1, lab.pods("1.0/24")).await;
+}
+
+#[tokio::test]
+async fn an_attachment_without_id_and_device_index_only_counts_towards_the_limit() {
+    let lab = Lab::new(Provider::Aws, Delivery::Interfaces);
+    lab.mock.occupy([10, 0, 200, 1]);
+    lab.mock.attach_managed("n1", [10, 0, 200, 2].into());
+    let pods = [lab.pods("1.0/24"), lab.pods("2.0/28")];
+    let assigned = lab.cloud.assign(&lab.n1, &pods).await.unwrap();
+    assert!(assigned.machine.has(pods[0]));
+    assert_eq!(assigned.shortfall.unwrap().kind, ErrorKind::MachineFull);
+    assert_eq!(lab.mock.leftovers(), 16 + 1, "the prefixes, and one ENI");
+}
+
+#[tokio::test]
+async fn a_new_eni_gets_the_connection_tracking_timeouts_of_the_primary_one() {
+    for timeouts in [[Some(432_000), Some(120), Some(45)], [None, Some(60), None]] {
+        let lab = Lab::new(Provider::Aws, Delivery::Interfaces);
+        let id = lab.mock.add_machine(MachineSpec { timeouts, ..spec() });
+        lab.assign(&id, lab.pods("1.0/25")).await;
+        assert_eq!(lab.mock.timeouts("n4"), [timeouts; 2]);
+    }
 }
 
 #[tokio::test]
