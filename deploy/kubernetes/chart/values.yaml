@@ -89,9 +89,9 @@ cloud:
   workloadIdentityProvider: ""
   # Azure: the machines' resource group, as /subscriptions/ID/resourceGroups/NAME
   resourceGroup: ""
-  # Azure: client ID of the controller's workload identity. Empty: it uses its node's managed identity.
+  # Azure: client ID of the controller's identity. Empty: the only managed identity of its node.
   clientID: ""
-  # Azure: the tenant of that identity
+  # Azure: the tenant of a workload identity. Empty: `clientID` names one of the nodes' managed identities.
   tenantID: ""
   # URLs in place of all public endpoints, with the keys api, token, metadata and podIdentity
   endpoints: {}

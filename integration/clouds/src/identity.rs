@@ -4,6 +4,7 @@ use clustermesh_cloud::Provider;
 use ring::{digest, hmac};
 use serde_json::json;
 
+use crate::Fault;
 use crate::aws::REGION;
 use crate::server::{Reply, Request, State};
 
@@ -79,6 +80,16 @@ pub fn answer(state: &mut State, request: &Request) -> Option<Reply> {
             "GET",
             "computeMetadata/v1/instance/service-accounts/default/token",
         ) if request.header("metadata-flavor") == "Google" => oauth.to_string(),
+        (Provider::Azure, "metadata-service", ..)
+            if state.has(Fault::SeveralIdentities) && !has("client_id", "client") =>
+        {
+            let text = match request.get("client_id") {
+                "" => "Multiple user assigned identities exist",
+                _ => "Identity not found",
+            };
+            let refusal = json!({"error": "invalid_request", "error_description": text});
+            return Some(Reply::new(400, refusal));
+        }
         (Provider::Azure, "metadata-service", "GET", "metadata/identity/oauth2/token")
             if request.header("metadata") == "true"
                 && has("api-version", "2018-02-01")

@@ -46,6 +46,8 @@ pub enum Fault {
     Revoked,
     /// Azure accepts the update of a NIC, even with a taken address, but its operation fails, and leaves the NIC in the state `Failed`.
     UpdatesFail,
+    /// Azure: the machine has several managed identities, so a request for a token must name `client`.
+    SeveralIdentities,
 }
 
 /// A machine to create.

@@ -1,10 +1,10 @@
 //! Tokens for Resource Manager, from the first source that the environment names.
 
-use http::Method;
+use http::{Method, StatusCode};
 
 use crate::credentials::{Source, ask, bearer, needed, token_file};
 use crate::error::invalid;
-use crate::http::{Client, Endpoint, FORM, Request, form, path};
+use crate::http::{Answer, Client, Endpoint, FORM, Request, form, path, text};
 use crate::{Endpoints, Environment, Error};
 
 pub(super) struct TokenSource {
@@ -74,7 +74,11 @@ impl Source for TokenSource {
             let target = format!("/metadata/identity/oauth2/token?{}", form(&fields));
             let request =
                 Request::new(Method::GET, &self.endpoint, &target).header("metadata", "true");
-            return bearer(&ask(client, request).await?);
+            let answer = client.send(request).await?;
+            if answer.status.is_success() {
+                return bearer(&answer);
+            }
+            return Err(refusal(&answer).about(&self.endpoint.authority));
         };
         fields.extend([
             ("grant_type", "client_credentials".into()),
@@ -94,4 +98,14 @@ impl Source for TokenSource {
         let request = Request::new(Method::POST, &self.endpoint, &target).body(FORM, form(&fields));
         bearer(&ask(client, request).await?)
     }
+}
+
+/// Keeps the metadata service's text, unlike [`ask`]: the request holds no secret that it could quote.
+fn refusal(answer: &Answer) -> Error {
+    let document = answer.json().unwrap_or_default();
+    let mut reason = text(&document["error_description"]).to_owned();
+    if answer.status == StatusCode::BAD_REQUEST {
+        reason += "; set cloud.clientID to the client ID of one of the nodes' managed identities";
+    }
+    answer.failure(None, text(&document["error"]), &reason)
 }

@@ -68,3 +68,15 @@ async fn the_drivers_get_the_servers_proxy_and_the_mounted_ca_file() {
         }
     }
 }
+
+#[test]
+fn a_client_id_without_a_tenant_names_a_managed_identity() {
+    for (tenant, is_federated) in [("cloud.tenantID=", false), ("cloud.tenantID=t", true)] {
+        let values = ["cloud.provider=azure", "cloud.clientID=c", tenant];
+        let (_, Environment(variables)) = controller(&values);
+        assert_eq!(variables["AZURE_CLIENT_ID"], "c");
+        for name in ["AZURE_TENANT_ID", "AZURE_FEDERATED_TOKEN_FILE"] {
+            assert_eq!(variables.contains_key(name), is_federated, "{name}");
+        }
+    }
+}

@@ -120,10 +120,12 @@ spec:
             # Azure's webhook would set these, but its pod has no address before the controller runs.
             - name: AZURE_CLIENT_ID
               value: {{ .Values.cloud.clientID | quote }}
+            {{- if .Values.cloud.tenantID }}
             - name: AZURE_TENANT_ID
               value: {{ .Values.cloud.tenantID | quote }}
             - name: AZURE_FEDERATED_TOKEN_FILE
               value: /var/run/secrets/azure/token
+            {{- end }}
             {{- end }}
             {{- if .Values.kubernetes.host }}
             - name: KUBERNETES_SERVICE_HOST

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use clustermesh_cloud::{Cloud, Delivery, Environment, ErrorKind, Provider};
-use clustermesh_cloud_mocks::{CLIENT_SECRET, SERVICE_ACCOUNT_TOKEN, STATIC_KEYS};
+use clustermesh_cloud_mocks::{CLIENT_SECRET, Fault, SERVICE_ACCOUNT_TOKEN, STATIC_KEYS};
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
@@ -102,6 +102,31 @@ async fn secrets_in_the_environment_come_before_the_machines_identity() {
         with(secret).inspect(&lab.n1).await.unwrap();
         assert_eq!(lab.mock.logins(), logins);
     }
+}
+
+#[tokio::test]
+async fn azure_says_why_it_gives_no_token_for_a_managed_identity() {
+    let lab = Lab::new(Provider::Azure, Delivery::Interfaces);
+    lab.mock.set(Fault::SeveralIdentities, true);
+    let named = |id: &str| {
+        Cloud::new(
+            lab.settings(),
+            "west",
+            environment(&[("AZURE_CLIENT_ID", id)]),
+        )
+        .unwrap()
+    };
+    for (id, reason) in [("", "Multiple user assigned"), ("other", "not found")] {
+        let error = named(id).inspect(&lab.n1).await.unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Credentials);
+        let text = error.to_string();
+        assert!(
+            text.contains(reason) && text.contains("cloud.clientID"),
+            "{text}"
+        );
+    }
+    named("client").inspect(&lab.n1).await.unwrap();
+    assert_eq!(lab.mock.logins(), ["metadata-service"]);
 }
 
 /// `Cloud::new` contacts nobody, and these drivers are never called.
