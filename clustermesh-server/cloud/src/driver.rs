@@ -8,17 +8,22 @@ use crate::{Assigned, Error, Machine, Settings};
 
 /// The purpose of addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Claim {
+pub(crate) enum Claim<'a> {
     /// They may land on any interface, and are never taken from another machine.
     Pods,
-    /// It lands on the primary interface, and is taken from the machine that has it.
-    Floating,
+    /// It lands on the primary interface, and is taken from the machine that has it. The caller suspects these provider IDs.
+    Floating(&'a [String]),
 }
 
 /// The methods of [`crate::Cloud`], for prefixes that [`Scope::admit`] has passed.
 pub(crate) trait Driver {
     async fn inspect(&self, id: &str) -> Result<Machine, Error>;
-    async fn assign(&self, id: &str, asked: &[IpNetwork], claim: Claim) -> Result<Assigned, Error>;
+    async fn assign(
+        &self,
+        id: &str,
+        asked: &[IpNetwork],
+        claim: Claim<'_>,
+    ) -> Result<Assigned, Error>;
     async fn unassign(&self, id: &str, prefixes: &[IpNetwork]) -> Result<(), Error>;
 }
 

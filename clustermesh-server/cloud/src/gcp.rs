@@ -1,5 +1,6 @@
 //! Compute Engine: alias IP ranges on an instance's first interface, and static routes.
 
+mod floating;
 mod token;
 
 use http::Method;
@@ -218,19 +219,22 @@ impl Gcp {
         &self,
         resource: &str,
         fields: &str,
-        read: impl Fn(&Value) -> Vec<T>,
+        mut read: impl FnMut(&Value) -> Vec<T>,
     ) -> Result<Vec<T>, Error> {
         let (mut all, mut token) = (Vec::new(), String::new());
         let fields = format!("nextPageToken,{fields}");
         for _ in 0..PAGES_MAX {
             let mut query = vec![("fields", fields.as_str())];
+            // Else the outage of one zone fails a listing of all zones.
+            let is_aggregated = resource.starts_with("aggregated/");
+            query.extend(is_aggregated.then_some(("returnPartialSuccess", "true")));
             query.extend((!token.is_empty()).then_some(("pageToken", token.as_str())));
             let target = format!("{}/{resource}?{}", self.project, form(&query));
             let page = self
                 .call(Method::GET, &target, None)
                 .await
                 .map_err(misconfigured)?;
-            all.extend(read(&page["items"]));
+            all.extend(read(&page));
             text(&page["nextPageToken"]).clone_into(&mut token);
             if token.is_empty() {
                 return Ok(all);
@@ -316,27 +320,6 @@ impl Gcp {
         });
         found(update.await).map(drop)
     }
-
-    /// The instances of the project that have `address` as an alias range.
-    async fn holders(&self, address: IpNetwork) -> Result<Vec<Instance>, Error> {
-        self.list(
-            "aggregated/instances",
-            "items/*/instances(selfLink,networkInterfaces)",
-            |zones| {
-                let zones = zones
-                    .as_object()
-                    .into_iter()
-                    .flat_map(|zones| zones.values());
-                let instances = zones
-                    .flat_map(|zone| items(&zone["instances"]))
-                    .filter_map(|instance| Instance::read(instance).ok());
-                instances
-                    .filter(|instance| instance.held().contains(&address))
-                    .collect()
-            },
-        )
-        .await
-    }
 }
 
 fn has_room(instance: &Instance) -> Result<(), Error> {
@@ -355,7 +338,12 @@ impl Driver for Gcp {
         Ok(instance.machine(self.scope.ours(instance.held())))
     }
 
-    async fn assign(&self, id: &str, asked: &[IpNetwork], claim: Claim) -> Result<Assigned, Error> {
+    async fn assign(
+        &self,
+        id: &str,
+        asked: &[IpNetwork],
+        claim: Claim<'_>,
+    ) -> Result<Assigned, Error> {
         let instance = self.instance(&self.instance_id(id)?).await?;
         let mut machine = instance.machine(self.scope.ours(instance.held()));
         let missing: Vec<_> = asked
@@ -382,15 +370,13 @@ impl Driver for Gcp {
                     )));
                 }
             };
-            if claim == Claim::Floating {
-                has_room(&instance)?;
-                for holder in self.holders(prefix).await? {
-                    if holder.subnet == instance.subnet {
-                        self.remove(&holder.id, &[prefix]).await?;
-                    }
+            let added = match claim {
+                Claim::Pods => self.add(&instance.id, prefix, &alias).await,
+                Claim::Floating(holders) => {
+                    self.take_over(&instance, prefix, &alias, holders).await
                 }
-            }
-            tolerate(self.add(&instance.id, prefix, &alias).await, &mut shortfall)?;
+            };
+            tolerate(added, &mut shortfall)?;
         }
         machine = self.inspect(id).await?;
         Ok(Assigned { machine, shortfall })
@@ -436,8 +422,8 @@ impl Routing for Gcp {
             })
         };
         let fields = "items(name,network,destRange,nextHopInstance)";
-        self.list("global/routes", fields, |routes| {
-            items(routes).iter().filter_map(read).collect()
+        self.list("global/routes", fields, |page| {
+            items(&page["items"]).iter().filter_map(read).collect()
         })
         .await
     }

@@ -150,14 +150,20 @@ impl Cloud {
         drive!(self.unassign(provider_id, prefixes))
     }
 
-    /// Moves a floating address to the machine's primary interface, from whichever machine has it.
+    /// Moves a floating address to the machine's primary interface, from whichever machine has it. `holders` are the provider
+    /// IDs of the machines that had it last. They may be wrong, and only save a search.
     ///
     /// # Errors
     /// As [`Self::assign`], and the kinds of [`Assigned::shortfall`]. The address may then be on no machine.
-    pub async fn move_address(&self, address: IpAddr, provider_id: &str) -> Result<Machine, Error> {
+    pub async fn move_address(
+        &self,
+        address: IpAddr,
+        provider_id: &str,
+        holders: &[String],
+    ) -> Result<Machine, Error> {
         let prefixes = [IpNetwork::from(address)];
         self.scope.admit(&prefixes)?;
-        let assigned = drive!(self.assign(provider_id, &prefixes, Claim::Floating))?;
+        let assigned = drive!(self.assign(provider_id, &prefixes, Claim::Floating(holders)))?;
         assigned.shortfall.map_or(Ok(assigned.machine), Err)
     }
 }

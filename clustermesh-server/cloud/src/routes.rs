@@ -119,12 +119,12 @@ impl<R: Routing> Routed<'_, R> {
         target: &Target,
         prefix: IpNetwork,
         routes: &[Route],
-        claim: Claim,
+        claim: Claim<'_>,
     ) -> Result<bool, Error> {
         let astray = |table| same(routes, table, prefix).filter(|route| !target.is_end_of(route));
         let may_replace = |route: &Route| match &route.owner {
             Owner::Machine(key) => {
-                *key == target.key || route.hop == target.hop || claim == Claim::Floating
+                *key == target.key || route.hop == target.hop || claim != Claim::Pods
             }
             Owner::Nobody => true,
             Owner::Foreign => false,
@@ -205,7 +205,12 @@ impl<R: Routing> Driver for Routed<'_, R> {
         Ok(self.machine(&target, &self.0.routes().await?))
     }
 
-    async fn assign(&self, id: &str, asked: &[IpNetwork], claim: Claim) -> Result<Assigned, Error> {
+    async fn assign(
+        &self,
+        id: &str,
+        asked: &[IpNetwork],
+        claim: Claim<'_>,
+    ) -> Result<Assigned, Error> {
         let target = self.0.target(id).await?;
         let mut is_changed = !target.forwards;
         if !target.forwards {

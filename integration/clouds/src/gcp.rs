@@ -55,6 +55,15 @@ pub fn answer(state: &mut State, request: &Request) -> Result<Reply, Reply> {
         .strip_prefix(&format!("/compute/v1/projects/{PROJECT}/"))
         .ok_or_else(missing)?;
     let listed = state.listed();
+    let lost = state
+        .has(Fault::ZoneDown)
+        .then(|| format!("zones/{REGION}-b"));
+    let is_lost = |id: &str| lost.as_ref().is_some_and(|zone| id.contains(zone));
+    let needs_all =
+        path.starts_with("aggregated/") && request.get("returnPartialSuccess") != "true";
+    if is_lost(path) || (lost.is_some() && needs_all) {
+        return Err(refuse(Refusal::Down, request));
+    }
     let document = match (
         request.method.as_str(),
         path.split('/').collect::<Vec<_>>().as_slice(),
@@ -67,8 +76,12 @@ pub fn answer(state: &mut State, request: &Request) -> Result<Reply, Reply> {
             let instances: Vec<_> = machines
                 .iter()
                 .map(|machine| show_instance(listed, listed.primary(&machine.name).unwrap()))
+                .filter(|instance| !is_lost(instance["selfLink"].as_str().unwrap()))
                 .collect();
-            json!({"items": {"zones/empty": {"warning": {"code": "NO_RESULTS_ON_PAGE"}}, "zones/full": {"instances": instances}}, "nextPageToken": next})
+            let unreachables = lost
+                .iter()
+                .filter(|_| request.get("fields").contains("unreachables"));
+            json!({"unreachables": Vec::from_iter(unreachables), "items": {"zones/empty": {"warning": {"code": "NO_RESULTS_ON_PAGE"}}, "zones/full": {"instances": instances}}, "nextPageToken": next})
         }
         ("GET", ["regions", REGION, "subnetworks", name]) => {
             let cidrs = &listed.subnet(name).ok_or_else(missing)?.cidrs;

@@ -48,6 +48,8 @@ pub enum Fault {
     UpdatesFail,
     /// Azure: the machine has several managed identities, so a request for a token must name `client`.
     SeveralIdentities,
+    /// GCP: zone `b` does not answer. A listing of all zones fails too, unless it accepts partial success.
+    ZoneDown,
 }
 
 /// A machine to create.
@@ -391,7 +393,13 @@ impl Mock {
     /// The number of calls of the API, without those for credentials.
     #[must_use]
     pub fn calls(&self) -> usize {
-        self.state.lock().calls
+        self.state.lock().requests.len()
+    }
+
+    /// The method and path of each of those calls.
+    #[must_use]
+    pub fn requests(&self) -> Vec<String> {
+        self.state.lock().requests.clone()
     }
 
     /// The number of calls that have changed something.

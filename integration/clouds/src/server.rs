@@ -40,7 +40,7 @@ pub struct State {
     /// Only credentials of this generation are valid.
     pub generation: u32,
     pub logins: Vec<String>,
-    pub calls: usize,
+    pub requests: Vec<String>,
     pub changes: usize,
     pub conflicts: usize,
     /// The error of each operation, or null.
@@ -136,7 +136,7 @@ impl State {
             interference: None,
             generation: 1,
             logins: Vec::new(),
-            calls: 0,
+            requests: Vec::new(),
             changes: 0,
             conflicts: 0,
             operations: Vec::new(),
@@ -169,7 +169,8 @@ impl State {
         if let Some(reply) = identity::answer(self, request) {
             return reply;
         }
-        self.calls += 1;
+        self.requests
+            .push(format!("{} {}", request.method, request.path));
         let refuse = match self.provider {
             Provider::Aws => aws::refuse,
             Provider::Gcp => gcp::refuse,

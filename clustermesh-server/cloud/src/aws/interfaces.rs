@@ -289,12 +289,17 @@ impl Aws {
         Ok(())
     }
 
-    async fn assign_to(&self, eni: &Eni, parts: &[IpNetwork], claim: Claim) -> Result<(), Error> {
+    async fn assign_to(
+        &self,
+        eni: &Eni,
+        parts: &[IpNetwork],
+        claim: Claim<'_>,
+    ) -> Result<(), Error> {
         let mut call = with_parts(
             Call::new("AssignPrivateIpAddresses").with("NetworkInterfaceId", &eni.id),
             parts,
         );
-        if claim == Claim::Floating {
+        if claim != Claim::Pods {
             call = call.with("AllowReassignment", true);
         }
         match self.call_on_new(&call, &eni.id).await {
@@ -404,7 +409,12 @@ impl Driver for Aws {
             .await
     }
 
-    async fn assign(&self, id: &str, asked: &[IpNetwork], claim: Claim) -> Result<Assigned, Error> {
+    async fn assign(
+        &self,
+        id: &str,
+        asked: &[IpNetwork],
+        claim: Claim<'_>,
+    ) -> Result<Assigned, Error> {
         let instance = self.instance(id)?;
         let mut enis = self.attached(instance).await?;
         for eni in &enis {
@@ -415,7 +425,7 @@ impl Driver for Aws {
         }
         let mut machine = self.machine(&enis).await?;
         let mut shortfall = None;
-        if claim == Claim::Floating {
+        if claim != Claim::Pods {
             let subnet = self.subnet(&enis[0].subnet).await?;
             if let Some(address) = asked
                 .iter()

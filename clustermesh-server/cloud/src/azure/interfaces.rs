@@ -289,7 +289,12 @@ impl Driver for Azure {
         Ok(vm.machine(self.scope.ours(held.copied())))
     }
 
-    async fn assign(&self, id: &str, asked: &[IpNetwork], claim: Claim) -> Result<Assigned, Error> {
+    async fn assign(
+        &self,
+        id: &str,
+        asked: &[IpNetwork],
+        claim: Claim<'_>,
+    ) -> Result<Assigned, Error> {
         let vm = self.vm(id).await?;
         if vm.is_in_uniform_scale_set {
             return Err(invalid(format!(
@@ -335,7 +340,7 @@ impl Driver for Azure {
             )
         });
         addresses.retain(|address| !unusable.contains(address));
-        if claim == Claim::Floating && !addresses.is_empty() {
+        if claim != Claim::Pods && !addresses.is_empty() {
             if nic.room() == 0 {
                 return Err(full(nic));
             }

@@ -281,7 +281,7 @@ async fn perform(cloud: Arc<Cloud>, call: Call) -> (Call, Result<Answer, Error>)
         Action::Unassign(prefixes) | Action::Release(prefixes) => {
             cloud.unassign(id, prefixes).await.map(|()| Answer::Done)
         }
-        Action::Move(ip, _) => cloud.move_address(*ip, id).await.map(listed),
+        Action::Move(ip, holders) => cloud.move_address(*ip, id, holders).await.map(listed),
     };
     (call, outcome)
 }

@@ -101,7 +101,7 @@ async fn another_machines_addresses_are_not_taken(lab: Lab) {
     let changes = lab.mock.changes();
     let error = lab
         .cloud
-        .move_address(foreign.ip(), &lab.n1)
+        .move_address(foreign.ip(), &lab.n1, &[])
         .await
         .unwrap_err();
     assert_eq!(error.kind, ErrorKind::Taken, "{error}");
@@ -115,7 +115,11 @@ async fn a_floating_address_moves_and_pods_keep_theirs(lab: Lab) {
     lab.assign(&lab.n3, third).await;
     // The mock lists n3, and the address's route, on the second page.
     for (id, name) in [(&lab.n3, "n3"), (&lab.n1, "n1")] {
-        let machine = lab.cloud.move_address(floating.ip(), id).await.unwrap();
+        let machine = lab
+            .cloud
+            .move_address(floating.ip(), id, &[])
+            .await
+            .unwrap();
         assert!(machine.interfaces[0].prefixes.contains(&floating));
         let holders = lab
             .mock
@@ -131,7 +135,7 @@ async fn a_floating_address_moves_and_pods_keep_theirs(lab: Lab) {
     }
     let changes = lab.mock.changes();
     lab.cloud
-        .move_address(floating.ip(), &lab.n1)
+        .move_address(floating.ip(), &lab.n1, &[])
         .await
         .unwrap();
     // The former holder's late cleanup.
@@ -273,7 +277,7 @@ async fn bad_input_causes_no_call(lab: Lab) {
     }
     assert_eq!(
         lab.cloud
-            .move_address([10, 0, 200, 1].into(), &lab.n1)
+            .move_address([10, 0, 200, 1].into(), &lab.n1, &[])
             .await
             .unwrap_err()
             .kind,

@@ -156,7 +156,7 @@ async fn a_token_does_not_follow_a_link_to_another_origin() {
         .unwrap_err();
     let by_page = lab
         .cloud
-        .move_address(lab.pods("9.9/32").ip(), &lab.n1)
+        .move_address(lab.pods("9.9/32").ip(), &lab.n1, &[])
         .await
         .unwrap_err();
     assert_eq!(

@@ -153,7 +153,7 @@ async fn enis_addresses_and_routes_appear_in_moto() {
         ErrorKind::Taken
     );
     for id in [&n1, &n2] {
-        cloud.move_address(floating.ip(), id).await.unwrap();
+        cloud.move_address(floating.ip(), id, &[]).await.unwrap();
     }
     let (seen, first, second) = (
         moto.look(),

@@ -69,13 +69,13 @@ async fn aws_without_nitro_gets_single_addresses_and_keeps_room_for_floating_one
     );
     for last in [1, 2] {
         lab.cloud
-            .move_address([10, 0, 9, last].into(), &id)
+            .move_address([10, 0, 9, last].into(), &id, &[])
             .await
             .unwrap();
     }
     let error = lab
         .cloud
-        .move_address([10, 0, 9, 3].into(), &id)
+        .move_address([10, 0, 9, 3].into(), &id, &[])
         .await
         .unwrap_err();
     assert_eq!(error.kind, ErrorKind::MachineFull);
@@ -168,6 +168,48 @@ async fn gcp_names_the_secondary_range_of_each_alias() {
 }
 
 #[tokio::test]
+async fn gcp_moves_an_address_during_the_outage_of_another_zone() {
+    let lab = Lab::new(Provider::Gcp, Delivery::Interfaces);
+    lab.mock.add_subnet("far", "b", &[net("10.1.0.0/20")]);
+    let far = lab
+        .mock
+        .add_machine(MachineSpec::new("n4", "far", [10, 1, 0, 4].into()));
+    let floating = lab.pods("9.9/32");
+    lab.mock.set(Fault::ZoneDown, true);
+    let listings = || {
+        let requests = lab.mock.requests();
+        requests
+            .iter()
+            .filter(|one| one.contains("aggregated"))
+            .count()
+    };
+    // The caller knows no holder, then the right one, a wrong one, and one that does not answer.
+    for (id, name, holders, needs_listing) in [
+        (&lab.n1, "n1", vec![], true),
+        (&lab.n2, "n2", vec![lab.n1.clone()], false),
+        (&lab.n3, "n3", vec![lab.n1.clone()], true),
+        (&lab.n1, "n1", vec![far.clone()], true),
+    ] {
+        let before = listings();
+        lab.cloud
+            .move_address(floating.ip(), id, &holders)
+            .await
+            .unwrap();
+        assert_eq!(lab.reaching(name), addresses([floating]));
+        assert_eq!(listings() > before, needs_listing);
+    }
+    // The lost zone may have a taken address, so that is no fault which people must fix.
+    lab.mock.occupy([10, 0, 9, 10]);
+    let error = lab
+        .cloud
+        .move_address([10, 0, 9, 10].into(), &lab.n1, &[])
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Unavailable);
+    assert!(error.to_string().contains("europe-west1-b"), "{error}");
+}
+
+#[tokio::test]
 async fn an_azure_nic_takes_255_addresses() {
     let lab = Lab::new(Provider::Azure, Delivery::Interfaces);
     let assigned = lab
@@ -181,12 +223,12 @@ async fn an_azure_nic_takes_255_addresses() {
     );
     // The holder keeps an address that cannot move.
     lab.cloud
-        .move_address([10, 0, 9, 9].into(), &lab.n2)
+        .move_address([10, 0, 9, 9].into(), &lab.n2, &[])
         .await
         .unwrap();
     let error = lab
         .cloud
-        .move_address([10, 0, 9, 9].into(), &lab.n1)
+        .move_address([10, 0, 9, 9].into(), &lab.n1, &[])
         .await
         .unwrap_err();
     assert_eq!(
@@ -405,11 +447,14 @@ async fn aws_moves_an_address_back_while_the_listing_still_shows_it_there() {
     let lab = Lab::new(Provider::Aws, Delivery::Interfaces);
     let floating = lab.pods("9.9/32");
     for id in [&lab.n1, &lab.n2] {
-        lab.cloud.move_address(floating.ip(), id).await.unwrap();
+        lab.cloud
+            .move_address(floating.ip(), id, &[])
+            .await
+            .unwrap();
     }
     lab.mock.hide_last_change(3);
     lab.cloud
-        .move_address(floating.ip(), &lab.n1)
+        .move_address(floating.ip(), &lab.n1, &[])
         .await
         .unwrap();
     assert_eq!(lab.reaching("n1"), addresses([floating]));
@@ -444,10 +489,17 @@ async fn an_azure_machine_does_not_inherit_routes_with_the_address_of_a_deleted_
     };
     let old = lab.mock.add_machine(in_set("old"));
     lab.assign(&old, pods).await;
-    lab.cloud.move_address(floating.ip(), &old).await.unwrap();
+    lab.cloud
+        .move_address(floating.ip(), &old, &[])
+        .await
+        .unwrap();
     lab.mock.remove_machine("old");
     let new = lab.mock.add_machine(in_set("new"));
-    let machine = lab.cloud.move_address(floating.ip(), &new).await.unwrap();
+    let machine = lab
+        .cloud
+        .move_address(floating.ip(), &new, &[])
+        .await
+        .unwrap();
     assert_eq!(Vec::from_iter(machine.prefixes()), [floating]);
     lab.cloud.unassign(&old, &[pods, floating]).await.unwrap();
     assert_eq!(lab.reaching("new"), addresses([floating]));
