@@ -160,7 +160,8 @@ impl Aws {
         };
         let answer = self.session.call(request, failure).await;
         let root = answer.and_then(|answer| Element::parse(&answer.body));
-        root.map_err(|error| error.about(call.action))
+        let is_change = !call.action.starts_with("Describe");
+        root.map_err(|error| error.of_call(is_change).about(call.action))
     }
 
     /// Reads the members of `set` on all pages. A page may be empty and still have a successor.

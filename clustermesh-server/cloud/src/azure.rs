@@ -88,7 +88,8 @@ impl Azure {
             request
         };
         let answer = self.session.call(request, failure).await;
-        answer.map_err(|error| error.about(&format!("{method} {}", name(target))))
+        let call = format!("{method} {}", name(target));
+        answer.map_err(|error| error.of_call(method != Method::GET).about(&call))
     }
 
     async fn get(&self, target: &str) -> Result<Value, Error> {
@@ -131,6 +132,7 @@ impl Azure {
                             code,
                             text(&document["error"]["message"]),
                         )
+                        .of_resource()
                         .about(&what));
                     }
                     _ => {}

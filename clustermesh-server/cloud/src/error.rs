@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The causes that a caller can tell apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ErrorKind {
-    /// The provider limits the rate of calls. Pause all calls, for [`Error::retry_after`] if it is set.
+    /// The provider limits the rate of calls. Pause those of [`Error::extent`], for [`Error::retry_after`] if it is set.
     Throttled,
     /// No connection, no answer in time, or a server error. The call may have taken effect.
     Unavailable,
@@ -71,12 +71,25 @@ impl ErrorKind {
     }
 }
 
+/// The calls that may meet the same rate limit or outage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Extent {
+    /// Those for this machine, table or address.
+    Resource,
+    /// Those that change something. All three providers count reads separately.
+    Changes,
+    /// Any call.
+    All,
+}
+
 /// A failed call. Its text names the object and a remedy, and holds no secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}; {}", kind.remedy())]
 pub struct Error {
     /// The cause.
     pub kind: ErrorKind,
+    /// For `Throttled` and `Unavailable`: which other calls should wait.
+    pub extent: Extent,
     /// The pause that the provider asks for.
     pub retry_after: Option<Duration>,
     pub(crate) message: String,
@@ -95,6 +108,7 @@ impl Error {
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
         Self {
             kind,
+            extent: Extent::All,
             retry_after: None,
             message,
             code: String::new(),
@@ -119,6 +133,20 @@ impl Error {
     pub(crate) fn recast(self, from: ErrorKind, to: ErrorKind) -> Self {
         let kind = if self.kind == from { to } else { self.kind };
         Self { kind, ..self }
+    }
+
+    /// For the refusal of a call that `is_change`, or is a read.
+    pub(crate) fn of_call(mut self, is_change: bool) -> Self {
+        if is_change && self.kind == ErrorKind::Throttled {
+            self.extent = Extent::Changes;
+        }
+        self
+    }
+
+    /// For a fault that leaves the API itself working, such as that of an accepted operation.
+    pub(crate) fn of_resource(self) -> Self {
+        let extent = Extent::Resource;
+        Self { extent, ..self }
     }
 
     /// Whether the cloud lacks room for an address, so that other addresses may still be assigned.

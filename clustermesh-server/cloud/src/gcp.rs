@@ -171,7 +171,7 @@ impl Gcp {
             .await
             .and_then(|answer| answer.json());
         document.map_err(|error| {
-            error.about(&format!(
+            error.of_call(method != Method::GET).about(&format!(
                 "{method} {}",
                 resource.split('?').next().unwrap_or_default()
             ))
@@ -210,6 +210,7 @@ impl Gcp {
                     code,
                     text(&error["message"]),
                 )
+                .of_resource()
                 .about(&name))
             }
         }

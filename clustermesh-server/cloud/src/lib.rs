@@ -4,7 +4,7 @@
 //! record: each call reads the cloud's listing and makes the missing changes. So a call may be cancelled or repeated.
 //!
 //! A call refreshes rejected credentials once, rereads after a version conflict, and waits for its own changes. It returns
-//! throttling and outages to the caller, who backs off for all machines at once.
+//! throttling and outages to the caller, who backs off for the calls that they concern.
 
 mod aws;
 mod azure;
@@ -21,7 +21,7 @@ mod wait;
 
 use std::net::IpAddr;
 
-pub use error::{Error, ErrorKind};
+pub use error::{Error, ErrorKind, Extent};
 use ipnetwork::IpNetwork;
 pub use model::{Assigned, Interface, Machine, Subnet};
 pub use prefix::overlaps;

@@ -1,6 +1,9 @@
 //! The planner of cloud addresses against a model of the cloud and the store, in virtual time.
 #![expect(clippy::unwrap_used, reason = "a test fails there")]
 
+#[path = "cloud/backoff.rs"]
+mod backoff;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -87,6 +90,8 @@ struct Model {
     now_ms: u64,
     /// Every call fails like this.
     outage: Option<Error>,
+    /// If set, the outage hits only these calls.
+    hits: Option<fn(&Call) -> bool>,
     calls: usize,
     /// Nodes with the reasons of their events.
     events: BTreeSet<(String, &'static str)>,
@@ -102,6 +107,7 @@ impl Model {
             machines: 0,
             now_ms: 0,
             outage: None,
+            hits: None,
             calls: 0,
             events: BTreeSet::new(),
         }
@@ -244,7 +250,9 @@ impl Model {
     /// With `lost_after`, the call changes at most so many prefixes, and fails.
     fn finish(&mut self, call: &Call, lost_after: Option<usize>) {
         self.calls += 1;
-        if let Some(error) = self.outage.clone() {
+        if let Some(error) = self.outage.clone()
+            && self.hits.is_none_or(|hits| hits(call))
+        {
             return self.planner.answered(call, Err(error), self.now_ms);
         }
         let (id, most) = (&call.machine, lost_after.unwrap_or(usize::MAX));

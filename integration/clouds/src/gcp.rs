@@ -241,6 +241,9 @@ fn update(state: &mut State, nic: &Nic, request: &Request) -> Result<Option<&'st
     {
         return Ok(Some("IP_IN_USE_BY_ANOTHER_RESOURCE"));
     }
+    if state.has(Fault::InstanceThrottled) {
+        return Ok(Some("RESOURCE_OPERATION_RATE_EXCEEDED"));
+    }
     if !added.is_empty() && state.has(Fault::SubnetFull) {
         return Ok(Some("IP_SPACE_EXHAUSTED"));
     }

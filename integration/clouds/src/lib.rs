@@ -50,6 +50,10 @@ pub enum Fault {
     SeveralIdentities,
     /// GCP: zone `b` does not answer. A listing of all zones fails too, unless it accepts partial success.
     ZoneDown,
+    /// Changes are over their rate limit, and reads are not.
+    ChangesThrottled,
+    /// GCP: an update of an interface fails, because that instance has had too many operations.
+    InstanceThrottled,
 }
 
 /// A machine to create.

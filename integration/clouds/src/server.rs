@@ -184,6 +184,10 @@ impl State {
                 Refusal::Unauthenticated,
             ),
             (self.has(Fault::Throttled), Refusal::Throttled),
+            (
+                self.has(Fault::ChangesThrottled) && is_change,
+                Refusal::Throttled,
+            ),
             (self.has(Fault::Denied) && is_change, Refusal::Denied),
         ];
         if let Some((_, refusal)) = refusals.into_iter().find(|(applies, _)| *applies) {

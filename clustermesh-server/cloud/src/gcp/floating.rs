@@ -48,7 +48,8 @@ impl Gcp {
             (Err(error), Some(silent)) if error.kind == ErrorKind::Taken => Err(Error::new(
                 ErrorKind::Unavailable,
                 format!("{address} is in use, perhaps in {silent}, which does not answer"),
-            )),
+            )
+            .of_resource()),
             (added, _) => added,
         }
     }

@@ -14,7 +14,7 @@ pub use super::retries::Problem;
 use super::retries::{Retries, Subject, is_transient};
 use super::world::{KubeNode, World};
 
-/// Calls that are under way at once. During an outage it is one.
+/// Failovers that are under way at once, and as many other calls. During an outage it is one of each.
 pub const CALLS_MAX: usize = 8;
 /// A machine is listed again after so long, because others may change it.
 pub const REFRESH_MS: u64 = 300_000;
@@ -145,6 +145,17 @@ impl Call {
         }
     }
 
+    /// The backoffs that it shares with other calls, the widest first.
+    fn gates(&self) -> &'static [Subject] {
+        match self.action {
+            Action::Subnets | Action::Inspect | Action::Refresh => &[Subject::Cloud],
+            Action::Assign(_) | Action::Unassign(_) | Action::Release(_) => {
+                &[Subject::Cloud, Subject::Changes]
+            }
+            Action::Move(..) => &[Subject::Failovers],
+        }
+    }
+
     fn machines(&self) -> impl Iterator<Item = &String> {
         let others = match &self.action {
             Action::Move(_, others) => &others[..],
@@ -228,8 +239,10 @@ impl Planner {
     pub fn answered(&mut self, call: &Call, outcome: Result<Answer, Error>, now_ms: u64) {
         self.running.retain(|running| running != call);
         match Answer::fault(&outcome) {
-            Some(error) => self.retries.failed(call.subject(), error, now_ms),
-            None => self.retries.succeeded(call.subject(), now_ms),
+            Some(error) => self
+                .retries
+                .failed(call.subject(), call.gates(), error, now_ms),
+            None => self.retries.succeeded(call.subject(), call.gates(), now_ms),
         }
         if matches!(call.action, Action::Release(_)) && outcome.is_ok() {
             let times = self.released.entry(call.node.clone());
@@ -519,10 +532,8 @@ impl Planner {
     /// Tells each node that waits for a call why that has not worked.
     fn explain(&self, plan: &mut Plan) {
         for call in &plan.calls {
-            let outage = self
-                .retries
-                .problem(&Subject::Cloud)
-                .filter(|_| call.action != Action::Refresh);
+            let outage = call.gates().iter().find_map(|of| self.retries.problem(of));
+            let outage = outage.filter(|_| call.action != Action::Refresh);
             if let Some(problem) = self.retries.problem(&call.subject()).or(outage) {
                 plan.problems
                     .entry(call.node.clone())
@@ -553,9 +564,10 @@ impl Planner {
                 .get(name)
                 .is_none_or(|record| record.object.spec != *spec)
         });
-        let subjects =
-            BTreeSet::from_iter(plan.calls.iter().chain(&self.running).map(Call::subject));
-        self.retries.retain(|subject| match subject {
+        let calls = plan.calls.iter().chain(&self.running);
+        let mut subjects = BTreeSet::from_iter(calls.clone().map(Call::subject));
+        subjects.extend(calls.flat_map(Call::gates).cloned());
+        self.retries.retain(now_ms, |subject| match subject {
             Subject::Record(name) => writes.contains_key(name),
             other => subjects.contains(other),
         });
@@ -588,8 +600,8 @@ impl Planner {
     fn choose_calls(&mut self, now_ms: u64, plan: &mut Plan) {
         let mut wanted = std::mem::take(&mut plan.calls);
         let due_ms = |call: &Call| self.retries.not_before_ms(&call.subject());
-        wanted
-            .retain(|call| now_ms >= due_ms(call).max(self.retries.not_before_ms(&Subject::Cloud)));
+        let is_open = |gate: &Subject| now_ms >= self.retries.not_before_ms(gate);
+        wanted.retain(|call| now_ms >= due_ms(call) && call.gates().iter().all(is_open));
         // Failovers first, then whatever has waited longest, so that one faulty machine cannot hold up the others.
         wanted.sort_by_key(|call| {
             (
@@ -598,12 +610,13 @@ impl Planner {
                 due_ms(call),
             )
         });
-        let is_outage = self.retries.problem(&Subject::Cloud).is_some();
-        let most = if is_outage { 1 } else { CALLS_MAX };
         for call in wanted {
-            if self.running.len() < most
-                && !self.running.iter().any(|running| running.excludes(&call))
-            {
+            let has_room = call.gates().iter().all(|gate| {
+                let most = self.retries.problem(gate).map_or(CALLS_MAX, |_| 1);
+                let behind = self.running.iter().filter(|of| of.gates().contains(gate));
+                behind.count() < most
+            });
+            if has_room && !self.running.iter().any(|running| running.excludes(&call)) {
                 self.running.push(call.clone());
                 plan.calls.push(call);
             }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use clustermesh_cloud::{Error, ErrorKind};
+use clustermesh_cloud::{Error, ErrorKind, Extent};
 
 /// The first pause. It doubles with each attempt.
 const PAUSE_FIRST_MS: u64 = 1_000;
@@ -28,8 +28,12 @@ pub struct Problem {
 /// Work with a backoff of its own.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
-    /// All calls. It has a backoff only during an outage.
+    /// All calls but failovers. This and the next two are gates: they have a backoff only during an outage.
     Cloud,
+    /// Those of them that change something.
+    Changes,
+    /// Moves of all floating addresses. Traffic is lost while they wait, so the failures of other calls do not hold them up.
+    Failovers,
     /// Calls for a node's pod CIDR.
     Node(String),
     /// Moves of a floating address.
@@ -44,14 +48,16 @@ struct Retry {
     not_before_ms: u64,
     problem: Option<Problem>,
     is_transient: bool,
+    /// For a gate: the subject whose failure has raised it last.
+    witness: Option<Subject>,
 }
 
 /// The subjects that have had an attempt and still need work.
 #[derive(Debug, Default)]
 pub(super) struct Retries(BTreeMap<Subject, Retry>);
 
-/// Whether the fault concerns all calls.
-pub(super) fn is_outage(error: &Error) -> bool {
+/// Whether the cloud takes no calls, or none for this resource.
+fn is_outage(error: &Error) -> bool {
     use ErrorKind::{Credentials, Throttled, Unavailable};
     matches!(error.kind, Throttled | Unavailable | Credentials)
 }
@@ -79,8 +85,8 @@ impl Retries {
     }
 
     /// A call that succeeds counts too, because it may leave the same work to do.
-    pub fn succeeded(&mut self, subject: Subject, now_ms: u64) {
-        self.0.remove(&Subject::Cloud);
+    pub fn succeeded(&mut self, subject: Subject, gates: &[Subject], now_ms: u64) {
+        self.open(gates);
         let retry = self.0.entry(subject).or_default();
         if retry.is_transient {
             *retry = Retry::default();
@@ -88,26 +94,55 @@ impl Retries {
         retry.pause(PAUSE_MAX_MS, now_ms);
     }
 
-    pub fn failed(&mut self, subject: Subject, error: &Error, now_ms: u64) {
+    /// `gates` are those that the call has passed, the widest first.
+    pub fn failed(&mut self, subject: Subject, gates: &[Subject], error: &Error, now_ms: u64) {
         let problem = Problem {
             reason: error.kind.reason(),
             message: error.to_string(),
         };
-        if !is_outage(error) {
-            self.0.remove(&Subject::Cloud);
-        } else {
-            // Calls that were under way together count as one attempt.
-            if now_ms >= self.not_before_ms(&Subject::Cloud) {
-                self.raise(Subject::Cloud, problem.clone(), true, now_ms);
+        // The gate that the failure closes, and all that share the provider's limit.
+        let (gate, limited): (_, &[Subject]) = match error.extent {
+            Extent::All if is_outage(error) => {
+                (gates.first(), &[Subject::Cloud, Subject::Failovers])
             }
-            let asked_ms = error.retry_after.map_or(0, |pause| pause.as_millis());
-            let asked_ms = u64::try_from(asked_ms)
-                .unwrap_or(u64::MAX)
-                .min(PAUSE_ASKED_MAX_MS);
-            let all = self.0.entry(Subject::Cloud).or_default();
-            all.not_before_ms = all.not_before_ms.max(now_ms + asked_ms);
+            Extent::Changes if is_outage(error) => {
+                (gates.last(), &[Subject::Changes, Subject::Failovers])
+            }
+            _ => (None, &[]),
+        };
+        // The call has got past the wider gates.
+        let passed = gates.iter().take_while(|one| Some(*one) != gate).count();
+        self.open(&gates[..passed]);
+        if let Some(gate) = gate {
+            let held = self.0.entry(gate.clone()).or_default();
+            // Calls that were under way together count as one attempt. So do the repeated failures of one subject, which has its
+            // own backoff, and may be the only one with the fault.
+            if now_ms >= held.not_before_ms && held.witness.as_ref() != Some(&subject) {
+                held.witness = Some(subject.clone());
+                self.raise(gate.clone(), problem.clone(), true, now_ms);
+            }
         }
-        self.raise(subject, problem, is_transient(error), now_ms);
+        self.raise(
+            subject.clone(),
+            problem.clone(),
+            is_transient(error),
+            now_ms,
+        );
+        if let Some(asked) = error.retry_after.filter(|_| is_outage(error)) {
+            let asked_ms = u64::try_from(asked.as_millis()).unwrap_or(u64::MAX);
+            let until_ms = now_ms + asked_ms.min(PAUSE_ASKED_MAX_MS);
+            for one in limited.iter().chain([&subject]) {
+                let held = self.0.entry(one.clone()).or_default();
+                held.not_before_ms = held.not_before_ms.max(until_ms);
+                held.problem.get_or_insert_with(|| problem.clone());
+            }
+        }
+    }
+
+    fn open(&mut self, gates: &[Subject]) {
+        for gate in gates {
+            self.0.remove(gate);
+        }
     }
 
     pub fn raise(&mut self, subject: Subject, problem: Problem, is_transient: bool, now_ms: u64) {
@@ -129,10 +164,13 @@ impl Retries {
         retry.pause(max_ms, now_ms);
     }
 
-    /// Forgets the subjects that need no more work.
-    pub fn retain(&mut self, has_work: impl Fn(&Subject) -> bool) {
-        self.0
-            .retain(|subject, _| *subject == Subject::Cloud || has_work(subject));
+    /// Forgets the subjects that need no more work. A gate lasts until its pause ends.
+    pub fn retain(&mut self, now_ms: u64, has_work: impl Fn(&Subject) -> bool) {
+        self.0.retain(|subject, retry| match subject {
+            Subject::Cloud => true,
+            Subject::Changes | Subject::Failovers if now_ms < retry.not_before_ms => true,
+            _ => has_work(subject),
+        });
     }
 }
 

@@ -1,6 +1,6 @@
 //! The promises of every driver. Each case runs for each provider and delivery, and the mock's network is the judge.
 
-use clustermesh_cloud::{Delivery, ErrorKind, Provider};
+use clustermesh_cloud::{Delivery, ErrorKind, Extent, Provider};
 use clustermesh_cloud_mocks::Fault;
 
 use crate::{Lab, addresses, net};
@@ -28,6 +28,7 @@ for_every_driver!(
     a_deleted_machine_leaves_nothing,
     a_controller_that_dies_after_each_change_loses_nothing,
     faults_have_their_kinds_and_pass,
+    a_rate_limit_says_which_calls_it_concerns,
     a_concurrent_change_survives,
     bad_input_causes_no_call,
 );
@@ -249,6 +250,26 @@ async fn faults_have_their_kinds_and_pass(lab: Lab) {
         cloud.inspect(&n1).await.unwrap_err().kind,
         ErrorKind::Unavailable
     );
+}
+
+async fn a_rate_limit_says_which_calls_it_concerns(lab: Lab) {
+    let has_aliases =
+        (lab.settings().provider, lab.delivery) == (Provider::Gcp, Delivery::Interfaces);
+    let of_one = has_aliases.then_some((Fault::InstanceThrottled, Extent::Resource));
+    let faults = [
+        (Fault::Throttled, Extent::All),
+        (Fault::ChangesThrottled, Extent::Changes),
+    ];
+    for (fault, extent) in faults.into_iter().chain(of_one) {
+        lab.mock.set(fault, true);
+        let error = lab
+            .cloud
+            .assign(&lab.n1, &[lab.pods("1.0/28")])
+            .await
+            .unwrap_err();
+        assert_eq!((error.kind, error.extent), (ErrorKind::Throttled, extent));
+        lab.mock.set(fault, false);
+    }
 }
 
 async fn a_concurrent_change_survives(lab: Lab) {
