@@ -2,12 +2,13 @@
 
 mod interfaces;
 mod routes;
+mod tables;
 mod token;
 
 use http::{Method, StatusCode};
 use serde_json::Value;
-use tokio::sync::Mutex;
 
+use self::tables::Queue;
 use self::token::TokenSource;
 use crate::credentials::Session;
 use crate::driver::Scope;
@@ -27,8 +28,7 @@ pub(crate) struct Azure {
     scope: Scope,
     endpoint: Endpoint,
     session: Session<TokenSource>,
-    /// Held during changes of routes. A table refuses or cancels a second change while one runs.
-    routing: Mutex<()>,
+    queue: Queue,
 }
 
 /// Path and query for the resource `id` of a `kind` such as [`SUBNET`].
@@ -62,7 +62,7 @@ impl Azure {
                 Client::new(settings, environment),
                 TokenSource::choose(environment, &endpoints)?,
             ),
-            routing: Mutex::default(),
+            queue: Queue::default(),
             scope,
         })
     }

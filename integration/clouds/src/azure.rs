@@ -1,5 +1,7 @@
 //! Azure Resource Manager. A PUT replaces a whole resource, so the mock refuses one that would lose a field.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
 use clustermesh_cloud::Provider;
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
@@ -147,6 +149,13 @@ pub fn answer(state: &mut State, request: &Request) -> Result<Reply, Reply> {
             let routes = listed.routes.iter().filter(|route| route.table == *table);
             paged(state, routes.map(show_route).collect(), request)
         }
+        (_, [NETWORK, "routetables", _]) if state.has(Fault::TablesDenied) => {
+            return Err(refuse(Refusal::Denied, request));
+        }
+        ("GET", [NETWORK, "routetables", table]) => show_table(listed, table),
+        ("GET", [NETWORK, "operations", "status"]) if state.has(Fault::OperationsHang) => {
+            json!({"status": "InProgress"})
+        }
         ("GET", [NETWORK, "operations", "status"]) if state.has(Fault::UpdatesFail) => {
             json!({"status": "Failed", "error": {"code": "InternalServerError", "message": "An error occurred."}})
         }
@@ -167,8 +176,16 @@ pub fn answer(state: &mut State, request: &Request) -> Result<Reply, Reply> {
             state.conflicts += 1;
             return Err(error(429, "RetryableError", "A retryable error occurred."));
         }
+        ("PUT", [NETWORK, "routetables", table]) => {
+            put_table(state, table, request)?;
+            return Ok(
+                Reply::new(200, "{}").header("azure-asyncoperation", operation(state, "status"))
+            );
+        }
         ("PUT", [NETWORK, "routetables", table, "routes", name]) => {
-            put_route(state, table, name, &request.json()["properties"])?;
+            let mut network = state.network.clone();
+            put_route(&mut network, table, name, &request.json()["properties"])?;
+            *state.change() = network;
             return Ok(
                 Reply::new(201, "{}").header("azure-asyncoperation", operation(state, "status"))
             );
@@ -371,8 +388,58 @@ fn show_route(route: &Route) -> Value {
     json!({"name": route.name, "properties": {"provisioningState": "Succeeded", "addressPrefix": route.prefix, "nextHopType": kind, "nextHopIpAddress": hop}})
 }
 
-fn put_route(state: &mut State, table: &str, name: &str, properties: &Value) -> Result<(), Reply> {
-    let network = &state.network;
+/// Its ETag changes with each of its routes.
+fn show_table(network: &Network, table: &str) -> Value {
+    let routes = network.routes.iter().filter(|route| route.table == table);
+    let routes: Value = routes.map(show_route).collect();
+    let version = BuildHasherDefault::<DefaultHasher>::default().hash_one(routes.to_string());
+    json!({
+        "etag": format!("W/\"{version}\""),
+        "location": "westeurope",
+        "tags": {"team": "theirs"},
+        "properties": {"disableBgpRoutePropagation": true, "routes": routes},
+    })
+}
+
+/// Routes that the body lacks are deleted, whoever has made them. One invalid route refuses all.
+fn put_table(state: &mut State, table: &str, request: &Request) -> Result<(), Reply> {
+    let mut network = state.network.clone();
+    let (mut body, mut old) = (request.json(), show_table(&network, table));
+    if !request.header("if-match").is_empty() && old["etag"] != request.header("if-match") {
+        return Err(error(412, "PreconditionFailed", "Precondition failed."));
+    }
+    let routes = body["properties"]["routes"].take();
+    let routes = routes.as_array().unwrap();
+    let before = old["properties"]["routes"].take();
+    old["etag"] = body["etag"].clone();
+    check(
+        body == old,
+        "MockFieldLost",
+        "The table would lose or change a field.",
+    )?;
+    network
+        .routes
+        .retain(|route| route.table != table || routes.contains(&show_route(route)));
+    for route in routes {
+        if !before.as_array().unwrap().contains(route) {
+            put_route(
+                &mut network,
+                table,
+                route["name"].as_str().unwrap(),
+                &route["properties"],
+            )?;
+        }
+    }
+    *state.change() = network;
+    Ok(())
+}
+
+fn put_route(
+    network: &mut Network,
+    table: &str,
+    name: &str,
+    properties: &Value,
+) -> Result<(), Reply> {
     let prefix = properties["addressPrefix"]
         .as_str()
         .unwrap()
@@ -408,7 +475,7 @@ fn put_route(state: &mut State, table: &str, name: &str, properties: &Value) -> 
         "RouteCountLimitReached",
         "The table is full.",
     )?;
-    let routes = &mut state.change().routes;
+    let routes = &mut network.routes;
     routes.retain(|route| route.table != table || route.name != name);
     routes.push(Route {
         table: table.into(),

@@ -24,7 +24,7 @@ pub use identity::{CLIENT_SECRET, SERVICE_ACCOUNT_TOKEN, STATIC_KEYS};
 use ipnetwork::IpNetwork;
 use parking_lot::Mutex;
 
-use crate::network::{Network, Route, Subnet};
+use crate::network::{Network, Subnet};
 use crate::server::{Server, State};
 
 /// A way in which the cloud misbehaves until it is switched off.
@@ -54,6 +54,10 @@ pub enum Fault {
     ChangesThrottled,
     /// GCP: an update of an interface fails, because that instance has had too many operations.
     InstanceThrottled,
+    /// Azure: the credentials may read and change single routes, but no whole table.
+    TablesDenied,
+    /// Azure: no operation ends.
+    OperationsHang,
 }
 
 /// A machine to create.
@@ -245,20 +249,18 @@ impl Mock {
     /// Adds someone else's route for `prefix` to the last table, with a gateway as its next hop.
     pub fn occupy_route(&self, prefix: IpNetwork) {
         self.edit(|network, provider| {
-            let table = (*tables(provider).last().unwrap()).into();
-            network.routes.push(Route {
-                table,
-                name: format!("theirs-{}", network.routes.len()),
-                prefix,
-                nic: None,
-                address: None,
-            });
+            network.add_foreign_route(tables(provider).last().unwrap(), prefix);
         });
     }
 
     /// Someone else adds `address` to the machine's primary interface, right before the next change that a driver asks for.
     pub fn interfere(&self, machine: &str, address: Ipv4Addr) {
         self.state.lock().interference = Some((machine.into(), address));
+    }
+
+    /// As [`Self::occupy_route`], right before the next change of that table that a driver asks for.
+    pub fn interfere_with_route(&self, prefix: IpNetwork) {
+        self.state.lock().late_route = Some(prefix);
     }
 
     /// Settings that name this mock as every endpoint. Without further environment, credentials come from its metadata service.

@@ -134,6 +134,16 @@ impl Network {
         self.nics.iter().find(has)
     }
 
+    pub fn add_foreign_route(&mut self, table: &str, prefix: IpNetwork) {
+        self.routes.push(Route {
+            table: table.into(),
+            name: format!("theirs-{}", self.routes.len()),
+            prefix,
+            nic: None,
+            address: None,
+        });
+    }
+
     pub fn add_nic(&mut self, subnet: &str, address: Ipv4Addr) -> &mut Nic {
         assert!(self.holder(single(address)).is_none(), "{address} is taken");
         self.nics_made += 1;

@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use ipnetwork::IpNetwork;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::oneshot;
@@ -37,6 +38,7 @@ pub struct State {
     pub previous: Network,
     pub faults: BTreeSet<Fault>,
     pub interference: Option<(String, Ipv4Addr)>,
+    pub late_route: Option<IpNetwork>,
     /// Only credentials of this generation are valid.
     pub generation: u32,
     pub logins: Vec<String>,
@@ -134,6 +136,7 @@ impl State {
             previous: Network::default(),
             faults: BTreeSet::new(),
             interference: None,
+            late_route: None,
             generation: 1,
             logins: Vec::new(),
             requests: Vec::new(),
@@ -196,6 +199,10 @@ impl State {
         if let Some((machine, address)) = self.interference.take_if(|_| is_change) {
             let number = self.network.primary(&machine).unwrap().number;
             self.network.nic_mut(number).held.push(single(address));
+        }
+        let is_of_last_table = is_change && request.path.contains("/two");
+        if let Some(prefix) = self.late_route.take_if(|_| is_of_last_table) {
+            self.network.add_foreign_route("two", prefix);
         }
         let changes = self.changes;
         let (Ok(reply) | Err(reply)) = match self.provider {

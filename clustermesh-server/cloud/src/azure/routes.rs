@@ -1,28 +1,13 @@
 //! User-defined routes in Azure route tables, with the machine's address as a virtual appliance.
 
-use http::Method;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::{Azure, NETWORK_VERSION, ROUTE_TABLE, name, target};
+use super::{Azure, NETWORK_VERSION, ROUTE_TABLE, target};
 use crate::Error;
-use crate::error::{found, invalid, misconfigured};
+use crate::error::{invalid, misconfigured};
 use crate::http::text;
 use crate::prefix::parse;
 use crate::routes::{Route, Routing, Target, name_key};
-use crate::wait::despite_conflicts;
-
-impl Azure {
-    /// Without a `body`, it deletes the route.
-    async fn change_route(&self, route: &Route, body: Option<&Value>) -> Result<(), Error> {
-        let id = format!("{}/routes/{}", route.table, route.name);
-        let target = target(&id, &format!("{ROUTE_TABLE}/routes/*"), NETWORK_VERSION)?;
-        let method = body.map_or(Method::DELETE, |_| Method::PUT);
-        despite_conflicts(name(&route.table), || {
-            self.change(method.clone(), &target, body)
-        })
-        .await
-    }
-}
 
 impl Routing for Azure {
     fn key(&self, id: &str) -> Result<String, Error> {
@@ -85,25 +70,13 @@ impl Routing for Azure {
     }
 
     async fn put(&self, new: &Route, old: Option<&Route>) -> Result<(), Error> {
-        let _turn = self.routing.lock().await;
         // A table takes one route for a prefix, and a route's name is fixed.
-        if let Some(old) = old
-            && old.name != new.name
-        {
-            found(self.change_route(old, None).await)?;
-        }
-        let body = json!({"properties": {
-            "addressPrefix": new.prefix.to_string(),
-            "nextHopType": "VirtualAppliance",
-            "nextHopIpAddress": new.hop,
-        }});
-        self.change_route(new, Some(&body))
-            .await
-            .map_err(misconfigured)
+        let old = old.filter(|old| old.name != new.name);
+        let result = self.change_table(&new.table, old, Some(new)).await;
+        result.map_err(misconfigured)
     }
 
     async fn delete(&self, route: &Route) -> Result<(), Error> {
-        let _turn = self.routing.lock().await;
-        self.change_route(route, None).await
+        self.change_table(&route.table, Some(route), None).await
     }
 }

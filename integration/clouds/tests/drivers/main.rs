@@ -5,6 +5,7 @@ mod conformance;
 mod credentials;
 mod moto;
 mod providers;
+mod route_tables;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, TcpListener};
