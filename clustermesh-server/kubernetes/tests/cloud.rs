@@ -3,6 +3,8 @@
 
 #[path = "cloud/backoff.rs"]
 mod backoff;
+#[path = "cloud/zones.rs"]
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

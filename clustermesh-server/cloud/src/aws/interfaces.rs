@@ -432,7 +432,7 @@ impl Driver for Aws {
                 .find(|address| !is_within(**address, &subnet.cidrs))
             {
                 return Err(invalid(format!(
-                    "{address} is not in {}, the subnet of {instance}",
+                    "{address} is not in {}, the subnet of {instance}; select nodes of the address's own subnet, or use routes",
                     subnet.id
                 )));
             }

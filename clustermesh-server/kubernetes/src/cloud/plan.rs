@@ -3,6 +3,8 @@
 //! The order for a node: inspect its machine, reserve a pod CIDR (`Pending`), wait until it connects from that machine
 //! (`Ready`), assign, record. For a deleted Node: `Releasing`, wait until its session has ended, unassign, free the pod CIDR.
 
+mod floating;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -124,6 +126,8 @@ pub struct Planner {
     released: BTreeMap<String, (u64, u64)>,
     /// Since when each assigned floating address has had no object.
     orphans: BTreeMap<IpAddr, u64>,
+    /// When the cloud has last refused to give a floating address to a machine, such as a full one.
+    refusals: BTreeMap<(IpAddr, String), u64>,
 }
 
 impl Answer {
@@ -199,6 +203,7 @@ impl Planner {
             retries: Retries::default(),
             released: BTreeMap::new(),
             orphans: BTreeMap::new(),
+            refusals: BTreeMap::new(),
         }
     }
 
@@ -243,6 +248,14 @@ impl Planner {
                 .retries
                 .failed(call.subject(), call.gates(), error, now_ms),
             None => self.retries.succeeded(call.subject(), call.gates(), now_ms),
+        }
+        if let Action::Move(ip, _) = call.action {
+            let key = (ip, call.machine.clone());
+            match &outcome {
+                Ok(_) => _ = self.refusals.remove(&key),
+                Err(error) if !is_transient(error) => _ = self.refusals.insert(key, now_ms),
+                Err(_) => {}
+            }
         }
         if matches!(call.action, Action::Release(_)) && outcome.is_ok() {
             let times = self.released.entry(call.node.clone());
@@ -296,6 +309,8 @@ impl Planner {
     fn tidy(&mut self, world: &World, now_ms: u64) {
         let used = BTreeSet::from_iter(world.machines());
         self.listings.retain(|machine, _| used.contains(machine));
+        self.refusals
+            .retain(|(ip, machine), _| world.floating.contains_key(ip) && used.contains(machine));
         self.boots.retain(|name, _| world.nodes.contains_key(name));
         for (name, node) in &world.nodes {
             let before = self.boots.insert(name.clone(), node.boot_id.clone());
@@ -317,62 +332,6 @@ impl Planner {
 
     fn is_floating(&self, ip: IpAddr) -> bool {
         self.ranges.floating.iter().any(|range| range.contains(ip))
-    }
-
-    fn want_floating(&self, world: &World, plan: &mut Plan) {
-        let ready = || {
-            world.records.iter().filter(|(name, record)| {
-                let (spec, node) = (&record.object.spec, world.node(name));
-                spec.phase == CloudPhase::Ready
-                    && node.is_some_and(|node| node.provider_id == spec.provider_id)
-            })
-        };
-        let mut holders: BTreeMap<IpAddr, Vec<String>> = BTreeMap::new();
-        let mut machines = BTreeMap::new();
-        for (name, record) in ready() {
-            let spec = &record.object.spec;
-            machines.insert(name, spec);
-            // A new leader must not wait for the listings of all machines before a failover.
-            let prefixes = match self.listings.get(&spec.provider_id) {
-                Some(listing) => Vec::from_iter(listing.machine.prefixes()),
-                None => spec.prefixes().collect(),
-            };
-            for prefix in prefixes
-                .into_iter()
-                .filter(|prefix| self.is_floating(prefix.network()))
-            {
-                holders
-                    .entry(prefix.network())
-                    .or_default()
-                    .push(spec.provider_id.clone());
-            }
-        }
-        for (ip, nodes) in &world.floating {
-            let holders = holders.remove(ip).unwrap_or_default();
-            let mut wanted = nodes
-                .iter()
-                .filter_map(|name| Some((name, *machines.get(name)?)));
-            let has_it = |spec: &CloudNodeSpec| {
-                holders.contains(&spec.provider_id)
-                    || spec.interfaces.iter().any(|of| of.address == *ip)
-            };
-            // A holder keeps the address for as long as it should, whatever other nodes say.
-            if wanted.clone().any(|(_, spec)| has_it(spec)) {
-                continue;
-            }
-            match wanted.next() {
-                Some((name, spec)) if self.is_floating(*ip) => {
-                    plan.call(name, &spec.provider_id, Action::Move(*ip, holders));
-                }
-                Some((name, _)) => {
-                    let message = format!(
-                        "the controller does not assign {ip} to this node; add it to cloud.floatingCIDRs"
-                    );
-                    plan.complain(name, "CloudAddressUnmanaged", message);
-                }
-                None => {}
-            }
-        }
     }
 
     fn want_node(

@@ -24,8 +24,11 @@ pub struct World {
     pub records: BTreeMap<String, StoredCloudNode>,
     /// Those that do not decode, such as a newer release's.
     pub unreadable: BTreeSet<String>,
-    /// Each egress and LoadBalancer address, with the nodes that should hold it. There may be none, or several during a split.
+    /// Each egress and LoadBalancer address, with the nodes that should hold it. There may be none. There are several during a split,
+    /// and if the winner is in another subnet than the address.
     pub floating: BTreeMap<IpAddr, BTreeSet<String>>,
+    /// AWS: the live nodes of each LoadBalancer address's subnet that serve it. They get it if the cloud refuses those of `floating`.
+    pub substitutes: BTreeMap<IpAddr, BTreeSet<String>>,
 }
 
 /// A Node of Kubernetes. Its kubelet writes most of this, so it proves nothing.
@@ -89,6 +92,7 @@ impl World {
             .map(|node| (node.node.clone(), member(node)));
         self.members = members.collect();
         self.floating.clear();
+        self.substitutes.clear();
         // The server chooses gateways.
         for gateway in policies.iter().flat_map(|policy| &policy.status.gateways) {
             for ip in gateway
@@ -103,20 +107,76 @@ impl World {
             }
         }
         // Nodes elect the holders of LoadBalancer addresses. A node's word counts only for those that it may hold.
-        let winners = winners(status);
+        let (live, winners) = winners(status);
+        let mut users: BTreeMap<IpAddr, Vec<_>> = BTreeMap::new();
         for claim in claims {
             for (ip, pool) in &claim.status.addresses {
                 let pool = pools.iter().find(|of| of.metadata.name == *pool);
-                let may_hold = |name: &&&str| {
-                    let node = self.nodes.get(**name).zip(pool);
-                    node.is_some_and(|(node, pool)| is_eligible((name, node), pool, claim))
-                };
-                let holders = winners.get(ip).into_iter().flatten().filter(may_hold);
-                let holders = Vec::from_iter(holders.map(|name| (*name).to_owned()));
-                self.floating.entry(*ip).or_default().extend(holders);
+                users
+                    .entry(*ip)
+                    .or_default()
+                    .extend(pool.map(|pool| (pool, claim)));
             }
         }
+        let subnets = subnets(&self.records);
+        for (ip, users) in users {
+            let may_hold =
+                |name: &str, pool: &LoadBalancerPoolManifest, claim: &StoredLoadBalancerIp| {
+                    let node = self.nodes.get(name);
+                    node.is_some_and(|node| is_eligible((name, node), pool, claim))
+                };
+            let mut holders = winners.get(&ip).cloned().unwrap_or_default();
+            holders.retain(|name| {
+                users
+                    .iter()
+                    .any(|(pool, claim)| may_hold(name, pool, claim))
+            });
+            // The election knows no subnets. Every eligible node serves the address, so one that the cloud accepts takes the
+            // winner's place. Without such a node, the cloud's refusal becomes an event on the winner.
+            if let Some((_, near)) = subnets.range(..=ip).next_back()
+                && !holders.is_empty()
+            {
+                let serves = |name: &&str| {
+                    live.contains(*name)
+                        && users.iter().all(|(pool, claim)| {
+                            let spec = &claim.object.spec;
+                            let knows_backends =
+                                spec.external_traffic_policy.is_cluster() || spec.nodes.is_some();
+                            knows_backends && may_hold(name, pool, claim)
+                        })
+                };
+                let substitutes = Vec::from_iter(near.iter().copied().filter(serves));
+                let names = substitutes.iter().map(|name| (*name).to_owned());
+                self.substitutes.insert(ip, names.collect());
+                let mut accepted = holders.clone();
+                accepted.retain(|name| near.contains(*name));
+                if accepted.is_empty() {
+                    accepted = substitutes;
+                }
+                if !accepted.is_empty() {
+                    holders = accepted;
+                }
+            }
+            let holders = holders.into_iter().map(str::to_owned);
+            self.floating.entry(ip).or_default().extend(holders);
+        }
     }
+}
+
+/// The nodes by the router of their primary ENI, where floating addresses must lie in its subnet: on AWS with `interfaces`. Only
+/// there does a CloudNode have both a router and pod subnets. The router has a subnet's second address, and subnets do not overlap. So
+/// only the last router before an address can be that of its subnet.
+fn subnets(records: &BTreeMap<String, StoredCloudNode>) -> BTreeMap<IpAddr, BTreeSet<&str>> {
+    let mut subnets: BTreeMap<IpAddr, BTreeSet<&str>> = BTreeMap::new();
+    for (name, record) in records {
+        let spec = &record.object.spec;
+        if let Some(router) = spec.interfaces.first().and_then(|primary| primary.gateway)
+            && !spec.subnets.is_empty()
+        {
+            subnets.entry(router).or_default().insert(name);
+        }
+    }
+    subnets
 }
 
 fn member(node: &NodeStatus) -> Member {
@@ -133,9 +193,9 @@ fn member(node: &NodeStatus) -> Member {
     }
 }
 
-/// The nodes that say they have won each address. The last report of a lost node lasts as long as its session, so a node
-/// does not count while at least half of the others get no answer from it.
-fn winners(status: &MeshStatusResponse) -> BTreeMap<IpAddr, Vec<&str>> {
+/// The live nodes, and those of them that say they have won each address. The last report of a lost node lasts as long as its
+/// session, so a node does not count while at least half of the others get no answer from it. Without a session one is enough.
+fn winners(status: &MeshStatusResponse) -> (BTreeSet<&str>, BTreeMap<IpAddr, Vec<&str>>) {
     let reports = status
         .nodes
         .iter()
@@ -148,9 +208,15 @@ fn winners(status: &MeshStatusResponse) -> BTreeMap<IpAddr, Vec<&str>> {
         }
     }
     let voters = reports.count();
-    let is_dead = |name: &str| votes.get(name).is_some_and(|votes| 2 * votes >= voters);
+    let is_dead = |node: &NodeStatus| {
+        let has_session = node.state() == node_status::State::Connected;
+        let votes = votes.get(node.node.as_str());
+        votes.is_some_and(|votes| 2 * votes >= voters || !has_session)
+    };
+    let mut live = BTreeSet::new();
     let mut winners: BTreeMap<IpAddr, Vec<&str>> = BTreeMap::new();
-    for node in status.nodes.iter().filter(|node| !is_dead(&node.node)) {
+    for node in status.nodes.iter().filter(|node| !is_dead(node)) {
+        live.insert(node.node.as_str());
         for ip in node
             .won_addresses
             .iter()
@@ -159,7 +225,7 @@ fn winners(status: &MeshStatusResponse) -> BTreeMap<IpAddr, Vec<&str>> {
             winners.entry(ip).or_default().push(&node.node);
         }
     }
-    winners
+    (live, winners)
 }
 
 /// Judges by the Node's labels in Kubernetes, not by those that its agent names.

@@ -294,6 +294,23 @@ async fn all_is_given_back(lab: &Lab, vpc: &Vpc) -> Result<()> {
     until_seen(pod.netns(), host, pod.address(false)?).await
 }
 
+/// The controller relies on this where the winner of an address is in another subnet.
+async fn the_loser_of_an_election_serves_the_address_too(lab: &Lab, vpc: &Vpc) -> Result<()> {
+    let (cluster, vip) = (lab.cluster(0), format!("{}.240", vpc.floating));
+    let manifests = pool("vpc", &format!("addresses: [{vip}]")) + &web("");
+    cluster.apply(&manifests).await?;
+    cluster.wait_converged().await?;
+    let router = Some(cluster.router_netns());
+    ip_batch(router, &format!("rule add to {vip} lookup 7\n")).await?;
+    for node in cluster.nodes().iter().take(2) {
+        let (name, address) = (node.name(), &node.underlay_addresses().0);
+        let route = format!("route replace {vip} via {address} dev {name} onlink table 7\n");
+        ip_batch(router, &route).await?;
+        until_reached(cluster, format!("{vip}:80").parse()?, WAIT_SECONDS_MAX).await?;
+    }
+    ip_batch(router, &format!("rule delete to {vip} lookup 7\n")).await
+}
+
 async fn on_aws(lab: &mut Lab, vpc: &mut Vpc) -> Result<()> {
     let backends = start(lab, vpc).await?;
     let pod = &backends[0].0;
@@ -314,6 +331,7 @@ async fn on_aws(lab: &mut Lab, vpc: &mut Vpc) -> Result<()> {
     .await?;
     nat_uses_the_primary_interface(lab, pod).await?;
     floating_addresses_move(lab, vpc, pod).await?;
+    the_loser_of_an_election_serves_the_address_too(lab, vpc).await?;
     pods_start_without_cloud_and_server(lab, vpc, pod).await
 }
 
