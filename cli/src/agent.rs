@@ -55,7 +55,9 @@ pub async fn run(
             "clustermesh: asking node {node} of {cluster}; --node chooses another"
         ));
     }
-    if global.output == Output::Json {
+    if output::is_yaml() {
+        line += " --output=yaml";
+    } else if global.output == Output::Json {
         line += " --output=json";
     }
     let words = ["clustermesh"].into_iter().chain(line.split(' '));

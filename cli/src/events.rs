@@ -154,12 +154,12 @@ pub async fn run(global: &GlobalArgs, args: &EventsArgs) -> Result<()> {
     let server = connect(global).await?;
     let nodes = args.others.nodes(global, &server, args.agent_port).await?;
     let request = args.request(SystemTime::now());
-    let print = |event: &GetEventsResponse| {
-        let text = match global.output {
-            Output::Json => event.to_json()?,
-            Output::Table => output::printable(&line(event, !args.others.is_empty())),
-        };
-        output::print(&format!("{text}\n"))
+    let print = |event: &GetEventsResponse| match global.output {
+        Output::Json => output::json_line(&event.to_json()?),
+        Output::Table => {
+            let line = line(event, !args.others.is_empty());
+            output::print(&format!("{}\n", output::printable(&line)))
+        }
     };
     if !flows::print_answers(nodes, &args.node, &request, request.last, print).await? {
         bail!(

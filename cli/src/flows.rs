@@ -218,7 +218,7 @@ pub async fn run(global: &GlobalArgs, args: &FlowsArgs) -> Result<()> {
     let nodes = nodes.await?;
     let request = args.request(SystemTime::now());
     let print = |message: &GetFlowsResponse| match global.output {
-        Output::Json => output::print(&format!("{}\n", hubble_json::response(message))),
+        Output::Json => output::json_line(&hubble_json::response(message).to_string()),
         Output::Table => {
             let line = line(message, !args.others.is_empty());
             output::print(&format!("{}\n", output::printable(&line)))

@@ -2,8 +2,9 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use clap::builder::{EnumValueParser, TypedValueParser as _};
 use clap::parser::ValueSource;
-use clap::{Args, ValueEnum};
+use clap::{ArgMatches, Args, ValueEnum};
 use clustermesh_kubernetes::access::{Access, Target};
 use tokio::sync::OnceCell;
 
@@ -57,7 +58,7 @@ pub struct GlobalArgs {
     )]
     pub server_name: Option<String>,
     /// Output format
-    #[arg(short, long, global = true, value_enum, default_value_t = Output::Table)]
+    #[arg(short, long, global = true, default_value = "table", value_parser = EnumValueParser::<Format>::new().map(Output::from))]
     pub output: Output,
 }
 
@@ -115,13 +116,39 @@ impl GlobalArgs {
     }
 }
 
-/// Form of the output.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Output {
+/// The values of `--output`. The aliases are Hubble's.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Format {
     /// For people.
+    #[value(alias = "compact")]
     Table,
     /// For programs; fields are only ever added.
+    #[value(alias = "jsonpb")]
     Json,
+    /// The same fields as json.
+    Yaml,
+}
+
+/// Form of the output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Output {
+    Table,
+    /// A document, which [`crate::output::json`] prints as JSON or YAML.
+    Json,
+}
+
+impl From<Format> for Output {
+    fn from(format: Format) -> Self {
+        match format {
+            Format::Table => Self::Table,
+            Format::Json | Format::Yaml => Self::Json,
+        }
+    }
+}
+
+pub fn wants_yaml(matches: &ArgMatches) -> bool {
+    let mut given = matches.get_raw("output").into_iter().flatten();
+    given.any(|format| format == "yaml")
 }
 
 /// As the server checks it.

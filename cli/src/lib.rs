@@ -73,6 +73,9 @@ pub async fn main() -> ExitCode {
         command,
     } = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     global.choose_way(|id| matches.value_source(id));
+    if global::wants_yaml(&matches) {
+        output::use_yaml();
+    }
     match run(&global, command).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -1,12 +1,17 @@
-//! Tables, JSON and messages.
+//! Tables, JSON, YAML and messages.
 
 use std::io::{self, Write as _};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result};
 use serde::Serialize;
+use serde_json::Value;
 
 /// Fills table cells that have no value.
 pub const NONE: &str = "-";
+
+/// Commands only choose between text for people and a document. The notation is that of standard output, which all share.
+static IS_YAML: AtomicBool = AtomicBool::new(false);
 
 /// Rows under a heading, columns two spaces apart.
 #[derive(Debug)]
@@ -77,11 +82,36 @@ pub fn print(text: &str) -> Result<()> {
     }
 }
 
-/// Prints a value as JSON.
+/// Makes [`json`] and [`json_line`] print YAML.
+pub fn use_yaml() {
+    IS_YAML.store(true, Ordering::Relaxed);
+}
+
+pub fn is_yaml() -> bool {
+    IS_YAML.load(Ordering::Relaxed)
+}
+
+/// Prints a value as JSON, or the same document as YAML.
 pub fn json(value: &impl Serialize) -> Result<()> {
-    let mut text = serde_json::to_string_pretty(value)?;
-    text.push('\n');
-    print(&text)
+    let text = serde_json::to_string_pretty(value)?;
+    match is_yaml() {
+        true => print(&yaml(&text)?),
+        false => print(&format!("{text}\n")),
+    }
+}
+
+/// Prints one item of a stream: this line of JSON, or a YAML document.
+pub fn json_line(text: &str) -> Result<()> {
+    match is_yaml() {
+        true => print(&format!("---\n{}", yaml(text)?)),
+        false => print(&format!("{text}\n")),
+    }
+}
+
+fn yaml(json: &str) -> Result<String> {
+    Ok(serde_saphyr::to_string(&serde_json::from_str::<Value>(
+        json,
+    )?)?)
 }
 
 /// Prints what is going on to standard error.
@@ -116,5 +146,25 @@ mod tests {
         let mut table = Table::new(&["NAME"]);
         table.row(vec!["a\u{1b}[31mb\n".to_owned()]);
         assert_eq!(table.render(), "NAME\na\u{fffd}[31mb\u{fffd}\n");
+    }
+
+    #[test]
+    fn yaml_is_the_same_document_as_json() {
+        let texts = [
+            "no",
+            "on",
+            "80",
+            "1e3",
+            "null",
+            "",
+            "a: b",
+            "a\nb ",
+            "\u{1b}[31m",
+        ];
+        let document =
+            serde_json::json!({"texts": texts, "none": null, "empty": [], "most": u64::MAX});
+        let text = yaml(&document.to_string()).unwrap();
+        assert_eq!(serde_saphyr::from_str::<Value>(&text).unwrap(), document);
+        assert!(!text.contains('\u{1b}'), "{text}");
     }
 }

@@ -163,3 +163,21 @@ fn kinds_have_singular_names_too() {
     }
     parse(&["delete", "-f", "-"]).unwrap();
 }
+
+#[test]
+fn yaml_is_a_notation_of_every_commands_document() {
+    use clap::CommandFactory as _;
+    for (line, output, is_yaml) in [
+        ("status", Output::Table, false),
+        ("status -o json", Output::Json, false),
+        ("-o yaml member list", Output::Json, true),
+        ("vm token list -oyaml", Output::Json, true),
+        ("flows -o jsonpb", Output::Json, false),
+        ("flows -o compact", Output::Table, false),
+    ] {
+        let words = Vec::from_iter(line.split(' '));
+        assert_eq!(parse(&words).unwrap().global.output, output, "{line}");
+        let matches = Cli::command().no_binary_name(true).get_matches_from(words);
+        assert_eq!(crate::global::wants_yaml(&matches), is_yaml, "{line}");
+    }
+}
