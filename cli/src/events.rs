@@ -32,6 +32,9 @@ pub struct EventsArgs {
     /// Pods of this namespace
     #[arg(short, long, conflicts_with = "pod")]
     namespace: Option<String>,
+    /// Pods of all namespaces, which is the default. It overrides --namespace
+    #[arg(short = 'A', long)]
+    all_namespaces: bool,
     /// These pods; the beginning of a name is enough; can be repeated, as all that follow
     #[arg(long, value_name = "NAMESPACE/NAME", value_parser = parse_pod)]
     pod: Vec<(String, String)>,
@@ -91,7 +94,7 @@ impl EventsArgs {
             ][..],
         });
         let base = Filter {
-            namespace: self.namespace.iter().cloned().collect(),
+            namespace: Vec::from_iter(self.namespace.clone().filter(|_| !self.all_namespaces)),
             binary_regex: self.binary.clone(),
             arguments_regex: self.arguments.clone(),
             ancestor_binary_regex: self.ancestor.clone(),

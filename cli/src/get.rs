@@ -47,6 +47,9 @@ pub struct GetArgs {
     /// Only of this namespace, for kinds that have one
     #[arg(short, long, value_name = "NAME")]
     pub namespace: Option<String>,
+    /// Of all namespaces, which is the default. As in kubectl, it overrides --namespace
+    #[arg(short = 'A', long)]
+    pub all_namespaces: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,22 +93,26 @@ impl ValueEnum for GetKind {
     }
 
     fn to_possible_value(&self) -> Option<PossibleValue> {
-        let (name, singular, help) = match self {
-            Self::Nodes => ("nodes", "node", "Machines"),
-            Self::Endpoints => ("endpoints", "endpoint", "Addresses of workloads"),
+        let (name, aliases, help): (_, &[&str], _) = match self {
+            Self::Nodes => ("nodes", &["node", "no"], "Machines"),
+            Self::Endpoints => ("endpoints", &["endpoint", "ep"], "Addresses of workloads"),
             Self::Services => (
                 "services",
-                "service",
+                &["service", "svc"],
                 "Services: own ones, and those that peers share",
             ),
-            Self::Identities => ("identities", "identity", "Identities and their labels"),
+            Self::Identities => ("identities", &["identity"], "Identities and their labels"),
             Self::Manifest(kind) => {
                 let descriptor = kind.descriptor();
                 let value = kind_names::value(descriptor.kinds.first()?.plural, descriptor.kinds);
                 return Some(value.help(descriptor.listing.as_ref()?.summary));
             }
         };
-        Some(PossibleValue::new(name).alias(singular).help(help))
+        Some(
+            PossibleValue::new(name)
+                .aliases(aliases.iter().copied())
+                .help(help),
+        )
     }
 }
 

@@ -34,6 +34,9 @@ pub struct HistoryArgs {
     /// Namespace of the named object [default: default]
     #[arg(short, long, requires = "object")]
     pub namespace: Option<String>,
+    /// Objects of all namespaces, which is the default without a name
+    #[arg(short = 'A', long, conflicts_with = "namespace")]
+    pub all_namespaces: bool,
     /// Only the entries of this last time: a number with s, m, h or d
     #[arg(long, value_name = "DURATION", value_parser = parse_life)]
     pub since: Option<Duration>,
@@ -74,10 +77,12 @@ impl Object {
 
 impl HistoryArgs {
     fn wanted(&self) -> Result<(&'static str, String)> {
-        self.object
-            .clone()
-            .unwrap_or_default()
-            .resolve(self.namespace.as_deref())
+        let object = self.object.clone().unwrap_or_default();
+        ensure!(
+            !self.all_namespaces || !object.is_namespaced || object.name.is_empty(),
+            "a name is unique only in its namespace: leave out the name, or --all-namespaces"
+        );
+        object.resolve(self.namespace.as_deref())
     }
 }
 
@@ -354,6 +359,13 @@ mod tests {
             Some(("Service", "shop/cart".to_owned()))
         );
         assert_eq!(in_shop("svc"), None);
+        let in_all = |text| {
+            crate::global::parse::<HistoryArgs>(&[text, "-A"])
+                .unwrap()
+                .1
+                .wanted()
+        };
+        assert!(in_all("svc").is_ok() && in_all("svc/cart").is_err());
         assert!(parse_object("shop/cart").is_err());
     }
 

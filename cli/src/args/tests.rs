@@ -154,6 +154,7 @@ fn kinds_have_singular_names_too() {
     for (word, kind) in [
         ("node", GetKind::Nodes),
         ("services", GetKind::Services),
+        ("svc", GetKind::Services),
         ("identity", GetKind::Identities),
     ] {
         let Command::Get(args) = parse(&["get", word]).unwrap().command else {

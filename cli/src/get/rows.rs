@@ -117,6 +117,7 @@ impl Row {
             && args
                 .namespace
                 .as_ref()
+                .filter(|_| !args.all_namespaces)
                 .is_none_or(|wanted| namespace.is_none_or(|namespace| namespace == wanted))
     }
 

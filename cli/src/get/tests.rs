@@ -127,11 +127,14 @@ fn rows_are_filtered_by_cluster_and_namespace() {
             kind: GetKind::Endpoints,
             cluster: cluster.map(str::to_owned),
             namespace: namespace.map(str::to_owned),
+            all_namespaces: false,
         };
         rows.iter().filter(|row| row.matches(&args)).count()
     };
     assert_eq!(kept(Some("c1"), None), rows.len());
     assert_eq!(kept(Some("c2"), None), 0);
+    let (_, all) = crate::global::parse(&["ep", "-n", "other", "-A"]).unwrap();
+    assert!(rows.iter().all(|row| row.matches(&all)));
     assert_eq!(kept(None, Some("other")), 2, "nodes have no namespace");
 }
 

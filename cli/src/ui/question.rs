@@ -80,6 +80,7 @@ impl Question {
                     object: value("object").map(parse_object).transpose()?,
                     since: value("since").map(parse_life).transpose()?,
                     namespace: None,
+                    all_namespaces: false,
                     last: ENTRIES_MAX,
                     pods: value("pods").is_some(),
                 })))
