@@ -179,6 +179,7 @@ Examples:
   clustermesh flows --summary
   clustermesh flows --namespace shop
   clustermesh flows --dropped --to shop/db --follow
+  clustermesh flows --verdict DROPPED --from-namespace shop --not --to-port 53
   clustermesh flows --since 10m --port 5432 -o json | jq .flow.source.pod_name")]
     Flows(FlowsArgs),
     /// Show process events of pods and VMs, as `tetra getevents` does: exec, exit, and matches of TracingPolicies

@@ -2,6 +2,7 @@
 
 mod ask;
 mod clients;
+mod filters;
 mod others;
 pub mod summary;
 
@@ -13,7 +14,7 @@ use clap::Args;
 use clustermesh_api::Kind;
 use clustermesh_api::hubble::Timestamp;
 use clustermesh_api::hubble::flow::layer4::Protocol;
-use clustermesh_api::hubble::flow::{Endpoint, Flow, FlowFilter, HttpHeader, Verdict};
+use clustermesh_api::hubble::flow::{Endpoint, Flow, Verdict};
 use clustermesh_api::hubble::observer::get_flows_response::ResponseTypes;
 use clustermesh_api::hubble::observer::observer_client::ObserverClient;
 use clustermesh_api::hubble::observer::{GetFlowsRequest, GetFlowsResponse};
@@ -21,13 +22,15 @@ use clustermesh_api::hubble_json;
 use clustermesh_api::names::hubble_server_name;
 use clustermesh_api::records::Node;
 use clustermesh_client::{Client, ClientConfig, local};
+use clustermesh_observer::Query;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 use crate::connect::{Way, connect};
-use crate::global::{GlobalArgs, Output, parse_duration};
+use crate::global::{GlobalArgs, Output, parse_life};
 use crate::output;
 pub use ask::{Question, latest_of, print_answers};
+use filters::Filters;
 pub use others::Others;
 
 /// Nodes that are asked at most; a cluster has fewer.
@@ -41,68 +44,26 @@ pub const AGENT_PORT: u16 = 4_244;
 pub struct FlowsArgs {
     /// Aggregates in place of single flows: the service map; the server answers for all
     /// nodes and for the peers, for the last minute or --since up to 10m
-    #[arg(long, conflicts_with_all = ["follow", "last", "pod", "to_service", "to_fqdn", "protocol", "node", "http_method", "http_path", "http_url", "http_status", "http_header", "trace_id", "dns_query"])]
+    #[arg(long, conflicts_with_all = ["follow", "last", "first", "all", "until", "node"])]
     pub summary: bool,
-    /// New flows as they come, until interrupted
-    #[arg(short, long, conflicts_with_all = ["last", "since"])]
+    /// New flows as they come, until interrupted. With --last or --since, each node's earlier flows come first
+    #[arg(short, long, conflicts_with_all = ["first", "until"])]
     pub follow: bool,
     /// Number of latest flows [default: 20]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..=LAST_MAX))]
     pub last: Option<u64>,
-    /// Only flows not older than this: a number with ms, s or m
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    pub since: Option<Duration>,
-    /// Flows from or to pods of this namespace
-    #[arg(short, long, conflicts_with = "pod")]
-    pub namespace: Option<String>,
-    /// Flows from or to these pods; can be repeated, as all that follow
-    #[arg(long, value_name = "NAMESPACE/NAME")]
-    pub pod: Vec<String>,
-    /// Flows from these pods; the beginning of a name is enough, and NAMESPACE/ means all of its pods
-    #[arg(long, value_name = "NAMESPACE/NAME", conflicts_with_all = ["pod", "namespace"])]
-    pub from: Vec<String>,
-    /// Flows to these pods
-    #[arg(long, value_name = "NAMESPACE/NAME", conflicts_with_all = ["pod", "namespace"])]
-    pub to: Vec<String>,
-    /// Flows to these services, by whichever of their backends
-    #[arg(long, value_name = "NAMESPACE/NAME", conflicts_with_all = ["pod", "namespace"])]
-    pub to_service: Vec<String>,
-    /// Flows to addresses outside the mesh with these DNS names; * stands for any text
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["pod", "namespace"])]
-    pub to_fqdn: Vec<String>,
-    /// Flows to this port
-    #[arg(long)]
-    pub port: Vec<u16>,
-    /// tcp, udp, sctp, icmp, or http, kafka and dns for requests and queries
-    #[arg(long)]
-    pub protocol: Vec<String>,
-    /// HTTP requests with this method, and their responses
-    #[arg(long, value_name = "METHOD")]
-    pub http_method: Vec<String>,
-    /// The same by a regular expression that matches a part of the path
-    #[arg(long, value_name = "REGEX")]
-    pub http_path: Vec<String>,
-    /// The same for the whole URL
-    #[arg(long, value_name = "REGEX")]
-    pub http_url: Vec<String>,
-    /// HTTP responses with this status, such as 404, or 5+ for all from 500 on
-    #[arg(long, value_name = "STATUS")]
-    pub http_status: Vec<String>,
-    /// HTTP requests with this header, and their responses; `proxy.flow_headers` of the agents must name it
-    #[arg(long, value_name = "NAME:VALUE", value_parser = parse_header)]
-    pub http_header: Vec<HttpHeader>,
-    /// HTTP requests of this trace, and their responses
-    #[arg(long, value_name = "ID")]
-    pub trace_id: Vec<String>,
-    /// DNS queries and answers, by a regular expression that matches a part of the name
-    #[arg(long, value_name = "REGEX")]
-    pub dns_query: Vec<String>,
-    /// Only packets that were dropped
-    #[arg(long)]
-    pub dropped: bool,
-    /// Only packets that passed because the policies that would drop them are in audit mode
-    #[arg(long, conflicts_with = "dropped")]
-    pub audited: bool,
+    /// Number of earliest flows that the agents still have
+    #[arg(long, value_name = "NUMBER", conflicts_with = "last", value_parser = clap::value_parser!(u64).range(1..=LAST_MAX))]
+    pub first: Option<u64>,
+    /// All flows that the agents still have, up to the latest 100,000
+    #[arg(long, conflicts_with_all = ["last", "first"])]
+    pub all: bool,
+    /// Only flows not older than this: an age such as 90s or 1h30m, or a time of RFC 3339
+    #[arg(long, value_name = "TIME", value_parser = parse_moment)]
+    pub since: Option<Moment>,
+    /// Only flows not newer than this
+    #[arg(long, value_name = "TIME", value_parser = parse_moment)]
+    pub until: Option<Moment>,
     /// Only what this node saw
     #[arg(long)]
     pub node: Vec<String>,
@@ -111,68 +72,54 @@ pub struct FlowsArgs {
     pub agent_port: u16,
     #[command(flatten)]
     pub others: Others,
+    #[command(flatten)]
+    pub filters: Filters,
 }
 
-fn parse_header(text: &str) -> Result<HttpHeader> {
-    let (key, value) = text.split_once(':').context("expected NAME:VALUE")?;
-    let (key, value) = (key.to_owned(), value.to_owned());
-    Ok(HttpHeader { key, value })
+/// A value of `--since` or `--until`.
+#[derive(Clone, Copy, Debug)]
+pub enum Moment {
+    Ago(Duration),
+    At(SystemTime),
+}
+
+impl Moment {
+    fn time(self, now: SystemTime) -> SystemTime {
+        match self {
+            Self::Ago(age) => now.checked_sub(age).unwrap_or(UNIX_EPOCH),
+            Self::At(time) => time,
+        }
+    }
+}
+
+fn parse_moment(text: &str) -> Result<Moment, &'static str> {
+    let positive = |span: jiff::SignedDuration| Duration::try_from(span).ok();
+    let age = parse_life(text)
+        .ok()
+        .or_else(|| positive(text.parse().ok()?));
+    let time = || positive(text.parse::<jiff::Timestamp>().ok()?.as_duration());
+    age.map(Moment::Ago)
+        .or_else(|| time().map(|since| Moment::At(UNIX_EPOCH + since)))
+        .ok_or("expected an age such as 90s or 1h30m, or a time such as 2030-01-31T12:00:00Z")
 }
 
 impl FlowsArgs {
     fn request(&self, now: SystemTime) -> GetFlowsRequest {
-        let base = FlowFilter {
-            source_pod: self.from.clone(),
-            destination_pod: self.to.clone(),
-            destination_service: self.to_service.clone(),
-            destination_fqdn: self.to_fqdn.clone(),
-            destination_port: self.port.iter().map(u16::to_string).collect(),
-            protocol: self.protocol.clone(),
-            http_method: self.http_method.clone(),
-            http_path: self.http_path.clone(),
-            http_url: self.http_url.clone(),
-            http_status_code: self.http_status.clone(),
-            http_header: self.http_header.clone(),
-            trace_id: self.trace_id.clone(),
-            dns_query: self.dns_query.clone(),
-            verdict: match (self.dropped, self.audited) {
-                (true, _) => vec![Verdict::Dropped.into()],
-                (_, true) => vec![Verdict::Audit.into()],
-                _ => Vec::new(),
-            },
-            ..FlowFilter::default()
+        let time = |moment: Moment| timestamp(moment.time(now));
+        let unless_named = match self.follow {
+            _ if self.all => LAST_MAX,
+            true => 0,
+            false if self.since.or(self.until).is_some() => LAST_MAX,
+            false => 20,
         };
-        let namespace = self.namespace.iter().map(|name| format!("{name}/"));
-        let either: Vec<String> = self.pod.iter().cloned().chain(namespace).collect();
-        let whitelist = if either.is_empty() {
-            vec![base]
-        } else {
-            let from = FlowFilter {
-                source_pod: either.clone(),
-                ..base.clone()
-            };
-            let to = FlowFilter {
-                destination_pod: either,
-                ..base
-            };
-            vec![from, to]
-        };
-        let since = self.since.and_then(|since| now.checked_sub(since));
         GetFlowsRequest {
-            number: if self.follow { 0 } else { self.last_max() },
+            number: self.last.or(self.first).unwrap_or(unless_named),
+            first: self.first.is_some(),
             follow: self.follow,
-            whitelist,
-            since: since.map(timestamp),
-            ..GetFlowsRequest::default()
-        }
-    }
-
-    /// With `--since` alone, all flows of that time are wanted.
-    fn last_max(&self) -> u64 {
-        match (self.last, self.since) {
-            (Some(last), _) => last,
-            (None, Some(_)) => LAST_MAX,
-            (None, None) => 20,
+            whitelist: self.filters.wanted.clone(),
+            blacklist: self.filters.unwanted.clone(),
+            since: self.since.map(time),
+            until: self.until.map(time),
         }
     }
 }
@@ -192,8 +139,12 @@ impl Question for GetFlowsRequest {
         self.follow
     }
 
+    fn wants_first(&self) -> bool {
+        self.first
+    }
+
     fn resume_at(&mut self, time: Timestamp) {
-        self.since = Some(time);
+        (self.since, self.number) = (Some(time), 0);
     }
 
     fn time_of(answer: &GetFlowsResponse) -> Option<Timestamp> {
@@ -213,10 +164,12 @@ pub async fn run(global: &GlobalArgs, args: &FlowsArgs) -> Result<()> {
     if args.summary {
         return summary::run(global, args).await;
     }
+    let request = args.request(SystemTime::now());
+    // Every agent would refuse a wrong value, and count as one that does not answer.
+    Query::parse(&request)?;
     let server = connect(global).await?;
     let nodes = args.others.nodes(global, &server, args.agent_port);
     let nodes = nodes.await?;
-    let request = args.request(SystemTime::now());
     let print = |message: &GetFlowsResponse| match global.output {
         Output::Json => output::json_line(&hubble_json::response(message).to_string()),
         Output::Table => {
@@ -224,7 +177,7 @@ pub async fn run(global: &GlobalArgs, args: &FlowsArgs) -> Result<()> {
             output::print(&format!("{}\n", output::printable(&line)))
         }
     };
-    if !print_answers(nodes, &args.node, &request, args.last_max(), print).await? {
+    if !print_answers(nodes, &args.node, &request, request.number, print).await? {
         bail!(
             "no node has answered: agents do if `[hubble] enabled = true` stands in their configuration, which on Kubernetes is the \
              Helm value node.config. Host policies and firewalls must admit this client at `hubble.port`"
@@ -382,55 +335,36 @@ mod tests {
 
     use super::*;
 
-    fn arguments() -> FlowsArgs {
-        FlowsArgs {
-            summary: false,
-            follow: false,
-            last: None,
-            since: None,
-            namespace: None,
-            pod: Vec::new(),
-            from: Vec::new(),
-            to: Vec::new(),
-            to_service: Vec::new(),
-            to_fqdn: Vec::new(),
-            port: vec![80],
-            protocol: Vec::new(),
-            http_method: Vec::new(),
-            http_path: Vec::new(),
-            http_url: Vec::new(),
-            http_status: Vec::new(),
-            http_header: Vec::new(),
-            trace_id: Vec::new(),
-            dns_query: Vec::new(),
-            dropped: true,
-            audited: false,
-            node: Vec::new(),
-            agent_port: 4_244,
-            others: Others::default(),
-        }
-    }
-
     #[test]
-    fn a_namespace_may_be_at_either_end() {
-        let request = FlowsArgs {
-            namespace: Some("shop".to_owned()),
-            since: Some(Duration::from_secs(1)),
-            ..arguments()
+    fn the_selectors_give_the_number_and_the_times() {
+        let now = UNIX_EPOCH + Duration::from_secs(10_000);
+        for (line, number, since, until) in [
+            ("--dropped", 20, None, None),
+            ("--all", LAST_MAX, None, None),
+            ("--first 3", 3, None, None),
+            ("--since 7", LAST_MAX, Some(9_993), None),
+            ("--since 1h30m --last 5", 5, Some(4_600), None),
+            (
+                "--until 1970-01-01T01:01:00+01:00",
+                LAST_MAX,
+                None,
+                Some(60),
+            ),
+            ("-f", 0, None, None),
+            ("-f --since 2h", 0, Some(2_800), None),
+        ] {
+            let (_, args) =
+                crate::global::parse::<FlowsArgs>(&Vec::from_iter(line.split(' '))).unwrap();
+            let mut request = args.request(now);
+            let times = [request.since, request.until].map(|time| time.map(|time| time.seconds));
+            assert_eq!((request.number, times), (number, [since, until]), "{line}");
+            assert_eq!(request.first, line.contains("first"));
+            request.resume_at(timestamp(now));
+            assert_eq!(request.number, 0, "all flows of a break are wanted");
         }
-        .request(UNIX_EPOCH + Duration::from_secs(5));
-        let [from, to] = &request.whitelist[..] else {
-            panic!("{request:?}");
-        };
-        assert_eq!(from.source_pod, ["shop/"]);
-        assert_eq!(to.destination_pod, ["shop/"]);
-        for filter in [from, to] {
-            assert_eq!(filter.destination_port, ["80"]);
-            assert_eq!(filter.verdict, [i32::from(Verdict::Dropped)]);
+        for wrong in ["-5m", "yesterday", "2030-01-31", ""] {
+            assert!(parse_moment(wrong).is_err(), "{wrong}");
         }
-        assert_eq!(request.since.unwrap().seconds, 4);
-        assert_eq!(request.number, LAST_MAX);
-        assert_eq!(arguments().request(UNIX_EPOCH).number, 20);
     }
 
     #[test]

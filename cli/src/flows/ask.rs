@@ -30,6 +30,10 @@ pub trait Question: Clone + Send + Sync + 'static {
 
     /// Whether the stream has no end.
     fn follows(&self) -> bool;
+    /// Whether the earliest answers are kept in place of the latest.
+    fn wants_first(&self) -> bool {
+        false
+    }
     /// Makes it begin at this time, after a break.
     fn resume_at(&mut self, time: Timestamp);
     fn time_of(answer: &Self::Answer) -> Option<Timestamp>;
@@ -123,13 +127,13 @@ pub async fn latest_of<Q: Question>(
             Ok(message) => {
                 latest.flows.push(message);
                 if latest.flows.len() >= flows_max.saturating_add(FLOWS_SPARE_MAX) {
-                    keep_last::<Q>(&mut latest.flows, flows_max);
+                    keep_wanted(request, &mut latest.flows, flows_max);
                 }
             }
             Err(reason) => latest.silent.push((node, reason)),
         }
     }
-    keep_last::<Q>(&mut latest.flows, flows_max);
+    keep_wanted(request, &mut latest.flows, flows_max);
     again.retain(|(node, _)| latest.silent.iter().all(|(silent, _)| silent != node));
     Q::complete(&mut again, &mut latest.flows).await;
     latest
@@ -158,12 +162,15 @@ fn ask_all<Q: Question>(nodes: Vec<(String, Client)>, request: &Q) -> mpsc::Rece
     said
 }
 
-/// Sorts by time and keeps the latest ones.
-fn keep_last<Q: Question>(flows: &mut Vec<Q::Answer>, last_max: usize) {
+/// Sorts by time and keeps the latest ones, or the earliest.
+fn keep_wanted<Q: Question>(request: &Q, flows: &mut Vec<Q::Answer>, last_max: usize) {
     flows.sort_by_key(|message| {
         let time = Q::time_of(message).unwrap_or_default();
         (time.seconds, time.nanos)
     });
+    if request.wants_first() {
+        flows.truncate(last_max);
+    }
     flows.drain(..flows.len().saturating_sub(last_max));
 }
 
@@ -255,9 +262,9 @@ mod tests {
             ..GetFlowsResponse::default()
         };
         let mut flows = vec![at(3), at(1), at(4), at(2)];
-        keep_last::<GetFlowsRequest>(&mut flows, 2);
+        keep_wanted(&GetFlowsRequest::default(), &mut flows, 2);
         assert_eq!(flows, [at(3), at(4)]);
-        keep_last::<GetFlowsRequest>(&mut flows, 5);
+        keep_wanted(&GetFlowsRequest::default(), &mut flows, 5);
         assert_eq!(flows.len(), 2);
     }
 
@@ -276,5 +283,22 @@ mod tests {
         let latest = latest_of(nodes.collect(), &GetFlowsRequest::default(), 1).await;
         assert_eq!((latest.flows.len(), latest.silent.len()), (0, count));
         closing.abort();
+    }
+
+    #[test]
+    fn of_the_flows_of_all_nodes_the_latest_or_the_earliest_are_kept() {
+        for (first, expected) in [(false, [2, 3]), (true, [1, 2])] {
+            let at = |seconds| GetFlowsResponse {
+                time: Some(Timestamp { seconds, nanos: 0 }),
+                ..GetFlowsResponse::default()
+            };
+            let mut flows = Vec::from([3, 1, 2].map(at));
+            let request = GetFlowsRequest {
+                first,
+                ..GetFlowsRequest::default()
+            };
+            keep_wanted(&request, &mut flows, 2);
+            assert_eq!(flows, expected.map(at));
+        }
     }
 }

@@ -1,9 +1,10 @@
 //! `flows --summary`: who spoke to whom in the last minutes. Each cluster's server answers for all of its nodes.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Error, Result, anyhow, bail};
+use clustermesh_api::hubble::flow::{FlowFilter, Verdict};
 use clustermesh_api::limits::MAX_TRAFFIC_MINUTES;
 use clustermesh_api::v1::{ClusterTraffic, FlowEnd, FlowPair, Requests};
 use clustermesh_client::{Client, ClientError};
@@ -197,7 +198,9 @@ fn protocol(number: u32) -> String {
 }
 
 pub async fn run(global: &GlobalArgs, args: &FlowsArgs) -> Result<()> {
-    let minutes = minutes(args.since)?;
+    let now = SystemTime::now();
+    let age = args.since.map(|since| now.duration_since(since.time(now)));
+    let minutes = minutes(age.transpose().context("--since is in the future")?)?;
     let server = connect(global).await?;
     let mut summary = ask(global, &server, &args.others, minutes).await?;
     for (cluster, reason) in &summary.silent {
@@ -244,19 +247,26 @@ fn minutes(since: Option<Duration>) -> Result<u32> {
 fn is_wanted(args: &FlowsArgs, pair: &FlowPair) -> bool {
     let (source, destination) = (place(&pair.source).1, place(&pair.destination).1);
     let begins = |name: &str, wanted: &[String]| {
-        wanted.is_empty()
-            || wanted
-                .iter()
-                .any(|wanted| name.starts_with(wanted.as_str()))
+        let fits = |wanted: &String| match wanted.strip_prefix('/') {
+            Some(in_any_namespace) => name
+                .split_once('/')
+                .is_some_and(|(_, own)| own.starts_with(in_any_namespace)),
+            None => name.starts_with(wanted.as_str()),
+        };
+        wanted.is_empty() || wanted.iter().any(fits)
     };
-    let namespace = args.namespace.iter().map(|name| format!("{name}/"));
-    let namespace: Vec<String> = namespace.collect();
-    (begins(&source, &namespace) || begins(&destination, &namespace))
-        && begins(&source, &args.from)
-        && begins(&destination, &args.to)
-        && (args.port.is_empty() || args.port.iter().any(|port| u32::from(*port) == pair.port))
-        && (!args.dropped || pair.dropped > 0)
-        && (!args.audited || pair.audited > 0)
+    let has = |verdict: Verdict| match verdict {
+        Verdict::Dropped => pair.dropped > 0,
+        Verdict::Audit => pair.audited > 0,
+        Verdict::Forwarded | Verdict::Unknown => pair.flows > pair.dropped,
+    };
+    args.filters.wanted.iter().any(|filter: &FlowFilter| {
+        let ports = &filter.destination_port;
+        begins(&source, &filter.source_pod)
+            && begins(&destination, &filter.destination_pod)
+            && (ports.is_empty() || ports.contains(&pair.port.to_string()))
+            && (filter.verdict.is_empty() || filter.verdict().any(has))
+    })
 }
 
 fn table(summary: &Summary) -> String {
@@ -415,6 +425,8 @@ mod tests {
         assert!(!is_shown(&["--namespace", "sho"]));
         assert!(!is_shown(&["--from", "shop/db"]));
         assert!(!is_shown(&["--dropped"]));
+        assert!(is_shown(&["-A", "--verdict", "FORWARDED"]));
+        assert!(!is_shown(&["--to-all-namespaces", "--to", "shop"]));
         assert!(!is_shown(&["--port", "80"]));
         assert!(parse(&["--follow"]).is_err());
     }
