@@ -187,7 +187,7 @@ impl Report {
     ) -> Vec<K> {
         let mut all = Vec::new();
         for object in objects.iter().filter(|object| type_of(object) == of) {
-            match K::deserialize(object) {
+            match serde_path_to_error::deserialize(object) {
                 Ok(read) => all.push(read),
                 Err(error) if self.has(identity(object)) => self.add(
                     identity(object),

@@ -59,3 +59,25 @@ fn each_object_gets_the_result_of_the_controllers_translation() {
         );
     }
 }
+
+fn reasons(object: &str) -> (Verdict, String) {
+    let input = Input {
+        objects: vec![serde_saphyr::from_str(object).unwrap()],
+        ..Input::default()
+    };
+    let (_, found) = check(input).unwrap().findings.pop_first().unwrap();
+    (found.result, Vec::from_iter(found.reasons).join("\n"))
+}
+
+#[test]
+fn a_type_error_names_the_whole_path_of_its_field() {
+    let (result, said) = reasons(
+        "{apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {name: a}, \
+         spec: {parentRefs: [{name: g}], rules: [{backendRefs: [{name: web, port: '80'}]}]}}",
+    );
+    assert_eq!(result, Verdict::Refused);
+    assert!(
+        said.contains("spec.rules[0].backendRefs[0].port: invalid type"),
+        "{said}"
+    );
+}

@@ -118,7 +118,7 @@ impl Output {
                 .filter(|spec| !spec.is_null())
                 .unwrap_or(&empty[0]);
             let mut ignored = Vec::new();
-            let read = serde_ignored::deserialize(written, |path| {
+            let mut note = |path: serde_ignored::Path<'_>| {
                 let path = format!(".{path}").replace(".?", "");
                 if written
                     .pointer(&path.replace('.', "/"))
@@ -126,8 +126,10 @@ impl Output {
                 {
                     ignored.push(format!("spec{path}"));
                 }
-            });
-            match read {
+            };
+            match serde_path_to_error::deserialize(serde_ignored::Deserializer::new(
+                written, &mut note,
+            )) {
                 Ok(spec) => all.push(Parsed {
                     origin,
                     labels: object.labels(),

@@ -15,6 +15,14 @@ pub const GROUP: &str = "gateway.networking.k8s.io";
 /// Fields that a type does not name. A newer release of the API may have added them.
 pub type Others = BTreeMap<String, Value>;
 
+/// Describes an error in the value at `place`, with the whole path of its field.
+pub fn at(place: &str, error: &serde_path_to_error::Error<serde_json::Error>) -> String {
+    match error.path().iter().next() {
+        Some(_) => format!("{place}.{}: {}", error.path(), error.inner()),
+        None => format!("{place}: {}", error.inner()),
+    }
+}
+
 /// Version `v1` of a kind.
 pub fn resource(kind: &str) -> ApiResource {
     in_version(kind, "v1")

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::Exposure;
-use super::api::{Custom, GROUP, RouteKind};
+use super::api::{Custom, GROUP, RouteKind, at};
 use super::authorities::bundle;
 use super::foreign::Policy;
 pub use super::foreign::kinds::{crds, is_policy, served};
@@ -207,7 +207,8 @@ fn custom<Spec: DeserializeOwned + Default>(
     report: &mut Report,
 ) -> BTreeMap<Name, Custom<Spec>> {
     for object in objects.iter().filter(|of| type_of(of) == (GROUP, kind)) {
-        if let Err(error) = Spec::deserialize(&object["spec"]) {
+        if let Err(error) = serde_path_to_error::deserialize::<_, Spec>(&object["spec"]) {
+            let error = at("spec", &error);
             report.add(
                 identity(object),
                 Verdict::Refused,

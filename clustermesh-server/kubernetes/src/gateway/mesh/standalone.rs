@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{NO_HOSTNAMES, manifest_name, spec, target};
-use crate::gateway::api::{Custom, GROUP, ObjectRef, Route, RouteKind};
+use crate::gateway::api::{Custom, GROUP, ObjectRef, Route, RouteKind, at};
 use crate::gateway::backends::Target;
 use crate::gateway::rules::translate_rules;
 use crate::gateway::status::Problem;
@@ -43,11 +43,11 @@ fn translate(kind: RouteKind, object: &Value) -> Result<Standalone, Vec<String>>
         metadata: ObjectMeta {
             namespace: Some(namespace.to_owned()),
             name: Some(name.to_owned()),
-            annotations: strictly(&object["metadata"]["annotations"])
-                .map_err(|text| vec![format!("metadata.annotations: {text}")])?,
+            annotations: strictly("metadata.annotations", &object["metadata"]["annotations"])
+                .map_err(|text| vec![text])?,
             ..ObjectMeta::default()
         },
-        spec: strictly(&object["spec"]).map_err(|text| vec![format!("spec: {text}")])?,
+        spec: strictly("spec", &object["spec"]).map_err(|text| vec![text])?,
         status: Value::Null,
     };
     let mut faults = Vec::new();
@@ -56,9 +56,11 @@ fn translate(kind: RouteKind, object: &Value) -> Result<Standalone, Vec<String>>
     }
     let mut parents = Vec::new();
     for (index, written) in route.spec.parent_refs.iter().enumerate() {
-        match parent(written, namespace) {
+        let place = format!("spec.parentRefs[{index}]");
+        let read = |written| parent(written, namespace).map_err(|text| format!("{place}: {text}"));
+        match strictly(&place, written).and_then(read) {
             Ok(parent) => parents.push(parent),
-            Err(text) => faults.push(format!("spec.parentRefs[{index}]: {text}")),
+            Err(text) => faults.push(text),
         }
     }
     let backend = |written: &ObjectRef, _: &mut BTreeSet<Target>| backend(kind, written);
@@ -81,20 +83,20 @@ fn translate(kind: RouteKind, object: &Value) -> Result<Standalone, Vec<String>>
 }
 
 /// A misspelt condition would otherwise match every request.
-fn strictly<T: DeserializeOwned>(value: &Value) -> Result<T, String> {
+fn strictly<T: DeserializeOwned>(place: &str, value: &Value) -> Result<T, String> {
     let mut unknown: Vec<String> = Vec::new();
-    let note = |path: serde_ignored::Path<'_>| unknown.push(path.to_string().replace(".?", ""));
-    let read = serde_ignored::deserialize(value, note).map_err(|error| error.to_string())?;
+    let mut note = |path: serde_ignored::Path<'_>| unknown.push(path.to_string().replace(".?", ""));
+    let reader = serde_ignored::Deserializer::new(value, &mut note);
+    let read = serde_path_to_error::deserialize(reader).map_err(|error| at(place, &error))?;
     // The translation tells the type of a new path by the field that has it.
     unknown.retain(|field| !field.ends_with(".path.type"));
     match unknown.is_empty() {
         true => Ok(read),
-        false => Err(format!("unknown fields: {}", unknown.join(", "))),
+        false => Err(format!("{place}: unknown fields: {}", unknown.join(", "))),
     }
 }
 
-fn parent(written: &Value, own: &str) -> Result<ServiceParent, String> {
-    let written: ObjectRef = strictly(written)?;
+fn parent(written: ObjectRef, own: &str) -> Result<ServiceParent, String> {
     let found = target(&written, own).filter(|_| written.kind.as_deref() == Some("Service"));
     let found = found
         .ok_or("without Kubernetes a parent must be a Service; write a ProxyRoute for a gateway")?;

@@ -140,6 +140,14 @@ fn without_kubernetes_a_route_is_translated_whole_or_refused() {
         (("echo, port: 80", "echo, sectionName: http"), "sectionName"),
         (("web, port: 80", "web"), "backend web"),
         (
+            ("web, port: 80", "web, port: '80'"),
+            "spec.rules[0].backendRefs[0].port: invalid type",
+        ),
+        (
+            ("echo, port: 80", "echo, port: '80'"),
+            "spec.parentRefs[0].port: invalid type",
+        ),
+        (
             ("[{backendRefs", "[{matches: [{header: []}], backendRefs"),
             "unknown fields: rules.0.matches.0.header",
         ),
