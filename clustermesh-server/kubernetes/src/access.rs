@@ -306,19 +306,17 @@ where
         let answer = ask(pod.name.clone());
         asking.push(async move {
             sleep(NEXT_REPLICA_PAUSE.saturating_mul(place)).await;
-            (pod.name, timeout(ENROL_TIMEOUT, answer).await)
+            (pod, timeout(ENROL_TIMEOUT, answer).await)
         });
     }
     let mut reasons: Vec<String> = stopped.iter().map(ToString::to_string).collect();
     while let Some((pod, answer)) = asking.next().await {
         match answer {
-            Ok(Ok(answer)) => return Ok((pod, answer)),
+            Ok(Ok(answer)) => return Ok((pod.name, answer)),
             Ok(Err(Failure::Final(error))) => return Err(error),
-            Ok(Err(Failure::OfReplica(reason))) => reasons.push(format!("{pod}: {reason}")),
-            Err(_) => reasons.push(format!(
-                "{pod}: no answer within {} s",
-                ENROL_TIMEOUT.as_secs()
-            )),
+            Ok(Err(Failure::OfReplica(reason))) => reasons.push(pod.explain(&reason)),
+            Err(_) => reasons
+                .push(pod.explain(&format!("no answer within {} s", ENROL_TIMEOUT.as_secs()))),
         }
     }
     reasons.sort();

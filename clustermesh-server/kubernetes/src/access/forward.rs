@@ -39,7 +39,11 @@ impl Installation {
                 forwarder,
             })
         };
-        let opened = self.call("get and create pods/portforward", pod, Some(READER), opened);
+        let permission = format!("get and create pods/portforward {}/{pod}", self.namespace());
+        let purpose = format!("reach {pod} through the kubelet of its node");
+        let opened = self
+            .context()
+            .call_to(&purpose, &permission, Some(READER), opened);
         Ok(Box::new(opened.await?))
     }
 }

@@ -113,6 +113,17 @@ impl Context {
         role: Option<&str>,
         call: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, ApiError> {
+        self.call_to(permission, permission, role, call).await
+    }
+
+    /// The same for a call whose permission does not describe it. Failures other than a refusal name its `purpose`.
+    pub async fn call_to<T>(
+        &self,
+        purpose: &str,
+        permission: &str,
+        role: Option<&str>,
+        call: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, ApiError> {
         let Self { name, url, .. } = self;
         let (code, text) = match timeout(CALL_TIMEOUT, call).await {
             Ok(Ok(answer)) => return Ok(answer),
@@ -135,7 +146,7 @@ impl Context {
             }
             Ok(Err(error @ Error::Api(_))) => (
                 None,
-                format!("context {name}: cannot {permission}: {}", reason(&error)),
+                format!("context {name}: cannot {purpose}: {}", reason(&error)),
             ),
             Ok(Err(error)) => {
                 // An exec plugin runs again when its token expires.
@@ -163,7 +174,7 @@ impl Context {
                 (
                     None,
                     format!(
-                        "the API server {url} of context {name} did not answer within {seconds} s to `{permission}`"
+                        "the API server {url} of context {name} did not answer within {seconds} s to `{purpose}`"
                     ),
                 )
             }

@@ -23,6 +23,25 @@ pub(super) struct ServerPod {
     pub is_ready: bool,
     /// In kubectl's words.
     state: String,
+    node: Option<String>,
+    /// Kubernetes has marked the pod as not ready, while its kubelet's last report says that it is.
+    is_node_down: bool,
+}
+
+impl ServerPod {
+    /// Says why the pod has given no answer. A node that is down is the cause of whatever `symptom` a call has.
+    pub fn explain(&self, symptom: &str) -> String {
+        let name = &self.name;
+        match &self.node {
+            Some(node) if self.is_node_down => {
+                format!(
+                    "{name}: its node {node} is down or cut off (`kubectl describe node {node}`)"
+                )
+            }
+            Some(node) => format!("{name} on node {node}: {symptom}"),
+            None => format!("{name}: {symptom}"),
+        }
+    }
 }
 
 impl fmt::Display for ServerPod {
@@ -58,6 +77,11 @@ impl From<Pod> for ServerPod {
             is_running: state.is_some_and(|state| state.running.is_some()),
             // After a node's death only the condition changes.
             is_ready: server.is_some_and(|server| server.ready) && unmet("Ready").is_none(),
+            node: pod.spec.and_then(|spec| spec.node_name),
+            is_node_down: unmet("Ready").is_some()
+                && conditions
+                    .iter()
+                    .any(|one| one.type_ == "ContainersReady" && one.status == "True"),
             state: match unmet("PodScheduled").and_then(|one| one.message.as_ref()) {
                 Some(reason) => format!("Pending ({reason})"),
                 None => waiting

@@ -178,11 +178,30 @@ async fn a_missing_permission_or_an_older_release_ends_a_wait_and_a_starting_ser
         (
             refused("clustermesh-operator/token", 403),
             true,
-            &["clustermesh-server-0: ", "pods/portforward"],
+            &["clustermesh-server-0: ", "the kubelet of its node"],
         ),
     ] {
         let error = assert_says(Access::open(installed(vec![change]).await).await, said);
         assert_eq!(error.is::<NotReady>(), may_come, "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_is_down_does_not_read_like_a_missing_permission() {
+    // Kubernetes takes most of a minute to notice.
+    for (ready, said) in [
+        ("True", &["on node n1: ", "through the kubelet"][..]),
+        ("False", &["its node n1 is down"]),
+    ] {
+        let mut pod = pod(0, &running(), true);
+        pod["spec"] = json!({"nodeName": "n1", "containers": []});
+        pod["status"]["conditions"] = json!([{"type": "Ready", "status": ready}, {"type": "ContainersReady", "status": "True"}]);
+        let answers = vec![
+            refused("/portforward", 502),
+            ("/pods/clustermesh-server-0", 200, pod),
+        ];
+        let error = assert_says(Access::open(installed(answers).await).await, said);
+        assert!(!error.to_string().contains("portforward"), "{error}");
     }
 }
 
