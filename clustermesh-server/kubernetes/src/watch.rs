@@ -19,7 +19,7 @@ use tracing::{info, warn};
 use crate::cluster::reason;
 use crate::objects::{Name, Objects, Seen, Watched, name_of};
 use crate::writer::Change;
-use readable::Readable;
+pub(crate) use readable::Readable;
 
 /// Time limit of one page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);

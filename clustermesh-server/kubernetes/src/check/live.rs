@@ -8,6 +8,7 @@ use serde_json::json;
 use super::{Input, is_unread, scope};
 use crate::access::{ApiError, Context, Target};
 use crate::gateway::preview::{crds, is_policy, served};
+use crate::watch::Readable;
 
 /// CRDs and ConfigMaps are large.
 const PAGE: u32 = 50;
@@ -29,13 +30,13 @@ async fn list(
     of: &ApiResource,
     fields: &str,
 ) -> Result<Vec<DynamicObject>, ApiError> {
-    let api = Api::<DynamicObject>::all_with(context.client.clone(), of);
+    let api = Api::<Readable<DynamicObject>>::all_with(context.client.clone(), of);
     let (mut all, mut params) = (Vec::new(), ListParams::default().limit(PAGE).fields(fields));
     loop {
         let page = context
             .call(&format!("list {}", of.plural), None, api.list(&params))
             .await?;
-        all.extend(page.items);
+        all.extend(page.items.into_iter().map(|read| read.0));
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {
             return Ok(all);

@@ -142,9 +142,12 @@ async fn list_policies(client: &Client) -> Result<Selected> {
         .flat_map(custom::sources)
         .collect();
     for kind in kinds {
-        let policies = Api::<DynamicObject>::all_with(client.clone(), &custom::resource(kind));
+        let policies = Api::<crate::watch::Readable<DynamicObject>>::all_with(
+            client.clone(),
+            &custom::resource(kind),
+        );
         let listed = unless_absent(policies.list(&cached)).await.said()?;
-        for policy in listed.into_iter().flatten() {
+        for policy in listed.into_iter().flatten().map(|read| read.0) {
             if let Some(policy) = translate::custom(kind, &policy)
                 .ok()
                 .or_else(|| translate::closed_custom(kind, &policy))

@@ -1,17 +1,23 @@
 //! Objects that break the schema of their kind. The API server accepts some from anybody who may change a status, and one
-//! of them must not hide all others.
+//! of them must not hide all others. The same holds for deep nesting, which a CRD that keeps unknown fields cannot limit.
 
 use std::borrow::Cow;
+use std::fmt;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
-use serde::de::{DeserializeOwned, Error as _};
+use serde::de::{
+    DeserializeOwned, DeserializeSeed, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor,
+};
 use serde::{Deserialize, Deserializer};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
-/// An object that is read in spite of conditions without a time.
+/// serde_json gives up at 128 levels, and a listing needs two.
+const DEPTH_MAX: usize = 100;
+
+/// An object that is read in spite of conditions without a time, and of deep nesting.
 #[derive(Clone, Debug)]
-pub(super) struct Readable<K>(pub(super) K);
+pub(crate) struct Readable<K>(pub(crate) K);
 
 impl<K: Resource> Resource for Readable<K> {
     type DynamicType = K::DynamicType;
@@ -48,12 +54,62 @@ impl<K: Resource> Resource for Readable<K> {
 
 impl<'de, K: DeserializeOwned> Deserialize<'de> for Readable<K> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let mut object = Value::deserialize(from)?;
+        let mut object = Levels(DEPTH_MAX).deserialize(from)?;
         let read = K::deserialize(&object).or_else(|_| {
             set_missing_times(&mut object);
             K::deserialize(&object)
         });
         read.map(Self).map_err(D::Error::custom)
+    }
+}
+
+/// Reads JSON down to so many levels. No field that has a meaning lies deeper, so a translation refuses the rest as before.
+#[derive(Clone, Copy)]
+struct Levels(usize);
+
+impl<'de> DeserializeSeed<'de> for Levels {
+    type Value = Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Value, D::Error> {
+        match self.0.checked_sub(1) {
+            Some(below) => from.deserialize_any(Self(below)),
+            // serde_json skips a value without recursion.
+            None => IgnoredAny::deserialize(from).map(|_| json!("(nested too deeply)")),
+        }
+    }
+}
+
+macro_rules! scalars {
+    ($($method:ident $type:ty),*) => {$(
+        fn $method<E>(self, value: $type) -> Result<Value, E> {
+            Ok(value.into())
+        }
+    )*};
+}
+
+impl<'de> Visitor<'de> for Levels {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    scalars!(visit_bool bool, visit_i64 i64, visit_u64 u64, visit_f64 f64, visit_str &str);
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut from: A) -> Result<Value, A::Error> {
+        std::iter::from_fn(|| from.next_element_seed(self).transpose()).collect()
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut from: A) -> Result<Value, A::Error> {
+        let mut fields = Map::new();
+        while let Some(name) = from.next_key()? {
+            fields.insert(name, from.next_value_seed(self)?);
+        }
+        Ok(fields.into())
     }
 }
 
@@ -89,5 +145,21 @@ mod tests {
             assert!(read.status.unwrap().load_balancer.is_some());
         }
         assert!(serde_json::from_value::<Readable<Service>>(json!({"metadata": 7})).is_err());
+    }
+
+    #[test]
+    fn a_deeply_nested_policy_hides_no_other() {
+        use kube::api::{DynamicObject, ObjectList, WatchEvent};
+
+        let plain = json!({"a": [1, -1, 0.5, true, null, "\n"], "b": {}});
+        let deep = format!("{}{}", "[".repeat(5_000), "]".repeat(5_000));
+        let [plain_object, deep] = [plain.to_string(), deep]
+            .map(|spec| format!(r#"{{"metadata": {{}}, "spec": {spec}}}"#));
+        assert!(serde_json::from_str::<DynamicObject>(&deep).is_err());
+        let list = format!(r#"{{"metadata": {{}}, "items": [{deep}, {plain_object}]}}"#);
+        let list: ObjectList<Readable<DynamicObject>> = serde_json::from_str(&list).unwrap();
+        assert_eq!(list.items[1].0.data["spec"], plain);
+        let event = format!(r#"{{"type": "ADDED", "object": {deep}}}"#);
+        serde_json::from_str::<WatchEvent<Readable<DynamicObject>>>(&event).unwrap();
     }
 }
