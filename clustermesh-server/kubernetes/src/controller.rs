@@ -37,6 +37,7 @@ use crate::gateway::{self, Exposure};
 use crate::lease::Leadership;
 use crate::objects::{Objects, Seen, Watched};
 use crate::setup::replace;
+use crate::statuses::write_statuses;
 use crate::threads;
 use crate::translate::Served;
 use crate::watch::{Followed, Object, follow_kind, follow_many};
@@ -301,8 +302,12 @@ async fn lead(
     };
     let mut writer = Writer::new(store, args.cluster.clone(), served, metrics);
     tasks.spawn("events", events::tell(client.clone(), writer.notes()));
-    let statuses = crate::load_balancer::write_statuses(client.clone(), writer.statuses());
+    let statuses = write_statuses(client.clone(), writer.statuses());
     tasks.spawn("load-balancers", statuses);
+    tasks.spawn(
+        "policy-statuses",
+        write_statuses(client.clone(), writer.validities()),
+    );
     let passwords = fabric::passwords::follow(client.clone(), writer.secrets(), changes.clone());
     tasks.spawn("bgp-passwords", passwords);
     writer.run(queue, ready).await;

@@ -1,6 +1,9 @@
 //! The kinds of manifests that Kubernetes has as custom resources, where their CRDs are installed.
 
-use clustermesh_api::manifest::{ApiKind, InKubernetes, KIND_TRACING_POLICY, ManifestKind};
+use clustermesh_api::manifest::{
+    ApiKind, InKubernetes, KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY, KIND_TRACING_POLICY,
+    ManifestKind,
+};
 use kube::api::ApiResource;
 
 /// All of them.
@@ -23,6 +26,12 @@ pub fn sources(stored: &str) -> impl Iterator<Item = &'static ApiKind> {
 #[must_use]
 pub fn is_tracing_policy(kind: &ApiKind) -> bool {
     kind.name.starts_with(KIND_TRACING_POLICY)
+}
+
+/// Whether it is one of Cilium's two kinds of network policies.
+#[must_use]
+pub fn is_cilium_policy(kind: &ApiKind) -> bool {
+    [KIND_CILIUM_POLICY, KIND_CILIUM_CLUSTERWIDE_POLICY].contains(&kind.name)
 }
 
 /// Names the kind that a manifest was written as, where several are stored as one. Cilium's egress policies lack it.

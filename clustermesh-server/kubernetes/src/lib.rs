@@ -36,6 +36,7 @@ pub mod objects;
 pub mod peers;
 pub mod program;
 pub mod setup;
+pub mod statuses;
 mod threads;
 pub mod translate;
 pub mod upkeep;

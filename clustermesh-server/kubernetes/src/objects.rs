@@ -10,6 +10,7 @@ mod managers;
 mod notes;
 mod selected;
 mod sweep;
+mod validity;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +31,7 @@ use crate::translate::endpoints::endpoints;
 use crate::translate::{self, Backends, EgressGrant, LeftOut, Served, Slice};
 
 pub use lacks::{Instead, Lack};
+pub use validity::Validity;
 
 /// Namespace and name.
 pub(crate) type Name = (String, String);
@@ -155,6 +157,7 @@ pub struct Objects {
     left_out: BTreeMap<Key, Lack>,
     /// Notes for people on objects of which the mesh ignores a part.
     ignoring: BTreeMap<Key, String>,
+    conditions: validity::Conditions,
 }
 
 /// Built-in kinds that must have been listed.
@@ -275,6 +278,7 @@ impl Objects {
             {
                 continue;
             }
+            self.conditions.review(&key);
             let known = self.left_out.remove(&key);
             let wanted = self.wanted(&key);
             self.look_for_ignored(&key, matches!(wanted, Some(Ok(_))));

@@ -26,7 +26,7 @@ use tracing::{info, warn};
 use crate::cluster::{self, NODE_MARK};
 use crate::events::Note;
 use crate::load_balancer::Status;
-use crate::objects::{Difference, Key, Objects};
+use crate::objects::{Difference, Key, Objects, Validity};
 use crate::translate::{OWNER, Served};
 
 /// Manifests of one call: few enough that one refused object costs little.
@@ -154,6 +154,7 @@ pub struct Writer {
     /// The claims of Services on address pools, with the server's answers.
     claims: Vec<StoredLoadBalancerIp>,
     statuses: watch::Sender<BTreeSet<Status>>,
+    validities: watch::Sender<BTreeSet<Validity>>,
     secrets: watch::Sender<BTreeSet<(String, String)>>,
 }
 
@@ -189,6 +190,7 @@ impl Writer {
             notes: watch::Sender::default(),
             claims: Vec::new(),
             statuses: watch::Sender::default(),
+            validities: watch::Sender::default(),
             secrets: watch::Sender::default(),
         }
     }
@@ -203,6 +205,12 @@ impl Writer {
     #[must_use]
     pub fn statuses(&self) -> watch::Receiver<BTreeSet<Status>> {
         self.statuses.subscribe()
+    }
+
+    /// The statuses that Cilium's policies must get.
+    #[must_use]
+    pub fn validities(&self) -> watch::Receiver<BTreeSet<Validity>> {
+        self.validities.subscribe()
     }
 
     /// Namespaces and names of the Secrets that have the passwords of BGP neighbors.
@@ -328,6 +336,9 @@ impl Writer {
         self.statuses
             .send_if_modified(|held| std::mem::replace(held, statuses) != *held);
         // After the writes: what the server refuses is among them.
+        let validities = self.objects.validities(&self.calls.refused.0);
+        self.validities
+            .send_if_modified(|held| std::mem::replace(held, validities) != *held);
         let mut notes = self.objects.notes();
         notes.extend(pending);
         notes.extend(self.calls.refused.notes(&self.objects));

@@ -35,6 +35,7 @@ impl Objects {
     }
 
     fn add_custom(&mut self, kind: &ApiKind, mut object: DynamicObject) {
+        self.conditions.see(kind, &object);
         // These can be longer than the rest, and are of no use here.
         object.metadata.managed_fields = None;
         if let Some(fields) = object.data.as_object_mut() {
@@ -52,6 +53,7 @@ impl Objects {
     }
 
     fn remove_custom(&mut self, kind: &ApiKind, name: &Name) {
+        self.conditions.forget(&Key::new(kind.name, name));
         self.translated.remove(&Key::new(kind.name, name));
         if self.custom.remove(&Key::new(kind.name, name)).is_some() {
             self.touch(kind.stored_name(), name);

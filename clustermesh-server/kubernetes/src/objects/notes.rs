@@ -155,27 +155,35 @@ impl Objects {
     /// All that there is to say now.
     #[must_use]
     pub fn notes(&self) -> BTreeSet<Note> {
-        let left_out = self.left_out.iter().map(|(key, lack)| {
-            let reason = match lack.instead {
-                Instead::Nothing => "NotInMesh",
-                Instead::Ordinary => "NotGlobal",
-                Instead::Closed | Instead::NothingVisible | Instead::Before => "NotEnforced",
-            };
-            self.note(key, reason, format!("it {lack}"))
-        });
-        let ignoring = self.ignoring.iter().map(|(key, message)| {
-            let reason = match key.kind {
-                KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY | KIND_TRACING_POLICY => {
-                    "PartlyEnforced"
-                }
-                _ => "Ignored",
-            };
-            self.note(key, reason, message.clone())
-        });
+        let left_out = self.left_out.keys().filter_map(|key| self.lack_note(key));
+        let ignoring = self
+            .ignoring
+            .keys()
+            .filter_map(|key| self.ignoring_note(key));
         left_out
             .chain(ignoring)
             .chain(self.fabric.output.notes.iter().cloned())
             .collect()
+    }
+
+    pub(super) fn lack_note(&self, key: &Key) -> Option<Note> {
+        let lack = self.left_out.get(key)?;
+        let reason = match lack.instead {
+            Instead::Nothing => "NotInMesh",
+            Instead::Ordinary => "NotGlobal",
+            Instead::Closed | Instead::NothingVisible | Instead::Before => "NotEnforced",
+        };
+        Some(self.note(key, reason, format!("it {lack}")))
+    }
+
+    pub(super) fn ignoring_note(&self, key: &Key) -> Option<Note> {
+        let reason = match key.kind {
+            KIND_CILIUM_POLICY | KIND_CILIUM_CLUSTERWIDE_POLICY | KIND_TRACING_POLICY => {
+                "PartlyEnforced"
+            }
+            _ => "Ignored",
+        };
+        Some(self.note(key, reason, self.ignoring.get(key)?.clone()))
     }
 
     /// Returns the note for an object that the server refuses for this cause.

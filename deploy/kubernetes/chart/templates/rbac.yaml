@@ -102,6 +102,9 @@ rules:
   - apiGroups: [cilium.io]
     resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies, ciliumegressgatewaypolicies, ciliumcidrgroups]
     verbs: [list, watch]
+  - apiGroups: [cilium.io]
+    resources: [ciliumnetworkpolicies/status, ciliumclusterwidenetworkpolicies/status]
+    verbs: [patch]
   {{- if .Values.runtime.enabled }}
   - apiGroups: [cilium.io]
     resources: [tracingpolicies, tracingpoliciesnamespaced]

@@ -1,0 +1,83 @@
+//! Writes the statuses of objects that others own.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clustermesh_process::LastFault;
+use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
+use kube::{Api, Client, Error};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use crate::cluster::{CONFLICT, reason};
+use crate::watch::Readable;
+
+/// Time limit of one call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const NOT_FOUND: u16 = 404;
+
+/// The status that one version of an object must get.
+pub trait Written: Clone + Ord {
+    /// The object's kind, namespace and name.
+    fn object(&self) -> (ApiResource, &str, &str);
+    /// Its `resourceVersion`. An object that has changed since then is decided anew.
+    fn version(&self) -> Option<&str>;
+    /// A merge patch of its status.
+    fn status(&self) -> Value;
+}
+
+/// Writes each of the `wanted` statuses once, until nobody sends any more.
+pub async fn write_statuses<S: Written>(client: Client, mut wanted: watch::Receiver<BTreeSet<S>>) {
+    let mut written = BTreeSet::new();
+    let (mut backoff, mut last) = (crate::BACKOFF, LastFault::default());
+    loop {
+        let statuses = wanted.borrow_and_update().clone();
+        written.retain(|status| statuses.contains(status));
+        let mut fault = None;
+        for status in &statuses - &written {
+            match write(&client, &status).await {
+                Ok(()) => drop(written.insert(status)),
+                Err(error) => {
+                    let (kind, namespace, name) = status.object();
+                    fault = Some(format!(
+                        "{} {namespace}/{name}: {}",
+                        kind.kind,
+                        reason(&error)
+                    ));
+                }
+            }
+        }
+        if let Some(error) = fault {
+            if last.raise(&error) {
+                warn!(error, "cannot write a status; retrying");
+            }
+            sleep(backoff.pause()).await;
+            continue;
+        }
+        backoff.reset();
+        last.clear();
+        if wanted.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn write(client: &Client, status: &impl Written) -> Result<(), Error> {
+    let patch = Patch::Merge(
+        json!({"metadata": {"resourceVersion": status.version()}, "status": status.status()}),
+    );
+    let (kind, namespace, name) = status.object();
+    let api = match namespace {
+        "" => Api::<Readable<DynamicObject>>::all_with(client.clone(), &kind),
+        _ => Api::namespaced_with(client.clone(), namespace, &kind),
+    };
+    let params = PatchParams::default();
+    match timeout(CALL_TIMEOUT, api.patch_status(name, &params, &patch)).await {
+        // The watch brings the newer version. A CRD without a status has none to find.
+        Ok(Err(Error::Api(answer))) if [CONFLICT, NOT_FOUND].contains(&answer.code) => Ok(()),
+        Ok(patched) => patched.map(drop),
+        Err(_) => Err(Error::Service("no answer".into())),
+    }
+}
