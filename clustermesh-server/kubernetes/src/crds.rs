@@ -1,5 +1,7 @@
 //! The CRDs that the chart brings. Ours are generated from the Rust types, and a test compares the chart's files with them.
 
+pub(crate) mod cilium;
+
 use anyhow::Result;
 use clustermesh_api::manifest::{ApiKind, Crd, InKubernetes, Scope};
 use schemars::JsonSchema as _;
@@ -50,25 +52,25 @@ fn yaml(crd: &Value) -> Result<String> {
 
 fn own() -> Vec<Value> {
     let of_manifests = custom::kinds().filter_map(|kind| match &kind.kubernetes {
-        InKubernetes::OwnCrd(crd) => Some(definition(kind, vec![version(kind, crd)])),
+        InKubernetes::OwnCrd(crd) => Some(definition(kind, kind.plural, vec![version(kind, crd)])),
         _ => None,
     });
     std::iter::once(connection()).chain(of_manifests).collect()
 }
 
-fn definition(kind: &ApiKind, versions: Vec<Value>) -> Value {
+fn definition(kind: &ApiKind, plural: &str, versions: Vec<Value>) -> Value {
     let group = custom::resource(kind).group;
     json!({
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
-        "metadata": {"name": format!("{}.{group}", kind.plural)},
+        "metadata": {"name": format!("{plural}.{group}")},
         "spec": {
             "group": group,
             "scope": if kind.scope == Scope::Namespace { "Namespaced" } else { "Cluster" },
             "names": {
                 "kind": kind.name,
                 "listKind": format!("{}List", kind.name),
-                "plural": kind.plural,
+                "plural": plural,
                 "singular": kind.name.to_lowercase(),
             },
             "versions": Value::Array(versions),
@@ -119,19 +121,31 @@ fn connection() -> Value {
             ("Reason", r#".status.conditions[?(@.type=="Ready")].reason"#),
         ],
     };
-    let text = |description: &str| json!({"type": "string", "description": description});
     let mut stored = version(&kind, &crd);
     stored["subresources"] = json!({"status": {}});
-    stored["schema"]["openAPIV3Schema"]["properties"]["status"] = json!({
+    stored["schema"]["openAPIV3Schema"]["properties"]["status"] = conditions(
+        "Accepted says whether the object is in force, Ready whether the clusters are connected.",
+        "Accepted or Ready.",
+    );
+    let mut served = stored.clone();
+    served["name"] = custom::resource(&ApiKind::BASE).version.into();
+    served["storage"] = false.into();
+    definition(&kind, kind.plural, vec![stored, served])
+}
+
+/// The schema of a status that has only conditions.
+fn conditions(meaning: &str, types: &str) -> Value {
+    let text = |description: &str| json!({"type": "string", "description": description});
+    json!({
         "type": "object",
         "description": "Written by the controller.",
         "properties": {"conditions": {
             "type": "array",
-            "description": "Accepted says whether the object is in force, Ready whether the clusters are connected.",
+            "description": meaning,
             "x-kubernetes-list-type": "map",
             "x-kubernetes-list-map-keys": ["type"],
             "items": {"type": "object", "required": ["type", "status"], "properties": {
-                "type": text("Accepted or Ready."),
+                "type": text(types),
                 "status": {"type": "string", "enum": ["True", "False", "Unknown"], "description": "Whether it holds."},
                 "reason": text("The cause, in one word."),
                 "message": text("The cause, for people."),
@@ -139,11 +153,7 @@ fn connection() -> Value {
                 "lastTransitionTime": {"type": "string", "format": "date-time", "description": "When the status last changed."},
             }},
         }},
-    });
-    let mut served = stored.clone();
-    served["name"] = custom::resource(&ApiKind::BASE).version.into();
-    served["storage"] = false.into();
-    definition(&kind, vec![stored, served])
+    })
 }
 
 /// Rewrites JSON Schema as a structural schema: one `type` at each place, and no alternatives. No object keeps unknown fields,

@@ -14,7 +14,10 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 use kube::api::{ApiResource, DynamicObject};
 
-pub(crate) use cilium::{CLASSES as CILIUM_CLASSES, POOL as CILIUM_POOL};
+pub(crate) use cilium::{
+    ALPHA_KINDS as CILIUM_ALPHA_KINDS, CLASSES as CILIUM_CLASSES, KINDS as CILIUM_KINDS,
+    POOL as CILIUM_POOL,
+};
 pub(crate) use output::{Origin, Output};
 
 /// Namespace and name.

@@ -15,13 +15,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
 use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Api;
-use kube::api::{Patch, PatchParams, PostParams};
+use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::access::{
-    Context, Installation, NotInstalled, Target, USUAL_NAMESPACE, wait_until_ready,
+    ApiError, Context, Installation, NotInstalled, Target, USUAL_NAMESPACE, wait_until_ready,
 };
 use crate::chart::VERSION;
 pub use choose::Choice;
@@ -102,7 +103,8 @@ pub async fn install(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
         ));
     } else {
         let plan = choose::choose(&survey::take(&cluster).await?, &given);
-        let plan = plan.with_context(|| format!("{cluster} was not changed"))?;
+        let mut plan = plan.with_context(|| format!("{cluster} was not changed"))?;
+        plan.chosen.extend(cilium_crds(&cluster, &given).await?);
         values = plan.values();
         (applied.chosen, applied.notes) = (plan.chosen, plan.notes);
     }
@@ -248,6 +250,31 @@ async fn check_may(cluster: &Installation, verb: &str) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// The CRD of CiliumNetworkPolicy, which stands for all of Cilium's.
+async fn policy_crd(cluster: &Installation) -> Result<Option<ObjectMeta>, ApiError> {
+    let crds = Api::<CustomResourceDefinition>::all(cluster.client().clone());
+    let found = crds.get_metadata_opt("ciliumnetworkpolicies.cilium.io");
+    let found = cluster
+        .context()
+        .call("get customresourcedefinitions", None, found)
+        .await?;
+    Ok(found.map(|crd| crd.metadata))
+}
+
+/// Turns on our CRDs for Cilium's kinds, unless the user has decided or the cluster has Cilium's own.
+async fn cilium_crds(cluster: &Installation, given: &Value) -> Result<Option<Choice>> {
+    let key = "ciliumCRDs";
+    let is_absent = policy_crd(cluster)
+        .await?
+        .is_none_or(|crd| crate::crds::cilium::is_ours(&crd));
+    Ok((is_absent && given.get(key).is_none()).then(|| Choice {
+        key,
+        value: true.into(),
+        reason: "the cluster lacks Cilium's own CRDs, so the controller defines those kinds"
+            .to_owned(),
+    }))
 }
 
 /// Some clusters admit the agents' privileged pods only by this label.

@@ -144,7 +144,7 @@ async fn start(command: Command, metrics_ip: Option<IpAddr>) -> Result<()> {
             let _inspection =
                 inspect::serve(&args.out, "controller", inspect::flags::<Arguments>());
             let (_trigger, drain) = clustermesh_process::drain();
-            upkeep::start(&client, &upkeep, &drain);
+            upkeep::start(&client, &upkeep, &args.fabric, &drain);
             drain.spawn(
                 "metrics",
                 upkeep::expose_metrics(metrics_ip, args.admin.port()),

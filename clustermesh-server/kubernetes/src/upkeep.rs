@@ -21,6 +21,8 @@ use tracing::{info, warn};
 
 use crate::chart::FILES;
 use crate::cluster::{Said as _, unless_absent};
+use crate::crds::cilium;
+use crate::fabric::FabricArgs;
 
 const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
 /// Time limit for applying all CRDs, and for one scrape.
@@ -34,13 +36,24 @@ pub struct UpkeepArgs {
     /// Create and update the chart's CRDs at the start
     #[arg(long)]
     update_crds: bool,
+    /// Create the CRDs of Cilium's kinds at the start, where they are missing
+    #[arg(long)]
+    cilium_crds: bool,
     /// Clear the nodes' condition NetworkUnavailable, which keeps pods off them
     #[arg(long)]
     clear_network_unavailable: bool,
 }
 
 /// Starts the work that `args` asks for. Both controllers do it, because it can be repeated.
-pub fn start(client: &Client, args: &UpkeepArgs, drain: &Drain) {
+pub fn start(client: &Client, args: &UpkeepArgs, fabric: &FabricArgs, drain: &Drain) {
+    if args.cilium_crds {
+        let (client, with_fabric) = (client.clone(), fabric.cilium_namespace.is_some());
+        drain.spawn_finite("cilium-crds", async move {
+            let install =
+                || async { timeout(WORK_TIMEOUT, cilium::install(&client, with_fabric)).await? };
+            until_done("cannot create the CRDs of Cilium's kinds", install).await;
+        });
+    }
     if args.update_crds {
         let client = client.clone();
         drain.spawn_finite("crds", async move {

@@ -153,6 +153,10 @@ bpf:
 # The controller adds a server block for clusterset.local to the configuration of CoreDNS: docs/guides/dns.md.
 configureCoreDNS: true
 
+# The controller creates the CRDs of Cilium's kinds where they are missing, and never deletes them: docs/reference/manifests.md.
+# `clustermesh install` turns this on unless the cluster has Cilium's own.
+ciliumCRDs: false
+
 clustermesh:
   # Selectors in the rules of network policies mean only this cluster's pods and nodes, unless they name a cluster, as in Cilium
   # since 1.19. false: they mean those of all connected clusters. See docs/guides/policy.md, "Other clusters".

@@ -12,7 +12,9 @@ use crate::translate::load_balancer::CLASS_LABEL;
 
 pub(crate) const POOL: &str = "CiliumLoadBalancerIPPool";
 const L2: &str = "CiliumL2AnnouncementPolicy";
-pub(super) const KINDS: [&str; 7] = [
+/// Those that Cilium has only as `v2alpha1`.
+pub(crate) const ALPHA_KINDS: [&str; 2] = [L2, bgp::LEGACY];
+pub(crate) const KINDS: [&str; 7] = [
     POOL,
     L2,
     bgp::CLUSTER,

@@ -36,7 +36,27 @@ pub async fn check_rollout(cluster: &Installation) -> Result<()> {
 pub(super) async fn advance(cluster: &Installation) -> Result<()> {
     let deleted = delete_stuck_servers(cluster).await;
     pending(cluster, "the rollout", deleted.map(|()| Vec::new()))?;
-    check_rollout(cluster).await
+    check_rollout(cluster).await?;
+    pending(cluster, "the rollout", missing_crds(cluster).await)
+}
+
+/// The controller is ready without the CRDs that it must create, but `kubectl apply` of a policy would fail.
+async fn missing_crds(cluster: &Installation) -> Result<Vec<String>, ApiError> {
+    let (name, deployments) = ("clustermesh-controller", cluster.api::<Deployment>());
+    let controller = cluster
+        .call("get deployments", name, None, deployments.get_opt(name))
+        .await?;
+    let pod = controller.and_then(|of| of.spec?.template.spec);
+    let mut args = pod
+        .iter()
+        .flat_map(|of| &of.containers)
+        .flat_map(|of| &of.args)
+        .flatten();
+    let is_missing =
+        args.any(|arg| arg == "--cilium-crds") && super::policy_crd(cluster).await?.is_none();
+    Ok(Vec::from_iter(is_missing.then(|| {
+        format!("{name} has not created the CRDs of Cilium's kinds; its log says why")
+    })))
 }
 
 async fn delete_stuck_servers(cluster: &Installation) -> Result<(), ApiError> {

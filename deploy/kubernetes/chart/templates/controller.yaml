@@ -54,6 +54,9 @@ spec:
             - --configure-coredns
             {{- end }}
             - --update-crds
+            {{- if .Values.ciliumCRDs }}
+            - --cilium-crds
+            {{- end }}
             - --ready-socket=/run/clustermesh-controller/ready.sock
             {{- if not .Values.cni.chaining }}
             - --clear-network-unavailable

@@ -156,6 +156,21 @@ rules:
       - peerviews.clustermesh.io
       - serviceexports.multicluster.x-k8s.io
       - serviceimports.multicluster.x-k8s.io
+      {{- if .Values.ciliumCRDs }}
+      - ciliumcidrgroups.cilium.io
+      - ciliumclusterwidenetworkpolicies.cilium.io
+      - ciliumegressgatewaypolicies.cilium.io
+      - ciliumnetworkpolicies.cilium.io
+      {{- if .Values.loadBalancer.ciliumNamespace }}
+      - ciliumbgpadvertisements.cilium.io
+      - ciliumbgpclusterconfigs.cilium.io
+      - ciliumbgpnodeconfigoverrides.cilium.io
+      - ciliumbgppeerconfigs.cilium.io
+      - ciliumbgppeeringpolicies.cilium.io
+      - ciliuml2announcementpolicies.cilium.io
+      - ciliumloadbalancerippools.cilium.io
+      {{- end }}
+      {{- end }}
     verbs: [create, get, patch]
   {{- if not .Values.cni.chaining }}
   # It clears the condition NetworkUnavailable, which clouds and former CNI plugins set.
