@@ -9,6 +9,7 @@ use clustermesh_api::{
     names::{check_cluster_name, check_dns_label, check_dns_subdomain},
     v1::{ObjectOutcome, ObjectRef, object_outcome::Action},
 };
+use clustermesh_kubernetes::objects::own_node_note;
 use serde_json::{Value, json};
 
 use crate::{
@@ -94,6 +95,9 @@ pub async fn apply(global: &GlobalArgs, args: &ApplyArgs) -> Result<()> {
 fn note_dropped(manifest: &Manifest) {
     if let Manifest::CiliumPolicy(policy) = manifest {
         let name = &policy.metadata.name;
+        if let Some(note) = own_node_note(policy) {
+            output::note(&format!("clustermesh: {} {name}: {note}", policy.kind));
+        }
         let invalid = policy.invalid_rules();
         for field in &invalid {
             output::note(&format!(

@@ -313,6 +313,9 @@ fn policies_and_addresses(input: &Input, report: &mut Report) {
     }
     objects.set_stored(BTreeMap::new());
     objects.take_difference();
+    for note in objects.proxy_notes() {
+        report.note(&note, Verdict::Full);
+    }
     for note in objects.notes() {
         let is_refused = ["NotEnforced", "NotInMesh"].contains(&note.reason)
             || note.message.starts_with("the mesh ignores it,");

@@ -31,6 +31,7 @@ use crate::translate::endpoints::endpoints;
 use crate::translate::{self, Backends, EgressGrant, LeftOut, Served, Slice};
 
 pub use lacks::{Instead, Lack};
+pub use notes::own_node_note;
 pub use validity::Validity;
 
 /// Namespace and name.

@@ -81,3 +81,22 @@ fn a_type_error_names_the_whole_path_of_its_field() {
         "{said}"
     );
 }
+
+#[test]
+fn a_policy_that_may_be_partly_enforced_is_named() {
+    let http = "ingress: [{toPorts: [{ports: [{port: '80', protocol: TCP}], rules: {http: [{method: GET}]}}]}]";
+    for (rules, expected, reason) in [
+        (
+            "ingressDeny: [{fromEntities: [all]}]",
+            Verdict::Differently,
+            "own node",
+        ),
+        (http, Verdict::Full, "proxy.enabled"),
+    ] {
+        let (result, said) = reasons(&format!(
+            "{{apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, metadata: {{name: a}}, spec: {{endpointSelector: {{}}, {rules}}}}}"
+        ));
+        assert_eq!(result, expected, "{said}");
+        assert!(said.contains(reason), "{said}");
+    }
+}

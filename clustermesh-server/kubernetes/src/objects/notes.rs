@@ -17,15 +17,33 @@ use crate::translate;
 
 /// Fields of one policy that a note names.
 const FIELDS_NAMED_MAX: usize = 8;
+const NEEDS_PROXY: &str = "needs the Helm value proxy.enabled";
 const OWN_NODE: &str =
     "ingressDeny holds for a pod's own node only where the agent has policies_for_node = true";
 
-fn denies_ingress_from_node(policy: &CiliumPolicyManifest) -> bool {
+/// The note for a policy that denies ingress from its pods' own nodes.
+#[must_use]
+pub fn own_node_note(policy: &CiliumPolicyManifest) -> Option<&'static str> {
     let denies = |side: &CiliumSide<'_>| {
         side.is_deny && side.direction == PolicyType::Ingress && side.includes_own_node()
     };
     let mut rules = policy.rules();
-    rules.any(|(_, rule)| rule.node_selector.is_none() && rule.sides().iter().any(denies))
+    rules
+        .any(|(_, rule)| rule.node_selector.is_none() && rule.sides().iter().any(denies))
+        .then_some(OWN_NODE)
+}
+
+/// The fields that allow nothing without the proxy.
+fn needing_proxy(policy: &CiliumPolicyManifest) -> Vec<String> {
+    let mut places = Vec::new();
+    for (rule, spec) in policy.rules() {
+        let needed = spec
+            .proxied()
+            .into_iter()
+            .filter(|ports| !ports.is_optional);
+        places.extend(needed.map(|ports| format!("{rule}.{}", ports.place)));
+    }
+    places
 }
 
 fn is_named(wanted: &CiliumService, name: &Name, service: &Service) -> bool {
@@ -104,16 +122,11 @@ impl Objects {
         fields.extend(policy.dropped());
         fields.extend(translate::unmatched_peers(&policy));
         fields.extend(self.absent_services(&policy));
-        for (rule, spec) in policy.rules().filter(|_| self.lacks_proxy) {
-            let needed = spec
-                .proxied()
-                .into_iter()
-                .filter(|ports| !ports.is_optional);
-            let places = needed.map(|ports| ports.place);
-            let remedy = "needs the Helm value proxy.enabled";
-            fields.extend(places.map(|place| format!("{rule}.{place} ({remedy})")));
+        if self.lacks_proxy {
+            let places = needing_proxy(&policy).into_iter();
+            fields.extend(places.map(|place| format!("{place} ({NEEDS_PROXY})")));
         }
-        let of_node = denies_ingress_from_node(&policy).then_some(OWN_NODE);
+        let of_node = own_node_note(&policy);
         if fields.is_empty() {
             return of_node.map(str::to_owned);
         }
@@ -150,6 +163,20 @@ impl Objects {
             }
         }
         found
+    }
+
+    /// Names the fields of policies that a cluster without the proxy would not enforce.
+    pub fn proxy_notes(&self) -> impl Iterator<Item = Note> {
+        self.translated.iter().flat_map(move |(key, manifest)| {
+            let places = match manifest {
+                Ok(Manifest::CiliumPolicy(policy)) => needing_proxy(policy),
+                _ => Vec::new(),
+            };
+            let message = |place| format!("{place} {NEEDS_PROXY}, which is off by default");
+            places
+                .into_iter()
+                .map(move |place| self.note(key, "PartlyEnforced", message(place)))
+        })
     }
 
     /// All that there is to say now.
