@@ -460,6 +460,7 @@ spec:
           image: "clustermesh:latest"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-kubernetes, setup, server]
+          resources: {}
           args:
             - --cluster=main
             - --cluster-id=1
@@ -546,8 +547,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-          resources:
-            requests: {cpu: 1m, memory: 24Mi}
+          resources: {"requests":{"cpu":"1m","memory":"24Mi"}}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-server}
       volumes:
@@ -728,9 +728,7 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: clustermesh-node
-  # One node at a time up to 50 nodes, and at most 50 steps in any cluster.
-  updateStrategy:
-    rollingUpdate: {maxUnavailable: 2%}
+  updateStrategy: {"rollingUpdate":{"maxUnavailable":"2%"},"type":"RollingUpdate"}
   template:
     metadata:
       labels:
@@ -756,6 +754,7 @@ spec:
           image: "clustermesh:latest"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-kubernetes, setup, node]
+          resources: {}
           args:
             - --cluster=main
             - --port=12379
@@ -823,8 +822,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-          resources:
-            requests: {cpu: 1m, memory: 24Mi}
+          resources: {"requests":{"cpu":"1m","memory":"24Mi"}}
           volumeMounts:
             - {name: settings, mountPath: /etc/clustermesh}
             - {name: state, mountPath: /var/lib/clustermesh/node}
@@ -899,8 +897,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL], add: [NET_RAW, NET_ADMIN]}
-          resources:
-            requests: {cpu: 50m, memory: 24Mi}
+          resources: {"requests":{"cpu":"50m","memory":"24Mi"}}
           volumeMounts:
             - {name: tls, mountPath: /var/lib/clustermesh/node/tls, readOnly: true}
             - {name: feed, mountPath: /run/clustermesh/forwarder}

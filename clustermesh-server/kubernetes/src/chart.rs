@@ -110,6 +110,12 @@ fn check(schema: &Value, value: &Value, path: &str) -> Result<()> {
             named.join(", ")
         );
     }
+    if let Some(own) = schema["propertyNames"]["not"]["const"].as_str() {
+        ensure!(
+            value.get(own).is_none(),
+            "{path} has {own}, which the chart sets itself"
+        );
+    }
     let least = schema.get("minimum").and_then(Value::as_i64);
     if let (Some(number), Some(least)) = (value.as_i64(), least) {
         ensure!(
@@ -146,6 +152,10 @@ fn merge(into: &mut Value, new: Value, schema: &Value, path: &str) -> Result<()>
         }
         // Some values reach their program as JSON, where a quoted number would not do.
         (into @ Value::Number(_), Value::String(text)) => {
+            *into = text.parse::<u64>().map_or(Value::String(text), Value::from);
+        }
+        // Kubernetes takes a percentage only as a text, and a count only as a number.
+        (into, Value::String(text)) if schema["type"][0] == "integer" => {
             *into = text.parse::<u64>().map_or(Value::String(text), Value::from);
         }
         // `--set` takes a switch whose default is empty for a text.
@@ -273,6 +283,8 @@ fn value(action: &str, values: &Value, namespace: &str) -> Result<String> {
 mod combination_tests;
 #[cfg(test)]
 mod probe_tests;
+#[cfg(test)]
+mod usual_tests;
 
 #[cfg(test)]
 mod tests {

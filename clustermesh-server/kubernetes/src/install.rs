@@ -183,8 +183,11 @@ async fn apply(
     ));
     helm.apply(request, values).await?;
     if let Some(limit) = request.wait {
-        let ready = wait_until_ready(limit, say, || rollout::advance(cluster)).await;
+        let ready = wait_until_ready(limit, &say, || rollout::advance(cluster)).await;
         ready.context("the chart is applied, and the same command waits again")?;
+        if let Some(note) = rollout::outdated_agents(cluster).await? {
+            say(&note);
+        }
     }
     Ok(())
 }

@@ -22,6 +22,16 @@ imagePullSecrets: []
 logLevel: ""
 # Annotations of all pods of the chart
 podAnnotations: {}
+# Further labels of all pods of the chart
+podLabels: {}
+# Resources of the init containers of servers, agents and the web UI
+initResources: {}
+# Resources of their sidecars, which renew certificates, and of the Job that checks an upgrade
+sidecarResources: {requests: {cpu: 1m, memory: 24Mi}}
+# For `condition: clustermesh.enabled` in an umbrella chart
+enabled: true
+# The values that an umbrella chart gives to all its dependencies. This chart uses none of them.
+global: {}
 # SELinux context of pods that write to directories of their node. Nodes without SELinux ignore it.
 seLinuxOptions: {type: spc_t, level: s0}
 # A ResourceQuota that admits the critical priority classes in this namespace. GKE demands one.
@@ -109,9 +119,13 @@ encryption:
   # A second pod on each node carries relayed traffic, which then continues while the agent restarts: docs/guides/paths.md.
   # It runs only while a peer is relayed, and never with `interCluster: false`.
   forwarder: true
+  # Resources of the forwarder's pod
+  forwarderResources: {requests: {cpu: 50m, memory: 24Mi}}
   # WireGuard implementation: kernel, or userspace (also called boringtun). Empty: the kernel's if there is one, otherwise userspace.
   # With userspace set here, the device has a pod of its own, so traffic continues while the agent restarts.
   backend: ""
+  # Resources of the device's pod
+  backendResources: {requests: {cpu: 100m, memory: 24Mi}}
 
 # One TCP address at which clusters of other networks connect: docs/guides/entry-point.md. One of two clusters needs it.
 entryPoint:
@@ -305,6 +319,11 @@ node:
   # A second pod on each node answers DNS queries while the agent restarts. Turn it on for policies with toFQDNs or rules.dns:
   # docs/guides/dns.md.
   standbyResolver: false
+  # Resources of the standby resolver's pod
+  resolverResources: {requests: {cpu: 1m, memory: 16Mi}}
+  # How agents are replaced. The default takes one node at a time up to 50 nodes, and at most 50 steps in any cluster.
+  # A node cannot run two agents, so there is no maxSurge.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 2%}}
   # Agents' pods that end take the CNI configuration with them. Set it before `helm uninstall`, and only then: their nodes are not
   # ready until there is another one.
   removeCNI: false
@@ -326,6 +345,8 @@ spiffe:
   csiDriverImage: ""
   # The image of Kubernetes' csi-node-driver-registrar, which that driver needs.
   csiRegistrarImage: ""
+  # Resources of each of these two containers
+  csiResources: {requests: {cpu: 1m, memory: 16Mi}}
   # kubelet's root directory, for that driver.
   kubeletDir: /var/lib/kubelet
 

@@ -40,7 +40,10 @@ fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
 
 #[test]
 fn no_daemon_set_of_a_large_cluster_is_replaced_one_pod_at_a_time() {
+    let mut values = super::VALUES.lines();
+    let default = values.find(|line| line.contains("updateStrategy:"));
     for (path, text) in super::FILES {
+        let text = text.replace(".Values.node.updateStrategy | toJson", default.unwrap());
         let in_shares = text
             .lines()
             .filter(|line| line.contains("rollingUpdate:") && line.contains('%'));

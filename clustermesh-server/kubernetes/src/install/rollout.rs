@@ -59,6 +59,23 @@ async fn missing_crds(cluster: &Installation) -> Result<Vec<String>, ApiError> {
     })))
 }
 
+/// A note on the agents that a finished rollout has left as they were.
+pub(super) async fn outdated_agents(cluster: &Installation) -> Result<Option<String>, ApiError> {
+    let sets = cluster.api::<DaemonSet>();
+    let agents = cluster
+        .call("get daemonsets", NODE, None, sets.get_opt(NODE))
+        .await?;
+    Ok(agents.and_then(|agents| {
+        let status = agents.status?;
+        let present = status.current_number_scheduled;
+        let outdated = present.saturating_sub(status.updated_number_scheduled.unwrap_or(0));
+        let is_by_hand = agents.spec?.update_strategy?.type_? == "OnDelete";
+        (is_by_hand && outdated > 0).then(|| format!(
+            "note: {outdated} of {present} agents keep their earlier image and settings, because node.updateStrategy is OnDelete: delete their pods"
+        ))
+    }))
+}
+
 async fn delete_stuck_servers(cluster: &Installation) -> Result<(), ApiError> {
     let (pods, sets) = (cluster.api::<Pod>(), cluster.api::<StatefulSet>());
     let params = ListParams::default().labels(&format!("{NAME_LABEL}={SERVER}"));
@@ -194,7 +211,7 @@ fn progress(workload: &Value) -> Option<String> {
     let ready = number(&["/status/readyReplicas", "/status/numberReady"]);
     if number(&["/status/observedGeneration"]) < number(&["/metadata/generation"]) {
         Some("is starting".to_owned())
-    } else if updated < present {
+    } else if updated < present && workload["spec"]["updateStrategy"]["type"] != "OnDelete" {
         Some(format!("{updated}/{present} updated"))
     } else {
         (ready < wanted).then(|| format!("{ready}/{wanted} ready"))
@@ -299,5 +316,9 @@ mod tests {
         assert_eq!(of(3, 0, 0, 0).unwrap(), "0/2 ready");
         let agents = json!({"status": {"desiredNumberScheduled": 2, "currentNumberScheduled": 2, "updatedNumberScheduled": 2, "numberReady": 1}});
         assert_eq!(progress(&agents).unwrap(), "1/2 ready");
+        let status =
+            json!({"desiredNumberScheduled": 2, "currentNumberScheduled": 2, "numberReady": 2});
+        let by_hand = json!({"spec": {"updateStrategy": {"type": "OnDelete"}}, "status": status});
+        assert_eq!(progress(&by_hand), None, "Kubernetes will update none");
     }
 }

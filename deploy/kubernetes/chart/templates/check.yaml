@@ -25,6 +25,9 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-check
+        {{- if .Values.podLabels }}
+        {{- .Values.podLabels | toYaml | nindent 8 }}
+        {{- end }}
       annotations:
         {{- if .Values.podAnnotations }}
         {{- .Values.podAnnotations | toYaml | nindent 8 }}
@@ -48,8 +51,7 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
-          resources:
-            requests: {cpu: 1m, memory: 24Mi}
+          resources: {{ .Values.sidecarResources | toJson }}
           volumeMounts:
             - {name: new, mountPath: /run/new}
             - {name: record, mountPath: /run/record}

@@ -15,6 +15,9 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-controller
+        {{- if .Values.podLabels }}
+        {{- .Values.podLabels | toYaml | nindent 8 }}
+        {{- end }}
       {{- if not .Values.cloud.provider }}
       annotations: {{ .Values.podAnnotations | toJson }}
       {{- end }}

@@ -17,6 +17,9 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-forwarder
+        {{- if .Values.podLabels }}
+        {{- .Values.podLabels | toYaml | nindent 8 }}
+        {{- end }}
       annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       automountServiceAccountToken: false
@@ -51,8 +54,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL], add: [NET_RAW, NET_ADMIN]}
-          resources:
-            requests: {cpu: 50m, memory: 24Mi}
+          resources: {{ .Values.encryption.forwarderResources | toJson }}
           volumeMounts:
             - {name: tls, mountPath: /var/lib/clustermesh/node/tls, readOnly: true}
             - {name: feed, mountPath: /run/clustermesh/forwarder}

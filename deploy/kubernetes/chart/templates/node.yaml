@@ -9,13 +9,14 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: clustermesh-node
-  # One node at a time up to 50 nodes, and at most 50 steps in any cluster.
-  updateStrategy:
-    rollingUpdate: {maxUnavailable: 2%}
+  updateStrategy: {{ .Values.node.updateStrategy | toJson }}
   template:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-node
+        {{- if .Values.podLabels }}
+        {{- .Values.podLabels | toYaml | nindent 8 }}
+        {{- end }}
       annotations:
         {{- if .Values.podAnnotations }}
         {{- .Values.podAnnotations | toYaml | nindent 8 }}
@@ -78,6 +79,7 @@ spec:
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           command: [clustermesh-kubernetes, setup, node]
+          resources: {{ .Values.initResources | toJson }}
           args:
             - --cluster={{ .Values.cluster.name }}
             - --port={{ .Values.server.port }}
@@ -187,8 +189,7 @@ spec:
             - name: METRICS_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             {{- end }}
-          resources:
-            requests: {cpu: 1m, memory: 24Mi}
+          resources: {{ .Values.sidecarResources | toJson }}
           volumeMounts:
             - {name: settings, mountPath: /etc/clustermesh}
             - {name: state, mountPath: /var/lib/clustermesh/node}

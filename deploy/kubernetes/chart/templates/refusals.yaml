@@ -52,6 +52,16 @@
 {{- fail "entryPoint.loadBalancerSourceRanges needs entryPoint.type=LoadBalancer. Use a firewall otherwise" }}
 {{- end }}
 {{- end }}
+{{- if .Values.node.removeCNI }}
+{{- if .Values.node.updateStrategy }}
+{{- if eq (toString .Values.node.updateStrategy.type) "OnDelete" }}
+{{- fail "node.removeCNI must reach all agents, so it needs node.updateStrategy.type=RollingUpdate" }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if eq (toString .Values.enabled) "false" }}
+{{- fail "enabled=false needs an umbrella chart whose dependency on this chart has that value as its condition" }}
+{{- end }}
 {{- if .Values.spiffe.csiDriverImage }}
 {{- if not .Values.spiffe.csiRegistrarImage }}
 {{- fail "spiffe.csiDriverImage needs spiffe.csiRegistrarImage" }}

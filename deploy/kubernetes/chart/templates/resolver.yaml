@@ -17,6 +17,9 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-resolver
+        {{- if .Values.podLabels }}
+        {{- .Values.podLabels | toYaml | nindent 8 }}
+        {{- end }}
       annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       automountServiceAccountToken: false
@@ -45,8 +48,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL], add: [NET_BIND_SERVICE, NET_ADMIN]}
-          resources:
-            requests: {cpu: 1m, memory: 16Mi}
+          resources: {{ .Values.node.resolverResources | toJson }}
           volumeMounts:
             - {name: state, mountPath: /var/lib/clustermesh/node}
             - {name: pod, mountPath: /run/pod}

@@ -17,6 +17,9 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-server
+        {{- if .Values.podLabels }}
+        {{- .Values.podLabels | toYaml | nindent 8 }}
+        {{- end }}
       annotations:
         {{- if .Values.podAnnotations }}
         {{- .Values.podAnnotations | toYaml | nindent 8 }}
@@ -58,6 +61,7 @@ spec:
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           command: [clustermesh-kubernetes, setup, server]
+          resources: {{ .Values.initResources | toJson }}
           args:
             - --cluster={{ .Values.cluster.name }}
             - --cluster-id={{ .Values.cluster.id }}
@@ -225,8 +229,7 @@ spec:
             - name: METRICS_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             {{- end }}
-          resources:
-            requests: {cpu: 1m, memory: 24Mi}
+          resources: {{ .Values.sidecarResources | toJson }}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-server}
             {{- if .Values.server.snapshots.volume }}

@@ -23,6 +23,9 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-spiffe-csi
+        {{- if .Values.podLabels }}
+        {{- .Values.podLabels | toYaml | nindent 8 }}
+        {{- end }}
       annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       automountServiceAccountToken: false
@@ -41,7 +44,7 @@ spec:
           env:
             - {name: MY_NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName} } }
           securityContext: {privileged: true, readOnlyRootFilesystem: true}
-          resources: {requests: {cpu: 1m, memory: 16Mi} }
+          resources: {{ .Values.spiffe.csiResources | toJson }}
           volumeMounts:
             - {name: workload-api, mountPath: /workload-api}
             - {name: plugin, mountPath: /plugin}
@@ -50,7 +53,7 @@ spec:
           image: {{ .Values.spiffe.csiRegistrarImage | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           args: [--csi-address=/plugin/csi.sock, "--kubelet-registration-path={{ .Values.spiffe.kubeletDir }}/plugins/csi.spiffe.io/csi.sock"]
-          resources: {requests: {cpu: 1m, memory: 16Mi} }
+          resources: {{ .Values.spiffe.csiResources | toJson }}
           volumeMounts:
             - {name: plugin, mountPath: /plugin}
             - {name: registration, mountPath: /registration}

@@ -81,6 +81,9 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-ui
+        {{- if .Values.podLabels }}
+        {{- .Values.podLabels | toYaml | nindent 8 }}
+        {{- end }}
       annotations:
         {{- if .Values.podAnnotations }}
         {{- .Values.podAnnotations | toYaml | nindent 8 }}
@@ -97,6 +100,7 @@ spec:
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           command: [clustermesh-kubernetes, setup, ui]
+          resources: {{ .Values.initResources | toJson }}
           args:
             - --cluster={{ .Values.cluster.name }}
             - --enrolment-port={{ .Values.machines.port }}
@@ -142,8 +146,7 @@ spec:
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-          resources:
-            requests: {cpu: 1m, memory: 24Mi}
+          resources: {{ .Values.sidecarResources | toJson }}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-ui}
             - {name: token, mountPath: /var/run/secrets/clustermesh.io, readOnly: true}

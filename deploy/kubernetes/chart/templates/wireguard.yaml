@@ -16,6 +16,9 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: clustermesh-wireguard
+        {{- if .Values.podLabels }}
+        {{- .Values.podLabels | toYaml | nindent 8 }}
+        {{- end }}
       annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       automountServiceAccountToken: false
@@ -39,8 +42,7 @@ spec:
             # Some runtimes deny /dev/net/tun to other containers.
             privileged: true
             readOnlyRootFilesystem: true
-          resources:
-            requests: {cpu: 100m, memory: 24Mi}
+          resources: {{ .Values.encryption.backendResources | toJson }}
           volumeMounts:
             - {name: sockets, mountPath: /run/clustermesh/wireguard}
       volumes:
