@@ -30,7 +30,7 @@ struct Arguments {
     /// Folder of CoreDNS, as conformance/build.sh prints it: mcs.py runs at the end
     #[arg(long, value_name = "FOLDER", conflicts_with = "until")]
     mcs: Option<PathBuf>,
-    /// Leave the clusters running and say how to enter them
+    /// Leave the clusters running and say how to enter them; no node loses its power then
     #[arg(long)]
     keep: bool,
     /// Check no rows beyond this one
@@ -106,6 +106,7 @@ async fn run(arguments: &Arguments) -> Result<(Scene, ExitCode)> {
         dns: None,
     };
     let mut scene = Scene::build(tools, &arguments.only).await?;
+    scene.is_kept = arguments.keep;
     let progress = |what: &str| eprintln!("[{:5.1} s] {what} …", begun.elapsed().as_secs_f64());
     let mut rows = scene
         .check(arguments.until.as_deref(), &arguments.only, progress)

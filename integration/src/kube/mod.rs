@@ -89,6 +89,8 @@ pub fn without_kube_proxy() -> bool {
 pub struct Scene {
     /// The machines and the network between them.
     pub lab: Lab,
+    /// The clusters are used afterwards, so the rows that damage them run only if they are named.
+    pub is_kept: bool,
     tools: Tools,
     begun: Instant,
     clusters: Vec<KubeCluster>,
@@ -281,6 +283,9 @@ const ROWS: &[(&str, &str)] = &[
 /// The rows that all others need.
 const SET_UP: [&str; 5] = ["up", "first-plugin", "install", "connect", "attach"];
 
+/// The rows that leave a node off, or a cluster without Clustermesh.
+const DAMAGING: [&str; 2] = ["node-lost", "unchained"];
+
 /// Names of all rows.
 pub fn row_ids() -> impl Iterator<Item = &'static str> {
     ROWS.iter().map(|(id, _)| *id)
@@ -315,6 +320,7 @@ impl Scene {
         let begun = Instant::now();
         Ok(Self {
             lab: Lab::build(config).await?,
+            is_kept: false,
             tools,
             begun,
             clusters: Vec::new(),
@@ -334,7 +340,8 @@ impl Scene {
         let mut rows: Vec<Row> = Vec::with_capacity(ROWS.len());
         for &(id, text) in ROWS.iter().filter(|(id, _)| chaining::has_row(id)) {
             let is_optional = install::ROWS.contains(&id) || modes::clusters_for(&[id]).is_some();
-            let is_default = only.is_empty() && !is_optional;
+            let is_unwanted = self.is_kept && DAMAGING.contains(&id) && until != Some(id);
+            let is_default = only.is_empty() && !is_optional && !is_unwanted;
             let is_needed = SET_UP.contains(&id) && modes::clusters_for(only).is_none();
             if !(is_default || is_needed || only.iter().any(|row| row == id)) {
                 continue;
