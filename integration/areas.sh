@@ -31,6 +31,7 @@ hash_of() {
         [ "$other" = "$1" ] || left_out+=("integration/tests/scenarios/$other" "integration/tests/scenarios/$other.rs")
     done
     files=$(git ls-files --cached --others --exclude-standard -- . "${left_out[@]/#/:!}" | LC_ALL=C sort -u)
+    [ "$1" != package ] || files+=$'\n'docs/tutorial.md
     # Git still lists a deleted file until that is staged.
     while read -r file; do [ ! -f "$file" ] || printf '%s\n' "$file"; done <<<"$files" |
         xargs -d '\n' sha256sum | sha256sum | cut -c1-16

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Parser;
-use clustermesh_integration::demo::{self, Sabotage, Scene, report};
+use clustermesh_integration::demo::{self, Sabotage, Scene, Tutorial, report};
 use clustermesh_integration::lab::{LabConfig, requirements, teardown};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -44,10 +44,18 @@ async fn main() -> Result<ExitCode> {
     let mut terminate = signal(SignalKind::terminate())?;
     let code = tokio::select! {
         ended = run(&arguments) => match ended {
-            Ok((scene, code)) => {
+            Ok((mut scene, code)) => {
                 if arguments.keep {
                     print!("\n{}", scene.lab.how_to_enter());
-                    println!("Ctrl-C removes it.");
+                    let tutorial = Tutorial::prepare(&mut scene).await;
+                    match &tutorial {
+                        Ok(tutorial) => println!(
+                            "For docs/tutorial.md, paste this into another root shell:\n  export PATH={}:$PATH",
+                            tutorial.commands.display()
+                        ),
+                        Err(error) => eprintln!("The lab is not ready for the tutorial: {error:#}"),
+                    }
+                    println!("Ctrl-C removes the lab.");
                     // Ctrl-C is the announced way to end here, not an interruption.
                     tokio::select! {
                         _ = interrupt.recv() => {}

@@ -20,6 +20,7 @@ mod services;
 mod setup;
 mod shifting;
 mod spiffe;
+mod tutorial;
 mod wan;
 
 use std::time::Instant;
@@ -28,6 +29,7 @@ use anyhow::Result;
 
 pub use report::{Measured, Row};
 pub use scene::{BACKEND_PORT, PODS, Sabotage, Scene};
+pub use tutorial::Tutorial;
 
 use crate::lab::{Lab, LabConfig};
 use crate::promise::{self, Late};

@@ -100,18 +100,22 @@ impl Cluster {
                 cluster.add_replica().await?;
             }
         }
-        for number in 1..=lab.config().nodes_per_cluster {
-            let netns = node_netns(&cluster.prefix, number);
-            let number = u8::try_from(number)?;
-            let (port, host) = (format!("n{number}"), FIRST_NODE_HOST + number - 1);
-            add_machine(&cluster.router, &netns, &port, id, host).await?;
-            // Nodes take turns with the settings for reverse path checks: none, strict, loose.
-            let filter = format!("net.ipv4.conf.all.rp_filter={}", number % 3);
-            sysctls(&netns, &[&filter]).await?;
-            let node = Node::prepare(lab, cluster.home(), &netns, number).await?;
+        for _ in 0..lab.config().nodes_per_cluster {
+            let node = cluster.wire_next_node(lab).await?;
             cluster.nodes.push(node);
         }
         Ok(cluster)
+    }
+
+    pub(super) async fn wire_next_node(&self, lab: &Lab) -> Result<Node> {
+        let netns = node_netns(&self.prefix, self.nodes.len() + 1);
+        let number = u8::try_from(self.nodes.len() + 1)?;
+        let (port, host) = (format!("n{number}"), FIRST_NODE_HOST + number - 1);
+        add_machine(&self.router, &netns, &port, self.id, host).await?;
+        // Nodes take turns with the settings for reverse path checks: none, strict, loose.
+        let filter = format!("net.ipv4.conf.all.rp_filter={}", number % 3);
+        sysctls(&netns, &[&filter]).await?;
+        Node::prepare(lab, self.home(), &netns, number).await
     }
 
     fn home(&self) -> Home {
@@ -534,7 +538,7 @@ key = "{pki}/{name}/remote.key"
         &self.nodes
     }
 
-    pub(super) fn nodes_mut(&mut self) -> &mut [Node] {
+    pub(super) fn nodes_mut(&mut self) -> &mut Vec<Node> {
         &mut self.nodes
     }
 

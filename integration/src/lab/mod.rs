@@ -264,6 +264,17 @@ impl Lab {
         Ok(())
     }
 
+    /// Gives a cluster one more machine, without an agent. Returns its place among the nodes.
+    ///
+    /// # Errors
+    /// When a command fails.
+    pub async fn add_bare_node(&mut self, cluster: usize) -> Result<usize> {
+        let node = self.clusters[cluster].wire_next_node(self).await?;
+        let nodes = self.clusters[cluster].nodes_mut();
+        nodes.push(node);
+        Ok(nodes.len() - 1)
+    }
+
     /// The commands to enter each machine of the lab, for people.
     #[must_use]
     pub fn how_to_enter(&self) -> String {

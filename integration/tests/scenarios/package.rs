@@ -3,4 +3,5 @@
 mod demo;
 mod dist;
 mod manual;
+mod tutorial;
 mod units;
