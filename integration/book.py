@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Builds the docs into dist/site with mdBook, and checks the links of the result. `make site` installs the tools and runs it.
 
-The README's table of pages is the navigation. Exit codes: 0 built, 1 failed or a link is broken, 2 wrong usage.
+The table in docs/README.md is the navigation. Exit codes: 0 built, 1 failed or a link is broken, 2 wrong usage.
 """
 
 import html
@@ -18,6 +18,7 @@ from links import ABSOLUTE, HEADING, references
 
 ROOT = Path(__file__).resolve().parent.parent
 SITE = ROOT / "dist/site"
+CONTENTS = "docs/README.md"
 # mdbook-mermaid's own script for this looks for theme buttons that mdBook has renamed. A white background suits all themes.
 START_MERMAID = """
 document.querySelectorAll('.mermaid').forEach((diagram) => { diagram.style.background = 'white'; });
@@ -47,12 +48,12 @@ def collect(source: Path) -> set[str]:
 
 
 def summary(pages: set[str]) -> Iterator[str]:
-    """The lines of mdBook's SUMMARY.md. Pages that the README does not list come last."""
-    table = (ROOT / "README.md").read_text().split("\n## Documentation\n")[1]
-    rows = re.findall(r"^\| (.+?) \| (.*\]\(.*)$", table, re.M)
-    sections = [(title, [page for _, page, _ in references("README.md", cell)]) for title, cell in rows]
-    left = pages - {"README.md"}
+    """The lines of mdBook's SUMMARY.md. Pages that the table does not list come last."""
+    rows = re.findall(r"^\| (.+?) \| (.*\]\(.*)$", (ROOT / CONTENTS).read_text(), re.M)
+    sections = [(title, [page for _, page, _ in references(CONTENTS, cell)]) for title, cell in rows]
+    left = pages - {"README.md", CONTENTS}
     yield "[Clustermesh](README.md)"
+    yield f"[Contents]({CONTENTS})"
     for title, listed in [*sections, ("further pages", sorted(left))]:
         yield f"\n# {title.capitalize()}\n"
         for page in listed:
