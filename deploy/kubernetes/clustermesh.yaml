@@ -746,6 +746,13 @@ spec:
       priorityClassName: system-node-critical
       imagePullSecrets: []
       nodeSelector: {"kubernetes.io/os":"linux"}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions:
+                  - {key: eks.amazonaws.com/compute-type, operator: NotIn, values: [fargate]}
+                  - {key: type, operator: NotIn, values: [virtual-kubelet]}
       tolerations: [{"operator":"Exists"}]
       securityContext:
         seLinuxOptions: {"level":"s0","type":"spc_t"}
@@ -879,7 +886,10 @@ spec:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
-              - matchExpressions: [{key: clustermesh.io/forwarder, operator: Exists}]
+              - matchExpressions:
+                  - {key: clustermesh.io/forwarder, operator: Exists}
+                  - {key: eks.amazonaws.com/compute-type, operator: NotIn, values: [fargate]}
+                  - {key: type, operator: NotIn, values: [virtual-kubelet]}
       tolerations: [{"operator":"Exists"}]
       securityContext:
         seLinuxOptions: {"level":"s0","type":"spc_t"}

@@ -40,6 +40,22 @@ fn values_with_which_no_agent_would_start_are_refused() {
 }
 
 #[test]
+fn no_daemon_set_runs_on_windows_fargate_or_virtual_nodes() {
+    let sets = TEMPLATES.iter().filter(|of| of.contains("kind: DaemonSet"));
+    for template in sets {
+        for part in [
+            ".Values.node.nodeSelector",
+            "NotIn, values: [fargate]",
+            "NotIn, values: [virtual-kubelet]",
+        ] {
+            assert!(template.contains(part), "{part} is not in {template}");
+        }
+    }
+    let text = render("mesh", "node: {nodeSelector: {pool: a}}", &[]).unwrap();
+    assert!(text.contains(r#""kubernetes.io/os":"linux","pool":"a""#));
+}
+
+#[test]
 fn a_quoted_number_is_a_number() {
     let text = render("mesh", "cloud: {provider: gcp, nodeMaskSize: '26'}", &[]).unwrap();
     assert!(text.contains(r#"nodeMaskSize\":26"#));

@@ -33,7 +33,10 @@ spec:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
-              - matchExpressions: [{key: clustermesh.io/forwarder, operator: Exists}]
+              - matchExpressions:
+                  - {key: clustermesh.io/forwarder, operator: Exists}
+                  - {key: eks.amazonaws.com/compute-type, operator: NotIn, values: [fargate]}
+                  - {key: type, operator: NotIn, values: [virtual-kubelet]}
       tolerations: {{ .Values.node.tolerations | toJson }}
       securityContext:
         seLinuxOptions: {{ .Values.seLinuxOptions | toJson }}

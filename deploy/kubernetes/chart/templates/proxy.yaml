@@ -29,6 +29,13 @@ spec:
       terminationGracePeriodSeconds: {{ .Values.proxy.terminationGracePeriodSeconds | toJson }}
       imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
       nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions:
+                  - {key: eks.amazonaws.com/compute-type, operator: NotIn, values: [fargate]}
+                  - {key: type, operator: NotIn, values: [virtual-kubelet]}
       tolerations: {{ .Values.node.tolerations | toJson }}
       containers:
         - name: proxy

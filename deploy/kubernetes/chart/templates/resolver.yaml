@@ -28,6 +28,13 @@ spec:
       priorityClassName: system-node-critical
       imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
       nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions:
+                  - {key: eks.amazonaws.com/compute-type, operator: NotIn, values: [fargate]}
+                  - {key: type, operator: NotIn, values: [virtual-kubelet]}
       tolerations: {{ .Values.node.tolerations | toJson }}
       securityContext:
         seLinuxOptions: {{ .Values.seLinuxOptions | toJson }}
