@@ -8,7 +8,7 @@ cluster:
   # The cluster's pod CIDR, as Kubernetes has it (kubeadm: --pod-network-cidr, k3s: --cluster-cidr); each further range
   # of either family follows a comma, which `helm --set` wants as `\,`. No other cluster may have addresses of it.
   podCIDR: 10.244.0.0/16
-  # Behind aws-vpc-cni: the IPv4 subnets of the pods, separated by commas. `podCIDR` is then an unused range outside the VPC.
+  # Behind aws-vpc-cni, Azure CNI or Calico's IPAM: the IPv4 subnets or IP pools of the pods, separated by commas. `podCIDR` is then an unused range.
   podNetworks: ""
 
 # The image of all pods, from `make image`
@@ -69,6 +69,8 @@ kubernetes:
 cni:
   # The cluster keeps its CNI plugin, and running pods join the mesh without a restart: docs/guides/cni-chaining.md.
   chaining: false
+  # With `chaining`: Calico or Canal runs on the nodes, also if it only enforces policies.
+  calico: false
   # The nodes' directory of CNI plugins. GKE: /home/kubernetes/bin.
   binPath: /opt/cni/bin
   # The nodes' directory of CNI configurations

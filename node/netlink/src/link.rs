@@ -429,14 +429,25 @@ pub async fn add_address(handle: &Handle, index: u32, ip: IpAddr) -> Result<(), 
 }
 
 /// The dummy address of RFC 7600. The kernel never uses it as a source.
-const DUMMY: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));
+///
+/// Calico would take that one for the node's address, but ignores a link-local one. RFC 3927 keeps hosts from choosing ours.
+const fn dummy(is_link_local: bool) -> IpAddr {
+    IpAddr::V4(match is_link_local {
+        true => Ipv4Addr::new(169, 254, 0, 8),
+        false => Ipv4Addr::new(192, 0, 0, 8),
+    })
+}
 
 /// Returns whether a link has the dummy address.
 ///
 /// # Errors
 /// The kernel refused the question.
-pub async fn has_dummy_address(handle: &Handle, index: u32) -> Result<bool, NetlinkError> {
-    let is_dummy = |message: &AddressMessage| address_of(message) == Some(DUMMY);
+pub async fn has_dummy_address(
+    handle: &Handle,
+    index: u32,
+    is_link_local: bool,
+) -> Result<bool, NetlinkError> {
+    let is_dummy = |message: &AddressMessage| address_of(message) == Some(dummy(is_link_local));
     Ok(addresses_of(handle, index).await?.iter().any(is_dummy))
 }
 
@@ -444,11 +455,16 @@ pub async fn has_dummy_address(handle: &Handle, index: u32) -> Result<bool, Netl
 ///
 /// # Errors
 /// The link is gone, or the kernel refused it. It is no error if the address exists.
-pub async fn add_dummy_address(handle: &Handle, index: u32) -> Result<(), NetlinkError> {
-    let mut request = handle.address().add(index, DUMMY, 32).replace();
+pub async fn add_dummy_address(
+    handle: &Handle,
+    index: u32,
+    is_link_local: bool,
+) -> Result<(), NetlinkError> {
+    let ip = dummy(is_link_local);
+    let mut request = handle.address().add(index, ip, 32).replace();
     request.message_mut().header.scope = AddressScope::Link;
     let added = request.execute().await;
-    added.map_err(|error| NetlinkError::new(format!("add {DUMMY} to interface {index}"), error))
+    added.map_err(|error| NetlinkError::new(format!("add {ip} to interface {index}"), error))
 }
 
 #[cfg(test)]

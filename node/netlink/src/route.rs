@@ -184,6 +184,18 @@ pub async fn put_route(handle: &Handle, index: u32, route: &Route) -> Result<(),
     })
 }
 
+/// Makes an IPv4 address the host's own, although no link has it. The route goes with the link.
+///
+/// # Errors
+/// The kernel refused it.
+pub async fn put_local_route(handle: &Handle, index: u32, ip: IpAddr) -> Result<(), NetlinkError> {
+    let builder = own_route(Table::Main, ip.into())?.table_id(libc::RT_TABLE_LOCAL.into());
+    let builder = builder.kind(RouteType::Local).scope(RouteScope::Host);
+    let request = handle.route().add(builder.output_interface(index).build());
+    let added = request.replace().execute().await;
+    added.map_err(|error| NetlinkError::new(format!("add a local route to {ip}"), error))
+}
+
 fn refusal(table: Table, destination: IpNetwork) -> Result<RouteMessage, NetlinkError> {
     let builder = own_route(table, destination)?.priority(REFUSAL_METRIC);
     Ok(builder.kind(RouteType::Unreachable).build())

@@ -1,5 +1,7 @@
 //! Follows the first CNI plugin: keeps our copy of its configuration, and adopts the pods that started without ours.
 
+mod wiring;
+
 use std::collections::HashSet;
 use std::io::{ErrorKind, Read as _};
 use std::path::Path;
@@ -11,7 +13,8 @@ use clustermesh_ebpf::abi::{
     CONNECTION_FROM_POD, CONNECTION_OF_POD, ConnectionKey, ConnectionValue,
 };
 use clustermesh_node_core::endpoints::chain::{
-    CONFLIST, Running, appended, first_file, keep_followers,
+    CALICO_EBPF, CALICO_EBPF_DEVICE, CONFLIST, Running, WIRING, appended, first_file,
+    keep_followers, known_addresses,
 };
 use clustermesh_node_core::endpoints::cni::CONFIG_BYTES_MAX;
 use clustermesh_node_core::endpoints::ipam::Attachment;
@@ -44,6 +47,8 @@ struct Follower {
     handle: Handle,
     /// Name of the first plugin's network. Pods of other networks are left alone, unless they have the node's addresses.
     network: Option<String>,
+    /// The first plugin is known to fit, so its pods need no check of their routes.
+    is_known: bool,
     /// Files of results that need no further look. Each is written once.
     settled: HashSet<String>,
 }
@@ -61,6 +66,7 @@ pub async fn run(cni: CniService, drain: Drain) -> anyhow::Result<()> {
         cni,
         handle: netlink::connect()?,
         network: None,
+        is_known: true,
         settled: HashSet::new(),
     };
     let mut looks = ticks::every(LOOK_EVERY);
@@ -102,13 +108,28 @@ impl Follower {
     async fn look(&mut self) -> Vec<String> {
         let mut faults = Vec::new();
         let config = &self.cni.node.config;
-        match block_in_place(|| keep_conflist(config)) {
-            Ok(network) => self.network = Some(network),
+        let pods = self.cni.node.pods.borrow().clone();
+        let has_pod = |network: &str| pods.iter().any(|pod| pod.network == network);
+        match block_in_place(|| keep_conflist(config, has_pod)) {
+            Ok(first) => {
+                if !first.is_copied {
+                    faults.push(format!(
+                        "new pods start without network policies until a pod of the CNI network {} has been adopted. {WIRING}",
+                        first.network
+                    ));
+                }
+                (self.network, self.is_known) = (Some(first.network), first.is_known);
+            }
             // Without our copy, new pods would start without their policies.
             Err(error) => faults.push(format!(
                 "cannot watch the first CNI plugin's configuration in {}; {CONFLIST} stays as it is: {error:#}",
                 config.chaining.conf_dir.display()
             )),
+        }
+        if config.chaining.calico
+            && let Ok(Some(_)) = netlink::link_by_name(&self.handle, CALICO_EBPF_DEVICE).await
+        {
+            faults.push(CALICO_EBPF.to_owned());
         }
         if let Err(error) = self.drop_ended().await {
             faults.push(format!("cannot remove pods that have ended: {error:#}"));
@@ -147,7 +168,7 @@ impl Follower {
             }
             // The runtime may be writing or removing the file.
             let text = block_in_place(|| read(&dir.join(&name))).unwrap_or_default();
-            let Some(pod) = Running::from_cache(&text) else {
+            let Some(mut pod) = Running::from_cache(&text) else {
                 if serde_json::from_slice::<serde::de::IgnoredAny>(&text).is_ok() {
                     self.settled.insert(name);
                 }
@@ -156,7 +177,7 @@ impl Follower {
             if self.network.as_ref() != Some(&pod.network) && !self.has_own_addresses(&pod) {
                 continue;
             }
-            match self.adopt(&pod).await {
+            match self.adopt(&mut pod, &dir.join(&name)).await {
                 Ok(true) => _ = self.settled.insert(name),
                 Ok(false) => {}
                 Err(reason) => faults.push(format!(
@@ -215,14 +236,22 @@ impl Follower {
         })?)
     }
 
-    /// Returns whether the pod needs no further look.
-    async fn adopt(&self, pod: &Running) -> Result<bool, String> {
+    /// Returns whether the pod of the result in `file` needs no further look.
+    async fn adopt(&self, pod: &mut Running, file: &Path) -> Result<bool, String> {
         let workload = WorkloadName {
             namespace: pod.namespace.as_str().into(),
             name: pod.name.as_str().into(),
         };
         if self.is_endpoint(&pod.attachment) {
             return Ok(true);
+        }
+        if pod.netns.is_empty()
+            && let Some(netns) = wiring::namespace_of(&self.handle, pod).await
+        {
+            if block_in_place(|| wiring::is_outdated(pod, file)) {
+                return Ok(true);
+            }
+            pod.netns = netns;
         }
         let is_known = self.cni.workloads.identity_of(&workload).is_some();
         if !Path::new(&pod.netns).exists() {
@@ -233,13 +262,16 @@ impl Follower {
                 return Ok(is_known);
             }
             return Err(format!(
-                "the agent cannot find its network namespace {}",
+                "the agent cannot find its network namespace {:?}. Restart the pod",
                 pod.netns
             ));
         }
         // ADD would wait for it, and so would all other pods.
         if !is_known {
             return Err("the server does not know it".to_owned());
+        }
+        if !self.is_known && !wiring::is_routed(&self.handle, pod).await {
+            return Err(format!("the host reaches it in another way. {WIRING}"));
         }
         if let Err(error) = self.note_connections(pod).await {
             warn!(%workload, "cannot list the pod's connections; policies may drop their replies: {error:#}");
@@ -260,8 +292,17 @@ impl Follower {
     }
 }
 
-/// Makes our copy equal to the first plugin's configuration with our plugin appended. Returns the network's name.
-fn keep_conflist(config: &Config) -> anyhow::Result<String> {
+/// The first plugin's configuration.
+struct First {
+    network: String,
+    is_known: bool,
+    is_copied: bool,
+}
+
+/// Makes our copy equal to the first plugin's configuration with our plugin appended.
+///
+/// Behind a plugin that does not fit, no pod could start. So an unknown one must first have a network that `has_pod`.
+fn keep_conflist(config: &Config, has_pod: impl Fn(&str) -> bool) -> anyhow::Result<First> {
     let dir = &config.chaining.conf_dir;
     let names = names_in(dir)?;
     let first = first_file(names.iter().map(String::as_str))?;
@@ -273,12 +314,20 @@ fn keep_conflist(config: &Config) -> anyhow::Result<String> {
     let held = read(&path).unwrap_or_default();
     keep_followers(&mut list, &held, |_| true);
     // Those plugins write the file in a form of their own.
-    if !serde_json::from_slice(&held).is_ok_and(|held: serde_json::Value| held == list) {
+    let held: serde_json::Value = serde_json::from_slice(&held).unwrap_or_default();
+    let network = list["name"].as_str().unwrap_or_default().to_owned();
+    let is_known = known_addresses(&list).is_some();
+    let is_copied = is_known || held["plugins"][0] == list["plugins"][0] || has_pod(&network);
+    if is_copied && held != list {
         install(&path, format!("{list:#}\n").as_bytes(), 0o644)
             .with_context(|| format!("write {CONFLIST}"))?;
         info!(first, path = %path.display(), "new pods get Clustermesh after the first CNI plugin");
     }
-    Ok(list["name"].as_str().unwrap_or_default().to_owned())
+    Ok(First {
+        network,
+        is_known,
+        is_copied,
+    })
 }
 
 /// Removes our copy, so that the runtime uses the first plugin's configuration again.

@@ -6,7 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use clustermesh_ebpf::abi::{CONFIG_DNS, DNS_MARK, DNS_STANDBY_MARK};
+use clustermesh_ebpf::abi::{CONFIG_DNS, DNS_MARK, DNS_STANDBY_MARK, DNS_UPSTREAM_MARK, MARK_MASK};
 use clustermesh_nftables::End::Destination;
 use clustermesh_nftables::Protocol::{Tcp, Udp};
 use clustermesh_nftables::{Chain, Hook, Ip, Rule, Table, TableId};
@@ -32,6 +32,8 @@ const BEFORE_NOTRACK: i32 = -460;
 /// Before the DNAT of other programs, such as kube-proxy's (-100).
 const BEFORE_OTHERS: i32 = -110;
 const AFTER_DNAT: i32 = -90;
+/// Calico sets and clears some of these bits in every packet's mark.
+const CALICO_MARK_BITS: u32 = 0xffff_0000;
 
 /// A query that a pod has sent to another server.
 #[derive(Clone, Copy, Debug)]
@@ -102,7 +104,9 @@ pub(super) async fn run(
             // The table of an earlier run stays until the resolver has tried to listen.
             None => continue,
         };
-        let table = routers.map(|routers| rules(&routers, &node.config.section::<Dns>()));
+        let has_calico = node.config.chaining.calico;
+        let table =
+            routers.map(|routers| rules(&routers, &node.config.section::<Dns>(), has_calico));
         let kept = keep(&node, &mut keeper, table.as_ref()).await;
         keeper.report(
             &kept,
@@ -126,8 +130,13 @@ async fn keep(node: &Node, keeper: &mut Keeper, table: Option<&Table>) -> anyhow
     Ok(kept.map(drop)?)
 }
 
-fn rules(routers: &[IpAddr], dns: &Dns) -> Table {
-    let marked = |marks: &[u32]| Rule::new().mark(u32::MAX, marks);
+fn rules(routers: &[IpAddr], dns: &Dns, has_calico: bool) -> Table {
+    let mask = if has_calico {
+        !CALICO_MARK_BITS
+    } else {
+        u32::MAX
+    };
+    let marked = |marks: &[u32]| Rule::new().mark(mask, marks);
     let both = || marked(&[DNS_MARK, DNS_STANDBY_MARK]);
     let udp_to_standby = marked(&[DNS_STANDBY_MARK]).port_range(&[Udp], Destination, 0..=u16::MAX);
     // The first zone that a packet gets stays.
@@ -145,13 +154,20 @@ fn rules(routers: &[IpAddr], dns: &Dns) -> Table {
         // Packets that conntrack finds invalid get no DNAT.
         strays.push(both().address_not_in(Destination, ip, [router]).drop());
     }
+    let mut chains = vec![
+        Chain::filter("zones", Hook::Prerouting, BEFORE_NOTRACK).with(zones),
+        Chain::nat("to_resolver", Hook::Prerouting, BEFORE_OTHERS).with(dnat),
+        Chain::filter("strays", Hook::Prerouting, AFTER_DNAT).with(strays),
+    ];
+    if has_calico {
+        // Calico would turn the client's identity in this mark into another workload's. Without a mark, the node is the sender.
+        let forwarded = Rule::new().mark(MARK_MASK, &[DNS_UPSTREAM_MARK]);
+        let chain = Chain::filter("upstream", Hook::Output, BEFORE_NOTRACK);
+        chains.push(chain.with([forwarded.set_mark(u32::MAX, 0)]));
+    }
     Table {
         id: TABLE,
         sets: Vec::new(),
-        chains: vec![
-            Chain::filter("zones", Hook::Prerouting, BEFORE_NOTRACK).with(zones),
-            Chain::nat("to_resolver", Hook::Prerouting, BEFORE_OTHERS).with(dnat),
-            Chain::filter("strays", Hook::Prerouting, AFTER_DNAT).with(strays),
-        ],
+        chains,
     }
 }

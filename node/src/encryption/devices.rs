@@ -86,6 +86,8 @@ pub struct Encryption {
     backend: Backend,
     /// For the task that changes the devices.
     pub(super) netlink: Handle,
+    /// Calico must not take a device's dummy address for the node's.
+    pub(super) has_calico: bool,
     inner: Mutex<Inner>,
     /// Permits one verification at a time.
     pub(super) verifications: Arc<Semaphore>,
@@ -119,7 +121,8 @@ impl Encryption {
         }
         let current = keys::read_or_make(&config.state_dir)?;
         let next = keys::read_next(&config.state_dir, &current)?;
-        let encryption = Self::new(settings)?;
+        let mut encryption = Self::new(settings)?;
+        encryption.has_calico = config.chaining.calico;
         if next.is_none() {
             // This device is left from a change of keys that was cut off at its end. The kernel may still send to it.
             let slot = 1 - current.slot;
@@ -159,6 +162,7 @@ impl Encryption {
             settings: settings.clone(),
             backend: choose(settings)?,
             netlink: netlink::connect()?,
+            has_calico: false,
             inner: Mutex::default(),
             verifications: Arc::new(Semaphore::new(1)),
             is_change_asked: AtomicBool::new(false),
@@ -241,7 +245,7 @@ impl Encryption {
             device.configure(&wanted, Others::Kept)?;
             anyhow::Ok((device, origin))
         })?;
-        let ifindex = link::set_up(&self.netlink, name, mtu).await?;
+        let ifindex = link::set_up(&self.netlink, name, mtu, self.has_calico).await?;
         info!(device = name, backend = %device.backend(), port, mtu, adopted = origin == Origin::Adopted,
             public_key = %key.private.public(), epoch = key.epoch, "WireGuard device is ready");
         Ok(OpenDevice {

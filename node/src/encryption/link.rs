@@ -12,7 +12,12 @@ async fn find(handle: &Handle, name: &str) -> anyhow::Result<Link> {
 }
 
 /// Sets the interface up and returns its index. Repeated calls do no harm.
-pub async fn set_up(handle: &Handle, name: &str, mtu: u32) -> anyhow::Result<u32> {
+pub async fn set_up(
+    handle: &Handle,
+    name: &str,
+    mtu: u32,
+    has_calico: bool,
+) -> anyhow::Result<u32> {
     let link = find(handle, name).await?;
     // Packets of other nodes come in by this device, though routes to them lead to the underlay.
     netlink::accept_other_paths(name)?;
@@ -31,13 +36,18 @@ pub async fn set_up(handle: &Handle, name: &str, mtu: u32) -> anyhow::Result<u32
         netlink::set_link(handle, link.index, mtu, false).await?;
     }
     // If reverse paths are checked at all, a device without an address accepts nothing.
-    netlink::add_dummy_address(handle, link.index).await?;
+    netlink::add_dummy_address(handle, link.index, has_calico).await?;
     Ok(link.index)
 }
 
 /// Returns whether the interface is still as [`set_up`] made it. Other programs manage networks, too.
-pub async fn is_ready(handle: &Handle, name: &str, mtu: u32) -> anyhow::Result<bool> {
+pub async fn is_ready(
+    handle: &Handle,
+    name: &str,
+    mtu: u32,
+    has_calico: bool,
+) -> anyhow::Result<bool> {
     let link = find(handle, name).await?;
     let is_ready = link.up && link.mtu == mtu && netlink::accepts_other_paths(name)?;
-    Ok(is_ready && netlink::has_dummy_address(handle, link.index).await?)
+    Ok(is_ready && netlink::has_dummy_address(handle, link.index, has_calico).await?)
 }

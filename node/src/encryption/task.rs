@@ -368,8 +368,9 @@ impl Task {
     async fn keep_up(&self, open: &OpenDevice) -> anyhow::Result<()> {
         let (handle, device) = (&self.encryption.netlink, open.device.name());
         let mtu = self.feature.node.signals.underlay.borrow().wireguard_mtu;
-        if !link::is_ready(handle, device, mtu).await? {
-            link::set_up(handle, device, mtu).await?;
+        let has_calico = self.encryption.has_calico;
+        if !link::is_ready(handle, device, mtu, has_calico).await? {
+            link::set_up(handle, device, mtu, has_calico).await?;
             info!(
                 device,
                 mtu, "the WireGuard device's interface is set up again"

@@ -120,9 +120,11 @@ impl MasqueradeFeature {
             if underlay.has_bridge {
                 table.chains.extend(bridged(&facts, &devices));
             }
-            table
-                .chains
-                .extend(before_vpc_snat(&facts, &underlay.addresses));
+            table.chains.extend(before_vpc_snat(
+                &facts,
+                &underlay.addresses,
+                config.chaining.calico,
+            ));
             table.chains.extend(nat64::guards(config));
             if config.cloud_addresses {
                 table.chains.push(by_primary_interface(&facts, routed));

@@ -109,8 +109,8 @@ pub fn standby(
 }
 
 /// The chain that keeps the mesh's packets from aws-vpc-cni's SNAT. That gives all traffic that leaves the VPC's ranges the node's
-/// address and a random port. `underlay` are the node's addresses.
-pub fn before_vpc_snat(facts: &NodeFacts, underlay: &[IpAddr]) -> Option<Chain> {
+/// address and a random port. `underlay` are the node's addresses. With `has_calico`, masquerading cannot find the router address.
+pub fn before_vpc_snat(facts: &NodeFacts, underlay: &[IpAddr], has_calico: bool) -> Option<Chain> {
     // Replies to any other source would bypass the tunnel. This includes pods that ask another node's resolver.
     let routers = ipam_of(facts).routers().into_iter();
     let into_mesh = routers
@@ -124,7 +124,7 @@ pub fn before_vpc_snat(facts: &NodeFacts, underlay: &[IpAddr]) -> Option<Chain> 
             .snat(*own)
     });
     let chain = Chain::nat("vpc", Hook::Postrouting, BEFORE_OTHERS);
-    (!facts.pod_networks.is_empty()).then(|| chain.with(into_mesh.chain(wireguard)))
+    (has_calico || !facts.pod_networks.is_empty()).then(|| chain.with(into_mesh.chain(wireguard)))
 }
 
 /// The chain that sets [`PRIMARY_MARK_BIT`] on packets that will get the node's address: replies through a NodePort or hostPort,

@@ -64,6 +64,7 @@ fn a_quoted_number_is_a_number() {
 #[test]
 fn each_value_in_the_agents_settings_replaces_their_pods() {
     let changes = [
+        "cni.calico=true",
         "kubeProxyReplacement=true",
         "loadBalancer.mode=snat",
         "loadBalancer.acceleration=native",

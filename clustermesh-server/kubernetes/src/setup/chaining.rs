@@ -5,7 +5,8 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clustermesh_node_core::endpoints::chain::{
-    AWS_VPC_CNI, CONFLIST, Refusal, Running, appended, first_file,
+    Addresses, CALICO, CALICO_EBPF, CALICO_EBPF_DEVICE, CONFLIST, Refusal, Running, appended,
+    first_file, known_addresses,
 };
 use clustermesh_node_core::endpoints::ipam::Ipam;
 use ipnetwork::IpNetwork;
@@ -16,10 +17,16 @@ use super::{path_value, section, wait};
 /// The runtime's results of ADD, as the chart mounts them.
 const RESULTS_DIR: &str = "/host/var/lib/cni/results";
 
+/// The node's network devices. The pod is in the host network.
+const DEVICES_DIR: &str = "/sys/class/net";
+
 /// Whether these settings of the agent turn chaining on.
 pub(super) fn is_on(settings: &Table) -> bool {
-    let enabled = settings.get("chaining").and_then(|of| of.get("enabled"));
-    enabled == Some(&Value::Boolean(true))
+    is_set(settings, "enabled")
+}
+
+fn is_set(settings: &Table, key: &str) -> bool {
+    settings.get("chaining").and_then(|of| of.get(key)) == Some(&Value::Boolean(true))
 }
 
 /// Refuses a node whose CNI configuration does not fit the settings. On a new node, the first plugin may come after us.
@@ -59,14 +66,21 @@ fn check_plugin(settings: &Table, conf_dir: &Path, networks: &[IpNetwork]) -> Re
         let names = names_in(conf_dir);
         let first = first_file(names.iter().map(String::as_str))?;
         let list = appended(first, &std::fs::read(conf_dir.join(first))?, "", "")?;
-        match (
-            list["plugins"][0]["type"] == AWS_VPC_CNI,
-            networks.is_empty(),
-        ) {
-            (true, true) => bail!(
-                "{first}: pods have addresses of the VPC. Set cluster.podNetworks to their subnets"
+        if list["plugins"][0]["type"] == CALICO {
+            ensure!(
+                !Path::new(DEVICES_DIR).join(CALICO_EBPF_DEVICE).exists(),
+                "{CALICO_EBPF}"
+            );
+            ensure!(
+                is_set(settings, "calico"),
+                "{first}: the first plugin is Calico's. Set cni.calico=true"
+            );
+        }
+        match (known_addresses(&list), networks.is_empty()) {
+            (Some(Addresses::PodNetworks), true) => bail!(
+                "{first}: pods' addresses do not come from the Node's pod CIDR. Set cluster.podNetworks to their subnets or IP pools"
             ),
-            (false, false) => bail!(
+            (Some(Addresses::PodCidrs), false) => bail!(
                 "{first}: pods have addresses of the Node's pod CIDR. Leave cluster.podNetworks empty"
             ),
             _ => Ok(()),
@@ -90,7 +104,7 @@ pub(super) fn configure(
     chaining.insert("conf_dir".to_owned(), path_value(conf_dir));
     chaining.insert("results_dir".to_owned(), path_value(Path::new(RESULTS_DIR)));
     if !networks.is_empty() {
-        // aws-vpc-cni ignores a pod CIDR that the Node may have.
+        // Such a plugin ignores a pod CIDR that the Node may have.
         settings.remove("pod_cidrs");
     }
     check_addresses(Path::new(RESULTS_DIR), pod_cidrs, networks)
@@ -128,7 +142,7 @@ fn check_addresses(results_dir: &Path, pod_cidrs: &[String], networks: &[IpNetwo
             bail!("cluster.podNetworks must list the IPv4 subnets of all pods; {refusal}")
         }
         Some(refusal) => bail!(
-            "chaining needs a first plugin that takes addresses from the Node's pod CIDRs, {}; {refusal}",
+            "chaining needs cluster.podNetworks, or a first plugin that takes addresses from the Node's pod CIDRs, {}; {refusal}",
             pod_cidrs.join(" and ")
         ),
         None => Ok(()),
@@ -167,7 +181,16 @@ mod tests {
         check_plugin(&off, dir.path(), &[]).unwrap();
         let vpc = ["10.7.0.0/16".parse().unwrap()];
         assert!(check_plugin(&on, dir.path(), &vpc).is_err());
-        write("10-net.conf", AWS_VPC_CNI);
+        write("10-net.conf", CALICO);
+        assert!(refusal(&on).contains("Set cni.calico=true"));
+        let calico = "chaining = {enabled = true, calico = true}"
+            .parse::<Table>()
+            .unwrap();
+        check_plugin(&calico, dir.path(), &[]).unwrap();
+        write("10-net.conf", "homemade");
+        check_plugin(&on, dir.path(), &[]).unwrap();
+        check_plugin(&on, dir.path(), &vpc).unwrap();
+        write("10-net.conf", "aws-cni");
         assert!(refusal(&on).contains("Set cluster.podNetworks"));
         check_plugin(&on, dir.path(), &vpc).unwrap();
         assert!(check_plugin(&off, dir.path(), &vpc).is_err());

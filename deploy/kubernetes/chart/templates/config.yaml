@@ -7,6 +7,9 @@ data:
   version: {{ .Chart.AppVersion | quote }}
   image: {{ .Values.image | quote }}
   chaining: {{ .Values.cni.chaining | quote }}
+  {{- if .Values.cni.calico }}
+  calico: "true"
+  {{- end }}
   {{- if .Values.cloud.provider }}
   cloud: {{ .Values.cloud.provider | quote }}
   {{- end }}
@@ -74,6 +77,9 @@ data:
     {{- end }}
     {{- if .Values.cni.chaining }}
     chaining.enabled = true
+    {{- if .Values.cni.calico }}
+    chaining.calico = true
+    {{- end }}
     {{- end }}
     {{- if .Values.runtime.enabled }}
     runtime.enabled = true

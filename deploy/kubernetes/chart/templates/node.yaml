@@ -31,6 +31,9 @@ spec:
         {{- if .Values.encryption.forwarder }}
         clustermesh.io/forwarder: "true"
         {{- end }}
+        {{- if .Values.cni.calico }}
+        clustermesh.io/calico: "true"
+        {{- end }}
         {{- if .Values.node.routing }}
         clustermesh.io/routing: {{ .Values.node.routing | quote }}
         {{- end }}

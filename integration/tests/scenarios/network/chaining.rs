@@ -1,6 +1,7 @@
 //! Cluster A runs `ptp` on one node and `bridge` on the other. Clustermesh comes, serves its pods, and goes again.
 
 mod proxy;
+mod routed;
 mod vpc;
 
 use std::io::{Read as _, Write as _};

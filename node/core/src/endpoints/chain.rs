@@ -10,14 +10,31 @@ use super::ipam::Attachment;
 pub const CONFLIST: &str = "00-clustermesh-chained.conflist";
 /// Name of our plugin.
 const PLUGIN: &str = "clustermesh-cni";
-/// First plugins that give each pod a veth pair. `flannel` calls `bridge`.
-const FIRST_PLUGINS: [&str; 4] = [AWS_VPC_CNI, "bridge", "flannel", "ptp"];
-/// The plugin that gives pods single addresses of a VPC.
-pub const AWS_VPC_CNI: &str = "aws-cni";
+/// First plugins whose pods have no veth pair, or whose packets do not take the host's stack.
+const WITHOUT_HOOK: [&str; 9] = [
+    "antrea",
+    "host-device",
+    "ipvlan",
+    "kube-ovn",
+    "macvlan",
+    "openshift-sdn",
+    "ovn-k8s-cni-overlay",
+    "sriov",
+    "vlan",
+];
+/// Calico's plugin, which Canal uses too.
+pub const CALICO: &str = "calico";
+/// A device that only Calico's eBPF dataplane creates.
+pub const CALICO_EBPF_DEVICE: &str = "bpfin.cali";
+/// Why chaining does not work there.
+pub const CALICO_EBPF: &str = "Calico's eBPF dataplane forwards pods' packets past our programs. Chaining needs its iptables or nftables dataplane";
 /// Plugins that append themselves to the configuration that the runtime uses.
 const FOLLOWERS: [&str; 2] = ["istio-cni", "linkerd-cni"];
 /// The address manager that takes addresses from the node's pod CIDR, and keeps the first one for the router.
 const HOST_LOCAL: &str = "host-local";
+/// The requirement on every first plugin.
+pub const WIRING: &str =
+    "Chaining needs a veth pair for each pod, with a host route or on a Linux bridge";
 
 /// Why Clustermesh cannot run behind a configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -119,22 +136,18 @@ fn obstacle(version: &str, plugins: &[Value]) -> Option<String> {
     let has = |kind: &str| plugins.iter().any(|plugin| plugin["type"] == kind);
     let first = plugins.first().unwrap_or(&Value::Null);
     let kind = first["type"].as_str().unwrap_or_default();
-    let ipam = first["ipam"]["type"].as_str().unwrap_or(HOST_LOCAL);
     Some(if has(PLUGIN) {
         "Clustermesh is this node's CNI plugin already. Turn chaining off".to_owned()
     } else if has("cilium-cni") {
         "Cilium's eBPF programs forward these pods' packets, past ours. Connect that cluster as a Cilium peer instead".to_owned()
-    } else if !FIRST_PLUGINS.contains(&kind) {
-        format!(
-            "the first plugin is {kind:?}. Chaining needs a veth pair for each pod and known routes, as {} give",
-            FIRST_PLUGINS.join(", ")
-        )
+    } else if kind.starts_with("multus") {
+        "Multus can give pods further interfaces, which would bypass policies".to_owned()
+    } else if kind.is_empty() || WITHOUT_HOOK.contains(&kind) {
+        format!("the first plugin is {kind:?}. {WIRING}")
+    } else if first["device_type"] == "netkit" {
+        format!("pods get netkit devices. {WIRING}")
     } else if plugins.iter().any(adds_egress_interface) {
         "aws-vpc-cni gives pods a second interface for the other IP family, which would bypass policies. Chaining needs an IPv4 cluster without ENABLE_V6_EGRESS".to_owned()
-    } else if ipam != HOST_LOCAL {
-        format!(
-            "pods get their addresses from {ipam:?}. Chaining needs {HOST_LOCAL}, with the node's pod CIDR"
-        )
     } else if !VERSIONS.contains(&version) {
         format!(
             "cniVersion {version:?} has no chaining. Use one of {}",
@@ -143,6 +156,30 @@ fn obstacle(version: &str, plugins: &[Value]) -> Option<String> {
     } else {
         return None;
     })
+}
+
+/// The source of a first plugin's pod addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Addresses {
+    /// The Node's pod CIDRs.
+    PodCidrs,
+    /// Networks that all nodes share.
+    PodNetworks,
+}
+
+/// Returns that for a list whose first plugin is known to fit. Any other one is judged by a pod that it has attached.
+#[must_use]
+pub fn known_addresses(list: &Value) -> Option<Addresses> {
+    let first = &list["plugins"][0];
+    let ipam = first["ipam"]["type"].as_str().unwrap_or(HOST_LOCAL);
+    match (first["type"].as_str()?, ipam) {
+        ("bridge" | "flannel" | "ptp" | CALICO, HOST_LOCAL) => Some(Addresses::PodCidrs),
+        ("aws-cni", _) | (CALICO, "calico-ipam") => Some(Addresses::PodNetworks),
+        ("azure-vnet", "azure-cns" | "azure-vnet-ipam") if first["mode"] == "transparent" => {
+            Some(Addresses::PodNetworks)
+        }
+        _ => None,
+    }
 }
 
 fn adds_egress_interface(plugin: &Value) -> bool {
@@ -159,7 +196,7 @@ pub struct Running {
     pub attachment: Attachment,
     /// Name of the network.
     pub network: String,
-    /// Path of its network namespace.
+    /// Path of its network namespace. It is empty if neither the plugin nor the runtime has recorded it.
     pub netns: String,
     /// Namespace of the pod.
     pub namespace: String,
@@ -303,16 +340,17 @@ mod tests {
                 "Cilium peer",
             ),
             (list(r#"{"type": "clustermesh-cni"}"#), "already"),
-            (list(r#"{"type": "calico"}"#), "\"calico\""),
+            (list(r#"{"type": "antrea"}"#), "\"antrea\""),
+            (list(r#"{"type": "multus-shim"}"#), "further interfaces"),
+            (
+                list(r#"{"type": "calico", "device_type": "netkit"}"#),
+                "netkit",
+            ),
             (
                 list(r#"{"type": "aws-cni"}, {"type": "egress-cni", "enabled": "true"}"#),
                 "second interface",
             ),
             (list(r#"{"type": "macvlan"}"#), "veth pair"),
-            (
-                list(r#"{"type": "bridge", "ipam": {"type": "dhcp"}}"#),
-                "\"dhcp\"",
-            ),
             (list(""), "first plugin"),
             (
                 r#"{"cniVersion": "0.2.0", "type": "ptp"}"#.to_owned(),
@@ -327,6 +365,35 @@ mod tests {
                 error.starts_with("10-net.conflist") && error.contains(reason),
                 "{error}"
             );
+        }
+    }
+
+    #[test]
+    fn only_known_plugins_are_trusted_without_a_running_pod() {
+        use Addresses::{PodCidrs, PodNetworks};
+        for (kind, mode, ipam, expected) in [
+            ("flannel", None, None, Some(PodCidrs)),
+            ("calico", None, Some("host-local"), Some(PodCidrs)),
+            ("calico", None, Some("calico-ipam"), Some(PodNetworks)),
+            ("aws-cni", None, None, Some(PodNetworks)),
+            (
+                "azure-vnet",
+                Some("transparent"),
+                Some("azure-cns"),
+                Some(PodNetworks),
+            ),
+            (
+                "azure-vnet",
+                Some("transparent-vlan"),
+                Some("azure-cns"),
+                None,
+            ),
+            ("bridge", None, Some("dhcp"), None),
+            ("homemade", None, Some("host-local"), None),
+        ] {
+            let first = json!({"type": kind, "mode": mode, "ipam": {"type": ipam}});
+            let list = chained(&json!({"cniVersion": "0.3.0", "plugins": [first]}).to_string());
+            assert_eq!(known_addresses(&list.unwrap()), expected, "{first}");
         }
     }
 

@@ -26,7 +26,7 @@ impl MainLoop {
                 .is_some_and(|at| at.elapsed() < LISTED_EVERY)
         {
             // The kernel drops IPv4 routes without an event when their address goes, or their device goes down.
-            let present = netlink::addresses(&self.handles.netlink, self.pair.host_ifindex).await?;
+            let present = host::pair_addresses(&self.handles.netlink, self.pair, facts).await?;
             let wanted = [
                 host::ipam_of(facts).routers(),
                 host::health_addresses(facts),
@@ -110,6 +110,9 @@ impl MainLoop {
         if let Some(tunnels) = &tunnels {
             // Earlier ways into WireGuard stay until no route needs them.
             self.seal(tunnels, false).await?;
+        }
+        if facts.is_chained && self.node.config.chaining.calico {
+            host::hide_router(&self.route_writer.0, self.pair, facts).await?;
         }
         host::ensure_addresses_and_routes(
             &self.route_writer.0,

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 pub struct Chaining {
     /// Whether another plugin attaches pods, routes between the cluster's nodes, and masquerades.
     pub enabled: bool,
+    /// Whether Calico runs on this node. It rewrites packet marks, and may take an address of ours for the node's.
+    pub calico: bool,
     /// Directory of the container runtime's CNI configuration.
     pub conf_dir: PathBuf,
     /// Directory in which the runtime keeps the results of ADD.
@@ -20,6 +22,7 @@ impl Default for Chaining {
     fn default() -> Self {
         Self {
             enabled: false,
+            calico: false,
             conf_dir: "/etc/cni/net.d".into(),
             results_dir: "/var/lib/cni/results".into(),
         }

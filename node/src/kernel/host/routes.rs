@@ -45,6 +45,35 @@ pub fn health_addresses(facts: &NodeFacts) -> Vec<IpAddr> {
     }
 }
 
+/// Returns the pair's addresses, with a router address that [`hide_router`] has made.
+pub async fn pair_addresses(
+    handle: &Handle,
+    pair: HostPair,
+    facts: &NodeFacts,
+) -> anyhow::Result<Vec<IpAddr>> {
+    let mut present = netlink::addresses(handle, pair.host_ifindex).await?;
+    if facts.is_chained && netlink::has_dummy_address(handle, pair.host_ifindex, true).await? {
+        present.extend(ipam_of(facts).routers().into_iter().filter(IpAddr::is_ipv4));
+    }
+    Ok(present)
+}
+
+/// Makes a chained node's IPv4 router address its own by a local route, so that no device lists it.
+///
+/// At each start, Calico by default takes the newest device with a global address for the node's. Ours would cut off the node's pods.
+pub async fn hide_router(handle: &Handle, pair: HostPair, facts: &NodeFacts) -> anyhow::Result<()> {
+    let present = netlink::addresses(handle, pair.host_ifindex).await?;
+    let mut routers = ipam_of(facts).routers().into_iter();
+    if let Some(router) = routers.find(|ip| ip.is_ipv4() && !present.contains(ip)) {
+        netlink::put_local_route(handle, pair.host_ifindex, router).await?;
+        // Loose reverse-path filtering is strict on a device without an address.
+        if !netlink::has_dummy_address(handle, pair.host_ifindex, true).await? {
+            netlink::add_dummy_address(handle, pair.host_ifindex, true).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Gives the pair its addresses and its routes to the pod CIDRs of the cluster and of nodes. `written` holds the tunnels
 /// of routes, which the kernel's list lacks. `tunnels` are the paths to other
 /// nodes where routes carry the packets; `None` = eBPF programs do.
@@ -59,7 +88,7 @@ pub async fn ensure_addresses_and_routes(
 ) -> anyhow::Result<()> {
     let ipam = ipam_of(facts);
     let routers = ipam.routers();
-    let present = netlink::addresses(handle, pair.host_ifindex).await?;
+    let present = pair_addresses(handle, pair, facts).await?;
     let health = health_addresses(facts);
     let knows_nodes = remote.complete || !remote.cidrs.is_empty();
     if !knows_nodes && health.iter().any(|ip| !present.contains(ip)) {

@@ -47,7 +47,7 @@ async fn install_plugin(lab: &mut Lab) -> Result<()> {
     Ok(())
 }
 
-async fn start_at(node: &Node, name: &str, address: &str, eni: u8) -> Result<Pod> {
+pub(super) async fn start_at(node: &Node, name: &str, address: &str, eni: u8) -> Result<Pod> {
     std::fs::write(
         node.folder().join(BIN_DIR).join("next"),
         format!("{address} {eni}\n"),
@@ -75,7 +75,7 @@ async fn start_mesh(lab: &mut Lab) -> Result<()> {
     Ok(())
 }
 
-fn connect(netns: &str, to: &str) -> Result<TcpStream> {
+pub(super) fn connect(netns: &str, to: &str) -> Result<TcpStream> {
     let (address, limit) = (to.parse()?, Duration::from_secs(WAIT_SECONDS.parse()?));
     let connected = in_netns(&netns_path(netns), move || {
         Ok(TcpStream::connect_timeout(&address, limit)?)
