@@ -83,7 +83,9 @@ pub async fn connect(
         found = b.clashes(&a, allow_overlap);
     }
     if !found.is_empty() {
-        let lines: Vec<_> = found.iter().map(|clash| format!("\n  {clash}")).collect();
+        let networks = [&a.pod_networks[..], &b.pod_networks].concat();
+        let line = |clash: &Clash| format!("\n  {}", clash.explain(&networks));
+        let lines: Vec<_> = found.iter().map(line).collect();
         bail!(
             "the clusters cannot be connected; nothing was changed:{}",
             lines.concat()

@@ -107,6 +107,22 @@ pub enum Clash {
 }
 
 impl Clash {
+    /// The message. Overlapping `pod_networks` need another remedy than pod CIDRs.
+    pub(crate) fn explain(&self, pod_networks: &[IpNetwork]) -> String {
+        match self {
+            Self::PodCidrs {
+                a,
+                a_cidr,
+                b,
+                b_cidr,
+            } if pod_networks.iter().any(|of| of == a_cidr || of == b_cidr) => format!(
+                "pods of {a} ({a_cidr}) and of {b} ({b_cidr}) could have the same addresses, and cluster.podNetworks cannot be mapped. \
+                 Narrow that value to the subnets in use, or move one cluster's pods to another IP pool or subnet (docs/guides/cni-chaining.md)"
+            ),
+            _ => self.to_string(),
+        }
+    }
+
     /// Whether a mapped range or another id solves it.
     #[must_use]
     pub fn is_solved_by_stand_ins(&self) -> bool {
@@ -222,6 +238,18 @@ mod tests {
             nodes: vec![node.parse().unwrap()],
             endpoints: Vec::new(),
         }
+    }
+
+    #[test]
+    fn equal_pod_networks_get_no_advice_to_allow_overlap() {
+        let east = facts("east", 1, "192.168.0.0/16", "192.0.2.1");
+        let found = clashes_with(&east, "west", 2, &east.pod_cidrs);
+        let said = found[0].explain(&east.pod_cidrs);
+        assert!(
+            said.contains("west (192.168.0.0/16)") && !said.contains("--allow-overlap"),
+            "{said}"
+        );
+        assert!(found[0].explain(&[]).contains("--allow-overlap"));
     }
 
     #[test]
