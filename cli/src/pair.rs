@@ -16,7 +16,7 @@ use clustermesh_kubernetes::access::{Access, Installation, NotReady, Target, wai
 use clustermesh_kubernetes::connect::{
     Connected, Declaration, Options, check_started, connect, declare, forget, restart_if_earlier,
 };
-use clustermesh_kubernetes::install::check_rollout;
+use clustermesh_kubernetes::install::{check_rollout, unread_warning};
 use ipnetwork::IpNetwork;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
@@ -272,6 +272,15 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
         output::note(
             "each cluster maps the other's id and pod CIDRs where they are taken: docs/guides/cluster-mesh.md",
         );
+    }
+    for cluster in [&one, &other] {
+        let unread = crate::unenforced::of_first_plugin(Some(cluster)).await;
+        if let Some(warning) = unread_warning(&unread.unwrap_or_default()) {
+            output::note(&format!(
+                "warning: in {cluster}, {}",
+                output::printable(&warning)
+            ));
+        }
     }
     if let Some(folder) = &args.declare {
         let mut files = Vec::new();

@@ -47,7 +47,7 @@ pub struct StatusArgs {
 }
 
 pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
-    Way::within(global, args.wait.then_some(args.timeout)).await?;
+    let way = Way::within(global, args.wait.then_some(args.timeout)).await?;
     let client = connect(global).await?;
     let mut failure = None;
     if args.wait {
@@ -70,9 +70,13 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
         Some(status) if seen.quorum => old_defaults::ask(&client, status).await,
         _ => None,
     };
+    let unread = unenforced::of_first_plugin(way.access.as_ref().map(|of| of.installation())).await;
     match global.output {
         Output::Json => {
             let mut value = seen.to_json();
+            if let (Some(value), Some(policies)) = (value.as_object_mut(), unread) {
+                value.insert("unreadPolicies".to_owned(), policies.into());
+            }
             if let (Some(value), Some(policies)) = (value.as_object_mut(), unenforced) {
                 value.insert("partlyEnforcedPolicies".to_owned(), json!(policies));
             }
@@ -87,6 +91,7 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
         Output::Table => {
             let mut cluster = seen.status.as_ref().map_or_else(String::new, to_text);
             cluster += &unenforced::to_text(&unenforced.unwrap_or_default());
+            cluster += &unenforced::first_plugin_text(&unread.unwrap_or_default());
             cluster += &cloud::to_text(&cloud.unwrap_or_default());
             cluster += &old_defaults::to_text(&old_defaults.unwrap_or_default());
             let replicas = indent(&replicas::table(&seen.replicas).render());

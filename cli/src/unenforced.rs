@@ -5,6 +5,8 @@ use std::time::Duration;
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_api::v1::{NodeStatus, PolicyReport};
 use clustermesh_client::Client;
+use clustermesh_kubernetes::access::Installation;
+use clustermesh_kubernetes::install::{unread_policies, unread_warning};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -62,6 +64,31 @@ pub fn to_text(policies: &[Unenforced]) -> String {
         text += &format!("  {more} more policies: see `clustermesh get cnp`\n");
     }
     text
+}
+
+/// Names the policies of a chained cluster's first CNI plugin. Only Kubernetes has them, so this needs a kubeconfig.
+pub async fn of_first_plugin(cluster: Option<&Installation>) -> Option<Vec<String>> {
+    let cluster = cluster?;
+    cluster
+        .setting("chaining")
+        .filter(|is_on| *is_on == "true")?;
+    let cause = match timeout(READ_WITHIN, unread_policies(cluster)).await {
+        Ok(Ok(policies)) => return Some(policies),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "the API server does not answer".to_owned(),
+    };
+    // Kubernetes also forbids a reader to list kinds that the cluster does not have.
+    if cluster.setting("calico").is_some() {
+        output::note(&format!(
+            "warning: traffic with other clusters bypasses Calico's own policies, and they cannot be listed: {cause}"
+        ));
+    }
+    None
+}
+
+pub fn first_plugin_text(policies: &[String]) -> String {
+    let section = |text: String| format!("\nCNI chaining\n  {}\n", output::printable(&text));
+    unread_warning(policies).map(section).unwrap_or_default()
 }
 
 /// Names the nodes whose proxy is missing, and those on which TracingPolicies are not in force as they are written.

@@ -4,6 +4,7 @@
 
 mod check;
 mod choose;
+mod foreign;
 mod helm;
 mod remove;
 mod rollout;
@@ -26,12 +27,16 @@ use crate::access::{
 };
 use crate::chart::VERSION;
 pub use choose::Choice;
+pub use foreign::{unread_policies, unread_warning};
 use helm::Helm;
 pub use remove::Removal;
 pub use rollout::check_rollout;
 
 /// Name of the Helm release that `install` makes.
 const RELEASE: &str = "clustermesh";
+const GUIDE: &str = "docs/guides/cni-chaining.md";
+/// Objects that one message names.
+const NAMED_MAX: usize = 10;
 
 /// The user's wishes for `install` and `upgrade`.
 #[derive(Debug)]
@@ -107,6 +112,19 @@ pub async fn install(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
         plan.chosen.extend(cilium_crds(&cluster, &given).await?);
         values = plan.values();
         (applied.chosen, applied.notes) = (plan.chosen, plan.notes);
+    }
+    let was_chained = is_there && cluster.setting("chaining") == Some("true");
+    if was_chained
+        || [&given, &values]
+            .iter()
+            .any(|of| of["cni"]["chaining"] == true)
+    {
+        applied.notes.extend(match unread_policies(&cluster).await {
+            Ok(policies) => unread_warning(&policies),
+            Err(error) => Some(format!(
+                "traffic with other clusters bypasses the first CNI plugin's own policies, and they cannot be listed: {error}"
+            )),
+        });
     }
     for Choice { key, value, reason } in &applied.chosen {
         let shown = value
@@ -196,6 +214,13 @@ async fn find(context: &Context, namespace: Option<&str>) -> Result<Option<Insta
     match Installation::find_in(context.clone(), namespace).await {
         Err(error) if error.is::<NotInstalled>() => Ok(None),
         found => found.map(Some),
+    }
+}
+
+fn first_names(names: &[String]) -> String {
+    match names.split_at_checked(NAMED_MAX) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
     }
 }
 

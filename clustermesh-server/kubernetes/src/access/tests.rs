@@ -314,3 +314,38 @@ async fn faults_of_the_kubeconfig_are_named_and_show_no_credentials() {
         assert!(!format!("{error:#}").contains("SECRET"), "{error:#}");
     }
 }
+
+#[tokio::test]
+async fn the_first_plugins_policies_are_named_once_and_missing_kinds_are_no_error() {
+    use crate::install::{unread_policies, unread_warning};
+    let one = |part, metadata: Value| {
+        (
+            part,
+            200,
+            json!({"metadata": {}, "items": [{"metadata": metadata}]}),
+        )
+    };
+    let read =
+        async |answers| unread_policies(&Installation::empty(context(answers), "mesh")).await;
+    assert_eq!(unread_warning(&read(Vec::new()).await.unwrap()), None);
+    let answers = vec![
+        one(
+            "/crd.projectcalico.org/v1/globalnetworkpolicies",
+            json!({"name": "deny"}),
+        ),
+        one(
+            "/projectcalico.org/v3/globalnetworkpolicies",
+            json!({"name": "deny"}),
+        ),
+        one(
+            "/projectcalico.org/v3/networkpolicies",
+            json!({"namespace": "shop", "name": "db"}),
+        ),
+    ];
+    let said = unread_warning(&read(answers).await.unwrap()).unwrap();
+    let names = ": GlobalNetworkPolicy.crd.projectcalico.org/deny, NetworkPolicy.projectcalico.org/shop/db. ";
+    assert!(said.contains(names), "{said}");
+    read(vec![refused("/adminnetworkpolicies", 403)])
+        .await
+        .unwrap_err();
+}

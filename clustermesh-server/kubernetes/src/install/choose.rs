@@ -1,10 +1,13 @@
 //! Chooses the chart's values for a cluster. Pure.
 
+pub(super) mod plugin;
+
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use ipnetwork::IpNetwork;
-use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
 use kube::ResourceExt as _;
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
@@ -15,25 +18,11 @@ use crate::cluster::{SERVER_CLUSTER_ID, SERVER_LABEL, internal_addresses, pod_ci
 const NAME_BYTES_MAX: usize = 32;
 /// Many clusters have these as their context's name.
 const COMMON_NAMES: [&str; 4] = ["", "default", "kubernetes", "local"];
-/// DaemonSets of CNI plugins behind which Clustermesh can run, and of others.
-const CHAINABLE: [&str; 3] = ["kube-flannel", "flannel", "kindnet"];
-const OTHER_PLUGINS: [&str; 13] = [
-    "anetd",
-    "antrea-agent",
-    "aws-node",
-    "azure-cns",
-    "calico-node",
-    "canal",
-    "cilium",
-    "kube-ovn-cni",
-    "kube-router",
-    "ovnkube-node",
-    "rke2-canal",
-    "sdn",
-    "weave-net",
+/// Labels of nodes that run no DaemonSet. The chart's affinity has the same.
+const VIRTUAL_NODES: [(&str, &str); 2] = [
+    ("eks.amazonaws.com/compute-type", "fargate"),
+    ("type", "virtual-kubelet"),
 ];
-/// Words in a Node's annotations, conditions and taints that a CNI plugin leaves.
-const TRACES: [&str; 5] = ["calico", "cilium", "flannel", "weave", "clustermesh"];
 /// Only Cilium's operator removes this taint. Node pools of clouds are often configured with it.
 const CILIUM_TAINT: &str = "node.cilium.io/agent-not-ready";
 /// Keys before the pod CIDR in flags and configuration files.
@@ -48,14 +37,27 @@ pub(super) struct Survey {
     /// Of the namespace `kube-system`.
     pub uid: String,
     pub nodes: Vec<Node>,
-    /// Names of those that have pods.
-    pub daemon_sets: Vec<String>,
-    /// A pod outside the host network is running.
-    pub has_networked_pods: bool,
+    /// Those that have pods.
+    pub daemon_sets: Vec<DaemonSet>,
+    /// A sample of the running pods outside the host network.
+    pub pods: Vec<Pod>,
+    /// Of Calico.
+    pub ip_pools: Vec<Value>,
+    pub felix_configurations: Vec<Value>,
+    /// Of Azure CNI.
+    pub node_network_configs: Vec<Value>,
     /// ClusterIP of the API server.
     pub api_service: Option<IpAddr>,
     /// Flags and files that may name the pod CIDR, with their sources.
     pub settings: Vec<(&'static str, String)>,
+}
+
+impl Survey {
+    /// The first DaemonSet with one of these names.
+    pub fn daemon_set(&self, names: &[&str]) -> Option<&DaemonSet> {
+        let mut sets = self.daemon_sets.iter();
+        sets.find(|set| names.contains(&set.name_any().as_str()))
+    }
 }
 
 /// A value of the chart that the command has chosen.
@@ -120,8 +122,8 @@ pub(super) fn choose(survey: &Survey, given: &Value) -> Result<Plan> {
         notes: Vec::new(),
     };
     let id = identity(survey, &mut plan);
-    pod_cidr(survey, id, &mut plan)?;
-    other_plugin(survey, &mut plan)?;
+    let networks = plugin::choose(survey, &mut plan)?;
+    pod_cidr(survey, id, &networks, &mut plan)?;
     directories(survey, &mut plan);
     let homes = survey
         .nodes
@@ -161,7 +163,7 @@ pub(super) fn choose(survey: &Survey, given: &Value) -> Result<Plan> {
         .iter()
         .any(|(source, _)| *source == "kubeadm-config");
     if is_kubeadm
-        && !survey.daemon_sets.iter().any(|name| name == "kube-proxy")
+        && survey.daemon_set(&["kube-proxy"]).is_none()
         && plan.given("kubernetes.host").is_none()
     {
         let note = "the cluster has no kube-proxy. Set kubeProxyReplacement=true and kubernetes.host: docs/guides/kube-proxy.md";
@@ -252,6 +254,12 @@ fn covers(outer: IpNetwork, inner: IpNetwork) -> bool {
     outer.prefix() <= inner.prefix() && outer.contains(inner.network())
 }
 
+fn overlaps(cidr: IpNetwork, others: &[IpNetwork]) -> bool {
+    others
+        .iter()
+        .any(|other| covers(*other, cidr) || covers(cidr, *other))
+}
+
 /// The CIDRs that follow one of the known keys.
 fn configured(text: &str) -> Option<Vec<IpNetwork>> {
     let rest = CIDR_KEYS
@@ -262,7 +270,7 @@ fn configured(text: &str) -> Option<Vec<IpNetwork>> {
     parse_cidrs(words.next()?)
 }
 
-fn pod_cidr(survey: &Survey, id: u64, plan: &mut Plan) -> Result<()> {
+fn pod_cidr(survey: &Survey, id: u64, networks: &[IpNetwork], plan: &mut Plan) -> Result<()> {
     const KEY: &str = "cluster.podCIDR";
     if has_cloud_addresses(&plan.given) {
         // The pod CIDRs of Kubernetes' Nodes do not count then.
@@ -270,6 +278,20 @@ fn pod_cidr(survey: &Survey, id: u64, plan: &mut Plan) -> Result<()> {
         return range.map(drop).context(
             "cloud.provider needs --pod-cidr: an unused IPv4 range of the cloud's network",
         );
+    }
+    if !networks.is_empty() {
+        // Nor do they with pod networks.
+        let Some(given) = plan.given(KEY) else {
+            let reason = "an unused range, for one router address of each node";
+            plan.choose(KEY, unused(survey, id, networks)?.to_string(), reason);
+            return Ok(());
+        };
+        let cidrs = given.as_str().and_then(parse_cidrs).unwrap_or_default();
+        ensure!(
+            !cidrs.is_empty() && !cidrs.iter().any(|cidr| overlaps(*cidr, networks)),
+            "{KEY} is {given}, but with cluster.podNetworks it must be an unused range outside those. Leave the value out"
+        );
+        return Ok(());
     }
     let of_nodes = survey.nodes.iter().flat_map(pod_cidrs);
     let of_nodes: Vec<IpNetwork> = of_nodes.filter_map(|cidr| cidr.parse().ok()).collect();
@@ -306,7 +328,7 @@ fn pod_cidr(survey: &Survey, id: u64, plan: &mut Plan) -> Result<()> {
     let (cidrs, reason) = match found {
         Some(found) => found,
         None if of_nodes.is_empty() => (
-            vec![unused(survey, id)?],
+            vec![unused(survey, id, &[])?],
             "Kubernetes gives the nodes no pod CIDRs".to_owned(),
         ),
         None => {
@@ -335,8 +357,8 @@ fn widened(of_nodes: &[IpNetwork], v4: bool) -> Option<IpNetwork> {
         })
 }
 
-/// A /16 without nodes and Services. It depends on the id, so that clusters differ.
-fn unused(survey: &Survey, id: u64) -> Result<IpNetwork> {
+/// A /16 without nodes, Services and pod `networks`. It depends on the id, so that clusters differ.
+fn unused(survey: &Survey, id: u64, networks: &[IpNetwork]) -> Result<IpNetwork> {
     let nodes = survey.nodes.iter().flat_map(internal_addresses);
     let nodes: Vec<IpAddr> = nodes.collect();
     ensure!(
@@ -362,7 +384,8 @@ fn unused(survey: &Survey, id: u64) -> Result<IpNetwork> {
         candidates.filter_map(|second| IpNetwork::new(aligned(second).into(), bits).ok());
     let is_free = |cidr: &IpNetwork| {
         !nodes.iter().any(|node| cidr.contains(*node))
-            && !services.is_some_and(|all| covers(all, *cidr) || covers(*cidr, all))
+            && !overlaps(*cidr, services.as_slice())
+            && !overlaps(*cidr, networks)
     };
     candidates.find(is_free).with_context(|| {
         format!("no /{bits} of 10.0.0.0/8 is free: name a pod CIDR with --pod-cidr")
@@ -386,54 +409,6 @@ fn has_flannel_of_k3s(survey: &Survey) -> bool {
         && !annotations().any(|(key, flags)| key == "k3s.io/node-args" && is_off(flags))
 }
 
-/// Decides about another CNI plugin, living or removed.
-fn other_plugin(survey: &Survey, plan: &mut Plan) -> Result<()> {
-    const KEY: &str = "cni.chaining";
-    const GUIDE: &str = "docs/guides/cni-chaining.md";
-    if plan.given(KEY).is_some() {
-        return Ok(());
-    }
-    let mut sets = survey.daemon_sets.iter().map(String::as_str);
-    if let Some(name) = sets.clone().find(|name| OTHER_PLUGINS.contains(name)) {
-        bail!(
-            "it runs another CNI plugin, the DaemonSet {name}. Uninstall that first. To replace it right away, set {KEY}=false. \
-             With {KEY}=true Clustermesh runs behind some plugins: {GUIDE}"
-        );
-    }
-    let chainable = sets.find(|name| CHAINABLE.iter().any(|known| name.starts_with(known)));
-    if let Some(name) = chainable.or(has_flannel_of_k3s(survey).then_some("the Flannel of k3s")) {
-        ensure!(
-            !has_cloud_addresses(&plan.given),
-            "cloud.provider does not work behind {name}. Uninstall that first, or set {KEY}=false to replace it"
-        );
-        plan.choose(
-            KEY,
-            true,
-            &format!(
-                "{name} stays the CNI plugin, and existing NetworkPolicies take effect: {GUIDE}"
-            ),
-        );
-        return Ok(());
-    }
-    let former = TRACES
-        .into_iter()
-        .find(|word| survey.nodes.iter().any(|node| has_trace(node, word)));
-    let has_configuration = survey.nodes.iter().any(is_ready);
-    ensure!(
-        former.is_some() || !has_configuration || !survey.has_networked_pods,
-        "its pods have a network by a CNI plugin that this command does not know. Set {KEY}=true to run behind it ({GUIDE}), or \
-         {KEY}=false to replace it"
-    );
-    if former.map_or(has_configuration, |name| name != "clustermesh") {
-        plan.notes.push(format!(
-            "{} has left traces on the nodes. Agents put its CNI configuration aside, and the controller clears NetworkUnavailable. \
-             Restart older pods; a reboot of their nodes also removes that plugin's devices and rules",
-            former.unwrap_or("a former CNI plugin")
-        ));
-    }
-    Ok(())
-}
-
 fn conditions(node: &Node) -> impl Iterator<Item = &NodeCondition> {
     node.status
         .iter()
@@ -445,17 +420,13 @@ fn taints(node: &Node) -> impl Iterator<Item = &Taint> {
     node.spec.iter().flat_map(|spec| &spec.taints).flatten()
 }
 
-/// A node without a CNI configuration is not ready.
-fn is_ready(node: &Node) -> bool {
-    conditions(node).any(|one| one.type_ == "Ready" && one.status == "True")
-}
-
-fn has_trace(node: &Node, word: &str) -> bool {
-    let reasons = conditions(node).filter_map(|one| one.reason.as_ref());
-    let texts = node.annotations().keys().chain(reasons);
-    texts
-        .chain(taints(node).map(|taint| &taint.key))
-        .any(|text| text.to_lowercase().contains(word))
+/// Whether the chart's defaults let the agent run there.
+fn takes_agent(node: &Node) -> bool {
+    let label = |key: &str| node.labels().get(key).map(String::as_str);
+    label("kubernetes.io/os").is_none_or(|os| os == "linux")
+        && VIRTUAL_NODES
+            .iter()
+            .all(|(key, value)| label(key) != Some(*value))
 }
 
 /// Whether the chart's defaults let the server run there.
@@ -470,9 +441,7 @@ fn can_serve(node: &Node) -> bool {
         "/not-ready",
         "/uninitialized",
     ];
-    node.labels()
-        .get("kubernetes.io/os")
-        .is_none_or(|os| os == "linux")
+    takes_agent(node)
         && taints(node).all(|taint| tolerated.iter().any(|key| taint.key.ends_with(key)))
 }
 

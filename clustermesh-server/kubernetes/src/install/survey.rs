@@ -6,10 +6,13 @@ use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, Service};
 use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 
-use super::choose::Survey;
+use super::choose::{Survey, plugin};
+use super::foreign;
 use crate::access::Installation;
 
 const SYSTEM: &str = "kube-system";
+/// Running pods whose addresses are looked at.
+const PODS_MAX: u32 = 500;
 
 pub(super) async fn take(cluster: &Installation) -> Result<Survey> {
     let (context, client) = (cluster.context(), || cluster.client().clone());
@@ -27,7 +30,7 @@ pub(super) async fn take(cluster: &Installation) -> Result<Survey> {
     let networked = all
         .clone()
         .fields("status.phase=Running,spec.hostNetwork=false")
-        .limit(1);
+        .limit(PODS_MAX);
     let managers = all.clone().labels("component=kube-controller-manager");
     let (nodes, sets, pods, managers, system, api) = tokio::try_join!(
         context.call("list nodes", None, nodes.list(&all)),
@@ -66,19 +69,27 @@ pub(super) async fn take(cluster: &Installation) -> Result<Survey> {
             .as_ref()
             .is_some_and(|status| status.desired_number_scheduled > 0)
     };
-    Ok(Survey {
+    let mut survey = Survey {
         context: context.name.clone(),
         uid: system
             .and_then(|namespace| namespace.uid())
             .unwrap_or_default(),
         nodes: nodes.items,
-        daemon_sets: sets
-            .into_iter()
-            .filter(has_pods)
-            .map(|set| set.name_any())
-            .collect(),
-        has_networked_pods: !pods.items.is_empty(),
+        daemon_sets: sets.into_iter().filter(has_pods).collect(),
+        pods: pods.items,
         api_service: api.and_then(|service| service.spec?.cluster_ip?.parse().ok()),
         settings,
-    })
+        ..Survey::default()
+    };
+    if survey.daemon_set(&plugin::CALICO).is_some() {
+        (survey.ip_pools, survey.felix_configurations) = tokio::try_join!(
+            foreign::list(cluster, foreign::CALICO, "IPPool"),
+            foreign::list(cluster, foreign::CALICO, "FelixConfiguration"),
+        )?;
+    }
+    if survey.daemon_set(&[plugin::AZURE]).is_some() {
+        survey.node_network_configs =
+            foreign::list(cluster, foreign::AZURE, "NodeNetworkConfig").await?;
+    }
+    Ok(survey)
 }

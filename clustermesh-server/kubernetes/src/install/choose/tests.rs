@@ -1,6 +1,6 @@
 use super::*;
 
-fn survey(nodes: &[Value]) -> Survey {
+pub(super) fn survey(nodes: &[Value]) -> Survey {
     let node = |node: &Value| serde_json::from_value(node.clone()).unwrap();
     Survey {
         context: "east".to_owned(),
@@ -10,17 +10,24 @@ fn survey(nodes: &[Value]) -> Survey {
     }
 }
 
+/// Its container has `variable=true`.
+pub(super) fn daemon_set(name: &str, variable: &str) -> DaemonSet {
+    let containers = json!([{"name": "main", "env": [{"name": variable, "value": "true"}]}]);
+    let spec = json!({"selector": {}, "template": {"spec": {"containers": containers}}});
+    serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap()
+}
+
 fn with_cidrs(cidrs: &[&str]) -> Value {
     json!({"spec": {"podCIDRs": cidrs}})
 }
 
-fn values(survey: &Survey) -> Value {
+pub(super) fn values(survey: &Survey) -> Value {
     let values = choose(survey, &json!({})).unwrap().values();
     crate::chart::render("mesh", &values.to_string(), &[]).unwrap();
     values
 }
 
-fn refusal(survey: &Survey, given: &Value) -> String {
+pub(super) fn refusal(survey: &Survey, given: &Value) -> String {
     choose(survey, given).unwrap_err().to_string()
 }
 
@@ -128,7 +135,7 @@ fn a_living_plugin_is_never_replaced_unasked() {
     };
     assert!(notes(&found).contains("a former CNI plugin has left"));
     assert_eq!(values(&found)["cni"]["binPath"], "/home/kubernetes/bin");
-    found.has_networked_pods = true;
+    found.pods = vec![Pod::default()];
     assert!(refusal(&found, &json!({})).contains("does not know"));
     found.nodes[0]
         .annotations_mut()
@@ -138,10 +145,10 @@ fn a_living_plugin_is_never_replaced_unasked() {
     let taint = json!({"key": CILIUM_TAINT, "effect": "NoExecute"});
     found.nodes[0].spec.as_mut().unwrap().taints = serde_json::from_value(json!([taint])).unwrap();
     assert!(notes(&found).contains(CILIUM_TAINT));
-    found.daemon_sets = vec!["calico-node".to_owned()];
-    assert!(refusal(&found, &json!({})).contains("DaemonSet calico-node"));
+    found.daemon_sets = vec![daemon_set("cilium", "")];
+    assert!(refusal(&found, &json!({})).contains("DaemonSet cilium"));
     choose(&found, &json!({"cni": {"chaining": false}})).unwrap();
-    found.daemon_sets = vec!["kube-flannel-ds".to_owned()];
+    found.daemon_sets = vec![daemon_set("kube-flannel-ds", "")];
     assert_eq!(values(&found)["cni"]["chaining"], true);
 }
 

@@ -1,0 +1,417 @@
+//! Decides about the cluster's CNI plugin, and refuses what `setup` would refuse on each node. Pure.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clustermesh_node_core::endpoints::chain::CALICO_EBPF;
+use clustermesh_node_core::endpoints::ipam::Ipam;
+use ipnetwork::IpNetwork;
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::ResourceExt as _;
+use serde_json::Value;
+
+use super::{
+    Plan, Survey, conditions, has_cloud_addresses, has_flannel_of_k3s, parse_cidrs, taints,
+    takes_agent,
+};
+use crate::cluster::{internal_addresses, pod_cidrs};
+use crate::install::{GUIDE, first_names};
+
+const CHAINING: &str = "cni.chaining";
+const NETWORKS: &str = "cluster.podNetworks";
+/// DaemonSets of Calico, and of Canal, which is Calico with Flannel's routes.
+pub(in crate::install) const CALICO: [&str; 3] = ["calico-node", "canal", "rke2-canal"];
+/// The DaemonSet that gives out Azure CNI's addresses.
+pub(in crate::install) const AZURE: &str = "azure-cns";
+/// Beginnings of the names of DaemonSets whose plugins use the Nodes' pod CIDRs.
+const PLAIN: [&str; 3] = ["kube-flannel", "flannel", "kindnet"];
+/// DaemonSets of plugins that may fit. Only their nodes can tell.
+const UNTESTED: [&str; 2] = ["kube-router", "weave-net"];
+const MULTUS: [&str; 3] = ["kube-multus-ds", "multus", "rke2-multus"];
+/// DaemonSets of plugins that forward pods' packets themselves.
+const WITHOUT_HOOK: [(&str, &str); 6] = [
+    ("anetd", "GKE Dataplane V2"),
+    ("antrea-agent", "Antrea"),
+    ("cilium", "Cilium"),
+    ("kube-ovn-cni", "Kube-OVN"),
+    ("ovnkube-node", "OVN-Kubernetes"),
+    ("sdn", "OpenShift SDN"),
+];
+/// Words in a Node's annotations, conditions and taints that a CNI plugin leaves.
+const TRACES: [&str; 5] = ["calico", "cilium", "flannel", "weave", "clustermesh"];
+/// No CIDR block of a VPC has a shorter prefix.
+const VPC_BITS: u8 = 16;
+/// The server takes 64 ranges, and one is the pod CIDR.
+const NETWORKS_MAX: usize = 63;
+
+/// The source of a plugin's pod addresses.
+enum Source {
+    PodCidrs,
+    /// These networks, and how they were found. There are none if the cluster's API cannot tell.
+    Networks(BTreeSet<IpNetwork>, &'static str),
+    Unknown,
+}
+
+/// Chooses the mode. Returns the pod networks.
+pub(super) fn choose(survey: &Survey, plan: &mut Plan) -> Result<Vec<IpNetwork>> {
+    ensure!(
+        survey.nodes.is_empty() || survey.nodes.iter().any(takes_agent),
+        "it has only Fargate, virtual or Windows nodes, which cannot run the agent. Add a pool of Linux nodes"
+    );
+    let asked = plan.given(CHAINING).and_then(Value::as_bool);
+    if asked == Some(false) {
+        return without_chaining(plan);
+    }
+    let found = detect(survey);
+    if let Some(obstacle) = obstacle(survey, found.is_some() || asked.is_some()) {
+        // The selected nodes may have another plugin.
+        ensure!(
+            asked.is_some() && plan.given("node.nodeSelector").is_some(),
+            obstacle
+        );
+        plan.notes.push(format!(
+            "node.nodeSelector must leave out the nodes where {obstacle}"
+        ));
+    }
+    let (name, source) = match found {
+        Some(found) => found,
+        None if asked.is_some() => ("the present plugin", Source::Unknown),
+        None => {
+            check_no_plugin(survey, plan)?;
+            return without_chaining(plan);
+        }
+    };
+    ensure!(
+        !has_cloud_addresses(&plan.given),
+        "cloud.provider does not work behind {name}. Leave it out to keep that plugin, or set {CHAINING}=false to replace it"
+    );
+    let reason =
+        format!("{name} stays the CNI plugin, and existing NetworkPolicies take effect: {GUIDE}");
+    plan.choose(CHAINING, true, &reason);
+    if let Some(set) = survey.daemon_set(&CALICO) {
+        let reason = format!("the DaemonSet {} runs", set.name_any());
+        let is_on = plan.choose("cni.calico", true, &reason) == true;
+        ensure!(
+            is_on,
+            "cni.calico is false, but {reason}. Leave the value out"
+        );
+    }
+    let networks = networks(survey, name, source, plan)?;
+    check_addresses(survey, &networks, plan)?;
+    describe(survey, name, &networks, plan);
+    Ok(networks)
+}
+
+fn without_chaining(plan: &mut Plan) -> Result<Vec<IpNetwork>> {
+    ensure!(
+        plan.given(NETWORKS).is_none_or(|given| given == ""),
+        "{NETWORKS} needs {CHAINING}=true"
+    );
+    plan.notes
+        .push("mode: Clustermesh becomes the cluster's CNI plugin".to_owned());
+    Ok(Vec::new())
+}
+
+/// Whether a container of the DaemonSet has this variable set to `true`.
+fn is_enabled(set: &DaemonSet, name: &str) -> bool {
+    let pods = set.spec.iter().flat_map(|spec| &spec.template.spec);
+    let containers = pods.flat_map(|pod| &pod.containers);
+    containers.flat_map(|one| &one.env).flatten().any(|one| {
+        one.name == name
+            && one
+                .value
+                .as_ref()
+                .is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    })
+}
+
+/// Why chaining cannot work. Multus is no obstacle unless it `has_plugin`, because it can call ours.
+fn obstacle(survey: &Survey, has_plugin: bool) -> Option<String> {
+    let runs = |set: &str| survey.daemon_set(&[set]);
+    let has_aws = |name| runs("aws-node").is_some_and(|set| is_enabled(set, name));
+    let has_ebpf = |set: &DaemonSet| {
+        is_enabled(set, "FELIX_BPFENABLED")
+            || survey
+                .felix_configurations
+                .iter()
+                .any(|of| of["spec"]["bpfEnabled"] == true)
+    };
+    Some(
+        if let Some((set, name)) = WITHOUT_HOOK.iter().find(|(set, _)| runs(set).is_some()) {
+            let remedy = match *set {
+            "cilium" => "If you manage Cilium's Helm values, connect the cluster as a Cilium peer: docs/guides/cilium.md".to_owned(),
+            _ => format!("This release has no mode for such a cluster. {GUIDE} lists the plugins that work"),
+        };
+            format!(
+                "{name} (DaemonSet {set}) forwards pods' packets past our programs, so Clustermesh cannot run behind it. {remedy}"
+            )
+        } else if survey.daemon_set(&CALICO).is_some_and(has_ebpf) {
+            format!("{CALICO_EBPF}: {GUIDE}")
+        } else if has_aws("ENABLE_IPv6") || has_aws("ENABLE_V6_EGRESS") {
+            format!(
+                "aws-vpc-cni has ENABLE_IPv6 or ENABLE_V6_EGRESS. Chaining behind it needs pods with IPv4 only: {GUIDE}"
+            )
+        } else {
+            let set = survey
+                .daemon_set(&MULTUS)
+                .filter(|_| has_plugin)?
+                .name_any();
+            format!(
+                "Multus (DaemonSet {set}) can give pods further interfaces, which would bypass policies. Chaining does not work behind it: {GUIDE}"
+            )
+        },
+    )
+}
+
+/// Returns the plugin that attaches pods. Beside a provider's plugin, Calico only enforces policies.
+fn detect(survey: &Survey) -> Option<(&'static str, Source)> {
+    if let Some(set) = survey.daemon_set(&["aws-node"]) {
+        return Some(("aws-vpc-cni", of_vpc(survey, set)));
+    }
+    if survey.daemon_set(&[AZURE]).is_some() {
+        let all = survey.node_network_configs.iter();
+        let containers = all.filter_map(|of| of["status"]["networkContainers"].as_array());
+        let found = containers
+            .flatten()
+            .filter_map(|of| cidr(&of["subnetAddressSpace"]));
+        return Some((
+            "Azure CNI",
+            Source::Networks(found.collect(), "from the NodeNetworkConfigs"),
+        ));
+    }
+    if let Some(set) = survey.daemon_set(&CALICO) {
+        return Some(if set.name_any().ends_with("canal") {
+            ("Canal", Source::PodCidrs)
+        } else if is_enabled(set, "USE_POD_CIDR") {
+            ("Calico", Source::PodCidrs)
+        } else {
+            ("Calico", of_pools(survey))
+        });
+    }
+    let mut names = survey.daemon_sets.iter().map(|set| set.name_any());
+    match names.find(|name| PLAIN.iter().any(|known| name.starts_with(known))) {
+        Some(name) if name.starts_with("kindnet") => Some(("kindnet", Source::PodCidrs)),
+        Some(_) => Some(("Flannel", Source::PodCidrs)),
+        None => has_flannel_of_k3s(survey).then_some(("the Flannel of k3s", Source::PodCidrs)),
+    }
+}
+
+fn cidr(text: &Value) -> Option<IpNetwork> {
+    text.as_str()?.parse().ok()
+}
+
+fn addresses(pod: &Pod) -> Vec<IpAddr> {
+    let all = pod.status.iter().flat_map(|of| &of.pod_ips).flatten();
+    all.filter_map(|of| of.ip.parse().ok()).collect()
+}
+
+/// Kubernetes does not know a VPC's subnets. But the /16 of an address covers its whole CIDR block.
+fn of_vpc(survey: &Survey, set: &DaemonSet) -> Source {
+    let mut used: Vec<IpAddr> = survey.pods.iter().flat_map(addresses).collect();
+    if !is_enabled(set, "AWS_VPC_K8S_CNI_CUSTOM_NETWORK_CFG") {
+        let nodes = survey.nodes.iter().filter(|node| takes_agent(node));
+        used.extend(nodes.flat_map(internal_addresses));
+    }
+    let block = |ip| IpNetwork::new(IpNetwork::new(ip, VPC_BITS).ok()?.network(), VPC_BITS).ok();
+    let blocks = used.into_iter().filter(IpAddr::is_ipv4).filter_map(block);
+    Source::Networks(
+        blocks.collect(),
+        "covers the VPC's CIDR blocks that are in use; name narrower subnets if a peer overlaps",
+    )
+}
+
+fn of_pools(survey: &Survey) -> Source {
+    let used: Vec<IpAddr> = survey.pods.iter().flat_map(addresses).collect();
+    let of_pods = |pool: &Value| {
+        let (spec, range) = (&pool["spec"], cidr(&pool["spec"]["cidr"])?);
+        let uses = spec["allowedUses"].as_array().filter(|all| !all.is_empty());
+        // A disabled pool keeps its pods. Without any, it only exempts a foreign range from NAT.
+        let is_open =
+            spec["disabled"] != true && uses.is_none_or(|all| all.contains(&"Workload".into()));
+        (is_open || used.iter().any(|ip| range.contains(*ip))).then_some(range)
+    };
+    let pools: BTreeSet<_> = survey.ip_pools.iter().filter_map(of_pods).collect();
+    let nodes: Vec<&Node> = survey.nodes.iter().collect();
+    match judge(survey, &nodes, &[]) {
+        // Providers run Calico with `host-local`.
+        (1.., misfits) if pools.is_empty() && misfits.is_empty() => Source::PodCidrs,
+        _ => Source::Networks(pools, "from Calico's IPPools"),
+    }
+}
+
+fn networks(
+    survey: &Survey,
+    name: &str,
+    source: Source,
+    plan: &mut Plan,
+) -> Result<Vec<IpNetwork>> {
+    let given = match plan.given(NETWORKS).and_then(Value::as_str) {
+        None => None,
+        Some("") => Some(Vec::new()),
+        Some(text) => Some(parse_cidrs(text).with_context(|| {
+            format!("{NETWORKS} is {text}; expected CIDRs such as 10.1.0.0/16")
+        })?),
+    };
+    let (mut found, reason) = match (source, given.as_deref()) {
+        (Source::PodCidrs, Some([_, ..])) => {
+            bail!("{name} gives pods addresses of the Nodes' pod CIDRs. Leave {NETWORKS} out")
+        }
+        (Source::Networks(found, reason), _) => (found, reason),
+        _ => return Ok(given.unwrap_or_default()),
+    };
+    // Calico's plugin ignores IPv6 pools unless it is told otherwise.
+    if !survey.pods.is_empty()
+        && survey
+            .pods
+            .iter()
+            .flat_map(addresses)
+            .all(|ip| ip.is_ipv4())
+    {
+        found.retain(IpNetwork::is_ipv4);
+    }
+    if let Some(range) = found.iter().find(|range| range.is_ipv6()) {
+        bail!(
+            "{name} gives pods addresses of {range}. Chaining behind it needs pods with IPv4 only: {GUIDE}"
+        );
+    }
+    let networks = given.unwrap_or_else(|| Vec::from_iter(found));
+    ensure!(
+        !networks.is_empty(),
+        "the cluster's API does not tell from which subnets {name} gives pods their addresses. Name them with --set {NETWORKS}=CIDR"
+    );
+    ensure!(
+        networks.len() <= NETWORKS_MAX,
+        "pods have addresses of more than {NETWORKS_MAX} networks. Name wider ones with --set {NETWORKS}=CIDR"
+    );
+    let texts: Vec<String> = networks.iter().map(ToString::to_string).collect();
+    plan.choose(NETWORKS, texts.join(","), reason);
+    Ok(networks)
+}
+
+/// Counts the pods of these nodes that an agent can adopt. Also returns the others, each with the reason.
+fn judge(survey: &Survey, nodes: &[&Node], networks: &[IpNetwork]) -> (usize, Vec<String>) {
+    let (mut fitting, mut misfits) = (0, Vec::new());
+    for pod in &survey.pods {
+        let host = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
+        let Some(node) = nodes
+            .iter()
+            .find(|node| node.metadata.name.as_ref() == host)
+        else {
+            continue;
+        };
+        let cidrs = parse_cidrs(&pod_cidrs(node).join(",")).unwrap_or_default();
+        let of_family = |v4| cidrs.iter().copied().find(|cidr| cidr.is_ipv4() == v4);
+        let mut ipam = Ipam::default();
+        ipam.set_ranges(of_family(true), of_family(false));
+        ipam.pod_networks = networks.to_vec();
+        match ipam.check_foreign(&addresses(pod)) {
+            Ok(()) => fitting += 1,
+            Err(reason) => misfits.push(format!(
+                "{}/{} ({reason})",
+                pod.namespace().unwrap_or_default(),
+                pod.name_any()
+            )),
+        }
+    }
+    (fitting, misfits)
+}
+
+fn check_addresses(survey: &Survey, networks: &[IpNetwork], plan: &mut Plan) -> Result<()> {
+    let selector = plan.given("node.nodeSelector").and_then(Value::as_object);
+    let is_selected = |node: &&Node| {
+        let mut wanted = selector.into_iter().flatten();
+        takes_agent(node)
+            && wanted
+                .all(|(key, value)| node.labels().get(key).map(String::as_str) == value.as_str())
+    };
+    let nodes: Vec<&Node> = survey.nodes.iter().filter(is_selected).collect();
+    if networks.is_empty()
+        && let Some(node) = nodes.iter().find(|node| pod_cidrs(node).is_empty())
+    {
+        bail!(
+            "chaining needs each Node's spec.podCIDR, and {} has none. If pods get addresses of subnets, name those with --set {NETWORKS}=CIDR",
+            node.name_any()
+        );
+    }
+    let (fitting, misfits) = judge(survey, &nodes, networks);
+    if let Some(first) = misfits.first() {
+        ensure!(
+            fitting > 0,
+            "no running pod could join the mesh, such as {first}. Name the IPv4 subnets of all pods with --set {NETWORKS}=CIDR"
+        );
+        plan.notes.push(format!(
+            "these pods cannot join the mesh with their present addresses: {}",
+            first_names(&misfits)
+        ));
+    }
+    Ok(())
+}
+
+/// Says what the mode lacks.
+fn describe(survey: &Survey, name: &str, networks: &[IpNetwork], plan: &mut Plan) {
+    plan.notes.push(format!(
+        "mode: chained behind {name}. Running pods join without a restart; `clustermesh-node status` names those that cannot. This mode \
+         lacks encryption within the cluster, the kube-proxy replacement, the host firewall, NAT64, SRv6 and egress gateways on its nodes"
+    ));
+    if !networks.is_empty() {
+        plan.notes.push(format!(
+            "no peer may have addresses of {NETWORKS}, because those are not mapped. A new pod outside them cannot start, so extend \
+             the value before you add a subnet or pool"
+        ));
+    }
+    let others = survey.nodes.iter().filter(|node| !takes_agent(node));
+    let others: Vec<String> = others.map(|node| node.name_any()).collect();
+    if !others.is_empty() {
+        plan.notes.push(format!(
+            "pods of Fargate, virtual and Windows nodes stay outside the mesh: {}",
+            first_names(&others)
+        ));
+    }
+}
+
+/// Refuses a cluster with a living plugin, and reports a removed one.
+fn check_no_plugin(survey: &Survey, plan: &mut Plan) -> Result<()> {
+    let remedy = format!(
+        "Set {CHAINING}=true to run behind it ({GUIDE}), or {CHAINING}=false to replace it"
+    );
+    if let Some(set) = survey.daemon_set(&UNTESTED) {
+        bail!(
+            "it runs the DaemonSet {}, a CNI plugin behind which Clustermesh is not tested. {remedy}",
+            set.name_any()
+        );
+    }
+    let former = TRACES
+        .into_iter()
+        .find(|word| survey.nodes.iter().any(|node| has_trace(node, word)));
+    let has_configuration = survey.nodes.iter().any(is_ready);
+    ensure!(
+        former.is_some() || !has_configuration || survey.pods.is_empty(),
+        "its pods have a network by a CNI plugin that this command does not know. {remedy}"
+    );
+    if former.map_or(has_configuration, |name| name != "clustermesh") {
+        plan.notes.push(format!(
+            "{} has left traces on the nodes. Agents put its CNI configuration aside, and the controller clears NetworkUnavailable. \
+             Restart older pods; a reboot of their nodes also removes that plugin's devices and rules",
+            former.unwrap_or("a former CNI plugin")
+        ));
+    }
+    Ok(())
+}
+
+/// A node without a CNI configuration is not ready.
+fn is_ready(node: &Node) -> bool {
+    conditions(node).any(|one| one.type_ == "Ready" && one.status == "True")
+}
+
+fn has_trace(node: &Node, word: &str) -> bool {
+    let reasons = conditions(node).filter_map(|one| one.reason.as_ref());
+    let texts = node.annotations().keys().chain(reasons);
+    texts
+        .chain(taints(node).map(|taint| &taint.key))
+        .any(|text| text.to_lowercase().contains(word))
+}
+
+#[cfg(test)]
+mod tests;
