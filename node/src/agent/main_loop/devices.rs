@@ -64,7 +64,9 @@ impl MainLoop {
     }
 
     pub(super) fn attach_to_devices(&mut self) -> anyhow::Result<()> {
-        let wireguard = self.handles.encryption.ifindexes();
+        let mut wireguard = self.handles.encryption.ifindexes();
+        // A device that has ended is the encryption's fault to report. It leaves no uplink unguarded.
+        wireguard.retain(|index| netlink::interface_name(*index).is_some());
         let (is_guarded, is_gateway) = (self.is_guarded(), self.is_gateway());
         let underlay = &self.underlay.devices;
         let mut ways_in = Vec::new();
