@@ -65,6 +65,7 @@ pub fn judge(status: &MeshStatusResponse, peer: Option<&str>) -> Vec<Check> {
             "`clustermesh status` names all such objects",
         ));
     }
+    checks.extend(wireguard_devices(&place, status));
     checks.extend(dead_nodes(&place, status).filter(|_| peer.is_none()));
     let is_wanted = |known: &&PeerStatus| peer.is_none_or(|peer| known.cluster == peer);
     for known in status.peers.iter().filter(is_wanted) {
@@ -91,6 +92,22 @@ fn store(place: &str, status: &MeshStatusResponse) -> Check {
         return Check::wrong(place, "store", "it has no quorum", remedy);
     }
     Check::ok(place, "store", format!("revision {}", status.revision))
+}
+
+/// Such a node looks dead to all that encrypt to it, also in other clusters.
+fn wireguard_devices(place: &str, status: &MeshStatusResponse) -> Option<Check> {
+    let faulty = status.nodes.iter().filter(|of| {
+        of.state() == node_status::State::Connected
+            && of.encryption.as_ref().is_some_and(|report| report.fault)
+    });
+    let faulty = Vec::from_iter(faulty.map(|of| &of.node));
+    let found = format!(
+        "WireGuard has a fault on {} of its nodes, such as {}",
+        faulty.len(),
+        faulty.first()?
+    );
+    let remedy = "`clustermesh encryption status` on that node names the cause";
+    Some(Check::wrong(place, "encryption", found, remedy))
 }
 
 /// A machine that is switched off is no fault of the mesh, as long as its Services have other backends.
@@ -294,6 +311,28 @@ mod tests {
             state: state.into(),
             last_error: error.to_owned(),
             ..PeerStatus::default()
+        }
+    }
+
+    #[test]
+    fn a_fault_of_wireguard_is_named_while_its_agent_is_connected() {
+        use node_status::State::{Connected, Stale};
+        for (state, fault, is_named) in [
+            (Connected, false, false),
+            (Connected, true, true),
+            (Stale, true, false),
+        ] {
+            let mut node = NodeStatus {
+                state: state.into(),
+                ..NodeStatus::default()
+            };
+            node.encryption.get_or_insert_default().fault = fault;
+            let status = MeshStatusResponse {
+                nodes: vec![node],
+                ..status()
+            };
+            let checks = judge(&status, None);
+            assert_eq!(checks.iter().any(|of| of.check == "encryption"), is_named);
         }
     }
 
