@@ -166,10 +166,12 @@ pub fn parse_replica_url(text: &str) -> Result<String, String> {
 
 /// Hours and days, too: tokens and machines live longer than commands wait.
 pub fn parse_life(text: &str) -> Result<Duration, String> {
+    if text == "0s" {
+        return Err("must be longer than 0s".to_owned());
+    }
     for (unit, seconds) in [('s', 1), ('m', 60), ('h', 3_600), ('d', 24 * 3_600)] {
         if let Some(number) = text.strip_suffix(unit)
             && !text.ends_with("ms")
-            && text != "0s"
         {
             let number: u32 = number
                 .parse()
