@@ -92,7 +92,7 @@ def commands(programs: Path, command: Sequence[str], level: int) -> str:
         title, _, entries = block.partition("\n")
         if title == "Commands:":
             below = [name for name in re.findall(r"^  (\S+)", entries, re.M) if name != "help"]
-        elif title in ("Arguments:", "Options:") or title == "Global options:" and len(command) == 1:
+        elif title.startswith(("Arguments:", "Options:", "Filters")) or title == "Global options:" and len(command) == 1:
             rows += list(options(entries))
         elif title.startswith("Exit codes") or title.startswith("Example"):
             notes.append(f"\n{cell(title)}\n" + "\n" * bool(entries) + "".join(f"  {line}\n" for line in entries.splitlines()))
