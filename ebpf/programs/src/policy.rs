@@ -306,8 +306,22 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
     }
     connection.note(place, is_egress, standing, known);
     if packet.datagram != 0 {
-        connection.note_datagram(packet, is_egress);
+        return policy_note_datagram(how);
     }
+    PASSES
+}
+
+/// Lets the later fragments of the packet in [`Scratch`] pass. It is a stage, because all paths through conntrack lead here.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn policy_note_datagram(how: u32) -> u32 {
+    let Some(Scratch {
+        seen, connection, ..
+    }) = Scratch::here()
+    else {
+        return MALFORMED;
+    };
+    connection.note_datagram(&seen.packet, how & IS_EGRESS != 0);
     PASSES
 }
 

@@ -92,9 +92,10 @@ pub fn lookup(key: &Key, into: &mut Value) -> bool {
 #[inline(always)]
 pub fn lookup_entry(key: &Key, into: &mut Value) -> Option<*mut Value> {
     let value = conntrack::entry(key.as_key(), key.protocol as u8 == PROTOCOL_TCP)?.cast::<Value>();
-    // SAFETY: the entry is there; same size and layout.
+    // SAFETY: the entry is there; same size and layout. `into` lies outside the conntrack table.
     unsafe {
-        *into = *value;
+        // An assignment allows for overlap, so it would pass most words through the stack.
+        core::ptr::copy_nonoverlapping(value, into, 1);
         compiler_fence(Ordering::Acquire);
         ((&raw const (*value).tag).read_volatile() == key.tag()).then_some(value)
     }
