@@ -1,21 +1,41 @@
 #!/usr/bin/env python3
-"""Finds import cycles between a crate's top-level modules, and imports of the agent that point the wrong way.
+"""Finds import cycles between sibling modules, and imports of the agent that point the wrong way.
 
-    integration/imports.py              checks node/src, node/core/src and cli/src
+    integration/imports.py              checks all crates of the workspace
     integration/imports.py --self-test  checks that planted faults are found
 
+At most three siblings may import each other, at any depth. The top-level modules of node/src, node/core/src and cli/src have no cycle.
 node/src/lib.rs describes the agent's layers; node/src/agent/features.rs orders its features. Only the owner of the model names it.
-Test code, comments and strings do not count. Exit codes: 0 nothing found, 1 found something, 2 wrong usage.
+Test code, comments, strings and names that a parent re-exports do not count.
+Exit codes: 0 nothing found, 1 found something, 2 wrong usage.
 """
 
 import re
 import sys
-from collections.abc import Iterator, Mapping
+import tomllib
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 AGENT = "node/src"
-CRATES = (AGENT, "node/core/src", "cli/src")
+WITHOUT_CYCLES = (AGENT, "node/core/src", "cli/src")
+CYCLE_MODULES_MAX = 3
+# Larger groups, as (directory, modules). Never add one: a group that loses a module must lose it here, too.
+EXCEPTIONS = (
+    ("api/src/manifest", "check cilium_policy descriptor network_policy"),
+    ("clustermesh-server/kubernetes/src", "check events fabric gateway load_balancer multicluster objects statuses translate watch writer"),
+    ("clustermesh-server/kubernetes/src", "connections controller crds program setup upkeep"),
+    (
+        "clustermesh-server/kubernetes/src/gateway",
+        "applied authorities backend_tls backends exposure external foreign gateways ingress "
+        "listed listeners planner routes rules run secrets state status",
+    ),
+    ("clustermesh-server/kubernetes/src/gateway/ingress", "access auth_url class host_tls settings site"),
+    ("clustermesh-server/kubernetes/src/setup", "enrolment machines node peers renewal server ui"),
+    ("clustermesh-server/mesh/src", "allocate claims cloud drill egress enrolment load_balancer manifests"),
+    ("integration/clouds/src", "aws azure gcp identity server"),
+    ("integration/src/kube", "chaining dns gateway install mcs page rows"),
+)
 ROOTS = ("lib", "main")
 BELOW_FEATURES = ("base", "kernel", "endpoints", "contract")
 ABOVE_FEATURES = ("control", "agent")
@@ -33,6 +53,9 @@ FEATURE = re.compile(r"Entry::of::<\s*(?:crate::)?(\w+)")
 
 
 class Import(NamedTuple):
+    """An import from one child of `parent` into another."""
+
+    parent: tuple[str, ...]
     source: str
     target: str
     file: str
@@ -82,34 +105,55 @@ def modules(files: Mapping[str, str]) -> Iterator[tuple[tuple[str, ...], str, st
                     pending += [(child.parts, f"{child}.rs"), (child.parts, f"{child}/mod.rs")]
 
 
-def first_segments(code: str, start: int) -> Iterator[re.Match[str]]:
-    """Yields `a` for `a::b`, and `a` and `b` for `{a::{c, d}, b}`."""
-    depth = 0
+def named_paths(code: str, start: int, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], int]]:
+    """Yields `a`, `a::c` and `b` below `path` for `{a::{c}, b}`, each with its position."""
+    groups: list[tuple[str, ...]] = []
     expected = True
     for token in TOKEN.finditer(code, start):
         text = token.group()
         if expected and text.isidentifier():
-            yield token
-        depth += (text == "{") - (text == "}")
-        if depth <= 0:
+            path = (*path, text)
+            yield path, token.start()
+        elif expected and text == "{":
+            groups.append(path)
+        elif groups and text == ",":
+            path = groups[-1]
+        elif groups and text == "}":
+            groups.pop()
+        elif not groups and text != ":":
             return
-        expected = depth == 1 and text in "{,"
+        expected = text in ":{,"
 
 
 def imports(files: Mapping[str, str]) -> list[Import]:
-    """Returns all imports from one top-level module into another. `files` maps paths below src/ to contents."""
-    sources = sorted(module for module in modules(files) if module[0])
-    top_level = {path[0] for path, _, _ in sources}
+    """Returns all imports between siblings; a module answers for those below it. `files` maps paths below src/ to contents."""
+    sources = sorted(modules(files))
+    known = {path for path, _, _ in sources}
     found = []
     for path, file, code in sources:
         inline = [range(m.start(), item_end(code, m.start())) for m in MODULE.finditer(code) if m.group(2) == "{"]
         for start in PATH_START.finditer(code):
-            depth = len(path) + sum(start.start() in span for span in inline)
-            if start.group() == "crate::" or start.group().count("super") == depth:
-                for name in first_segments(code, start.end()):
-                    if name.group() in top_level - {path[0]}:
-                        found.append(Import(path[0], name.group(), file, code.count("\n", 0, name.start()) + 1))
+            depth = len(path) + sum(start.start() in span for span in inline) - start.group().count("super")
+            for target, at in named_paths(code, start.end(), () if start.group() == "crate::" else path[:depth]):
+                parent = target[:-1]
+                if target in known and path[: len(parent)] == parent != path and path[len(parent)] != target[-1]:
+                    found.append(Import(parent, path[len(parent)], target[-1], file, code.count("\n", 0, at) + 1))
     return found
+
+
+def large_groups(crate: str, found: list[Import]) -> set[tuple[str, str]]:
+    """Returns the groups of too many siblings that all reach each other, in the form of EXCEPTIONS."""
+    targets: dict[tuple[str, ...], set[tuple[str, ...]]] = {}
+    for step in found:
+        targets.setdefault((*step.parent, step.source), set()).add((*step.parent, step.target))
+    reached = {}
+    for start in targets:
+        queue = [start]
+        for module in queue:
+            queue += targets.get(module, set()).difference(queue)
+        reached[start] = set(queue)
+    groups = {start: sorted(of[-1] for of in others if start in reached.get(of, ())) for start, others in reached.items()}
+    return {("/".join((crate, *start[:-1])), " ".join(names)) for start, names in groups.items() if len(names) > CYCLE_MODULES_MAX}
 
 
 def cycles(found: list[Import]) -> list[list[Import]]:
@@ -143,15 +187,22 @@ def wrong_direction(step: Import, features: list[str]) -> str | None:
     return None
 
 
-def faults(crate: str, files: Mapping[str, str]) -> Iterator[str]:
+def faults(crate: str, files: Mapping[str, str], exceptions: Collection[tuple[str, str]]) -> Iterator[str]:
     """Yields one message for each cycle, and for each import in the wrong direction."""
 
     def shown(step: Import) -> str:
         return f"{crate}/{step.file}:{step.line}: {step.source} imports {step.target}"
 
     if not any(f"{root}.rs" in files for root in ROOTS):
-        yield f"{crate} has no lib.rs or main.rs; correct CRATES in integration/imports.py"
+        yield f"{crate} has no lib.rs or main.rs; correct its path in integration/imports.py"
     found = imports(files)
+    groups = large_groups(crate, found)
+    listed = {group for group in exceptions if f"{group[0]}/".startswith(f"{crate}/")}
+    for directory, names in sorted(groups - listed):
+        yield f"{directory}: these modules import each other: {names}; move what they share into a module below them"
+    for directory, names in sorted(listed - groups):
+        yield f"{directory}: these modules are no longer one group: {names}; shorten EXCEPTIONS in integration/imports.py"
+    found = [step for step in found if not step.parent and crate in WITHOUT_CYCLES]
     for cycle in cycles(found):
         yield "\n  ".join([f"{crate} has an import cycle:", *map(shown, cycle)])
     if crate == AGENT:
@@ -176,7 +227,16 @@ def self_test() -> int:
         "lib.rs": "".join(f"pub mod {name};" for name in names),
         FEATURE_LIST: "[Entry::of::<crate::lb::Lb>(), Entry::of::<crate::dns::Dns>()]",
     }
-    cli = "cli/src"
+    cli, other, excepted = "cli/src", "other/src", "excepted/src"
+    ring = {
+        "b.rs": "mod w; mod x; mod y; mod z;",
+        "b/w.rs": "use super::x::X;",
+        "b/x.rs": "use crate::{c, b::{self, y::{Y, Z}}};",
+        "b/y.rs": "mod deep;",
+        "b/y/deep.rs": "fn f() { super::super::z::f() }",
+        "b/z.rs": "use crate::b::w;",
+    }
+    three = ring | {"b/z.rs": "use super::x;"}
     cases: list[tuple[str, dict[str, str], list[str]]] = [
         (cli, {}, []),
         (cli, {"b/x.rs": "\nuse crate::{\n c::{d, e},\n a::A};"}, ["cli/src/b/x.rs:4: b imports a"]),
@@ -189,6 +249,11 @@ def self_test() -> int:
         (cli, {"b.rs": "#[cfg(test)]\nmod x;", "b/x.rs": "use crate::a;"}, []),
         (cli, {"b.rs": "#[cfg(test)]\nfn f<A, B>() { if x {} crate::a::f() }"}, []),
         (cli, {"b.rs": "#[cfg(test)]\nmod tests {\n}\nuse crate::a;"}, ["b.rs:4: b imports a"]),
+        (other, {"b.rs": "use crate::a;"}, []),
+        (other, ring, ["other/src/b: these modules import each other: w x y z"]),
+        (other, three, []),
+        (excepted, ring, []),
+        (excepted, three, ["no longer one group"]),
         (AGENT, {"dns.rs": "use crate::{lb, contract, base};", "agent.rs": "use crate::{control, dns, new};"}, []),
         (AGENT, {"base.rs": "use crate::kernel;"}, ["base imports kernel: imports point down"]),
         (AGENT, {"contract.rs": "use crate::new;", "lb.rs": "use crate::control;"}, ["point down", "point down"]),
@@ -201,7 +266,7 @@ def self_test() -> int:
     ]
     failed = 0
     for crate, changed, wanted in cases:
-        found = list(faults(crate, (agent if crate == AGENT else plain) | changed))
+        found = list(faults(crate, (agent if crate == AGENT else plain) | changed, [(f"{excepted}/b", "w x y z")]))
         if len(found) != len(wanted) or any(part not in fault for part, fault in zip(wanted, found)):
             failed = 1
             print(f"self-test: expected {wanted} in {changed}, found {found}", file=sys.stderr)
@@ -216,9 +281,10 @@ def main(arguments: list[str]) -> int:
         return 0 if arguments in (["-h"], ["--help"]) else 2
     root = Path(__file__).resolve().parent.parent
     found: list[str] = []
-    for crate in CRATES:
+    members = tomllib.loads((root / "Cargo.toml").read_text("utf-8"))["workspace"]["members"]
+    for crate in sorted({*WITHOUT_CYCLES, *(f"{member}/src" for member in members if (root / member / "src").is_dir())}):
         paths = (root / crate).rglob("*.rs")
-        found += faults(crate, {path.relative_to(root / crate).as_posix(): path.read_text("utf-8") for path in paths})
+        found += faults(crate, {path.relative_to(root / crate).as_posix(): path.read_text("utf-8") for path in paths}, EXCEPTIONS)
     for fault in found:
         print(fault)
     return 1 if found else 0
