@@ -25,12 +25,6 @@ EXCEPTIONS = (
     ("api/src/manifest", "check cilium_policy descriptor network_policy"),
     ("clustermesh-server/kubernetes/src", "check events fabric gateway load_balancer multicluster objects statuses translate watch writer"),
     ("clustermesh-server/kubernetes/src", "connections controller crds program setup upkeep"),
-    (
-        "clustermesh-server/kubernetes/src/gateway",
-        "applied authorities backend_tls backends exposure external foreign gateways ingress "
-        "listed listeners planner routes rules run secrets state status",
-    ),
-    ("clustermesh-server/kubernetes/src/gateway/ingress", "access auth_url class host_tls settings site"),
     ("clustermesh-server/kubernetes/src/setup", "enrolment machines node peers renewal server ui"),
     ("clustermesh-server/mesh/src", "allocate claims cloud drill egress enrolment load_balancer manifests"),
     ("integration/clouds/src", "aws azure gcp identity server"),

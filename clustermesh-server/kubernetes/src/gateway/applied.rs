@@ -15,8 +15,9 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::gateways::PREFIX;
-use super::state::{Action, Name, Plan, State, Verb, reference};
+use super::names::{Name, PREFIX, reference};
+use super::plan::{Action, Plan, Verb};
+use super::state::State;
 use super::status::{is_within, list};
 use crate::objects::Key;
 use crate::writer::Store;

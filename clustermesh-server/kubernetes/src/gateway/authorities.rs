@@ -8,10 +8,6 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::Deserialize;
 
-use super::api::ObjectRef;
-use super::state::State;
-use super::status::Problem;
-
 /// A ConfigMap without its other keys, which may be large.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
@@ -66,46 +62,5 @@ pub fn checked(pem: String) -> Bundle {
         Err("ca.crt must be certificates in PEM")
     } else {
         Ok(pem)
-    }
-}
-
-impl State {
-    /// Joins the usable authorities, and adds the problems of the others. Policies and listeners differ in the reason `wrong_kind`.
-    pub fn authorities(
-        &self,
-        from: (&str, &str),
-        references: &[ObjectRef],
-        wrong_kind: &'static str,
-        problems: &mut Vec<Problem>,
-    ) -> Result<String, Problem> {
-        let find = |reference: &ObjectRef| {
-            if !reference.is("", "ConfigMap") {
-                return Err(Problem::new(
-                    wrong_kind,
-                    format!("{} is no ConfigMap", reference.name),
-                ));
-            }
-            let (namespace, name) = self.check_grant(from, ("", "ConfigMap"), reference)?;
-            let missing = Err("it does not exist, or lacks the key ca.crt");
-            let found = self
-                .bundles
-                .get(&namespace, &name)
-                .cloned()
-                .unwrap_or(missing);
-            found.map_err(|error| {
-                let message = format!("ConfigMap {namespace}/{name}: {error}");
-                Problem::new("InvalidCACertificateRef", message)
-            })
-        };
-        let found = references.iter().map(find);
-        let usable = Vec::from_iter(
-            found.filter_map(|of| of.map_err(|problem| problems.push(problem)).ok()),
-        );
-        if usable.is_empty() {
-            let message =
-                "caCertificateRefs has no usable ConfigMap; see the condition ResolvedRefs";
-            return Err(Problem::new("NoValidCACertificate", message));
-        }
-        Ok(usable.join("\n"))
     }
 }

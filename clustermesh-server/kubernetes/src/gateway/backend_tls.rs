@@ -1,27 +1,24 @@
 //! BackendTLSPolicies: the policy of a Service's port, and the policies' statuses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use clustermesh_api::manifest::BackendTls;
 use serde_json::json;
 
 use super::CONTROLLER;
 use super::api::{BackendTlsPolicy, Custom, ObjectRef};
-use super::backends::Target;
 use super::listed::Keys;
-use super::state::{Name, Plan, State, created, name_of};
+use super::names::{Name, created, name_of};
+use super::plan::Plan;
+use super::state::State;
 use super::status::{Condition, Problem, list};
+use super::target::{Ancestor, Target};
 
 pub const KIND: &str = "BackendTLSPolicy";
 /// Gateway API's limit, for the entries of all controllers.
 const ANCESTORS_MAX: usize = 16;
 
 type Policy = Custom<BackendTlsPolicy>;
-
-/// Group, kind and name of a route's parent.
-pub type Ancestor = ((&'static str, &'static str), Name);
-/// The backends that a route uses, with each of its parents.
-pub type Users = BTreeSet<(Target, Ancestor)>;
 
 /// Indexes a policy by its targets in its own namespace.
 pub fn keys((namespace, _): &Name, policy: &Policy) -> Keys {

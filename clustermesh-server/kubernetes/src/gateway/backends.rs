@@ -1,107 +1,25 @@
 //! Services and ServiceImports as the backends of routes.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use clustermesh_api::limits::MAX_ROUTE_TERMS;
-use clustermesh_api::manifest::{BackendProtocol, RouteBackend, ServiceEndpoints};
+use clustermesh_api::manifest::{BackendProtocol, RouteBackend};
 use k8s_openapi::api::core::v1::ServicePort;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt as _;
 
 use super::api::{ObjectRef, RouteKind};
-use super::backend_tls::Ancestor;
 use super::external;
-use super::listed::Keys;
-use super::state::{Name, State, reference};
+use super::names::reference;
+use super::state::State;
 use super::status::Problem;
-use crate::multicluster::api::{GROUP as IMPORT_GROUP, ImportPort, address_name};
-use crate::translate::{self, endpoints::endpoints};
+use super::target::Target;
+use crate::multicluster::api::{ImportPort, address_name};
 
 /// Values of `appProtocol` for HTTP/2.
 const HTTP2: [&str; 5] = ["kubernetes.io/h2c", "h2c", "http2", "grpc", "grpcs"];
 /// Values of `appProtocol` for backends that expect TLS.
 const TLS: [&str; 3] = ["kubernetes.io/wss", "https", "grpcs"];
-
-/// The endpoints of a slice that may belong to a headless Service. The nodes know those of all other Services.
-#[derive(Debug, PartialEq)]
-pub struct HeadlessSlice {
-    service: String,
-    groups: Vec<ServiceEndpoints>,
-}
-
-impl HeadlessSlice {
-    pub fn keys((namespace, _): &Name, slice: &Self) -> Keys {
-        (0, vec![format!("{namespace}/{}", slice.service)])
-    }
-}
-
-pub fn headless_slice(object: EndpointSlice) -> Option<HeadlessSlice> {
-    let manager = object
-        .labels()
-        .get("endpointslice.kubernetes.io/managed-by");
-    // Only Kubernetes' own controller is sure to set the label of headless Services.
-    let is_labelled = manager.is_some_and(|name| name == "endpointslice-controller.k8s.io");
-    let slice = translate::slice(&object).filter(|slice| slice.is_headless || !is_labelled)?;
-    Some(HeadlessSlice {
-        groups: endpoints([&slice.given].into_iter()),
-        service: slice.service,
-    })
-}
-
-/// A Service or a ServiceImport.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Target {
-    is_import: bool,
-    pub namespace: String,
-    name: String,
-}
-
-impl Target {
-    /// `None` for other kinds.
-    pub fn of(written: &ObjectRef, own: &str) -> Option<Self> {
-        let (namespace, name) = written.resolve(own);
-        let is_import = written.kind.as_deref() == Some("ServiceImport");
-        Some(Self {
-            is_import,
-            namespace,
-            name,
-        })
-        .filter(|target| target.is(written))
-    }
-
-    /// Its group and kind.
-    const fn kind(&self) -> (&'static str, &'static str) {
-        if self.is_import {
-            (IMPORT_GROUP, "ServiceImport")
-        } else {
-            ("", "Service")
-        }
-    }
-
-    pub fn into_ancestor(self) -> Ancestor {
-        (self.kind(), (self.namespace, self.name))
-    }
-
-    /// Whether a reference in its own namespace names it.
-    pub fn is(&self, written: &ObjectRef) -> bool {
-        let (group, kind) = self.kind();
-        written.name == self.name
-            && written.is(group, kind)
-            && (written.kind.is_some() || !self.is_import)
-    }
-
-    fn problem(&self, reason: &'static str, text: &str) -> Problem {
-        Problem::new(reason, format!("{self} {text}"))
-    }
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}/{}", self.kind().1, self.namespace, self.name)
-    }
-}
 
 fn has_app_protocol(port: &ServicePort, values: &[&str]) -> bool {
     let written = port.app_protocol.as_deref().unwrap_or_default();

@@ -3,10 +3,11 @@
 use serde_json::{Value, json};
 
 use super::CONTROLLER;
+use super::addresses::Exposure;
 use super::api::{Custom, GatewayClass, resource};
-use super::exposure::Exposure;
-use super::ingress::Settings;
-use super::state::{Action, Plan, State, Verb};
+use super::plan::{Action, Plan, Verb};
+use super::settings::Settings;
+use super::state::State;
 use super::status::{Condition, Problem, list};
 
 /// The name of the chart's IngressClass, and of the GatewayClass that goes with it.

@@ -12,9 +12,8 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::ingress::DEFAULT_CONFIG;
-use super::run::Change;
-use super::state::State;
+use super::settings::DEFAULT_CONFIG;
+use super::state::{Change, State};
 
 /// The key of these Services in the index.
 pub const KEY: &str = "ExternalName";

@@ -8,18 +8,18 @@ use clustermesh_api::manifest::{
 use serde_json::{Value, json};
 
 use super::CONTROLLER;
+use super::addresses::{Exposed, Exposure, Wish};
 use super::api::{Address, Custom, Gateway, ListenerSet, resource};
-use super::exposure::{Exposed, Exposure, Wish};
-use super::foreign::envoy::Inherited;
-use super::ingress::Settings;
 use super::listed::Keys;
 use super::listeners::{self, Checked, unserved};
-use super::routes::{Parent, Section, listener_key};
-use super::state::{Name, Plan, State, created, hashed};
+use super::names::{Name, PREFIX, created, hashed};
+use super::parents::{Parent, Section, listener_key};
+use super::plan::Plan;
+use super::policy::envoy::Inherited;
+use super::settings::Settings;
+use super::state::State;
 use super::status::{Condition, Problem};
 
-/// Begins the names of the manifests of Gateways and of their Secrets.
-pub const PREFIX: &str = "gateway.";
 /// Kubernetes' limit of a label's value.
 const LABEL_BYTES_MAX: usize = 63;
 

@@ -5,9 +5,9 @@ mod annotations;
 mod auth_url;
 mod canary;
 mod class;
+mod external_auth;
 mod host_tls;
 mod options;
-mod passwords;
 mod rules;
 mod settings;
 mod site;
@@ -26,28 +26,21 @@ use kube::ResourceExt as _;
 use kube::api::ApiResource;
 use serde_json::json;
 
+use super::addresses::{Exposed, Wish};
 use super::api::Infrastructure;
-use super::exposure::{Exposed, Wish};
-use super::state::{Plan, State, annotation, created, hashed};
+use super::names::{annotation, created, hashed};
+use super::parents::Front;
+use super::plan::Plan;
+use super::settings::Settings;
+use super::state::State;
 use super::status::Problem;
 use super::{CONTROLLER, INGRESS_PREFIX};
 pub use access::route_access;
 pub use class::{Cache, is_alike, keys};
 use class::{Class, class_name};
-pub use passwords::PasswordSecret;
 use rules::{Accesses, add_hosts};
-pub use settings::{DEFAULT_CONFIG, Settings};
 use site::Site;
 pub(super) use site::directory;
-
-/// All that Ingresses need of their class.
-#[derive(Debug, PartialEq)]
-pub struct Front {
-    is_default: bool,
-    settings: Settings,
-    /// Its gateway, or why it has none.
-    served: Result<(Reference, Exposed), Problem>,
-}
 
 impl State {
     pub fn plan_ingress_classes(&self, plan: &mut Plan) {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::rc::Rc;
 
-use super::state::Name;
+use super::names::Name;
 
 /// The hash of a list's kind and a [`Query`]. A collision only costs a needless translation.
 pub type Topic = u64;

@@ -5,10 +5,11 @@ use clustermesh_api::manifest::{ClientValidation, GatewayListener, ListenerProto
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 
+use super::addresses::Exposed;
 use super::api::{AllowedNamespaces, FrontendTls, GROUP, Listener, ObjectRef, RouteKind};
-use super::exposure::Exposed;
-use super::gateways::PREFIX;
-use super::state::{Name, Plan, State, hashed};
+use super::names::{Name, PREFIX, hashed};
+use super::plan::Plan;
+use super::state::State;
 use super::status::{Condition, Problem, list};
 
 /// A listener, and what is wrong with it.

@@ -14,10 +14,12 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::api::{Custom, GROUP, ObjectRef, Route, RouteKind};
-use super::backends::Target;
+use super::names::{created, name_of};
+use super::plan::Plan;
 use super::rules::translate_rules;
-use super::state::{Plan, State, created, name_of};
+use super::state::State;
 use super::status::{Condition, Problem};
+use super::target::Target;
 use crate::multicluster::api::address_name;
 pub use standalone::{Standalone, standalone};
 

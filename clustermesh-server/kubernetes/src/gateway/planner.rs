@@ -5,10 +5,13 @@ use std::mem::{discriminant, take};
 use std::rc::Rc;
 
 use super::api::RouteKind;
-use super::backend_tls::{self, Users};
+use super::backend_tls;
 use super::ingress::Cache;
 use super::listed::Topic;
-use super::state::{Action, Name, Plan, State};
+use super::names::Name;
+use super::plan::{Action, Plan};
+use super::state::State;
+use super::target::Users;
 use crate::events::Note;
 use crate::objects::Key;
 use crate::writer::routing::Update;

@@ -18,12 +18,14 @@ use serde_json::Value;
 use super::Exposure;
 use super::api::{Custom, GROUP, RouteKind, at};
 use super::authorities::bundle;
-use super::foreign::Policy;
 pub use super::foreign::kinds::{crds, is_policy, served};
-use super::ingress::{DEFAULT_CONFIG, Settings};
+use super::names::{Name, PREFIX, name_of, reference};
+use super::plan::Verb;
 use super::planner::Planner;
+use super::policy::Policy;
 use super::secrets::SecretParts;
-use super::state::{Name, State, Verb, name_of, reference};
+use super::settings::{DEFAULT_CONFIG, Settings};
+use super::state::State;
 use super::status::list;
 use crate::check::{Input, Report, Verdict, identity, text, type_of};
 use crate::objects::Key;
@@ -354,7 +356,7 @@ fn add_closed_listeners(
                 .iter()
                 .all(|of| of["name"] != *listener)
             {
-                let name = name.strip_prefix(super::gateways::PREFIX).unwrap_or(name);
+                let name = name.strip_prefix(PREFIX).unwrap_or(name);
                 report.add(
                     route,
                     Verdict::Refused,

@@ -2,40 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::manifest::{KIND_PROXY_ROUTE, ProxyRouteSpec, Reference, RouteParent};
+use clustermesh_api::manifest::{KIND_PROXY_ROUTE, ProxyRouteSpec, RouteParent};
 use serde::Deserialize as _;
 
-use super::api::{Custom, GROUP, Listener, ObjectRef, Route, RouteKind};
-use super::foreign::envoy::Inherited;
-use super::gateways;
+use super::api::{Custom, GROUP, ObjectRef, Route, RouteKind};
+use super::names::{Name, PREFIX, created, name_of, reference};
+use super::parents::{Parent, Section, listener_key};
+use super::plan::Plan;
 use super::rules::Translated;
-use super::state::{Name, Plan, State, created, name_of, reference};
+use super::state::State;
 use super::status::{Condition, Problem};
-
-/// All that routes need of a Gateway or ListenerSet. A change of its status or its addresses does not show here.
-#[derive(Debug, PartialEq)]
-pub struct Parent {
-    pub gateway: Name,
-    pub sections: Vec<Section>,
-    pub inherited: Inherited,
-    pub client_certificate: Option<Reference>,
-}
-
-/// A listener of a [`Parent`].
-#[derive(Debug, PartialEq)]
-pub struct Section {
-    /// Its place among all listeners of the Gateway.
-    pub place: usize,
-    /// Its name in the ProxyGateway.
-    pub name: String,
-    pub namespace: String,
-    pub kinds: Vec<RouteKind>,
-    pub written: Listener,
-}
-
-pub fn listener_key((namespace, gateway): &Name, listener: &str) -> Name {
-    (namespace.clone(), format!("{gateway}/{listener}"))
-}
 
 impl State {
     pub fn plan_route(&self, plan: &mut Plan, kind: RouteKind, route: &Custom<Route>) {
@@ -88,7 +64,7 @@ impl State {
             }
             let has_tls = !translated.targets.is_empty();
             let parents = attached.iter().map(|(key, (ours, names))| RouteParent {
-                gateway: reference(&key.0, format!("{}{}", gateways::PREFIX, key.1)),
+                gateway: reference(&key.0, format!("{PREFIX}{}", key.1)),
                 listeners: names.values().copied().cloned().collect(),
                 client_certificate: ours.client_certificate.clone().filter(|_| has_tls),
                 ..RouteParent::default()

@@ -13,12 +13,14 @@ use super::api::{
     Auth, Cors, Custom, Filter, HeaderModifier, Match, Method, Mirror, ObjectRef, PathChange,
     Route, RouteKind, Rule, SessionPersistence, Term, UrlChange,
 };
-use super::backends::Target;
-use super::foreign::envoy::Effect;
 use super::ingress::{directory, route_access};
-use super::routes::Parent;
-use super::state::{Plan, State, digest, name_of};
+use super::names::{digest, name_of};
+use super::parents::Parent;
+use super::plan::Plan;
+use super::policy::envoy::Effect;
+use super::state::State;
 use super::status::Problem;
+use super::target::Target;
 
 /// The rules of a route, and what is wrong with them.
 #[derive(Default)]

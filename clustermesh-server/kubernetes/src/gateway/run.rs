@@ -13,34 +13,31 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::warn;
 
+use super::addresses::{Exposure, proxy};
 use super::api::{Custom, GROUP, RouteKind, versions};
 use super::applied::Applied;
 use super::authorities::bundle;
-use super::backends::headless_slice;
-use super::exposure::{Exposure, proxy};
-use super::ingress::Settings;
 use super::listed::Listed;
+use super::names::name_of;
+use super::plan::{Action, Verb};
 use super::planner::Planner;
 use super::secrets::SecretParts;
-use super::state::{Action, State, Verb, name_of};
-use super::{external, foreign};
+use super::settings::Settings;
+use super::slices::headless_slice;
+use super::state::{Change, State};
+use super::{CALL_TIMEOUT, QUEUE, external, foreign};
 use crate::cluster::{CONFLICT, reason};
 use crate::multicluster::api::MANAGER;
 use crate::objects::Seen;
 use crate::watch::{Object, follow_versions};
 use crate::{events, multicluster, writer};
 
-/// Limit of changes that wait. Beyond it the watches wait.
-pub const QUEUE: usize = 1024;
 /// Changes within this time are planned together.
 const GROUP_PAUSE: Duration = Duration::from_millis(50);
 /// Limit of writes between two plans, so that a new route does not wait for thousands of status updates.
 const ACTIONS_AT_ONCE_MAX: usize = 64;
 const RETRY_EVERY: Duration = Duration::from_secs(10);
-pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const NOT_FOUND: u16 = 404;
-
-pub type Change = Box<dyn FnOnce(&mut State) + Send>;
 
 struct Watches {
     client: Client,

@@ -9,8 +9,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 
 use super::authorities::{Bundle, checked};
-use super::ingress::PasswordSecret;
-use super::state::State;
+use super::passwords::PasswordSecret;
 
 #[derive(Debug, Default, PartialEq)]
 pub struct SecretParts {
@@ -50,12 +49,4 @@ fn certificate(data: &BTreeMap<String, ByteString>) -> Result<ProxyCertificateSp
     let (chain, private_key) = (text("tls.crt")?, text("tls.key")?);
     certified_key(&chain, &private_key).map_err(|error| error.to_string())?;
     Ok(ProxyCertificateSpec { chain, private_key })
-}
-
-impl State {
-    pub fn secret_parts(&self, namespace: &str, name: &str) -> Option<&SecretParts> {
-        self.secrets
-            .get(namespace, name)
-            .or_else(|| self.opaque_secrets.get(namespace, name))
-    }
 }

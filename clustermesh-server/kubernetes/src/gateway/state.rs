@@ -1,45 +1,31 @@
-//! The objects that the controller knows, the plan that follows from them, and the look-ups that both APIs need.
+//! The objects that the controller knows, and the look-ups that both APIs need.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::rc::Rc;
 
-use bytes::Bytes;
-
-use clustermesh_api::manifest::{
-    API_VERSION, KIND_PROXY_CERTIFICATE, Manifest, Metadata, Object, Reference,
-};
-use clustermesh_api::names::check_dns_subdomain;
+use clustermesh_api::manifest::{KIND_PROXY_CERTIFICATE, Reference};
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::ApiResource;
-use serde::Serialize;
-use serde_json::Value;
 
+use super::addresses::{Exposed, Exposure, Proxy, Wish};
 use super::api::{
     BackendTlsPolicy, Custom, GROUP, Gateway, GatewayClass, ListenerSet, ObjectRef, ReferenceGrant,
-    Route, RouteKind,
+    Route,
 };
 use super::authorities::Bundle;
-use super::backend_tls::{self, Ancestor, Users};
-use super::backends::HeadlessSlice;
-use super::exposure::{Exposed, Exposure, Ports, Proxy, Wish, service_keys};
-use super::foreign::{Policy, envoy, kinds::Reading};
-use super::ingress::{self, Front, Settings};
 use super::listed::{Listed, Trace};
-use super::routes::Parent;
+use super::names::Name;
+use super::parents::{Front, Parent};
+use super::plan::Plan;
+use super::policy::{Policy, Reading, envoy};
 use super::secrets::SecretParts;
+use super::settings::Settings;
+use super::slices::HeadlessSlice;
 use super::status::Problem;
-use crate::events::Note;
+use super::target::Ancestor;
 use crate::labels::Labels;
 use crate::multicluster::api::ServiceImport;
-use crate::objects::Key;
-use crate::translate::OWNER;
-
-/// Namespace and name.
-pub type Name = (String, String);
 
 pub struct State {
     pub trace: Rc<Trace>,
@@ -75,7 +61,7 @@ pub struct State {
     pub foreign: Listed<Policy>,
     /// By the names of their CRDs.
     pub foreign_kinds: Listed<Reading>,
-    /// Why the API server has refused actions, by [`Action::object`].
+    /// Why the API server has refused actions, by `Action::object`.
     pub refusals: Listed<String>,
     /// Our IngressClasses. This list and the following ones are results of translations, which others read.
     pub fronts: Listed<Front>,
@@ -91,209 +77,10 @@ pub struct State {
     pub users: Listed<(Ancestor, u32)>,
 }
 
-/// A write to the API server.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Action {
-    pub resource: ApiResource,
-    pub name: Name,
-    pub verb: Verb,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub enum Verb {
-    Create(Value),
-    /// Server-side apply, which leaves the fields of others alone.
-    Apply(Value),
-    /// A merge patch with the object's `resourceVersion`, so that it cannot overwrite another controller's entries.
-    Status(Value),
-    Delete,
-}
-
-impl Action {
-    pub fn object(&self) -> String {
-        format!("{} {}/{}", self.resource.kind, self.name.0, self.name.1)
-    }
-}
-
-/// The result of one translation.
-#[derive(Debug, Default)]
-pub struct Plan {
-    pub manifests: BTreeMap<Key, Bytes>,
-    /// False while Gateway API's objects are not known. Their manifests and Services must then stay.
-    pub is_complete: bool,
-    pub actions: Vec<Action>,
-    pub notes: BTreeSet<Note>,
-    pub ports: Ports,
-    /// RFC 3339, for conditions that change.
-    pub now: String,
-    /// This field and the following ones go into the lists of [`State`] with the same names.
-    pub fronts: BTreeMap<Name, Front>,
-    pub wish: Option<Wish>,
-    pub exposed: BTreeMap<Name, Exposed>,
-    pub parents: BTreeMap<Name, Parent>,
-    pub attached: BTreeSet<Name>,
-    pub users: Users,
-}
-
-impl Plan {
-    /// Adds a manifest, and returns a reference to it.
-    pub fn add(
-        &mut self,
-        kind: &'static str,
-        namespace: &str,
-        name: String,
-        spec: impl Serialize,
-    ) -> Result<Reference, String> {
-        self.add_labelled(kind, (namespace, name), BTreeMap::new(), spec)
-    }
-
-    /// The same with labels.
-    pub fn add_labelled(
-        &mut self,
-        kind: &'static str,
-        (namespace, name): (&str, String),
-        labels: BTreeMap<String, String>,
-        spec: impl Serialize,
-    ) -> Result<Reference, String> {
-        let name = fitted(name);
-        let object = Object {
-            api_version: API_VERSION.to_owned(),
-            kind: kind.to_owned(),
-            metadata: Metadata {
-                name: name.clone(),
-                namespace: namespace.to_owned(),
-                labels,
-                owner: Some(OWNER.to_owned()),
-                ..Metadata::default()
-            },
-            spec,
-        };
-        let json = serde_json::to_vec(&object).map_err(|error| error.to_string())?;
-        let manifest = Manifest::from_json(&json).map_err(|error| error.to_string())?;
-        let key = Key {
-            kind,
-            namespace: namespace.to_owned(),
-            name: name.clone(),
-        };
-        self.manifests.insert(key, manifest.to_json());
-        Ok(reference(namespace, name))
-    }
-
-    /// Adds an event.
-    pub fn note(
-        &mut self,
-        kind: &'static str,
-        of: &ObjectMeta,
-        reason: &'static str,
-        message: String,
-    ) {
-        let (namespace, name) = name_of(of);
-        self.notes.insert(Note {
-            api_version: if kind.starts_with("Ingress") {
-                "networking.k8s.io/v1"
-            } else {
-                "gateway.networking.k8s.io/v1"
-            },
-            kind,
-            namespace,
-            name,
-            uid: of.uid.clone(),
-            reason,
-            message,
-        });
-    }
-}
-
-pub fn name_of(metadata: &ObjectMeta) -> Name {
-    let text = |text: &Option<String>| text.clone().unwrap_or_default();
-    (text(&metadata.namespace), text(&metadata.name))
-}
-
-/// In seconds. Of two objects in conflict, the older one wins.
-pub fn created(metadata: &ObjectMeta) -> i64 {
-    metadata
-        .creation_timestamp
-        .as_ref()
-        .map_or(0, |time| time.0.as_second())
-}
-
-pub fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
-    metadata.annotations.as_ref()?.get(key).map(String::as_str)
-}
-
-/// The reference to the manifest that [`Plan::add`] makes under this name.
-pub fn reference(namespace: &str, name: String) -> Reference {
-    Reference {
-        namespace: Some(namespace.to_owned()),
-        name: fitted(name),
-    }
-}
-
-/// A name can be too long with its prefix, or have a part that is too long.
-fn fitted(name: String) -> String {
-    if check_dns_subdomain(&name).is_ok() {
-        return name;
-    }
-    let (prefix, rest) = name.split_once('.').unwrap_or_default();
-    format!("{prefix}.{}", hashed(rest, rest))
-}
-
-/// A DNS label that begins like `readable` and is unique for `identity`.
-pub fn hashed(readable: &str, identity: &str) -> String {
-    let start: String = readable.replace('.', "-").chars().take(46).collect();
-    format!("{start}-{:016x}", digest(identity))
-}
-
-pub fn digest(text: &str) -> u64 {
-    let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-    digest
-        .as_ref()
-        .first_chunk()
-        .map_or(0, |bytes| u64::from_be_bytes(*bytes))
-}
+/// One change on its way from a watch.
+pub type Change = Box<dyn FnOnce(&mut State) + Send>;
 
 impl State {
-    pub fn new(namespace: String, exposure: Exposure) -> Self {
-        let trace = Rc::<Trace>::default();
-        Self {
-            namespace,
-            exposure,
-            namespaces: Listed::new("Namespace", &trace),
-            services: Listed::new("Service", &trace).indexed(service_keys),
-            slices: Listed::new("EndpointSlice", &trace).indexed(HeadlessSlice::keys),
-            secrets: Listed::new("Secret", &trace),
-            opaque_secrets: Listed::new("opaque_secrets", &trace),
-            configs: Listed::new("configs", &trace),
-            resolved: Listed::new("resolved", &trace),
-            wishes: Listed::new("wishes", &trace),
-            exposed: Listed::new("exposed", &trace),
-            proxies: Listed::new("Pod", &trace),
-            ingress_classes: Listed::new("IngressClass", &trace),
-            ingresses: Listed::new("Ingress", &trace)
-                .indexed(ingress::keys)
-                .alike(ingress::is_alike),
-            classes: Listed::new("GatewayClass", &trace),
-            gateways: Listed::new("Gateway", &trace),
-            listener_sets: Listed::new("ListenerSet", &trace).indexed(super::gateways::set_keys),
-            routes: RouteKind::ALL
-                .map(|kind| Listed::new(kind.name(), &trace).alike(Custom::is_alike)),
-            grants: Listed::new("ReferenceGrant", &trace),
-            tls_policies: Listed::new(backend_tls::KIND, &trace)
-                .indexed(backend_tls::keys)
-                .alike(Custom::is_alike),
-            imports: Listed::new("ServiceImport", &trace),
-            bundles: Listed::new("ConfigMap", &trace),
-            foreign: Listed::new("policies", &trace).indexed(Policy::keys),
-            foreign_kinds: Listed::new("CustomResourceDefinition", &trace),
-            refusals: Listed::new("refusals", &trace),
-            fronts: Listed::new("fronts", &trace),
-            parents: Listed::new("parents", &trace),
-            attached: Listed::new("attached", &trace),
-            users: Listed::new("users", &trace),
-            trace,
-        }
-    }
-
     /// Whether the kinds that every API server has are listed.
     pub fn is_ready(&self) -> bool {
         self.namespaces.is_listed
@@ -386,5 +173,50 @@ impl State {
                 format!("Secret {namespace}/{name}: {error}"),
             )
         })
+    }
+
+    pub fn secret_parts(&self, namespace: &str, name: &str) -> Option<&SecretParts> {
+        self.secrets
+            .get(namespace, name)
+            .or_else(|| self.opaque_secrets.get(namespace, name))
+    }
+
+    /// Joins the usable authorities, and adds the problems of the others. Policies and listeners differ in the reason `wrong_kind`.
+    pub fn authorities(
+        &self,
+        from: (&str, &str),
+        references: &[ObjectRef],
+        wrong_kind: &'static str,
+        problems: &mut Vec<Problem>,
+    ) -> Result<String, Problem> {
+        let find = |reference: &ObjectRef| {
+            if !reference.is("", "ConfigMap") {
+                return Err(Problem::new(
+                    wrong_kind,
+                    format!("{} is no ConfigMap", reference.name),
+                ));
+            }
+            let (namespace, name) = self.check_grant(from, ("", "ConfigMap"), reference)?;
+            let missing = Err("it does not exist, or lacks the key ca.crt");
+            let found = self
+                .bundles
+                .get(&namespace, &name)
+                .cloned()
+                .unwrap_or(missing);
+            found.map_err(|error| {
+                let message = format!("ConfigMap {namespace}/{name}: {error}");
+                Problem::new("InvalidCACertificateRef", message)
+            })
+        };
+        let found = references.iter().map(find);
+        let usable = Vec::from_iter(
+            found.filter_map(|of| of.map_err(|problem| problems.push(problem)).ok()),
+        );
+        if usable.is_empty() {
+            let message =
+                "caCertificateRefs has no usable ConfigMap; see the condition ResolvedRefs";
+            return Err(Problem::new("NoValidCACertificate", message));
+        }
+        Ok(usable.join("\n"))
     }
 }

@@ -1,22 +1,7 @@
-//! Conditions, and status updates that leave the entries of other controllers alone.
+//! Conditions, and merges of statuses that leave the entries of other controllers alone.
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::ApiResource;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::CONTROLLER;
-use super::api::Custom;
-use super::state::{Action, Plan, Verb, name_of};
-
-/// The types that this controller writes, and removes when they no longer apply.
-const OWN_TYPES: [&str; 6] = [
-    "Accepted",
-    "Programmed",
-    "ResolvedRefs",
-    "Conflicted",
-    "PartiallyInvalid",
-    "InsecureFrontendValidationMode",
-];
 /// Limit of the problems that one message names.
 const NAMED_MAX: usize = 4;
 
@@ -88,66 +73,6 @@ pub fn merge(old: &Value, is_own: impl Fn(&Value) -> bool, new: Vec<Value>) -> V
         list(old).to_vec()
     } else {
         [others, new].concat()
-    }
-}
-
-impl Plan {
-    /// The list `conditions` after `old`, which is the value that has that field.
-    pub fn conditions(
-        &self,
-        of: &ObjectMeta,
-        old: &Value,
-        new: impl IntoIterator<Item = Condition>,
-    ) -> Vec<Value> {
-        let old = &old["conditions"];
-        let new = new.into_iter().map(|Condition { kind, is_true, why }| {
-            let status = if is_true { "True" } else { "False" };
-            let same = list(old).iter().find(|held| held["type"] == kind && held["status"] == status);
-            let since = same.and_then(|held| held["lastTransitionTime"].as_str());
-            json!({"type": kind, "status": status, "reason": why.reason, "message": why.message,
-                "observedGeneration": of.generation.unwrap_or_default(), "lastTransitionTime": since.unwrap_or(&self.now)})
-        });
-        let is_own = |held: &Value| OWN_TYPES.iter().any(|kind| held["type"] == *kind);
-        merge(old, is_own, new.collect())
-    }
-
-    /// Replaces our entries in the `parents` of a route or the `ancestors` of a policy. `key` is the field that tells them apart.
-    pub fn set_entries<Spec>(
-        &mut self,
-        kind: &str,
-        object: &Custom<Spec>,
-        (field, key): (&str, &str),
-        new: impl IntoIterator<Item = (Value, Vec<Condition>)>,
-    ) {
-        let (metadata, old) = (&object.metadata, &object.status[field]);
-        let is_own = |entry: &Value| entry["controllerName"] == CONTROLLER;
-        let entries = new.into_iter().map(|(parent, conditions)| {
-            let held = list(old)
-                .iter()
-                .find(|held| is_own(held) && held[key] == parent);
-            let conditions = self.conditions(metadata, held.unwrap_or(&Value::Null), conditions);
-            json!({key: parent, "controllerName": CONTROLLER, "conditions": conditions})
-        });
-        let entries = merge(old, is_own, entries.collect());
-        self.set_status(
-            object.resource(kind),
-            metadata,
-            &object.status,
-            json!({field: entries}),
-        );
-    }
-
-    /// Plans an update if a field of `new` differs from that of `old`.
-    pub fn set_status(&mut self, resource: ApiResource, of: &ObjectMeta, old: &Value, new: Value) {
-        if !is_within(&new, old) {
-            let patch =
-                json!({"metadata": {"resourceVersion": of.resource_version}, "status": new});
-            self.actions.push(Action {
-                resource,
-                name: name_of(of),
-                verb: Verb::Status(patch),
-            });
-        }
     }
 }
 

@@ -10,14 +10,17 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, from_value, json};
 
+use super::addresses::proxy;
 use super::api::{Custom, RouteKind};
 use super::authorities::bundle;
-use super::backends::headless_slice;
-use super::ingress::Settings;
+use super::names::Name;
+use super::plan::{Plan, Verb};
 use super::planner::{Planner, Unit};
 use super::secrets::SecretParts;
-use super::state::{Name, Plan, State, Verb};
-use super::{CONTROLLER, Exposure, exposure};
+use super::settings::Settings;
+use super::slices::headless_slice;
+use super::state::State;
+use super::{CONTROLLER, Exposure};
 
 const CLUSTER: &str = r#"
 - {kind: Namespace, metadata: {name: blog, labels: {team: web}}}
@@ -164,7 +167,7 @@ impl Cluster {
         state
             .configs
             .replace(self.listed("ConfigMap", Settings::read));
-        state.proxies.replace(self.listed("Pod", exposure::proxy));
+        state.proxies.replace(self.listed("Pod", proxy));
         state
             .ingress_classes
             .replace(self.listed("IngressClass", |of| of));

@@ -13,12 +13,13 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use super::Policy;
 use crate::cluster::reason;
 use crate::gateway::api::GROUP;
-use crate::gateway::run::{CALL_TIMEOUT, Change, QUEUE};
-use crate::gateway::state::{State, name_of};
+use crate::gateway::names::name_of;
+use crate::gateway::policy::{Policy, Reading};
+use crate::gateway::state::{Change, State};
 use crate::gateway::status::list;
+use crate::gateway::{CALL_TIMEOUT, QUEUE};
 use crate::objects::Seen;
 use crate::watch::follow_kind;
 
@@ -53,17 +54,6 @@ const HIDDEN_GRANTED: Duration = Duration::from_secs(90);
 /// The same for other kinds. They are usually forbidden, so each start of the controller waits this long.
 const HIDDEN_OTHER: Duration = Duration::from_secs(10);
 const STALLED_AFTER: Duration = Duration::from_secs(120);
-
-/// How much is known of a kind's objects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reading {
-    /// Gateways and routes stay as they are meanwhile. Otherwise each start of the controller would open the refused ones.
-    Pending,
-    /// Still pending after [`STALLED_AFTER`].
-    Stalled,
-    Listed,
-    Unreadable,
-}
 
 pub fn crds() -> ApiResource {
     ApiResource::from_gvk(&GroupVersionKind::gvk(

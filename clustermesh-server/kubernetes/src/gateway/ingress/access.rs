@@ -9,7 +9,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use super::annotations::{Annotations, NGINX, items};
 use super::auth_url::AuthUrl;
 use crate::gateway::INGRESS_PREFIX;
-use crate::gateway::state::{Plan, State};
+use crate::gateway::plan::Plan;
+use crate::gateway::state::State;
 use crate::gateway::status::Problem;
 
 /// ingress-nginx's defaults.

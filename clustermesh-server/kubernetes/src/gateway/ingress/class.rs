@@ -11,10 +11,12 @@ use k8s_openapi::api::networking::v1::Ingress;
 use kube::ResourceExt as _;
 
 use super::host_tls::agree;
-use super::settings::Settings;
 use super::site::{Path, REGEX, Site, is_escaped, wildcard};
 use crate::gateway::listed::{Keys, Topic};
-use crate::gateway::state::{Name, Plan, State, annotation, created, name_of};
+use crate::gateway::names::{Name, annotation, created, name_of};
+use crate::gateway::plan::Plan;
+use crate::gateway::settings::Settings;
+use crate::gateway::state::State;
 
 /// The rest of a prefix of characters that leaves out the directory of the same name.
 const BESIDE_DIRECTORY: &str = "[^/].*";

@@ -13,7 +13,8 @@ use super::annotations::Annotations;
 use super::class::Class;
 use super::site::{Path, Site};
 use super::snippet::require_variables;
-use crate::gateway::state::{Plan, State};
+use crate::gateway::plan::Plan;
+use crate::gateway::state::State;
 use crate::gateway::status::Problem;
 
 /// The access control for each host of an Ingress.

@@ -1,19 +1,15 @@
-//! The settings of an IngressClass or GatewayClass: a ConfigMap with ingress-nginx's keys, in the chart's namespace.
-
-use std::collections::BTreeMap;
+//! Reads the settings of a class from a ConfigMap with ingress-nginx's keys, in the chart's namespace.
 
 use clustermesh_api::manifest::{Compression, GatewaySettings, TlsVersion};
-use ipnetwork::IpNetwork;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde_json::Value;
 
 use super::access::ranges;
 use super::annotations::{Annotations, NGINX};
-use crate::gateway::state::{Name, State};
+use crate::gateway::settings::{DEFAULT_CONFIG, Settings};
+use crate::gateway::state::State;
 use crate::gateway::status::Problem;
 
-/// The chart's ConfigMap, for classes without parameters.
-pub const DEFAULT_CONFIG: &str = "clustermesh-gateway";
 /// A key with further ones in JSON. The chart writes `gateway.config` there.
 const VALUES_KEY: &str = "values.json";
 /// Keys that are the defaults of the annotations with the same names.
@@ -27,24 +23,6 @@ const GZIP_TYPES: &str = "application/atom+xml application/javascript applicatio
     application/xhtml+xml application/xml font/opentype image/svg+xml image/x-icon text/css text/javascript text/plain";
 const NEEDS_TRUST: &str =
     "forwarded headers and the PROXY protocol (name your load balancers in proxy-real-ip-cidr)";
-
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Settings {
-    pub gateway: Box<GatewaySettings>,
-    /// The Secret of the default certificate.
-    pub certificate: Option<Name>,
-    pub traffic_policy: Option<&'static str>,
-    /// The addresses to which ExternalName Services may lead.
-    pub external_ranges: Vec<IpNetwork>,
-    /// For Ingresses, by the names of annotations.
-    pub defaults: BTreeMap<String, String>,
-    /// Proxies stand in front, but nobody has said which. Source ranges would see their addresses.
-    pub lacks_trust: bool,
-    /// Why the class serves nothing. It keeps its addresses.
-    pub refusal: Option<String>,
-    /// About the keys without an effect.
-    pub ignored: Option<String>,
-}
 
 impl Settings {
     pub fn read(map: ConfigMap) -> Self {

@@ -12,7 +12,7 @@ use super::canary::Canary;
 use super::host_tls::HostWish;
 use super::options::Options;
 use super::snippet::Snippet;
-use crate::gateway::state::annotation;
+use crate::gateway::names::annotation;
 
 /// Characters by which a path is taken for a regular expression.
 pub(super) const REGEX: [char; 10] = ['(', '[', '{', '*', '+', '?', '|', '^', '$', '\\'];

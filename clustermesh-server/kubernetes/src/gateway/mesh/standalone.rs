@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 
 use super::{NO_HOSTNAMES, manifest_name, spec, target};
 use crate::gateway::api::{Custom, GROUP, ObjectRef, Route, RouteKind, at};
-use crate::gateway::backends::Target;
 use crate::gateway::rules::translate_rules;
 use crate::gateway::status::Problem;
+use crate::gateway::target::Target;
 
 /// An HTTPRoute or GRPCRoute as a ProxyRoute.
 #[derive(Debug)]

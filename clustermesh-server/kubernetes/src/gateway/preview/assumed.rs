@@ -9,10 +9,11 @@ use serde_json::{Value, json};
 use super::{CLUSTER_IP, NETWORKING, is_checked};
 use crate::check::{Report, Verdict, identity, text, type_of};
 use crate::gateway::api::GROUP;
-use crate::gateway::foreign::envoy;
-use crate::gateway::ingress::PasswordSecret;
+use crate::gateway::names::Name;
+use crate::gateway::passwords::PasswordSecret;
+use crate::gateway::policy::envoy;
 use crate::gateway::secrets::SecretParts;
-use crate::gateway::state::{Name, State};
+use crate::gateway::state::State;
 use crate::gateway::status::list;
 use crate::gateway::{CONTROLLER, external};
 

@@ -9,7 +9,8 @@ use kube::client::Body;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::gateway::foreign::{Policy, envoy, kinds};
+use crate::gateway::foreign::kinds;
+use crate::gateway::policy::{Policy, envoy};
 
 const ROUTE: &str = "
 - kind: HTTPRoute

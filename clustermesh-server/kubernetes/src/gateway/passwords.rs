@@ -7,7 +7,7 @@ use k8s_openapi::ByteString;
 
 /// The usable entries of a Secret, and the number of the others.
 #[derive(Debug, PartialEq)]
-pub(super) struct Users {
+pub struct Users {
     pub spec: ProxyPasswordFileSpec,
     pub unusable: usize,
 }
@@ -37,9 +37,9 @@ impl Users {
 #[derive(Debug, PartialEq)]
 pub struct PasswordSecret {
     /// An htpasswd file in the key `auth`.
-    pub(super) file: Users,
+    pub file: Users,
     /// A key for each user.
-    pub(super) map: Users,
+    pub map: Users,
 }
 
 impl PasswordSecret {
