@@ -3,7 +3,6 @@
 //! A planner gets a [`Reader`] and writes guards and changes into a [`Draft`]. The leader's allocator proposes
 //! the transaction. When a guard fails, it plans again with a newer one.
 
-mod conflicts;
 mod identity;
 mod pod_cidr;
 pub(crate) mod reserved;
@@ -21,7 +20,7 @@ use crate::draft::Draft;
 use crate::reader::Reader;
 use crate::txn::Txn;
 
-pub use conflicts::{Conflict, conflicts, plan_repair, repairable};
+pub(crate) use identity::unlink;
 pub use identity::{IDENTITIES_PER_RELEASE, Released, identity, plan_identity, plan_release};
 pub(crate) use pod_cidr::reserve_pod_cidr;
 pub use pod_cidr::{

@@ -17,11 +17,12 @@ use ipnetwork::IpNetwork;
 use crate::allocate::AllocateError;
 use crate::cloud::CloudError;
 
+pub use crate::sessions::{is_connected, is_stale};
 pub use endpoint::{plan_delete_endpoint, plan_readiness, plan_upsert};
 pub(crate) use node::clear_endpoints;
 pub use node::{
-    MAX_UNDERLAY_ADDRESSES, NodeMemo, is_connected, is_stale, plan_hello, plan_hello_from,
-    plan_remove_node, plan_session, remove_node,
+    MAX_UNDERLAY_ADDRESSES, NodeMemo, plan_hello, plan_hello_from, plan_remove_node, plan_session,
+    remove_node,
 };
 pub use sync::{SyncProgress, plan_sync};
 pub(crate) use wireguard::rivals;

@@ -11,9 +11,8 @@ use ipnetwork::IpNetwork;
 
 use crate::address::covers;
 use crate::allocate::{AllocateError, NodePodCidrs, release_pod_cidrs, reserve_pod_cidr};
-use crate::draft::Draft;
+use crate::draft::{Draft, store};
 use crate::keys;
-use crate::manifests::store;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 

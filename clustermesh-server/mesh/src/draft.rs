@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use clustermesh_api::keys::Kind;
+use clustermesh_api::v1::object_outcome::Action;
 
 use crate::identity_usage::IdentityUsage;
 use crate::keys::{ALL_NODES_PREFIXES, OWN_ADDRESSES_PREFIX, own_address};
@@ -225,6 +226,17 @@ impl Reader for Draft<'_> {
             );
         }
         found
+    }
+}
+
+/// Writes the record of an object, guarded against concurrent changes.
+pub(crate) fn store(draft: &mut Draft<'_>, key: Bytes, value: Bytes) -> Action {
+    draft.guard(key.clone());
+    let existed = draft.get(&key).is_some();
+    match (existed, draft.put(key, value)) {
+        (false, _) => Action::Created,
+        (true, true) => Action::Configured,
+        (true, false) => Action::Unchanged,
     }
 }
 

@@ -7,9 +7,8 @@ use clustermesh_api::manifest::{
 use clustermesh_api::v1::ObjectOutcome;
 
 use crate::allocate::Plan;
-use crate::draft::Draft;
+use crate::draft::{Draft, store};
 use crate::keys;
-use crate::manifests::store;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 

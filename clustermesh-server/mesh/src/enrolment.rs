@@ -23,20 +23,19 @@ use clustermesh_api::names::check_dns_subdomain;
 use serde::{Deserialize, Serialize};
 
 use crate::allocate::Plan;
-use crate::claims::is_connected;
 use crate::draft::Draft;
 use crate::holders::Holders;
 use crate::keys;
 use crate::manifests::apply_workload;
+use crate::members::{MACHINES_PREFIX, is_displaced, is_never, machine_key, member};
 use crate::reader::{Kv, Reader};
+use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
 
+pub use crate::members::{MachineRecord, machine};
 pub use ending::{machines_to_forget, plan_forget, plan_leave, plan_revoke_machine};
 pub use error::EnrolmentError;
 pub use ownership::{NodeCertificate, check_certificate};
-pub(crate) use ownership::{
-    guard_machine, is_displaced, is_of_pod, is_reserved, mark_as_machine, member, stored_workload,
-};
 pub use repair::plan_repair;
 pub use requests::{
     Approval, Approving, Asking, JoinRequest, KEY_LETTERS_MIN, REQUEST_KEPT_MS, approvals,
@@ -47,7 +46,6 @@ pub use signed::{SignedProof, plan_forget_signed, plan_join_signed};
 use ending::{clear_records, forget_revoked};
 
 const TOKENS_PREFIX: &str = "clustermesh.io/alloc/enrolment/tokens/";
-const MACHINES_PREFIX: &str = "clustermesh.io/alloc/enrolment/machines/";
 
 /// Most tokens that a cluster has at once.
 pub const MAX_TOKENS: usize = 1_000;
@@ -99,32 +97,6 @@ pub struct Grant {
     pub forget_after_seconds: u32,
 }
 
-/// A machine that joined.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct MachineRecord {
-    /// Namespace of its Workload, whose name is the machine's.
-    pub namespace: String,
-    /// Id of the token with which it joined. Other proofs have names with a hyphen, which no id contains.
-    pub token: String,
-    /// SHA-256 of its public key, in hex.
-    pub key_sha256: String,
-    /// Time at which it joined, ms since 1970.
-    pub joined_unix_ms: i64,
-    /// End of the last certificate for its name, ms since 1970.
-    pub certificate_expires_unix_ms: i64,
-    /// It gets no more sessions or certificates.
-    #[serde(default)]
-    pub revoked: bool,
-    /// It is revoked once it has had no session for so long; 0: never, if it had one.
-    #[serde(default, skip_serializing_if = "is_never")]
-    pub forget_after_seconds: u32,
-}
-
-const fn is_never(seconds: &u32) -> bool {
-    *seconds == 0
-}
-
 /// A machine's request to join with a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Redemption {
@@ -144,10 +116,6 @@ pub struct Redemption {
 
 fn token_key(id: &str) -> Bytes {
     format!("{TOKENS_PREFIX}{id}").into()
-}
-
-fn machine_key(node: &str) -> Bytes {
-    format!("{MACHINES_PREFIX}{node}").into()
 }
 
 fn read<T: serde::de::DeserializeOwned>(kv: &Kv) -> Result<T, EnrolmentError> {
@@ -184,21 +152,6 @@ pub fn tokens(reader: &dyn Reader) -> Vec<(String, TokenRecord)> {
 #[must_use]
 pub fn machines(reader: &dyn Reader) -> Vec<(String, MachineRecord)> {
     listed(reader, MACHINES_PREFIX)
-}
-
-/// The machine of this name. A damaged record counts as a revoked machine, so that it gives no access.
-#[must_use]
-pub fn machine(reader: &dyn Reader, node: &str) -> Option<MachineRecord> {
-    let kv = reader.get(&machine_key(node))?;
-    Some(read(&kv).unwrap_or_else(|_| MachineRecord {
-        namespace: String::new(),
-        token: String::new(),
-        key_sha256: String::new(),
-        joined_unix_ms: 0,
-        certificate_expires_unix_ms: i64::MAX,
-        revoked: true,
-        forget_after_seconds: 0,
-    }))
 }
 
 /// The Workload that stands for a machine. Its manifest is checked like any other.

@@ -11,6 +11,7 @@ pub mod address;
 pub mod allocate;
 pub mod claims;
 pub mod cloud;
+pub mod conflicts;
 pub mod contradictions;
 pub mod drill;
 pub mod egress;
@@ -29,7 +30,9 @@ mod holders;
 mod identity_usage;
 mod index;
 mod keys;
+mod members;
 mod reader;
+mod sessions;
 mod step;
 #[cfg(test)]
 mod test_support;

@@ -14,10 +14,10 @@ use clustermesh_api::manifest::{
 use clustermesh_api::v1::ObjectOutcome;
 
 use crate::address::Family;
-use crate::draft::Draft;
+use crate::draft::{Draft, store};
 use crate::egress::pool::mesh_ranges;
 use crate::keys;
-use crate::manifests::{ApplyError, apply_plain, object_name, store};
+use crate::manifests::{ApplyError, apply_plain, object_name};
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 use allocator::{Allocator, set_holder};

@@ -19,11 +19,11 @@ use crate::allocate::{
     virtual_addresses,
 };
 use crate::claims::{ClaimError, clear_endpoints, remove_node};
-use crate::draft::Draft;
+use crate::draft::{Draft, store};
 use crate::egress::EgressError;
-use crate::enrolment::{is_displaced, is_of_pod, is_reserved};
 use crate::holders::Holders;
 use crate::keys;
+use crate::members::{is_displaced, is_of_pod, is_reserved};
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 use crate::step::{MAX_STEP_WRITES, Step};
@@ -506,16 +506,6 @@ fn stored_service(
             object: object(),
             reason: error.to_string(),
         })
-}
-
-pub(crate) fn store(draft: &mut Draft<'_>, key: Bytes, value: Bytes) -> Action {
-    draft.guard(key.clone());
-    let existed = draft.get(&key).is_some();
-    match (existed, draft.put(key, value)) {
-        (false, _) => Action::Created,
-        (true, true) => Action::Configured,
-        (true, false) => Action::Unchanged,
-    }
 }
 
 fn delete(

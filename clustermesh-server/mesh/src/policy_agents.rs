@@ -7,10 +7,10 @@ use clustermesh_api::Record;
 use clustermesh_api::keys::{RecordKey, SESSIONS_PREFIX};
 use clustermesh_api::manifest::{Capabilities, Capability, MTLS_LABEL, Manifest, ManifestKind};
 
-use crate::claims::is_connected;
 use crate::keys;
 use crate::manifests::{ApplyError, object_name};
 use crate::reader::{Kv, Reader};
+use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
 
 /// Nodes that an error names.

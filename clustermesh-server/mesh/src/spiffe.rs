@@ -15,7 +15,7 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::num_bigint::BigUint;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use crate::enrolment::{is_of_pod, member, stored_workload};
+use crate::members::{is_of_pod, member, stored_workload};
 use crate::reader::Reader;
 
 /// The account of a Workload that names none, as in Kubernetes.

@@ -90,7 +90,7 @@ pub fn identity(
 }
 
 /// Makes [`identity`] give these labels another number than `id`.
-pub(super) fn unlink(draft: &mut Draft<'_>, labels: &str, id: u32) {
+pub(crate) fn unlink(draft: &mut Draft<'_>, labels: &str, id: u32) {
     let key = keys::label_set(labels);
     draft.guard(key.clone());
     let known = draft

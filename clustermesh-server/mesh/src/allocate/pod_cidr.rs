@@ -10,10 +10,10 @@ use super::{AllocateError, Plan, join, keys, plan, read_json, reserved, write_js
 use crate::address::{
     FAMILIES, Family, bounds, canonical, covers, family_bits, from_number, overlaps,
 };
-use crate::claims::is_stale;
 use crate::draft::Draft;
-use crate::enrolment::member;
+use crate::members::member;
 use crate::reader::Reader;
+use crate::sessions::is_stale;
 use crate::settings::ClusterSettings;
 
 /// Pod CIDRs of one node, at most one of each family.

@@ -35,14 +35,14 @@ const BY_OWNER: &str = "clustermesh.io/alloc/reserved-for/";
 /// Below it, each number that only one node has reported has the name of that node.
 const WITNESSES: &str = "clustermesh.io/alloc/reserved-by/";
 /// The owner of a number about which ledgers disagree.
-pub(super) const NOBODY: u64 = 0;
+pub(crate) const NOBODY: u64 = 0;
 
 /// The state of all reservations.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Reservations {
     since_unix_ms: i64,
-    pub(super) is_binding: bool,
+    pub(crate) is_binding: bool,
     /// Reserved numbers.
     pub count: usize,
 }
@@ -55,19 +55,19 @@ impl Reservations {
     }
 }
 
-pub(super) fn owner_of(reader: &dyn Reader, number: &dyn Display) -> Option<u64> {
+pub(crate) fn owner_of(reader: &dyn Reader, number: &dyn Display) -> Option<u64> {
     let kv = reader.get(format!("{RESERVED_PREFIX}{number}").as_bytes())?;
     str::from_utf8(&kv.value).ok()?.parse().ok()
 }
 
 /// The only node that has reported a number.
-pub(super) fn sole_witness(reader: &dyn Reader, number: &dyn Display) -> Option<String> {
+pub(crate) fn sole_witness(reader: &dyn Reader, number: &dyn Display) -> Option<String> {
     let kv = reader.get(format!("{WITNESSES}{number}").as_bytes())?;
     Some(String::from_utf8_lossy(&kv.value).into_owned())
 }
 
 /// Keeps a reserved number from everybody, because kernels may give it two meanings.
-pub(super) fn retire(draft: &mut Draft<'_>, number: &str) {
+pub(crate) fn retire(draft: &mut Draft<'_>, number: &str) {
     draft.put(format!("{RESERVED_PREFIX}{number}"), NOBODY.to_string());
     draft.delete(format!("{WITNESSES}{number}"));
 }
@@ -113,7 +113,7 @@ pub(crate) fn choose<T: Copy + Display + FromStr>(
 }
 
 /// Calls `visit` with each number that an object of the store has, its owner and its record.
-pub(super) fn scan_allocated(reader: &dyn Reader, mut visit: impl FnMut(String, u64, &Kv)) {
+pub(crate) fn scan_allocated(reader: &dyn Reader, mut visit: impl FnMut(String, u64, &Kv)) {
     for prefix in PREFIXES.into_iter().filter(|of| *of != RESERVED_PREFIX) {
         reader.scan(prefix.as_bytes(), &mut |kv| {
             for (number, owner) in allocations(&kv.key, &kv.value).unwrap_or_default() {

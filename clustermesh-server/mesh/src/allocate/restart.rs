@@ -18,10 +18,10 @@ use super::identity::number_range;
 use super::pod_cidr::check_ranges;
 use super::{AllocateError, Plan, keys, plan};
 use crate::address::{FAMILIES, from_number, number};
-use crate::claims::is_connected;
 use crate::contradictions;
-use crate::enrolment::member;
+use crate::members::member;
 use crate::reader::Reader;
+use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
 
 /// A store without nodes counts as that of a new cluster if none returns in this time.

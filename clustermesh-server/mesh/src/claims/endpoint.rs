@@ -12,16 +12,17 @@ use clustermesh_api::records::{
 };
 use clustermesh_api::v1::{DeleteEndpoint, ReportReadiness, UpsertEndpoint};
 
-use super::{ClaimError, FIRST_POD_INDEX, NodeMemo, ROUTER_INDEX, node, parse_all, pod_network};
+use super::{ClaimError, FIRST_POD_INDEX, NodeMemo, ROUTER_INDEX, parse_all, pod_network};
 use crate::address::{bounds, number};
 use crate::allocate::Plan;
 use crate::draft::Draft;
-use crate::enrolment::{
-    MachineRecord, is_displaced, is_of_pod, is_reserved, member, stored_workload,
-};
 use crate::holders::Holders;
 use crate::keys;
+use crate::members::{
+    MachineRecord, is_displaced, is_of_pod, is_reserved, member, stored_workload,
+};
 use crate::reader::Reader;
+use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
 
 /// Protocols of service ports.
@@ -168,7 +169,7 @@ fn make_holder(
             }
             Ok(())
         }
-        None => match others.find(|(holder, _)| node::is_connected(draft, holder)) {
+        None => match others.find(|(holder, _)| is_connected(draft, holder)) {
             Some((holder, _)) => Err(ClaimError::NameTaken {
                 namespace: namespace.clone(),
                 name: name.clone(),

@@ -24,10 +24,11 @@ use crate::address::{Family, nth};
 use crate::allocate::{NodePodCidrs, Plan, assign_pod_cidrs, release_pod_cidrs};
 use crate::cloud;
 use crate::draft::Draft;
-use crate::enrolment::{guard_machine, mark_as_machine, member};
 use crate::holders::Holders;
 use crate::keys;
+use crate::members::{guard_machine, mark_as_machine, member};
 use crate::reader::{Kv, Reader};
+use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
 
 /// Underlay addresses of one machine.
@@ -374,25 +375,6 @@ pub fn plan_session(
         txn: draft.into_txn(),
         result: (),
     }
-}
-
-/// Whether the node is on record as having an open session.
-#[must_use]
-pub fn is_connected(reader: &dyn Reader, node: &str) -> bool {
-    has_state(reader, node, SessionState::Connected)
-}
-
-/// Whether the node is on record as having lost its session. It may go on, but it hears of no change.
-#[must_use]
-pub fn is_stale(reader: &dyn Reader, node: &str) -> bool {
-    has_state(reader, node, SessionState::Stale)
-}
-
-fn has_state(reader: &dyn Reader, node: &str, state: SessionState) -> bool {
-    reader
-        .get(&keys::session(node))
-        .and_then(|kv| Session::decode(&kv.value).ok())
-        .is_some_and(|session| session.state == state)
 }
 
 /// Removes all records of a node, within a larger plan. Returns whether the node existed.

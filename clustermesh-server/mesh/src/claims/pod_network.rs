@@ -4,10 +4,11 @@ use std::net::IpAddr;
 
 use clustermesh_api::records::{AddressType, IpIdentityPair, Node};
 
-use super::{ClaimError, is_connected};
-use crate::enrolment::stored_workload;
+use super::ClaimError;
 use crate::keys;
+use crate::members::stored_workload;
 use crate::reader::Reader;
+use crate::sessions::is_connected;
 
 pub(super) fn contains(node: &Node, address: IpAddr) -> bool {
     node.pod_networks().any(|cidr| cidr.0.contains(address))

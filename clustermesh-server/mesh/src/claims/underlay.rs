@@ -10,10 +10,10 @@ use clustermesh_api::records::{AddressType, Node};
 use clustermesh_api::v1::Hello;
 
 use super::ClaimError;
-use super::node::is_stale;
-use crate::enrolment::member;
 use crate::keys;
+use crate::members::member;
 use crate::reader::Reader;
+use crate::sessions::is_stale;
 use crate::settings::ClusterSettings;
 
 /// Whether no other machine can be there.

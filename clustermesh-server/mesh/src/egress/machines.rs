@@ -16,7 +16,7 @@ use clustermesh_api::manifest::{
 use clustermesh_api::records::{HOST_NAME_LABEL, Node};
 
 use crate::draft::Draft;
-use crate::enrolment::member;
+use crate::members::member;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 

@@ -2,14 +2,12 @@
 
 use clustermesh_api::records::{Session, SessionState};
 
-use super::{
-    EnrolmentError, JOINING_KEPT_SECONDS, MachineRecord, is_displaced, machine, machine_key,
-    machines, write,
-};
+use super::{EnrolmentError, JOINING_KEPT_SECONDS, machines, write};
 use crate::allocate::{Plan, release_pod_cidrs};
 use crate::claims::clear_endpoints;
 use crate::draft::Draft;
 use crate::keys;
+use crate::members::{MachineRecord, is_displaced, machine, machine_key};
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 

@@ -3,13 +3,15 @@
 
 use clustermesh_api::records::Node;
 
-use super::ownership::{is_of_pod, stored_workload};
-use super::{MachineRecord, guard_machine, machines, mark_as_machine, member};
+use super::machines;
 use crate::allocate::Plan;
 use crate::claims::{clear_endpoints, rivals};
 use crate::draft::Draft;
 use crate::holders::Holders;
 use crate::keys;
+use crate::members::{
+    MachineRecord, guard_machine, is_of_pod, mark_as_machine, member, stored_workload,
+};
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 

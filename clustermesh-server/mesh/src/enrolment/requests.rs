@@ -9,12 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Admission, EnrolmentError, Grant, admit, check_name_free, check_node_name, forget_revoked,
-    listed, machine, plan_return, read, workload, write,
+    listed, plan_return, read, workload, write,
 };
 use crate::allocate::Plan;
-use crate::claims::is_connected;
 use crate::draft::Draft;
+use crate::members::{APPROVAL_PROOF, machine};
 use crate::reader::Reader;
+use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
 
 const REQUESTS_PREFIX: &str = "clustermesh.io/alloc/enrolment/requests/";
@@ -32,8 +33,6 @@ const REQUESTS_OF_ONE_NETWORK_MAX: usize = 20;
 const APPROVALS_MAX: usize = 10_000;
 /// Old records that one plan deletes.
 const DELETED_AT_ONCE_MAX: usize = 100;
-/// Proof of machines that an operator has approved.
-pub(super) const PROOF: &str = "by-approval";
 
 /// A request as it is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -201,7 +200,7 @@ pub fn plan_ask(
             service_account: None,
             node,
             key_sha256,
-            proof: PROOF,
+            proof: APPROVAL_PROOF,
             grant: &approval.grant,
             certificate_expires_unix_ms: asked.certificate_expires_unix_ms,
         };

@@ -22,10 +22,9 @@ use clustermesh_api::v1::object_outcome::Action;
 use super::{CLAIMS, HOLDERS, pools, stored_claim};
 use crate::address::{Family, first_free};
 use crate::allocate::reserved;
-use crate::draft::Draft;
+use crate::draft::{Draft, store};
 use crate::egress::pool::GatewayAddresses;
 use crate::keys;
-use crate::manifests::store;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 

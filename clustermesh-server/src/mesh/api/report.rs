@@ -7,7 +7,7 @@ use clustermesh_api::v1::{
     DrillStatus, EvacuationStatus, MeshStatusResponse, NodeStatus, PeerStatus, node_status,
 };
 use clustermesh_core::State;
-use clustermesh_mesh::allocate::conflicts;
+use clustermesh_mesh::conflicts::conflicts;
 use clustermesh_mesh::evacuation::evacuations;
 use clustermesh_mesh::{Reader, drill, prefix_end};
 

@@ -6,6 +6,7 @@ use clustermesh_api::v1::ObjectRef;
 use super::*;
 use crate::claims::{ClaimError, NodeMemo, plan_upsert};
 use crate::manifests::{ApplyError, plan_apply, plan_delete};
+use crate::members::stored_workload;
 use crate::test_support::{claim, with};
 
 /// Addresses of the first machine, and of a pod on the first node.

@@ -9,6 +9,7 @@ use super::*;
 use crate::claims::plan_hello_from;
 use crate::egress::plan_gateways;
 use crate::manifests::plan_delete;
+use crate::members::APPROVAL_PROOF;
 use crate::test_support::{hello, with};
 
 const NONE: [&str; 0] = [];
@@ -125,7 +126,7 @@ fn a_name_counts_that_the_operator_has_approved() {
     apply(&mut lab, &json!({"node": "gw"}));
     join(&mut lab, &asked("gw", "k1")).unwrap();
     let approved = MachineRecord {
-        token: requests::PROOF.to_owned(),
+        token: APPROVAL_PROOF.to_owned(),
         ..machine(&lab.reader, "gw").unwrap()
     };
     lab.reader.put(machine_key("gw"), write(&approved));

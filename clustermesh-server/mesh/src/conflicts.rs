@@ -15,9 +15,10 @@ use clustermesh_api::manifest::{
 };
 use clustermesh_api::v1::Problem;
 
-use super::identity::unlink;
-use super::reserved::{NOBODY, Reservations, owner_of, retire, scan_allocated, sole_witness};
-use super::{Plan, VIRTUAL_ADDRESS_QUARANTINE_MS, release_virtual_addresses};
+use crate::allocate::reserved::{
+    NOBODY, Reservations, owner_of, retire, scan_allocated, sole_witness,
+};
+use crate::allocate::{Plan, VIRTUAL_ADDRESS_QUARANTINE_MS, release_virtual_addresses, unlink};
 use crate::claims::remove_node;
 use crate::draft::Draft;
 use crate::manifests::{apply_service, apply_workload};
