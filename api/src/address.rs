@@ -3,7 +3,7 @@
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use ipnetwork::IpNetwork;
+use ipnetwork::{IpNetwork, Ipv4Network};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// Text that is not an accepted address.
@@ -43,6 +43,22 @@ pub fn parse_cidr(text: &str) -> Result<IpNetwork, AddressError> {
     let address = parse_address(address)?;
     let bits = parse_decimal::<u8>(length).ok_or_else(malformed)?;
     IpNetwork::new(address, bits).map_err(|_| malformed())
+}
+
+/// Reads a prefix like Kubernetes, which ignores bits after the prefix length.
+pub(crate) fn parse_prefix(text: &str) -> Option<IpNetwork> {
+    // Text without a length is a single address, not a prefix.
+    let network: IpNetwork = text.contains('/').then(|| text.parse().ok())??;
+    if let IpAddr::V6(address) = network.ip()
+        && let Some(v4) = address.to_ipv4_mapped()
+        && let Some(bits) = network.prefix().checked_sub(96)
+    {
+        let network = Ipv4Network::new(v4, bits).ok()?;
+        return Ipv4Network::new(network.network(), bits)
+            .ok()
+            .map(Into::into);
+    }
+    IpNetwork::new(network.network(), network.prefix()).ok()
 }
 
 /// A decimal number without sign or leading zeros: one number has one text.

@@ -1,8 +1,8 @@
 //! Kubernetes' NetworkPolicy (`networking.k8s.io/v1`), read as it is.
 
-use std::{collections::BTreeMap, fmt, net::IpAddr};
+use std::{collections::BTreeMap, fmt};
 
-use ipnetwork::{IpNetwork, Ipv4Network};
+use ipnetwork::IpNetwork;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +11,7 @@ use super::{
     AnnotationError, ApiKind, Capability, Definition, Descriptor, Fault, InKubernetes,
     KIND_NETWORK_POLICY, Listing, Metadata, Object, Receivers, check,
 };
+use crate::address::parse_prefix;
 use crate::records::json::null_is_default;
 
 /// `apiVersion` of a NetworkPolicy.
@@ -242,25 +243,10 @@ impl IpBlock {
     /// The range and its exceptions; `None` if one of them is not a prefix.
     #[must_use]
     pub fn ranges(&self) -> Option<(IpNetwork, Vec<IpNetwork>)> {
-        let except: Option<Vec<IpNetwork>> = self.except.iter().map(|text| range(text)).collect();
-        Some((range(&self.cidr)?, except?))
+        let except: Option<Vec<IpNetwork>> =
+            self.except.iter().map(|text| parse_prefix(text)).collect();
+        Some((parse_prefix(&self.cidr)?, except?))
     }
-}
-
-/// Reads a prefix like Kubernetes, which ignores bits after the prefix length.
-pub(super) fn range(text: &str) -> Option<IpNetwork> {
-    // Text without a length is a single address, not a prefix.
-    let network: IpNetwork = text.contains('/').then(|| text.parse().ok())??;
-    if let IpAddr::V6(address) = network.ip()
-        && let Some(v4) = address.to_ipv4_mapped()
-        && let Some(bits) = network.prefix().checked_sub(96)
-    {
-        let network = Ipv4Network::new(v4, bits).ok()?;
-        return Ipv4Network::new(network.network(), bits)
-            .ok()
-            .map(Into::into);
-    }
-    IpNetwork::new(network.network(), network.prefix()).ok()
 }
 
 /// Selects objects by their labels; every term must hold.

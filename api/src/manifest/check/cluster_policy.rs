@@ -6,10 +6,11 @@ use super::{
     network_policy::{check_mode, check_port, check_selector},
 };
 use crate::{
+    address::parse_prefix,
     limits::MAX_POLICY_TERMS,
     manifest::{
         ClusterNetworkPolicySpec, ClusterPolicyAction, ClusterPolicyPeer, ClusterPolicyProtocol,
-        Object, PolicyType, network_policy::range,
+        Object, PolicyType,
     },
 };
 
@@ -98,7 +99,7 @@ fn check_peer(place: &str, peer: &ClusterPolicyPeer, direction: PolicyType) -> C
         MAX_POLICY_TERMS,
     )?;
     for (index, text) in peer.networks.iter().enumerate() {
-        if range(text).is_none() {
+        if parse_prefix(text).is_none() {
             let place = format!("{place}.networks[{index}]");
             return Err((place, Fault::Range(text.clone())));
         }

@@ -2,10 +2,11 @@
 
 use super::{Checked, Fault, at, at_most, check_label_key, check_labels};
 use crate::{
+    address::parse_prefix,
     limits::{MAX_LABELS_PER_OBJECT, MAX_POLICY_TERMS},
     manifest::{
         IpBlock, LabelOperator, LabelSelector, Metadata, NetworkPolicySpec, Object, PolicyPeer,
-        PolicyPort, PolicyType, PortNumberOrName, network_policy::range,
+        PolicyPort, PolicyType, PortNumberOrName,
     },
 };
 
@@ -103,7 +104,7 @@ const fn is_of_port_name(byte: u8) -> bool {
 
 pub(super) fn check_ip_block(field: &str, block: &IpBlock) -> Checked {
     let read = |field: String, text: &str| {
-        range(text).ok_or_else(|| (field, Fault::Range(text.to_owned())))
+        parse_prefix(text).ok_or_else(|| (field, Fault::Range(text.to_owned())))
     };
     let whole = read(format!("{field}.cidr"), &block.cidr)?;
     at_most(
