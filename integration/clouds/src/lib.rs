@@ -10,6 +10,7 @@
 
 mod aws;
 mod azure;
+mod dispatch;
 mod gcp;
 mod identity;
 mod network;
@@ -24,8 +25,9 @@ pub use identity::{CLIENT_SECRET, SERVICE_ACCOUNT_TOKEN, STATIC_KEYS};
 use ipnetwork::IpNetwork;
 use parking_lot::Mutex;
 
+use crate::dispatch::Server;
 use crate::network::{Network, Subnet};
-use crate::server::{Server, State};
+use crate::server::State;
 
 /// A way in which the cloud misbehaves until it is switched off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
