@@ -25,7 +25,6 @@ EXCEPTIONS = (
     ("clustermesh-server/kubernetes/src", "check events fabric gateway load_balancer multicluster objects statuses translate watch writer"),
     ("clustermesh-server/kubernetes/src", "connections controller crds program setup upkeep"),
     ("clustermesh-server/kubernetes/src/setup", "enrolment machines node peers renewal server ui"),
-    ("integration/src/kube", "chaining dns gateway install mcs page rows"),
 )
 ROOTS = ("lib", "main")
 BELOW_FEATURES = ("base", "kernel", "endpoints", "contract")

@@ -11,7 +11,7 @@ use tokio::process::Command;
 use super::cluster::KubeCluster;
 use super::images::TRAFFIC;
 use super::manifests::{NAMESPACE, PORT};
-use super::rows::{PRODUCT_NAMESPACE, REQUESTS, ask_until, service_address};
+use super::requests::{PRODUCT_NAMESPACE, REQUESTS, ask_until, service_address};
 use super::{Scene, family};
 use crate::demo::Measured;
 use crate::lab::host::{command_in, ip_batch, run};

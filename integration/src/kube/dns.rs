@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::cluster::KubeCluster;
 use super::images::TRAFFIC;
 use super::manifests::NAMESPACE;
-use super::rows::clusters;
+use super::requests::clusters;
 use super::{Scene, family};
 use crate::demo::Measured;
 use crate::scenario::outside::{self, ADDRESSES, PORT};

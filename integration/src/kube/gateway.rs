@@ -9,7 +9,7 @@ use tokio::process::Command;
 use super::cluster::KubeCluster;
 use super::images::TRAFFIC;
 use super::manifests::NAMESPACE;
-use super::rows::{PRODUCT_NAMESPACE, clusters};
+use super::requests::{PRODUCT_NAMESPACE, clusters};
 use super::{Scene, Tools, family};
 use crate::demo::Measured;
 use crate::lab::host::run;

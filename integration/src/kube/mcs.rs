@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::cluster::KubeCluster;
 use super::manifests::{BACKENDS, NAMESPACE, PORT};
-use super::rows::{CLIENT, PRODUCT_NAMESPACE, REQUESTS, ask_until, clusters};
+use super::requests::{CLIENT, PRODUCT_NAMESPACE, REQUESTS, ask_until, clusters};
 use super::{Scene, family};
 use crate::demo::Measured;
 use crate::scenario::until;

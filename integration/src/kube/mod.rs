@@ -30,6 +30,7 @@ mod mtls;
 mod nat;
 mod outside;
 mod page;
+mod requests;
 mod rows;
 mod runtime;
 mod spiffe;

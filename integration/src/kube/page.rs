@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::Scene;
 use super::cluster::KubeCluster;
 use super::manifests::NAMESPACE;
-use super::rows::{PRODUCT_NAMESPACE, clusters};
+use super::requests::{PRODUCT_NAMESPACE, clusters};
 use crate::demo::Measured;
 use crate::lab::host::run;
 use crate::lab::process::Process;

@@ -9,23 +9,19 @@ use serde_json::Value;
 
 use super::cluster::KubeCluster;
 use super::manifests::{BACKENDS, NAMESPACE, PORT};
+pub(super) use super::requests::{
+    CHANGE_SECONDS_MAX, CLIENT, PRODUCT_NAMESPACE, REQUESTS, ask, ask_until, clusters,
+    service_address,
+};
 use super::{Scene, Tools, etcd, family, images, manifests, page};
 use crate::demo::Measured;
 use crate::lab::host::run;
 use crate::scenario::until;
 
-/// Namespace of everything in the product's manifest.
-pub(super) const PRODUCT_NAMESPACE: &str = "clustermesh";
-/// Requests of one check.
-pub(super) const REQUESTS: u64 = 200;
 /// Requests that show how far a change has come.
 const REQUESTS_FEW: u64 = 20;
 /// Least share that each cluster must get of evenly spread requests, percent.
 const SHARE_PERCENT_MIN: f64 = 20.0;
-/// Longest that the clusters may need to know of a change.
-pub(super) const CHANGE_SECONDS_MAX: u64 = crate::scenario::WAIT_SECONDS_MAX;
-/// The pod that sends requests.
-pub(super) const CLIENT: &str = "deployment/client";
 
 /// Both clusters run: their controllers work and all their nodes have registered.
 pub async fn up(scene: &mut Scene) -> Result<Measured> {
@@ -538,55 +534,6 @@ fn settled_after((took, failed): (f64, u64), unit: &'static str) -> Measured {
     let text =
         format!("after {took:.1} s; {failed} requests failed until then, none of {REQUESTS} since");
     Measured::new(took, unit, text)
-}
-
-pub(super) fn clusters(scene: &Scene) -> Result<[&KubeCluster; 2]> {
-    match scene.clusters.as_slice() {
-        [a, b] => Ok([a, b]),
-        others => anyhow::bail!("two clusters are needed, not {}", others.len()),
-    }
-}
-
-/// Address and port of a Service in a cluster; each cluster has its own.
-pub(super) async fn service_address(cluster: &KubeCluster, name: &str) -> Result<String> {
-    let service = cluster.get(&format!("service {name}")).await?;
-    let address = service["spec"]["clusterIP"].as_str();
-    Ok(family::with_port(address.context("no cluster IP")?, PORT))
-}
-
-/// Sends requests from a pod of a cluster.
-pub(super) async fn ask(
-    cluster: &KubeCluster,
-    pod: &str,
-    address: &str,
-    attempts: u64,
-) -> Result<Value> {
-    let command = format!(
-        "exec {pod} --namespace={NAMESPACE} -- clustermesh-lab-traffic probe --every-ms 2 --attempts {attempts} --to {address}"
-    );
-    let report = cluster.kubectl(&command).await?;
-    serde_json::from_str(&report).with_context(|| format!("no report: {report:?}"))
-}
-
-/// Sends [`REQUESTS`] again and again until the outcome is as wanted. Returns the outcome.
-pub(super) async fn ask_until(
-    cluster: &KubeCluster,
-    pod: &str,
-    address: &str,
-    is_wanted: impl Fn(&Value) -> bool,
-) -> Result<Value> {
-    let begun = Instant::now();
-    loop {
-        let report = ask(cluster, pod, address, REQUESTS).await?;
-        if is_wanted(&report) {
-            return Ok(report);
-        }
-        ensure!(
-            begun.elapsed().as_secs() < CHANGE_SECONDS_MAX,
-            "{pod} of {} asks {address}: {report}",
-            cluster.name()
-        );
-    }
 }
 
 fn share(report: &Value, name: &str) -> f64 {
