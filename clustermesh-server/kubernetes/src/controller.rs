@@ -36,7 +36,7 @@ use crate::fabric::{self, FabricArgs};
 use crate::gateway::{self, Exposure};
 use crate::lease::Leadership;
 use crate::objects::{Objects, Seen, Watched};
-use crate::setup::replace;
+use crate::replace::replace;
 use crate::statuses::write_statuses;
 use crate::threads;
 use crate::translate::Served;

@@ -35,6 +35,7 @@ pub mod multicluster;
 pub mod objects;
 pub mod peers;
 pub mod program;
+mod replace;
 pub mod setup;
 pub mod statuses;
 mod threads;

@@ -27,11 +27,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use clustermesh_process::files::install;
 use tokio::time::sleep;
 use toml::{Table, Value};
 use tracing::info;
 
+pub(crate) use crate::replace::replace;
 pub use check::{CheckArgs, check, check_manifest};
 pub use enrolment::{AskingArgs, GivingArgs};
 pub use handover::hand_over;
@@ -73,11 +73,6 @@ fn set_tls(table: &mut Table, folder: &Path, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Puts a file in its place as a whole: whoever reads meanwhile sees the old one or the new one.
-pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
-    install(path, bytes, mode).with_context(|| format!("cannot write {}", path.display()))
-}
-
 /// Looks until it is there.
 async fn wait<T, F>(what: &str, look: impl Fn() -> F) -> Result<T>
 where
@@ -92,27 +87,5 @@ where
             info!("waiting for {what}");
         }
         sleep(LOOK_INTERVAL).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
-    use super::*;
-
-    #[test]
-    fn a_replaced_file_has_its_mode_and_leaves_nothing_behind() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("bin/plugin");
-        replace(&path, b"old", 0o600).unwrap();
-        replace(&path, b"new", 0o755).unwrap();
-        assert_eq!(std::fs::read(&path).unwrap(), b"new");
-        let mode = std::fs::metadata(&path).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o755);
-        assert_eq!(
-            std::fs::read_dir(dir.path().join("bin")).unwrap().count(),
-            1
-        );
     }
 }

@@ -23,7 +23,7 @@ use crate::certificates::{Pair, connection_key};
 use crate::cluster::{self, Said as _, facts, reason, write_peer};
 use crate::multicluster::api::MANAGER;
 use crate::peers::{Facts, Peer};
-use crate::setup::replace;
+use crate::replace::replace;
 use crate::writer::Store;
 
 /// Interval at which objects are read.

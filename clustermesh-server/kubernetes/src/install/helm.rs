@@ -22,7 +22,7 @@ use super::{RELEASE, Request};
 use crate::access::{Installation, Target};
 use crate::chart::FILES;
 use crate::cluster::unless_absent;
-use crate::setup::replace;
+use crate::replace::replace;
 
 /// A Helm that is at work finishes within this time. After it, its record counts as abandoned.
 const PENDING_WAIT: Duration = Duration::from_secs(60);
