@@ -22,7 +22,6 @@ WITHOUT_CYCLES = (AGENT, "node/core/src", "cli/src")
 CYCLE_MODULES_MAX = 3
 # Larger groups, as (directory, modules). Never add one: a group that loses a module must lose it here, too.
 EXCEPTIONS = (
-    ("clustermesh-server/kubernetes/src", "check events fabric gateway load_balancer multicluster objects statuses translate watch writer"),
     ("clustermesh-server/kubernetes/src/setup", "enrolment machines node peers renewal server ui"),
 )
 ROOTS = ("lib", "main")

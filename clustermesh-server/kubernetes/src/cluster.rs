@@ -23,6 +23,12 @@ pub const SERVER_LABEL: &str = "clustermesh.io/server";
 pub const SERVER_CLUSTER_ID: &str = "clustermesh.io/server-cluster-id";
 /// Label in the mesh of nodes that Kubernetes has.
 pub const NODE_MARK: &str = "clustermesh.io/kubernetes";
+/// Name of the controller where Kubernetes wants one.
+pub const MANAGER: &str = "clustermesh";
+/// `metadata.owner` of all that comes from Kubernetes.
+pub const OWNER: &str = "kubernetes";
+/// Selectors see a Service's `loadBalancerClass` as this label. It is empty for a Service without one.
+pub const CLASS_LABEL: &str = "clustermesh.io/load-balancer-class";
 /// Secret and ConfigMap of the cluster's CA.
 pub const CA: &str = "clustermesh-ca";
 /// Secret of what `clustermesh connect` has agreed with other clusters.

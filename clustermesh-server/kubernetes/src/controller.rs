@@ -40,8 +40,8 @@ use crate::replace::replace;
 use crate::statuses::write_statuses;
 use crate::threads;
 use crate::translate::Served;
-use crate::watch::{Followed, Object, follow_kind, follow_many};
-use crate::writer::{Change, Metrics, Store, Writer, routing};
+use crate::watch::{Followed, Object, follow_kind};
+use crate::writer::{Change, Metrics, Store, Writer, follow_many, routing};
 
 /// Changes that wait; past it the watches wait.
 const QUEUE: usize = 1024;
@@ -308,7 +308,9 @@ async fn lead(
         "policy-statuses",
         write_statuses(client.clone(), writer.validities()),
     );
-    let passwords = fabric::passwords::follow(client.clone(), writer.secrets(), changes.clone());
+    let set = |all| -> Change { Box::new(move |objects| objects.set_passwords(all)) };
+    let passwords =
+        fabric::passwords::follow(client.clone(), writer.secrets(), changes.clone(), set);
     tasks.spawn("bgp-passwords", passwords);
     writer.run(queue, ready).await;
     Ok(())

@@ -14,8 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use crate::cluster::reason;
-use crate::multicluster::api::MANAGER;
+use crate::cluster::{MANAGER, reason};
 
 /// Kubernetes forgets an event after an hour.
 const REPEAT_EVERY: Duration = Duration::from_secs(50 * 60);

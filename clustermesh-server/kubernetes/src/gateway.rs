@@ -40,6 +40,7 @@ mod tests;
 
 use std::time::Duration;
 
+use crate::writer::routing::INGRESS_PREFIX;
 pub use addresses::Exposure;
 pub use mesh::{Standalone, may_be_http, standalone};
 pub use run::run;
@@ -49,5 +50,3 @@ const CONTROLLER: &str = "clustermesh.io/gateway";
 /// Limit of changes that wait. Beyond it the watches wait.
 const QUEUE: usize = 1024;
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Begins the names of the manifests that come from Ingresses. They do not wait for Gateway API's CRDs.
-pub(crate) const INGRESS_PREFIX: &str = "ingress.";

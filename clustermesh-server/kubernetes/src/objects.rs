@@ -19,7 +19,6 @@ use clustermesh_api::manifest::{
     KIND_EGRESS_GATEWAY_POLICY, KIND_LOAD_BALANCER_IP, KIND_NETWORK_POLICY, KIND_NODE,
     KIND_SERVICE, KIND_WORKLOAD, Manifest, WorkloadManifest,
 };
-use clustermesh_api::v1::ObjectRef;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -30,47 +29,12 @@ use crate::labels::{Labels, Selected};
 use crate::translate::endpoints::endpoints;
 use crate::translate::{self, Backends, EgressGrant, LeftOut, Served, Slice};
 
+pub use crate::key::Key;
+pub(crate) use crate::key::Name;
+pub use crate::watch::Seen;
 pub use lacks::{Instead, Lack};
 pub use notes::own_node_note;
 pub use validity::Validity;
-
-/// Namespace and name.
-pub(crate) type Name = (String, String);
-
-/// An object of the mesh.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Key {
-    /// `Node`, or the kind of a manifest.
-    pub kind: &'static str,
-    /// Namespace.
-    pub namespace: String,
-    /// Name.
-    pub name: String,
-}
-
-impl Key {
-    fn new(kind: &'static str, name: &Name) -> Self {
-        Self {
-            kind,
-            namespace: name.0.clone(),
-            name: name.1.clone(),
-        }
-    }
-
-    fn name(&self) -> Name {
-        (self.namespace.clone(), self.name.clone())
-    }
-
-    /// As Delete wants it.
-    #[must_use]
-    pub fn reference(&self) -> ObjectRef {
-        ObjectRef {
-            kind: self.kind.to_owned(),
-            namespace: self.namespace.clone(),
-            name: self.name.clone(),
-        }
-    }
-}
 
 /// A kind of Kubernetes that is watched.
 pub trait Watched: Sized {
@@ -87,18 +51,8 @@ pub trait Watched: Sized {
     fn meta(&self) -> &ObjectMeta;
 }
 
-/// Objects of one kind that a watch has seen.
-#[derive(Clone, Debug)]
-pub enum Seen<K> {
-    /// All that exist. Known objects that are missing here are gone.
-    All(Vec<K>),
-    /// One that is new or has changed.
-    Changed(K),
-    /// One that was deleted.
-    Gone(K),
-    /// The API server has no such kind, or does not let it be read. Objects that are already known stay.
-    Hidden,
-}
+/// One change on its way from a watch.
+pub type Change = Box<dyn FnOnce(&mut Objects) + Send>;
 
 /// Changes that the store needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -40,8 +40,8 @@ pub use options::{ignored, ordinary};
 pub use pods_only::is_api_server;
 pub use policy::{closed_policy, keep_local, policy, unmatched_peers};
 
-/// `metadata.owner` of all that comes from Kubernetes.
-pub const OWNER: &str = "kubernetes";
+pub use crate::cluster::OWNER;
+
 /// Label of a slice that names its service.
 pub const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 /// Annotations that say something to the mesh.

@@ -4,7 +4,6 @@
 
 mod readable;
 
-use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::time::Duration;
 
@@ -17,8 +16,6 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::cluster::reason;
-use crate::objects::{Name, Objects, Seen, Watched, name_of};
-use crate::writer::Change;
 pub(crate) use readable::Readable;
 
 /// Time limit of one page.
@@ -43,6 +40,19 @@ const KIND_PAUSE: Duration = Duration::from_secs(30);
 /// Looks in a row that find no such kind until its objects count as gone: a load-balancer before the API server gives the same
 /// answer while it has no backend.
 pub(crate) const KIND_LOOKS: u32 = 4;
+
+/// Objects of one kind that a watch has seen.
+#[derive(Clone, Debug)]
+pub enum Seen<K> {
+    /// All that exist. Known objects that are missing here are gone.
+    All(Vec<K>),
+    /// One that is new or has changed.
+    Changed(K),
+    /// One that was deleted.
+    Gone(K),
+    /// The API server has no such kind, or does not let it be read. Objects that are already known stay.
+    Hidden,
+}
 
 /// A pause that doubles.
 #[derive(Debug)]
@@ -113,13 +123,8 @@ pub async fn follow_versions<K: Object>(
     run::<K, Vec<K>>(client, versions, fields, may_lack, seen).await;
 }
 
-/// Follows a kind with many large objects. Each one is passed on at once, so that a listing keeps only their names.
-pub async fn follow_many<K: Followed + Watched>(client: Client, changes: mpsc::Sender<Change>) {
-    run::<K, BTreeSet<Name>>(client, vec![()], None, false, changes).await;
-}
-
 /// The pages of a listing so far, and the form in which objects are passed on.
-trait Pages<K>: Default {
+pub(crate) trait Pages<K>: Default {
     type Update;
 
     fn update(seen: Seen<K>) -> Self::Update;
@@ -145,27 +150,7 @@ impl<K> Pages<K> for Vec<K> {
     }
 }
 
-impl<K: Watched + Send + 'static> Pages<K> for BTreeSet<Name> {
-    type Update = Change;
-
-    fn update(seen: Seen<K>) -> Change {
-        Box::new(move |objects: &mut Objects| objects.see(seen))
-    }
-
-    fn add(&mut self, object: K) -> Option<Change> {
-        self.insert(name_of(object.meta()));
-        Some(Self::update(Seen::Changed(object)))
-    }
-
-    fn finish(self) -> (usize, Change) {
-        (
-            self.len(),
-            Box::new(move |objects: &mut Objects| objects.keep_only::<K>(&self)),
-        )
-    }
-}
-
-async fn run<K: Object, P: Pages<K>>(
+pub(crate) async fn run<K: Object, P: Pages<K>>(
     client: Client,
     versions: Vec<K::DynamicType>,
     fields: Option<String>,

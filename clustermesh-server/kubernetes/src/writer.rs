@@ -1,5 +1,6 @@
 //! Writes to the cluster's server what differs, by the same calls as `clustermesh apply` and `delete`.
 
+mod intake;
 pub(crate) mod routing;
 mod sweep;
 
@@ -14,20 +15,23 @@ use clustermesh_api::manifest::{
 };
 use clustermesh_api::records::Node;
 use clustermesh_api::v1::ApplyRequest;
-use clustermesh_client::{ClientConfig, ClientError, TlsPaths};
+use clustermesh_client::ClientError;
 use clustermesh_process::{Backoff, LastFault, ReadyToken, metrics};
-use kube::Client;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep};
-use tracing::{info, warn};
+use tracing::warn;
 
-use crate::cluster::{self, NODE_MARK};
+use crate::cluster::NODE_MARK;
 use crate::events::Note;
 use crate::load_balancer::Status;
 use crate::objects::{Difference, Key, Objects, Validity};
 use crate::translate::{OWNER, Served};
+
+pub use crate::objects::Change;
+pub use crate::store::Store;
+pub use intake::follow_many;
 
 /// Manifests of one call: few enough that one refused object costs little.
 const BATCH_MANIFESTS: usize = 200;
@@ -37,11 +41,6 @@ const BATCH_BYTES: usize = 1024 * 1024;
 const COMPARE_INTERVAL: Duration = Duration::from_secs(60);
 /// Longest pause after a failed write: new pods wait for it.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Pause between looks for the server.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// One change on its way from a watch.
-pub type Change = Box<dyn FnOnce(&mut Objects) + Send>;
 
 metrics! {
     /// Metrics of the writer.
@@ -59,87 +58,6 @@ metrics! {
         /// Pods, global services and policies that the mesh cannot have as they are written; the log says why
         left_out: Gauge,
     }
-}
-
-/// The server, wherever it is.
-#[derive(Clone)]
-pub struct Store {
-    kubernetes: Client,
-    cluster: String,
-    port: u16,
-    tls: TlsPaths,
-    endpoints: Vec<String>,
-    client: clustermesh_client::Client,
-}
-
-impl Store {
-    /// Waits until Kubernetes knows the server's node.
-    ///
-    /// # Errors
-    /// The certificate cannot be used.
-    pub async fn find(
-        kubernetes: Client,
-        cluster: String,
-        port: u16,
-        tls: TlsPaths,
-    ) -> Result<Self, ClientError> {
-        let mut backoff = crate::BACKOFF;
-        let endpoints = loop {
-            match cluster::server_endpoints(&kubernetes, &cluster, port).await {
-                Ok(endpoints) if !endpoints.is_empty() => break endpoints,
-                Ok(_) => sleep(LOOK_INTERVAL).await,
-                Err(error) => {
-                    let error = format!("{error:#}");
-                    warn!(error, "cannot find the server; trying again");
-                    sleep(backoff.pause()).await;
-                }
-            }
-        };
-        let client = client(&endpoints, &tls)?;
-        Ok(Self {
-            kubernetes,
-            cluster,
-            port,
-            tls,
-            endpoints,
-            client,
-        })
-    }
-
-    /// The same server by a new connection.
-    pub(crate) fn reconnect(self, kubernetes: Client) -> Result<Self, ClientError> {
-        Ok(Self {
-            kubernetes,
-            client: client(&self.endpoints, &self.tls)?,
-            ..self
-        })
-    }
-
-    /// The connection to it.
-    pub(crate) fn client(&self) -> &clustermesh_client::Client {
-        &self.client
-    }
-
-    /// The server may have moved to another node.
-    pub(crate) async fn look_again(&mut self) {
-        let found = cluster::server_endpoints(&self.kubernetes, &self.cluster, self.port).await;
-        if let Ok(endpoints) = found
-            && !endpoints.is_empty()
-            && endpoints != self.endpoints
-            && let Ok(client) = client(&endpoints, &self.tls)
-        {
-            (self.endpoints, self.client) = (endpoints, client);
-        }
-    }
-}
-
-fn client(endpoints: &[String], tls: &TlsPaths) -> Result<clustermesh_client::Client, ClientError> {
-    info!(?endpoints, "writing to the cluster's server");
-    clustermesh_client::Client::new(&ClientConfig {
-        endpoints: endpoints.to_vec(),
-        tls: Some(tls.clone()),
-        server_name: None,
-    })
 }
 
 /// Keeps the store equal to the objects.

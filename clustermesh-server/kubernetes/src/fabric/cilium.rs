@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::Input;
 use super::output::{INTERFACES, Output, Parsed, narrowed, whole};
-use crate::translate::load_balancer::CLASS_LABEL;
+use crate::cluster::CLASS_LABEL;
 
 pub(crate) const POOL: &str = "CiliumLoadBalancerIPPool";
 const L2: &str = "CiliumL2AnnouncementPolicy";

@@ -12,11 +12,11 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{Input, Name};
+use crate::cluster::OWNER;
 use crate::custom::SOURCE_ANNOTATION;
 use crate::events::Note;
+use crate::key::Key;
 use crate::labels::Labels;
-use crate::objects::Key;
-use crate::translate::OWNER;
 
 /// The hold time of both projects, seconds.
 pub(super) const HOLD_SECONDS: u32 = 90;

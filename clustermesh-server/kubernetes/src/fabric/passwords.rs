@@ -10,7 +10,6 @@ use tokio::time::timeout;
 
 use super::Name;
 use crate::cluster::reason;
-use crate::writer::Change;
 
 const READ_EVERY: Duration = Duration::from_secs(30);
 /// Time limit of one call.
@@ -20,10 +19,11 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub type Passwords = BTreeMap<Name, Result<String, String>>;
 
 /// Sends the passwords of the `wanted` Secrets, until nobody listens any more.
-pub async fn follow(
+pub async fn follow<Change>(
     client: Client,
     mut wanted: watch::Receiver<BTreeSet<Name>>,
     changes: mpsc::Sender<Change>,
+    change: fn(Passwords) -> Change,
 ) {
     loop {
         let names = wanted.borrow_and_update().clone();
@@ -34,8 +34,7 @@ pub async fn follow(
                 .map_err(|error| format!("the Secret {namespace}/{name} {error}"));
             passwords.insert((namespace, name), password);
         }
-        let change: Change = Box::new(|objects| objects.set_passwords(passwords));
-        if changes.send(change).await.is_err()
+        if changes.send(change(passwords)).await.is_err()
             || matches!(timeout(READ_EVERY, wanted.changed()).await, Ok(Err(_)))
         {
             return;

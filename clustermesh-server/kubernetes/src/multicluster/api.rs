@@ -9,6 +9,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::{Metadata, NamespaceResourceScope, Resource};
 use serde::{Deserialize, Deserializer, Serialize};
 
+pub use crate::cluster::MANAGER;
+
 /// Group of both kinds.
 pub const GROUP: &str = "multicluster.x-k8s.io";
 /// The version that all releases of the API serve. `v1beta1` has the same fields, and shows the same objects.
@@ -23,8 +25,6 @@ pub const HEADLESS: &str = "Headless";
 pub const SERVICE_LABEL: &str = "multicluster.kubernetes.io/service-name";
 /// Label of what the controller makes, with [`MANAGER`].
 pub const MANAGED_BY_LABEL: &str = "app.kubernetes.io/managed-by";
-/// Name of the controller where Kubernetes wants one.
-pub const MANAGER: &str = "clustermesh";
 /// Start of the name of each Service that has an import's addresses.
 pub const ADDRESS_PREFIX: &str = "clusterset-";
 /// Longest name of a Service, bytes.

@@ -24,8 +24,8 @@ use super::api::MANAGER;
 use super::corefile::{self, CUSTOM, Data, MAIN};
 use super::slices::SLICE_MANAGER_LABEL;
 use crate::events::Note;
+use crate::store::Store;
 use crate::translate::SERVICE_LABEL;
-use crate::writer::Store;
 
 /// Name of the Service, of its slice, and of that slice's manager.
 const NAME: &str = "clustermesh-dns";

@@ -13,7 +13,7 @@ use tracing::warn;
 
 use super::plan::Records;
 use super::run::Change;
-use crate::writer::Store;
+use crate::store::Store;
 
 /// A watch that lasted so long was a good one.
 const GOOD_WATCH: Duration = Duration::from_secs(15);

@@ -20,9 +20,9 @@ use super::plan::{Action, Listed, State, learn};
 use super::records;
 use super::slices::SLICE_MANAGER_LABEL;
 use crate::cluster::{CONFLICT, reason};
-use crate::objects::{Seen, Watched};
+use crate::objects::{self, Seen, Watched};
+use crate::store::Store;
 use crate::watch::{Followed, KIND_LOOKS, follow};
-use crate::writer::{self, Store};
 
 /// Changes that wait; past it the watches wait.
 const QUEUE: usize = 1024;
@@ -54,7 +54,7 @@ pub async fn run(
     client: Client,
     store: Store,
     cluster: String,
-    objects: mpsc::Sender<writer::Change>,
+    objects: mpsc::Sender<objects::Change>,
     process: Tasks,
 ) {
     while !objects.is_closed() {
@@ -66,7 +66,7 @@ pub async fn run(
 
 /// Returns once the API is installed. Logs once that it is missing. Its objects count as gone only after [`KIND_LOOKS`]
 /// looks without it.
-async fn wait_for_api(client: &Client, objects: &mpsc::Sender<writer::Change>) {
+async fn wait_for_api(client: &Client, objects: &mpsc::Sender<objects::Change>) {
     let mut last = LastFault::default();
     let mut looks_without = 0;
     loop {
@@ -97,8 +97,8 @@ async fn wait_for_api(client: &Client, objects: &mpsc::Sender<writer::Change>) {
     }
 }
 
-async fn tell_of_none<K: Watched + Send + 'static>(objects: &mpsc::Sender<writer::Change>) {
-    let none: writer::Change = Box::new(|objects| objects.see(Seen::<K>::All(Vec::new())));
+async fn tell_of_none<K: Watched + Send + 'static>(objects: &mpsc::Sender<objects::Change>) {
+    let none: objects::Change = Box::new(|objects| objects.see(Seen::<K>::All(Vec::new())));
     // It fails only when the controller ends.
     let _ = objects.send(none).await;
 }
@@ -108,7 +108,7 @@ async fn serve(
     client: &Client,
     store: &Store,
     cluster: &str,
-    objects: &mpsc::Sender<writer::Change>,
+    objects: &mpsc::Sender<objects::Change>,
     mut tasks: TaskGroup,
 ) {
     let (changes, mut queue) = mpsc::channel(QUEUE);
@@ -331,7 +331,7 @@ fn watch<K: Followed>(
 fn watch_for_both<K: Followed + Watched>(
     tasks: &mut TaskGroup,
     client: &Client,
-    (changes, objects): (&mpsc::Sender<Change>, &mpsc::Sender<writer::Change>),
+    (changes, objects): (&mpsc::Sender<Change>, &mpsc::Sender<objects::Change>),
     place: Place<K>,
 ) {
     let (seen, mut seen_queue) = mpsc::channel::<Seen<K>>(QUEUE);
@@ -343,7 +343,7 @@ fn watch_for_both<K: Followed + Watched>(
     tasks.spawn_finite("exports-queue", async move {
         while let Some(seen) = seen_queue.recv().await {
             let copy = seen.clone();
-            let of_mesh: writer::Change = Box::new(move |objects| objects.see(copy));
+            let of_mesh: objects::Change = Box::new(move |objects| objects.see(copy));
             let change: Change = Box::new(move |state| {
                 state.touch(&seen);
                 learn(place(state), seen);

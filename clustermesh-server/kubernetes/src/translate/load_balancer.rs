@@ -12,12 +12,11 @@ use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 use super::endpoints::Hosts;
 use super::options::{HEADLESS_LABEL, OTHER_PROXY_LABEL};
 use super::{LeftOut, checked, metadata};
+pub use crate::cluster::CLASS_LABEL;
 use crate::labels::{self, Labels};
 
 /// The `loadBalancerClass` that asks for the mesh by name.
 pub const CLASS: &str = "clustermesh.io/load-balancer";
-/// Selectors see a Service's `loadBalancerClass` as this label. It is empty for a Service without one.
-pub const CLASS_LABEL: &str = "clustermesh.io/load-balancer-class";
 /// Source ranges as cloud providers read them. kube-proxy does not.
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 

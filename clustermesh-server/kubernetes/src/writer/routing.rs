@@ -12,7 +12,6 @@ use tracing::warn;
 
 use super::{BATCH_MANIFESTS, COMPARE_INTERVAL, Calls, Metrics, RETRY_PAUSE_MAX, Store, batches};
 use crate::events::{self, Note};
-use crate::gateway::INGRESS_PREFIX;
 use crate::objects::{Difference, Key};
 
 pub(super) const KINDS: [ManifestKind; 4] = [
@@ -21,6 +20,8 @@ pub(super) const KINDS: [ManifestKind; 4] = [
     ManifestKind::ProxyPasswordFile,
     ManifestKind::ProxyRoute,
 ];
+/// Begins the names of the manifests that come from Ingresses. They do not wait for Gateway API's CRDs.
+pub(crate) const INGRESS_PREFIX: &str = "ingress.";
 /// Limit of updates that wait. Beyond it the translation waits.
 const QUEUE: usize = 64;
 
