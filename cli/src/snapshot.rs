@@ -88,22 +88,18 @@ pub async fn run(global: &GlobalArgs, args: &SnapshotArgs) -> Result<()> {
                     "{}: {} bytes, SHA-256 {}\n",
                     file.display(),
                     saved.bytes,
-                    hex(&saved.sha256)
+                    hex::encode(saved.sha256)
                 )),
                 Output::Json => output::json(&json!({
                     "file": file,
                     "bytes": saved.bytes,
-                    "sha256": hex(&saved.sha256),
+                    "sha256": hex::encode(saved.sha256),
                 })),
             }
         }
         SnapshotCommand::Status { file } => status(file, global.output),
         SnapshotCommand::Restore(args) => restore(args, global.output).await,
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn status(file: &Path, form: Output) -> Result<()> {
@@ -130,7 +126,7 @@ fn to_text(summary: &BackupSummary) -> String {
         ("Hash (HashKV)", format!("{:08x}", summary.hash_kv)),
         ("Data", format!("{} bytes", summary.state_bytes)),
         ("File", format!("{} bytes", summary.bytes)),
-        ("SHA-256", hex(&summary.sha256)),
+        ("SHA-256", hex::encode(summary.sha256)),
         ("Format", summary.format.to_string()),
         ("Feature level", summary.feature_level.to_string()),
         ("Replicas", members.join(", ")),
@@ -162,7 +158,7 @@ fn to_json(summary: &BackupSummary) -> serde_json::Value {
         "hashKV": summary.hash_kv,
         "dataBytes": summary.state_bytes,
         "bytes": summary.bytes,
-        "sha256": hex(&summary.sha256),
+        "sha256": hex::encode(summary.sha256),
         "format": summary.format,
         "featureLevel": summary.feature_level,
         "members": members,

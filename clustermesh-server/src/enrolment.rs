@@ -38,7 +38,7 @@ use crate::mesh::planner::Planner;
 use crate::metrics::EnrolmentMetrics;
 use crate::store::Store;
 
-pub use authority::{hex, load_authority, read_signing_key};
+pub use authority::{load_authority, read_signing_key};
 pub use port::EnrolmentPort;
 
 use issuers::Issuers;

@@ -72,14 +72,9 @@ pub struct Sha256([u8; 32]);
 /// Reads 64 hexadecimal digits. Colons between them are allowed, as `openssl x509 -fingerprint` writes them.
 fn parse_sha256(text: &str) -> Result<Sha256, String> {
     let digits: String = text.chars().filter(|letter| *letter != ':').collect();
-    if digits.len() != 64 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return Err("give the 64 digits that `clustermesh vm pending` shows".to_owned());
-    }
     let mut hash = [0; 32];
-    for (index, byte) in hash.iter_mut().enumerate() {
-        let pair = &digits[2 * index..2 * index + 2];
-        *byte = u8::from_str_radix(pair, 16).map_err(|error| error.to_string())?;
-    }
+    hex::decode_to_slice(digits, &mut hash)
+        .map_err(|_| "give the 64 digits that `clustermesh vm pending` shows")?;
     Ok(Sha256(hash))
 }
 

@@ -432,8 +432,7 @@ pub(crate) fn signing_request(key: &KeyPair) -> Result<Vec<u8>, rcgen::Error> {
 /// The key's file cannot be written.
 pub fn key_sha256(files: &TlsPaths) -> Result<String, EnrolError> {
     let key = own_key(&files.key)?;
-    let hash = Sha256::digest(key.der_bytes());
-    Ok(hash.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(Sha256::digest(key.der_bytes())))
 }
 
 /// Reads the key from the file. If there is none, or it is damaged, makes a new key and writes it there.

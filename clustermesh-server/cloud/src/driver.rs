@@ -65,11 +65,7 @@ pub(crate) fn mac(text: &str) -> Option<[u8; 6]> {
     bytes.collect::<Option<Vec<u8>>>()?.try_into().ok()
 }
 
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// In hexadecimal.
 pub(crate) fn sha256(text: &str) -> String {
-    hex(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref())
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()))
 }

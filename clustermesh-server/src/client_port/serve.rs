@@ -39,7 +39,6 @@ use crate::connections::coalesce::Coalesced;
 use crate::connections::pending::{Evicted, PendingConnection, PendingConnections};
 use crate::connections::ports::not_bound;
 use crate::connections::tcp;
-use crate::enrolment::hex;
 use crate::metrics::ServeMetrics;
 use crate::response_budget::hold_until_sent;
 
@@ -366,7 +365,7 @@ fn builder(limits: &LimitsConfig) -> auto::Builder<TokioExecutor> {
 fn caller(shared: &Shared, tls: &TlsConnection, remote: SocketAddr) -> Caller {
     let leaf = tls.peer_certificate();
     let key = leaf.and_then(|leaf| public_key_sha256(leaf).ok());
-    let key = key.map_or_else(String::new, |key| hex(&key));
+    let key = key.map_or_else(String::new, hex::encode);
     match leaf.map(CertificateSubject::from_certificate) {
         Some(Ok(identity)) => Caller::new(&identity, shared.cluster.as_deref())
             .with_key(key)

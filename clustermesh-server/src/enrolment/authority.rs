@@ -14,12 +14,7 @@ const OTHERS_MODE: u32 = 0o077;
 
 /// SHA-256 of the request's public key, in hex.
 pub fn key_sha256(request: &Request) -> String {
-    hex(&Sha256::digest(request.public_key()))
-}
-
-/// Lower-case hexadecimal.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(request.public_key()))
 }
 
 /// Reads certificate and key, and sees that certificates by it are taken on the client port, whose CA file is

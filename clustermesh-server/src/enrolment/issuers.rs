@@ -7,7 +7,6 @@ use http::Uri;
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
-use super::authority::hex;
 use super::jwks::{KeySource, Published};
 use super::jwt;
 use crate::config::IssuerSection;
@@ -69,7 +68,7 @@ impl Issuers {
                 Ok(ends_unix_ms) => {
                     return Ok(Accepted {
                         issuer: &issuer.section,
-                        sha256: hex(&Sha256::digest(token.signed().as_bytes())),
+                        sha256: hex::encode(Sha256::digest(token.signed().as_bytes())),
                         ends_unix_ms,
                     });
                 }

@@ -28,7 +28,6 @@ use tonic::{Request, Response, Status};
 use tracing::info;
 
 use super::Shared;
-use super::authority::hex;
 use super::service::status_of;
 use crate::auth::{Caller, new_token};
 use crate::mesh::planner::{CommitError, Planner};
@@ -226,7 +225,7 @@ impl Machines for MachinesService {
             secret,
         };
         let record = TokenRecord {
-            secret_sha256: hex(&Sha256::digest(token.secret.as_bytes())),
+            secret_sha256: hex::encode(Sha256::digest(token.secret.as_bytes())),
             cluster: token.cluster.clone(),
             namespace: namespace_or_default(asked.namespace),
             labels: asked.labels,
@@ -351,7 +350,7 @@ impl Machines for MachinesService {
             requests,
             url: shared.url.clone().unwrap_or_default(),
             authority_sha256: authority
-                .map(|authority| hex(&certificate_sha256(&authority)))
+                .map(|authority| hex::encode(certificate_sha256(&authority)))
                 .unwrap_or_default(),
             program_sha256: program_sha256.unwrap_or_default(),
         }))

@@ -15,8 +15,6 @@ use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use tonic::body::Body;
 
-use super::authority::hex;
-
 /// Read from the file at once.
 const CHUNK_BYTES: usize = 256 << 10;
 
@@ -103,7 +101,7 @@ fn hashed(path: &Path, known: &mut Option<(Stamp, String)>) -> io::Result<String
         hasher.update(&chunk);
         chunk.clear();
     }
-    let hash = hex(hasher.finish().as_ref());
+    let hash = hex::encode(hasher.finish());
     *known = Some((stamp, hash.clone()));
     Ok(hash)
 }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
-use super::authority::{hex, key_sha256};
+use super::authority::key_sha256;
 use super::failures::Failures;
 use super::kubernetes::Refusal;
 use super::{CameFrom, Shared, server_urls};
@@ -146,7 +146,7 @@ impl EnrolmentService {
     ) -> Result<Admitted, EnrolmentRefusal> {
         let token: JoinToken = token.parse().map_err(|_| EnrolmentError::UnknownToken)?;
         let asked = Redemption {
-            secret_sha256: hex(&Sha256::digest(token.secret.as_bytes())),
+            secret_sha256: hex::encode(Sha256::digest(token.secret.as_bytes())),
             cluster: token.cluster,
             token: token.id,
             key_sha256: key_sha256(request),

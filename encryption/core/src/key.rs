@@ -121,7 +121,7 @@ fn decode_base64(text: &str) -> Result<Zeroizing<[u8; KEY_BYTES]>, KeyError> {
 /// Hexadecimal digits, lower case.
 #[must_use]
 pub fn to_hex(bytes: &[u8; KEY_BYTES]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(bytes)
 }
 
 /// Reads 64 hexadecimal digits.
@@ -129,25 +129,9 @@ pub fn to_hex(bytes: &[u8; KEY_BYTES]) -> String {
 /// # Errors
 /// When the text is anything else.
 pub fn from_hex(text: &str) -> Result<[u8; KEY_BYTES], KeyError> {
-    let digits = text.as_bytes();
-    if digits.len() != 2 * KEY_BYTES {
-        return Err(KeyError::Malformed);
-    }
     let mut bytes = [0; KEY_BYTES];
-    for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-        let (high, low) = (digit(pair[0])?, digit(pair[1])?);
-        *byte = high << 4 | low;
-    }
+    hex::decode_to_slice(text, &mut bytes).map_err(|_| KeyError::Malformed)?;
     Ok(bytes)
-}
-
-fn digit(character: u8) -> Result<u8, KeyError> {
-    match character {
-        b'0'..=b'9' => Ok(character - b'0'),
-        b'a'..=b'f' => Ok(character - b'a' + 10),
-        b'A'..=b'F' => Ok(character - b'A' + 10),
-        _ => Err(KeyError::Malformed),
-    }
 }
 
 #[cfg(test)]

@@ -58,5 +58,5 @@ pub fn machine_key(connection: &TlsConnection) -> Option<String> {
         .peer_certificate()
         .filter(|leaf| is_machine(leaf))?;
     let key = public_key_sha256(leaf).unwrap_or_default();
-    Some(key.iter().map(|byte| format!("{byte:02x}")).collect())
+    Some(hex::encode(key))
 }

@@ -3,7 +3,7 @@
 use ring::hmac;
 
 use super::keys::Keys;
-use crate::driver::{hex, sha256};
+use crate::driver::sha256;
 use crate::http::Request;
 
 /// Adds the date, the session token and the signature of all headers.
@@ -55,7 +55,7 @@ pub(super) fn sign<'a>(
     let value = format!(
         "AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={names}, Signature={}",
         keys.id,
-        hex(&signature)
+        hex::encode(signature)
     );
     request.header("authorization", value)
 }

@@ -181,8 +181,7 @@ impl Shelf {
 fn ca_mark(pem: &[u8]) -> Result<String> {
     let certificate = CertificateDer::from_pem_slice(pem)?;
     let hash = public_key_sha256(&certificate)?;
-    let bytes = hash.iter().take(CA_BYTES);
-    Ok(bytes.map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(&hash[..CA_BYTES]))
 }
 
 /// Time of the last change of a file, or of anything in a folder, in seconds since 1970.
@@ -430,6 +429,10 @@ mod tests {
             let ca = create_ca("east").unwrap();
             let mark = ca_mark(ca.certificate.as_bytes()).unwrap();
             assert_eq!(ca_mark(ca.certificate.as_bytes()).unwrap(), mark);
+            let certificate = CertificateDer::from_pem_slice(ca.certificate.as_bytes()).unwrap();
+            let hash = public_key_sha256(&certificate).unwrap();
+            let start = u64::from_be_bytes(*hash.first_chunk().unwrap());
+            assert_eq!(mark, format!("{start:016x}")[..2 * CA_BYTES]);
             mark
         };
         let (one, other) = (mark(), mark());

@@ -34,7 +34,7 @@ impl Hardware {
         let cards = getifaddrs().into_iter().flatten().filter_map(|interface| {
             let card = interface.address?.as_link_addr()?.addr()?;
             let is_card = card != [0; 6] && is_wanted(&interface.interface_name);
-            is_card.then(|| card.map(|byte| format!("{byte:02x}")).concat())
+            is_card.then(|| hex::encode(card))
         });
         let id = std::fs::read_to_string(HARDWARE_ID).unwrap_or_default();
         Self {
