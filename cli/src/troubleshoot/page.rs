@@ -2,16 +2,12 @@
 
 use std::io;
 
+use clustermesh_process::clock;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// Longest head of an answer.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 const PIECE_BYTES: usize = 16 * 1024;
-/// Days before each month of a year that is no leap year.
-const DAYS_BEFORE: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
-const MONTHS: [&str; 12] = [
-    "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
-];
 
 /// A request.
 #[derive(Debug, Clone, Copy)]
@@ -130,32 +126,11 @@ impl Head {
     }
 }
 
-/// Of `Tue, 22 Dec 2026 00:54:12 GMT`, the only form that servers write.
+/// Of a date such as `Tue, 22 Dec 2026 00:54:12 GMT`.
 fn unix_seconds(date: &str) -> Option<i64> {
-    let parts: Vec<&str> = date.split_whitespace().collect();
-    let [_, day, month, year, time, "GMT"] = parts[..] else {
-        return None;
-    };
-    let month = MONTHS.iter().position(|name| *name == month)?;
-    let number = |text: &str, range: std::ops::RangeInclusive<i64>| {
-        let number = text.parse::<i64>().ok()?;
-        range.contains(&number).then_some(number)
-    };
-    let year = number(year, 1970..=9999)?;
-    let day = number(day, 1..=31)?;
-    let clock: Option<Vec<i64>> = time.split(':').map(|part| number(part, 0..=60)).collect();
-    let clock = clock?;
-    let [hours, minutes, seconds] = clock[..] else {
-        return None;
-    };
-    // Leap years from year 1 to the end of the one before `year`.
-    let leaps = |year: i64| (year - 1) / 4 - (year - 1) / 100 + (year - 1) / 400;
-    let is_leap = leaps(year + 1) > leaps(year);
-    let leap_day = i64::from(is_leap && month > 1);
-    let days =
-        (year - 1970) * 365 + leaps(year) - leaps(1970) + DAYS_BEFORE.get(month)? + leap_day + day
-            - 1;
-    Some(((days * 24 + hours) * 60 + minutes) * 60 + seconds)
+    httpdate::parse_http_date(date)
+        .ok()
+        .map(clock::unix_seconds)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Pure: AWS Signature Version 4, for a POST without a query.
 
+use jiff::Timestamp;
 use ring::hmac;
 
 use super::keys::Keys;
@@ -62,33 +63,9 @@ pub(super) fn sign<'a>(
 
 /// As in `20150830T123600Z`.
 fn timestamp(unix_seconds: u64) -> String {
-    let (mut day, second) = (unix_seconds / 86_400, unix_seconds % 86_400);
-    let (mut year, mut month) = (1970_u64, 1);
-    loop {
-        let is_leap =
-            year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-        let days = match month {
-            2 => 28 + u64::from(is_leap),
-            4 | 6 | 9 | 11 => 30,
-            _ => 31,
-        };
-        if day < days {
-            break;
-        }
-        day -= days;
-        (year, month) = if month == 12 {
-            (year + 1, 1)
-        } else {
-            (year, month + 1)
-        };
-    }
-    format!(
-        "{year}{month:02}{:02}T{:02}{:02}{:02}Z",
-        day + 1,
-        second / 3600,
-        second / 60 % 60,
-        second % 60
-    )
+    let seconds = i64::try_from(unix_seconds).unwrap_or(i64::MAX);
+    let time = Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX);
+    time.strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
 #[cfg(test)]
