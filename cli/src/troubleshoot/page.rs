@@ -7,6 +7,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// Longest head of an answer.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
+const HEADERS_MAX: usize = 256;
 const PIECE_BYTES: usize = 16 * 1024;
 
 /// A request.
@@ -53,8 +54,7 @@ where
         }
         more(stream, &mut read).await?;
     };
-    let text = String::from_utf8_lossy(read.get(..body_at).unwrap_or_default()).into_owned();
-    let head = Head::parse(&text).ok_or_else(|| not_http("its answer is not HTTP"))?;
+    let head = Head::parse(&read).ok_or_else(|| not_http("its answer is not HTTP"))?;
     let mut body = read.split_off(body_at.min(read.len()));
     let length = head.length.unwrap_or(0);
     while body.len() < length.min(wanted.body_bytes_max) {
@@ -101,28 +101,23 @@ struct Head {
 }
 
 impl Head {
-    fn parse(text: &str) -> Option<Self> {
-        let mut lines = text.split("\r\n");
-        let mut first = lines.next()?.split(' ');
-        if !first.next()?.starts_with("HTTP/1.") {
-            return None;
-        }
-        let mut head = Self {
-            status: first.next()?.parse().ok()?,
-            length: None,
-            unix_s: None,
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut response = httparse::Response::new(&mut headers);
+        httparse::ParserConfig::default()
+            .ignore_invalid_headers_in_responses(true)
+            .parse_response(&mut response, bytes)
+            .ok()?;
+        let value = |name: &str| {
+            let mut all = response.headers.iter();
+            let header = all.rfind(|of| of.name.eq_ignore_ascii_case(name))?;
+            str::from_utf8(header.value).ok()
         };
-        for line in lines {
-            let Some((name, value)) = line.split_once(':') else {
-                continue;
-            };
-            if name.eq_ignore_ascii_case("content-length") {
-                head.length = value.trim().parse().ok();
-            } else if name.eq_ignore_ascii_case("date") {
-                head.unix_s = unix_seconds(value.trim());
-            }
-        }
-        Some(head)
+        Some(Self {
+            status: response.code?,
+            length: value("content-length").and_then(|text| text.parse().ok()),
+            unix_s: value("date").and_then(unix_seconds),
+        })
     }
 }
 

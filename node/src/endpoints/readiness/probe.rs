@@ -161,12 +161,14 @@ async fn http(address: SocketAddr, path: &str, statuses: &[u16]) -> Result<(), S
     passes.then_some(()).ok_or(format!("status {status}"))
 }
 
-/// Returns the status code in a line such as `HTTP/1.1 200 OK`.
+/// Returns the status code in a line such as `HTTP/1.1 200 OK`. A shell script may send no more, which hyper's client would refuse.
 fn status_of(line: &[u8]) -> Option<u16> {
-    let mut words = str::from_utf8(line).ok()?.split_ascii_whitespace();
-    words.next()?.strip_prefix("HTTP/1.")?;
-    let status = words.next()?;
-    (status.len() == 3).then(|| status.parse().ok())?
+    let mut response = httparse::Response::new(&mut []);
+    httparse::ParserConfig::default()
+        .allow_multiple_spaces_in_response_status_delimiters(true)
+        .parse_response(&mut response, line)
+        .ok()?;
+    response.code
 }
 
 async fn grpc(address: SocketAddr, service: &str) -> Result<(), String> {
@@ -360,7 +362,9 @@ mod tests {
         for (line, expected) in [
             ("HTTP/1.1 200 OK\r\n", Some(200)),
             ("HTTP/1.0 404\n", Some(404)),
+            ("HTTP/1.1  204", Some(204)),
             ("HTTP/1.1 20", None),
+            ("HTTP/1.1 2000 OK\r\n", None),
             ("HTTP/2 200", None),
             ("SSH-2.0-x 200", None),
             ("", None),
