@@ -1,15 +1,10 @@
-//! Files in memory as one `.tar.gz`. The format (ustar) is small: a header of 512 bytes before each file.
+//! Files in memory as one `.tar.gz`.
 
 use std::io::{self, Write};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-
-const BLOCK_BYTES: usize = 512;
-/// Two of them end an archive.
-const EMPTY_BLOCK: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
-/// Position of the checksum in the header. The sum is computed with spaces in its place.
-const CHECKSUM: std::ops::Range<usize> = 148..156;
+use tar::{Builder, EntryType, Header};
 
 /// Writes `files`, each a name and its bytes, below a folder.
 pub fn write(
@@ -18,49 +13,29 @@ pub fn write(
     unix_s: i64,
     files: &[(String, Vec<u8>)],
 ) -> io::Result<()> {
-    let mut packed = GzEncoder::new(output, Compression::default());
+    let mut archive = Builder::new(GzEncoder::new(output, Compression::default()));
     for (name, bytes) in files {
-        packed.write_all(&header(&format!("{folder}/{name}"), bytes.len(), unix_s)?)?;
-        packed.write_all(bytes)?;
-        let rest = bytes.len().next_multiple_of(BLOCK_BYTES) - bytes.len();
-        packed.write_all(EMPTY_BLOCK.get(..rest).unwrap_or_default())?;
+        let header = header(&format!("{folder}/{name}"), bytes.len(), unix_s)?;
+        archive.append(&header, bytes.as_slice())?;
     }
-    packed.write_all(&EMPTY_BLOCK)?;
-    packed.write_all(&EMPTY_BLOCK)?;
-    packed.finish()?.flush()
+    archive.into_inner()?.finish()?.flush()
 }
 
-fn header(name: &str, bytes: usize, unix_s: i64) -> io::Result<[u8; BLOCK_BYTES]> {
-    let mut header = EMPTY_BLOCK;
-    let fields: [(usize, usize, String); 10] = [
-        (0, 100, name.to_owned()),
-        // Readable for its owner alone.
-        (100, 8, "0000600\0".to_owned()),
-        (108, 8, "0000000\0".to_owned()),
-        (116, 8, "0000000\0".to_owned()),
-        (124, 12, format!("{bytes:011o}\0")),
-        (136, 12, format!("{:011o}\0", unix_s.max(0))),
-        (CHECKSUM.start, 8, " ".repeat(8)),
-        // An ordinary file.
-        (156, 1, "0".to_owned()),
-        (257, 6, "ustar\0".to_owned()),
-        (263, 2, "00".to_owned()),
-    ];
-    for (at, room, text) in fields {
-        let place = header.get_mut(at..at + text.len());
-        let place = place.filter(|place| place.len() <= room);
-        let place = place.ok_or_else(|| {
-            io::Error::new(
-                io::ErrorKind::InvalidInput,
-                format!("{name}: {text:?} does not fit into a tar header"),
-            )
-        })?;
-        place.copy_from_slice(text.as_bytes());
-    }
-    let sum: u32 = header.iter().copied().map(u32::from).sum();
-    if let Some(place) = header.get_mut(CHECKSUM) {
-        place.copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-    }
+fn header(name: &str, bytes: usize, unix_s: i64) -> io::Result<Header> {
+    let mut header = Header::new_ustar();
+    header.set_path(name)?;
+    header.set_entry_type(EntryType::Regular);
+    // Readable for its owner alone.
+    header.set_mode(0o600);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_size(bytes as u64);
+    header.set_mtime(u64::try_from(unix_s).unwrap_or(0));
+    header.set_cksum();
+    // As GNU tar writes it: six digits, NUL and a space. The crate writes seven digits and NUL.
+    let checksum = &mut header.as_old_mut().cksum;
+    checksum[0] = b' ';
+    checksum.rotate_left(1);
     Ok(header)
 }
 
@@ -88,6 +63,17 @@ mod tests {
             let unpacked = std::fs::read(folder.path().join("dump").join(&name)).unwrap();
             assert_eq!(unpacked, bytes, "{name}");
         }
+    }
+
+    #[test]
+    fn a_header_is_that_of_a_private_file_in_ustar() {
+        let header = header("dump/a.txt", 3, 1_797_900_852).unwrap();
+        let text = String::from_utf8_lossy(header.as_bytes());
+        let fields = Vec::from_iter(text.split('\0').filter(|field| !field.is_empty()));
+        assert_eq!(
+            fields.join("|"),
+            "dump/a.txt|0000600|0000000|0000000|00000000003|15312345064|007716| 0|ustar|00"
+        );
     }
 
     #[test]
