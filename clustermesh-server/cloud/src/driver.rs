@@ -15,15 +15,17 @@ pub(crate) enum Claim<'a> {
     Floating(&'a [String]),
 }
 
+/// Prefixes that the cloud is to deliver to the machine with the provider ID `id`.
+pub(crate) struct Order<'a> {
+    pub id: &'a str,
+    pub asked: &'a [IpNetwork],
+    pub claim: Claim<'a>,
+}
+
 /// The methods of [`crate::Cloud`], for prefixes that [`Scope::admit`] has passed.
 pub(crate) trait Driver {
     async fn inspect(&self, id: &str) -> Result<Machine, Error>;
-    async fn assign(
-        &self,
-        id: &str,
-        asked: &[IpNetwork],
-        claim: Claim<'_>,
-    ) -> Result<Assigned, Error>;
+    async fn assign(&self, order: Order<'_>) -> Result<Assigned, Error>;
     async fn unassign(&self, id: &str, prefixes: &[IpNetwork]) -> Result<(), Error>;
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use self::token::TokenSource;
 use crate::credentials::Session;
-use crate::driver::{Claim, Driver, Scope};
+use crate::driver::{Claim, Driver, Order, Scope};
 use crate::error::{found, invalid, misconfigured, tolerate, unexpected};
 use crate::http::{
     Answer, Client, Endpoint, PAGES_MAX, Request, encode, form, items, path, text, too_many_pages,
@@ -339,12 +339,7 @@ impl Driver for Gcp {
         Ok(instance.machine(self.scope.ours(instance.held())))
     }
 
-    async fn assign(
-        &self,
-        id: &str,
-        asked: &[IpNetwork],
-        claim: Claim<'_>,
-    ) -> Result<Assigned, Error> {
+    async fn assign(&self, Order { id, asked, claim }: Order<'_>) -> Result<Assigned, Error> {
         let instance = self.instance(&self.instance_id(id)?).await?;
         let mut machine = instance.machine(self.scope.ours(instance.held()));
         let missing: Vec<_> = asked

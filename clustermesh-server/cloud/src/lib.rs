@@ -27,7 +27,7 @@ pub use model::{Assigned, Interface, Machine, Subnet};
 pub use prefix::overlaps;
 pub use settings::{Delivery, Endpoints, Environment, Provider, Settings};
 
-use crate::driver::{Claim, Driver as _, Scope};
+use crate::driver::{Claim, Driver as _, Order, Scope};
 use crate::error::invalid;
 use crate::routes::Routed;
 
@@ -138,7 +138,12 @@ impl Cloud {
         prefixes: &[IpNetwork],
     ) -> Result<Assigned, Error> {
         self.scope.admit(prefixes)?;
-        drive!(self.assign(provider_id, prefixes, Claim::Pods))
+        let order = Order {
+            id: provider_id,
+            asked: prefixes,
+            claim: Claim::Pods,
+        };
+        drive!(self.assign(order))
     }
 
     /// Removes from the machine all that lies within `prefixes`. Also cleans up after a machine that is gone.
@@ -163,7 +168,12 @@ impl Cloud {
     ) -> Result<Machine, Error> {
         let prefixes = [IpNetwork::from(address)];
         self.scope.admit(&prefixes)?;
-        let assigned = drive!(self.assign(provider_id, &prefixes, Claim::Floating(holders)))?;
+        let order = Order {
+            id: provider_id,
+            asked: &prefixes,
+            claim: Claim::Floating(holders),
+        };
+        let assigned = drive!(self.assign(order))?;
         assigned.shortfall.map_or(Ok(assigned.machine), Err)
     }
 }

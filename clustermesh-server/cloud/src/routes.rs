@@ -2,7 +2,7 @@
 
 use ipnetwork::IpNetwork;
 
-use crate::driver::{Claim, Driver, Scope, sha256};
+use crate::driver::{Claim, Driver, Order, Scope, sha256};
 use crate::error::{found, tolerate};
 use crate::prefix::is_within;
 use crate::wait::Wait;
@@ -205,12 +205,7 @@ impl<R: Routing> Driver for Routed<'_, R> {
         Ok(self.machine(&target, &self.0.routes().await?))
     }
 
-    async fn assign(
-        &self,
-        id: &str,
-        asked: &[IpNetwork],
-        claim: Claim<'_>,
-    ) -> Result<Assigned, Error> {
+    async fn assign(&self, Order { id, asked, claim }: Order<'_>) -> Result<Assigned, Error> {
         let target = self.0.target(id).await?;
         let mut is_changed = !target.forwards;
         if !target.forwards {

@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 
 use super::eni::{Attachment, CLUSTER_TAG, Eni, INSTANCE_TAG, Limits, PREFIX_BITS, missing};
 use super::{Aws, Call};
-use crate::driver::{Claim, Driver};
+use crate::driver::{Claim, Driver, Order};
 use crate::error::{found, invalid, tolerate, unexpected};
 use crate::prefix::{gateway, is_covered, is_within, overlaps, reserved, split};
 use crate::wait::Wait;
@@ -409,12 +409,7 @@ impl Driver for Aws {
             .await
     }
 
-    async fn assign(
-        &self,
-        id: &str,
-        asked: &[IpNetwork],
-        claim: Claim<'_>,
-    ) -> Result<Assigned, Error> {
+    async fn assign(&self, Order { id, asked, claim }: Order<'_>) -> Result<Assigned, Error> {
         let instance = self.instance(id)?;
         let mut enis = self.attached(instance).await?;
         for eni in &enis {

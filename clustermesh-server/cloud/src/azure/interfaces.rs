@@ -5,7 +5,7 @@ use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 
 use super::{Azure, GROUP, NETWORK_VERSION, name, target};
-use crate::driver::{Claim, Driver, mac};
+use crate::driver::{Claim, Driver, Order, mac};
 use crate::error::{found, invalid, unexpected};
 use crate::http::{items, path, text};
 use crate::prefix::{is_within, parse, reserved, split};
@@ -289,12 +289,7 @@ impl Driver for Azure {
         Ok(vm.machine(self.scope.ours(held.copied())))
     }
 
-    async fn assign(
-        &self,
-        id: &str,
-        asked: &[IpNetwork],
-        claim: Claim<'_>,
-    ) -> Result<Assigned, Error> {
+    async fn assign(&self, Order { id, asked, claim }: Order<'_>) -> Result<Assigned, Error> {
         let vm = self.vm(id).await?;
         if vm.is_in_uniform_scale_set {
             return Err(invalid(format!(
