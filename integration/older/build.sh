@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Builds the programs of the released commits, once, into the cache directory. Upgrades are tested from them.
 # Usage: build.sh [COMMIT]    prints the folder of its programs, with documents in `tree`; without a commit builds all
+#        build.sh --proxy     builds an optimised proxy of the last release, for benchmarks, and prints its folder
 set -euo pipefail
 cd "$(dirname "$0")"
 
@@ -13,6 +14,7 @@ pinned=(
 cache=${CLUSTERMESH_OLDER:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/older}
 target=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/target}
 top=$(git rev-parse --show-toplevel)
+profile=dev output=debug suffix='' packages=(--workspace --exclude clustermesh-ebpf-programs)
 
 say() { printf 'older: %s\n' "$*" >&2; }
 
@@ -35,7 +37,7 @@ lay_out() {
 }
 
 build() {
-    local commit=$1 folder=$cache/${1:0:12} program wanted=()
+    local commit=$1 folder=$cache/${1:0:12}$suffix program wanted=()
     shift
     # Two builds at once would do the same work twice.
     mkdir -p "$cache"
@@ -56,11 +58,11 @@ build() {
         lay_out "$made" "$commit"
         # Finished programs go elsewhere: today's have the same names.
         (cd "$made" && CARGO_BUILD_BUILD_DIR=$target CARGO_TARGET_DIR=$made/out CARGO_INCREMENTAL=0 \
-            cargo build --locked --quiet --workspace --exclude clustermesh-ebpf-programs "${wanted[@]/#/--bin=}" >&2)
+            cargo build --locked --quiet --profile "$profile" "${packages[@]}" "${wanted[@]/#/--bin=}" >&2)
         mkdir -p "$folder/tree"
         git -C "$top" archive "$commit" README.md docs deploy '*.proto' | tar -x -C "$folder/tree"
         for program in "${wanted[@]}"; do
-            strip --strip-debug -o "$folder/.new" "$made/out/debug/$program"
+            strip --strip-debug -o "$folder/.new" "$made/out/$output/$program"
             chmod 755 "$folder/.new"
             mv "$folder/.new" "$folder/$program"
         done
@@ -71,6 +73,13 @@ build() {
     printf '%s\n' "$folder"
 }
 
+if [ "${1:-}" = --proxy ]; then
+    # The shipped packages give the libraries today's features, so both proxies have the very same ones.
+    profile=release output=release suffix=-optimised
+    packages=(--package=clustermesh-{bgp,cli,cni,encryption,kubernetes,multicall,node,proxy,runtime,server,vm-agent})
+    build "${pinned[-1]%% *}" clustermesh-proxy
+    exit
+fi
 for line in "${pinned[@]}"; do
     read -r commit programs <<<"$line"
     # shellcheck disable=SC2086
