@@ -32,10 +32,16 @@ impl HalfOpen {
         peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    pub(super) fn complete(self) -> io::Result<TcpStream> {
+    /// For a caller that writes at once. Its first segment carries the ACK, which spares a packet.
+    pub(super) fn adopt(self) -> io::Result<TcpStream> {
         SockRef::from(&self.0).set_linger(None)?;
-        SockRef::from(&self.0).set_tcp_quickack(true)?;
         Ok(self.0)
+    }
+
+    fn complete(self) -> io::Result<TcpStream> {
+        let stream = self.adopt()?;
+        SockRef::from(&stream).set_tcp_quickack(true)?;
+        Ok(stream)
     }
 }
 

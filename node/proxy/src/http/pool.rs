@@ -272,11 +272,10 @@ pub(super) async fn connect(
     awaited: &Awaited,
 ) -> Result<(Wire, Witness), ForwardError> {
     // A client may send its first request after the server has given up waiting.
-    let io = match upstream.take_prepared().filter(HalfOpen::is_quiet) {
-        Some(prepared) => prepared.complete()?,
-        None => dial(upstream).await?,
+    let (io, witness) = match upstream.take_prepared().filter(HalfOpen::is_quiet) {
+        Some(prepared) => Witnessed::adopt(prepared)?,
+        None => Witnessed::new(dial(upstream).await?),
     };
-    let (io, witness) = Witnessed::new(io);
     awaited.set(&witness);
     let wire = match &upstream.tls {
         Some(tls) => Wire::new(Box::pin(tls.connect(io, upstream, Some(upstream.protocol))).await?),

@@ -8,7 +8,7 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use socket2::{SockRef, TcpKeepalive};
@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
+use super::HalfOpen;
 use super::tcp_info::TcpInfo;
 use crate::liveness;
 
@@ -52,6 +53,8 @@ struct Line {
     socket: TcpStream,
     /// The time of the last look, and whether it has found silence.
     looked: Option<(Instant, bool)>,
+    /// The first write will complete the handshake.
+    is_half_open: bool,
 }
 
 impl Line {
@@ -140,10 +143,20 @@ impl Awaited {
 
 impl Witnessed {
     pub(crate) fn new(socket: TcpStream) -> (Self, Witness) {
-        let looked = None;
-        let line = Arc::new(Mutex::new(Line { socket, looked }));
+        let line = Arc::new(Mutex::new(Line {
+            socket,
+            looked: None,
+            is_half_open: false,
+        }));
         let witness = Witness(Arc::downgrade(&line));
         (Self(line), witness)
+    }
+
+    /// The same for a protocol in which the client speaks first.
+    pub(super) fn adopt(prepared: HalfOpen) -> io::Result<(Self, Witness)> {
+        let (this, witness) = Self::new(prepared.adopt()?);
+        lock(&this.0).is_half_open = true;
+        Ok((this, witness))
     }
 }
 
@@ -163,7 +176,7 @@ impl AsyncWrite for Witnessed {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut lock(&self.0).socket).poll_write(context, bytes)
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -171,7 +184,14 @@ impl AsyncWrite for Witnessed {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut lock(&self.0).socket).poll_write_vectored(context, slices)
+        let mut line = lock(&self.0);
+        let written = ready!(Pin::new(&mut line.socket).poll_write_vectored(context, slices))?;
+        if std::mem::take(&mut line.is_half_open) {
+            // After a delayed ACK, this write makes the kernel delay the next one too. A server that uses Nagle's algorithm
+            // would then hold the body of its first response back for 40 ms.
+            SockRef::from(&line.socket).set_tcp_quickack(true)?;
+        }
+        Poll::Ready(Ok(written))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -197,10 +217,34 @@ pub(crate) fn deafen(socket: &impl std::os::fd::AsFd) {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
     use tokio::time::timeout;
 
     use super::*;
+    use crate::http::{Protocol, Upstream};
+
+    #[tokio::test]
+    async fn the_first_write_completes_a_handshake_and_the_response_gets_a_prompt_ack() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let upstream = Upstream {
+            address: listener.local_addr().unwrap(),
+            source: None,
+            mark: 0,
+            namespace: None,
+            protocol: Protocol::Http1,
+            tls: None,
+            dedicated: None,
+            connect_within: None,
+        };
+        let (mut io, _) = Witnessed::adopt(HalfOpen::dial(&upstream).await.unwrap()).unwrap();
+        io.write_u8(7).await.unwrap();
+        assert!(SockRef::from(&lock(&io.0).socket).tcp_quickack().unwrap());
+        drop(io);
+        let (mut server, mut got) = (listener.accept().await.unwrap().0, Vec::new());
+        server.read_to_end(&mut got).await.unwrap();
+        assert_eq!(got, [7]);
+    }
 
     #[tokio::test]
     async fn the_tunnel_decides_for_a_connection_that_it_carries() {
