@@ -65,9 +65,23 @@ impl Closing {
 /// A request's body.
 pub(super) struct Lingering {
     /// `None` once it has ended.
-    pub body: Option<Incoming>,
+    body: Option<Incoming>,
     /// Its connection, if that speaks HTTP/1.
-    pub http1: Option<Arc<Findings>>,
+    http1: Option<Arc<Findings>>,
+}
+
+impl Lingering {
+    /// Most requests have no body, and need no allocation for one.
+    pub(super) fn wrap(body: Incoming, http1: Option<&Arc<Findings>>) -> super::Body {
+        if body.is_end_stream() {
+            return super::Body::default();
+        }
+        if let Some(findings) = http1 {
+            findings.open_bodies.fetch_add(1, Ordering::Relaxed);
+        }
+        let (body, http1) = (Some(body), http1.cloned());
+        Self { body, http1 }.boxed_unsync()
+    }
 }
 
 impl Body for Lingering {

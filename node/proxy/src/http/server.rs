@@ -15,7 +15,6 @@ use clustermesh_proxy_core::head::{self, Malformed};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::header::{CONNECTION, TRANSFER_ENCODING};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
-use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -124,14 +123,11 @@ pub(crate) async fn serve_cased<I, F>(
             client.findings.is_off.store(true, Ordering::Relaxed);
             client.speaks_http2.notify_one();
         }
-        let http1 = (!is_http2).then(|| Arc::clone(&client.findings));
-        if let Some(findings) = &http1 {
-            findings.open_bodies.fetch_add(1, Ordering::Relaxed);
+        let http1 = (!is_http2).then_some(&client.findings);
+        if let Some(findings) = http1 {
             findings.has_request.store(true, Ordering::Relaxed);
         }
-        let mut request = request
-            .map(Some)
-            .map(|body| Lingering { body, http1 }.boxed_unsync());
+        let mut request = request.map(|body| Lingering::wrap(body, http1));
         if is_http2 {
             request.extensions_mut().insert(leases.clone());
         }

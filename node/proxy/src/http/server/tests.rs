@@ -1,6 +1,7 @@
 //! Bad input and the drain, on a connection in memory and in virtual time.
 
 use clustermesh_process::{DrainTrigger, drain};
+use http_body_util::BodyExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::time::Instant;
 
