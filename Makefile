@@ -362,7 +362,7 @@ bench-runtime: setup-demo ## Runtime security on against off (ROUNDS=5, EXECS=10
 		$(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(EXECS),--execs $(EXECS))
 
 bench-proxy: TOOLS = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools
-bench-proxy: setup-demo ## The node's proxy against HAProxy, Traefik and an installed Envoy (ROUNDS=5, ONLY=http1-haproxy,routes-cpu)
+bench-proxy: setup-demo ## The node's proxy against HAProxy, Traefik and an installed Envoy (ROUNDS=30, ONLY=http1-haproxy,routes-cpu; RELEASED=PROGRAM)
 	@deploy/setup.sh proxies
 	$(call optimised,clustermesh-bench-proxy)
 	@traefik=$$(deploy/conda.sh traefik=3.7.1) || echo "the rows of Traefik are left out: it needs micromamba" >&2; \

@@ -9,6 +9,8 @@ pub enum Target {
     RatioAtLeast(f64),
     /// `ours` over `reference` must be at most this.
     RatioAtMost(f64),
+    /// `ours` over `reference` may differ from 1 by at most this.
+    RatioWithin(f64),
     /// `ours` must be at most this, in the row's unit.
     AtMost(f64),
     /// No goal: reported beside another row.
@@ -16,10 +18,13 @@ pub enum Target {
 }
 
 impl Target {
-    fn met(self, ours: f64, ratio: Option<f64>) -> bool {
+    /// Whether our value, or its ratio to the reference, reaches the goal.
+    #[must_use]
+    pub fn met(self, ours: f64, ratio: Option<f64>) -> bool {
         match self {
             Self::RatioAtLeast(least) => ratio.is_some_and(|ratio| ratio >= least),
             Self::RatioAtMost(most) => ratio.is_some_and(|ratio| ratio <= most),
+            Self::RatioWithin(most) => ratio.is_some_and(|ratio| (ratio - 1.0).abs() <= most),
             Self::AtMost(most) => ours <= most,
             Self::Report => true,
         }
@@ -29,6 +34,7 @@ impl Target {
         match self {
             Self::RatioAtLeast(least) => format!(">= {least}x"),
             Self::RatioAtMost(most) => format!("<= {most}x"),
+            Self::RatioWithin(most) => format!("1 +- {most}x"),
             Self::AtMost(most) => format!("<= {most}"),
             Self::Report => "-".to_owned(),
         }
@@ -54,6 +60,12 @@ pub struct Figure {
     pub reference_name: String,
     /// `ours` over `reference`.
     pub ratio: Option<f64>,
+    /// The 95 % confidence interval of the ratio, for paired rounds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub interval: Option<[f64; 2]>,
+    /// The share of the processors that other programs took, if the machine was too busy for the figure to count.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub foreign_load: Option<f64>,
     /// The goal.
     pub target: String,
     /// Whether it was reached.
@@ -136,6 +148,8 @@ fn figure(
         reference,
         reference_name: reference_name.to_owned(),
         ratio,
+        interval: None,
+        foreign_load: None,
         target: target.text(),
         met: !ours.is_empty() && target.met(median(ours), ratio),
         runs: ours.len(),
@@ -146,14 +160,24 @@ fn figure(
 /// Prints figures as a table.
 pub fn print_table(figures: &[Figure]) {
     println!(
-        "{:<16} {:>12} {:>12} {:>7} {:>10} {:<5} {:<10} measured",
-        "id", "ours", "reference", "ratio", "target", "met", "unit"
+        "{:<16} {:>12} {:>12} {:>7} {:>14} {:>10} {:<5} {:<10} measured",
+        "id", "ours", "reference", "ratio", "95 % interval", "target", "met", "unit"
     );
     let number = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), |v| format!("{v:.2}"));
     for figure in figures {
         let spread = figure.spread.unwrap_or_default();
+        let interval = figure.interval.map_or_else(
+            || "-".to_owned(),
+            |[low, high]| format!("{low:.3} to {high:.3}"),
+        );
+        let busy = figure.foreign_load.map_or_else(String::new, |share| {
+            format!(
+                " BUSY: other programs took {:.0} % of the processors",
+                share * 100.0
+            )
+        });
         println!(
-            "{:<16} {:>12} {:>12} {:>7} {:>10} {:<5} {:<10} {} (median of {}, {:.2} to {:.2}{})",
+            "{:<16} {:>12} {:>12} {:>7} {interval:>14} {:>10} {:<5} {:<10} {} (median of {}, {:.2} to {:.2}{}){busy}",
             figure.id,
             number(figure.ours),
             number(figure.reference),

@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::Result;
 use serde_json::json;
 
+use super::Turn;
 use super::lb::connection_rates;
 use super::policy::widen_accept_queue;
 use super::tunnel::{Measure, Pair, interleave, start_servers, stop_servers};
@@ -61,11 +62,11 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
     let servers = start_servers(lab, &pairs).await?;
     let tcp = interleave(&pairs, rounds, "chaining: TCP", progress, Measure::Tcp).await?;
     stop_servers(servers).await;
-    let rates = connection_rates(lab.folder(), &pairs, rounds, progress).await?;
+    let rates = connection_rates(lab.folder(), &pairs, rounds, progress, Turn::Long).await?;
     for node in lab.cluster(0).nodes() {
         run(command_in(node.netns(), None, Path::new("nft")).arg(MASQUERADE)).await?;
     }
-    let with_nat = connection_rates(lab.folder(), &pairs, rounds, progress).await?;
+    let with_nat = connection_rates(lab.folder(), &pairs, rounds, progress, Turn::Long).await?;
     let rows = [
         ("pod to pod across nodes, one TCP stream", "Gbit/s", tcp),
         ("new connections between those pods", "conn/s", rates),

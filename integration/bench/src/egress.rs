@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
+use super::Turn;
 use super::Wanted;
 use super::lb::connection_rates;
 use super::tunnel::{self, Measure, Pair};
@@ -168,7 +169,7 @@ async fn through(
     let tcp = tunnel::interleave(pairs, rounds, "egress TCP", progress, Measure::Tcp).await;
     tunnel::stop_servers(servers).await;
     let tcp = tcp?;
-    let rates = connection_rates(lab.folder(), pairs, rounds, progress).await?;
+    let rates = connection_rates(lab.folder(), pairs, rounds, progress, Turn::Long).await?;
     let kernel = "kernel VXLAN and masquerading";
     let named = |id, row, unit| Named { id, row, unit };
     Ok(vec![

@@ -14,19 +14,21 @@ use serde::Deserialize;
 use tokio::process::Command;
 
 use super::kube_proxy;
+use super::paired::{against, require_optimised, turns};
 use super::services::{BACKEND_PORT, PORT, SERVICES, Services, VIRTUAL_CIDR, client};
 use super::site::{Site, at};
 use super::tunnel::Pair;
-use super::{Wanted, real_time};
-use clustermesh_integration::compare::{Figure, Named, Series, Target, against};
+use super::{Turn, Wanted, real_time};
+use clustermesh_integration::compare::{Figure, Named, Series, Target};
 use clustermesh_integration::lab::host::{command_in, run};
 use clustermesh_integration::lab::process::Process;
 
 /// Rows of this suite.
 pub const IDS: [&str; 5] = ["lb-rate", "lb-p99", "lb-flat", "lb-iptables", "lb-nft"];
 
-/// Length of one measurement.
-const MEASURE_MILLIS: &str = "500";
+/// Lengths of a turn.
+const LONG_MILLIS: &str = "500";
+const SHORT_MILLIS: &str = "150";
 /// CPU of the client.
 const CLIENT_CPU: &str = "0";
 /// CPU of the server.
@@ -44,9 +46,9 @@ pub(super) struct Contender {
 
 impl Contender {
     /// Connects for a while; `folder` is for the server's log.
-    pub(super) async fn connect(&self, folder: &Path) -> Result<Rate> {
+    pub(super) async fn connect(&self, folder: &Path, turn: Turn) -> Result<Rate> {
         let client = (self.netns.as_str(), Some(self.cgroup.as_path()));
-        let rate = connect_for(folder, client.0, client, &self.targets).await;
+        let rate = connect_for(folder, client.0, client, &self.targets, turn).await;
         rate.with_context(|| format!("measuring {}", self.name))
     }
 }
@@ -78,6 +80,7 @@ pub async fn run_all(
     if cpus < 2 {
         bail!("client and server need a CPU each; this machine has {cpus}");
     }
+    require_optimised(&traffic_program()?)?;
     let site = Site::new()?;
     let result = measure(&site, rounds, wanted, progress).await;
     let removed = site.remove().await;
@@ -105,17 +108,13 @@ async fn measure(
         contenders.push(kernel_contender(site, "nftables", &rules).await?);
     }
     let mut taken: Vec<Rounds> = contenders.iter().map(|_| Rounds::default()).collect();
-    for round in 0..rounds {
-        // Each round begins with another contender, so that none always runs after the same one.
-        for turn in 0..contenders.len() {
-            let place = (round + turn) % contenders.len();
-            let (contender, rounds_of) = (&contenders[place], &mut taken[place]);
-            let name = contender.name;
-            progress(&format!("lb: round {} of {rounds}, {name}", round + 1));
-            let rate = contender.connect(site.folder()).await?;
-            rounds_of.rate.push(rate.per_second);
-            rounds_of.p99.push(rate.p99_us);
-        }
+    for (round, place) in turns(rounds, contenders.len()) {
+        let (contender, rounds_of) = (&contenders[place], &mut taken[place]);
+        let name = contender.name;
+        progress(&format!("lb: round {} of {rounds}, {name}", round + 1));
+        let rate = contender.connect(site.folder(), Turn::Short).await?;
+        rounds_of.rate.push(rate.per_second);
+        rounds_of.p99.push(rate.p99_us);
     }
     figures(&contenders, &taken)
 }
@@ -286,25 +285,28 @@ pub(super) async fn connection_rates(
     pairs: &[Pair],
     rounds: usize,
     progress: &dyn Fn(&str),
+    turn: Turn,
 ) -> Result<Vec<Series>> {
+    require_optimised(&traffic_program()?)?;
     let mut rates = vec![Series::new(); pairs.len()];
-    for round in 0..rounds {
-        for turn in 0..pairs.len() {
-            let place = (round + turn) % pairs.len();
-            let pair = &pairs[place];
-            let client = (pair.client.as_str(), pair.cgroup.as_deref());
-            let target = at(pair.address.parse()?, BACKEND_PORT);
-            let rate = connect_for(folder, &pair.server, client, &[target]).await;
-            let rate = rate.context(pair.name)?.per_second;
-            progress(&format!(
-                "connections: round {} of {rounds}, {}: {rate:.0}/s",
-                round + 1,
-                pair.name
-            ));
-            rates[place].push(rate);
-        }
+    for (round, place) in turns(rounds, pairs.len()) {
+        let pair = &pairs[place];
+        let client = (pair.client.as_str(), pair.cgroup.as_deref());
+        let target = at(pair.address.parse()?, BACKEND_PORT);
+        let rate = connect_for(folder, &pair.server, client, &[target], turn).await;
+        let rate = rate.context(pair.name)?.per_second;
+        progress(&format!(
+            "connections: round {} of {rounds}, {}: {rate:.0}/s",
+            round + 1,
+            pair.name
+        ));
+        rates[place].push(rate);
     }
     Ok(rates)
+}
+
+fn traffic_program() -> Result<PathBuf> {
+    Ok(clustermesh_integration::lab::binaries_folder()?.join("clustermesh-lab-traffic"))
 }
 
 /// Connects from a client, which is a namespace and a cgroup, to a server in another one, by the `targets` in turn.
@@ -313,8 +315,9 @@ pub(super) async fn connect_for(
     server: &str,
     (client, cgroup): (&str, Option<&Path>),
     targets: &[String],
+    turn: Turn,
 ) -> Result<Rate> {
-    let traffic = clustermesh_integration::lab::binaries_folder()?.join("clustermesh-lab-traffic");
+    let traffic = traffic_program()?;
     let log = folder.join("server.log");
     let listen = at(std::net::Ipv4Addr::UNSPECIFIED, BACKEND_PORT);
     let mut serve = real_time(server, None, &traffic);
@@ -322,7 +325,10 @@ pub(super) async fn connect_for(
     let server = Process::start_ready("the spinning server", &mut serve, &log).await?;
     let mut connect = real_time(client, cgroup, &traffic);
     connect.args(["spin-connect", "--cpu", CLIENT_CPU]);
-    connect.args(["--millis", MEASURE_MILLIS]);
+    connect.arg("--millis").arg(match turn {
+        Turn::Long => LONG_MILLIS,
+        Turn::Short => SHORT_MILLIS,
+    });
     for target in targets {
         connect.args(["--to", target]);
     }

@@ -1,4 +1,4 @@
-//! Benchmarks: contenders in interleaved rounds on one machine, ratios of medians, no timed tests.
+//! Benchmarks: contenders in interleaved rounds on one machine, ratios, no timed tests.
 
 pub mod chaining;
 mod cpu;
@@ -10,6 +10,7 @@ pub mod kube;
 mod kube_proxy;
 pub mod lb;
 pub mod mesh;
+pub mod paired;
 pub mod policy;
 pub mod preload;
 pub mod program;
@@ -105,6 +106,15 @@ impl Suite {
         }
     }
 
+    /// Its rounds, unless the caller asks for another number.
+    #[must_use]
+    pub const fn rounds(self) -> u16 {
+        match self {
+            Self::Lb | Self::Tunnel | Self::Release => paired::ROUNDS,
+            _ => 7,
+        }
+    }
+
     /// Programs that it needs beside those of the lab, with the package that has each.
     #[must_use]
     pub const fn tools(self) -> &'static [(&'static str, &'static str)] {
@@ -133,22 +143,34 @@ impl Suite {
         wanted: &Wanted,
         progress: &dyn Fn(&str),
     ) -> Result<Vec<Figure>> {
-        let figures = match self {
-            Self::Program => program::run_all(rounds, progress).await?,
-            Self::Lb => lb::run_all(rounds, wanted, progress).await?,
-            Self::Tunnel => tunnel::run_all(rounds, wanted, progress).await?,
-            Self::Propagate => propagate::run_all(rounds, progress).await?,
-            Self::Policy => policy::run_all(rounds, progress).await?,
-            Self::Egress => egress::run_all(rounds, wanted, progress).await?,
-            Self::Flows => flows::run_all(rounds, wanted, progress).await?,
-            Self::Release => release::run_all(rounds, progress).await?,
-            Self::Chaining => chaining::run_all(rounds, progress).await?,
+        let measured = async {
+            match self {
+                Self::Program => program::run_all(rounds, progress).await,
+                Self::Lb => lb::run_all(rounds, wanted, progress).await,
+                Self::Tunnel => tunnel::run_all(rounds, wanted, progress).await,
+                Self::Propagate => propagate::run_all(rounds, progress).await,
+                Self::Policy => policy::run_all(rounds, progress).await,
+                Self::Egress => egress::run_all(rounds, wanted, progress).await,
+                Self::Flows => flows::run_all(rounds, wanted, progress).await,
+                Self::Release => release::run_all(rounds, wanted, progress).await,
+                Self::Chaining => chaining::run_all(rounds, progress).await,
+            }
         };
+        let figures = paired::marked_if_busy(measured).await?;
         Ok(figures
             .into_iter()
             .filter(|figure| wanted.has(&figure.id))
             .collect())
     }
+}
+
+/// The length of one contender's turn.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Turn {
+    /// For a few rounds.
+    Long,
+    /// For [`paired`] rounds. Client and server are pinned to a processor each.
+    Short,
 }
 
 /// A command with real-time priority. Otherwise other work of the machine would be measured, too.
@@ -186,6 +208,11 @@ impl Wanted {
     #[must_use]
     pub fn has(&self, id: &str) -> bool {
         self.0.is_empty() || self.0.contains(id)
+    }
+
+    /// No rounds for a measurement none of whose rows is asked for.
+    fn rounds(&self, ids: &[&str], rounds: usize) -> usize {
+        rounds * usize::from(ids.iter().any(|id| self.has(id)))
     }
 
     /// True for a suite that has such a row.

@@ -12,6 +12,7 @@ use clustermesh_ebpf::Maps;
 use clustermesh_ebpf_abi::{DIRECTION_INGRESS, IDENTITY_ANY, POLICY_PORT_BITS, PolicyKey};
 use serde_json::json;
 
+use super::Turn;
 use super::propagate::percentile_ms;
 use super::tunnel::{Measure, Pair, interleave, start_servers, stop_servers};
 use super::{cpu, lb};
@@ -75,7 +76,7 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
     let servers = start_servers(lab, &pairs).await?;
     let tcp = interleave(&pairs, rounds, "policy: TCP", progress, Measure::Tcp).await?;
     stop_servers(servers).await;
-    let rate = lb::connection_rates(lab.folder(), &pairs, rounds, progress).await?;
+    let rate = lb::connection_rates(lab.folder(), &pairs, rounds, progress, Turn::Long).await?;
     let [mut change, mut selected, mut free, mut rss] = [(); 4].map(|()| Series::new());
     for round in 1..=rounds {
         progress(&format!("policy: round {round} of {rounds}, changes"));

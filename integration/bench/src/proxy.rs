@@ -6,22 +6,23 @@ mod mtls;
 mod references;
 mod scene;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use clustermesh_integration::compare::{Figure, Named, Series, Target, against, alone};
+use clustermesh_integration::compare::{self, Figure, Named, Series, Target, alone};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use nix::sys::signal::Signal;
 
 use super::cpu;
+use super::paired::{LIKE_ITSELF, against, marked_if_busy, require_optimised, turns};
 use load::{Load, Protocol, ROUND_SECONDS};
 use references::Reference;
 use scene::{FOUR_BACKENDS_PORT, Scene, Side, UNPROXIED_PORT, start_proxy};
 
 /// Rows beside those of the form `PROTOCOL-REFERENCE`, such as `h2c-haproxy`.
-const IDS: [&str; 14] = [
+const IDS: [&str; 15] = [
     "proxy-rss",
     "proxy-agent",
     "proxy-lost",
@@ -33,6 +34,7 @@ const IDS: [&str; 14] = [
     "routes-outlier",
     "routes-cpu",
     "routes-rss",
+    "self-http1",
     "release-http1",
     "release-connect",
     mtls::ID,
@@ -105,23 +107,33 @@ pub async fn run_all(
         let is_known = IDS.contains(&name.as_str()) || ids.as_flattened().contains(name);
         ensure!(is_known, "no row is named {name}");
     }
+    for program in [&programs.proxy, &programs.agent]
+        .into_iter()
+        .chain(&programs.released)
+    {
+        require_optimised(program)?;
+    }
     let run = Run {
         rounds,
         only,
         progress,
     };
+    marked_if_busy(measure(&run, programs)).await
+}
+
+async fn measure(run: &Run<'_>, programs: &Programs) -> Result<Vec<Figure>> {
     let mut of_mtls = Vec::new();
     if run.wants(mtls::ID) {
-        of_mtls.push(mtls::measure(&run, programs).await?);
+        of_mtls.push(mtls::measure(run, programs).await?);
     }
-    if only == [mtls::ID] {
+    if run.only == [mtls::ID] {
         return Ok(of_mtls);
     }
     let config = LabConfig {
         agents_per_cluster: 0,
         ..LabConfig::one_cluster(2)?
     };
-    progress("building a cluster of two nodes");
+    (run.progress)("building a cluster of two nodes");
     let measured = Lab::within(config, async |lab| {
         let mut scene = Scene::set(lab, programs).await?;
         let mut figures = Vec::new();
@@ -130,9 +142,21 @@ pub async fn run_all(
         }
         figures.extend(run.bypass(&scene).await?);
         figures.extend(run.outlier(&scene).await?);
-        figures.extend(changes::run_all(&run, &mut scene).await?);
+        figures.extend(changes::run_all(run, &mut scene).await?);
         // Last, because the second node gets a proxy.
-        figures.extend(run.release(&scene).await?);
+        let itself = ("the same build", programs.proxy.as_path());
+        figures.extend(
+            run.beside(&scene, itself, &[("self-http1", false)], LIKE_ITSELF)
+                .await?,
+        );
+        if let Some(program) = &programs.released {
+            let released = ("the last release", program.as_path());
+            let rows = [("release-http1", false), ("release-connect", true)];
+            figures.extend(
+                run.beside(&scene, released, &rows, Target::RatioAtMost(1.05))
+                    .await?,
+            );
+        }
         figures.extend(run.many_routes(&scene).await?);
         Ok(figures)
     });
@@ -253,7 +277,7 @@ impl Run<'_> {
         let ours = percent(Load::orders(Protocol::Http1, &side.gateway)).await?;
         haproxy.stop().await?;
         let row = "errors with one backend of four that answers with status 500";
-        Ok(Some(against(
+        Ok(Some(compare::against(
             named("routes-outlier", row, "%"),
             &ours,
             "HAProxy's round robin",
@@ -262,29 +286,26 @@ impl Run<'_> {
         )))
     }
 
-    async fn release(&self, scene: &Scene<'_>) -> Result<Vec<Figure>> {
-        let Some(program) = &scene.programs.released else {
+    /// Compares our proxy with `program`, which serves the second node meanwhile. A row is its id, and whether the client closes.
+    async fn beside(
+        &self,
+        scene: &Scene<'_>,
+        (name, program): (&str, &Path),
+        rows: &[(&str, bool)],
+        target: Target,
+    ) -> Result<Vec<Figure>> {
+        let rows: Vec<_> = rows.iter().filter(|(id, _)| self.wants(id)).collect();
+        if rows.is_empty() {
             return Ok(Vec::new());
-        };
+        }
         let (first, second) = (&scene.first, &scene.second);
-        let released = start_proxy(scene.node(second), program).await?;
+        let other = start_proxy(scene.node(second), program).await?;
         scene
             .apply(&[first, second].map(|side| side.policy(Some("/orders/.*"))))
             .await?;
-        let rows = [
-            (
-                "release-http1",
-                "the proxy's processor time for a request",
-                false,
-            ),
-            ("release-connect", "the same on a new connection", true),
-        ];
         let mut figures = Vec::new();
-        for (id, row, closes) in rows.into_iter().filter(|(id, ..)| self.wants(id)) {
-            let sides = [
-                ("ours", &scene.proxy, first),
-                ("release", &released, second),
-            ];
+        for &(id, closes) in rows {
+            let sides = [("ours", &scene.proxy, first), (name, &other, second)];
             let contenders = sides.map(|(name, process, side)| Contender {
                 name,
                 process,
@@ -292,16 +313,20 @@ impl Run<'_> {
                 load: Load::orders(Protocol::Http1, &side.backend).closing(closes),
             });
             let samples = self.interleave(scene, &contenders).await?;
+            let row = match closes {
+                true => "the proxy's processor time for a request on a new connection",
+                false => "the proxy's processor time for a request",
+            };
             figures.push(against(
                 named(id, row, "µs"),
                 &samples[0].request_micros,
-                "the last release",
+                name,
                 &samples[1].request_micros,
-                Target::RatioAtMost(1.05),
+                target,
             ));
         }
         scene.apply(&[second.policy(None)]).await?;
-        released.stop(Signal::SIGKILL).await?;
+        other.stop(Signal::SIGKILL).await?;
         Ok(figures)
     }
 
@@ -360,17 +385,15 @@ impl Run<'_> {
         for contender in contenders {
             let ready = contender.load.warm_up(contender.side).await;
             ready.map_err(|error| error.context(contender.process.log_tail()))?;
+            scene.reported(contender.side).await?;
         }
         let mut samples = vec![Samples::default(); contenders.len()];
-        for round in 0..self.rounds {
-            for turn in 0..contenders.len() {
-                let place = (round + turn) % contenders.len();
-                let (contender, rounds) = (&contenders[place], self.rounds);
-                let (name, protocol) = (contender.name, contender.load.protocol);
-                let number = round + 1;
-                (self.progress)(&format!("{protocol:?}: round {number} of {rounds}, {name}"));
-                contender.measure(scene, &mut samples[place]).await?;
-            }
+        for (round, place) in turns(self.rounds, contenders.len()) {
+            let (contender, rounds) = (&contenders[place], self.rounds);
+            let (name, protocol) = (contender.name, contender.load.protocol);
+            let number = round + 1;
+            (self.progress)(&format!("{protocol:?}: round {number} of {rounds}, {name}"));
+            contender.measure(scene, &mut samples[place]).await?;
         }
         Ok(samples)
     }
@@ -406,7 +429,7 @@ fn overhead(ours: &Samples, haproxy: &Samples) -> [Figure; 3] {
 impl Contender<'_> {
     async fn measure(&self, scene: &Scene<'_>, samples: &mut Samples) -> Result<()> {
         let (pid, agent) = (self.process.pid(), scene.node(self.side).agent()?.pid());
-        let reported_before = scene.reported(self.side).await?;
+        let reported_before = scene.counters(self.side).await?;
         let before = (cpu::time(pid)?, cpu::time(agent)?);
         let resident = async {
             tokio::time::sleep(Duration::from_secs(ROUND_SECONDS) / 2).await;

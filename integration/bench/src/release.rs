@@ -5,10 +5,12 @@
 use anyhow::Result;
 
 use super::lb::connection_rates;
+use super::paired::{LIKE_ITSELF, against};
 use super::policy::pods;
 use super::services::BACKEND_PORT;
 use super::tunnel::{Measure, Pair, start_servers, stop_servers, with_costs};
-use clustermesh_integration::compare::{Figure, Named, Target, against};
+use super::{Turn, Wanted};
+use clustermesh_integration::compare::{Figure, Named, Target};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
@@ -16,12 +18,16 @@ use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::older;
 use clustermesh_integration::scenario::{NAMESPACE, until};
 
-/// Rows of this suite.
-pub const IDS: [&str; 4] = [
+/// Rows of this suite. The second half compares this build with itself, which shows the error of the first half.
+pub const IDS: [&str; 8] = [
     "release-tcp",
     "release-pps-cpu",
     "release-lb",
     "release-rate",
+    "self-tcp",
+    "self-pps-cpu",
+    "self-lb",
+    "self-rate",
 ];
 
 /// The measured server runs only during its turns. A health check on this port keeps its pod in the Service meanwhile.
@@ -31,7 +37,11 @@ const CHECKED_PORT: &str = "9000";
 ///
 /// # Errors
 /// When the release cannot be built, a lab does not start, or a measurement fails.
-pub async fn run_all(rounds: usize, progress: &dyn Fn(&str)) -> Result<Vec<Figure>> {
+pub async fn run_all(
+    rounds: usize,
+    wanted: &Wanted,
+    progress: &dyn Fn(&str),
+) -> Result<Vec<Figure>> {
     progress("release: building the labs");
     let programs = tempfile::tempdir()?;
     older::lab_programs(older::RELEASES[0], programs.path()).await?;
@@ -41,7 +51,10 @@ pub async fn run_all(rounds: usize, progress: &dyn Fn(&str)) -> Result<Vec<Figur
     };
     Lab::within(LabConfig::one_cluster(2)?, async |ours| {
         Lab::within(released, async |released| {
-            measure([ours, released], rounds, progress).await
+            Lab::within(LabConfig::one_cluster(2)?, async |twin| {
+                measure([ours, released, twin], rounds, wanted, progress).await
+            })
+            .await
         })
         .await
     })
@@ -49,13 +62,14 @@ pub async fn run_all(rounds: usize, progress: &dyn Fn(&str)) -> Result<Vec<Figur
 }
 
 async fn measure(
-    mut labs: [&mut Lab; 2],
+    mut labs: [&mut Lab; 3],
     rounds: usize,
+    wanted: &Wanted,
     progress: &dyn Fn(&str),
 ) -> Result<Vec<Figure>> {
     let [mut direct, mut local, mut remote] = [(); 3].map(|()| Vec::new());
     let mut checked = Vec::new();
-    for (lab, name) in labs.iter_mut().zip(["ours", "release"]) {
+    for (lab, name) in labs.iter_mut().zip(["ours", "release", "twin"]) {
         lab.start().await?;
         let (pair, [client, server]) = pods(lab.cluster(0), name).await?;
         direct.push(pair);
@@ -70,11 +84,13 @@ async fn measure(
         }
     }
     let servers = start_servers(labs[0], &direct).await?;
-    let (tcp, _) = with_costs(&direct, rounds, "release: TCP", progress, Measure::Tcp).await?;
-    let (_, udp) = with_costs(&direct, rounds, "release: UDP", progress, Measure::Udp64).await?;
+    let rounds = |place| wanted.rounds(&ids(place), rounds);
+    let turn = Turn::Short;
+    let (tcp, _) = with_costs(&direct, rounds(0), "TCP", progress, Measure::Tcp, turn).await?;
+    let (_, udp) = with_costs(&direct, rounds(1), "UDP", progress, Measure::Udp64, turn).await?;
     stop_servers(servers).await;
-    let local = connection_rates(labs[0].folder(), &local, rounds, progress).await?;
-    let remote = connection_rates(labs[0].folder(), &remote, rounds, progress).await?;
+    let local = connection_rates(labs[0].folder(), &local, rounds(2), progress, turn).await?;
+    let remote = connection_rates(labs[0].folder(), &remote, rounds(3), progress, turn).await?;
     stop_servers(checked).await;
     let no_slower = Target::RatioAtLeast(0.98);
     let rows = [
@@ -103,19 +119,26 @@ async fn measure(
             no_slower,
         ),
     ];
-    let figures = IDS
-        .into_iter()
-        .zip(rows)
-        .map(|(id, (row, unit, series, target))| {
+    let mut figures = Vec::new();
+    for (place, (row, unit, series, target)) in rows.into_iter().enumerate() {
+        let [released, itself] = ids(place).map(|id| Named { id, row, unit });
+        figures.extend([
+            against(released, &series[0], older::RELEASES[0], &series[1], target),
             against(
-                Named { id, row, unit },
+                itself,
                 &series[0],
-                older::RELEASES[0],
-                &series[1],
-                target,
-            )
-        });
-    Ok(figures.collect())
+                "the same build",
+                &series[2],
+                LIKE_ITSELF,
+            ),
+        ]);
+    }
+    Ok(figures)
+}
+
+/// The two rows of one measurement.
+const fn ids(place: usize) -> [&'static str; 2] {
+    [IDS[place], IDS[IDS.len() / 2 + place]]
 }
 
 /// Makes a Service of one pod. Returns its VIP once the client reaches it, and the process that passes its health check.

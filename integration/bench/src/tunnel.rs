@@ -6,8 +6,9 @@ use std::process::Stdio;
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use super::{Wanted, cpu, real_time};
-use clustermesh_integration::compare::{Figure, Named, Series, Target, against};
+use super::paired::{against, turns};
+use super::{Turn, Wanted, cpu, real_time};
+use clustermesh_integration::compare::{Figure, Named, Series, Target};
 use clustermesh_integration::lab::host::{command_in, ip_batch, run, sh};
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
@@ -24,8 +25,11 @@ pub const IDS: [&str; 7] = [
     "direct-tcp",
 ];
 
-/// Seconds of one measurement.
-const MEASURE_SECONDS: &str = "3";
+/// Seconds of a long turn.
+const LONG_SECONDS: &str = "3";
+/// iperf3 counts only whole seconds, so a short turn has a size: bytes of TCP, or packets of UDP.
+const SHORT_BYTES: &str = "384M";
+const SHORT_PACKETS: &str = "20000";
 /// Entries that the ipcache holds beside the two pods.
 const IPCACHE_ENTRIES: u32 = 200_000;
 /// Largest packet of every contender's pods, so that all carry the same segments.
@@ -71,7 +75,7 @@ pub async fn run_all(
     if tunnel.iter().any(|id| wanted.has(id)) {
         progress("tunnel: building the lab");
         Lab::within(config(RoutingMode::Tunnel)?, async |lab| {
-            tunnel_rows(lab, rounds, progress, &mut figures).await
+            tunnel_rows(lab, rounds, wanted, progress, &mut figures).await
         })
         .await?;
     }
@@ -96,6 +100,7 @@ fn config(routing_mode: RoutingMode) -> Result<LabConfig> {
 async fn tunnel_rows(
     lab: &mut Lab,
     rounds: usize,
+    wanted: &Wanted,
     progress: &dyn Fn(&str),
     figures: &mut Vec<Figure>,
 ) -> Result<()> {
@@ -109,18 +114,23 @@ async fn tunnel_rows(
     let pairs = [ours, vxlan, plain];
     let servers = start_servers(lab, &pairs).await?;
 
-    let (tcp, tcp_cpu) = with_costs(&pairs, rounds, "tunnel TCP", progress, Measure::Tcp).await?;
-    let (pps, pps_cpu) =
-        with_costs(&pairs[..2], rounds, "tunnel UDP", progress, Measure::Udp64).await?;
+    let take = async |count: usize, ids: &[&str], measure: Measure| {
+        let rounds = wanted.rounds(ids, rounds);
+        with_costs(
+            &pairs[..count],
+            rounds,
+            ids[0],
+            progress,
+            measure,
+            Turn::Short,
+        )
+        .await
+    };
+    let of_tcp = ["tunnel-tcp", "tunnel-tcp-cpu", "tunnel-plain"];
+    let (tcp, tcp_cpu) = take(3, &of_tcp, Measure::Tcp).await?;
+    let (pps, pps_cpu) = take(2, &["tunnel-pps", "tunnel-pps-cpu"], Measure::Udp64).await?;
     no_offload(lab).await?;
-    let slow = interleave(
-        &pairs[..2],
-        rounds,
-        "tunnel without offload",
-        progress,
-        Measure::Tcp,
-    )
-    .await?;
+    let (slow, _) = take(2, &["tunnel-nooffload"], Measure::Tcp).await?;
     let named = |id, row, unit| Named { id, row, unit };
     let kernel = "kernel VXLAN, static";
     figures.push(against(
@@ -211,7 +221,15 @@ async fn direct_row(
     let plain = bare_pair(lab, "plain").await?;
     let pairs = [ours, plain];
     let servers = start_servers(lab, &pairs).await?;
-    let tcp = interleave(&pairs, rounds, "direct TCP", progress, Measure::Tcp).await?;
+    let (tcp, _) = with_costs(
+        &pairs,
+        rounds,
+        "direct TCP",
+        progress,
+        Measure::Tcp,
+        Turn::Short,
+    )
+    .await?;
     figures.push(against(
         Named {
             id: "direct-tcp",
@@ -373,7 +391,11 @@ pub(super) async fn interleave(
     progress: &dyn Fn(&str),
     measure: Measure,
 ) -> Result<Vec<Series>> {
-    Ok(with_costs(pairs, rounds, what, progress, measure).await?.0)
+    Ok(
+        with_costs(pairs, rounds, what, progress, measure, Turn::Long)
+            .await?
+            .0,
+    )
 }
 
 /// The rates of each pair, and the machine's processor time for each packet that arrived, ns.
@@ -383,33 +405,38 @@ pub(super) async fn with_costs(
     what: &str,
     progress: &dyn Fn(&str),
     measure: Measure,
+    turn: Turn,
 ) -> Result<(Vec<Series>, Vec<Series>)> {
     let mut rates = vec![Vec::new(); pairs.len()];
     let mut costs = rates.clone();
-    for round in 0..rounds {
-        // Each round begins with another contender, so that none always runs after the same one.
-        for turn in 0..pairs.len() {
-            let place = (round + turn) % pairs.len();
-            let pair = &pairs[place];
-            progress(&format!(
-                "{what}: round {} of {rounds}, {}",
-                round + 1,
-                pair.name
-            ));
-            let before = cpu::of_machine()?;
-            let (rate, packets) = measure_once(pair, measure).await?;
-            let busy = cpu::of_machine()?.saturating_sub(before);
-            rates[place].push(rate);
-            costs[place].push(busy.as_secs_f64() * 1e9 / packets);
-        }
+    for (round, place) in turns(rounds, pairs.len()) {
+        let pair = &pairs[place];
+        progress(&format!(
+            "{what}: round {} of {rounds}, {}",
+            round + 1,
+            pair.name
+        ));
+        let before = cpu::of_machine()?;
+        let (rate, packets) = measure_once(pair, measure, turn).await?;
+        let busy = cpu::of_machine()?.saturating_sub(before);
+        rates[place].push(rate);
+        costs[place].push(busy.as_secs_f64() * 1e9 / packets);
     }
     Ok((rates, costs))
 }
 
 /// The rate, and the packets that arrived. TCP's are counted as the segments that a wire would carry.
-async fn measure_once(pair: &Pair, measure: Measure) -> Result<(f64, f64)> {
+async fn measure_once(pair: &Pair, measure: Measure, turn: Turn) -> Result<(f64, f64)> {
     let mut command = real_time(&pair.client, None, Path::new("iperf3"));
-    command.args(["-c", &pair.address, "-p", PORT, "-t", MEASURE_SECONDS, "-J"]);
+    command.args(["-c", &pair.address, "-p", PORT, "-J"]);
+    command.args(match (turn, measure) {
+        (Turn::Long, _) => ["-t", LONG_SECONDS],
+        (Turn::Short, Measure::Tcp) => ["-n", SHORT_BYTES],
+        (Turn::Short, Measure::Udp64) => ["-k", SHORT_PACKETS],
+    });
+    if turn == Turn::Short {
+        command.args(["--affinity", "0,1"]);
+    }
     if matches!(measure, Measure::Udp64) {
         command.args(["-u", "-b", "0", "-l", "64"]);
     }

@@ -20,6 +20,7 @@ pub struct ForeignLoad {
 }
 
 impl ForeignLoad {
+    /// Notes the present times.
     pub fn start() -> Self {
         Self {
             begun: Instant::now(),

@@ -33,7 +33,7 @@ pub use tutorial::Tutorial;
 
 use crate::lab::{Lab, LabConfig};
 use crate::promise::{self, Late};
-use foreign_load::ForeignLoad;
+pub use foreign_load::ForeignLoad;
 
 /// Settings of the agents: they record flows, and keep those of all rows.
 const FLOWS: &str = "\n[hubble]\nenabled = true\nflows_kept = 131072\n";

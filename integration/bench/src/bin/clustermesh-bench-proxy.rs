@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Parser;
-use clustermesh_bench::{measure, proxy};
+use clustermesh_bench::{measure, paired, proxy};
 use clustermesh_integration::lab::requirements;
 
 #[derive(Parser)]
@@ -14,7 +14,7 @@ struct Arguments {
     #[command(flatten)]
     programs: proxy::Programs,
     /// Rounds of the rows that can be repeated
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, default_value_t = paired::ROUNDS, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// Only these rows (default: all)
     #[arg(long, value_delimiter = ',')]

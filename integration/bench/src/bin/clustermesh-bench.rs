@@ -1,4 +1,4 @@
-//! `make bench`: figures against references, as ratios of medians, printed and written as JSON.
+//! `make bench`: figures against references, as ratios, printed and written as JSON.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -13,9 +13,9 @@ use tokio::signal::unix::{SignalKind, signal};
 #[derive(Parser)]
 #[command(about = "Figures against other products; a missed target is printed and is no failure")]
 struct Arguments {
-    /// Rounds of every row
-    #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u16).range(1..))]
-    rounds: u16,
+    /// Rounds of every row (default: 30 short ones for lb, tunnel and release, otherwise 7)
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: Option<u16>,
     /// Only these rows or suites (default: all)
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
@@ -63,7 +63,8 @@ async fn run(arguments: &Arguments, wanted: &Wanted, suites: &[Suite]) -> Result
     let mut all = Vec::new();
     let mut failed = Vec::new();
     for suite in suites {
-        match suite.run(arguments.rounds.into(), wanted, &progress).await {
+        let rounds = arguments.rounds.unwrap_or(suite.rounds());
+        match suite.run(rounds.into(), wanted, &progress).await {
             Ok(figures) => {
                 if arguments.only.is_empty() {
                     write(&arguments.results, suite.name(), &figures)?;

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::Options;
 use super::api::{ANSWER_MAX, Api, CREATE_MAX, finished};
+use crate::Turn;
 use crate::lb::{Contender, socket_contenders};
 use crate::program;
 use crate::services::{BACKEND_PORT, POD_CIDR, PORT, SERVICES, Services, VIRTUAL_CIDR, client};
@@ -91,7 +92,7 @@ async fn measure(
         // Each round begins with another one, so that none always runs after the same one.
         for turn in 0..contenders.len() {
             let place = (round + turn) % contenders.len();
-            let rate = contenders[place].connect(site.folder()).await?;
+            let rate = contenders[place].connect(site.folder(), Turn::Long).await?;
             rates[place].push(rate.per_second);
         }
         let figures = program::run_all(1, progress).await?;

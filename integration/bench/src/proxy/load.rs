@@ -12,7 +12,8 @@ use tokio::process::Command;
 
 use super::scene::{H2C_PORT, HTTP1_PORT, Processor, Side, TLS_PORT};
 
-pub(super) const ROUND_SECONDS: u64 = 3;
+/// The least that wrk accepts.
+pub(super) const ROUND_SECONDS: u64 = 1;
 /// Traefik needs long for 5,000 routes.
 const READY_SECONDS_MAX: u64 = 120;
 /// A load in the background ends by itself after this time.

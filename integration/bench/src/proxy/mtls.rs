@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use clustermesh_integration::compare::{Figure, Series, Target, against};
+use clustermesh_integration::compare::{Figure, Series, Target};
 use clustermesh_integration::lab::host::run as output_of;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
@@ -18,6 +18,7 @@ use clustermesh_integration::scenario::until;
 use super::load::{Counts, ROUND_SECONDS};
 use super::scene::{HTTP1_PORT, Processor, TLS_PORT, start_proxy};
 use super::{Programs, Run, cpu, named};
+use crate::paired::against;
 
 pub(super) const ID: &str = "mtls-connection";
 

@@ -34,7 +34,7 @@ const MANIFESTS: usize = 500;
 /// Longest wait until the nodes have all routes.
 const LOADED_SECONDS_MAX: u64 = 140;
 /// The agent has taken all events when it counts no request for so long.
-const REPORTS_END_AFTER: Duration = Duration::from_millis(100);
+const REPORTS_END_AFTER: Duration = Duration::from_millis(50);
 
 /// A proxy has a processor to itself, and so starts one worker. Client and backend share another one.
 #[derive(Clone, Copy)]
@@ -162,24 +162,28 @@ impl<'a> Scene<'a> {
 
     /// The counters, once the agent has taken all events of its proxy.
     pub(super) async fn reported(&self, side: &Side) -> Result<Reported> {
-        let mut last = None;
+        let mut last = self.counters(side).await?;
         loop {
-            let page = self.node(side).metrics().await?;
-            let sum = |name: &str| {
-                let lines = page.lines().filter(|line| line.starts_with(name));
-                let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
-                values.sum()
-            };
-            let now = Reported {
-                requests: sum("clustermesh_node_proxy_requests_total"),
-                lost_flows: sum("clustermesh_node_lost_flows_total"),
-            };
-            if last.as_ref() == Some(&now) {
+            tokio::time::sleep(REPORTS_END_AFTER).await;
+            let now = self.counters(side).await?;
+            if last == now {
                 return Ok(now);
             }
-            last = Some(now);
-            tokio::time::sleep(REPORTS_END_AFTER).await;
+            last = now;
         }
+    }
+
+    pub(super) async fn counters(&self, side: &Side) -> Result<Reported> {
+        let page = self.node(side).metrics().await?;
+        let sum = |name: &str| {
+            let lines = page.lines().filter(|line| line.starts_with(name));
+            let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+            values.sum()
+        };
+        Ok(Reported {
+            requests: sum("clustermesh_node_proxy_requests_total"),
+            lost_flows: sum("clustermesh_node_lost_flows_total"),
+        })
     }
 }
 
