@@ -7,7 +7,7 @@ use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
 use clustermesh_api::v1::agent_watch_response::Message;
 use clustermesh_api::v1::{Progress, StreamStart, Watermark, Watermarks};
 use clustermesh_process::permits::Permits;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
 
@@ -28,14 +28,35 @@ const STREAMS_WITHOUT_PAUSE: usize = 16;
 /// While changes follow each other, an agent gets them together after a pause. In a large cluster, most of the server's time
 /// would otherwise go into small messages. The first change after a quiet time goes out at once.
 ///
-/// Each pair is a pause for each open stream, and its limit. They allow a replica 2,000 messages a second, and 5,000 from 500
+/// Each pair is a pause for each open stream, and its limit. They allow a replica 2,000 messages a second, and 3,300 from 350
 /// streams on.
 const PAUSES: [(Duration, Duration); 2] = [
     (Duration::from_micros(500), Duration::from_millis(100)),
-    (Duration::from_micros(200), Duration::from_millis(300)),
+    (Duration::from_micros(300), Duration::from_millis(400)),
 ];
 /// A listing keeps its records in memory, also those that were deleted since.
 const LISTING_TIME_MAX: Duration = Duration::from_hours(1);
+/// Streams that go on in one pass of the scheduler.
+const STREAMS_AT_ONCE: usize = 32;
+
+/// Lets the runtime's other tasks go between the streams. A commit takes many steps, and on a busy replica each of them would
+/// otherwise queue behind thousands of streams.
+#[derive(Clone, Debug)]
+pub(super) struct Throttle(Arc<Semaphore>);
+
+impl Default for Throttle {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(STREAMS_AT_ONCE)))
+    }
+}
+
+impl Throttle {
+    /// The permit is free again before the stream sends, so an agent that reads nothing holds up no other.
+    async fn pass(&self) {
+        let _permit = self.0.acquire().await;
+        tokio::task::yield_now().await;
+    }
+}
 
 pub(super) struct Outgoing {
     pub store: Store,
@@ -46,6 +67,7 @@ pub(super) struct Outgoing {
     pub metrics: WatchMetrics,
     /// Those of all streams.
     pub permits: Permits,
+    pub throttle: Throttle,
     pub takes_watermarks: bool,
     pub takes_packed: bool,
 }
@@ -87,12 +109,15 @@ impl Outgoing {
             let pause = pause_with(self.permits.taken());
             if is_sent && !pause.is_zero() {
                 // Without jitter, streams that one change has woken would send in bursts from then on.
-                let pause = pause.mul_f64(rand::random_range(0.9..1.1));
+                let pause = pause.mul_f64(rand::random_range(0.9..1.0));
                 sleep(pause).await;
             }
             tokio::select! {
                 changed = self.records.changed() => changed.map_err(|_| stopped())?,
                 () = sleep_until(progress_due), if revision > sent_revision => {}
+            }
+            if !pause.is_zero() {
+                self.throttle.pass().await;
             }
         }
     }
@@ -192,7 +217,22 @@ mod tests {
     fn only_many_agents_get_changes_together() {
         assert_eq!(pause_with(STREAMS_WITHOUT_PAUSE), Duration::ZERO);
         assert_eq!(pause_with(116), Duration::from_millis(50));
-        assert_eq!(pause_with(400), Duration::from_millis(100));
-        assert_eq!(pause_with(4_000), Duration::from_millis(300));
+        assert_eq!(pause_with(300), Duration::from_millis(100));
+        assert_eq!(pause_with(4_000), Duration::from_millis(400));
+    }
+
+    #[tokio::test]
+    async fn another_task_waits_for_few_streams() {
+        let (throttle, mut streams) = (Throttle::default(), tokio::task::JoinSet::new());
+        for _ in 0..1_000 {
+            let throttle = throttle.clone();
+            streams.spawn(async move { throttle.pass().await });
+        }
+        while !streams.is_empty() {
+            tokio::spawn(async {}).await.unwrap();
+            let passed = std::iter::from_fn(|| streams.try_join_next()).count();
+            assert!(passed <= 4 * STREAMS_AT_ONCE, "{passed}");
+            tokio::task::yield_now().await;
+        }
     }
 }

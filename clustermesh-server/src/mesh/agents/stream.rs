@@ -25,7 +25,7 @@ use crate::mesh::agents::listing::{can_resume, is_rolled_back, may_leave_out};
 use crate::mesh::agents::listing_queue::ListingQueue;
 use crate::mesh::agents::message::{AgentCodec, AgentMessage};
 use crate::mesh::agents::node_view::{NodeView, RemotePods};
-use crate::mesh::agents::outgoing::Outgoing;
+use crate::mesh::agents::outgoing::{Outgoing, Throttle};
 use crate::mesh::agents::private_keys::KeyAccess;
 use crate::mesh::agents::records::Records;
 use crate::metrics::WatchMetrics;
@@ -52,6 +52,7 @@ pub struct AgentStreamService {
     metrics: WatchMetrics,
     drain: Drain,
     permits: Permits,
+    throttle: Throttle,
     feed: Feed,
     listings: ListingQueue,
     ledgers: Arc<Ledgers>,
@@ -78,6 +79,7 @@ impl AgentStreamService {
             metrics,
             drain,
             permits: Permits::new(MAX_SESSIONS, MAX_STREAMS_OF_ONE_NODE),
+            throttle: Throttle::default(),
             listings: ListingQueue::default(),
             ledgers,
         }
@@ -204,6 +206,7 @@ impl AgentStreamService {
             messages: messages.clone(),
             metrics: self.metrics.clone(),
             permits: self.permits.clone(),
+            throttle: self.throttle.clone(),
             takes_packed: request.takes_packed,
             takes_watermarks: request.takes_watermarks,
         };
