@@ -23,6 +23,9 @@ const TELL_INTERVAL: Duration = Duration::from_millis(500);
 const TRAFFIC_INTERVAL: Duration = Duration::from_secs(5);
 /// Changes within this time go into one message.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(20);
+/// The same for each session of a replica with many, and its limit. Some of those report all the time.
+const COALESCE_PER_SESSION: Duration = Duration::from_micros(100);
+const COALESCE_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// A message without answer after this is told again.
 const TELL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the members of the group are looked at.
@@ -76,13 +79,22 @@ impl Gossip {
     /// Ends when the group has no such replica any more.
     async fn tell(self, store: Store, to: ReplicaId) {
         let mut changes = self.sessions.changes_here();
-        let mut taken = 0;
+        // A message with more behind it leaves out sessions that have changed again, so `complete` waits for the last one.
+        let (mut taken, mut complete) = (0, 0);
         let mut peers_told: Option<Instant> = None;
         let mut traffic_told: Option<Instant> = None;
         loop {
             changes.mark_unchanged();
             loop {
-                let (mut message, more) = self.sessions.since(taken);
+                let takes_progress = self.sessions.takes_progress(to);
+                if !takes_progress && complete != 0 {
+                    // It was rolled back to an earlier release, and may have ignored some.
+                    (taken, complete) = (0, 0);
+                }
+                let (mut message, more) = self.sessions.since(taken, complete);
+                if message.from_version == 0 {
+                    complete = 0;
+                }
                 // Agents report far more often than peers change.
                 if !more && peers_told.is_none_or(|told| told.elapsed() >= TELL_INTERVAL) {
                     peers_told = Some(Instant::now());
@@ -111,12 +123,15 @@ impl Gossip {
                     }
                 }
                 if !more {
+                    complete = if takes_progress { taken } else { 0 };
                     break;
                 }
             }
             // The registry outlives this task.
             let _changed_or_time = timeout(TELL_INTERVAL, changes.changed()).await;
-            tokio::time::sleep(COALESCE_INTERVAL).await;
+            let sessions = u32::try_from(self.sessions.count_here()).unwrap_or(u32::MAX);
+            let pause = COALESCE_PER_SESSION * sessions;
+            tokio::time::sleep(pause.clamp(COALESCE_INTERVAL, COALESCE_INTERVAL_MAX)).await;
         }
     }
 }

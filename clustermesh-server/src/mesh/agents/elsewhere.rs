@@ -24,6 +24,7 @@ struct Replica {
     epoch: u64,
     version: u64,
     heard: Instant,
+    takes_progress: bool,
     sessions: BTreeMap<String, Session>,
 }
 
@@ -61,6 +62,7 @@ impl Elsewhere {
                 epoch: told.epoch,
                 version: 0,
                 heard: Instant::now(),
+                takes_progress: told.takes_progress,
                 sessions: BTreeMap::new(),
             };
             replicas.insert(from, fresh);
@@ -69,7 +71,10 @@ impl Elsewhere {
             .get_mut(&from)
             .filter(|known| known.epoch == told.epoch && known.version == told.from_version)
             .ok_or_else(|| "an earlier message is missing; send the full state again".to_owned())?;
-        let changed = told.from_version == 0 || !told.open.is_empty() || !told.closed.is_empty();
+        let changed = told.from_version == 0
+            || !told.open.is_empty()
+            || !told.closed.is_empty()
+            || !told.progressed.is_empty();
         for node in told.closed {
             replica.sessions.remove(&node);
         }
@@ -81,9 +86,20 @@ impl Elsewhere {
             let (node, session) = session_from_wire(open);
             replica.sessions.insert(node, session);
         }
+        for progress in told.progressed {
+            let session = replica.sessions.get_mut(&progress.node);
+            let session = session.ok_or("a session is missing; send the full state again")?;
+            take_progress(&mut session.report, progress);
+        }
         replica.version = told.to_version;
         replica.heard = Instant::now();
         Ok(changed)
+    }
+
+    /// Whether that replica understands [`wire::Progress`]. Earlier releases ignore it.
+    pub(super) fn takes_progress(&self, replica: ReplicaId) -> bool {
+        let replicas = self.replicas.lock();
+        replicas.get(&replica).is_some_and(|of| of.takes_progress)
     }
 
     /// The number of sessions at each replica that is heard.
@@ -101,8 +117,8 @@ impl Elsewhere {
             .any(|replica| replica.sessions.contains_key(node) && replica.is_heard())
     }
 
-    /// The newest report of `node`, if it is connected to another replica that is heard.
-    pub(super) fn report(&self, node: &str) -> Option<Report> {
+    /// Reads the newest report of `node`, if it is connected to another replica that is heard.
+    pub(super) fn read<T>(&self, node: &str, read: impl FnOnce(&Report) -> T) -> Option<T> {
         let replicas = self.replicas.lock();
         let reports = replicas
             .values()
@@ -110,7 +126,7 @@ impl Elsewhere {
             .filter_map(|replica| replica.sessions.get(node));
         reports
             .max_by_key(|session| session.report.reported)
-            .map(|session| session.report.clone())
+            .map(|session| read(&session.report))
     }
 
     /// For each node that is connected to another replica: the nodes that do not answer it, as the replicas tell.
@@ -147,14 +163,58 @@ impl Elsewhere {
     }
 }
 
+fn reported_at(age_ms: i64) -> Option<Instant> {
+    Instant::now().checked_sub(Duration::from_millis(u64::try_from(age_ms).ok()?))
+}
+
+fn age_ms(report: &Report) -> i64 {
+    let age = report.age();
+    age.and_then(|age| i64::try_from(age.as_millis()).ok())
+        .unwrap_or(-1)
+}
+
+fn take_progress(report: &mut Report, progress: wire::Progress) {
+    for (source, revision) in report.applied.iter_mut().zip(progress.revisions) {
+        source.revision = revision;
+    }
+    let paths = report.encryption.iter_mut().flat_map(|of| &mut of.paths);
+    let numbers = progress
+        .path_nodes
+        .into_iter()
+        .zip(progress.path_round_trip_micros);
+    for (path, numbers) in paths.zip(numbers) {
+        (path.nodes, path.round_trip_micros) = numbers;
+    }
+    report.lagging_features = progress.lagging_features;
+    report.reported = reported_at(progress.report_age_ms);
+}
+
+pub(super) fn progress_to_wire(node: &str, report: &Report) -> wire::Progress {
+    let paths = || report.encryption.iter().flat_map(|of| &of.paths);
+    wire::Progress {
+        node: node.to_owned(),
+        report_age_ms: age_ms(report),
+        revisions: report.applied.iter().map(|of| of.revision).collect(),
+        path_nodes: paths().map(|of| of.nodes).collect(),
+        path_round_trip_micros: paths().map(|of| of.round_trip_micros).collect(),
+        lagging_features: report.lagging_features.clone(),
+    }
+}
+
+/// Whether a replica that has `old` needs only the [`wire::Progress`] of `new`.
+pub(super) fn is_progress(mut old: Report, new: &Report) -> bool {
+    take_progress(&mut old, progress_to_wire("", new));
+    old.reported = new.reported;
+    old == *new
+}
+
 fn session_from_wire(open: wire::OpenSession) -> (String, Session) {
-    let age = u64::try_from(open.report_age_ms).ok();
     let report = Report {
         agent_version: open.agent_version,
         map_layout_version: open.map_layout_version,
         underlay_addresses: open.underlay_addresses,
         applied: open.applied,
-        reported: age.and_then(|age| Instant::now().checked_sub(Duration::from_millis(age))),
+        reported: reported_at(open.report_age_ms),
         refused_records: open.refused_records.into_iter().collect(),
         encryption: open.encryption,
         reachability: open.reachability,
@@ -181,10 +241,7 @@ pub(super) fn session_to_wire(node: &str, instance_id: &str, report: &Report) ->
         map_layout_version: report.map_layout_version,
         underlay_addresses: report.underlay_addresses.clone(),
         applied: report.applied.clone(),
-        report_age_ms: report
-            .age()
-            .and_then(|age| i64::try_from(age.as_millis()).ok())
-            .unwrap_or(-1),
+        report_age_ms: age_ms(report),
         refused_records: report.refused_records.clone().into_iter().collect(),
         encryption: report.encryption.clone(),
         reachability: report.reachability.clone(),

@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use super::dead::{Evidence, NodeName, dead_to_most};
-use super::elsewhere::{Elsewhere, MAX_SESSIONS_PER_MESSAGE, session_to_wire};
+use super::elsewhere::{
+    Elsewhere, MAX_SESSIONS_PER_MESSAGE, is_progress, progress_to_wire, session_to_wire,
+};
 use super::report::Report;
 use super::traffic::Traffic;
 use crate::mesh::gossip::wire::Gossip;
@@ -84,6 +86,8 @@ impl Nodes {
 struct Entry {
     serial: u64,
     version: u64,
+    /// That of the last change that was more than progress.
+    whole_version: u64,
     instance_id: String,
     /// Dropping it ends the session's task.
     replaced: Option<oneshot::Sender<Ending>>,
@@ -190,6 +194,7 @@ impl Registry {
             Entry {
                 serial,
                 version,
+                whole_version: version,
                 instance_id: instance_id.to_owned(),
                 replaced: Some(keep),
                 report,
@@ -231,10 +236,25 @@ impl Registry {
     /// The report of `node`, if it is connected to this or another replica.
     #[must_use]
     pub fn report(&self, node: &str) -> Option<Report> {
+        self.read(node, Report::clone)
+    }
+
+    /// Reads that report under a lock. A copy takes hundreds of allocations in a large mesh.
+    pub(crate) fn read<T>(&self, node: &str, read: impl Fn(&Report) -> T) -> Option<T> {
         let nodes = self.inner.nodes.lock();
-        let here = nodes.open.get(node).map(|entry| entry.report.clone());
+        let here = nodes.open.get(node).map(|entry| read(&entry.report));
         drop(nodes);
-        here.or_else(|| self.inner.elsewhere.report(node))
+        here.or_else(|| self.inner.elsewhere.read(node, read))
+    }
+
+    /// The number of sessions at this replica.
+    pub(crate) fn count_here(&self) -> usize {
+        self.inner.nodes.lock().open.len()
+    }
+
+    /// Whether that replica takes the progress of a session in place of its whole report.
+    pub(crate) fn takes_progress(&self, replica: ReplicaId) -> bool {
+        self.inner.elsewhere.takes_progress(replica)
     }
 
     /// Nodes that give no answer to the connected nodes of the cluster `own`.
@@ -278,8 +298,8 @@ impl Registry {
     }
 
     /// Returns the changes at this replica since version `taken` (0: everything), and whether there are more than go
-    /// into one message.
-    pub(crate) fn since(&self, taken: u64) -> (Gossip, bool) {
+    /// into one message. The receiver has each session as it was at the version `complete`, or newer; 0 sends whole reports.
+    pub(crate) fn since(&self, taken: u64, complete: u64) -> (Gossip, bool) {
         let nodes = self.inner.nodes.lock();
         // Ends that are forgotten cannot be told: all begins anew.
         let taken = if taken < nodes.forgotten { 0 } else { taken };
@@ -303,10 +323,18 @@ impl Registry {
                 Some((last, _)) if more => *last,
                 _ => nodes.version,
             },
+            takes_progress: true,
             ..Gossip::default()
         };
         for (version, node) in changed {
             match nodes.open.get(node) {
+                Some(entry)
+                    if entry.version == version && entry.whole_version <= complete.min(taken) =>
+                {
+                    message
+                        .progressed
+                        .push(progress_to_wire(node, &entry.report));
+                }
                 Some(entry) if entry.version == version => {
                     let open = session_to_wire(node, &entry.instance_id, &entry.report);
                     message.open.push(open);
@@ -407,18 +435,30 @@ impl OpenSession {
             .filter(|entry| entry.serial == self.serial)
         {
             entry.version = version;
-            entry.report.lacking.take();
-            entry.report.applied = sources;
-            entry.report.refused_records = refused_records;
-            entry.report.encryption = encryption;
-            entry.report.reachability = reachability;
-            entry.report.sending = sending;
-            entry.report.policies = policies;
-            entry.report.lagging_features = lagging_features;
-            entry.report.problems = problems;
-            entry.report.bgp_sessions = bgp_sessions;
-            entry.report.won_addresses = won_addresses;
-            entry.report.reported = Some(Instant::now());
+            let new = Report {
+                agent_version: entry.report.agent_version.clone(),
+                map_layout_version: entry.report.map_layout_version,
+                underlay_addresses: entry.report.underlay_addresses.clone(),
+                applied: sources,
+                reported: Some(Instant::now()),
+                refused_records,
+                problems,
+                encryption,
+                reachability,
+                sending,
+                policies,
+                lagging_features,
+                bgp_sessions,
+                won_addresses,
+                ..Report::default()
+            };
+            let mut old = std::mem::replace(&mut entry.report, new);
+            let (is_first, lacking) = (old.reported.is_none(), std::mem::take(&mut old.lacking));
+            if !is_first && is_progress(old, &entry.report) {
+                entry.report.lacking = lacking;
+            } else {
+                entry.whole_version = version;
+            }
         }
         drop(nodes);
         self.registry.bump_here();

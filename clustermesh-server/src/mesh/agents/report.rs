@@ -14,7 +14,7 @@ use clustermesh_api::v1::{
 const LAYOUT_WITH_PROBES: u32 = 5;
 
 /// Data about one connected node.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Report {
     /// Version of the agent.
     pub agent_version: String,

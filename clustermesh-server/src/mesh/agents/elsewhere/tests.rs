@@ -2,13 +2,13 @@ use super::super::registry::Registry;
 use super::*;
 use clustermesh_api::manifest::Capability;
 use clustermesh_api::v1::{
-    EncryptionReport, ReachabilityReport, ReportApplied, SendingReport, SourceRevision,
+    EncryptionReport, PathReport, ReachabilityReport, ReportApplied, SendingReport, SourceRevision,
 };
 
 /// Passes on what `from` has since `taken`; the version that it then has.
 fn pass(from: &Registry, to: &Registry, mut taken: u64) -> Result<u64, String> {
     loop {
-        let (message, more) = from.since(taken);
+        let (message, more) = from.since(taken, 0);
         taken = message.to_version;
         to.take_from(1, message)?;
         if !more {
@@ -76,7 +76,7 @@ fn another_replica_knows_sessions_reports_and_ends() {
     let taken = pass(&here, &there, taken).unwrap();
     assert!(!there.is_open("w1") && there.is_open("w2"));
     // Nothing new is a sign of life, not a change.
-    let (message, _) = here.since(taken);
+    let (message, _) = here.since(taken, 0);
     assert_eq!((message.open.len(), message.closed.len()), (0, 0));
     let changes = there.changes();
     pass(&here, &there, taken).unwrap();
@@ -107,7 +107,7 @@ fn many_sessions_go_in_several_messages() {
     let sessions: Vec<_> = (0..count)
         .map(|n| here.open(&format!("w{n}"), "a", Report::default()).unwrap())
         .collect();
-    let (first, more) = here.since(0);
+    let (first, more) = here.since(0, 0);
     assert!(more && first.open.len() == MAX_SESSIONS_PER_MESSAGE);
     let taken = pass(&here, &there, 0).unwrap();
     assert!((0..count).all(|n| there.is_open(&format!("w{n}"))));
@@ -135,11 +135,56 @@ fn another_instance_is_refused_while_the_first_is_connected_elsewhere() {
 fn who_is_not_heard_counts_no_more() {
     let (here, there) = (Registry::new(), Elsewhere::default());
     let _session = here.open("w1", "a", Report::default()).unwrap();
-    let (message, _) = here.since(0);
+    let (message, _) = here.since(0, 0);
     there.take(1, message).unwrap();
-    assert!(there.report("w1").is_some());
+    assert!(there.read("w1", |_| ()).is_some());
     let long_ago = Instant::now().checked_sub(SILENCE_MAX).unwrap();
     there.replicas.lock().get_mut(&1).unwrap().heard = long_ago;
-    assert!(there.report("w1").is_none());
+    assert!(there.read("w1", |_| ()).is_none());
     assert_eq!(there.other_holder("w1", "b"), None);
+}
+
+fn at(number: u32, path: &str) -> ReportApplied {
+    ReportApplied {
+        sources: vec![revision(number.into())],
+        lagging_features: vec![format!("f{number}")],
+        encryption: Some(EncryptionReport {
+            paths: vec![PathReport {
+                cluster: "c2".into(),
+                path: path.into(),
+                nodes: number,
+                round_trip_micros: 2 * number,
+            }],
+            ..Default::default()
+        }),
+        ..Default::default()
+    }
+}
+
+#[test]
+fn a_report_with_only_other_numbers_travels_as_progress() {
+    let (here, there) = (Registry::new(), Registry::new());
+    let session = here.open("w1", "a", Report::default()).unwrap();
+    let mut taken = pass(&here, &there, 0).unwrap();
+    assert!(there.takes_progress(1) && !there.takes_progress(2));
+    for (reports, is_whole) in [
+        (vec![at(1, "direct")], true),
+        (vec![at(2, "direct")], false),
+        (vec![at(3, "public"), at(4, "public")], true),
+        (vec![at(5, "public"), at(6, "public")], false),
+    ] {
+        reports.into_iter().for_each(|of| session.applied(of));
+        assert_eq!(here.since(taken, 0).0.open.len(), 1, "an earlier release");
+        assert_eq!(here.since(0, taken).0.open.len(), 1, "a new beginning");
+        let (message, _) = here.since(taken, taken);
+        let counts = [message.open.len(), message.progressed.len()];
+        assert_eq!(counts, [is_whole, !is_whole].map(usize::from));
+        taken = message.to_version;
+        let changes = there.changes();
+        there.take_from(1, message).unwrap();
+        assert!(changes.has_changed().unwrap());
+        let [mut own, mut told] = [&here, &there].map(|of| of.report("w1").unwrap());
+        assert!(own.reported.take().is_some() && told.reported.take().is_some());
+        assert_eq!(own, told);
+    }
 }
