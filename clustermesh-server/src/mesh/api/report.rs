@@ -20,14 +20,14 @@ const KEPT_SERVICES_NAMED_MAX: usize = 1_000;
 const CONFLICTS_NAMED_MAX: usize = 32;
 
 /// A node that this cluster has on record.
-pub(super) struct RecordedNode {
-    pub(super) record: Node,
+struct RecordedNode {
+    record: Node,
     /// `None`: it never had a session.
-    pub(super) session: Option<Session>,
+    session: Option<Session>,
 }
 
 /// All nodes on record, by name.
-pub(super) fn recorded_nodes(shared: &Shared) -> Vec<RecordedNode> {
+fn recorded_nodes(shared: &Shared) -> Vec<RecordedNode> {
     shared.store.read(|state| {
         let reader = StateReader(state);
         reader

@@ -4,18 +4,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_api::keys::{Kind, RecordKey};
 use clustermesh_api::limits::WAIT_MAX_MS;
 use clustermesh_api::manifest::Capabilities;
-use clustermesh_api::records::SessionState;
+use clustermesh_api::records::{Node, Session, SessionState};
 use clustermesh_api::v1::{Laggard, SourceRevision, WaitProgress};
 use clustermesh_core::auth::Access;
 use clustermesh_mesh::policy_agents::needed;
+use clustermesh_mesh::{Kv, Reader as _};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::Shared;
-use super::report::{RecordedNode, recorded_nodes};
+use crate::mesh::agents::report::Report;
 use crate::mesh::reader::StateReader;
 use crate::store::Store;
 
@@ -127,7 +129,7 @@ fn look(
     targets: &[SourceRevision],
     silent: &BTreeMap<String, String>,
 ) -> WaitProgress {
-    let nodes = recorded_nodes(shared);
+    let nodes = node_names(shared);
     let nodes_total = u32::try_from(nodes.len()).unwrap_or(u32::MAX);
     let mut lagging = 0;
     let mut laggards: Vec<Laggard> = silent
@@ -146,18 +148,23 @@ fn look(
             .read(|state| needed(&StateReader(state), &shared.settings))
     };
     for node in nodes {
-        let missing = behind.get(&node.record.name);
-        let ignores = missing.is_some_and(|missing| !missing.is_disjoint(&needed));
-        let reason = lag(shared, targets, &node);
-        if let Some(reason) = reason.or_else(|| ignores.then(|| IGNORES.to_owned())) {
-            lagging += 1;
-            if laggards.len() < MAX_NAMED_LAGGARDS {
-                laggards.push(Laggard {
-                    node: node.record.name,
-                    reason,
-                });
-            }
+        let ignores = behind
+            .get(&node)
+            .is_some_and(|missing| !missing.is_disjoint(&needed));
+        let has_all = |report: &Report| targets.iter().all(|target| report.has_applied(target));
+        if !ignores && shared.registry.read(&node, has_all) == Some(true) {
+            continue;
         }
+        if laggards.len() < MAX_NAMED_LAGGARDS {
+            let reason = shared.registry.read(&node, |report| lag(targets, report));
+            let reason = reason.unwrap_or_else(|| Some(absence(shared, &node)));
+            // It may have reported meanwhile.
+            let Some(reason) = reason.or_else(|| ignores.then(|| IGNORES.to_owned())) else {
+                continue;
+            };
+            laggards.push(Laggard { node, reason });
+        }
+        lagging += 1;
     }
     WaitProgress {
         targets: targets.to_vec(),
@@ -168,21 +175,44 @@ fn look(
     }
 }
 
-/// Why a node does not count as having applied; `None`: it has.
-fn lag(shared: &Shared, targets: &[SourceRevision], node: &RecordedNode) -> Option<String> {
-    let Some(report) = shared.registry.report(&node.record.name) else {
-        let stale = node
-            .session
-            .as_ref()
-            .filter(|session| session.state == SessionState::Stale);
-        return Some(match stale {
-            Some(session) => format!(
-                "stale since {} ms (Unix time): its agent is not connected",
-                session.since_unix_ms
-            ),
-            None => "its agent is not connected".to_owned(),
-        });
+/// All nodes on record. The key of a connected one spares decoding its record.
+fn node_names(shared: &Shared) -> Vec<String> {
+    let prefix = Kind::Nodes.state_prefix(&shared.settings.name);
+    let records = shared
+        .store
+        .read(|state| StateReader(state).list(prefix.as_bytes()));
+    let name = |kv: &Kv| {
+        let keyed = str::from_utf8(&kv.key)
+            .ok()
+            .and_then(|key| key.strip_prefix(&*prefix));
+        match keyed.filter(|name| shared.registry.is_open(name)) {
+            Some(name) => Some(name.to_owned()),
+            None => Node::decode(&kv.value).ok().map(|record| record.name),
+        }
     };
+    records.iter().filter_map(name).collect()
+}
+
+/// The reason for a node without a session.
+fn absence(shared: &Shared, node: &str) -> String {
+    let key = RecordKey::Session {
+        node: node.to_owned(),
+    };
+    let record = shared
+        .store
+        .read(|state| StateReader(state).get(&key.to_bytes()));
+    let session = record.and_then(|kv| Session::decode(&kv.value).ok());
+    match session.filter(|session| session.state == SessionState::Stale) {
+        Some(session) => format!(
+            "stale since {} ms (Unix time): its agent is not connected",
+            session.since_unix_ms
+        ),
+        None => "its agent is not connected".to_owned(),
+    }
+}
+
+/// Why a connected node does not count as having applied; `None`: it has.
+fn lag(targets: &[SourceRevision], report: &Report) -> Option<String> {
     let missing: Vec<String> = targets
         .iter()
         .filter(|target| !report.has_applied(target))
