@@ -1,5 +1,7 @@
 //! Reconciles one nftables table: writes it when the wanted one changes, or when another program has changed or removed it.
 
+mod ruleset;
+
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
@@ -14,6 +16,7 @@ use tracing::{debug, info, warn};
 
 use super::nftables::{commit_by, content};
 use super::{NetlinkError, delete_table, has_table};
+use ruleset::Ruleset;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -89,6 +92,9 @@ pub struct Keeper {
     /// The hash of the content after the last write, and the last generation at which the content was right.
     hash: Option<u64>,
     generation: Option<u32>,
+    ruleset: Option<Arc<Ruleset>>,
+    /// Whether the table existed at that generation.
+    existed: Option<(u32, bool)>,
     /// True if the elements were left out then.
     has_unread_elements: bool,
     elements_due: Instant,
@@ -110,6 +116,8 @@ impl Keeper {
             has_restored: false,
             hash: None,
             generation: None,
+            ruleset: None,
+            existed: None,
             has_unread_elements: false,
             elements_due: Instant::now(),
             owner: None,
@@ -135,32 +143,44 @@ impl Keeper {
         outcome
     }
 
-    /// Changes some elements of a [split](Wanted::Split) table. False if the next [`Self::keep`] needs all elements instead.
+    /// Changes some elements of the last written table. False if the next [`Self::keep`] needs all elements instead.
     pub async fn amend(&mut self, gone: &[Set], come: &[Set]) -> bool {
         let batch = Batch::new(self.id).amend(gone, come);
         if batch.is_empty() {
             return true;
         }
-        if self.elements.is_empty() || !std::mem::take(&mut self.is_certain) {
+        let sets = match &mut self.table {
+            Some(table) if self.is_whole => &mut table.sets,
+            _ => &mut self.elements,
+        };
+        if sets.is_empty() || !std::mem::take(&mut self.is_certain) {
             return false;
         }
-        if let Err(error) = commit_by(&mut self.owner, batch).await {
+        let committed = match &self.ruleset {
+            Some(ruleset) => ruleset.commit(&mut self.owner, batch).await,
+            None => commit_by(&mut self.owner, batch).await,
+        };
+        if let Err(error) = committed {
             debug!(%error, table = %self.id, "cannot change single elements; writing the whole table");
             self.is_damaged = true;
             return false;
         }
         self.is_certain = true;
-        for set in &mut self.elements {
+        for set in sets {
             set.amend(gone, come);
         }
-        // If nobody else has committed, the content is still right.
-        self.generation = self.generation.map(|before| before.wrapping_add(1));
         true
     }
 
     async fn write(&mut self, wanted: Wanted<'_>) -> Result<bool, NetlinkError> {
-        let exists = has_table(self.id)?;
-        self.is_damaged = self.is_damaged || !exists || self.has_changed().await;
+        let now = self.generation_now();
+        let exists = match self.existed {
+            // An owned table ends with its socket, which makes no new generation.
+            Some((then, exists)) if now == Some(then) && !self.id.is_owned() => exists,
+            _ => has_table(self.id)?,
+        };
+        self.existed = now.map(|now| (now, exists));
+        self.is_damaged = self.is_damaged || !exists || self.has_changed(now).await;
         let is_intact = self.is_certain && !self.is_damaged;
         let is_written = |table| is_intact && self.table.as_ref() == Some(table);
         let unchanged = Batch::new(self.id);
@@ -187,7 +207,7 @@ impl Keeper {
         let writes = !batch.is_empty();
         self.has_restored = false;
         if writes {
-            self.is_certain = false;
+            (self.is_certain, self.existed) = (false, None);
             let committed = commit_by(&mut self.owner, batch).await;
             // The kernel redefines no chain or set. An earlier run's table may have got others of the same names.
             let is_refused = |error: &NetlinkError| !TRANSIENT.contains(&error.source.kind());
@@ -217,19 +237,30 @@ impl Keeper {
         if writes {
             // This notes the hash. The next call sees any difference again.
             (self.hash, self.generation) = (None, None);
-            self.has_changed().await;
+            self.has_changed(None).await;
         }
         Ok(writes)
     }
 
-    /// Returns whether the kernel's table is known to differ from the last write.
-    async fn has_changed(&mut self) -> bool {
+    fn generation_now(&mut self) -> Option<u32> {
+        // After an error, the socket may hold a late answer.
+        let ruleset = self.ruleset.take().or_else(|| Ruleset::open().ok())?;
+        let now = ruleset.generation().ok()?;
+        self.ruleset = Some(ruleset);
+        Some(now)
+    }
+
+    /// Returns whether the kernel's table is known to differ from the last write. `now` is the present generation.
+    async fn has_changed(&mut self, now: Option<u32>) -> bool {
         let Some(table) = self.table.as_ref().filter(|_| self.is_certain) else {
             return false;
         };
         let with_elements = Instant::now() >= self.elements_due;
-        let is_read = self.generation.is_some() && self.generation == content::generation().ok();
-        if is_read && !(self.has_unread_elements && with_elements) {
+        if let (Some(ruleset), Some(known), Some(now)) = (&self.ruleset, self.generation, now)
+            && !(self.has_unread_elements && with_elements)
+            && ruleset.has_only_noted(known, now).await
+        {
+            self.generation = Some(now);
             return false;
         }
         let found = match content::read(self.id, with_elements).await {
@@ -476,6 +507,33 @@ mod tests {
                 nft("add chain inet other more");
                 assert!(!keeper.keep(wanted).await.unwrap());
             }
+        });
+    }
+
+    #[test]
+    fn only_the_commits_of_other_programs_make_a_keeper_read_its_table() {
+        in_own_namespace(async {
+            let whole = |id| Table {
+                id,
+                sets: peers(1).into(),
+                ..table("eth0")
+            };
+            let [mut keeper, mut other] = [ID, TableId::inet("second")].map(Keeper::new);
+            for keeper in [&mut other, &mut keeper] {
+                keeper.keep(Wanted::Table(&whole(keeper.id))).await.unwrap();
+            }
+            // A reading would find this wrong.
+            let hash = keeper.hash.replace(0);
+            assert!(other.amend(&[], &peers(2)).await && keeper.amend(&peers(1), &peers(3)).await);
+            assert!(!keeper.keep(Wanted::Unknown).await.unwrap());
+            keeper.hash = hash;
+            let right = ruleset();
+            assert!(right.contains("{ 192.0.2.3 }"), "{right}");
+            assert!(other.amend(&[], &peers(4)).await);
+            nft("add element inet kept peers_ip { 192.0.2.9 }");
+            assert!(other.amend(&peers(4), &[]).await);
+            assert!(keeper.keep(Wanted::Unknown).await.unwrap());
+            assert_eq!(ruleset(), right);
         });
     }
 

@@ -111,7 +111,7 @@ fn look_up(table: TableId) -> io::Result<Option<bool>> {
     }
 }
 
-fn open() -> io::Result<Socket> {
+pub fn open() -> io::Result<Socket> {
     let socket = raw::open(NETLINK_NETFILTER)?;
     // Errors would otherwise quote the whole request.
     socket.set_cap_ack(true)?;

@@ -68,11 +68,7 @@ impl Content {
 }
 
 /// Returns a number that changes with each commit of any program.
-pub fn generation() -> io::Result<u32> {
-    generation_by(&open()?)
-}
-
-fn generation_by(socket: &Socket) -> io::Result<u32> {
+pub fn generation_by(socket: &Socket) -> io::Result<u32> {
     let mut found = None;
     raw::ask(socket, GET_GENERATION, 0, &[0; HEADER_BYTES], |body| {
         let id = body
