@@ -26,15 +26,24 @@ const GROUPS: [MulticastGroup; 7] = [
 /// # Errors
 /// No netlink socket.
 pub fn changes() -> Result<watch::Receiver<()>, NetlinkError> {
-    watch(|_, ()| true)
+    watch(&GROUPS, |_, ()| true)
 }
 
-/// The same without the routes that the connection with this port writes. The value counts the events that may concern our routes.
+/// The same for links and addresses alone.
+///
+/// # Errors
+/// No netlink socket.
+pub fn address_changes() -> Result<watch::Receiver<()>, NetlinkError> {
+    use MulticastGroup::{Ipv4Ifaddr, Ipv6Ifaddr, Link};
+    watch(&[Link, Ipv4Ifaddr, Ipv6Ifaddr], |_, ()| true)
+}
+
+/// As [`changes`], without the routes that the connection with this port writes. The value counts the events that may concern our routes.
 ///
 /// # Errors
 /// No netlink socket.
 pub fn changes_by_others(port: u32) -> Result<watch::Receiver<u64>, NetlinkError> {
-    watch(move |message, count: &mut u64| {
+    watch(&GROUPS, move |message, count: &mut u64| {
         let is_of_routes = match &message.payload {
             NetlinkPayload::InnerMessage(
                 RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route),
@@ -49,9 +58,10 @@ pub fn changes_by_others(port: u32) -> Result<watch::Receiver<u64>, NetlinkError
 
 /// `note` returns whether a message is news.
 fn watch<T: Default + Send + Sync + 'static>(
+    groups: &[MulticastGroup],
     note: impl Fn(&NetlinkMessage<RouteNetlinkMessage>, &mut T) -> bool + Send + 'static,
 ) -> Result<watch::Receiver<T>, NetlinkError> {
-    let (connection, _, mut messages) = rtnetlink::new_multicast_connection(&GROUPS)
+    let (connection, _, mut messages) = rtnetlink::new_multicast_connection(groups)
         .map_err(|error| NetlinkError::other("open a netlink socket for events", error))?;
     tokio::spawn(connection);
     let (sender, receiver) = watch::channel(T::default());
@@ -97,11 +107,13 @@ mod tests {
     fn a_new_address_is_noticed() {
         in_own_namespace(async {
             let handle = connect().unwrap();
-            let mut changes = changes().unwrap();
+            let receivers = [changes().unwrap(), address_changes().unwrap()];
             let lo = link_by_name(&handle, "lo").await.unwrap().unwrap();
             let address = "192.0.2.1".parse().unwrap();
             add_address(&handle, lo.index, address).await.unwrap();
-            changes.changed().await.unwrap();
+            for mut changes in receivers {
+                changes.changed().await.unwrap();
+            }
         });
     }
 

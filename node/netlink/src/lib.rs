@@ -26,7 +26,7 @@ mod transparent;
 
 use std::io;
 
-pub use changes::{changes, changes_by_others};
+pub use changes::{address_changes, changes, changes_by_others};
 pub use conntrack::{
     Original, Originals, Tracked, Translation, Translations, forget_connections, put_translations,
     translations,

@@ -8,6 +8,7 @@ use clustermesh_process::LastFault;
 use tracing::{info, warn};
 
 use crate::base::config::Config;
+use crate::base::ticks;
 use crate::contract::signals::Signals;
 
 /// Interval at which the configuration is read.
@@ -19,8 +20,15 @@ pub async fn follow(config: &Config, client: &Client, signals: Option<&Signals>)
     let mut labels = config.labels.clone();
     let mut known = config.client();
     let mut last = LastFault::default();
+    let (mut reads, mut parsed) = (ticks::every(READ_EVERY), None);
     loop {
-        tokio::time::sleep(READ_EVERY).await;
+        reads.tick().await;
+        // Parsing it would be much of an idle agent's work.
+        let text = std::fs::read(&config.file).ok();
+        if text.is_some() && text == parsed && last.current().is_none() {
+            continue;
+        }
+        parsed = text;
         let before = known.endpoints.clone();
         let read = tokio::task::block_in_place(|| read_again(config, client, &mut known));
         if let Some(signals) = signals.filter(|_| known.endpoints != before) {

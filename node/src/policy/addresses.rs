@@ -26,16 +26,27 @@ use crate::kernel::host::{HOST_DEVICE, HostAddresses, host_addresses};
 use crate::netlink::{self, Keeper, Wanted};
 
 pub const TABLE: TableId = TableId::inet("clustermesh_machine");
-/// Interval at which a node lists its addresses.
+/// Interval at which a node lists its addresses while they change. The kernel then describes every pod's interface, too.
 const LIST_EVERY: Duration = Duration::from_secs(2);
+/// The same interval while the kernel reports no change.
+const IDLE_LIST_EVERY: Duration = Duration::from_secs(30);
 
 /// Tells the server about changes of a node's addresses, until the drain.
 pub async fn report(policy: Arc<PolicyFeature>, drain: Drain) {
-    let mut listings = ticks::every(LIST_EVERY);
+    let [mut listings, mut idle_listings] = [LIST_EVERY, IDLE_LIST_EVERY].map(ticks::every);
+    let mut changes = netlink::address_changes().ok();
     loop {
         tokio::select! {
-            () = listings.tick() => {}
+            () = listings.tick() => {
+                if changes.as_ref().is_some_and(|of| matches!(of.has_changed(), Ok(false))) {
+                    continue;
+                }
+            }
+            () = idle_listings.tick() => {}
             () = drain.draining() => return,
+        }
+        if let Some(changes) = &mut changes {
+            changes.mark_unchanged();
         }
         if policy.list_addresses().await {
             policy.node.signals.hello_changes.send_replace(());
