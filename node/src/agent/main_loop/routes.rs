@@ -59,11 +59,12 @@ impl MainLoop {
             .node
             .reconciler
             .snapshot()
-            .filter(|now| now.translated().is_none() && !self.is_reduced());
+            .filter(|_| !self.is_reduced());
         if let (Some(before), Some(now), Some(facts)) = (self.routed.take(), now, &self.facts)
             && before.is_settled()
             && now.is_settled()
             && let Some(delta) = now.remote_pod_cidrs_since(&before)
+            && !self.has_translated_range(&delta)
             && host::change_routes(
                 &self.route_writer.0,
                 self.pair,
@@ -79,6 +80,14 @@ impl MainLoop {
             return Ok(());
         }
         self.ensure_routes().await
+    }
+
+    /// A node that claims one of NAT64's ranges as its pod CIDR must not change that route.
+    fn has_translated_range(&self, delta: &[(IpNetwork, Option<u16>)]) -> bool {
+        let ranges = nat64::routes(&self.node, &self.underlay, true);
+        delta
+            .iter()
+            .any(|(cidr, _)| ranges.iter().any(|(range, _)| range == cidr))
     }
 
     pub(super) async fn ensure_routes(&mut self) -> anyhow::Result<()> {
