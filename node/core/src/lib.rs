@@ -18,6 +18,7 @@ pub mod exclusions;
 mod fair;
 mod hashes;
 pub mod health;
+mod intervals;
 pub mod kernel;
 pub mod labels;
 pub mod lb;

@@ -61,7 +61,7 @@ pub use compile::{
     PolicyGateway, RANGES_PER_IDENTITY_MAX, Room, TooLarge, further_address_key,
 };
 pub use gateway::{GatewayRules, Identities, Owners};
-pub use host::{HOST_LOG_AUDITED, HOST_LOG_GROUP, Host, HostMode, OwnTraffic};
+pub use host::{HOST_LOG_AUDITED, HOST_LOG_GROUP, Host, HostMode, HostSets, OwnTraffic};
 pub use judge::{ALL_PORTS, PolicyEvaluation, Ports};
 pub use machine::Machine;
 pub use names::{API_SERVER_NAME, Answered, FqdnAddress, FqdnCache, Usage, answered};

@@ -18,7 +18,7 @@ use super::keys::{KEY_FILE, NEXT_KEY_FILE};
 use super::metrics::{DeviceMetrics, FaultMetrics};
 use super::relay::{self, RelayMetrics};
 use super::signals::DeviceSignals;
-use super::strict_mode::{self, MESH_FILE, MeshGuard};
+use super::strict_mode::{self, MESH_CHANGES_FILE, MESH_FILE, MeshGuard};
 use super::{EncryptionFeature, further_addresses, left_over, paths, task, verify};
 use crate::base::config::Config;
 use crate::base::config::encryption::Switch;
@@ -133,7 +133,8 @@ impl Lifecycle for EncryptionFeature {
     }
 
     fn paths(config: &Config) -> Vec<PathBuf> {
-        let state = [KEY_FILE, NEXT_KEY_FILE, MESH_FILE].map(|name| config.state_dir.join(name));
+        let state = [KEY_FILE, NEXT_KEY_FILE, MESH_FILE, MESH_CHANGES_FILE]
+            .map(|name| config.state_dir.join(name));
         let run = config.run_dir.join(SOCKET).parent().map(PathBuf::from);
         state.into_iter().chain(run).collect()
     }

@@ -1,14 +1,16 @@
 //! Strict mode. It keeps the mesh's prefixes in the kernel and in the state directory, so that they are guarded before any
 //! record is read.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_ebpf::abi::{MeshKey, MeshValue};
 use clustermesh_node_core::Snapshot;
-use clustermesh_node_core::encryption::mesh_prefixes::{FixedPrefixes, MeshPrefixes};
+use clustermesh_node_core::encryption::mesh_prefixes::{
+    FixedPrefixes, MeshPrefix, MeshPrefixes, mesh_key,
+};
 use clustermesh_node_core::kernel::plan::changes;
 use clustermesh_process::{Drain, LastFault, Stopwatch};
 use tokio::sync::watch;
@@ -25,6 +27,9 @@ use crate::kernel::maps::write;
 
 /// The prefixes of earlier runs.
 pub(super) const MESH_FILE: &str = "mesh.json";
+/// Those that have come or gone since that file was written, which takes long in a large mesh.
+pub(super) const MESH_CHANGES_FILE: &str = "mesh-changes.json";
+const CHANGES_MAX: usize = 1_024;
 /// Shortest time between two passes, each of which may write a file.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 /// Interval at which prefixes that are about to expire are checked.
@@ -42,6 +47,8 @@ pub(super) struct Inner {
     prefixes: MeshPrefixes,
     /// True if the learnt prefixes are in the state directory.
     is_stored: bool,
+    /// The contents of [`MESH_CHANGES_FILE`], with true for those that have come.
+    changes: BTreeMap<MeshPrefix, bool>,
     /// True if prefixes have been learnt, now or in an earlier run.
     has_learnt: bool,
     /// True if the programs are attached.
@@ -59,12 +66,25 @@ impl MeshGuard {
         if !node.config.encryption.strict {
             return Ok(None);
         }
-        let stored = node.files.read_rules::<Option<Vec<_>>>(MESH_FILE)?;
+        let stored = node
+            .files
+            .read_rules::<Option<BTreeSet<MeshPrefix>>>(MESH_FILE)?;
+        let changes = node
+            .files
+            .read_rules::<Vec<(MeshPrefix, bool)>>(MESH_CHANGES_FILE)?;
+        let (has_learnt, mut stored) = (stored.is_some(), stored.unwrap_or_default());
+        for (prefix, has_come) in &changes {
+            match has_come {
+                true => stored.insert(prefix.clone()),
+                false => stored.remove(prefix),
+            };
+        }
         let inner = Inner {
-            has_learnt: stored.is_some(),
+            has_learnt,
             // An empty list must be stored, too, because it shows that the prefixes are known.
-            is_stored: stored.is_some(),
-            prefixes: MeshPrefixes::restored(stored.unwrap_or_default(), node.config.map_scale),
+            is_stored: has_learnt,
+            changes: changes.into_iter().collect(),
+            prefixes: MeshPrefixes::restored(stored, node.config.map_scale),
             is_attached: false,
             written: node.maps.mesh.entries()?.into_iter().collect(),
             left_out: 0,
@@ -104,6 +124,15 @@ impl MeshGuard {
 
     /// Brings the map in step with the known prefixes. New ones are added before old ones are deleted.
     pub fn fill(&self, facts: &NodeFacts) -> Result<(), clustermesh_ebpf::Error> {
+        self.fill_at(facts, None)
+    }
+
+    /// The same for some prefixes; `None` = all.
+    fn fill_at(
+        &self,
+        facts: &NodeFacts,
+        only: Option<&[MeshPrefix]>,
+    ) -> Result<(), clustermesh_ebpf::Error> {
         let (config, maps) = (&self.node.config, &self.node.maps);
         let settings = &config.encryption;
         let underlay = self.node.signals.underlay.borrow().addresses.clone();
@@ -116,25 +145,45 @@ impl MeshGuard {
             listed: &settings.strict_cidrs,
             addresses: &underlay,
         };
-        let mut wanted = inner.prefixes.entries(&settings.for_model(), &fixed);
+        let (mut wanted, written) = match only {
+            Some(only) => {
+                let keys = only.iter().map(|of| mesh_key(of.prefix));
+                let written: HashMap<_, _> = keys
+                    .filter_map(|key| inner.written.remove_entry(&key))
+                    .collect();
+                (
+                    inner
+                        .prefixes
+                        .entries_at(only, &settings.for_model(), &fixed),
+                    written,
+                )
+            }
+            None => (
+                inner.prefixes.entries(&settings.for_model(), &fixed),
+                std::mem::take(&mut inner.written),
+            ),
+        };
         // Only the kernel still has the prefixes of a lost file.
         if !inner.has_learnt && !is_listed {
-            for (key, value) in &inner.written {
+            for (key, value) in &written {
                 wanted.entry(*key).or_insert(*value);
             }
         }
-        let mut changes = changes(&wanted, &inner.written).into_iter();
+        let mut changes = changes(&wanted, &written).into_iter();
         let done = changes.try_for_each(|entries| write(&maps.mesh, &entries));
-        inner.written = match done {
-            Ok(()) => wanted,
-            // It is unknown which entries the kernel accepted.
-            Err(_) => maps.mesh.entries()?.into_iter().collect(),
-        };
+        if done.is_ok() {
+            inner.written.extend(wanted);
+        } else {
+            // It is unknown which entries the kernel accepted, and reading them may fail, too.
+            inner.written.extend(written);
+            inner.written = maps.mesh.entries()?.into_iter().collect();
+        }
         done
     }
 
-    /// Learns the prefixes that the records name now. Returns true if the kernel and the state directory must follow.
-    fn learn(&self, model: &Snapshot, now_ms: u64) -> bool {
+    /// Learns the prefixes that the records name now. Returns those for which the kernel and the state directory must follow;
+    /// `None` = all.
+    fn learn(&self, model: &Snapshot, now_ms: u64) -> Option<Vec<MeshPrefix>> {
         let mut inner = self.lock();
         // An attacker who cuts the node off from the records must not make it forget prefixes.
         if !*self.node.signals.connected.borrow() {
@@ -143,12 +192,18 @@ impl MeshGuard {
         let changes = inner
             .seen
             .replace(model.clone())
-            .and_then(|seen| model.mesh_networks_since(&seen));
-        if inner.prefixes.is_exact() && changes.is_some_and(|all| all.is_empty()) {
-            return !inner.is_stored;
-        }
-        let named = model.mesh_prefixes();
+            .and_then(|seen| model.mesh_prefixes_since(&seen))
+            .filter(|_| !model.external_prefixes().any(|of| inner.prefixes.has(&of)));
         let is_complete = |cluster: &str| model.is_complete(cluster);
+        if let Some(changed) =
+            changes.and_then(|all| inner.prefixes.follow(all, is_complete, now_ms))
+        {
+            let fits = model.is_large_mesh() && inner.changes.len() + changed.len() <= CHANGES_MAX;
+            let was_stored = inner.is_stored;
+            inner.is_stored &= changed.is_empty();
+            return (was_stored && (fits || changed.is_empty())).then_some(changed);
+        }
+        let named = model.prefixes_of_nodes();
         let has_forgotten = inner.prefixes.forget(model.external_prefixes());
         if inner.prefixes.learn(named, is_complete, now_ms) || has_forgotten {
             inner.is_stored = false;
@@ -162,13 +217,27 @@ impl MeshGuard {
             );
         }
         inner.left_out = left_out;
-        !inner.is_stored
+        inner.is_stored.then(Vec::new)
     }
 
-    fn store(&self) -> Result<(), StateError> {
-        let prefixes: Vec<_> = self.lock().prefixes.iter().cloned().collect();
-        self.node.files.write(MESH_FILE, &prefixes)?;
+    /// After a crash between the two files, each prefix is as it was before this call or as it is now.
+    fn store(&self, only: Option<&[MeshPrefix]>) -> Result<(), StateError> {
+        let mut changes = self.lock().changes.clone();
+        if let Some(only) = only {
+            let inner = self.lock();
+            changes.extend(only.iter().map(|of| (of.clone(), inner.prefixes.has(of))));
+        } else {
+            let prefixes: Vec<_> = self.lock().prefixes.iter().cloned().collect();
+            self.node.files.write(MESH_FILE, &prefixes)?;
+            changes.clear();
+        }
+        if !changes.is_empty() || !self.lock().changes.is_empty() {
+            self.node
+                .files
+                .write(MESH_CHANGES_FILE, &Vec::from_iter(&changes))?;
+        }
         let mut inner = self.lock();
+        inner.changes = changes;
         inner.is_stored = true;
         inner.has_learnt = true;
         Ok(())
@@ -179,15 +248,17 @@ impl MeshGuard {
         let Some(facts) = self.node.signals.facts.borrow().clone() else {
             return Ok(false);
         };
-        let has_changed = self.node.reconciler.read(|model| self.learn(model, now_ms));
-        if has_changed == Some(true) {
-            self.fill(&facts)
+        let Some(changed) = self.node.reconciler.read(|model| self.learn(model, now_ms)) else {
+            return Ok(false);
+        };
+        if changed.as_ref().is_none_or(|all| !all.is_empty()) {
+            self.fill_at(&facts, changed.as_deref())
                 .context("prefixes of the mesh in the kernel")?;
-            self.store()
+            self.store(changed.as_deref())
                 .context("prefixes of the mesh in the state directory")?;
             self.publish_ready();
         }
-        Ok(has_changed.is_some())
+        Ok(true)
     }
 }
 
@@ -231,9 +302,9 @@ pub async fn run(guard: Arc<MeshGuard>, mut input: Input, drain: Drain) {
 #[cfg(test)]
 mod tests {
     use clustermesh_ebpf::abi::{MESH_LISTED, MESH_NODES, MESH_PODS, MESH_VIRTUAL};
-    use clustermesh_node_core::encryption::mesh_prefixes::{MESH_PREFIX_GRACE_MS, mesh_key};
-
-    use clustermesh_node_core::encryption::mesh_prefixes::MeshPrefix;
+    use clustermesh_node_core::change::Change;
+    use clustermesh_node_core::encryption::mesh_prefixes::MESH_PREFIX_GRACE_MS;
+    use clustermesh_node_core::records::NodeRecord;
 
     use super::*;
     use crate::fixture::Fixture;
@@ -318,6 +389,50 @@ mod tests {
             .unwrap()
             .unwrap();
         assert!(stored.is_empty(), "{stored:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_large_mesh_stores_only_changes_and_the_next_run_has_them() {
+        let fixture = Fixture::new(STRICT);
+        let (guard, signals) = (guard(&fixture), &fixture.signals);
+        signals.facts.send_replace(Some(Fixture::facts()));
+        signals.connected.send_replace(true);
+        for number in 0..300_u16 {
+            let [high, low] = number.to_be_bytes();
+            fixture.apply(Change::Node {
+                cluster: "a".into(),
+                name: format!("x{number}").into(),
+                node: Some(Box::new(NodeRecord {
+                    underlay: vec![[198, 18, high, low].into()],
+                    ..NodeRecord::default()
+                })),
+            });
+        }
+        fixture.add_node(2);
+        fixture.know_all();
+        guard.follow(0).unwrap();
+        let whole = || fixture.files.read::<Vec<MeshPrefix>>(MESH_FILE).unwrap();
+        let before = whole();
+        fixture.add_node(3);
+        fixture.remove_node(2);
+        guard.follow(0).unwrap();
+        let held = || ["10.1.2.0/24", "10.1.3.0/24"].map(|prefix| flags(&fixture, prefix));
+        assert_eq!(held(), [Some(MESH_PODS); 2]);
+        guard.follow(MESH_PREFIX_GRACE_MS).unwrap();
+        assert_eq!(held(), [None, Some(MESH_PODS)]);
+        assert_eq!(whole(), before);
+        let again = self::guard(&fixture);
+        assert!(
+            again
+                .lock()
+                .prefixes
+                .iter()
+                .eq(guard.lock().prefixes.iter())
+        );
+
+        again.store(None).unwrap();
+        assert_ne!(whole(), before);
+        assert!(self::guard(&fixture).lock().changes.is_empty());
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -185,12 +185,12 @@ struct Mesh {
 impl Mesh {
     async fn follow(&mut self, now: Snapshot, keeper: &mut Keeper) {
         let (before, seen) = (self.members.clone(), self.seen.replace(now.clone()));
-        if let Some(changes) = seen.and_then(|seen| now.mesh_networks_since(&seen)) {
+        if let Some(changes) = seen.and_then(|seen| now.mesh_prefixes_since(&seen)) {
             if changes.is_empty() {
                 return;
             }
-            for (prefix, is_added) in changes {
-                self.members.count(prefix, is_added);
+            for (of, is_added) in changes {
+                self.members.count(of.prefix, is_added);
             }
             let (gone, come) = (
                 before.sets_beyond(&self.members),

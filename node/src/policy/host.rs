@@ -9,7 +9,7 @@ use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_nftables::{Table, TableId};
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::policy::{
-    Awaited, Host, HostMode, OwnTraffic, PolicyRecords, PolicyRef, RemoteSet,
+    Awaited, Host, HostMode, HostSets, OwnTraffic, PolicyRecords, PolicyRef, RemoteSet,
 };
 use clustermesh_process::Drain;
 use futures_util::future::OptionFuture;
@@ -21,7 +21,7 @@ use crate::base::ticks;
 use crate::contract::feature::Ports;
 use crate::contract::inputs::{Input, Topic};
 use crate::contract::node::Node;
-use crate::netlink::{Keeper, Wanted};
+use crate::netlink::{Keeper, NetlinkError, Wanted};
 
 pub const TABLE: TableId = TableId::inet("clustermesh_host");
 pub const FORWARD_TABLE: TableId = TableId::inet("clustermesh_host_forward");
@@ -29,7 +29,7 @@ pub const FORWARD_TABLE: TableId = TableId::inet("clustermesh_host_forward");
 const POD_DEVICES: &str = "cm_*";
 /// Shortest interval of checks. Rules that name pods are compiled again for each.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// Each change rewrites the whole table. Those that follow within this time are written together.
+/// A change of the rules rewrites the whole table. Those that follow within this time are written together.
 const REST_AFTER_CHANGE: Duration = Duration::from_millis(500);
 /// Most policies that one line of the log names.
 const NAMED_MAX: usize = 20;
@@ -58,6 +58,8 @@ impl Scope {
 struct Compiled {
     /// `None` if no policy is for this node, or it enforces none.
     table: Option<Table>,
+    /// The records and the own pod CIDRs from which its sets are made.
+    basis: Option<(Snapshot, Vec<IpNetwork>)>,
     /// Rules name pods, whose addresses may change without a policy.
     names_pods: bool,
     /// Those of other clusters among them, with the snapshot of this compilation.
@@ -78,6 +80,56 @@ impl Compiled {
     }
 }
 
+/// The table as it was last written.
+#[derive(Default)]
+struct Written {
+    /// Without its sets. `None` after an error.
+    rules: Option<Table>,
+    /// With the snapshot from which they are.
+    sets: Option<(HostSets, Snapshot)>,
+}
+
+impl Written {
+    /// While the rules stay, it writes only the elements that have changed.
+    async fn keep(
+        &mut self,
+        keeper: &mut Keeper,
+        cluster: &str,
+        wanted: &Compiled,
+    ) -> Result<bool, NetlinkError> {
+        let before = std::mem::take(self);
+        let (Some(rules), Some((now, pods))) = (&wanted.table, &wanted.basis) else {
+            return keeper.keep(Wanted::Absent).await;
+        };
+        let followed = before.sets.and_then(|(mut sets, seen)| {
+            let changes = sets.follow(now.policies(), pods, now.mesh_prefixes_since(&seen)?)?;
+            Some((sets, changes))
+        });
+        let is_amended = match &followed {
+            Some((_, [gone, come])) if before.rules.as_ref() == Some(rules) => {
+                keeper.amend(gone, come).await
+            }
+            _ => false,
+        };
+        let sets = match followed {
+            Some((sets, _)) => sets,
+            None => HostSets::new(now.policies(), cluster, pods, now.prefixes_of_nodes()),
+        };
+        let outcome = if is_amended {
+            keeper.keep(Wanted::Unknown).await
+        } else {
+            let table = Table {
+                sets: sets.sets(),
+                ..rules.clone()
+            };
+            keeper.keep(Wanted::Table(&table)).await
+        };
+        self.rules = outcome.is_ok().then(|| rules.clone());
+        self.sets = Some((sets, now.clone()));
+        outcome
+    }
+}
+
 /// Reconciles the table until the drain. `input` is `None` unless this node enforces host policies.
 pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Ports, drain: Drain) {
     let mut policies = node.inputs.subscribe(&[Topic::Policies]);
@@ -85,6 +137,7 @@ pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Port
     let mut keeper = Keeper::new(scope.table());
     let mut repairs = ticks::every(keeper.next_check());
     let mut latest: Option<Compiled> = None;
+    let (mut written, cluster) = (Written::default(), &node.config.cluster);
     let mut has_left_out = false;
     let mut ignored = None;
     let (mut awaited, mut lacks_pods) = (Awaited::default(), false);
@@ -120,12 +173,14 @@ pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Port
         if is_own && !node.config.host_firewall && (has_changed || ignored.is_none()) {
             log_ignored(&node, &mut ignored);
         }
-        let wanted = latest.as_ref().map(|latest| latest.table.as_ref().into());
-        let mut outcome = keeper.keep(wanted.unwrap_or(Wanted::Unknown)).await;
+        let mut outcome = match &latest {
+            Some(latest) => written.keep(&mut keeper, cluster, latest).await,
+            None => keeper.keep(Wanted::Unknown).await,
+        };
         if outcome.is_err()
             && let Some(plain) = compile(&node, scope, &ports, HostMode::Drop)
         {
-            outcome = keeper.keep(plain.table.as_ref().into()).await;
+            outcome = written.keep(&mut keeper, cluster, &plain).await;
             if outcome.is_ok() {
                 warn!(
                     "host policies have no flows and no audit mode; load the kernel modules nft_log and nft_limit"
@@ -224,6 +279,7 @@ fn compile(node: &Node, scope: Scope, ports: &Ports, mode: HostMode) -> Option<C
         (table @ None, enforced) => *table = enforced,
         (Some(_), None) => {}
     }
+    all.basis = all.basis.or(enforced.basis);
     Some(all)
 }
 
@@ -282,7 +338,6 @@ fn compile_policies(
         node: &config.node,
         pod_devices: POD_DEVICES,
         pods: &pods,
-        mesh: &model.mesh_prefixes(),
         named_pods: &named_pods,
         udp_ports: &ports.udp,
         tcp_ports: &ports.tcp,
@@ -298,6 +353,7 @@ fn compile_policies(
     };
     Some(Compiled {
         table,
+        basis: Some((model.clone(), pods)),
         names_pods,
         remote: is_own.then(|| (model.numbering().remote(identities), model.clone())),
         own_traffic,
@@ -335,7 +391,6 @@ fn log_ignored(node: &Node, ignored: &mut Option<Vec<PolicyRef>>) {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
     use std::net::IpAddr;
     use std::sync::Arc;
 
@@ -368,13 +423,13 @@ mod tests {
         };
         let pods = [("10.1.1.4", 300), ("10.1.1.5", 301), ("fd0c:1:1::4", 300)];
         let pods = pods.map(|(ip, identity)| (ip.parse::<IpAddr>().unwrap(), identity));
-        records.host_rules(&Host {
+        let own_pods = ["10.1.9.0/24".parse().unwrap()];
+        let rules = records.host_rules(&Host {
             table: TABLE,
             cluster: "east",
             node: "e9",
             pod_devices: POD_DEVICES,
-            pods: &["10.1.9.0/24".parse().unwrap()],
-            mesh: &BTreeSet::new(),
+            pods: &own_pods,
             named_pods: &pods.into(),
             udp_ports: &[8_472],
             tcp_ports: &[2_379],
@@ -383,7 +438,9 @@ mod tests {
             dns_port: 53,
             own_traffic: &OwnTraffic::default(),
             mode: HostMode::Drop,
-        })
+        })?;
+        let sets = HostSets::new(&records, "east", &own_pods, []).sets();
+        Some(Table { sets, ..rules })
     }
 
     async fn write(table: Option<Table>) {

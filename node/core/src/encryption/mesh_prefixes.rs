@@ -56,14 +56,18 @@ pub struct FixedPrefixes<'a> {
     pub addresses: &'a [IpAddr],
 }
 
-/// The learnt prefixes, each with the time since when the records no longer name it.
+/// The learnt prefixes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MeshPrefixes {
-    learnt: BTreeMap<MeshPrefix, Option<u64>>,
+    /// With the number of nodes that have each.
+    learnt: BTreeMap<MeshPrefix, u32>,
+    /// Those that no node has, with the time since when complete records say so.
+    absent: BTreeMap<MeshPrefix, Option<u64>>,
+    /// At least those of `learnt`, from the first [`Self::learn`] on.
+    clusters: BTreeSet<Box<str>>,
     left_out: usize,
     /// Capacity beyond [`MESH_PREFIXES_LEARNT_MAX`].
     more: usize,
-    is_exact: bool,
 }
 
 impl MeshPrefixes {
@@ -76,48 +80,91 @@ impl MeshPrefixes {
             learnt: stored
                 .into_iter()
                 .take(MESH_PREFIXES_LEARNT_MAX + more)
-                .map(|prefix| (prefix, None))
+                .map(|prefix| (prefix, 0))
                 .collect(),
-            left_out: 0,
-            is_exact: false,
+            ..Self::default()
         }
     }
 
-    /// Takes the prefixes that the records name now. `is_complete` says whether the records name all prefixes of a
-    /// cluster.
+    /// Takes the prefixes that the records name now, once for each node. `is_complete` says whether the records name all
+    /// prefixes of a cluster.
     ///
     /// Only then are missing ones removed, and only after [`MESH_PREFIX_GRACE_MS`]: a store that was made anew lacks
     /// prefixes that come back soon. True if prefixes came or went.
     pub fn learn(
         &mut self,
-        named: BTreeSet<MeshPrefix>,
+        named: impl IntoIterator<Item = MeshPrefix>,
         is_complete: impl Fn(&str) -> bool,
         now_ms: u64,
     ) -> bool {
-        let (before, named_count) = (self.learnt.len(), named.len());
-        self.learnt.retain(|held, absent_since_ms| {
-            if named.contains(held) || !is_complete(&held.cluster) {
-                *absent_since_ms = None;
-                return true;
-            }
-            let since_ms = *absent_since_ms.get_or_insert(now_ms);
-            now_ms.saturating_sub(since_ms) < MESH_PREFIX_GRACE_MS
-        });
-        let mut has_changed = self.learnt.len() != before;
-        self.left_out = 0;
+        let mut counts = BTreeMap::new();
         for prefix in named {
-            if self.learnt.contains_key(&prefix) {
-                continue;
-            }
-            if self.learnt.len() < MESH_PREFIXES_LEARNT_MAX + self.more {
-                self.learnt.insert(prefix, None);
-                has_changed = true;
+            *counts.entry(prefix).or_insert(0_u32) += 1;
+        }
+        for (held, count) in &mut self.learnt {
+            *count = counts.remove(held).unwrap_or(0);
+            if *count == 0 {
+                self.absent.entry(held.clone()).or_default();
             } else {
-                self.left_out += 1;
+                self.absent.remove(held);
             }
         }
-        self.is_exact = self.learnt.len() + self.left_out == named_count;
-        has_changed
+        let has_expired = !self.expire(is_complete, now_ms).is_empty();
+        let taken = self.room().min(counts.len());
+        self.left_out = counts.len() - taken;
+        self.learnt.extend(counts.into_iter().take(taken));
+        let clusters = BTreeSet::from_iter(self.learnt.keys().map(|of| &*of.cluster));
+        self.clusters = clusters.into_iter().map(Into::into).collect();
+        has_expired || taken > 0
+    }
+
+    /// As [`Self::learn`], for the changes since, with true for each prefix that a node has got. Returns the prefixes that came or
+    /// went; `None` if capacity is short, and [`Self::learn`] must choose among all.
+    pub fn follow(
+        &mut self,
+        changes: Vec<(MeshPrefix, bool)>,
+        is_complete: impl Fn(&str) -> bool,
+        now_ms: u64,
+    ) -> Option<Vec<MeshPrefix>> {
+        if changes.len() > self.room() || (self.left_out > 0 && !self.absent.is_empty()) {
+            return None;
+        }
+        let mut changed = Vec::new();
+        for (prefix, is_added) in changes {
+            if !self.has(&prefix) {
+                self.clusters.insert(prefix.cluster.clone());
+                changed.push(prefix.clone());
+            }
+            let count = self.learnt.entry(prefix.clone()).or_default();
+            *count = count.saturating_add_signed(if is_added { 1 } else { -1 });
+            if *count == 0 {
+                self.absent.entry(prefix).or_default();
+            } else {
+                self.absent.remove(&prefix);
+            }
+        }
+        changed.extend(self.expire(is_complete, now_ms));
+        Some(changed)
+    }
+
+    fn room(&self) -> usize {
+        (MESH_PREFIXES_LEARNT_MAX + self.more).saturating_sub(self.learnt.len())
+    }
+
+    /// Removes and returns the absent prefixes whose grace is over.
+    fn expire(&mut self, is_complete: impl Fn(&str) -> bool, now_ms: u64) -> Vec<MeshPrefix> {
+        let mut expired = Vec::new();
+        self.absent.retain(|held, since_ms| {
+            *since_ms = is_complete(&held.cluster).then_some(since_ms.unwrap_or(now_ms));
+            let stays = since_ms
+                .is_none_or(|since_ms| now_ms.saturating_sub(since_ms) < MESH_PREFIX_GRACE_MS);
+            if !stays {
+                self.learnt.remove(held);
+                expired.push(held.clone());
+            }
+            stays
+        });
+        expired
     }
 
     /// Removes prefixes without a grace, because they are known not to be the mesh's. True if any went.
@@ -125,26 +172,27 @@ impl MeshPrefixes {
         let before = self.learnt.len();
         for prefix in external {
             self.learnt.remove(&prefix);
+            self.absent.remove(&prefix);
         }
         self.learnt.len() != before
     }
 
     /// Begins the grace of absent prefixes anew. The records were out of reach, so that their absence means nothing.
     pub fn restart_grace(&mut self, now_ms: u64) {
-        for since_ms in self.learnt.values_mut().flatten() {
+        for since_ms in self.absent.values_mut().flatten() {
             *since_ms = now_ms;
         }
     }
 
     #[cfg(test)]
     fn has_absent(&self) -> bool {
-        self.learnt.values().any(Option::is_some)
+        self.absent.values().any(Option::is_some)
     }
 
-    /// Whether it has exactly the prefixes that the records named last, so that only a change of these matters.
+    /// Whether it has learnt that prefix.
     #[must_use]
-    pub const fn is_exact(&self) -> bool {
-        self.is_exact
+    pub fn has(&self, prefix: &MeshPrefix) -> bool {
+        self.learnt.contains_key(prefix)
     }
 
     /// All learnt prefixes, sorted.
@@ -165,12 +213,50 @@ impl MeshPrefixes {
         settings: &EncryptionSettings,
         fixed: &FixedPrefixes<'_>,
     ) -> HashMap<MeshKey, MeshValue> {
+        Self::entries_of(self.iter(), settings, fixed)
+    }
+
+    /// Those of them that have the keys of these prefixes.
+    #[must_use]
+    pub fn entries_at(
+        &self,
+        prefixes: &[MeshPrefix],
+        settings: &EncryptionSettings,
+        fixed: &FixedPrefixes<'_>,
+    ) -> HashMap<MeshKey, MeshValue> {
+        let mut within = Vec::new();
+        for prefix in prefixes.iter().map(|of| of.prefix) {
+            // Several clusters may claim it, and records may spell it with host bits.
+            let first = IpNetwork::new(prefix.network(), prefix.prefix()).unwrap_or(prefix);
+            for cluster in &self.clusters {
+                for kind in [PrefixKind::Pods, PrefixKind::Node] {
+                    let at = |prefix| MeshPrefix {
+                        cluster: cluster.clone(),
+                        kind,
+                        prefix,
+                    };
+                    let found = self.learnt.range(at(first)..=at(prefix.broadcast().into()));
+                    within.extend(found.map(|(held, _)| held));
+                }
+            }
+        }
+        let all = Self::entries_of(within.into_iter(), settings, fixed);
+        let keys = prefixes.iter().map(|of| mesh_key(of.prefix));
+        keys.filter_map(|key| Some((key, *all.get(&key)?)))
+            .collect()
+    }
+
+    fn entries_of<'a>(
+        prefixes: impl Iterator<Item = &'a MeshPrefix>,
+        settings: &EncryptionSettings,
+        fixed: &FixedPrefixes<'_>,
+    ) -> HashMap<MeshKey, MeshValue> {
         let mut entries: HashMap<MeshKey, MeshValue> = HashMap::new();
         let mut add = |prefix: IpNetwork, flags: u32| {
             let entry = entries.entry(mesh_key(prefix));
             entry.or_insert(MeshValue { flags: 0 }).flags |= flags;
         };
-        for learnt in self.iter() {
+        for learnt in prefixes {
             let flags = match learnt.kind {
                 _ if !settings.covers(&learnt.cluster, *learnt.cluster == *fixed.cluster) => 0,
                 PrefixKind::Pods => MESH_PODS,

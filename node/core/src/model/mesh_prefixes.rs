@@ -31,15 +31,23 @@ impl Model {
     /// Pod CIDRs and addresses of all other nodes of accepted clusters, those too that cannot be reached from here.
     #[must_use]
     pub fn mesh_prefixes(&self) -> BTreeSet<MeshPrefix> {
-        let all = self.nodes.by_name.iter().flat_map(|(name, node)| {
+        self.prefixes_of_nodes().collect()
+    }
+
+    /// The same, once for each node that has them.
+    pub fn prefixes_of_nodes(&self) -> impl Iterator<Item = MeshPrefix> {
+        self.nodes.by_name.iter().flat_map(|(name, node)| {
             self.prefixes_of(name, node)
-                .map(|(kind, prefix)| MeshPrefix {
-                    cluster: self.sources.name(name.0).into(),
-                    kind,
-                    prefix,
-                })
-        });
-        all.collect()
+                .map(|of| self.in_cluster(name.0, of))
+        })
+    }
+
+    fn in_cluster(&self, source: SourceId, (kind, prefix): (PrefixKind, IpNetwork)) -> MeshPrefix {
+        MeshPrefix {
+            cluster: self.sources.name(source).into(),
+            kind,
+            prefix,
+        }
     }
 
     fn prefixes_of(
@@ -70,9 +78,9 @@ impl Model {
             .map(|(_, prefix)| prefix)
     }
 
-    /// Their changes, with true for those that have come; `None` if the caller must read all.
+    /// The changes of [`Self::prefixes_of_nodes`], with true for those that have come; `None` if the caller must read all.
     #[must_use]
-    pub fn mesh_networks_since(&self, before: &Self) -> Option<Vec<(IpNetwork, bool)>> {
+    pub fn mesh_prefixes_since(&self, before: &Self) -> Option<Vec<(MeshPrefix, bool)>> {
         if !self.has_sources_of(before) || self.nodes.local != before.nodes.local {
             return None;
         }
@@ -88,8 +96,14 @@ impl Model {
                 )
             });
             if old != new {
-                changes.extend(new.into_iter().map(|(_, prefix)| (prefix, true)));
-                changes.extend(old.into_iter().map(|(_, prefix)| (prefix, false)));
+                changes.extend(
+                    new.into_iter()
+                        .map(|of| (self.in_cluster(name.0, of), true)),
+                );
+                changes.extend(
+                    old.into_iter()
+                        .map(|of| (before.in_cluster(name.0, of), false)),
+                );
             }
         }
         Some(changes)

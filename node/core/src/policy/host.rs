@@ -2,6 +2,7 @@
 //! kernel's programs see only the mesh's part of that.
 
 mod masqueraded;
+mod sets;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::iter::repeat;
@@ -14,12 +15,13 @@ use clustermesh_api::manifest::{
 use clustermesh_ebpf_abi::{DNAT_ONLY_MARK_BIT, DNS_UPSTREAM_MARK, MARK_MASK};
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Sctp, Tcp, Udp};
-use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Set, Table, TableId, ct, priority};
+use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Table, TableId, ct, priority};
 use ipnetwork::IpNetwork;
 
 use super::names::API_SERVER_NAME;
 use super::{DIRECTIONS, PolicyName, PolicyNode, PolicyRecords, PolicyRef, reaches};
-use crate::encryption::mesh_prefixes::{MeshPrefix, PrefixKind};
+pub use sets::HostSets;
+use sets::{MESH, NODES, OWN};
 
 /// A node, and everything that passes whatever policies say.
 #[derive(Clone, Copy, Debug)]
@@ -34,8 +36,6 @@ pub struct Host<'a> {
     pub pod_devices: &'a str,
     /// Its own pods.
     pub pods: &'a [IpNetwork],
-    /// Pods and addresses of other nodes.
-    pub mesh: &'a BTreeSet<MeshPrefix>,
     /// Identities of the pods that rules name by labels, by address. See [`PolicyRecords::pods_named_for_node`].
     pub named_pods: &'a BTreeMap<IpAddr, u32>,
     /// UDP ports by which nodes exchange pods' packets.
@@ -135,10 +135,6 @@ impl HostMode {
     }
 }
 
-/// The sets with the addresses of all nodes, of this cluster's pods, and of everybody in the mesh.
-const NODES: &str = "nodes";
-const OWN: &str = "own";
-const MESH: &str = "mesh";
 /// ICMP types of echo requests.
 const PINGS: [(Ip, u8); 2] = [(Ip::V4, 8), (Ip::V6, 128)];
 /// TCP port at which nodes try whether one lives that answers no echo requests.
@@ -152,7 +148,7 @@ const OWN_NETWORK: [(IpAddr, u8); 2] = [
 ];
 
 impl PolicyRecords {
-    /// Returns the table for a node; `None` if no policy is for it.
+    /// Returns the table for a node, without its [`HostSets`]; `None` if no policy is for it.
     #[must_use]
     pub fn host_rules(&self, host: &Host<'_>) -> Option<Table> {
         let rules = self.rules_for_node(host.cluster, host.node);
@@ -209,7 +205,7 @@ impl PolicyRecords {
         }
         (!chains.is_empty()).then(|| Table {
             id: host.table,
-            sets: self.sets(host),
+            sets: Vec::new(),
             chains: chains
                 .into_iter()
                 .chain(host.mode.log_chain(host.table))
@@ -330,24 +326,6 @@ impl PolicyRecords {
             && !rules().flat_map(CiliumRule::sides).any(opens)
     }
 
-    fn sets(&self, host: &Host<'_>) -> Vec<Set> {
-        let nodes: BTreeSet<IpNetwork> =
-            self.nodes.iter().flat_map(|node| node.prefixes()).collect();
-        let mut own: BTreeSet<IpNetwork> = host.pods.iter().copied().collect();
-        let mut all: BTreeSet<IpNetwork> = nodes.union(&own).copied().collect();
-        for member in host.mesh {
-            all.insert(member.prefix);
-            if member.kind == PrefixKind::Pods && *member.cluster == *host.cluster {
-                own.insert(member.prefix);
-            }
-        }
-        let sets = |ip| {
-            let named = [(NODES, &nodes), (OWN, &own), (MESH, &all)];
-            named.map(|(name, members)| Set::networks(name, ip, members.iter().copied()))
-        };
-        Ip::BOTH.into_iter().flat_map(sets).collect()
-    }
-
     /// Matches for the senders, or for outgoing traffic the receivers.
     fn others(&self, host: &Host<'_>, side: &CiliumSide<'_>) -> Vec<Rule> {
         let entities = side.entities.unwrap_or_default();
@@ -362,7 +340,10 @@ impl PolicyRecords {
         let meant = self.identities_of(&selectors);
         // A VM is a workload, although it sends from a host's addresses. Denials of nodes still include it.
         let machines = |which: &dyn Fn(&PolicyNode, u32) -> bool| -> Vec<IpNetwork> {
-            let nodes = self.nodes.iter().filter(|_| self.has_strict_peers);
+            let nodes = self
+                .nodes
+                .special_or(false)
+                .filter(|_| self.has_strict_peers);
             let nodes = nodes.filter(|node| node.workload().is_some_and(|of| which(node, of)));
             nodes.flat_map(PolicyNode::prefixes).collect()
         };

@@ -57,6 +57,15 @@ impl PolicyNodes {
         if takes_all { &self.all } else { &self.special }.keys()
     }
 
+    /// Returns the nodes that only one of the two has, with true for those that `before` lacks.
+    pub(super) fn since<'a>(
+        &'a self,
+        before: &'a Self,
+    ) -> impl Iterator<Item = (&'a PolicyNode, bool)> {
+        let changed = self.all.changed_since(&before.all).into_iter();
+        changed.map(|node| (node, self.all.contains_key(node)))
+    }
+
     pub(super) fn has_special_of(&self, other: &Self) -> bool {
         self.special == other.special
     }

@@ -35,10 +35,10 @@ fn what_complete_records_do_not_name_goes_after_a_grace_that_begins_anew_when_it
     let west = pods("west", "10.2.0.0/24");
     let mut prefixes = MeshPrefixes::default();
     let complete = |_: &str| true;
-    assert!(prefixes.learn([west.clone()].into(), complete, 0));
+    assert!(prefixes.learn([west.clone()], complete, 0));
     assert!(!prefixes.learn(BTreeSet::new(), complete, 5));
     assert!(prefixes.has_absent());
-    assert!(!prefixes.learn([west.clone()].into(), complete, 6));
+    assert!(!prefixes.learn([west.clone()], complete, 6));
     assert!(!prefixes.learn(BTreeSet::new(), complete, 7));
     assert!(!prefixes.learn(BTreeSet::new(), complete, 6 + MESH_PREFIX_GRACE_MS));
     assert_eq!(held(&prefixes), [west]);
@@ -179,6 +179,40 @@ proptest! {
                 }
             }
             prop_assert_eq!(prefixes.iter().cloned().collect::<BTreeSet<_>>(), expected.clone());
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn following_the_changes_equals_learning_the_whole(
+        steps in prop::collection::vec((any::<bool>(), 0..12_usize, any::<bool>()), 40),
+    ) {
+        let settings = EncryptionSettings { mode: EncryptionMode::All, ..EncryptionSettings::default() };
+        let ranges = ["10.2.0.0/24".parse().unwrap()];
+        let fixed = FixedPrefixes { cluster: "east", ranges: &ranges, services: &[], listed: &[], addresses: &[] };
+        let (mut named, mut now_ms) = (Vec::new(), 0);
+        let (mut followed, mut whole, mut entries) = (MeshPrefixes::default(), MeshPrefixes::default(), HashMap::new());
+        entries.extend(whole.entries(&settings, &fixed));
+        for (is_added, number, is_complete) in steps {
+            let change = if is_added || named.is_empty() {
+                let of = ["10.2.0.0/24", "10.3.0.0/24", "10.3.0.7/24", "10.3.0.7/32"][number % 4];
+                let (cluster, kind) = [("east", PrefixKind::Pods), ("west", PrefixKind::Pods), ("west", PrefixKind::Node)][number / 4];
+                named.push(prefix(cluster, kind, of));
+                (prefix(cluster, kind, of), true)
+            } else {
+                (named.swap_remove(number % named.len()), false)
+            };
+            now_ms += MESH_PREFIX_GRACE_MS;
+            let is_complete = |cluster: &str| is_complete || cluster == "east";
+            let changed = followed.follow(vec![change], is_complete, now_ms).unwrap();
+            prop_assert_eq!(whole.learn(named.clone(), is_complete, now_ms), !changed.is_empty());
+            prop_assert_eq!(held(&followed), held(&whole));
+            for of in &changed {
+                entries.remove(&mesh_key(of.prefix));
+            }
+            entries.extend(followed.entries_at(&changed, &settings, &fixed));
+            prop_assert_eq!(&entries, &whole.entries(&settings, &fixed));
         }
     }
 }

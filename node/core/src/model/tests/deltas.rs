@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
+use crate::encryption::mesh_prefixes::MeshPrefix;
 use crate::health::focus::{Focus, IN_USE_MS, WITNESSES_MAX};
 use crate::health::reachability::{DeadNodes, NodeName, Reachability};
+use crate::policy::HostSets;
 
 /// Node NUMBER of west, with the pod CIDR of that `place`. Its further address is in the next one.
 fn west(number: u16, place: Option<u16>) -> Change {
@@ -55,6 +57,11 @@ proptest! {
         let mut model = listed(two_clusters().into_iter().chain(nodes).collect(), Tables::default());
         let policy = ServiceName { namespace: "shop".into(), name: "closed".into() };
         model.apply(Change::Policy { policy, spec: Some(Arc::default()) });
+        model.policies.set_defaults(crate::records::Defaults::new(|_| true));
+        model.take_policies_changed();
+        let whole = |of: &Model| HostSets::new(of.policies(), "east", &[], of.prefixes_of_nodes());
+        let mut host_sets = whole(&model);
+        let mut sets = host_sets.sets();
 
         for (kind, number, other) in steps {
             let before = model.snapshot();
@@ -71,7 +78,7 @@ proptest! {
             let cidrs = |of: &Model| BTreeMap::from_iter(of.remote_pod_cidrs());
             assert!(leads(cidrs(&before), model.remote_pod_cidrs_since(&before), &cidrs(&model)));
             let mut networks = Vec::from_iter(before.mesh_networks());
-            for (prefix, is_added) in model.mesh_networks_since(&before).unwrap() {
+            for (MeshPrefix { prefix, .. }, is_added) in model.mesh_prefixes_since(&before).unwrap() {
                 match networks.iter().position(|of| *of == prefix && !is_added) {
                     Some(place) => _ = networks.swap_remove(place),
                     None => networks.push(prefix),
@@ -89,6 +96,13 @@ proptest! {
             assert!(leads(paths(&before), model.changed_nodes(&before).map(|all| all.iter().map(|of| (of.clone(), model.path_named(of))).collect()), &paths(&model)));
             model.take_policies_changed();
             assert!(model.policies().nodes == model.policy_nodes().into());
+            let [gone, come] = host_sets.follow(model.policies(), &[], model.mesh_prefixes_since(&before).unwrap()).unwrap();
+            assert!(gone.iter().chain(&come).all(|set| set.encoded_elements().len() <= 12));
+            assert_eq!(sets.len(), 8);
+            for (set, whole) in sets.iter_mut().zip(whole(&model).sets()) {
+                set.amend(&gone, &come);
+                assert!(BTreeSet::from_iter(set.encoded_elements()) == whole.encoded_elements().collect());
+            }
         }
     }
 }

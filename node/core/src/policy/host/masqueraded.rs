@@ -11,11 +11,11 @@ use std::net::IpAddr;
 use clustermesh_api::manifest::{CiliumEntity, CiliumRule, CiliumSide, PolicyType};
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::{Chain, Hook, Ip, Rule, Table};
-use ipnetwork::IpNetwork;
 
+use super::sets::{PEERS, is_peer};
 use super::{Host, answers, verdicts};
+use crate::policy::PolicyRecords;
 use crate::policy::nodes::Role;
-use crate::policy::{PolicyNode, PolicyRecords};
 
 const PEERS_CHAIN: &str = "unidentified";
 
@@ -28,7 +28,7 @@ impl PolicyRecords {
         let mut groups: BTreeMap<Vec<usize>, (Vec<&CiliumRule>, Vec<IpAddr>)> = BTreeMap::new();
         let nodes = self
             .nodes
-            .iter()
+            .special_or(false)
             .take_while(|_| self.has_strict_peers && !all.is_empty());
         for node in nodes.filter(|node| !node.is_local() && !node.firewalled().is_empty()) {
             let selecting = all.iter().enumerate();
@@ -57,7 +57,7 @@ impl PolicyRecords {
         self.pods_named_by(groups.flat_map(|(rules, _)| rules).collect())
     }
 
-    /// The table that applies them; `None` if no other node needs that.
+    /// The table that applies them, without its [sets](super::HostSets); `None` if no other node needs that.
     #[must_use]
     pub fn rules_for_own_pods(&self, host: &Host<'_>) -> Option<Table> {
         let (mut chains, mut jumps) = (Vec::new(), Vec::new());
@@ -90,7 +90,7 @@ impl PolicyRecords {
         chains.push(host.mode.base_chain("forwarded", Hook::Forward).with(jumps));
         Some(Table {
             id: host.table,
-            sets: self.sets(host),
+            sets: Vec::new(),
             chains,
         })
     }
@@ -101,11 +101,8 @@ impl PolicyRecords {
         host: &Host<'_>,
         rules: &[&CiliumRule],
     ) -> Option<([Rule; 2], Chain)> {
-        let of_peers = self.nodes.iter();
-        let of_peers =
-            of_peers.filter(|of| of.name_in(host.cluster).is_none() && of.workload().is_none());
-        let senders: Vec<IpNetwork> = of_peers.flat_map(PolicyNode::prefixes).collect();
-        if senders.is_empty() || !self.has_strict_peers {
+        let mut nodes = self.nodes.iter();
+        if !self.has_strict_peers || !nodes.any(|of| is_peer(of, host.cluster)) {
             return None;
         }
         let own = self.nodes.get(host.cluster, host.node)?;
@@ -113,7 +110,7 @@ impl PolicyRecords {
             let routed = own.own_addresses().filter(|of| of.role != Role::Other);
             Rule::new()
                 .address_not_in(Destination, ip, routed.map(|of| of.ip))
-                .address_in(Source, ip, senders.iter().copied())
+                .in_set(Source, ip, PEERS)
                 .jump(&host.mode.named(PEERS_CHAIN))
         });
         let any_pod = |side: &CiliumSide<'_>| {

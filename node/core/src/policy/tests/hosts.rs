@@ -326,7 +326,6 @@ fn a_host_policy_admits_a_vm_by_its_labels_and_not_as_a_node() {
             node: "n1",
             pod_devices: "cm_*",
             pods: &[],
-            mesh: &BTreeSet::new(),
             named_pods: &BTreeMap::new(),
             udp_ports: &[],
             tcp_ports: &[],
