@@ -331,9 +331,9 @@ bench-mesh: setup-demo ## One server in a mesh of many clusters: lag, memory, pr
 	$(call optimised,clustermesh-bench-mesh clustermesh-bench-agent)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-mesh --size $(or $(SIZE),small) $(if $(SECONDS),--seconds $(SECONDS))
 
-bench-scale: setup-demo ## Large meshes of synthetic nodes (ONLY=agent,server,controller; NODES=330,3300,33000; CLEAR=1: no WireGuard)
+bench-scale: setup-demo ## Large meshes of synthetic nodes (ONLY=agent,server,controller; NODES=330,3300,33000; CLEAR=1: no WireGuard; FULL=1: more features)
 	$(call optimised,clustermesh-bench-scale clustermesh-kubernetes)
-	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-scale $(if $(NODES),--nodes $(NODES)) $(if $(ONLY),--only $(ONLY)) $(if $(CLEAR),--clear)
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-scale $(if $(NODES),--nodes $(NODES)) $(if $(ONLY),--only $(ONLY)) $(if $(CLEAR),--clear) $(if $(FULL),--full)
 
 soak: setup ## Disk and memory of the store over many puts on the same keys (PUTS=10000000)
 	$(call optimised,clustermesh-soak)

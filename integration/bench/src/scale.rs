@@ -42,9 +42,11 @@ const ADDS: u32 = 20;
 const ADD_ROUNDS: u32 = 5;
 /// Changes in a second, while their cost is measured.
 const CHANGES: u32 = 4;
+/// Nodes whose keys change between two messages of a busy replica.
+const ROTATING_AT_ONCE: usize = 1_000;
 const WAIT_SECONDS: u64 = 600;
 
-const ROWS: [(&str, &str, &str, Target); 13] = [
+const ROWS: [(&str, &str, &str, Target); 15] = [
     (
         "dead",
         "a dead node in use leaves a Service, under churn; worst of 3",
@@ -113,22 +115,58 @@ const ROWS: [(&str, &str, &str, Target); 13] = [
         Target::Report,
     ),
     ("device-rss", "its memory", "MiB", Target::Report),
+    (
+        "rotation",
+        "the agent's processor time for a new key of every node",
+        "s",
+        Target::Report,
+    ),
+    (
+        "device-rotation",
+        "that of the WireGuard processes",
+        "s",
+        Target::Report,
+    ),
 ];
+
+const HOST_POLICY: &str = "\
+apiVersion: cilium.io/v2
+kind: CiliumClusterwideNetworkPolicy
+metadata: {name: host}
+spec:
+  nodeSelector: {matchLabels: {kubernetes.io/hostname: n1}}
+  ingress: [{fromEntities: [cluster, world]}]
+";
+
+/// The agent's settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setup {
+    /// WireGuard is off.
+    Clear,
+    /// WireGuard is on.
+    Encrypted,
+    /// So are the features that know every node: strict encryption, NAT64, and a host policy. The maps have the largest tested size.
+    Full,
+}
 
 /// Measures the rows for meshes of these sizes.
 ///
 /// # Errors
 /// When something cannot be measured; a missed target is no error.
-pub async fn run_all(sizes: &[u32], is_encrypted: bool, seconds: u32) -> Result<Vec<Figure>> {
+pub async fn run_all(sizes: &[u32], setup: Setup, seconds: u32) -> Result<Vec<Figure>> {
     let (mut figures, mut first) = (Vec::new(), None);
     for &size in sizes {
         eprintln!("bench: {size} nodes");
         let config = LabConfig {
-            encryption: if is_encrypted { "mode = \"all\"" } else { "" },
+            encryption: match setup {
+                Setup::Clear => "",
+                Setup::Encrypted => "mode = \"all\"",
+                Setup::Full => "mode = \"all\"\nstrict = true",
+            },
             ..LabConfig::one_cluster(1)?
         };
         let values = Lab::within(config, async |lab: &mut Lab| {
-            measure(lab, size, seconds).await
+            measure(lab, size, setup, seconds).await
         })
         .await?;
         let (base_size, base) = *first.get_or_insert((size, values));
@@ -385,7 +423,35 @@ async fn until_applied(a: &Cluster) -> Result<()> {
     .await
 }
 
-async fn measure(lab: &mut Lab, size: u32, seconds: u32) -> Result<[f64; 13]> {
+/// Rewrites all nodes' records twice, as a key rotation does. Returns the processor time of the agent and of its WireGuard
+/// processes, seconds. The agent's own change of keys begins, but does not end.
+async fn rotate(a: &Cluster, size: u32) -> Result<[f64; 2]> {
+    let (node, mut all) = (a.node(0), Vec::new());
+    for id in 1..=1 + PEERS {
+        let count = size / 33 * if id == 1 { 4 } else { 1 };
+        all.extend((0..count).map(|number| Synthetic(id, number)));
+    }
+    let used = || -> Result<[f64; 2]> {
+        let devices = node.wireguard_pids()?.into_iter().map(cpu_ms);
+        Ok([cpu_ms(node.agent()?.pid())?, devices.sum::<Result<f64>>()?])
+    };
+    let before = used()?;
+    for is_over in [false, true] {
+        for part in all.chunks(ROTATING_AT_ONCE) {
+            let records = part
+                .iter()
+                .map(|of| of.rotating(is_over))
+                .collect::<Result<_>>()?;
+            let (written, ()) = tokio::join!(put(a, records), sleep(Duration::from_millis(400)));
+            written?;
+        }
+        until_applied(a).await?;
+    }
+    let after = used()?;
+    Ok([0, 1].map(|of| (after[of] - before[of]) / 1e3))
+}
+
+async fn measure(lab: &mut Lab, size: u32, setup: Setup, seconds: u32) -> Result<[f64; 15]> {
     lab.start().await?;
     let a = lab.cluster_mut(0);
     a.wait_converged().await?;
@@ -412,6 +478,12 @@ async fn measure(lab: &mut Lab, size: u32, seconds: u32) -> Result<[f64; 13]> {
     let begun = Instant::now();
     let step = |what: &str| eprintln!("bench: {:>3} s: {what}", begun.elapsed().as_secs());
     fill(a, size, key.is_some()).await?;
+    if setup == Setup::Full {
+        a.apply(HOST_POLICY).await?;
+        a.node_mut(0).edit_config(|text| {
+            format!("map_scale = 8\nhost_firewall = true\nnat64.enabled = true\n{text}")
+        });
+    }
     step("the agent starts");
     a.node_mut(0).start_agent().await?;
     let (a, node) = (lab.cluster(0), lab.cluster(0).node(0));
@@ -468,6 +540,13 @@ async fn measure(lab: &mut Lab, size: u32, seconds: u32) -> Result<[f64; 13]> {
         .lines()
         .filter(|line| !line.starts_with('#'))
         .count() as f64;
+    let [rss, peak] = [cpu::resident_mib(agent)?, cpu::status_mib(agent, "VmHWM:")?];
+    let device_rss = device.map_or(Ok(0.0), cpu::resident_mib)?;
+    step("new keys");
+    let [rotation, device_rotation] = match key {
+        Some(_) => rotate(a, size).await?,
+        None => [0.0; 2],
+    };
     Ok([
         dead,
         joined,
@@ -476,11 +555,13 @@ async fn measure(lab: &mut Lab, size: u32, seconds: u32) -> Result<[f64; 13]> {
         traffic,
         idle_ms / 10.0,
         series,
-        cpu::resident_mib(agent)?,
+        rss,
         failed,
         percentile(&adds, 50),
-        cpu::status_mib(agent, "VmHWM:")?,
+        peak,
         device_ms / 10.0,
-        device.map_or(Ok(0.0), cpu::resident_mib)?,
+        device_rss,
+        rotation,
+        device_rotation,
     ])
 }

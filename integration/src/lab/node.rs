@@ -278,17 +278,26 @@ upstreams = ["127.0.0.1:{UPSTREAM_DNS_PORT}"]
     /// # Errors
     /// When none runs.
     pub fn wireguard_pid(&self) -> Result<nix::unistd::Pid> {
+        let first = self.wireguard_pids()?.first().copied();
+        first.with_context(|| format!("no WireGuard device runs on {}", self.name))
+    }
+
+    /// All such processes. There are two while keys change.
+    ///
+    /// # Errors
+    /// When the node's cgroup cannot be read.
+    pub fn wireguard_pids(&self) -> Result<Vec<nix::unistd::Pid>> {
         let processes = std::fs::read_to_string(self.cgroup.join("cgroup.procs"))?;
-        processes
+        Ok(processes
             .lines()
             .filter_map(|line| line.parse().ok())
-            .find(|pid: &i32| {
+            .filter(|pid: &i32| {
                 let command = std::fs::read_to_string(format!("/proc/{pid}/comm"));
                 // The kernel keeps 15 bytes of the name.
                 command.is_ok_and(|command| command.trim() == "clustermesh-wir")
             })
             .map(nix::unistd::Pid::from_raw)
-            .with_context(|| format!("no WireGuard device runs on {}", self.name))
+            .collect())
     }
 
     /// Sets the agent's settings of encryption for its next start, in place of the present ones.

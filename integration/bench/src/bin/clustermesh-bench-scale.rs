@@ -31,6 +31,9 @@ struct Arguments {
     /// Leave WireGuard off
     #[arg(long)]
     clear: bool,
+    /// Also turn on strict encryption, NAT64 and a host policy, with `map_scale = 8`
+    #[arg(long, conflicts_with = "clear")]
+    full: bool,
     /// Duration of each measurement of processor time
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=300))]
     seconds: u32,
@@ -45,6 +48,11 @@ async fn main() -> Result<ExitCode> {
     if let Some(code) = requirements::refusal("Nothing can be measured", &requirements::missing()) {
         return Ok(code);
     }
+    let (setup, name) = match (arguments.clear, arguments.full) {
+        (true, _) => (scale::Setup::Clear, "scale-clear"),
+        (_, true) => (scale::Setup::Full, "scale-full"),
+        _ => (scale::Setup::Encrypted, "scale"),
+    };
     let figures = async {
         let (sizes, seconds, programs) = (&arguments.nodes, arguments.seconds, binaries_folder()?);
         let own = Vec::from_iter(sizes.iter().map(|nodes| nodes / 33 * 4));
@@ -53,7 +61,7 @@ async fn main() -> Result<ExitCode> {
         for part in &arguments.only {
             let folder = tempfile::tempdir_in(cache_folder()?)?;
             figures.extend(match part {
-                Part::Agent => scale::run_all(sizes, !arguments.clear, seconds).await?,
+                Part::Agent => scale::run_all(sizes, setup, seconds).await?,
                 Part::Server => {
                     lag::run_all(sizes[sizes.len() - 1], seconds, &programs, folder.path()).await?
                 }
@@ -64,15 +72,6 @@ async fn main() -> Result<ExitCode> {
         }
         Ok(figures)
     };
-    measure(
-        &arguments.results,
-        if arguments.clear {
-            "scale-clear"
-        } else {
-            "scale"
-        },
-        figures,
-    )
-    .await?;
+    measure(&arguments.results, name, figures).await?;
     Ok(ExitCode::SUCCESS)
 }

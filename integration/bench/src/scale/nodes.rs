@@ -82,6 +82,20 @@ impl Synthetic {
         (key, node.to_string())
     }
 
+    /// Its record during a rotation of its key, or after it. Nothing answers under the next key.
+    pub(super) fn rotating(self, is_over: bool) -> Result<Record> {
+        let (key, text) = self.node(true);
+        let mut node: serde_json::Value = serde_json::from_str(&text)?;
+        let next = BASE64_STANDARD.encode(PublicKey::from(&secret(self.inside(0))).as_bytes());
+        node["clustermesh.io"]["wireguard"] = if is_over {
+            node["WireguardPubKey"] = json!(next);
+            json!({"port": 51_872, "epoch": 1})
+        } else {
+            json!({"port": 51_871, "next": {"pubKey": next, "port": 51_872, "epoch": 1}})
+        };
+        Ok((key, node.to_string()))
+    }
+
     /// Each node's pods have an identity of their own.
     pub(super) const fn identity_number(self) -> u32 {
         self.0 << 16 | (10_000 + self.1)

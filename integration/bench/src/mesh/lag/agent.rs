@@ -190,6 +190,11 @@ impl Agent {
             }
         };
         let (own, mut pacer, mut has_news) = (&shared.own, ReportPacer::default(), false);
+        // The pacer copies and compares each report. A node has its own processor for that, and here only the revisions change.
+        let outline = ReportApplied {
+            sources: vec![SourceRevision::default(); self.report.sources.len()],
+            ..ReportApplied::default()
+        };
         let mut pause = std::pin::pin!(sleep(Duration::ZERO));
         loop {
             tokio::select! {
@@ -207,7 +212,7 @@ impl Agent {
                     self.session.sender.send(Request::DeleteEndpoint(DeleteEndpoint { request_id: 2, addresses })).await?;
                 }
                 () = &mut pause, if has_news => {
-                    let (is_due, next) = pacer.offer(&self.report, own.nodes as usize, Instant::now());
+                    let (is_due, next) = pacer.offer(&outline, own.nodes as usize, Instant::now());
                     pause.as_mut().reset(next);
                     has_news = !is_due;
                     if is_due {
