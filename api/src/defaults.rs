@@ -10,6 +10,10 @@ use serde::{Deserialize, Serialize};
 pub enum ChangedDefault {
     /// Policy rules for external addresses match nothing inside the mesh.
     StrictPolicyPeers,
+    /// A ServiceExport does not make its Service global.
+    LocalExports,
+    /// The controller passes on `publishNotReadyAddresses`, and `interfaces` and `externalIPs` of announcements.
+    ServiceFields,
     /// A strict mTLS client sends no TCP to a pod without a record.
     StrictMtlsClients,
     /// `status --wait` fails while anything is not in force.
@@ -28,6 +32,8 @@ impl ChangedDefault {
     /// All that this release knows.
     pub const ALL: &[Self] = &[
         Self::StrictPolicyPeers,
+        Self::LocalExports,
+        Self::ServiceFields,
         Self::StrictMtlsClients,
         Self::StrictWait,
         Self::InterClusterEncryption,
@@ -41,6 +47,8 @@ impl ChangedDefault {
     pub const fn name(self) -> &'static str {
         match self {
             Self::StrictPolicyPeers => "strict_policy_peers",
+            Self::LocalExports => "local_exports",
+            Self::ServiceFields => "service_fields",
             Self::StrictMtlsClients => "strict_mtls_clients",
             Self::StrictWait => "strict_wait",
             Self::InterClusterEncryption => "inter_cluster_encryption",
@@ -56,6 +64,12 @@ impl ChangedDefault {
         match self {
             Self::StrictPolicyPeers => {
                 "policy rules for external addresses can also open the API server, nodes and pods"
+            }
+            Self::LocalExports => {
+                "the ClusterIP of an exported Service, and so its name in cluster.local, leads to all clusters"
+            }
+            Self::ServiceFields => {
+                "publishNotReadyAddresses of global and exported Services, and interfaces and externalIPs in Cilium's and MetalLB's announcements are ignored"
             }
             Self::StrictMtlsClients => {
                 "strict mTLS clients try clear text with pods that their node does not know"

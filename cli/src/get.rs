@@ -134,7 +134,7 @@ pub async fn run(global: &GlobalArgs, args: &GetArgs) -> Result<()> {
                 &row.cluster,
                 namespace,
                 name,
-                row.global,
+                row.global || row.shared,
             );
         }
     }

@@ -8,7 +8,7 @@ use clustermesh_api::RecordKey;
 use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::prefix_end;
-use clustermesh_api::manifest::ManifestKind;
+use clustermesh_api::manifest::{EXPORT_ANNOTATION, ManifestKind, StoredService};
 use clustermesh_api::records::ClusterConfig;
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::Client;
@@ -20,6 +20,7 @@ use crate::{explain, output, policy};
 /// Objects that the text names for each default.
 const SHOWN_MAX: usize = 10;
 const ROUTES_MAX: usize = 100_000;
+const SERVICES_MAX: usize = 100_000;
 /// Time limit of each read. `status` must also answer while the store is in trouble.
 const READ_WITHIN: Duration = Duration::from_secs(3);
 
@@ -96,6 +97,21 @@ async fn dependents(
             .map(|peer| format!("peer {}", peer.cluster))
             .collect()),
         ChangedDefault::StrictWait => Ok(vec!["scripts that call it".to_owned()]),
+        ChangedDefault::LocalExports => {
+            let listed = client.list_prefix(ManifestKind::Service.prefix());
+            let listed = listed.collect(SERVICES_MAX).await?;
+            let kvs = listed.kvs.iter();
+            let services = kvs.filter_map(|kv| StoredService::decode(&kv.value).ok());
+            Ok(services
+                .map(|service| service.object.metadata)
+                .filter(|of| of.annotations.contains_key(EXPORT_ANNOTATION))
+                .map(|of| format!("ServiceExport {}/{}", of.namespace, of.name))
+                .collect())
+        }
+        // The store has nothing of an ignored field.
+        ChangedDefault::ServiceFields => Ok(vec![
+            "the objects whose events name it: kubectl get events -A --field-selector reason=Ignored".to_owned(),
+        ]),
         ChangedDefault::StrictMtlsClients => {
             let split = explain::split(client, own).await?;
             policy::strict_namespaces(client, own, split).await

@@ -8,7 +8,7 @@ use clustermesh_api::{
     Kind, Record, RecordKey,
     etcd::mvcc::KeyValue,
     keys::{LOCAL_SLICES_PREFIX, Origin},
-    manifest::{DEFAULT_NAMESPACE, ManifestKind, StoredService},
+    manifest::{DEFAULT_NAMESPACE, Import, ManifestKind, StoredService},
     names::{NameError, check_dns_label, check_dns_subdomain},
     records::{ClusterService, EndpointSlice, Readiness},
 };
@@ -103,6 +103,10 @@ impl Found {
             );
         };
         let service = StoredService::decode(&kv.value)?;
+        let object = format!("service {namespace}/{name}");
+        // The backends of an import are those of the exported name.
+        let import = Import::read(&service.object.metadata.annotations);
+        let name = import.as_ref().map_or(name, |of| of.service.as_str());
         let mut slices = slices(client, LOCAL_SLICES_PREFIX.to_owned(), namespace, name).await?;
         let prefix = Kind::EndpointSlices.state_prefix(own);
         slices.extend(self::slices(client, prefix, namespace, name).await?);
@@ -133,6 +137,9 @@ impl Found {
                 backends.extend(found);
             }
         }
+        if let Some(import) = &import {
+            backends::keep_exported(&mut backends, import);
+        }
         for backend in backends.iter_mut().take(MAX_PODS) {
             look_up(client, own, backend).await?;
             if backend.cluster == own && !backend.is_ready() {
@@ -141,11 +148,10 @@ impl Found {
             }
         }
         let rows = backends::judge(&service, backends, &facts);
-        let selected = match rows.iter().any(|row| row.cluster == own) {
+        let selected = match import.is_some() || rows.iter().any(|row| row.cluster == own) {
             true => None,
             false => Some(Selected::count(client, namespace, &service.object.spec.selector).await?),
         };
-        let object = format!("service {namespace}/{name}");
         Ok(Self {
             problems: problems::of_nodes(&mesh.nodes, |of| of.object == object),
             own: own.to_owned(),

@@ -30,6 +30,7 @@ TCP = {"name": "tcp", "port": 42, "protocol": "TCP"}
 UDP = {"name": "udp", "port": 42, "protocol": "UDP"}
 SCTP = {"name": "sctp", "port": 142, "protocol": "SCTP"}
 STICKY = {"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 10}}}
+SPREAD: Json = {"sessionAffinity": "None", "sessionAffinityConfig": None}
 POLICIES = {"internalTrafficPolicy": "Local", "trafficDistribution": "PreferClose"}
 
 
@@ -127,9 +128,9 @@ class Cluster:
         lines = self.shell(f"dig +short +tries=1 @{address} {name}. {kind or ('AAAA' if ':' in address else 'A')}").splitlines()
         return sorted(" ".join(line.split()[-2:]) for line in lines)
 
-    def answers(self, name: str, port: int) -> set[str]:
+    def answers(self, name: str, port: int, zone: str = ZONE) -> set[str]:
         """The clusters that answer ten connections; `-` for one that fails."""
-        return set(self.shell(f"for n in 0 1 2 3 4 5 6 7 8 9; do nc -d -w 2 {name}.{ZONE} {port} || echo -; done").split())
+        return set(self.shell(f"for n in 0 1 2 3 4 5 6 7 8 9; do nc -d -w 2 {name}.{zone} {port} || echo -; done").split())
 
     def start_dns(self) -> None:
         self.kubectl("create", "namespace", NAMESPACE)
@@ -171,7 +172,12 @@ def load_image(coredns: str, nodes: list[str]) -> None:
 
 def declare(a: Cluster, b: Cluster) -> None:
     """A's exports are the older ones, or as old and first in the alphabet."""
+    unready = backends("StatefulSet", "cold", "a", 1, serviceName="cold")
+    unready["spec"]["template"]["spec"]["readinessGates"] = [{"conditionType": "example.org/never"}]
     a.apply(
+        unready,
+        *exported("cold", clusterIP="None", selector={"app": "cold"}, publishNotReadyAddresses=True),
+        *exported("spread", **SPREAD),
         backends("Deployment", "web", "a", 1),
         backends("StatefulSet", "db", "a", 2, serviceName="db", podManagementPolicy="Parallel"),
         service("private"),
@@ -186,6 +192,7 @@ def declare(a: Cluster, b: Cluster) -> None:
     b.apply(
         backends("Deployment", "web", "b", 1),
         service("twin"),
+        *exported("spread", **SPREAD),
         *exported("union", ports=[TCP, SCTP]),
         *exported("number", ports=[TCP | {"port": 4242, "targetPort": 42}]),
         *exported("split", ports=[TCP | {"name": "other", "port": 4242, "targetPort": 42}]),
@@ -237,6 +244,7 @@ def of_names(a: Cluster, server: str) -> list[Check]:
         ("a StatefulSet's pod has a name", lambda of: of.lookup(f"db-1.a.db.{ZONE}", server=server), db[1:]),
         ("SRV has each pod", lambda of: srv(of, "db"), [f"42 db-{at}.a.db.{ZONE}." for at in (0, 1)]),
         ("also one without a host name", lambda of: srv(of, "pods"), [f"42 {label}.a.pods.{ZONE}."]),
+        ("an unready pod has a name on request", lambda of: len(of.lookup(f"cold-0.a.cold.{ZONE}", server=server)), 1),
         ("without an export there is no name", lambda of: of.lookup(f"private.{ZONE}", server=server), []),
     ]
     return [(f"{server}: {text}", look, wanted) for text, look, wanted in checks]
@@ -246,6 +254,8 @@ def of_traffic(a: Cluster) -> list[Check]:
     local = a.get("service", "plain")["spec"]["clusterIPs"]
     return [
         ("cluster.local keeps the Service's own address", lambda _: a.lookup(f"plain.{NAMESPACE}.svc.cluster.local"), local),
+        ("an import leads to all clusters", lambda of: of.answers("spread", 42), {"a", "b"}),
+        ("cluster.local does not", lambda of: of.answers("spread", 42, f"{NAMESPACE}.svc.cluster.local") - {"a" if of is a else "b"}, set()),
         ("an export answers under its name", lambda of: of.answers("plain", 42), {"a"}),
         ("a Service without an export gets nothing", lambda of: of.answers("twin", 42), {"a"}),
         ("an export that loses a port gets nothing there", lambda of: of.answers("number", 42), {"a"}),

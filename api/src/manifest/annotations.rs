@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use super::multicluster::EXPORT_ANNOTATION;
+
 /// `"true"`: services of the same namespace and name in other clusters merge.
 pub const GLOBAL_ANNOTATION: &str = "service.cilium.io/global";
 /// `"false"`: use the backends of other clusters, offer none.
@@ -78,7 +80,7 @@ pub enum AnnotationError {
 pub struct ServiceAnnotations {
     /// Merge with other clusters.
     pub global: bool,
-    /// Offer our backends to other clusters; only ever true of a global service.
+    /// Offer our backends to other clusters; only ever true of a global or exported service.
     pub shared: bool,
     /// Preferred backends.
     pub affinity: Affinity,
@@ -101,7 +103,7 @@ impl ServiceAnnotations {
         };
         Self {
             global,
-            shared: global && shared,
+            shared: shared && (global || annotations.contains_key(EXPORT_ANNOTATION)),
             affinity,
             translates: annotations
                 .get(NAT46X64_ANNOTATION)

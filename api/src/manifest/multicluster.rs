@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// Annotation of an exported Service: its properties for the ServiceImports, as JSON that only controllers read. The service's
-/// record has no annotations, so other clusters find it among the record's labels.
+/// record has no annotations, so other clusters find it among the record's labels. With it, a service is shared without being global.
 pub const EXPORT_ANNOTATION: &str = "clustermesh.io/export";
 /// Annotation of a Service that serves a ServiceImport: an [`Import`], as JSON.
 pub const IMPORT_ANNOTATION: &str = "clustermesh.io/import";

@@ -81,6 +81,9 @@ pub struct ServiceSpec {
     /// Only pods are balanced. kube-proxy serves the same addresses for processes in a node's own network.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pods_only: bool,
+    /// All selected workloads count as ready, whatever their probes say, also while they terminate.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub publish_not_ready_addresses: bool,
     /// Checks that each backend has to pass; empty: each port has to accept connections.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checks: Vec<ServiceCheck>,

@@ -79,7 +79,8 @@ fn cells(row: &Row) -> Vec<String> {
             match (row.global, row.shared) {
                 (true, true) => "global",
                 (true, false) => "global, not shared",
-                (false, _) => "cluster",
+                (false, true) => "exported",
+                (false, false) => "cluster",
             }
             .to_owned()
                 + match row.evacuation {

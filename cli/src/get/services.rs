@@ -33,7 +33,7 @@ pub async fn list(
                 &row.cluster,
                 &row.namespace,
                 &row.name,
-                row.global,
+                row.global || row.shared,
             );
             services.push(row);
         }

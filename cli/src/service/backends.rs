@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat;
 use std::net::IpAddr;
 
-use clustermesh_api::manifest::{Affinity, ServicePort, StoredService};
+use clustermesh_api::manifest::{Affinity, Import, ServicePort, StoredService};
 use clustermesh_api::records::{ClusterService, Endpoint, EndpointSlice, PortMap, Readiness};
 use clustermesh_node_core::lb::select::{Candidate, Wish, spread};
 use clustermesh_node_core::records;
@@ -105,6 +105,20 @@ pub fn of_service(cluster: &str, service: &ClusterService) -> Vec<Backend> {
         })
     };
     service.backends.iter().filter_map(backend).collect()
+}
+
+/// Keeps the backends of the clusters that export to an import, and gives their ports the import's names.
+pub fn keep_exported(backends: &mut Vec<Backend>, import: &Import) {
+    backends.retain_mut(|backend| {
+        let Some(names) = import.clusters.get(&backend.cluster) else {
+            return false;
+        };
+        let served = names
+            .iter()
+            .filter(|(_, there)| backend.ports.contains(*there));
+        backend.ports = served.map(|(name, _)| name.clone()).collect();
+        true
+    });
 }
 
 #[derive(Clone, Copy)]
@@ -459,6 +473,18 @@ mod tests {
             condition,
             ports: [String::new()].into(),
         }
+    }
+
+    #[test]
+    fn an_import_has_the_backends_of_exporting_clusters_under_its_own_port_names() {
+        let import = json!({"service": "cart", "clusters": {"b": {"web": "", "dns": "dns"}}});
+        let mut backends = vec![
+            backend("a", "n1", "10.1.0.4", Condition::Ready),
+            backend("b", "n1", "10.2.0.4", Condition::Ready),
+        ];
+        keep_exported(&mut backends, &serde_json::from_value(import).unwrap());
+        assert_eq!((backends.len(), &*backends[0].cluster), (1, "b"));
+        assert_eq!(backends[0].ports, ["web".to_owned()].into());
     }
 
     fn world() -> (Vec<Backend>, Facts) {

@@ -1,4 +1,4 @@
-//! The Multi-Cluster Services API of Kubernetes (KEP-1645): a `ServiceExport` makes a Service global, and every cluster
+//! The Multi-Cluster Services API of Kubernetes (KEP-1645): a `ServiceExport` shares a Service's pods, and every cluster
 //! that has the namespace gets a `ServiceImport`.
 //!
 //! The export travels as a label of the service's record, which all clusters copy. [`merge`], [`import`], [`slices`] and

@@ -15,6 +15,7 @@ mod validity;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::manifest::{
     KIND_EGRESS_GATEWAY_POLICY, KIND_LOAD_BALANCER_IP, KIND_NETWORK_POLICY, KIND_NODE,
     KIND_SERVICE, KIND_WORKLOAD, Manifest, WorkloadManifest,
@@ -75,6 +76,8 @@ pub struct Objects {
     pub has_runtime: bool,
     /// Name of the cluster, set likewise.
     pub cluster: String,
+    /// The changed defaults that the cluster has not adopted.
+    old_defaults: BTreeSet<ChangedDefault>,
     pub(crate) managers: managers::Managers,
     nodes: BTreeSet<Name>,
     pods: BTreeMap<Name, WorkloadManifest>,
@@ -164,6 +167,15 @@ impl Objects {
         }
         self.listed.insert(K::KIND);
         self.look_at_waiting();
+    }
+
+    /// Takes the defaults that the cluster keeps from an earlier release. Call it before each comparison of everything.
+    pub fn set_old_defaults(&mut self, kept: BTreeSet<ChangedDefault>) {
+        self.old_defaults = kept;
+    }
+
+    fn has_default(&self, default: ChangedDefault) -> bool {
+        !self.old_defaults.contains(&default)
     }
 
     /// Takes what the store holds of ours. Everything is compared again.
@@ -351,6 +363,7 @@ impl Objects {
         let mut backends = Backends {
             is_for_kube_proxy: self.served == Served::Global,
             is_last_resort: self.served == Served::Every,
+            are_only_ready: !self.has_default(ChangedDefault::ServiceFields),
             ..Backends::default()
         };
         let names = self.slices_of.get(service).into_iter().flatten();

@@ -74,6 +74,8 @@ pub struct Backends {
     pub is_for_kube_proxy: bool,
     /// There is no kube-proxy: nobody else serves it.
     pub is_last_resort: bool,
+    /// Other clusters learn only of ready pods, because the cluster lacks the default `service_fields`.
+    pub are_only_ready: bool,
     /// Its backends one by one.
     pub endpoints: Vec<ServiceEndpoints>,
     /// Names of the pods in its slices.
@@ -333,6 +335,10 @@ fn manifest(
         .transpose()
         .map_err(|error| LeftOut::Refused(format!("annotation {CLUSTERS_ANNOTATION}: {error}")))?;
     let options = options::of_clients(&spec)?;
+    // An ordinary Service names such pods one by one.
+    let publish_not_ready_addresses = spec.publish_not_ready_addresses == Some(true)
+        && ServiceAnnotations::read(&annotations).global
+        && !backends.are_only_ready;
     let addresses = spec.cluster_ips.unwrap_or_default();
     let is_headless = addresses.iter().any(|address| address == "None");
     Ok(ServiceManifest {
@@ -362,6 +368,7 @@ fn manifest(
                 .filter_map(|address| address.parse().ok())
                 .collect(),
             external_ips,
+            publish_not_ready_addresses,
             clusters: clusters.unwrap_or_default(),
             failover: options::failover(service)?,
             ..options

@@ -10,7 +10,7 @@ use clustermesh_api::keys::{
     STORED_SERVICES_PREFIX, Tree,
 };
 use clustermesh_api::manifest::{
-    EvacuationManifest, EvacuationStatus, KIND_EVACUATION, ManifestKind, StoredEvacuation,
+    EvacuationManifest, EvacuationStatus, Import, KIND_EVACUATION, ManifestKind, StoredEvacuation,
     StoredService,
 };
 use clustermesh_api::records::{ClusterConfig, ClusterService, EndpointSlice};
@@ -191,24 +191,30 @@ fn kept_services(
             continue;
         }
         let metadata = &service.object.metadata;
+        let import = Import::read(&metadata.annotations);
+        let name = import.as_ref().map_or(&metadata.name, |of| &of.service);
         let serving: Vec<&String> = clusters
             .iter()
             .filter(|cluster| {
-                has_ready_backend(
-                    reader,
-                    settings,
-                    cluster,
-                    &metadata.namespace,
-                    &metadata.name,
-                )
+                import
+                    .as_ref()
+                    .is_none_or(|of| of.clusters.contains_key(*cluster))
+            })
+            .filter(|cluster| {
+                has_ready_backend(reader, settings, cluster, &metadata.namespace, name)
             })
             .collect();
         if serving.iter().all(|cluster| evacuated.contains(*cluster)) {
             for cluster in serving {
-                let name = format!("{}/{}", metadata.namespace, metadata.name);
+                let name = format!("{}/{name}", metadata.namespace);
                 kept.entry(cluster.clone()).or_default().push(name);
             }
         }
+    }
+    // An import has the name of its exports, which may be global too.
+    for names in kept.values_mut() {
+        names.sort_unstable();
+        names.dedup();
     }
     kept
 }
@@ -377,6 +383,23 @@ mod tests {
         take_back(&mut lab, "c2");
         assert_eq!(orders(&lab), []);
         assert_eq!(evacuations(&lab.reader, &lab.settings), []);
+    }
+
+    #[test]
+    fn an_import_keeps_its_last_backends_under_the_exported_name() {
+        let mut lab = lab();
+        let import = |name: &str, of: &str| {
+            let text = format!(r#"{{"service": "{of}", "clusters": {{"c2": {{}}}}}}"#);
+            let annotations = [
+                (GLOBAL_ANNOTATION, "true"),
+                ("clustermesh.io/import", text.as_str()),
+            ];
+            service(name, &[("app", "x")], &annotations)
+        };
+        // This cluster has a backend of `both`, but does not export it.
+        lab.apply(&[import("a", "both"), import("b", "there"), order("c2")]);
+        let found = evacuations(&lab.reader, &lab.settings);
+        assert_eq!(found[0].kept, ["shop/both", "shop/there"]);
     }
 
     #[test]

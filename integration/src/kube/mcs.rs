@@ -45,11 +45,13 @@ spec: {{exportedLabels: {{team: shop}}}}
 }
 
 /// Both clusters have `hello`, which only B exports, and `split`, which they export with different ports. B exports the headless `pods`.
+/// Both export `twin`.
 pub(super) async fn specification(a: &KubeCluster, b: &KubeCluster) -> Result<()> {
     let of_a = [
         COREDNS,
         &service("hello", 42, ""),
         &exported("split", 41, ""),
+        &exported("twin", 42, ""),
     ]
     .concat();
     let of_b = [
@@ -59,6 +61,7 @@ pub(super) async fn specification(a: &KubeCluster, b: &KubeCluster) -> Result<()
             "sessionAffinity: ClientIP, trafficDistribution: PreferClose",
         ),
         exported("split", 42, ""),
+        exported("twin", 42, ""),
         exported("pods", 42, "clusterIP: None"),
     ];
     tokio::try_join!(a.apply("mcs", &of_a), async {
@@ -93,6 +96,15 @@ pub(super) async fn specification(a: &KubeCluster, b: &KubeCluster) -> Result<()
             "{import}"
         );
     }
+    // The import leads to both clusters, and the Service's own address does not.
+    let (import, local) = (ready_import(a, "twin").await?, a.get("service twin").await?);
+    let to = |ip: &Value| Some(family::with_port(ip.as_str()?, 42));
+    let shared = to(&import["spec"]["ips"][0]).context("no address")?;
+    let from_b = |report: &Value| report["by_name"]["b"].as_u64().is_some_and(|n| n > 0);
+    ask_until(a, CLIENT, &shared, from_b).await?;
+    let local = to(&local["spec"]["clusterIP"]).context("no ClusterIP")?;
+    let only_a = |report: &Value| report["by_name"]["a"] == REQUESTS;
+    ask_until(a, CLIENT, &local, only_a).await?;
     let conflict = "--for=condition=Conflict serviceexport/split";
     b.wait(&format!("wait --namespace={NAMESPACE} {conflict}"))
         .await?;

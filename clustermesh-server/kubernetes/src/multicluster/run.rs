@@ -37,8 +37,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The API server has no such object, or no such API.
 const NOT_FOUND: u16 = 404;
 /// Said once by the controller of a cluster without the API.
-const MISSING: &str =
-    "ServiceExport and ServiceImport are not installed; only annotations make Services global";
+const MISSING: &str = "ServiceExport and ServiceImport are not installed; only annotations share Services with other clusters";
 /// Said once where the CRDs lack fields.
 const OLD_CRDS: &str =
     "imports do without fields that the CRD of ServiceImport lacks; apply the CRDs of this release";
@@ -59,7 +58,7 @@ pub async fn run(
 ) {
     while !objects.is_closed() {
         wait_for_api(&client, &objects).await;
-        info!("ServiceExports make Services global");
+        info!("serving ServiceExports and ServiceImports");
         serve(&client, &store, &cluster, &objects, process.group()).await;
     }
 }
@@ -88,7 +87,7 @@ async fn wait_for_api(client: &Client, objects: &mpsc::Sender<objects::Change>) 
                 if last.raise(&error) {
                     warn!(
                         error,
-                        "cannot read ServiceExports; what they made global stays so; trying again"
+                        "cannot read ServiceExports; exported Services stay so; trying again"
                     );
                 }
             }

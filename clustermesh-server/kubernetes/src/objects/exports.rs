@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::manifest::{KIND_SERVICE, Manifest, ServiceAnnotations};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -12,7 +13,7 @@ use crate::multicluster::api::{
     ADDRESS_PREFIX, ServiceExport, ServiceImport, address_name, import_of,
 };
 use crate::translate::LeftOut;
-use crate::translate::multicluster::{exported, imported, is_by_export};
+use crate::translate::multicluster::{exported, imported, is_by_export, leave_local};
 
 /// Exports and imports, as far as they are known.
 #[derive(Debug, Default)]
@@ -55,12 +56,9 @@ impl Objects {
         self.touch(KIND_SERVICE, &(name.0.clone(), address_name(&name.1)));
     }
 
-    /// Whether a Service is global, by its annotation or by an export.
+    /// Whether a Service is global or exported.
     pub(super) fn is_global(&self, name: &Name) -> bool {
-        let service = self.services.get(name);
-        let annotations = service.and_then(|service| service.metadata.annotations.as_ref());
-        self.exports.exports.contains_key(name)
-            || annotations.is_some_and(|all| ServiceAnnotations::read(all).global)
+        self.exports.exports.contains_key(name) || self.services.get(name).is_some_and(is_annotated)
     }
 
     /// Translates a service that is exported, or that serves an import. Returns `None` for all others.
@@ -71,7 +69,11 @@ impl Objects {
         if let Some(service) = service.filter(|service| import_of(service).is_none()) {
             let export = self.exports.exports.get(name)?;
             // The export's conditions tell of an error. The Service goes on as without the export.
-            return exported(service, export, &self.backends(name)).ok().map(Ok);
+            let mut manifest = exported(service, export, &self.backends(name)).ok()?;
+            if self.has_default(ChangedDefault::LocalExports) && !is_annotated(service) {
+                leave_local(&mut manifest);
+            }
+            return Some(Ok(manifest));
         }
         let served = self.import_served_by(name).and_then(|(of, import)| {
             let address = self.services.get(&(of.0.clone(), address_name(&of.1)));
@@ -102,6 +104,11 @@ impl Objects {
             self.touch_import(&import);
         }
     }
+}
+
+fn is_annotated(service: &Service) -> bool {
+    let annotations = service.metadata.annotations.as_ref();
+    annotations.is_some_and(|all| ServiceAnnotations::read(all).global)
 }
 
 /// A new Service takes its name from the service of an import, which moves on with its addresses. Those must be free by then.

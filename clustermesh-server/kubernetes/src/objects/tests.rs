@@ -567,6 +567,40 @@ fn a_service_that_only_other_clusters_have_is_there_once_it_has_an_address() {
 }
 
 #[test]
+fn an_export_leaves_the_cluster_ip_local_unless_the_cluster_keeps_the_old_default() {
+    for (global, is_old, is_global) in [
+        ("false", false, false),
+        ("true", false, true),
+        ("false", true, true),
+    ] {
+        for served in [Served::All, Served::Global, Served::Every] {
+            let mut objects = settled_with(served);
+            let old = [ChangedDefault::LocalExports, ChangedDefault::ServiceFields];
+            objects.set_old_defaults(old.into_iter().filter(|_| is_old).collect());
+            let mut cart = service(global);
+            cart.spec.as_mut().unwrap().publish_not_ready_addresses = Some(true);
+            let order = r#"{"order": ["west"]}"#.to_owned();
+            let annotations = cart.metadata.annotations.as_mut().unwrap();
+            annotations.insert("clustermesh.io/clusters".to_owned(), order);
+            objects.see(Seen::Changed(cart));
+            let export = json!({"metadata": {"name": "cart", "namespace": "shop"}});
+            objects.see(Seen::<ServiceExport>::All(vec![
+                from_value(export).unwrap(),
+            ]));
+            let read = Manifest::from_json(&objects.take_difference().apply[0].1);
+            let Ok(Manifest::Service(found)) = read else {
+                panic!("{read:?}")
+            };
+            let annotations = found.service_annotations();
+            assert_eq!((annotations.global, annotations.shared), (is_global, true));
+            assert_eq!(found.spec.clusters.is_empty(), !is_global);
+            assert_eq!(found.spec.publish_not_ready_addresses, !is_old);
+            assert_eq!(objects.notes().len(), usize::from(is_old));
+        }
+    }
+}
+
+#[test]
 fn people_are_told_what_the_mesh_ignores_or_lacks() {
     let mut objects = settled();
     assert!(objects.notes().is_empty());
@@ -574,6 +608,7 @@ fn people_are_told_what_the_mesh_ignores_or_lacks() {
     affine.metadata.uid = Some("u".to_owned());
     let spec = affine.spec.as_mut().unwrap();
     spec.publish_not_ready_addresses = Some(true);
+    objects.set_old_defaults([ChangedDefault::ServiceFields].into());
     objects.see(Seen::Changed(affine.clone()));
     objects.take_difference();
     let notes = objects.notes();

@@ -1,10 +1,10 @@
-//! Services that the Multi-Cluster Services API makes global, and services that serve its imports.
+//! Services that the Multi-Cluster Services API exports, and services that serve its imports.
 
 use std::collections::BTreeMap;
 
 use clustermesh_api::manifest::{
-    EXPORT_ANNOTATION, GLOBAL_ANNOTATION, HOSTNAME_ANNOTATION, IMPORT_ANNOTATION, Import, Manifest,
-    SHARED_ANNOTATION,
+    ClusterPreference, EXPORT_ANNOTATION, GLOBAL_ANNOTATION, HOSTNAME_ANNOTATION,
+    IMPORT_ANNOTATION, Import, Manifest, SHARED_ANNOTATION,
 };
 use k8s_openapi::api::core::v1::{PodSpec, Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -29,7 +29,7 @@ pub(super) fn hostname(pod: &PodSpec) -> Option<(String, String)> {
     Some((HOSTNAME_ANNOTATION.to_owned(), name))
 }
 
-/// Translates a Service as its export makes it. Its other annotations count as before.
+/// Translates an exported Service as a global one, so that Workloads back it. Its other annotations count as before.
 ///
 /// # Errors
 /// It cannot be exported.
@@ -75,6 +75,16 @@ pub fn exported(
     let annotations = &mut manifest.metadata.annotations;
     annotations.insert(EXPORT_ANNOTATION.to_owned(), text);
     checked(Manifest::Service(manifest))
+}
+
+/// Makes the ClusterIP of an [exported] Service lead only to its own cluster, as KEP-1645 wants. Its pods stay shared, and its
+/// preferences of clusters remain for the import.
+pub fn leave_local(manifest: &mut Manifest) {
+    if let Manifest::Service(service) = manifest {
+        let annotations = &mut service.metadata.annotations;
+        annotations.insert(GLOBAL_ANNOTATION.to_owned(), "false".to_owned());
+        service.spec.clusters = ClusterPreference::default();
+    }
 }
 
 fn import_spec(spec: ServiceSpec) -> ImportSpec {

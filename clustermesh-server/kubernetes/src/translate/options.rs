@@ -173,14 +173,13 @@ pub fn ignored(service: &Service, backends: &Backends, is_global: bool) -> Optio
         .any(|mode| mode.eq_ignore_ascii_case("auto"));
     let has_sctp = spec.ports.iter().flatten().any(is_sctp);
     let parts = [
-        // Other clusters do not tell of pods that are not ready.
         (
-            is_global && spec.publish_not_ready_addresses == Some(true),
-            "publishNotReadyAddresses of a global Service",
+            is_global && backends.are_only_ready && spec.publish_not_ready_addresses == Some(true),
+            "publishNotReadyAddresses of a global or exported Service, until the server has cluster.defaults.service_fields = true",
         ),
         (
             is_global && backends.has_host_pods,
-            "pods with hostNetwork of a global Service",
+            "pods with hostNetwork of a global or exported Service",
         ),
         (
             has_sctp && backends.is_last_resort,

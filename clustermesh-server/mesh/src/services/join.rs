@@ -13,7 +13,7 @@ use clustermesh_api::manifest::{HOSTNAME_ANNOTATION, ManifestKind, StoredManifes
 use clustermesh_api::record::Record;
 use clustermesh_api::records::{EndpointSlice, Readiness};
 
-use super::render::{self, Backend, Probed};
+use super::render::{self, Backend, ClosedPorts, Probed};
 use crate::keys::OWN_ADDRESSES_PREFIX;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
@@ -445,7 +445,7 @@ impl ServiceJoin {
                 }
                 let (probed, closed) = render::probed(&service.object.spec.ports, readiness);
                 let (answers, hangs) = (probed == Probed::Answers, probed == Probed::Hangs);
-                Some(Backend {
+                let mut backend = Backend {
                     address,
                     node: holder.node.clone(),
                     zone: self.zones.get(&holder.node).cloned(),
@@ -454,7 +454,12 @@ impl ServiceJoin {
                     ready: answers && workload.is_ready && !workload.is_terminating,
                     draining: workload.is_ready && (answers && workload.is_terminating || hangs),
                     closed,
-                })
+                };
+                if service.object.spec.publish_not_ready_addresses {
+                    (backend.ready, backend.draining) = (true, false);
+                    backend.closed = ClosedPorts::default();
+                }
+                Some(backend)
             })
             .collect();
         if service.object.spec.is_headless() {

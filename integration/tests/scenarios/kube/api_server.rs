@@ -1,6 +1,8 @@
 //! The controller of Kubernetes' objects leaves the mesh as it is when the API server is away, throttles its clients, or
 //! has lost changes. The test's own small API server does all of this on demand.
 
+mod exports;
+
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -52,10 +54,16 @@ struct Api {
     authority: Value,
     /// Address of the cluster's server.
     server: String,
+    /// Lists of further objects, by the plurals of their kinds.
+    more: Value,
 }
 
 impl Api {
     async fn start(cluster: &Cluster) -> Arc<Self> {
+        Self::start_with(cluster, Value::Null).await
+    }
+
+    async fn start_with(cluster: &Cluster, more: Value) -> Arc<Self> {
         let folder = cluster.authority().unwrap();
         let mut data = json!({});
         for name in ["ca.crt", "ca.key"] {
@@ -68,6 +76,7 @@ impl Api {
             lease: Mutex::default(),
             authority: json!({"metadata": {"name": "clustermesh-ca"}, "data": data}),
             server: cluster.replica(0).address().to_owned(),
+            more,
         });
         serve(cluster.router_netns(), address(), Arc::clone(&api)).unwrap();
         api
@@ -83,6 +92,9 @@ impl Api {
     /// The objects of a kind; `None`: there is no such kind.
     fn items(&self, path: &str, policies: &[&str]) -> Option<Vec<Value>> {
         let (_, kind) = path.rsplit_once('/')?;
+        if let Some(items) = self.more[kind].as_array() {
+            return Some(items.clone());
+        }
         Some(match kind {
             "nodes" => vec![json!({
                 "metadata": {"name": "s1", "labels": {"clustermesh.io/server": "a"}},

@@ -91,13 +91,6 @@ fn all_that_is_not_served_gets_an_event() {
             "no selector",
         ),
         (
-            global("true"),
-            json!({"publishNotReadyAddresses": true}),
-            true,
-            "Ignored",
-            "publishNotReady",
-        ),
-        (
             annotated("clustermesh.io/clusters", "west"),
             json!({}),
             true,

@@ -87,6 +87,28 @@ fn an_endpoint_takes_traffic_only_after_its_first_good_probe() {
 }
 
 #[test]
+fn an_export_shares_its_pods_and_those_that_are_not_ready_only_on_request() {
+    for publishes in [false, true] {
+        let mut lab = lab();
+        let cart = service(
+            "cart",
+            &[("app", "cart")],
+            &[("clustermesh.io/export", "{}")],
+        );
+        let mut cart: serde_json::Value = serde_json::from_slice(&cart).unwrap();
+        cart["spec"]["publishNotReadyAddresses"] = publishes.into();
+        lab.apply(&[cart.to_string().into()]);
+        lab.ready("n1", "10.1.0.4", false);
+        publish(&mut lab);
+        let found = slice(&lab.reader, SLICE).unwrap();
+        assert_eq!(found.endpoints[0].is_ready(), publishes);
+        assert_eq!(found.ports.len(), 1);
+        let backends = record(&lab.reader).unwrap().backends;
+        assert_eq!(backends.contains_key("10.1.0.4"), publishes);
+    }
+}
+
+#[test]
 fn a_udp_port_needs_evidence_and_a_program_that_hangs_is_the_last_resort() {
     let port = |protocol: &str, ready, hangs| PortReadiness {
         port: 8080,

@@ -70,6 +70,25 @@ fn an_import_follows_the_slices_of_the_exported_name_and_leaves_the_local_servic
 }
 
 #[test]
+fn an_import_has_the_backends_of_all_clusters_beside_an_export_that_is_not_global() {
+    let mut local = service("172.20.0.1", Affinity::None);
+    if let Change::Service {
+        declaration: Some(declaration),
+        ..
+    } = &mut local
+    {
+        declaration.global = false;
+    }
+    let clusters = [("east", Some("http")), ("west", Some("http"))];
+    let mut model = listed(two_clusters(), Tables::default());
+    model.apply(local);
+    model.apply(import("clusterset-web", &clusters));
+    settle(&mut model);
+    assert_eq!(backends(&model, "172.20.0.1"), ["10.1.0.4", "10.1.1.4"]);
+    assert_eq!(backends(&model, VIP), ["10.1.0.4", "10.1.1.4", "10.2.0.4"]);
+}
+
+#[test]
 fn a_headless_import_names_the_pods_of_exporting_clusters_with_their_ports() {
     let mut change = import("clusterset-web", &[("west", Some("http"))]);
     let Change::Service {
