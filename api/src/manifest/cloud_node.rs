@@ -37,6 +37,9 @@ pub struct CloudNodeSpec {
     pub subnets: Vec<IpNetwork>,
     /// A new pod CIDR must contain none of these, which the cloud keeps for itself.
     pub reserved: Vec<IpAddr>,
+    /// The machine can have only floating addresses of this subnet. `None`: it can have any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub floating_subnet: Option<IpNetwork>,
     /// As the cloud has listed them. The primary one comes first.
     pub interfaces: Vec<CloudInterface>,
     /// Why the machine lacks addresses; empty if nothing is wrong.

@@ -85,6 +85,7 @@ impl Instance {
             mac: None,
             addresses: vec![self.address.ip()],
             subnet: self.subnet.clone(),
+            network: None,
             gateway: None,
             prefixes,
         };

@@ -40,6 +40,8 @@ pub struct Interface {
     pub addresses: Vec<IpAddr>,
     /// The ID of its subnet, in the form of [`crate::Settings::subnets`]. Azure's IDs may differ in case.
     pub subnet: String,
+    /// The subnet's IPv4 range. Only AWS has it set, since only there a subnet has one zone.
+    pub network: Option<IpNetwork>,
     /// The subnet's IPv4 router. Only AWS has it set, since only there prefixes land on other interfaces than the primary one.
     pub gateway: Option<IpAddr>,
     /// Sorted, and only those within [`crate::Settings::ranges`]. Routes count for the primary interface.

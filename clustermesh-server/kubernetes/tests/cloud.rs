@@ -279,6 +279,7 @@ impl Model {
             mac: None,
             addresses: vec![address(id)],
             subnet: String::new(),
+            network: None,
             gateway: None,
             prefixes: self.prefixes(id),
         };

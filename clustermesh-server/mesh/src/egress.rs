@@ -6,6 +6,7 @@
 mod machines;
 pub(crate) mod pool;
 mod sharing;
+mod subnets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,6 +34,7 @@ use crate::settings::ClusterSettings;
 use machines::NamedMachines;
 use pool::GatewayAddresses;
 use sharing::{Sharing, holder};
+use subnets::Subnets;
 
 /// A gateway: cluster and node.
 type Name = (String, String);
@@ -349,7 +351,7 @@ pub(crate) fn delete(draft: &mut Draft<'_>, namespace: &str, name: &str) -> bool
 pub struct Followed {
     /// The policies whose gateways or machine keys changed.
     pub changed: Vec<String>,
-    /// For each node that is no gateway because its pool is empty or its name does not count, a sentence that says so.
+    /// For each node that is no gateway because its pool has no address for it or its name does not count, a sentence that says so.
     pub left_out: BTreeSet<String>,
 }
 
@@ -437,6 +439,7 @@ struct Memo {
     /// By the prefix of their records.
     nodes: BTreeMap<String, Vec<Labelled>>,
     holders: Option<GatewayAddresses>,
+    subnets: Option<Subnets>,
     /// See [`Followed::left_out`].
     left_out: BTreeSet<String>,
 }
@@ -455,13 +458,25 @@ fn gateways(
 ) -> Result<Vec<PlannedGateway>, EgressError> {
     let reader: &dyn Reader = &*draft;
     let mut planned: Vec<PlannedGateway> = Vec::new();
-    for gateway in &spec.gateways {
+    let mut candidates = Vec::from_iter(spec.gateways.iter().map(|gateway| {
         let cluster = gateway.cluster.as_deref().unwrap_or(&settings.name);
+        let nodes = named(reader, settings, memo, cluster, gateway, machines);
+        (gateway, cluster, nodes)
+    }));
+    let subnets = &*memo.subnets.get_or_insert_with(|| Subnets::read(reader));
+    let mut own = Vec::new();
+    for (gateway, cluster, nodes) in &mut candidates {
+        if *cluster == settings.name {
+            subnets.narrow(&mut [&mut *nodes], &gateway.addresses);
+            own.push(nodes);
+        }
+    }
+    subnets.narrow(&mut own, &spec.addresses);
+    for (gateway, cluster, mut nodes) in candidates {
         let pool = match &gateway.pool {
             Some(name) => Some((name, read_pool(reader, name, spec)?)),
             None => None,
         };
-        let mut nodes = named(reader, settings, memo, cluster, gateway, machines);
         if !gateway.addresses.is_empty() {
             // The addresses belong to one machine.
             nodes.truncate(1);
@@ -472,10 +487,21 @@ fn gateways(
                 continue;
             }
             let given = match &pool {
-                Some((name, pool)) => memo
-                    .holders
-                    .get_or_insert_with(|| GatewayAddresses::read(reader, settings))
-                    .give(reader, name, pool, cluster, &node),
+                Some((name, pool)) => {
+                    let part = match cluster == settings.name {
+                        true => subnets.part_for(&node, pool),
+                        false => Some(pool.clone()),
+                    };
+                    let Some(part) = part else {
+                        memo.left_out.insert(format!(
+                            "{KIND_EGRESS_IP_POOL} {name} has no addresses in the subnet of {node}: add a range of that subnet"
+                        ));
+                        continue;
+                    };
+                    memo.holders
+                        .get_or_insert_with(|| GatewayAddresses::read(reader, settings))
+                        .give(reader, name, &part, cluster, &node)
+                }
                 None => Ok(gateway.addresses.clone()),
             };
             let addresses = match (given, held) {

@@ -167,18 +167,14 @@ impl Aws {
                 .as_ref()
                 .is_some_and(|attachment| attachment.is_attached)
             {
+                let network = self.subnet(&eni.subnet).await?.cidrs.first().copied();
                 interfaces.push(Interface {
                     id: eni.id.clone(),
                     mac: eni.mac,
                     addresses: Vec::from_iter(eni.address),
                     subnet: eni.subnet.clone(),
-                    gateway: self
-                        .subnet(&eni.subnet)
-                        .await?
-                        .cidrs
-                        .first()
-                        .copied()
-                        .and_then(gateway),
+                    network,
+                    gateway: network.and_then(gateway),
                     prefixes: self.scope.ours(eni.held.iter().copied()),
                 });
             } else if eni.is_primary() {

@@ -135,6 +135,7 @@ impl Vm {
             mac: mac(text(&self.nic.document["properties"]["macAddress"])),
             addresses: vec![self.nic.address.ip()],
             subnet: self.nic.subnet.clone(),
+            network: None,
             gateway: None,
             prefixes,
         };

@@ -443,6 +443,12 @@ impl Planner {
             reserved: ends
                 .flat_map(|cidr| [cidr.network(), cidr.broadcast()])
                 .collect(),
+            // Routes lead to any subnet, and need no pod subnets.
+            floating_subnet: machine
+                .interfaces
+                .first()
+                .and_then(|primary| primary.network)
+                .filter(|_| !subnets.is_empty()),
             subnets,
             interfaces: interfaces.collect(),
             ..CloudNodeSpec::default()

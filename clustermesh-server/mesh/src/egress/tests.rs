@@ -175,6 +175,63 @@ fn gateways_have_addresses_of_their_pool_and_keep_them() {
 }
 
 #[test]
+fn a_cloud_address_goes_only_to_a_gateway_in_its_subnet() {
+    use clustermesh_api::manifest::ManifestKind;
+    use serde_json::{Value, json};
+
+    let mut lab = Lab::new();
+    for (name, zone) in [("n1", 0), ("n2", 1), ("n3", 1), ("n4", 2)] {
+        put_node(&mut lab, Tree::State, "c1", name, "egress");
+        let record = json!({"apiVersion": "clustermesh.io/v1", "kind": "CloudNode", "metadata": {"name": name},
+            "spec": {"floatingSubnet": format!("172.31.{zone}.0/24"), "interfaces": [{"address": format!("172.31.{zone}.4")}]},
+            "status": {"podCIDR": "10.1.0.0/25"}});
+        let key = ManifestKind::CloudNode.key("", name).to_bytes();
+        lab.reader.put(key, bytes::Bytes::from(record.to_string()));
+    }
+    let egress = json!({"matchLabels": {"role": "egress"}});
+    let shared = |gateways: Value, address: &str| {
+        let mut manifest: Value = serde_json::from_slice(&policy(&gateways)).unwrap();
+        manifest["spec"]["addresses"] = json!([address]);
+        [bytes::Bytes::from(manifest.to_string())]
+    };
+    lab.apply(&shared(
+        json!([{"node": "n1"}, {"nodeSelector": egress}]),
+        "172.31.1.9",
+    ));
+    assert_eq!(planned(&lab), ["c1/n2"]);
+    assert_eq!(next(&lab), ["n3"]);
+    let dead = ["n2", "n3"].map(|name| ("c1".to_owned(), name.to_owned()));
+    let plan = plan_gateways(&lab.reader, &lab.settings, &dead.into());
+    commit(&mut lab.reader, plan);
+    assert_eq!(planned(&lab), ["c1/n2"], "no other zone can take over");
+    // No gateway is in its subnet, so it may come in another way.
+    lab.apply(&shared(json!([{"nodeSelector": egress}]), "198.51.100.7"));
+    assert_eq!(next(&lab), ["n1", "n3", "n4"]);
+
+    // Only a policy of the whole cluster may give an address to one of the nodes of a selector.
+    let own = json!([{"nodeSelector": egress, "addresses": ["172.31.2.9"]}]);
+    let spec = json!({"destinationCIDRs": ["203.0.113.0/24"], "gateways": own});
+    let spec: EgressGatewayPolicySpec = serde_json::from_value(spec).unwrap();
+    let found = {
+        let (mut draft, mut memo) = (Draft::new(&lab.reader), Memo::default());
+        let machines = NamedMachines::plan(&lab.reader, &lab.settings, &spec, None);
+        gateways(&mut draft, &lab.settings, &mut memo, &spec, &machines, None).unwrap()
+    };
+    assert_eq!(Vec::from_iter(found.into_iter().map(|of| of.node)), ["n4"]);
+
+    let pooled = json!([{"nodeSelector": egress, "pool": "bank"}]);
+    lab.apply(&[pool(&["172.31.1.64/29", "172.31.0.64/29"]), policy(&pooled)]);
+    assert_eq!(planned(&lab), ["c1/n1", "c1/n2", "c1/n3"]);
+    assert_eq!(
+        addresses(&lab),
+        ["172.31.0.65", "172.31.1.65", "172.31.1.66"]
+    );
+    let plan = plan_gateways(&lab.reader, &lab.settings, &BTreeSet::new());
+    let left_out = Vec::from_iter(plan.result.left_out);
+    assert!(left_out[0].contains("subnet of n4"), "{left_out:?}");
+}
+
+#[test]
 fn the_plan_follows_the_nodes_while_their_pool_is_empty() {
     let mut lab = Lab::new();
     let egress = serde_json::json!({"matchLabels": {"role": "egress"}});

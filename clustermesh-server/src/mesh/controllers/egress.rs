@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::keys::{CACHE_PREFIX, EGRESS_POLICIES_PREFIX, EGRESS_POOLS_PREFIX, Kind};
 use clustermesh_api::limits::EGRESS_FENCE_SECONDS;
+use clustermesh_api::manifest::ManifestKind;
 use clustermesh_core::KeyRange;
 use clustermesh_mesh::egress::{Followed, plan_gateways};
 use clustermesh_mesh::{ClusterSettings, Reader, prefix_end};
@@ -129,6 +130,8 @@ fn watch(store: &Store, settings: &ClusterSettings) -> TokioWatcher {
             // A policy may be new while its first gateway is dead, and a pool may have an address again.
             range(EGRESS_POLICIES_PREFIX.to_owned()),
             range(EGRESS_POOLS_PREFIX.to_owned()),
+            // These have the nodes' subnets.
+            range(ManifestKind::CloudNode.prefix().to_owned()),
         ],
         start_revision: 0,
         filter: None,

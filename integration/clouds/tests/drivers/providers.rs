@@ -168,6 +168,22 @@ async fn gcp_names_the_secondary_range_of_each_alias() {
 }
 
 #[tokio::test]
+async fn aws_names_the_subnet_outside_of_which_it_refuses_an_address() {
+    let lab = Lab::new(Provider::Aws, Delivery::Interfaces);
+    lab.mock.add_subnet("far", "b", &[net("10.1.0.0/20")]);
+    let far = MachineSpec::new("n4", "far", [10, 1, 0, 4].into());
+    let far = lab.mock.add_machine(far);
+    let floating = lab.pods("9.9/32").ip();
+    for (id, is_inside) in [(&far, false), (&lab.n1, true)] {
+        let machine = lab.cloud.inspect(id).await.unwrap();
+        let subnet = machine.interfaces[0].network.unwrap();
+        assert_eq!(subnet.contains(floating), is_inside);
+        let moved = lab.cloud.move_address(floating, id, &[]).await;
+        assert_eq!(moved.is_ok(), is_inside);
+    }
+}
+
+#[tokio::test]
 async fn gcp_moves_an_address_during_the_outage_of_another_zone() {
     let lab = Lab::new(Provider::Gcp, Delivery::Interfaces);
     lab.mock.add_subnet("far", "b", &[net("10.1.0.0/20")]);
