@@ -84,6 +84,22 @@ mod tests {
     }
 
     #[test]
+    fn a_field_for_tls_is_named_in_place_of_the_rules_beside_it() {
+        for field in ["terminatingTLS", "originatingTLS", "listener"] {
+            let ports = json!([{"ports": [{"port": "443", "protocol": "TCP"}], "rules": {"http": [{"method": "GET"}]},
+                "serverNames": ["example.org"], field: {"secret": {"name": "tls"}}}]);
+            let policy = json!({"apiVersion": "cilium.io/v2", "kind": "CiliumNetworkPolicy", "metadata": {"name": "api"},
+                "spec": {"endpointSelector": {}, "egress": [{"toPorts": ports}]}});
+            let read = Manifest::from_json(policy.to_string().as_bytes());
+            let Ok(Manifest::CiliumPolicy(policy)) = read else {
+                panic!("{read:?}")
+            };
+            let expected = format!("spec.egress[0].toPorts[0].{field}");
+            assert_eq!(policy.dropped(), [expected]);
+        }
+    }
+
+    #[test]
     fn http_rules_are_enforced_named_as_dropped_or_refused() {
         let port = json!({"port": "80", "protocol": "TCP"});
         let usual = json!([{"method": "PUT", "path": "/v1/exhaust-port$", "headers": ["X-Has-Force: true"]},

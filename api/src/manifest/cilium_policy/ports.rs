@@ -46,13 +46,14 @@ pub struct CiliumPortRule {
 }
 
 impl CiliumPortRule {
-    /// The first field that is not enforced.
+    /// The field that keeps it from being enforced. The proxy can enforce `rules` and `serverNames`, so the others come first.
     #[must_use]
     pub fn dropped(&self) -> Option<&'static str> {
         let has_rules = self.rules.as_ref().is_some_and(|rules| !allows_all(rules));
-        has_rules
-            .then_some("rules")
-            .or_else(|| self.dropped_beside_rules())
+        match self.dropped_beside_rules() {
+            None | Some("serverNames") if has_rules => Some("rules"),
+            other => other,
+        }
     }
 
     /// The first such field other than `rules`.
@@ -60,13 +61,13 @@ impl CiliumPortRule {
         let fields = [
             ("terminatingTLS", self.terminating_tls.is_some()),
             ("originatingTLS", self.originating_tls.is_some()),
+            ("listener", self.listener.is_some()),
             (
                 "serverNames",
                 self.server_names
                     .as_ref()
                     .is_some_and(|names| !names.as_array().is_some_and(Vec::is_empty)),
             ),
-            ("listener", self.listener.is_some()),
         ];
         let mut fields = fields.into_iter();
         fields.find(|(_, is_there)| *is_there).map(|(name, _)| name)
