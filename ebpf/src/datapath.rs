@@ -60,7 +60,7 @@ pub struct Devices<'a> {
     /// [`CONFIG_STRICT`](clustermesh_ebpf_abi::CONFIG_STRICT) and
     /// [`CONFIG_ENCRYPT_NODES`](clustermesh_ebpf_abi::CONFIG_ENCRYPT_NODES), and on egress gateways.
     pub ways_out: &'a [u32],
-    /// Those of an egress gateway that are none of the underlay: answers from outside are translated back there.
+    /// Those that are none of the underlay: egress replies are translated back there, and packets for external IPs are balanced.
     pub ways_in: &'a [u32],
     /// `cm_host`: what the host routes to pods is marked if others sent it, and judged with the same settings.
     pub to_pods: Option<u32>,

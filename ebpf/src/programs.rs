@@ -38,7 +38,7 @@ pub(crate) enum Hook {
     HostOut,
     /// The same end, where packets of pods for the host arrive.
     HostIn,
-    /// A device of an egress gateway that leads off the machine and is none of the underlay, where packets arrive.
+    /// A device that leads off the machine and is none of the underlay, where packets arrive.
     World,
     /// Host end of a veth pair that another CNI plugin has made, where its pod's packets arrive.
     Chained,
@@ -164,7 +164,12 @@ impl Programs {
             // Few nodes need these, so they are loaded when they are first attached.
             if !matches!(
                 hook,
-                Hook::Chained | Hook::ChainedOut | Hook::Driver | Hook::Nat64 | Hook::Vpn
+                Hook::Chained
+                    | Hook::ChainedOut
+                    | Hook::Driver
+                    | Hook::Nat64
+                    | Hook::Vpn
+                    | Hook::World
             ) {
                 programs.load_hook(hook)?;
             }

@@ -62,7 +62,7 @@ use crate::packet::ip::IP_OFFSET;
 use crate::packet::parse::{Family, Packet};
 use crate::verdict::Action;
 
-/// Takes a packet from a device of the underlay that nothing else of ours has taken. Switches flood frames of other
+/// Takes a packet from the network that nothing else of ours has taken. Switches flood frames of other
 /// machines, which answer them.
 #[inline(always)]
 pub fn from_external(frame: Frame) -> Action {

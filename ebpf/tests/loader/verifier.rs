@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aya::programs::loaded_programs;
-use clustermesh_ebpf::{Datapath, Features, Options};
+use clustermesh_ebpf::{Datapath, Devices, Features, Options};
 
 use crate::node::in_node;
 
@@ -65,6 +65,11 @@ fn verify(nat64: bool, srv6: bool) {
         assert_eq!(datapath.set_xdp(&[1]).unwrap().len(), 1);
         datapath.set_translator(nat64.then_some(1)).unwrap();
         assert!(datapath.set_vpn_devices(&[1]).unwrap().is_empty());
+        let further = Devices {
+            ways_in: &[1],
+            ..Devices::default()
+        };
+        assert!(datapath.set_devices(&further).unwrap().is_empty());
         let own = open_programs();
         let walked: BTreeMap<String, u32> = loaded_programs()
             .flatten()

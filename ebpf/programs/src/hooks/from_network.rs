@@ -39,7 +39,7 @@ fn external(frame: Frame) -> Action {
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn classify_network(skb: *mut __sk_buff) -> u32 {
+pub(super) extern "C" fn classify_network(skb: *mut __sk_buff) -> u32 {
     class(classify(Frame { skb }))
 }
 

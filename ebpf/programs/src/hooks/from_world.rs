@@ -1,15 +1,27 @@
-//! Hook: ingress of an egress gateway's devices that lead off the machine, other than those of the underlay. Egress replies may
-//! come by any of them.
+//! Hook: ingress of the devices that lead off the machine, other than those of the underlay. Egress replies, and the clients of
+//! LoadBalancer addresses and external IPs, may come by any of them.
+//!
+//! Their networks may be less trusted than the underlay. So packets for the tunnel, for pods and for NodePorts are left to the host.
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
+use clustermesh_ebpf_abi::HOOK_FROM_NETWORK;
 
+use super::from_network::classify_network;
 use crate::egress::snat::reply;
+use crate::forward::classify::Kind;
+use crate::lb;
 use crate::packet::frame::Frame;
-use crate::verdict::uncounted;
+use crate::verdict::{Action, conclude, uncounted};
 
 /// Entry point.
 #[classifier]
+#[inline(always)]
 pub fn from_world(context: TcContext) -> i32 {
-    uncounted(reply::reverse(Frame::of(&context)))
+    let frame = Frame::of(&context);
+    let action = reply::reverse(frame);
+    if action == Action::PASS && classify_network(frame.skb) == Kind::Other as u32 {
+        return conclude(HOOK_FROM_NETWORK, lb::from_external(frame));
+    }
+    uncounted(action)
 }

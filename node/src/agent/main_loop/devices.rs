@@ -23,6 +23,11 @@ impl MainLoop {
         *self.handles.egress.is_fast_gateway.borrow()
     }
 
+    /// Whether egress replies or the clients of Services may come by other devices than the underlay's.
+    fn has_ways_in(&self) -> bool {
+        self.is_gateway() || self.node.config.kube_proxy_replacement
+    }
+
     /// Looks for devices that lead off the machine, and gives them their programs.
     pub(super) async fn guard_ways_out(&mut self) -> anyhow::Result<()> {
         if !self.needs_all_uplinks() && !self.is_gateway() && !self.has_gateway_programs {
@@ -30,7 +35,7 @@ impl MainLoop {
         }
         let is_chained = self.node.config.chaining.enabled;
         self.ways_out = host::ways_out(&self.handles.netlink, self.pair, is_chained).await?;
-        if self.is_gateway() {
+        if self.has_ways_in() {
             self.addressed = netlink::addressed(&self.handles.netlink).await?;
         }
         // Needed even without a new device: another program may have detached ours.
@@ -69,8 +74,8 @@ impl MainLoop {
         wireguard.retain(|index| netlink::interface_name(*index).is_some());
         let (is_guarded, is_gateway) = (self.is_guarded(), self.is_gateway());
         let underlay = &self.underlay.devices;
-        let mut ways_in = Vec::new();
-        if is_gateway {
+        let (translates, mut ways_in) = (self.has_ways_in(), Vec::new());
+        if translates {
             // A card without an address belongs to a bond or a bridge, which sees its packets.
             let is_way_in =
                 |index: &&u32| self.addressed.contains(index) && !underlay.contains(index);
@@ -84,7 +89,6 @@ impl MainLoop {
             ways_out.sort_unstable();
             ways_out.dedup();
         }
-        let translates = is_gateway || self.node.config.kube_proxy_replacement;
         let devices = Devices {
             wireguard: &wireguard,
             ways_out: &ways_out,
