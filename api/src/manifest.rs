@@ -93,8 +93,8 @@ pub use load_balancer_ip::{
     LoadBalancerIpStatus, SERVICE_NAMESPACE_LABEL, Sharing, StoredLoadBalancerIp,
 };
 pub use load_balancer_pool::{
-    AddressRange, KIND_LOAD_BALANCER_POOL, L2Announcement, LoadBalancerPoolManifest,
-    LoadBalancerPoolSpec,
+    AddressRange, InterfacePattern, KIND_LOAD_BALANCER_POOL, L2Announcement,
+    LoadBalancerPoolManifest, LoadBalancerPoolSpec,
 };
 pub use mtls::{MTLS_LABEL, MtlsMode};
 pub use multicluster::{EXPORT_ANNOTATION, HOSTNAME_ANNOTATION, IMPORT_ANNOTATION, Import};

@@ -3,6 +3,7 @@
 mod bgp;
 mod filter;
 mod l2;
+mod placement;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -134,6 +135,18 @@ impl AnnounceFeature {
             is_in_use: false,
             not_before: Instant::now(),
         }
+    }
+
+    /// Leaves out external IPs in the cluster's ranges of pods and Services. The model knows only the parts that are in use.
+    fn outside_mesh(&self, mut vips: Vec<Vip>) -> Vec<Vip> {
+        let facts = self.node.signals.facts.borrow();
+        let ranges = facts
+            .iter()
+            .flat_map(|of| of.service_cidrs.iter().chain(&of.cluster_pod_cidrs));
+        for range in ranges {
+            vips.retain(|vip| vip.pool.is_some() || !range.contains(vip.address));
+        }
+        vips
     }
 
     /// Whether packets for the address reach a backend from this node.

@@ -186,7 +186,7 @@ impl Definition for BgpNeighborManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[OPTIONS],
+        capabilities: &[OPTIONS, Capability::ANNOUNCEMENT_FIELDS],
         listing: Some(Listing {
             summary: "Routers to which nodes of this cluster announce routes; `bgp status` shows the sessions",
             columns: &["NAME", "ADDRESS", "ASN", "LOCAL ASN", "NODES"],
@@ -289,7 +289,13 @@ impl Definition for BgpNeighborManifest {
 
     fn needs(&self) -> Capabilities {
         let has_options = self.spec.advertisements.is_some() || self.spec.password_secret.is_some();
-        Capabilities::from_iter(has_options.then_some(OPTIONS))
+        let mut advertised = self.spec.advertisements.iter().flatten();
+        let has_external = advertised.any(|of| of.kind == BgpRouteKind::ExternalIp);
+        let needs = [
+            has_options.then_some(OPTIONS),
+            has_external.then_some(Capability::ANNOUNCEMENT_FIELDS),
+        ];
+        needs.into_iter().flatten().collect()
     }
 
     fn cells(neighbor: &Self) -> Vec<String> {

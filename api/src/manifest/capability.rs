@@ -64,6 +64,11 @@ impl Capability {
         "service-source-ranges",
         "loadBalancerSourceRanges of Services",
     );
+    /// Other agents would answer on any device, or win an election and never answer.
+    pub(super) const ANNOUNCEMENT_FIELDS: Self = Self::new(
+        "announcement-fields",
+        "interfaces and externalIPs of announcements",
+    );
     /// Only the nodes that take part need it.
     pub const DRILLS: Self = Self::new("drills", "failover drills");
 

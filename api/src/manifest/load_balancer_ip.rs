@@ -1,4 +1,4 @@
-//! The kind `LoadBalancerIP`: one Service's claim on addresses of the pools.
+//! The kind `LoadBalancerIP`: one Service's claim on addresses of the pools, and its `externalIPs`.
 //!
 //! It is apart from the Service, because the mesh has no record of Services that only kube-proxy serves. The Kubernetes
 //! controller writes it. For a Service that people apply, the server does.
@@ -11,9 +11,10 @@ use serde_json::json;
 
 use super::check::at_most;
 use super::descriptor::joined;
+use super::load_balancer_pool::L2Announcement;
 use super::{
-    ApiKind, Definition, Descriptor, Fault, InKubernetes, IpFamily, LabelSelector, Listing,
-    Metadata, Object, Receivers, Stored, TrafficPolicy,
+    ApiKind, Capabilities, Capability, Definition, Descriptor, Fault, InKubernetes, IpFamily,
+    LabelSelector, Listing, Metadata, Object, Receivers, Stored, TrafficPolicy,
 };
 use crate::records::NAMESPACE_LABELS_PREFIX;
 
@@ -65,7 +66,7 @@ pub type StoredLoadBalancerIp = Stored<LoadBalancerIpSpec, LoadBalancerIpStatus>
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct LoadBalancerIpSpec {
-    /// It gets one address of each.
+    /// It gets one address of each. Empty: it has only `externalIPs`.
     pub ip_families: BTreeSet<IpFamily>,
     /// It gets no other address of their families.
     pub requested: Vec<IpAddr>,
@@ -87,6 +88,12 @@ pub struct LoadBalancerIpSpec {
     pub sharing: Option<Sharing>,
     /// `None`: no other cluster announces its addresses.
     pub anycast: Option<Anycast>,
+    /// The Service's `externalIPs`. Nobody allocates them, and nodes announce them only where an operator asks for it.
+    #[serde(rename = "externalIPs", skip_serializing_if = "Vec::is_empty")]
+    pub external_ips: Vec<IpAddr>,
+    /// The nodes that may answer ARP and NDP for those. They have no pool that could say it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub external_announcements: Vec<L2Announcement>,
 }
 
 /// A Service's consent to have the same address as others.
@@ -187,6 +194,20 @@ impl LoadBalancerIpSpec {
         }
     }
 
+    /// Drops the requests to the pools, for a Service that gets no address from them.
+    #[must_use]
+    pub fn without_pools(self) -> Self {
+        Self {
+            ports: self.ports,
+            external_traffic_policy: self.external_traffic_policy,
+            nodes: self.nodes,
+            labels: self.labels,
+            external_ips: self.external_ips,
+            external_announcements: self.external_announcements,
+            ..Self::default()
+        }
+    }
+
     /// Whether the selector matches the Service.
     #[must_use]
     pub fn is_selected_by(&self, selector: &LabelSelector) -> bool {
@@ -258,7 +279,7 @@ impl Definition for LoadBalancerIpManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[],
+        capabilities: &[Capability::ANNOUNCEMENT_FIELDS],
         listing: Some(Listing {
             summary: "Services of type LoadBalancer in this cluster, with their addresses or the reason why they have none",
             columns: &["NAMESPACE", "NAME", "ADDRESSES", "POOLS", "PROBLEM"],
@@ -267,15 +288,25 @@ impl Definition for LoadBalancerIpManifest {
     type Stored = StoredLoadBalancerIp;
 
     fn faults(&self) -> Vec<(String, Fault)> {
-        Vec::from_iter(at_most("spec.requested", self.spec.requested.len(), 2).err())
+        let spec = &self.spec;
+        let mut faults =
+            L2Announcement::faults("spec.externalAnnouncements", &spec.external_announcements);
+        faults.extend(at_most("spec.requested", spec.requested.len(), 2).err());
+        faults
+    }
+
+    fn needs(&self) -> Capabilities {
+        let is_elected = !self.spec.external_announcements.is_empty();
+        Capabilities::from_iter(is_elected.then_some(Capability::ANNOUNCEMENT_FIELDS))
     }
 
     fn cells(stored: &StoredLoadBalancerIp) -> Vec<String> {
         let (metadata, status) = (&stored.object.metadata, &stored.status);
+        let external = &stored.object.spec.external_ips;
         vec![
             metadata.namespace.clone(),
             metadata.name.clone(),
-            joined(status.addresses.keys(), ","),
+            joined(status.addresses.keys().chain(external), ","),
             joined(BTreeSet::from_iter(status.addresses.values()), ","),
             status.problem.clone().unwrap_or_default(),
         ]

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
+use regex::bytes::{Regex, RegexBuilder};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -11,13 +12,17 @@ use serde_json::json;
 use super::check::{at_most, egress::is_unusable, network_policy::check_selector};
 use super::descriptor::joined;
 use super::{
-    ApiKind, Capability, Crd, Definition, Descriptor, Fault, InKubernetes, LabelSelector, Listing,
-    Object, Receivers, Scope,
+    ApiKind, Capabilities, Capability, Crd, Definition, Descriptor, Fault, InKubernetes,
+    LabelSelector, Listing, Object, Receivers, Scope,
 };
 use crate::limits::MAX_POLICY_TERMS;
 
 /// `kind` of a LoadBalancerIPPool, which belongs to no namespace.
 pub const KIND_LOAD_BALANCER_POOL: &str = "LoadBalancerIPPool";
+/// Other nodes would elect one whose agent never answers for the address.
+const POOLS: Capability = Capability::new("load-balancer-pools", KIND_LOAD_BALANCER_POOL);
+/// Memory of one compiled pattern for the names of devices.
+const PATTERN_BYTES_MAX: usize = 64 * 1024;
 
 /// Addresses for Services of type LoadBalancer, and how nodes announce them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -74,6 +79,68 @@ pub struct L2Announcement {
     /// Labels of the nodes; left out: all that the pool selects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_selector: Option<LabelSelector>,
+    /// Regular expressions for the names of the devices that answer, such as `^eth[0-9]+$`; left out: no limit.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub interfaces: Vec<String>,
+}
+
+/// One of [`L2Announcement::interfaces`]. As in Cilium, it may match any part of a name.
+#[derive(Clone, Debug)]
+pub struct InterfacePattern(Regex);
+
+impl InterfacePattern {
+    /// Returns `None` if it is malformed or too large.
+    #[must_use]
+    pub fn new(text: &str) -> Option<Self> {
+        let mut builder = RegexBuilder::new(text);
+        let built = builder.unicode(false).size_limit(PATTERN_BYTES_MAX).build();
+        built.ok().map(Self)
+    }
+
+    /// The text of the pattern that matches only this name.
+    #[must_use]
+    pub fn exactly(name: &str) -> String {
+        format!("^{}$", regex::escape(name))
+    }
+
+    /// Whether it matches a device.
+    #[must_use]
+    pub fn matches(&self, name: &str) -> bool {
+        self.0.is_match(name.as_bytes())
+    }
+}
+
+impl L2Announcement {
+    /// Checks the list at `field`.
+    pub(super) fn faults(field: &str, all: &[Self]) -> Vec<(String, Fault)> {
+        let selectors = all
+            .iter()
+            .flat_map(|one| one.service_selector.iter().chain(&one.node_selector));
+        let patterns = all.iter().flat_map(|one| &one.interfaces);
+        let counts = [
+            all.len(),
+            selectors.clone().count(),
+            patterns.clone().count(),
+        ];
+        if let Err(fault) = counts
+            .into_iter()
+            .try_for_each(|count| at_most(field, count, MAX_POLICY_TERMS))
+        {
+            return vec![fault];
+        }
+        let mut faults =
+            Vec::from_iter(selectors.filter_map(|one| check_selector(field, one).err()));
+        for (index, one) in all.iter().enumerate() {
+            let mut patterns = one.interfaces.iter();
+            if let Some(place) = patterns.position(|text| InterfacePattern::new(text).is_none()) {
+                faults.push((
+                    format!("{field}[{index}].interfaces[{place}]"),
+                    Fault::Check("must be a regular expression, such as ^eth[0-9]+$"),
+                ));
+            }
+        }
+        faults
+    }
 }
 
 /// A LoadBalancerIPPool manifest, and the value of `clustermesh.io/loadbalancerippools/v1/<name>`.
@@ -186,11 +253,7 @@ impl Definition for LoadBalancerPoolManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        // Other nodes would elect one whose agent never answers for the address.
-        capabilities: &[Capability::new(
-            "load-balancer-pools",
-            KIND_LOAD_BALANCER_POOL,
-        )],
+        capabilities: &[POOLS, Capability::ANNOUNCEMENT_FIELDS],
         listing: Some(Listing {
             summary: "Addresses of this cluster for Services of type LoadBalancer",
             columns: &["NAME", "ADDRESSES", "ANNOUNCED", "NODES"],
@@ -216,18 +279,17 @@ impl Definition for LoadBalancerPoolManifest {
             };
             faults.extend(fault.map(|fault| (format!("{field}[{index}]"), fault)));
         }
-        let (spec, l2) = (&self.spec, &self.spec.l2_announcements);
-        let of_l2 = l2
-            .iter()
-            .flat_map(|one| one.service_selector.iter().chain(&one.node_selector));
-        faults.extend(at_most("spec.l2Announcements", l2.len(), MAX_POLICY_TERMS).err());
+        let spec = &self.spec;
+        faults.extend(L2Announcement::faults(
+            "spec.l2Announcements",
+            &spec.l2_announcements,
+        ));
         for (field, selectors) in [
             ("spec.nodeSelector", Vec::from_iter(&spec.node_selector)),
             (
                 "spec.serviceSelectors",
                 Vec::from_iter(&spec.service_selectors),
             ),
-            ("spec.l2Announcements", of_l2.collect()),
         ] {
             faults.extend(at_most(field, selectors.len(), MAX_POLICY_TERMS).err());
             faults.extend(
@@ -241,6 +303,13 @@ impl Definition for LoadBalancerPoolManifest {
             faults.push(("spec.vms".to_owned(), fault));
         }
         faults
+    }
+
+    fn needs(&self) -> Capabilities {
+        let mut announcements = self.spec.l2_announcements.iter();
+        let has_interfaces = announcements.any(|one| !one.interfaces.is_empty());
+        let more = has_interfaces.then_some(Capability::ANNOUNCEMENT_FIELDS);
+        more.into_iter().chain([POOLS]).collect()
     }
 
     fn cells(pool: &Self) -> Vec<String> {
@@ -262,6 +331,23 @@ impl Definition for LoadBalancerPoolManifest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn interfaces_are_regular_expressions_that_need_newer_agents() {
+        let read = |interfaces: &[&str]| {
+            let spec = json!({"addresses": ["192.0.2.7"], "l2Announcements": [{"interfaces": interfaces}]});
+            let pool = json!({"apiVersion": "clustermesh.io/v1", "kind": KIND_LOAD_BALANCER_POOL, "metadata": {"name": "lan"}, "spec": spec});
+            crate::manifest::Manifest::from_json(pool.to_string().as_bytes())
+        };
+        assert_eq!(read(&[]).unwrap().needs(), [POOLS].into());
+        let needs = read(&[r"^eth\d+", "(?i)en.*"]).unwrap().needs();
+        assert!(needs.contains(&Capability::ANNOUNCEMENT_FIELDS));
+        let error = read(&["eth0", "eth["]).unwrap_err().to_string();
+        assert!(error.contains("[0].interfaces[1]"), "{error}");
+        let vlan = InterfacePattern::new(&InterfacePattern::exactly("eth0.7")).unwrap();
+        let names = ["eth0.7", "eth0.70", "eth007"];
+        assert_eq!(names.map(|name| vlan.matches(name)), [true, false, false]);
+    }
 
     #[test]
     fn ranges_are_read_as_people_write_them() {

@@ -16,7 +16,7 @@ use kube::api::{ApiResource, DynamicObject};
 
 pub(crate) use cilium::{
     ALPHA_KINDS as CILIUM_ALPHA_KINDS, CLASSES as CILIUM_CLASSES, KINDS as CILIUM_KINDS,
-    POOL as CILIUM_POOL,
+    L2 as CILIUM_L2, POOL as CILIUM_POOL,
 };
 pub(crate) use output::{Origin, Output};
 

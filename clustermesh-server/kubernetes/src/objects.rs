@@ -240,7 +240,7 @@ impl Objects {
             if self.lacks_namespace(&key)
                 || self.lacks_kind(&key, stored.get(&key))
                 || self.fabric.lacks(&key, stored.get(&key))
-                || self.lacks_pools(&key)
+                || self.lacks_pools(&key, stored.get(&key))
                 || self.lacks_exports(&key, stored.get(&key))
             {
                 continue;

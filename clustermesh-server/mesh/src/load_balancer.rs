@@ -74,6 +74,13 @@ pub(crate) fn apply(
     }
 }
 
+/// Whether the server writes a claim for the Service. A Service with an owner has its claim from that owner.
+pub(crate) fn has_claim(service: &ServiceManifest) -> bool {
+    let spec = &service.spec;
+    spec.service_type.is_some()
+        || (service.metadata.owner.is_none() && !spec.external_ips.is_empty())
+}
+
 /// Writes the claim of a Service that is being applied, or deletes the one that it had. Returns the addresses.
 pub(crate) fn of_service(
     draft: &mut Draft<'_>,
@@ -83,7 +90,7 @@ pub(crate) fn of_service(
     had_claim: bool,
 ) -> Vec<IpAddr> {
     let metadata = &service.metadata;
-    if service.spec.service_type.is_none() {
+    if !has_claim(service) {
         if had_claim {
             delete(draft, &metadata.namespace, &metadata.name);
         }
@@ -99,6 +106,10 @@ pub(crate) fn of_service(
             .entry(port.protocol.name().to_owned())
             .or_default()
             .insert(port.port);
+    }
+    spec.external_ips.clone_from(&service.spec.external_ips);
+    if service.spec.service_type.is_none() {
+        spec = spec.without_pools();
     }
     let claim = LoadBalancerIpManifest {
         api_version: API_VERSION.to_owned(),

@@ -439,7 +439,7 @@ pub(crate) fn apply_service(
     let before = stored_service(draft, &key, &object)?;
     let had_claim = before
         .as_ref()
-        .is_some_and(|before| before.object.spec.service_type.is_some());
+        .is_some_and(|before| load_balancer::has_claim(&before.object));
     let current = before
         .map(|stored| stored.status.cluster_ips)
         .unwrap_or_default();
@@ -544,7 +544,7 @@ fn delete(
             let Some(stored) = stored_service(draft, &key, &object)? else {
                 return Ok(false);
             };
-            if stored.object.spec.service_type.is_some() {
+            if load_balancer::has_claim(&stored.object) {
                 load_balancer::delete(draft, namespace, name);
             }
             let service = format!("{namespace}/{name}");

@@ -26,7 +26,7 @@ pub enum Announced {
     Password(String, Option<Password>),
 }
 
-/// An address that a Service has from a pool. Each Service that shares an address has its own `Vip`.
+/// An address that a Service has from a pool, or among its `externalIPs`. Each Service that shares an address has its own `Vip`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Vip {
     /// The address.
@@ -37,14 +37,18 @@ pub struct Vip {
     pub ports: Vec<(u8, u16)>,
     /// The Service's status in Kubernetes has the address, so kube-proxy knows it.
     pub is_published: bool,
-    /// The name of its pool.
-    pub pool: String,
+    /// The name of its pool; `None` for an external IP.
+    pub pool: Option<String>,
     /// The Service's labels, as selectors see them.
     pub labels: BTreeMap<String, String>,
     /// This cluster is evacuated, and another one can serve the address. BGP withdraws it gracefully.
     pub is_draining: bool,
     /// One of these nodes answers ARP and NDP for it.
     pub l2_nodes: Arc<BTreeSet<Box<str>>>,
+    /// These are not in its network, although another node is. They rank last.
+    pub far_nodes: Arc<BTreeSet<Box<str>>>,
+    /// Patterns for the devices on which this node may answer for it; empty: all.
+    pub interfaces: Vec<String>,
     /// All of `nodes` announce it by BGP.
     pub is_bgp: bool,
     /// The nodes that may announce it. All nodes find the same ones.
@@ -53,7 +57,7 @@ pub struct Vip {
 
 /// Groups addresses by the protocols and ports at which kube-proxy serves them.
 #[must_use]
-pub fn by_port(vips: &[Vip]) -> BTreeMap<(u8, u16), Vec<IpAddr>> {
+pub fn by_port(vips: &[&Vip]) -> BTreeMap<(u8, u16), Vec<IpAddr>> {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for vip in vips.iter().filter(|vip| vip.is_published) {
         for port in &vip.ports {

@@ -34,7 +34,7 @@ pub struct HeldAddress {
     /// Bits of its network.
     prefix_bits: u8,
     /// Its device.
-    index: u32,
+    pub index: u32,
 }
 
 impl HeldAddress {
@@ -45,7 +45,8 @@ impl HeldAddress {
     }
 
     /// Returns whether `ip` is in this address's network.
-    fn is_near(&self, ip: IpAddr) -> bool {
+    #[must_use]
+    pub fn is_near(&self, ip: IpAddr) -> bool {
         let network = IpNetwork::new(self.ip, self.prefix_bits);
         !self.ip.is_loopback()
             && self.has_network()
@@ -162,8 +163,16 @@ pub async fn add_floating(
     ip: IpAddr,
     held: &[HeldAddress],
 ) -> Result<u32, NetlinkError> {
-    let action = || format!("take the address {ip}");
     let index = device(handle, ip, held).await?;
+    add_floating_at(handle, ip, index).await.map(|()| index)
+}
+
+/// As [`add_floating`], on a given device.
+///
+/// # Errors
+/// The kernel refused it.
+pub async fn add_floating_at(handle: &Handle, ip: IpAddr, index: u32) -> Result<(), NetlinkError> {
+    let action = || format!("take the address {ip}");
     let bits = if ip.is_ipv4() { 32 } else { 128 };
     let mut request = handle.address().add(index, ip, bits).replace();
     let message = request.message_mut();
@@ -176,8 +185,7 @@ pub async fn add_floating(
         message.header.flags |= AddressHeaderFlags::Nodad;
     }
     let added = request.execute().await;
-    added.map_err(|error| NetlinkError::new(action(), error))?;
-    Ok(index)
+    added.map_err(|error| NetlinkError::new(action(), error))
 }
 
 /// Sends one gratuitous ARP request or neighbour advertisement for each floating address that `is_meant`.
@@ -245,6 +253,14 @@ async fn announce_again(handle: Handle, link: Link, ip: IpAddr) {
 /// The kernel refused it.
 pub async fn drop_floating(handle: &Handle, ip: IpAddr) -> Result<(), NetlinkError> {
     delete(handle, ip, is_floating).await
+}
+
+/// As [`drop_floating`], from one device.
+///
+/// # Errors
+/// The kernel refused it.
+pub async fn drop_floating_at(handle: &Handle, ip: IpAddr, index: u32) -> Result<(), NetlinkError> {
+    delete(handle, ip, |of| is_floating(of) && of.header.index == index).await
 }
 
 fn is_floating(message: &AddressMessage) -> bool {

@@ -32,8 +32,8 @@ pub use conntrack::{
     translations,
 };
 pub use floating::{
-    HeldAddress, add_floating, announce_floating, drop_address, drop_floating, held_addresses,
-    other_holder, other_holders, take_floating,
+    HeldAddress, add_floating, add_floating_at, announce_floating, drop_address, drop_floating,
+    drop_floating_at, held_addresses, other_holder, other_holders, take_floating,
 };
 pub use ipsec::has_ipsec_policies;
 pub use keeper::{Keeper, Standby, Wanted, lost_tables, take_table_repairs};

@@ -43,6 +43,8 @@ pub struct Link {
     pub is_bridge: bool,
     /// True for a network card, VLAN, bond or team. Routes may use it even without an address.
     pub is_card: bool,
+    /// True if it belongs to a bond or a bridge.
+    pub is_port: bool,
     /// The UDP port of a VXLAN device.
     pub vxlan_port: Option<u16>,
     /// True if a VXLAN device takes packets of all networks. It then shares its socket with no other kind of device.
@@ -118,7 +120,7 @@ fn read(message: &LinkMessage) -> Link {
             LinkAttribute::Link(index) => link.peer = Some(*index),
             LinkAttribute::LinkNetNsId(id) => link.peer_namespace = Some(*id),
             // This is part of a bond or bridge, which counts instead.
-            LinkAttribute::Controller(_) => link.is_card = false,
+            LinkAttribute::Controller(_) => (link.is_card, link.is_port) = (false, true),
             LinkAttribute::LinkInfo(infos) => infos.iter().for_each(|info| link.read_info(info)),
             _ => {}
         }

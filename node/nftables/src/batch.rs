@@ -239,7 +239,7 @@ impl Batch {
         if let Some(base) = chain.base {
             let hook = Attributes::new().number(NFTA_HOOK_PRIORITY, base.priority.cast_unsigned());
             let (hook, number): (_, u32) = match base.hook {
-                Hook::Prerouting => (hook, 0),
+                Hook::Prerouting | Hook::ArpInput => (hook, 0),
                 Hook::Input => (hook, 1),
                 Hook::Forward => (hook, 2),
                 Hook::Output => (hook, 3),

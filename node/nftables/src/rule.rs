@@ -247,6 +247,14 @@ impl Rule {
             .one_of(Type::icmp_type(ip), types.iter().map(|kind| vec![*kind]))
     }
 
+    /// `arp operation request arp daddr ip { ADDRESSES }`, in a table for ARP. IPv6 addresses are left out.
+    pub fn arp_request_for(self, addresses: &[IpAddr]) -> Self {
+        let addresses = addresses.iter().copied().filter(IpAddr::is_ipv4);
+        self.equals(op::payload(Header::Network, 6, 2, REG_1), &[0, 1])
+            .then(op::payload(Header::Network, 24, 4, REG_1))
+            .one_of(Type::address(Ip::V4), addresses.map(octets))
+    }
+
     /// `@th,OFFSET,LENGTH VALUE`, but the offset counts bytes. It belongs after a match on the protocol.
     pub fn transport_bytes<const N: usize>(self, offset: u8, value: [u8; N]) -> Self {
         let bytes = u8::try_from(N).unwrap_or(u8::MAX);

@@ -15,6 +15,7 @@ pub mod priority {
 }
 
 const NFPROTO_INET: u8 = 1;
+const NFPROTO_ARP: u8 = 3;
 const NFPROTO_NETDEV: u8 = 5;
 
 /// Family and name of a table.
@@ -45,6 +46,15 @@ impl TableId {
             family,
             name,
             is_owned: false,
+        }
+    }
+
+    /// A table for ARP. Its chains need [`Hook::ArpInput`].
+    #[must_use]
+    pub const fn arp(name: &'static str) -> Self {
+        Self {
+            family: NFPROTO_ARP,
+            ..Self::inet(name)
         }
     }
 }
@@ -93,6 +103,7 @@ impl fmt::Display for TableId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let family = match self.family {
             NFPROTO_NETDEV => "netdev",
+            NFPROTO_ARP => "arp",
             _ => "inet",
         };
         write!(f, "{family} {}", self.name)
@@ -151,6 +162,8 @@ pub enum Hook {
     Postrouting,
     /// Frames that leave by this device. It needs a `netdev` table and Linux 5.16.
     Egress(&'static str),
+    /// ARP packets that arrive.
+    ArpInput,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -103,7 +103,7 @@ async fn publish(
             model.is_listed().then(|| {
                 changes.is_in_use = model.has_bgp_neighbors() || model.is_distrusted();
                 let mut served = if model.has_bgp_neighbors() {
-                    model.vips()
+                    feature.outside_mesh(model.vips())
                 } else {
                     Vec::new()
                 };

@@ -1,12 +1,18 @@
-//! The nftables table that keeps the node's own ports closed at the addresses of Services.
+//! The nftables tables that keep the node's own ports closed at the addresses of Services, and ARP to the devices that may answer.
 //!
 //! The holder of an address has it on a device. Without this table, clients would reach SSH, the kubelet and every NodePort there.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use clustermesh_nftables::End::Destination;
 use clustermesh_nftables::{Chain, Hook, Ip, Protocol, Rule, Set, Table, TableId, ct, priority};
 use clustermesh_node_core::announce::{Vip, by_port};
 
+use super::placement::Place;
+
 pub const TABLE: TableId = TableId::inet("clustermesh_vips");
+pub const ARP_TABLE: TableId = TableId::arp("clustermesh_vips");
 const VIPS: &str = "vips";
 const PORTS: &str = "ports";
 const ECHO_REQUEST: u8 = 8;
@@ -14,7 +20,7 @@ const ECHO_REQUEST: u8 = 8;
 const ICMPV6_ALLOWED: [u8; 3] = [128, 135, 136];
 
 /// Returns the table. The kube-proxy replacement takes its packets before netfilter, so it needs no open port here.
-pub fn table(vips: &[Vip], has_kube_proxy: bool) -> Table {
+pub fn table(vips: &[&Vip], has_kube_proxy: bool) -> Table {
     let mut rules = vec![
         Rule::new().ct_state(ct::ESTABLISHED | ct::RELATED).accept(),
         Rule::new().icmp(Ip::V4, &[ECHO_REQUEST]).accept(),
@@ -43,4 +49,23 @@ pub fn table(vips: &[Vip], has_kube_proxy: bool) -> Table {
             Chain::filter("prerouting", Hook::Prerouting, priority::MANGLE).with(to_vips),
         ],
     }
+}
+
+/// Returns the table for ARP, if an address needs it. Linux answers ARP on every device, whichever one has the address. It does not for NDP.
+pub fn arp_table(places: &BTreeMap<IpAddr, Place>) -> Option<Table> {
+    let mut groups: BTreeMap<&[String], Vec<IpAddr>> = BTreeMap::new();
+    for (ip, place) in places.iter().filter(|(ip, _)| ip.is_ipv4()) {
+        if let Some(names) = &place.answering {
+            groups.entry(names).or_default().push(*ip);
+        }
+    }
+    let rules = groups.iter().flat_map(|(names, addresses)| {
+        let request = Rule::new().arp_request_for(addresses);
+        [request.clone().iif_in(names).accept(), request.drop()]
+    });
+    (!groups.is_empty()).then(|| Table {
+        id: ARP_TABLE,
+        sets: Vec::new(),
+        chains: vec![Chain::filter("input", Hook::ArpInput, priority::FILTER).with(rules)],
+    })
 }

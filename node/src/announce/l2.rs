@@ -19,14 +19,14 @@ use rtnetlink::Handle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tracing::{info, warn};
 
-use super::{AnnounceFeature, Changes, filter};
+use super::{AnnounceFeature, Changes, filter, placement};
 use crate::base::ticks;
 use crate::contract::lifecycle::Uninstall;
 use crate::kernel::host::ensure_forwarding;
 use crate::kernel::mesh_echo::MeshEcho;
 use crate::netlink::{self, Keeper, NetlinkError, Wanted};
 
-/// The addresses that this node may hold. It lists all of them, so that a failover does not wait for the disk.
+/// The addresses that this node may hold. It lists all from pools, so that their failover does not wait for the disk.
 pub(super) const ADDRESSES_FILE: &str = "load-balancer-ips.json";
 /// Pauses between gratuitous announcements. They never end: a neighbour may have heard a second holder that this node never saw.
 const REPEATS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
@@ -57,6 +57,7 @@ struct Task {
     feature: Arc<AnnounceFeature>,
     netlink: Handle,
     keeper: Keeper,
+    arp_keeper: Keeper,
     election: Election,
     conflicts: Conflicts,
     cannot_probe: LastFault,
@@ -67,6 +68,8 @@ struct Task {
     /// The contents of [`ADDRESSES_FILE`].
     known: BTreeSet<IpAddr>,
     held: BTreeSet<IpAddr>,
+    /// Addresses that it has won, and whose `interfaces` match no device.
+    unplaced: BTreeSet<IpAddr>,
     repeats: Backoff,
     announce_at: Instant,
     cannot_announce: LastFault,
@@ -89,6 +92,7 @@ pub(super) async fn run(
         feature,
         netlink: netlink::connect()?,
         keeper: Keeper::new(filter::TABLE),
+        arp_keeper: Keeper::new(filter::ARP_TABLE),
         election: Election::new(
             &config.cluster,
             &config.node,
@@ -101,6 +105,7 @@ pub(super) async fn run(
         records: None,
         known,
         held: BTreeSet::new(),
+        unplaced: BTreeSet::new(),
         repeats: REPEATS,
         announce_at: Instant::now(),
         cannot_announce: LastFault::default(),
@@ -171,13 +176,18 @@ impl Task {
             let Some(model) = model.as_ref().filter(|model| model.is_listed()) else {
                 return false;
             };
-            *is_in_use = model.has_pools() || model.is_distrusted();
-            if model.has_pools() {
-                records.vips = model.vips();
-                records.others = model.own_targets();
-            } else if model.is_distrusted() {
+            let has_addresses = model.has_pools() || model.has_external_l2();
+            *is_in_use = has_addresses || model.is_distrusted();
+            if model.is_distrusted() && !model.has_pools() {
                 // The store is a new one, and nobody has deleted the pools that it lacks.
                 return true;
+            }
+            if has_addresses {
+                records.vips = self.feature.outside_mesh(model.vips());
+                records
+                    .vips
+                    .retain(|vip| vip.pool.is_some() || !vip.l2_nodes.is_empty());
+                records.others = model.own_targets();
             }
         }
         // A Service that joins a shared address must not interrupt the others.
@@ -295,6 +305,17 @@ impl Task {
                     vip.address, vip.service
                 )
             }));
+            let all = records.vips.iter();
+            let unplaced = all.filter(|vip| self.unplaced.contains(&vip.address));
+            warnings.extend(unplaced.take(NAMED_MAX).map(|vip| {
+                format!(
+                    "{} of Service {} is not announced, because no device of this node that is up matches {}. Correct the \
+                     announcement's interfaces, or its node selector",
+                    vip.address,
+                    vip.service,
+                    vip.interfaces.join(" or ")
+                )
+            }));
         }
         let conflicts = self.conflicts.found();
         warnings.extend(
@@ -338,21 +359,29 @@ impl Task {
             return Ok(());
         };
         let all: BTreeSet<IpAddr> = records.vips.iter().map(|vip| vip.address).collect();
-        let won = self.won();
+        let pooled = records.vips.iter().filter(|vip| vip.pool.is_some());
+        let pooled: BTreeSet<IpAddr> = pooled.map(|vip| vip.address).collect();
+        let mut won = self.won();
         // A VM forwards packets only once it balances, whether by L2 or by BGP.
         let is_own = |vip: &Vip| vip.nodes.contains(node.config.node.as_str());
         if node.config.machine.is_some() && records.vips.iter().any(is_own) {
             ensure_forwarding(true).await?;
         }
         let present = netlink::held_addresses(&self.netlink).await?;
-        let own = present
-            .iter()
-            .filter(|of| of.is_floating && (self.known.contains(&of.ip) || all.contains(&of.ip)));
+        let own_vips = Vec::from_iter(records.vips.iter().filter(|vip| won.contains(&vip.address)));
+        let places = placement::places(&self.netlink, &own_vips, &present).await?;
+        let unplaced = places.iter().filter(|(_, place)| place.is_nowhere());
+        self.unplaced = unplaced.map(|(ip, _)| *ip).collect();
+        won = &won - &self.unplaced;
+        let own = present.iter().filter(|of| {
+            of.is_floating && (self.known.contains(&of.ip) || pooled.contains(&of.ip))
+        });
         self.held = own.map(|of| of.ip).collect();
-        let elected = records
-            .vips
-            .iter()
-            .filter(|vip| !vip.l2_nodes.is_empty() && !records.unserved.contains(&vip.address));
+        // Anybody may name any external IP. So each winner probes it anew, also in a failover.
+        let elected = records.vips.iter().filter(|vip| match vip.pool {
+            Some(_) => !vip.l2_nodes.is_empty() && !records.unserved.contains(&vip.address),
+            None => won.contains(&vip.address),
+        });
         self.conflicts
             .set(elected.map(|vip| vip.address), &won, &self.held);
         let is_starting = self.clock.now_ms() < START_GRACE_MS;
@@ -364,27 +393,46 @@ impl Task {
             self.held.remove(&ip);
             info!(%ip, "this node no longer answers for the address of a Service");
         }
-        let table = (!all.is_empty())
-            .then(|| filter::table(&records.vips, !node.config.kube_proxy_replacement));
-        self.keeper.keep(Wanted::from(table.as_ref())).await?;
-        if self.known != all {
-            tokio::task::block_in_place(|| node.files.write(ADDRESSES_FILE, &all))?;
-            self.known = all;
-        }
         let mut outcome = Ok(());
-        let mut new = &won - &self.held;
-        new.retain(|ip| self.conflicts.may_take(*ip));
-        for ip in new {
-            if present.iter().any(|of| of.ip == ip && of.has_network()) {
+        let mut wanted = won;
+        wanted.retain(|ip| self.held.contains(ip) || self.conflicts.may_take(*ip));
+        for of in present.iter().filter(|of| !self.held.contains(&of.ip)) {
+            if (of.has_network() || of.is_floating) && wanted.remove(&of.ip) {
                 outcome = Err(anyhow!(
-                    "{ip} is an address of this node; take it out of its LoadBalancerIPPool"
+                    "{} is an address of this node; take it out of its LoadBalancerIPPool, or out of its Service's externalIPs",
+                    of.ip
                 ));
-            } else if let Err(error) = netlink::add_floating(&self.netlink, ip, &present).await {
-                outcome = Err(error.into());
-            } else {
-                info!(%ip, "this node answers for the address of a Service");
-                self.held.insert(ip);
-                self.announce_anew();
+            }
+        }
+        // Other external IPs may be those of hosts that pods talk to.
+        let guarded = &(&pooled | &wanted) | &self.held;
+        let vips = Vec::from_iter(
+            records
+                .vips
+                .iter()
+                .filter(|vip| guarded.contains(&vip.address)),
+        );
+        let table =
+            (!vips.is_empty()).then(|| filter::table(&vips, !node.config.kube_proxy_replacement));
+        self.keeper.keep(Wanted::from(table.as_ref())).await?;
+        let table = filter::arp_table(&places);
+        if let Err(error) = self.arp_keeper.keep(Wanted::from(table.as_ref())).await {
+            outcome =
+                Err(anyhow!(error).context("all devices answer ARP, whatever `interfaces` says"));
+        }
+        if self.known != guarded {
+            tokio::task::block_in_place(|| node.files.write(ADDRESSES_FILE, &guarded))?;
+            self.known = guarded;
+        }
+        for (ip, place) in places.iter().filter(|(ip, _)| wanted.contains(ip)) {
+            match place.hold(&self.netlink, *ip, &present).await {
+                Err(error) => outcome = Err(error.into()),
+                Ok(false) => {}
+                Ok(true) => {
+                    info!(%ip, "this node answers for the address of a Service");
+                    self.held.insert(*ip);
+                    self.announce_anew();
+                }
             }
         }
         outcome
@@ -398,7 +446,7 @@ impl Task {
 
     async fn announce(&mut self) {
         // An address that stays only for the start's grace belongs to another node.
-        let won: BTreeSet<IpAddr> = self.election.won().collect();
+        let won = &self.election.won().collect::<BTreeSet<IpAddr>>() & &self.held;
         match netlink::announce_floating(&self.netlink, |ip| won.contains(&ip)).await {
             Err(error) if self.cannot_announce.raise(&error) => {
                 warn!(%error, "neighbours may send packets for Services to another node; retrying");
@@ -420,5 +468,6 @@ pub(super) async fn uninstall(host: &Uninstall<'_>) -> anyhow::Result<()> {
             netlink::drop_floating(host.netlink, held.ip).await?;
         }
     }
+    netlink::delete_table(filter::ARP_TABLE).await?;
     Ok(netlink::delete_table(filter::TABLE).await?)
 }

@@ -105,6 +105,10 @@ async fn without_floating() -> Option<HostAddresses> {
         let fixed = held.iter().filter(|of| !of.is_floating);
         let fixed: BTreeSet<IpAddr> = fixed.map(|of| of.ip).collect();
         found.virtual_ones.retain(|ip| fixed.contains(ip));
+        // In IPVS mode, kube-proxy has a fixed copy of each Service's address.
+        for of in held.iter().filter(|of| of.is_floating) {
+            found.virtual_ones.remove(&of.ip);
+        }
     }
     Some(found)
 }

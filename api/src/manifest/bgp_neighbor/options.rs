@@ -24,6 +24,9 @@ pub enum BgpRouteKind {
     #[default]
     #[serde(rename = "LoadBalancerIP")]
     LoadBalancerIp,
+    /// The `externalIPs` of Services that the node serves.
+    #[serde(rename = "ExternalIP")]
+    ExternalIp,
     /// The addresses that the node has as an egress gateway.
     #[serde(rename = "EgressIP")]
     EgressIp,
@@ -33,7 +36,7 @@ pub enum BgpRouteKind {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct BgpAdvertisement {
-    /// PodCIDR, LoadBalancerIP or EgressIP.
+    /// PodCIDR, LoadBalancerIP, ExternalIP or EgressIP.
     #[serde(rename = "type")]
     pub kind: BgpRouteKind,
     /// Names of LoadBalancerIPPools; left out: all pools.
@@ -69,8 +72,7 @@ impl BgpAdvertisement {
     }
 
     pub(super) fn faults(&self, path: &str) -> Vec<(String, Fault)> {
-        let is_for_services = !self.pools.is_empty()
-            || self.service_selector.is_some()
+        let is_for_services = self.service_selector.is_some()
             || self
                 .aggregation_length
                 .or(self.aggregation_length_v6)
@@ -82,8 +84,12 @@ impl BgpAdvertisement {
             [
                 (
                     "type",
-                    is_for_services && self.kind != BgpRouteKind::LoadBalancerIp,
-                    "must be LoadBalancerIP with pools, serviceSelector or an aggregation length",
+                    match self.kind {
+                        BgpRouteKind::LoadBalancerIp => false,
+                        BgpRouteKind::ExternalIp => !self.pools.is_empty(),
+                        _ => is_for_services || !self.pools.is_empty(),
+                    },
+                    "must be LoadBalancerIP with pools, and that or ExternalIP with serviceSelector or an aggregation length",
                 ),
                 (
                     "aggregationLength",

@@ -2,16 +2,18 @@
 
 mod bgp;
 
-use clustermesh_api::manifest::{KIND_LOAD_BALANCER_POOL, LabelOperator, LabelSelector};
+use clustermesh_api::manifest::{
+    InterfacePattern, KIND_LOAD_BALANCER_POOL, L2Announcement, LabelOperator, LabelSelector,
+};
 use serde::Deserialize;
 use serde_json::json;
 
 use super::Input;
-use super::output::{INTERFACES, Output, Parsed, narrowed, whole};
+use super::output::{Output, Parsed, narrowed, whole};
 use crate::cluster::CLASS_LABEL;
 
 pub(crate) const POOL: &str = "CiliumLoadBalancerIPPool";
-const L2: &str = "CiliumL2AnnouncementPolicy";
+pub(crate) const L2: &str = "CiliumL2AnnouncementPolicy";
 /// Those that Cilium has only as `v2alpha1`.
 pub(crate) const ALPHA_KINDS: [&str; 2] = [L2, bgp::LEGACY];
 pub(crate) const KINDS: [&str; 7] = [
@@ -55,6 +57,8 @@ struct L2Policy {
     node_selector: Option<LabelSelector>,
     #[serde(rename = "loadBalancerIPs")]
     load_balancer_ips: bool,
+    #[serde(rename = "externalIPs")]
+    external_ips: bool,
     interfaces: Vec<String>,
 }
 
@@ -76,13 +80,29 @@ fn without_class(services: Option<&LabelSelector>, class: &str) -> LabelSelector
 pub(super) fn translate(input: &Input<'_>, namespace: &str, output: &mut Output) {
     let mut announcements = Vec::new();
     for Parsed { origin, spec, .. } in output.parse::<L2Policy>(input, L2) {
-        if !spec.interfaces.is_empty() {
-            output.ignore(origin, INTERFACES);
+        let mut interfaces = spec.interfaces;
+        if !interfaces.is_empty() && !output.honours(origin, "spec.interfaces") {
+            interfaces.clear();
+        }
+        // It would make every pool invalid.
+        if let Some(text) = interfaces
+            .iter()
+            .find(|text| InterfacePattern::new(text).is_none())
+        {
+            let what = format!("it, because {text:?} in spec.interfaces is no regular expression");
+            output.ignore(origin, &what);
+            continue;
+        }
+        let announcement = L2Announcement {
+            service_selector: Some(without_class(spec.service_selector.as_ref(), BGP_CLASS)),
+            node_selector: spec.node_selector,
+            interfaces,
+        };
+        if spec.external_ips && output.honours(origin, "spec.externalIPs") {
+            output.external.push(announcement.clone());
         }
         if spec.load_balancer_ips {
-            let services = without_class(spec.service_selector.as_ref(), BGP_CLASS);
-            announcements
-                .push(json!({"serviceSelector": services, "nodeSelector": spec.node_selector}));
+            announcements.push(announcement);
         }
     }
     for Parsed { origin, spec, .. } in output.parse::<Pool>(input, POOL) {

@@ -1,7 +1,7 @@
 //! MetalLB's kinds. Its lists of selectors are alternatives, and an empty list selects everything.
 
 use clustermesh_api::manifest::{
-    KIND_BGP_NEIGHBOR, KIND_LOAD_BALANCER_POOL, LabelOperator, LabelSelector,
+    InterfacePattern, KIND_BGP_NEIGHBOR, KIND_LOAD_BALANCER_POOL, LabelOperator, LabelSelector,
     SERVICE_NAMESPACE_LABEL,
 };
 use clustermesh_api::records::NAMESPACE_LABELS_PREFIX;
@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Input;
-use super::output::{HOLD_SECONDS, INTERFACES, Output, Parsed, RESTART_SECONDS, narrowed, whole};
+use super::output::{HOLD_SECONDS, Output, Parsed, RESTART_SECONDS, narrowed, whole};
 use crate::labels;
 
 const POOL: &str = "IPAddressPool";
@@ -262,15 +262,19 @@ fn routes(
 
 pub(super) fn translate(input: &Input<'_>, namespace: &str, output: &mut Output) {
     let pools = output.parse::<Pool>(input, POOL);
-    let [l2, bgp] = [L2, BGP].map(|kind| output.parse::<Advertisement>(input, kind));
-    for Parsed { origin, spec, .. } in l2.iter().chain(&bgp) {
-        if !spec.interfaces.is_empty() {
-            output.ignore(origin, INTERFACES);
+    let [mut l2, bgp] = [L2, BGP].map(|kind| output.parse::<Advertisement>(input, kind));
+    for Parsed { origin, spec, .. } in &mut l2 {
+        if !spec.interfaces.is_empty() && !output.honours(origin, "spec.interfaces") {
+            spec.interfaces.clear();
         }
     }
     for pool in &pools {
         let covering = l2.iter().filter(|one| one.spec.covers(pool));
-        let announcements = Vec::from_iter(covering.flat_map(|one| one.spec.expand(&json!({}))));
+        let announcements = Vec::from_iter(covering.flat_map(|one| {
+            let names = one.spec.interfaces.iter();
+            let patterns = Vec::from_iter(names.map(|name| InterfacePattern::exactly(name)));
+            one.spec.expand(&json!({"interfaces": patterns}))
+        }));
         let allocation = &pool.spec.service_allocation;
         let spec = json!({
             "addresses": Vec::from_iter(pool.spec.addresses.iter().map(|text| whole(text))),

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clustermesh_api::manifest::{
-    API_VERSION, AddressRange, KIND_BGP_PASSWORD, LabelOperator, LabelRequirement, LabelSelector,
-    Manifest,
+    API_VERSION, AddressRange, KIND_BGP_PASSWORD, L2Announcement, LabelOperator, LabelRequirement,
+    LabelSelector, Manifest,
 };
 use kube::ResourceExt as _;
 use kube::api::DynamicObject;
@@ -22,8 +22,6 @@ use crate::labels::Labels;
 pub(super) const HOLD_SECONDS: u32 = 90;
 /// Their restart time, if graceful restart is on, seconds.
 pub(super) const RESTART_SECONDS: u32 = 120;
-/// The end of an event about `interfaces`.
-pub(super) const INTERFACES: &str = "spec.interfaces: a node announces an address on the device of its network, or else of the default route";
 
 /// The object in Kubernetes that gets the events about a manifest.
 #[derive(Clone, Debug)]
@@ -94,6 +92,10 @@ pub(crate) struct Output {
     pub secrets: BTreeMap<Name, Origin>,
     /// The kinds from which the next manifests are made. Each manifest records them.
     pub sources: BTreeSet<&'static str>,
+    /// Announcements for the `externalIPs` of Services. The claims of those Services carry them.
+    pub external: Vec<L2Announcement>,
+    /// The cluster lacks the default `service_fields`.
+    pub has_old_fields: bool,
 }
 
 impl Output {
@@ -101,6 +103,16 @@ impl Output {
     pub fn ignore(&mut self, origin: &Origin, what: &str) {
         self.notes
             .insert(origin.note("Ignored", format!("the mesh ignores {what}")));
+    }
+
+    /// Whether a field that is set takes effect, although earlier releases ignored it. If not, it becomes an event.
+    pub(super) fn honours(&mut self, origin: &Origin, field: &str) -> bool {
+        if self.has_old_fields {
+            let what =
+                format!("{field}, until the server has cluster.defaults.service_fields = true");
+            self.ignore(origin, &what);
+        }
+        !self.has_old_fields
     }
 
     /// Reads the objects of a kind. Each field that `Spec` lacks becomes an event, unless it is empty, as the CRDs' defaults are.

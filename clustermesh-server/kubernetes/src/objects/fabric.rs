@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::manifest::{
     API_VERSION, DEFAULT_NAMESPACE, KIND_BGP_NEIGHBOR, KIND_BGP_PASSWORD, KIND_LOAD_BALANCER_IP,
     KIND_LOAD_BALANCER_POOL, Manifest,
@@ -14,8 +15,9 @@ use super::{Key, Name, Objects, Seen, name_of};
 use crate::custom::{self, SOURCE_ANNOTATION};
 use crate::fabric::passwords::Passwords;
 use crate::fabric::{
-    self, CILIUM_CLASSES, CILIUM_POOL, FabricArgs, Kind, Listed, Origin, Output, Project,
+    self, CILIUM_CLASSES, CILIUM_L2, CILIUM_POOL, FabricArgs, Kind, Listed, Origin, Output, Project,
 };
+use crate::translate::load_balancer::may_claim;
 
 #[derive(Debug, Default)]
 pub(super) struct Fabric {
@@ -78,6 +80,14 @@ impl Fabric {
             classes.extend(CILIUM_CLASSES);
         }
         classes
+    }
+
+    /// Whether a stored claim must stay as it is, because the policies that announce its external IPs have not been read.
+    pub fn lacks_announcements(&self, stored: Option<&Bytes>) -> bool {
+        self.hidden.contains(CILIUM_L2)
+            && stored.is_some_and(|json| {
+                matches!(Manifest::from_json(json), Ok(Manifest::LoadBalancerIp(claim)) if !claim.spec.external_announcements.is_empty())
+            })
     }
 
     /// Whether a stored manifest must stay as it is, because something that it was made from has not been read.
@@ -149,6 +159,7 @@ impl Objects {
     }
 
     pub(super) fn translate_fabric(&mut self, stored: &BTreeMap<Key, Bytes>) {
+        let has_old_fields = !self.has_default(ChangedDefault::ServiceFields);
         let fabric = &mut self.fabric;
         if !fabric.awaited.is_empty() {
             return;
@@ -156,7 +167,10 @@ impl Objects {
         if !std::mem::take(&mut fabric.has_changed) && !self.changed.iter().any(is_of_fabric) {
             return;
         }
-        let mut output = Output::default();
+        let mut output = Output {
+            has_old_fields,
+            ..Output::default()
+        };
         fabric::translate(&fabric.args, &fabric.listed, &fabric.pods, &mut output);
         for (key, own) in self.custom.iter().filter(|(key, _)| is_of_fabric(key)) {
             if let Some(shadowed) = output.manifests.remove(key) {
@@ -196,6 +210,11 @@ impl Objects {
                 .chain(fabric.output.manifests.keys())
                 .cloned(),
         );
+        if before.external != fabric.output.external {
+            let services = self.services.iter().filter(|(_, of)| may_claim(of));
+            self.changed
+                .extend(services.map(|(name, _)| Key::new(KIND_LOAD_BALANCER_IP, name)));
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use super::{Key, Name, Objects};
 use crate::custom;
 use crate::events::Note;
 use crate::load_balancer::Status;
-use crate::translate::load_balancer::{Cluster, claim, has_type};
+use crate::translate::load_balancer::{Cluster, claim, has_type, may_claim};
 use crate::translate::{LeftOut, OWNER, Served};
 
 impl Objects {
@@ -37,7 +37,7 @@ impl Objects {
             .map(|name| Key::new(KIND_LOAD_BALANCER_IP, &name));
         let claims: Vec<Key> = claims
             .filter(|key| {
-                stored.contains_key(key) || self.services.get(&key.name()).is_some_and(has_type)
+                stored.contains_key(key) || self.services.get(&key.name()).is_some_and(may_claim)
             })
             .collect();
         self.changed.extend(claims);
@@ -47,19 +47,25 @@ impl Objects {
     pub(super) fn touch_claims_in(&mut self, namespace: &str) {
         let services = self.services.range((namespace.to_owned(), String::new())..);
         let within = services.take_while(|((of, _), _)| of == namespace);
-        let typed = within.filter(|(_, service)| has_type(service));
+        let typed = within.filter(|(_, service)| may_claim(service));
         self.changed
             .extend(typed.map(|(name, _)| Key::new(KIND_LOAD_BALANCER_IP, name)));
     }
 
-    /// Whether a stored claim must stay as it is, because the API server has not shown the pools or its namespace.
-    pub(super) fn lacks_pools(&self, key: &Key) -> bool {
-        key.kind == KIND_LOAD_BALANCER_IP
-            && self.services.get(&key.name()).is_some_and(has_type)
-            && (self.fabric.lacks_pools
-                || !self.namespaces.contains_key(&key.namespace)
-                || custom::sources(KIND_LOAD_BALANCER_POOL)
-                    .all(|kind| !self.listed.contains(kind.plural)))
+    /// Whether a stored claim must stay as it is, because the API server has not shown the pools, the announcements or its namespace.
+    pub(super) fn lacks_pools(&self, key: &Key, stored: Option<&Bytes>) -> bool {
+        if key.kind != KIND_LOAD_BALANCER_IP {
+            return false;
+        }
+        let Some(service) = self.services.get(&key.name()).filter(|of| may_claim(of)) else {
+            return false;
+        };
+        let is_hidden = self.fabric.lacks_pools
+            || custom::sources(KIND_LOAD_BALANCER_POOL)
+                .all(|kind| !self.listed.contains(kind.plural));
+        !self.namespaces.contains_key(&key.namespace)
+            || (is_hidden && has_type(service))
+            || self.fabric.lacks_announcements(stored)
     }
 
     pub(super) fn claim(&self, name: &Name) -> Option<Result<Manifest, LeftOut>> {
@@ -72,6 +78,7 @@ impl Objects {
         let cluster = Cluster {
             is_default: has_pools && !self.fabric.args.require_load_balancer_class,
             classes: &classes,
+            external: &self.fabric.output.external,
             has_kube_proxy: self.served != Served::Every,
         };
         let slices = self.slices_of.get(name).into_iter().flatten();

@@ -1,11 +1,11 @@
-//! Services of type LoadBalancer as claims on the address pools.
+//! Services of type LoadBalancer as claims on the address pools. A claim also has the `externalIPs` of its Service.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{
-    API_VERSION, Anycast, IpFamily, KIND_LOAD_BALANCER_IP, LoadBalancerIpSpec, Manifest, Metadata,
-    Object, TrafficPolicy,
+    API_VERSION, Anycast, IpFamily, KIND_LOAD_BALANCER_IP, L2Announcement, LoadBalancerIpSpec,
+    Manifest, Metadata, Object, TrafficPolicy,
 };
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 
@@ -27,6 +27,8 @@ pub struct Cluster<'a> {
     pub is_default: bool,
     /// The classes that are ours besides [`CLASS`].
     pub classes: &'a [&'a str],
+    /// The announcements for `externalIPs`.
+    pub external: &'a [L2Announcement],
     /// kube-proxy does the DNAT, not the agents.
     pub has_kube_proxy: bool,
 }
@@ -50,18 +52,23 @@ pub fn has_type(service: &Service) -> bool {
         .is_some_and(|spec| spec.type_.as_deref() == Some("LoadBalancer"))
 }
 
-/// Returns the claim of a Service, or `None` if the Service is not ours to serve. `hosts` are of its slices.
-pub fn claim<'a>(
-    service: &Service,
-    namespace: Labels,
-    cluster: Cluster<'_>,
-    hosts: impl Iterator<Item = &'a Hosts> + Clone,
-) -> Option<Result<Manifest, LeftOut>> {
-    let spec = service.spec.as_ref().filter(|_| has_type(service))?;
-    let class = spec.load_balancer_class.as_deref();
-    if !class.map_or(cluster.is_default, |class| {
+fn external_ips(service: &Service) -> impl Iterator<Item = IpAddr> {
+    let written = service.spec.iter().flat_map(|spec| &spec.external_ips);
+    written.flatten().filter_map(|ip| ip.parse().ok())
+}
+
+/// Whether it has the type, or `externalIPs`.
+#[must_use]
+pub fn may_claim(service: &Service) -> bool {
+    has_type(service) || external_ips(service).next().is_some()
+}
+
+/// The addresses in the status of a Service that gets them from our pools; `None` for all other Services.
+fn published(service: &Service, class: Option<&str>, cluster: Cluster<'_>) -> Option<Vec<IpAddr>> {
+    let is_ours = class.map_or(cluster.is_default, |class| {
         class == CLASS || cluster.classes.contains(&class)
-    }) {
+    });
+    if !(is_ours && has_type(service)) {
         return None;
     }
     // Only a cloud's controller writes a host name or the mode `Proxy`.
@@ -74,10 +81,23 @@ pub fn claim<'a>(
             .parse::<IpAddr>()
             .ok()
     };
-    let published = ingress(service)
-        .iter()
-        .map(address)
-        .collect::<Option<_>>()?;
+    ingress(service).iter().map(address).collect()
+}
+
+/// Returns the claim of a Service, or `None` if it has no address that is ours to announce. `hosts` are of its slices.
+pub fn claim<'a>(
+    service: &Service,
+    namespace: Labels,
+    cluster: Cluster<'_>,
+    hosts: impl Iterator<Item = &'a Hosts> + Clone,
+) -> Option<Result<Manifest, LeftOut>> {
+    let spec = service.spec.as_ref()?;
+    let class = spec.load_balancer_class.as_deref();
+    let published = published(service, class, cluster);
+    let (is_pooled, external) = (published.is_some(), Vec::from_iter(external_ips(service)));
+    if !is_pooled && external.is_empty() {
+        return None;
+    }
     let written = Metadata {
         labels: service.metadata.labels.clone().unwrap_or_default(),
         annotations: service.metadata.annotations.clone().unwrap_or_default(),
@@ -90,7 +110,17 @@ pub fn claim<'a>(
     claim
         .labels
         .insert(CLASS_LABEL.to_owned(), class.unwrap_or_default().to_owned());
-    claim.published = published;
+    claim.published = published.unwrap_or_default();
+    for one in cluster.external.iter().filter(|_| !external.is_empty()) {
+        let selector = one.service_selector.as_ref();
+        if selector.is_none_or(|selector| claim.is_selected_by(selector)) {
+            claim.external_announcements.push(L2Announcement {
+                service_selector: None,
+                ..one.clone()
+            });
+        }
+    }
+    claim.external_ips = external;
     let cluster_ips = spec
         .cluster_ips
         .iter()
@@ -132,6 +162,9 @@ pub fn claim<'a>(
     if let Some(label) = labels
         .find(|key| *key == OTHER_PROXY_LABEL || (cluster.has_kube_proxy && *key == HEADLESS_LABEL))
     {
+        if !is_pooled {
+            return None;
+        }
         claim.blocked = Some(format!(
             "service proxies ignore a Service with the label {label}; remove the label, or set another loadBalancerClass"
         ));
@@ -140,7 +173,11 @@ pub fn claim<'a>(
         api_version: API_VERSION.to_owned(),
         kind: KIND_LOAD_BALANCER_IP.to_owned(),
         metadata: metadata(&service.metadata),
-        spec: claim,
+        spec: if is_pooled {
+            claim
+        } else {
+            claim.without_pools()
+        },
     })))
 }
 

@@ -310,7 +310,8 @@ impl<'a> Allocator<'a> {
                 "it requests {address}, but has no ClusterIP of that family"
             ));
         }
-        if addresses.is_empty() && problems.is_empty() {
+        let is_external = spec.ip_families.is_empty() && !spec.external_ips.is_empty();
+        if addresses.is_empty() && problems.is_empty() && !is_external {
             let named = spec
                 .pool
                 .as_ref()

@@ -44,6 +44,23 @@ fn status(lab: &Lab, name: &str) -> Option<LoadBalancerIpStatus> {
     Some(stored_claim(&lab.reader, &keys::bytes(&CLAIMS.key("default", name)))?.status)
 }
 
+#[test]
+fn external_ips_are_in_a_claim_that_takes_no_address() {
+    let mut lab = Lab::new();
+    let mail = |external: &[&str]| {
+        let spec =
+            json!({"selector": {"app": "mail"}, "ports": [{"port": 25}], "externalIPs": external});
+        object("Service", "mail", spec)
+    };
+    lab.apply(&[pool("lan", "192.0.2.16/28"), mail(&["192.0.2.99"])]);
+    assert_claim(&lab, "mail", "", "");
+    lab.apply(&[mail(&[])]);
+    assert_eq!(status(&lab, "mail"), None);
+    lab.apply(&[mail(&["192.0.2.99"])]);
+    remove(&mut lab, "Service", "default", "mail");
+    assert_eq!(status(&lab, "mail"), None);
+}
+
 #[track_caller]
 fn assert_claim(lab: &Lab, name: &str, address: &str, problem: &str) {
     let status = status(lab, name).unwrap();

@@ -146,10 +146,11 @@ spec:
                           type: object
                       type: object
                     type:
-                      description: PodCIDR, LoadBalancerIP or EgressIP.
+                      description: PodCIDR, LoadBalancerIP, ExternalIP or EgressIP.
                       enum:
                       - PodCIDR
                       - LoadBalancerIP
+                      - ExternalIP
                       - EgressIP
                       type: string
                   required:

@@ -60,6 +60,11 @@ spec:
                 items:
                   description: Nodes that may answer ARP and NDP for the addresses of some Services.
                   properties:
+                    interfaces:
+                      description: "Regular expressions for the names of the devices that answer, such as `^eth[0-9]+$`; left out: no limit."
+                      items:
+                        type: string
+                      type: array
                     nodeSelector:
                       description: "Labels of the nodes; left out: all that the pool selects."
                       properties:

@@ -1,6 +1,7 @@
 //! Addresses of Services from pools, announced by ARP, NDP and BGP.
 
 mod anycast;
+mod networks;
 mod pools;
 
 use std::net::SocketAddr;

@@ -71,9 +71,15 @@ fn has_family(of: &BgpAdvertisement, ip: IpAddr) -> bool {
 
 /// Returns the route for a Service's address, if the advertisement selects it.
 pub(crate) fn prefix_of(of: &BgpAdvertisement, vip: &Vip) -> Option<IpNetwork> {
-    let is_selected = of.kind == BgpRouteKind::LoadBalancerIp
+    let has_source = match &vip.pool {
+        Some(pool) => {
+            of.kind == BgpRouteKind::LoadBalancerIp
+                && (of.pools.is_empty() || of.pools.contains(pool))
+        }
+        None => of.kind == BgpRouteKind::ExternalIp,
+    };
+    let is_selected = has_source
         && has_family(of, vip.address)
-        && (of.pools.is_empty() || of.pools.contains(&vip.pool))
         && of
             .service_selector
             .as_ref()

@@ -2,7 +2,7 @@
 //!
 //! All nodes rank the eligible ones by a hash of node and address (rendezvous hashing), and the first live one answers. That
 //! needs no lease and no server. The first nodes of each ranking probe each other as often as egress gateways are probed. For
-//! the others, the slower probes of all nodes decide.
+//! the others, the slower probes of all nodes decide. Nodes outside the address's network rank last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -53,7 +53,9 @@ impl Election {
         self.watched.clear();
         for vip in vips.iter().filter(|vip| vip.l2_nodes.contains(&self.own)) {
             let mut ranked: Vec<&str> = vip.l2_nodes.iter().map(|node| &**node).collect();
-            ranked.sort_by_cached_key(|node| weight(node, vip.address));
+            ranked.sort_by_cached_key(|node| {
+                (vip.far_nodes.contains(*node), weight(node, vip.address))
+            });
             let is_live = |node: &str| !dead.contains(&self.cluster, node);
             let mut live = ranked.iter().enumerate().filter(|(_, node)| is_live(node));
             let first = live
@@ -167,7 +169,9 @@ mod tests {
             let nodes: Arc<BTreeSet<_>> =
                 Arc::new((0..count).map(|number| target(number).name.node).collect());
             let vip = |host| Vip {
-                pool: String::new(),
+                pool: None,
+                far_nodes: Arc::default(),
+                interfaces: Vec::new(),
                 labels: BTreeMap::new(),
                 is_draining: false,
                 address: [192, 0, 2, host].into(),

@@ -75,6 +75,13 @@ impl Model {
         !self.announced.pools.is_empty()
     }
 
+    /// Whether nodes must answer ARP and NDP for the `externalIPs` of a Service.
+    #[must_use]
+    pub fn has_external_l2(&self) -> bool {
+        let mut claims = self.announced.claims.values();
+        claims.any(|claim| !claim.object.spec.external_announcements.is_empty())
+    }
+
     /// Whether the cluster has a BGP neighbor, for any node.
     #[must_use]
     pub fn has_bgp_neighbors(&self) -> bool {
@@ -94,7 +101,12 @@ impl Model {
                 (pool.is_l2() || bgp::is_drained(own)) && vips::is_in_pool(pool, name, own)
             })
         });
-        let (pools, mut rivals) = (Vec::from_iter(pools), Vec::new());
+        let (mut pools, mut rivals) = (Vec::from_iter(pools.map(|pool| &**pool)), Vec::new());
+        // External IPs have the nodes of a pool without a selector.
+        let of_external = LoadBalancerPoolSpec::default();
+        if own.is_some_and(|own| own.machine_key.is_none()) && self.has_external_l2() {
+            pools.push(&of_external);
+        }
         for (name, node) in self.own_nodes().take_while(|_| !pools.is_empty()) {
             rivals.extend(
                 pools

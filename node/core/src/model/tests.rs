@@ -14,6 +14,7 @@ use crate::records::{
 use crate::settings::{EncryptionMode, EncryptionSettings, UnderlayPath};
 
 mod absence;
+mod announce;
 mod api_server;
 mod choice;
 mod deltas;

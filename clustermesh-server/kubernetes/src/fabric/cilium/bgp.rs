@@ -166,14 +166,19 @@ fn routes(object: &Parsed<'_, Advertisements>, family: &str, output: &mut Output
             _ => std::slice::from_ref(&one.advertisement_type),
         };
         for kind in kinds {
+            if kind == "ExternalIP"
+                && !output.honours(object.origin, "advertisements of ExternalIP")
+            {
+                continue;
+            }
             route["type"] = json!(kind);
             match (kind.as_str(), &one.selector) {
                 ("PodCIDR", _) => all.push(route.clone()),
-                ("LoadBalancerIP", None) => output.ignore(
+                ("LoadBalancerIP" | "ExternalIP", None) => output.ignore(
                     object.origin,
                     "an advertisement of Services without a selector, as Cilium does",
                 ),
-                ("LoadBalancerIP", services) => {
+                ("LoadBalancerIP" | "ExternalIP", services) => {
                     route["serviceSelector"] = json!(without_class(services.as_ref(), L2_CLASS));
                     route["aggregationLength"] = json!(one.service.aggregation_v4);
                     route["aggregationLengthV6"] = json!(one.service.aggregation_v6);
@@ -181,7 +186,7 @@ fn routes(object: &Parsed<'_, Advertisements>, family: &str, output: &mut Output
                 }
                 _ => output.ignore(
                     object.origin,
-                    &format!("advertisements of {kind}; it announces PodCIDR and LoadBalancerIP"),
+                    &format!("advertisements of {kind}; it announces PodCIDR, LoadBalancerIP and ExternalIP"),
                 ),
             }
         }

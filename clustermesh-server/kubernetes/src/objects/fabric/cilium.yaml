@@ -33,6 +33,11 @@ kind: CiliumL2AnnouncementPolicy
 metadata: {name: announces-nothing}
 ---
 apiVersion: cilium.io/v2alpha1
+kind: CiliumL2AnnouncementPolicy
+metadata: {name: malformed}
+spec: {interfaces: ["*"], loadBalancerIPs: true}
+---
+apiVersion: cilium.io/v2alpha1
 kind: CiliumBGPClusterConfig
 metadata: {name: rack}
 spec:
@@ -69,7 +74,7 @@ spec:
     - advertisementType: PodCIDR
       attributes: {communities: {standard: ["64512:9"], wellKnown: [no-export], large: ["1:2:3"]}, localPreference: 50}
     - advertisementType: Service
-      service: {addresses: [ClusterIP, LoadBalancerIP], aggregationLengthIPv4: 28}
+      service: {addresses: [ClusterIP, LoadBalancerIP, ExternalIP], aggregationLengthIPv4: 28}
       selector: {matchLabels: {tier: edge}}
     - advertisementType: Service
       service: {addresses: [LoadBalancerIP]}
@@ -85,8 +90,7 @@ kind: CiliumBGPPeeringPolicy
 metadata: {name: old}
 ---
 events:
-  - [CiliumL2AnnouncementPolicy, spec.interfaces]
-  - [CiliumL2AnnouncementPolicy, spec.externalIPs]
+  - [CiliumL2AnnouncementPolicy, is no regular expression]
   - [CiliumBGPClusterConfig, spec.bgpInstances.0.localPort]
   - [CiliumBGPAdvertisement, advertisements of ClusterIP]
   - [CiliumBGPAdvertisement, without a selector]
@@ -97,6 +101,7 @@ specs:
     l2: true
     l2Announcements: &l2
       - nodeSelector: {matchLabels: {kubernetes.io/os: linux}}
+        interfaces: ["^eth[0-9]+"]
         serviceSelector:
           matchExpressions: [{key: clustermesh.io/load-balancer-class, operator: NotIn, values: [io.cilium/bgp-control-plane]}]
   old:
@@ -120,9 +125,10 @@ specs:
       - type: LoadBalancerIP
         family: IPv4
         aggregationLength: 28
-        serviceSelector:
+        serviceSelector: &edge
           matchLabels: {tier: edge}
           matchExpressions: [{key: clustermesh.io/load-balancer-class, operator: NotIn, values: [io.cilium/l2-announcer]}]
+      - {type: ExternalIP, family: IPv4, aggregationLength: 28, serviceSelector: *edge}
   cilium.rack.as-64512.tor-1.n1:
     <<: *common
     localASN: 64600

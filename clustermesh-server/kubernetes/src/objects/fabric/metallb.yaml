@@ -100,7 +100,6 @@ spec:
 ---
 events:
   - [IPAddressPool, not in the namespace metallb-system]
-  - [L2Advertisement, spec.interfaces]
   - [BFDProfile, ignores spec.echoMode]
   - [BGPPeer, spec.vrf]
 specs:
@@ -108,7 +107,9 @@ specs:
     addresses: [192.0.2.16-192.0.2.31, 192.0.2.100 - 192.0.2.120]
     autoAssign: true
     l2: true
-    l2Announcements: [{nodeSelector: {matchLabels: {rack: a}}}, {nodeSelector: {matchLabels: {rack: b}}}]
+    l2Announcements:
+      - {nodeSelector: {matchLabels: {rack: a}}, interfaces: [^eth1$]}
+      - {nodeSelector: {matchLabels: {rack: b}}, interfaces: [^eth1$]}
     bgp: false
   public:
     addresses: ["2001:db8::-2001:db8::f"]

@@ -99,6 +99,59 @@ fn manifests_keep_their_meaning_and_each_ignored_field_is_an_event() {
     }
 }
 
+/// Adds the Service `mail` with an external IP.
+fn with_mail(mut objects: Objects) -> Objects {
+    let mail = json!({"metadata": {"name": "mail", "namespace": "shop"},
+        "spec": {"clusterIPs": ["10.96.0.8"], "externalIPs": ["192.0.2.25"], "ports": [{"port": 25}]}});
+    objects.see(Seen::<Service>::Changed(from_value(mail).unwrap()));
+    objects
+}
+
+#[test]
+fn external_ips_follow_the_policies_that_select_them_also_without_a_pool() {
+    let yaml = CILIUM.replace("kind: CiliumLoadBalancerIPPool", "kind: Hidden");
+    let mut objects = with_mail(cluster(&yaml));
+    let claim = applied(&mut objects)["mail"].take();
+    assert_eq!(claim["externalIPs"], json!(["192.0.2.25"]));
+    assert_eq!(claim["ipFamilies"], json!([]));
+    let nodes = json!({"matchLabels": {"kubernetes.io/os": "linux"}});
+    assert_eq!(
+        claim["externalAnnouncements"],
+        json!([{"nodeSelector": nodes, "interfaces": ["^eth[0-9]+"]}])
+    );
+
+    let hidden = yaml.replace("kind: CiliumL2AnnouncementPolicy", "kind: Hidden");
+    let mut next = with_mail(cluster(&hidden));
+    next.set_stored(objects.stored.clone().unwrap());
+    assert_eq!(applied(&mut next)["mail"], Value::Null, "it stays");
+
+    let other = "externalIPs: true\n  serviceSelector: {matchLabels: {tier: edge}}";
+    list(&mut objects, &yaml.replace("externalIPs: true", other));
+    let claim = applied(&mut objects)["mail"].take();
+    assert!(claim.is_object() && claim["externalAnnouncements"].is_null());
+}
+
+#[test]
+fn an_upgraded_cluster_ignores_interfaces_and_external_ips_and_is_told() {
+    for (yaml, kind) in [(METALLB, "L2Advertisement"), (CILIUM, CILIUM_L2)] {
+        let mut objects = with_mail(cluster(yaml));
+        objects.set_old_defaults([ChangedDefault::ServiceFields].into());
+        let found = applied(&mut objects).to_string();
+        for word in ["interfaces", "ExternalIP", "externalAnnouncements"] {
+            assert!(!found.contains(word), "{found}");
+        }
+        assert_note(&objects, kind, "spec.interfaces, until");
+
+        objects.set_old_defaults(BTreeSet::new());
+        objects.set_stored(objects.stored.clone().unwrap());
+        assert!(
+            applied(&mut objects)["lan"]
+                .to_string()
+                .contains("interfaces")
+        );
+    }
+}
+
 #[test]
 fn a_running_project_keeps_its_objects_and_a_tenant_cannot_pose_as_it() {
     for (yaml, kind, home, labels) in [

@@ -89,7 +89,7 @@ impl Model {
                 match of.kind {
                     BgpRouteKind::PodCidr => routes.add(of, pods.iter().map(fixed)),
                     BgpRouteKind::EgressIp => routes.add(of, egress.iter().map(fixed)),
-                    BgpRouteKind::LoadBalancerIp => routes.add(
+                    BgpRouteKind::LoadBalancerIp | BgpRouteKind::ExternalIp => routes.add(
                         of,
                         vips.iter()
                             .filter_map(|(vip, drain)| Some((prefix_of(of, vip)?, *drain))),

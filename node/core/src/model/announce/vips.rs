@@ -7,6 +7,7 @@ use std::sync::Arc;
 use clustermesh_api::manifest::{
     Anycast, L2Announcement, LoadBalancerIpSpec, LoadBalancerPoolSpec,
 };
+use ipnetwork::IpNetwork;
 
 use super::{Model, OWN, selects};
 use crate::announce::Vip;
@@ -37,24 +38,111 @@ fn ports(claim: &LoadBalancerIpSpec) -> Vec<(u8, u16)> {
     all.collect()
 }
 
-impl Model {
-    /// The addresses that Services have from pools, and that may be announced.
-    #[must_use]
-    pub fn vips(&self) -> Vec<Vip> {
-        let mut by_address: BTreeMap<(IpAddr, &str), Vec<Holder<'_>>> = BTreeMap::new();
-        let claims = self.announced.claims.iter();
-        for (service, claim) in claims.filter(|(_, claim)| claim.object.spec.blocked.is_none()) {
-            for (address, pool) in &claim.status.addresses {
-                by_address
-                    .entry((*address, pool))
-                    .or_default()
-                    .push((service, &claim.object.spec));
+/// The networks to which the cluster's nodes are attached.
+#[derive(Default)]
+struct Networks<'a> {
+    members: BTreeMap<IpNetwork, BTreeSet<&'a str>>,
+    /// Nodes that report their networks. VMs and agents of earlier releases do not.
+    known: BTreeSet<&'a str>,
+    /// The results so far, by the networks that contain an address.
+    far: BTreeMap<Vec<IpNetwork>, Nodes>,
+}
+
+impl<'a> Networks<'a> {
+    fn new(nodes: impl Iterator<Item = (&'a str, &'a NodeRecord)>) -> Self {
+        let mut found = Self::default();
+        for (name, node) in nodes {
+            for network in &node.node_networks {
+                found.known.insert(name);
+                // An operator may list networks that only other nodes are in.
+                let mut own = node.underlay.iter().chain(&node.other_addresses);
+                if own.any(|ip| network.contains(*ip)) {
+                    found.members.entry(*network).or_default().insert(name);
+                }
             }
         }
+        found
+    }
+
+    /// See [`Vip::far_nodes`].
+    fn far_from(&mut self, address: IpAddr) -> Nodes {
+        let networks = self.members.keys().copied();
+        let around = Vec::from_iter(networks.filter(|network| network.contains(address)));
+        if around.is_empty() {
+            return Nodes::default();
+        }
+        let far = self.far.entry(around).or_insert_with_key(|around| {
+            let near = Vec::from_iter(around.iter().filter_map(|of| self.members.get(of)));
+            let all = self.known.iter().copied();
+            let far = all.filter(|name| !near.iter().any(|nodes| nodes.contains(name)));
+            Arc::new(far.map(Box::from).collect())
+        });
+        Arc::clone(far)
+    }
+}
+
+/// The announcements of a pool that apply to an address of these Services.
+fn announcements(pool: &LoadBalancerPoolSpec, holders: &[Holder<'_>]) -> Vec<L2Announcement> {
+    // Two clusters on one network would both answer for an anycast address.
+    if !pool.is_l2() || holders.iter().any(|(_, claim)| claim.anycast.is_some()) {
+        return Vec::new();
+    }
+    if pool.l2_announcements.is_empty() {
+        return vec![L2Announcement::default()];
+    }
+    let applies = |one: &&L2Announcement| {
+        let selector = one.service_selector.as_ref();
+        selector.is_none_or(|selector| {
+            let mut claims = holders.iter();
+            claims.any(|(_, claim)| claim.is_selected_by(selector))
+        })
+    };
+    let all = pool.l2_announcements.iter();
+    all.filter(applies).cloned().collect()
+}
+
+impl Model {
+    /// The addresses of Services that may be announced: those from pools, and external IPs.
+    #[must_use]
+    pub fn vips(&self) -> Vec<Vip> {
+        let mut by_address: BTreeMap<(IpAddr, Option<&str>), Vec<Holder<'_>>> = BTreeMap::new();
+        let mut external: BTreeMap<IpAddr, Vec<Holder<'_>>> = BTreeMap::new();
+        let claims = self.announced.claims.iter();
+        for (service, claim) in claims.filter(|(_, claim)| claim.object.spec.blocked.is_none()) {
+            let holder = (service, &claim.object.spec);
+            for (address, pool) in &claim.status.addresses {
+                let key = (*address, Some(pool.as_str()));
+                by_address.entry(key).or_default().push(holder);
+            }
+            for address in &claim.object.spec.external_ips {
+                external.entry(*address).or_default().push(holder);
+            }
+        }
+        if !external.is_empty() {
+            self.keep_unowned(&mut external);
+        }
+        let mut groups = Vec::from_iter(by_address);
+        for (address, holders) in external {
+            // Any Service may name the address. One that no announcement selects must not change who answers for it.
+            let (selected, others): (Vec<_>, Vec<_>) = holders
+                .into_iter()
+                .partition(|(_, claim)| !claim.external_announcements.is_empty());
+            let all = others.into_iter().map(|one| vec![one]).chain([selected]);
+            groups.extend(all.map(|holders| ((address, None), holders)));
+        }
         let (mut of_pools, mut vips) = (BTreeMap::new(), Vec::new());
-        for ((address, pool_name), holders) in by_address {
-            let Some(pool) = self.announced.pools.get(pool_name) else {
-                continue;
+        let mut networks = Networks::new(self.own_nodes());
+        let of_external = LoadBalancerPoolSpec::default();
+        for ((address, pool_name), holders) in groups {
+            let (pool, l2) = match pool_name.map(|name| self.announced.pools.get(name)) {
+                Some(Some(pool)) => (&**pool, announcements(pool, &holders)),
+                Some(None) => continue,
+                None => {
+                    let all = holders
+                        .iter()
+                        .flat_map(|(_, of)| &of.external_announcements);
+                    (&of_external, all.cloned().collect())
+                }
             };
             let is_ipv4 = address.is_ipv4();
             let all = of_pools
@@ -63,24 +151,52 @@ impl Model {
             let nodes = holders.iter().fold(Arc::clone(all), |nodes, holder| {
                 self.by_traffic_policy(nodes, *holder)
             });
-            let l2_nodes = self.l2_nodes(pool, &nodes, &holders);
+            let l2_nodes = self.l2_nodes(&nodes, &l2);
             for (service, claim) in holders {
                 let route = self.anycast_route((service, claim), is_ipv4);
                 vips.push(Vip {
                     address,
                     service: service.clone(),
                     ports: ports(claim),
-                    is_published: claim.published.contains(&address),
-                    pool: pool_name.to_owned(),
+                    is_published: pool_name.is_none() || claim.published.contains(&address),
+                    pool: pool_name.map(str::to_owned),
                     labels: claim.labels.clone(),
                     is_draining: route == Route::Draining,
                     l2_nodes: Arc::clone(&l2_nodes),
+                    far_nodes: networks.far_from(address),
+                    interfaces: self.own_interfaces(&l2),
                     is_bgp: pool.is_bgp() && route != Route::Withdrawn,
                     nodes: Arc::clone(&nodes),
                 });
             }
         }
         vips
+    }
+
+    /// Leaves out the external IPs that have an owner in the mesh. They are often nodes' own addresses, and their holder would cut those off.
+    fn keep_unowned<T>(&self, external: &mut BTreeMap<IpAddr, T>) {
+        let nodes = self.nodes.by_name.values().map(|node| &*node.record);
+        let of_nodes = nodes.flat_map(|node| {
+            let further = node.other_addresses.iter().chain(&node.virtual_addresses);
+            node.underlay.iter().chain(further)
+        });
+        let claims = self.announced.claims.values();
+        let of_pools = claims.flat_map(|claim| claim.status.addresses.keys());
+        let of_services = self.services.declared().flat_map(|(_, of)| &of.addresses);
+        let policies = self.egress_policies().values();
+        let gateways = policies.flat_map(|policy| &policy.status.gateways);
+        let of_gateways = gateways.flat_map(|gateway| &gateway.addresses);
+        for ip in of_nodes
+            .chain(of_pools)
+            .chain(of_services)
+            .chain(of_gateways)
+        {
+            external.remove(ip);
+        }
+        for cidr in self.all_pod_cidrs() {
+            external.retain(|ip, _| !cidr.contains(*ip));
+        }
+        external.retain(|ip, _| !(ip.is_loopback() || ip.is_multicast() || ip.is_unspecified()));
     }
 
     fn nodes_of_pool(&self, pool: &LoadBalancerPoolSpec, is_ipv4: bool) -> Nodes {
@@ -117,33 +233,33 @@ impl Model {
         hosts.map(|(name, _)| name).collect()
     }
 
-    fn l2_nodes(
-        &self,
-        pool: &LoadBalancerPoolSpec,
-        nodes: &Nodes,
-        holders: &[Holder<'_>],
-    ) -> Nodes {
-        // Two clusters on one network would both answer for an anycast address.
-        if !pool.is_l2() || holders.iter().any(|(_, claim)| claim.anycast.is_some()) {
+    /// Those of `nodes` that one of the announcements selects.
+    fn l2_nodes(&self, nodes: &Nodes, announcements: &[L2Announcement]) -> Nodes {
+        let selectors = Vec::from_iter(announcements.iter().map(|one| one.node_selector.as_ref()));
+        if selectors.is_empty() {
             return Nodes::default();
         }
-        let applies = |one: &&L2Announcement| {
-            let selector = one.service_selector.as_ref();
-            selector.is_none_or(|selector| {
-                holders
-                    .iter()
-                    .any(|(_, claim)| claim.is_selected_by(selector))
-            })
-        };
-        let announcements = pool.l2_announcements.iter().filter(applies);
-        let selectors = Vec::from_iter(announcements.map(|one| one.node_selector.as_ref()));
-        if pool.l2_announcements.is_empty() || selectors.contains(&None) {
+        if selectors.contains(&None) {
             return Arc::clone(nodes);
         }
         let selected = self.own_nodes().filter(|(name, node)| {
             nodes.contains(*name) && selectors.iter().any(|one| selects(*one, name, node))
         });
         Arc::new(selected.map(|(name, _)| name.into()).collect())
+    }
+
+    /// See [`Vip::interfaces`]. Announcements add up, so one without a limit ends the limits of the others.
+    fn own_interfaces(&self, announcements: &[L2Announcement]) -> Vec<String> {
+        let name = &*self.settings.node;
+        let Some(own) = self.nodes.get(OWN, name) else {
+            return Vec::new();
+        };
+        let all = announcements.iter();
+        let applying = all.filter(|one| selects(one.node_selector.as_ref(), name, &own.record));
+        if applying.clone().any(|one| one.interfaces.is_empty()) {
+            return Vec::new();
+        }
+        applying.flat_map(|one| one.interfaces.clone()).collect()
     }
 
     /// An evacuation ends a route only while a peer can serve the address, so the last cluster keeps it.
