@@ -21,9 +21,7 @@ AGENT = "node/src"
 WITHOUT_CYCLES = (AGENT, "node/core/src", "cli/src")
 CYCLE_MODULES_MAX = 3
 # Larger groups, as (directory, modules). Never add one: a group that loses a module must lose it here, too.
-EXCEPTIONS = (
-    ("clustermesh-server/kubernetes/src/setup", "enrolment machines node peers renewal server ui"),
-)
+EXCEPTIONS: tuple[tuple[str, str], ...] = ()
 ROOTS = ("lib", "main")
 BELOW_FEATURES = ("base", "kernel", "endpoints", "contract")
 ABOVE_FEATURES = ("control", "agent")

@@ -12,9 +12,10 @@ use toml::Table;
 
 use super::defaults;
 use super::machines::AGENT_SETTINGS;
+use super::peers::add_peers;
 use super::record::{KEYS, Record};
 use super::replicas::{Start, Urls};
-use super::server::{Place, add_peers, complete};
+use super::server::{Place, complete};
 use super::{NodeArgs, ServerArgs, replace, settings};
 use crate::certificates::Pair;
 use crate::cluster::{CONFIG, NODE, SERVER, endpoint};

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::v1::enrol_request::Proof;
@@ -14,7 +14,6 @@ use tokio::time::{sleep, timeout};
 use toml::{Table, Value};
 use tracing::{info, warn};
 
-use super::renewal::age;
 use super::{ServerArgs, path_value, replace, section};
 use crate::certificates::Pair;
 use crate::cluster::{self, AUDIENCE, NODE, OPERATOR, PAGE, READER};
@@ -128,6 +127,12 @@ pub(super) fn serve(args: &ServerArgs, ca: &Pair, listen: &str, table: &mut Tabl
     let settings = settings.into_iter().chain(page);
     section(enrolment, "kubernetes")?.extend(settings.map(|(key, value)| (key.to_owned(), value)));
     Ok(())
+}
+
+/// Time since the file was written; `None` if that cannot be known.
+pub(super) fn age(path: &Path) -> Option<Duration> {
+    let written = std::fs::metadata(path).and_then(|found| found.modified());
+    SystemTime::now().duration_since(written.ok()?).ok()
 }
 
 /// A pod that gets its certificate from the server.

@@ -7,13 +7,12 @@ use anyhow::{Context as _, Result};
 use clustermesh_process::LastFault;
 use kube::Client;
 use tokio::time::{sleep, timeout};
-use toml::Table;
+use toml::{Table, Value};
 use tracing::{info, warn};
 
-use super::server::add_peers;
-use super::{ServerArgs, replace};
+use super::{ServerArgs, path_value, replace};
 use crate::cluster;
-use crate::peers::Peer;
+use crate::peers::{Peer, server_name};
 
 /// Interval at which the Secret of peers is read.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,6 +40,52 @@ fn write(args: &ServerArgs, peers: &BTreeMap<String, Peer>) -> Result<()> {
     }
     let path = args.out.join("server.toml");
     replace(&path, table.to_string().as_bytes(), 0o600)
+}
+
+/// Adds the peers to the server's configuration.
+pub(super) fn add_peers(
+    args: &ServerArgs,
+    table: &mut Table,
+    peers: &BTreeMap<String, Peer>,
+) -> Result<()> {
+    let list = table
+        .entry("peers")
+        .or_insert_with(|| Value::Array(Vec::new()))
+        .as_array_mut()
+        .context("peers is not a list")?;
+    for (name, peer) in peers {
+        let file = |suffix: &str| path_value(&args.out.join(format!("peer-{name}.{suffix}")));
+        let endpoints = peer.endpoints.iter().cloned().map(Value::String).collect();
+        let pod_cidrs = peer.pod_cidrs.iter().map(|cidr| cidr.to_string().into());
+        let entry = [
+            ("name", Value::String(name.clone())),
+            ("endpoints", Value::Array(endpoints)),
+            ("pod_cidrs", Value::Array(pod_cidrs.collect())),
+            ("search_nodes", Value::Boolean(!peer.relay)),
+            ("ca", file("ca")),
+            ("cert", file("crt")),
+            ("key", file("key")),
+        ];
+        let overlap = ("allow_overlap", Value::Boolean(peer.allow_overlap));
+        let overlap = (peer.allow_overlap || peer.relay).then_some(overlap);
+        let relay = [
+            ("relay", Value::Boolean(true)),
+            ("server_name", Value::String(server_name(name))),
+        ];
+        let relay = relay.into_iter().filter(|_| peer.relay);
+        let via = peer.via.clone().map(|via| ("via", Value::String(via)));
+        let entry = entry.into_iter().chain(overlap).chain(relay).chain(via);
+        let entry = entry.map(|(key, value)| (key.to_owned(), value));
+        let is_it = |held: &&mut Value| held.get("name").and_then(Value::as_str) == Some(name);
+        match list.iter_mut().find(is_it).and_then(Value::as_table_mut) {
+            // The operator says more of this one.
+            Some(held) => held.extend(entry),
+            None => list.push(Value::Table(entry.collect())),
+        }
+    }
+    // The operator's additions to a cluster that is not connected are no peer.
+    list.retain(|peer| peer.get("endpoints").is_some());
+    Ok(())
 }
 
 /// Writes the configuration again whenever the Secret changes. Does not end.

@@ -2,7 +2,7 @@
 //! changed files by themselves.
 
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clustermesh_process::{Backoff, LastFault};
@@ -15,7 +15,7 @@ use kube::{Api, Client};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::enrolment::RENEWED_AFTER;
+use super::enrolment::{RENEWED_AFTER, age};
 use super::{NodeArgs, ServerArgs, UiArgs, node, peers, pods, server, snapshots, spiffe, ui};
 use crate::certificates::POD_RENEWED_AFTER;
 use crate::cluster::SERVER_LABEL;
@@ -113,18 +113,13 @@ where
     }
 }
 
-/// Time since the file was written; `None` if that cannot be known.
-pub(super) fn age(path: &Path) -> Option<Duration> {
-    let written = std::fs::metadata(path).and_then(|found| found.modified());
-    SystemTime::now().duration_since(written.ok()?).ok()
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
 
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+    use std::time::SystemTime;
 
     use clap::{Args as _, FromArgMatches as _};
     use kube::client::Body;

@@ -1,6 +1,5 @@
 //! The server's pod: the cluster's CA, the server's certificate, its settings and its peers.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -17,7 +16,7 @@ use super::spiffe::SpiffeArgs;
 use super::{defaults, handover, path_value, peers, record, replace, replicas, section, settings};
 use crate::certificates::{Pair, create_ca, issue_for_pod};
 use crate::cluster::{self, Said as _};
-use crate::peers::{Peer, server_name};
+use crate::peers::server_name;
 
 /// Arguments of `setup server`.
 #[derive(Clone, Debug, clap::Args)]
@@ -281,55 +280,13 @@ fn configuration(args: &ServerArgs, mut table: Table, listen: &str, is_new: bool
     Ok(table)
 }
 
-/// Adds the peers to the server's configuration.
-pub(super) fn add_peers(
-    args: &ServerArgs,
-    table: &mut Table,
-    peers: &BTreeMap<String, Peer>,
-) -> Result<()> {
-    let list = table
-        .entry("peers")
-        .or_insert_with(|| Value::Array(Vec::new()))
-        .as_array_mut()
-        .context("peers is not a list")?;
-    for (name, peer) in peers {
-        let file = |suffix: &str| path_value(&args.out.join(format!("peer-{name}.{suffix}")));
-        let endpoints = peer.endpoints.iter().cloned().map(Value::String).collect();
-        let pod_cidrs = peer.pod_cidrs.iter().map(|cidr| cidr.to_string().into());
-        let entry = [
-            ("name", Value::String(name.clone())),
-            ("endpoints", Value::Array(endpoints)),
-            ("pod_cidrs", Value::Array(pod_cidrs.collect())),
-            ("search_nodes", Value::Boolean(!peer.relay)),
-            ("ca", file("ca")),
-            ("cert", file("crt")),
-            ("key", file("key")),
-        ];
-        let overlap = ("allow_overlap", Value::Boolean(peer.allow_overlap));
-        let overlap = (peer.allow_overlap || peer.relay).then_some(overlap);
-        let relay = [
-            ("relay", Value::Boolean(true)),
-            ("server_name", Value::String(server_name(name))),
-        ];
-        let relay = relay.into_iter().filter(|_| peer.relay);
-        let via = peer.via.clone().map(|via| ("via", Value::String(via)));
-        let entry = entry.into_iter().chain(overlap).chain(relay).chain(via);
-        let entry = entry.map(|(key, value)| (key.to_owned(), value));
-        let is_it = |held: &&mut Value| held.get("name").and_then(Value::as_str) == Some(name);
-        match list.iter_mut().find(is_it).and_then(Value::as_table_mut) {
-            // The operator says more of this one.
-            Some(held) => held.extend(entry),
-            None => list.push(Value::Table(entry.collect())),
-        }
-    }
-    // The operator's additions to a cluster that is not connected are no peer.
-    list.retain(|peer| peer.get("endpoints").is_some());
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use super::peers::add_peers;
     use super::*;
+    use crate::peers::Peer;
 
     #[test]
     fn the_configuration_has_the_operators_settings_and_the_peers() {
