@@ -5,6 +5,7 @@ mod name;
 pub mod password;
 mod readers;
 mod ready_made;
+mod shared_ca;
 mod tokens;
 
 use std::net::IpAddr;
@@ -22,6 +23,7 @@ use tonic::Status;
 pub use credentials::Credentials;
 pub use readers::ReadingPeers;
 pub use ready_made::seed;
+pub use shared_ca::SharedCa;
 pub use tokens::{TokenUses, new_token, token_digest};
 
 /// etcd's text for a refused call.
@@ -48,6 +50,7 @@ pub struct Caller {
     /// The server has issued the certificate to a machine.
     is_machine: bool,
     is_replica: bool,
+    is_of_shared_ca: bool,
     /// Address that the connection comes from.
     address: Option<IpAddr>,
 }
@@ -155,6 +158,7 @@ impl Caller {
             is_machine: false,
             is_replica: identity.organisation == Organisation::Server
                 && cluster == Some(identity.cluster.as_str()),
+            is_of_shared_ca: false,
             address: None,
         }
     }
@@ -172,6 +176,7 @@ impl Caller {
             key_sha256: None,
             is_machine: false,
             is_replica: false,
+            is_of_shared_ca: false,
             address: None,
         }
     }
@@ -193,6 +198,7 @@ impl Caller {
             key_sha256: None,
             is_machine: false,
             is_replica: false,
+            is_of_shared_ca: false,
             address: None,
         }
     }

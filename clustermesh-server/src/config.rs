@@ -171,6 +171,9 @@ pub struct PeerConfig {
     pub key: Option<PathBuf>,
     /// Name expected in the peer's certificate; default: the endpoint's host.
     pub server_name: Option<String>,
+    /// `ca` has certified both clusters. This server then also shows `cert` to the peer when that one calls, and admits it by `ca`.
+    #[serde(default)]
+    pub shared_ca: bool,
     /// Clusters that the peer's operator evacuates get no new connections from this one either. The peer's word about
     /// itself always counts.
     #[serde(default)]
@@ -192,6 +195,12 @@ pub struct PeerConfig {
     /// The same for the addresses of its nodes.
     #[serde(default)]
     pub node_cidrs: Vec<IpNetwork>,
+}
+
+/// The DNS name in a cluster's certificate from a shared CA.
+#[must_use]
+pub fn shared_ca_name(cluster: &str) -> String {
+    format!("{cluster}.peer.clustermesh.internal")
 }
 
 impl PeerConfig {
@@ -610,6 +619,28 @@ impl Config {
             if peer.cert.is_some() != peer.key.is_some() {
                 return Err((key("cert"), "cert and key come together".to_owned()));
             }
+            if peer.shared_ca {
+                self.check_shared_ca(peer)
+                    .map_err(|(field, reason)| (key(field), reason))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The server must choose its certificate before it knows which peer calls.
+    fn check_shared_ca(&self, peer: &PeerConfig) -> Result<(), (&'static str, String)> {
+        let first = self.peers.iter().find(|of| of.shared_ca).unwrap_or(peer);
+        let is_same = self.peer_tls_paths(first) == self.peer_tls_paths(peer);
+        if peer.ca.is_none() || peer.cert.is_none() || !is_same {
+            let reason = "it needs `ca`, `cert` and `key`, the same for all such peers";
+            return Err(("shared_ca", reason.to_owned()));
+        }
+        let name = shared_ca_name(&peer.name);
+        if peer.server_name.as_ref() != Some(&name) {
+            return Err((
+                "server_name",
+                format!("with `shared_ca` it must be {name:?}"),
+            ));
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
-use crate::auth::{Caller, ReadingPeers};
+use crate::auth::{Caller, ReadingPeers, SharedCa};
 use crate::mesh::peering::PeerStatuses;
 use crate::mesh::reader::StateReader;
 use crate::store::Store;
@@ -48,6 +48,12 @@ impl Services {
             peers,
             statuses,
         }
+    }
+
+    /// The CA that this cluster shares with some of its peers.
+    #[must_use]
+    pub fn shared_ca(&self) -> Option<Arc<SharedCa>> {
+        self.peers.shared_ca()
     }
 
     /// The caller as of now: a cluster that is no peer has no role. Also notes where a peer calls from.

@@ -218,8 +218,9 @@ async fn accept(
             if security == Security::Clear {
                 let caller = Arc::new(Caller::local());
                 serve_http(&shared, stream, remote, caller, security, begun, &drain).await;
-            } else if let Some(tls) = shake_hands(&shared, stream, remote, &mut begun.1).await {
-                let caller = Arc::new(caller(&shared, &tls, remote));
+            } else if let Some((tls, caller)) =
+                shake_hands(&shared, stream, remote, &mut begun.1).await
+            {
                 serve_http(&shared, tls, remote, caller, security, begun, &drain).await;
             }
         }
@@ -232,15 +233,27 @@ async fn shake_hands(
     stream: TcpStream,
     remote: SocketAddr,
     evicted: &mut Evicted,
-) -> Option<TlsConnection> {
-    let handshake = shared.tls.accept(stream);
+) -> Option<(TlsConnection, Arc<Caller>)> {
+    let handshake = async {
+        let shared_ca = match shared.services.shared_ca() {
+            Some(ca) if ca.is_asked_for(&stream).await => Some(ca),
+            _ => None,
+        };
+        let server = shared_ca.as_ref().map_or(&shared.tls, |ca| ca.tls());
+        let tls = server.accept(stream).await?;
+        let caller = match shared_ca {
+            Some(ca) => ca.caller(tls.peer_certificate()).with_address(remote.ip()),
+            None => caller(shared, &tls, remote),
+        };
+        Ok::<_, std::io::Error>((tls, Arc::new(caller)))
+    };
     let handshake = tokio::time::timeout(shared.limits.tls_handshake_timeout(), handshake);
     let shaken = tokio::select! {
         shaken = handshake => shaken,
         () = evicted.told() => return None,
     };
     match shaken {
-        Ok(Ok(tls)) => return Some(tls),
+        Ok(Ok(shaken)) => return Some(shaken),
         Ok(Err(error)) => shared.tls.refused("client port", &remote, &error),
         Err(_) => debug!(%remote, "TLS handshake timed out"),
     }

@@ -9,6 +9,7 @@ mod relay;
 mod reload;
 mod replicas;
 mod reverse;
+mod shared_ca;
 mod space;
 mod views;
 

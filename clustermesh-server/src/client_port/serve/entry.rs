@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::{Security, Shared, caller, serve_http, shake_hands};
+use super::{Security, Shared, serve_http, shake_hands};
 use crate::connections::pending::PendingConnections;
 use crate::connections::tcp;
 
@@ -87,10 +87,9 @@ impl Entry {
         }
         drop(waiting);
         let mut begun = speaking.begin(host);
-        let Some(tls) = shake_hands(shared, stream, remote, &mut begun.1).await else {
+        let Some((tls, caller)) = shake_hands(shared, stream, remote, &mut begun.1).await else {
             return;
         };
-        let caller = Arc::new(caller(shared, &tls, remote));
         let caller = shared.services.admitted(caller);
         let permit = caller.peer().map(|_| self.permits.take(caller.holder()));
         let Some(Ok(_permit)) = permit else {
