@@ -14,7 +14,8 @@ use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::Client;
 use clustermesh_kubernetes::access::{Access, Installation, NotReady, Target, wait_until_ready};
 use clustermesh_kubernetes::connect::{
-    Connected, Declaration, Options, check_started, connect, declare, forget, restart_if_earlier,
+    Connected, Declaration, Options, check_not_in_values, check_started, connect, declare, forget,
+    restart_if_earlier,
 };
 use clustermesh_kubernetes::install::{check_rollout, unread_warning};
 use ipnetwork::IpNetwork;
@@ -220,6 +221,9 @@ pub async fn disconnect(global: &GlobalArgs, args: &DisconnectArgs) -> Result<()
     let own = name_of(&one).to_owned();
     ensure!(own != peer, "both clusters are {own}: name the other one");
     sides.insert(0, (one, peer.clone()));
+    for (cluster, peer) in &sides {
+        check_not_in_values(cluster, peer)?;
+    }
     let mut action = "not connected";
     for (cluster, peer) in &sides {
         let forgotten = forget(cluster, peer).await?;

@@ -7,6 +7,8 @@ use clustermesh_ca::{Authority, CA_LIFE, DAY, Profile, Subject};
 use rcgen::KeyPair;
 use ring::hkdf;
 
+use crate::peers::shared_ca_name;
+
 pub use clustermesh_ca::Pair;
 
 /// Certificates of servers and operators never leave the chart's pods.
@@ -44,6 +46,19 @@ pub fn issue_for_peer(ca: &Pair, key: Option<&str>, peer: &str) -> Result<Pair> 
     let name = format!("remote-{peer}");
     let subject = Subject::new(Profile::Peer, peer, &name);
     Ok(Authority::load(ca)?.issue(key, subject, SystemTime::now(), CA_LIFE)?)
+}
+
+/// Makes the certificate with which `cluster` calls and serves the other clusters that share `ca`.
+///
+/// # Errors
+/// The CA cannot be read.
+pub fn issue_by_shared_ca(ca: &Pair, cluster: &str) -> Result<Pair> {
+    let hosts = [shared_ca_name(cluster)];
+    let subject = Subject {
+        hosts: &hosts,
+        ..Subject::new(Profile::Server, cluster, &hosts[0])
+    };
+    Ok(Authority::load(ca)?.issue(None, subject, SystemTime::now(), CA_LIFE)?)
 }
 
 /// Makes the key, PEM, by which a cluster shows itself to those that its manifests name. It follows from the key of the

@@ -23,6 +23,7 @@ const TEMPLATES: &[&str] = &[
     include_str!("../../../deploy/kubernetes/chart/templates/server.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/spiffe-csi.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/entry-point.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/templates/shared-ca.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/controller.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/dns.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/node.yaml"),
@@ -281,6 +282,8 @@ fn value(action: &str, values: &Value, namespace: &str) -> Result<String> {
 
 #[cfg(test)]
 mod combination_tests;
+#[cfg(test)]
+mod git_tests;
 #[cfg(test)]
 mod probe_tests;
 #[cfg(test)]

@@ -5,7 +5,7 @@ mod entry_point;
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::stand_in::StandIns;
 use ipnetwork::IpNetwork;
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::access::Installation;
 use crate::certificates::{Pair, connection_key, issue_for_peer};
 use crate::cluster::{self, PEERS, SERVER, Said as _, facts, unless_absent, write_peer};
-use crate::connections::{ClusterConnection, declaration};
+use crate::connections::{ClusterConnection, declaration, values};
 use crate::peers::{Clash, Facts, Peer, clashes, earlier_names};
 
 /// How two clusters are connected.
@@ -159,6 +159,18 @@ pub async fn check_started(cluster: &Installation) -> Result<()> {
     Err(cluster.not_started().await.into())
 }
 
+/// Refuses a change that the controller would undo.
+///
+/// # Errors
+/// The Helm values of `cluster` list `peer`.
+pub fn check_not_in_values(cluster: &Installation, peer: &str) -> Result<()> {
+    ensure!(
+        !values::lists(cluster.setting(values::KEY), peer),
+        "{cluster} has {peer} in its Helm value `peers`; change or remove it there. Nothing was changed"
+    );
+    Ok(())
+}
+
 impl Side {
     async fn open_both(
         a: &Installation,
@@ -166,6 +178,8 @@ impl Side {
         options: Options<'_>,
     ) -> Result<(Self, Self)> {
         let (mut one, mut other) = (Self::open(a).await?, Self::open(b).await?);
+        check_not_in_values(a, &other.facts.name)?;
+        check_not_in_values(b, &one.facts.name)?;
         if options.is_direct {
             return Ok((one, other));
         }
@@ -297,6 +311,7 @@ impl Side {
             certificate,
             key,
             declared: false,
+            shared_ca: false,
             relay: self.relay,
             via: self.via.clone(),
             allow_overlap,

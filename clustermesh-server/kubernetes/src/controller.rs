@@ -217,10 +217,14 @@ async fn lead(
     let connections = connections::Keeper {
         client: client.clone(),
         store: store.clone(),
+        cluster: args.cluster.clone(),
         namespace: args.namespace.clone(),
         ca: pair,
         folder: args.out.clone(),
+        notes: Default::default(),
     };
+    let refusals = events::tell(client.clone(), connections.notes.subscribe());
+    tasks.spawn("connection-events", refusals);
     tasks.spawn("connections", connections.run());
     if let Some((cloud, ranges, metrics)) = cloud {
         let keeper = CloudKeeper {

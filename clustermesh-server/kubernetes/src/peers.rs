@@ -34,6 +34,15 @@ pub struct Peer {
     /// Both clusters only dial out, and meet at this other peer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
+    /// The Helm values declare it. `ca` is the shared one, and this cluster also serves with `certificate`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared_ca: bool,
+}
+
+/// The DNS name in a cluster's certificate from the shared CA. The server and the chart's Certificate have it too.
+#[must_use]
+pub fn shared_ca_name(cluster: &str) -> String {
+    format!("{cluster}.peer.clustermesh.internal")
 }
 
 /// A name in the certificates of all servers of `cluster`. Peers verify it, because the entry point's address can change.

@@ -11,6 +11,19 @@ cluster:
   # Behind aws-vpc-cni, Azure CNI or Calico's IPAM: the IPv4 subnets or IP pools of the pods, separated by commas. `podCIDR` is then an unused range.
   podNetworks: ""
 
+# The clusters to connect with, by name: `west: {clusterID: 2, podCIDRs: [10.2.0.0/16], endpoints: ["https://HOST:12379"]}`.
+# Each must list this one, too. Removing an entry disconnects it: docs/install/gitops.md.
+peers: {}
+# The CA by which this cluster and its `peers` know each other. It grants nothing else.
+sharedCA:
+  # A Secret in the chart's namespace, with ca.crt and either ca.key, or this cluster's tls.crt and tls.key
+  secret: clustermesh-shared-ca
+  # The cert-manager issuer that writes that Secret. Empty name: you provide the Secret.
+  issuerRef:
+    name: ""
+    kind: Issuer
+    group: cert-manager.io
+
 # The image of all pods, from `make image`
 image: clustermesh:latest
 # When nodes pull it, as in a pod

@@ -16,6 +16,7 @@ pub mod fake;
 mod family;
 mod gateway;
 pub mod gateway_conformance;
+pub mod git;
 mod http;
 mod images;
 mod install;

@@ -2,4 +2,5 @@
 
 mod api_server;
 mod chart_servers;
+mod git;
 mod values;

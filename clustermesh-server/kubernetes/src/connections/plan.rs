@@ -132,6 +132,18 @@ fn accept(
 /// # Errors
 /// A field cannot be used. The error names it.
 pub fn read(own: &str, key: &str, name: &str, spec: &ConnectionSpec) -> Result<Peer, Fault> {
+    let facts = read_facts(name, spec)?;
+    check_holder(own, &spec.certificate)?;
+    Ok(Peer {
+        ca: spec.ca.clone(),
+        certificate: spec.certificate.clone(),
+        key: key.to_owned(),
+        ..facts
+    })
+}
+
+/// Reads all but the certificates.
+pub(super) fn read_facts(name: &str, spec: &ConnectionSpec) -> Result<Peer, Fault> {
     let invalid = Fault::Invalid;
     check_cluster_name(name).map_err(|error| invalid(format!("metadata.name: {error}")))?;
     if !(1..=CLUSTER_ID_MAX).contains(&spec.cluster_id) {
@@ -158,18 +170,15 @@ pub fn read(own: &str, key: &str, name: &str, spec: &ConnectionSpec) -> Result<P
     if !spec.via.is_empty() && !spec.endpoints.is_empty() {
         return Err(invalid("with via, endpoints must be empty".to_owned()));
     }
-    check_holder(own, &spec.certificate)?;
     Ok(Peer {
         id: spec.cluster_id,
         pod_cidrs,
         endpoints: spec.endpoints.clone(),
-        ca: spec.ca.clone(),
-        certificate: spec.certificate.clone(),
-        key: key.to_owned(),
         declared: true,
         allow_overlap: spec.allow_overlap,
         relay: spec.relay,
         via: (!spec.via.is_empty()).then(|| spec.via.clone()),
+        ..Peer::default()
     })
 }
 

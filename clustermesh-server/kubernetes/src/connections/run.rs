@@ -1,26 +1,31 @@
-//! Keeps the Secret of peers as [`ClusterConnection`]s declare it, and reports in their status what became of them. The
-//! server's pods notice a changed Secret by themselves.
+//! Keeps the Secret of peers as [`ClusterConnection`]s and the Helm values declare it. Faults go into an object's status, or
+//! into an event on the chart's ConfigMap. The server's pods notice a changed Secret by themselves.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use clustermesh_api::v1::PeerStatus;
 use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::{ClientConfig, TlsPaths};
 use clustermesh_process::{ClientTls, LastFault, TlsError};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client, Error};
 use serde_json::json;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::api::{API_VERSION, KIND};
-use super::{ClusterConnection, Declared, Fault, Plan, plan, read};
+use super::shared_ca::Credentials;
+use super::{ClusterConnection, Declared, Fault, Plan, plan, read, values};
 use crate::certificates::{Pair, connection_key};
-use crate::cluster::{self, Said as _, facts, reason, write_peer};
+use crate::cluster::{self, CONFIG, Said as _, facts, reason, write_peer};
+use crate::events::Note;
 use crate::multicluster::api::MANAGER;
 use crate::peers::{Facts, Peer};
 use crate::replace::replace;
@@ -44,12 +49,16 @@ pub struct Keeper {
     pub client: Client,
     /// Its store.
     pub store: Store,
+    /// Its name.
+    pub cluster: String,
     /// Namespace of the chart. Objects in others are ignored.
     pub namespace: String,
     /// The cluster's CA.
     pub ca: Pair,
     /// Folder for certificates while they are checked.
     pub folder: PathBuf,
+    /// Become events while peers of the Helm values are refused.
+    pub notes: watch::Sender<BTreeSet<Note>>,
 }
 
 impl Keeper {
@@ -64,7 +73,7 @@ impl Keeper {
                 Ok(()) => _ = last.clear(),
                 Err(error) if last.raise(&error) => warn!(
                     error = last.current(),
-                    "cannot serve ClusterConnections; clusters stay connected as they are; trying again"
+                    "cannot serve ClusterConnections and the Helm value peers; clusters stay connected as they are; trying again"
                 ),
                 Err(_) => {}
             }
@@ -84,7 +93,17 @@ impl Keeper {
             }
         };
         let known = cluster::peers(&self.client, &self.namespace).await?;
-        if objects.is_empty() && !known.values().any(|peer| peer.declared) {
+        let config = self.config().await?;
+        let setting = |key: &str| Some(config.data.as_ref()?.get(key)?.as_str());
+        // The peers of a lost values file are not meant to go.
+        ensure!(
+            setting("name") == Some(self.cluster.as_str()),
+            "ConfigMap {CONFIG} has the values of another cluster than {}",
+            self.cluster
+        );
+        let mut listed = values::declared(&self.cluster, setting(values::KEY))?;
+        if objects.is_empty() && listed.is_empty() && !known.values().any(|peer| peer.declared) {
+            self.tell(&config, Vec::new());
             return Ok(());
         }
         let read_before = own.take().filter(|(at, _)| at.elapsed() < FACTS_LIFE);
@@ -97,17 +116,85 @@ impl Keeper {
         let mut declared = Vec::with_capacity(objects.len());
         for object in &objects {
             let name = object.metadata.name.clone().unwrap_or_default();
-            let mut peer = read(&own.name, &key, &name, &object.spec);
-            if let Ok(readable) = &peer
-                && let Err(fault) = check(&self.folder, readable)?
-            {
-                peer = Err(fault);
-            }
+            let peer = read(&own.name, &key, &name, &object.spec);
             declared.push(Declared { name, peer });
         }
-        let plan = plan(own, &known, &declared);
+        let mut faults = Vec::new();
+        for one in listed.extract_if(.., |one| declared.iter().any(|of| of.name == one.name)) {
+            faults.push((
+                one.name,
+                "its ClusterConnection takes precedence; remove one of them".to_owned(),
+            ));
+        }
+        let credentials = match setting("sharedCASecret") {
+            Some(secret) => self.credentials(secret, &known).await,
+            None => Err(Fault::Invalid("sharedCA.secret is not set".to_owned())),
+        };
+        declared.extend(listed.into_iter().map(|Declared { name, peer }| {
+            let credentials = credentials.as_ref().map_err(Fault::clone);
+            let peer = peer.and_then(|peer| Ok(credentials?.given_to(peer)));
+            Declared { name, peer }
+        }));
+        for one in &mut declared {
+            if let Ok(readable) = &one.peer
+                && let Err(fault) = check(&self.folder, readable)?
+            {
+                one.peer = Err(fault);
+            }
+        }
+        let mut plan = plan(own, &known, &declared);
+        if let Ok(credentials) = &credentials {
+            renew(&mut plan, &known, credentials);
+        }
         self.write(&plan).await?;
+        let of_values = declared.iter().skip(objects.len());
+        faults.extend(of_values.filter_map(|one| {
+            let fault = plan.verdicts.get(&one.name)?.as_ref().err()?;
+            Some((one.name.clone(), fault.to_string()))
+        }));
+        self.tell(&config, faults);
         self.report(&api, &objects, &plan).await
+    }
+
+    async fn config(&self) -> Result<ConfigMap> {
+        let maps = Api::<ConfigMap>::namespaced(self.client.clone(), &self.namespace);
+        let config = maps.get(CONFIG).await.said();
+        config.with_context(|| format!("cannot read ConfigMap {CONFIG}"))
+    }
+
+    async fn credentials(
+        &self,
+        name: &str,
+        known: &BTreeMap<String, Peer>,
+    ) -> Result<Credentials, Fault> {
+        let secrets = Api::<Secret>::namespaced(self.client.clone(), &self.namespace);
+        let read = secrets.get(name).await.said().and_then(|secret| {
+            let data = secret.data.unwrap_or_default();
+            Credentials::read(
+                &data,
+                &self.cluster,
+                &self.ca.certificate,
+                known,
+                &self.folder,
+            )
+        });
+        read.map_err(|error| Fault::Invalid(format!("Secret {name} of sharedCA: {error:#}")))
+    }
+
+    /// `faults` has names of peers, and why their values are not in effect.
+    fn tell(&self, config: &ConfigMap, faults: Vec<(String, String)>) {
+        let note = |(peer, fault)| Note {
+            api_version: "v1",
+            kind: "ConfigMap",
+            namespace: self.namespace.clone(),
+            name: CONFIG.to_owned(),
+            uid: config.metadata.uid.clone(),
+            reason: "PeerRefused",
+            message: format!("peers.{peer} is not in effect: {fault}"),
+        };
+        let notes: BTreeSet<Note> = faults.into_iter().map(note).collect();
+        self.notes
+            .send_if_modified(|held| std::mem::replace(held, notes) != *held);
     }
 
     async fn write(&self, plan: &Plan) -> Result<()> {
@@ -118,10 +205,7 @@ impl Keeper {
         }
         for (name, peer) in &plan.write {
             write_peer(client, namespace, name, Some(peer)).await?;
-            info!(
-                cluster = name,
-                "connected, as its ClusterConnection declares"
-            );
+            info!(cluster = name, "connected, as declared");
         }
         Ok(())
     }
@@ -163,6 +247,16 @@ impl Keeper {
                 .with_context(|| format!("cannot write the status of ClusterConnection {name}"))?;
         }
         Ok(())
+    }
+}
+
+/// A peer whose new values are refused stays as it was, but must not keep a certificate that expires.
+fn renew(plan: &mut Plan, known: &BTreeMap<String, Peer>, credentials: &Credentials) {
+    for (name, peer) in known.iter().filter(|(_, peer)| peer.shared_ca) {
+        let renewed = credentials.given_to(peer.clone());
+        if renewed != *peer && !plan.remove.contains(name) {
+            plan.write.entry(name.clone()).or_insert(renewed);
+        }
     }
 }
 
@@ -300,6 +394,34 @@ mod tests {
         assert_eq!(refused[0].reason, "Invalid");
         assert!(refused[0].message.contains("it is empty"));
         assert_eq!(refused[1].status, "Unknown");
+    }
+
+    #[test]
+    fn only_peers_of_the_shared_ca_that_stay_get_a_new_certificate() {
+        let [own, shared] = ["east", "shared"].map(|name| create_ca(name).unwrap());
+        let secret = [("ca.crt", shared.certificate), ("ca.key", shared.key)]
+            .map(|(key, text)| (key.to_owned(), k8s_openapi::ByteString(text.into_bytes())));
+        let peer = |shared_ca| Peer {
+            shared_ca,
+            ..Peer::default()
+        };
+        let known = [("refused", true), ("removed", true), ("connected", false)];
+        let known =
+            BTreeMap::from(known.map(|(name, is_shared)| (name.to_owned(), peer(is_shared))));
+        let folder = tempfile::tempdir().unwrap();
+        let read = Credentials::read(
+            &secret.into(),
+            "east",
+            &own.certificate,
+            &known,
+            folder.path(),
+        );
+        let mut plan = Plan {
+            remove: ["removed".to_owned()].into(),
+            ..Plan::default()
+        };
+        renew(&mut plan, &known, &read.unwrap());
+        assert_eq!(Vec::from_iter(plan.write.keys()), ["refused"]);
     }
 
     #[tokio::test]

@@ -19,7 +19,8 @@ use super::server::{Place, complete};
 use super::{NodeArgs, ServerArgs, replace, settings};
 use crate::certificates::Pair;
 use crate::cluster::{CONFIG, NODE, SERVER, endpoint};
-use crate::peers::Peer;
+use crate::connections::values;
+use crate::peers::{Facts, Peer};
 use crate::program::{NODE_METRICS_PORT, SERVER_METRICS_PORT};
 
 /// Address of the imaginary node (RFC 5737). Nothing connects to it.
@@ -112,6 +113,17 @@ fn check_settings(manifest: &str, encrypts: bool) -> Result<ServerArgs> {
         .context("the agents would not start; check node.config")?;
     check_server(&server)
         .context("the server would not start; check server.config and the values below cluster")?;
+    let pod_cidrs = server.pod_cidr.iter().filter_map(|cidr| cidr.parse().ok());
+    let own = Facts {
+        name: server.cluster.clone(),
+        id: server.cluster_id,
+        pod_cidrs: pod_cidrs.chain(server.pod_networks.clone()).collect(),
+        ..Facts::default()
+    };
+    values::check(
+        &own,
+        find("ConfigMap", CONFIG)?["data"][values::KEY].as_str(),
+    )?;
     Ok(server)
 }
 

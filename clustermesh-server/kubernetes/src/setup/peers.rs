@@ -1,6 +1,7 @@
 //! Keeps the server's `[[peers]]` equal to the Secret of peers. The server reloads them from its configuration file.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -12,7 +13,7 @@ use tracing::{info, warn};
 
 use super::{ServerArgs, path_value, replace};
 use crate::cluster;
-use crate::peers::{Peer, server_name};
+use crate::peers::{Peer, server_name, shared_ca_name};
 
 /// Interval at which the Secret of peers is read.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,13 +34,22 @@ fn write(args: &ServerArgs, peers: &BTreeMap<String, Peer>) -> Result<()> {
     let mut table: Table = text.parse()?;
     add_peers(args, &mut table, peers)?;
     for (name, peer) in peers {
-        let file = |suffix: &str| args.out.join(format!("peer-{name}.{suffix}"));
+        let file = |suffix: &str| file(args, name, peer, suffix);
         replace(&file("ca"), peer.ca.as_bytes(), 0o600)?;
         replace(&file("crt"), peer.certificate.as_bytes(), 0o600)?;
         replace(&file("key"), peer.key.as_bytes(), 0o600)?;
     }
     let path = args.out.join("server.toml");
     replace(&path, table.to_string().as_bytes(), 0o600)
+}
+
+/// The peers of the shared CA have one certificate in common.
+fn file(args: &ServerArgs, name: &str, peer: &Peer, suffix: &str) -> PathBuf {
+    if peer.shared_ca {
+        args.out.join(format!("shared.{suffix}"))
+    } else {
+        args.out.join(format!("peer-{name}.{suffix}"))
+    }
 }
 
 /// Adds the peers to the server's configuration.
@@ -54,7 +64,7 @@ pub(super) fn add_peers(
         .as_array_mut()
         .context("peers is not a list")?;
     for (name, peer) in peers {
-        let file = |suffix: &str| path_value(&args.out.join(format!("peer-{name}.{suffix}")));
+        let file = |suffix: &str| path_value(&file(args, name, peer, suffix));
         let endpoints = peer.endpoints.iter().cloned().map(Value::String).collect();
         let pod_cidrs = peer.pod_cidrs.iter().map(|cidr| cidr.to_string().into());
         let entry = [
@@ -68,13 +78,19 @@ pub(super) fn add_peers(
         ];
         let overlap = ("allow_overlap", Value::Boolean(peer.allow_overlap));
         let overlap = (peer.allow_overlap || peer.relay).then_some(overlap);
-        let relay = [
-            ("relay", Value::Boolean(true)),
-            ("server_name", Value::String(server_name(name))),
-        ];
-        let relay = relay.into_iter().filter(|_| peer.relay);
+        let relay = peer.relay.then_some(("relay", Value::Boolean(true)));
+        let shared = peer
+            .shared_ca
+            .then_some(("shared_ca", Value::Boolean(true)));
+        let expected = if peer.shared_ca {
+            Some(shared_ca_name(name))
+        } else {
+            peer.relay.then(|| server_name(name))
+        };
+        let expected = expected.map(|name| ("server_name", Value::String(name)));
         let via = peer.via.clone().map(|via| ("via", Value::String(via)));
-        let entry = entry.into_iter().chain(overlap).chain(relay).chain(via);
+        let optional = [overlap, relay, shared, expected, via];
+        let entry = entry.into_iter().chain(optional.into_iter().flatten());
         let entry = entry.map(|(key, value)| (key.to_owned(), value));
         let is_it = |held: &&mut Value| held.get("name").and_then(Value::as_str) == Some(name);
         match list.iter_mut().find(is_it).and_then(Value::as_table_mut) {

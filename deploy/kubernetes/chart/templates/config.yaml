@@ -23,6 +23,10 @@ data:
   enrolmentPort: {{ .Values.machines.port | quote }}
   entryPointType: {{ .Values.entryPoint.type | quote }}
   entryPointAddress: {{ .Values.entryPoint.address | quote }}
+  {{- if .Values.peers }}
+  peers: {{ .Values.peers | toJson | quote }}
+  sharedCASecret: {{ .Values.sharedCA.secret | quote }}
+  {{- end }}
   server.toml: |
     # Settings of the chart's server.config
     {{- .Values.server.config | nindent 4 }}

@@ -216,6 +216,12 @@ rules:
     resources: [secrets]
     resourceNames: [clustermesh-peers]
     verbs: [create, get, patch]
+  {{- if .Values.peers }}
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [{{ .Values.sharedCA.secret | quote }}]
+    verbs: [get]
+  {{- end }}
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [clustermesh-config]

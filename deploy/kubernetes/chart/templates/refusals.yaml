@@ -59,6 +59,9 @@
 {{- end }}
 {{- end }}
 {{- end }}
+{{- if eq .Values.sharedCA.secret "clustermesh-ca" "clustermesh-peers" }}
+{{- fail "sharedCA.secret names one of the chart's own Secrets. Choose another name" }}
+{{- end }}
 {{- if eq (toString .Values.enabled) "false" }}
 {{- fail "enabled=false needs an umbrella chart whose dependency on this chart has that value as its condition" }}
 {{- end }}

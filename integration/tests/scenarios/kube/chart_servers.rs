@@ -16,6 +16,7 @@ use clustermesh_integration::scenario::until;
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
+use tokio::process::Command;
 
 /// Label of nodes with the server's data.
 const LABEL: &str = "clustermesh.io/server";
@@ -29,10 +30,10 @@ spec: {podSelector: {}}
 ";
 
 /// Objects by their paths.
-struct Objects(Mutex<BTreeMap<String, Value>>);
+pub(super) struct Objects(Mutex<BTreeMap<String, Value>>);
 
 impl Objects {
-    fn of(nodes: &[Node]) -> Self {
+    pub fn of(nodes: &[Node]) -> Self {
         let node = |node: &Node| {
             let (address, _) = node.underlay_addresses();
             let object = json!({
@@ -44,6 +45,16 @@ impl Objects {
         Self(Mutex::new(nodes.iter().map(node).collect()))
     }
 
+    pub fn put(&self, path: &str, object: Value) {
+        self.0.lock().unwrap().insert(path.to_owned(), object);
+    }
+
+    pub fn below(&self, prefix: &str) -> Vec<Value> {
+        let objects = self.0.lock().unwrap();
+        let found = objects.iter().filter(|(path, _)| path.starts_with(prefix));
+        found.map(|(_, object)| object.clone()).collect()
+    }
+
     fn delete_node(&self, node: &Node) {
         let path = format!("{NODES}/{}", node.name());
         self.0.lock().unwrap().remove(&path).unwrap();
@@ -52,7 +63,7 @@ impl Objects {
     fn list_nodes(&self, with_data: bool) -> Value {
         let objects = self.0.lock().unwrap();
         let nodes = objects.iter().filter(|(path, node)| {
-            let is_wanted = !with_data || node["metadata"]["labels"][LABEL] == "a";
+            let is_wanted = !with_data || node["metadata"]["labels"][LABEL].is_string();
             path.starts_with(NODES) && is_wanted
         });
         let nodes: Vec<&Value> = nodes.map(|(_, node)| node).collect();
@@ -63,6 +74,9 @@ impl Objects {
 impl ApiServer for Objects {
     async fn answer(&self, method: &str, url: &str, body: &[u8]) -> Option<(u16, Value)> {
         let (path, query) = url.split_once('?').unwrap_or((url, ""));
+        if query.contains("watch=true") {
+            return std::future::pending().await;
+        }
         if method == "GET" && path == NODES {
             return Some((200, self.list_nodes(query.contains("labelSelector"))));
         }
@@ -71,9 +85,12 @@ impl ApiServer for Objects {
             let found = objects.get(path).cloned();
             return Some(found.map_or_else(|| failure(404), |object| (200, object)));
         }
-        let given: Value = serde_json::from_slice(body).ok()?;
+        let mut given: Value = serde_json::from_slice(body).ok()?;
         if method == "POST" {
-            let path = format!("{path}/{}", given["metadata"]["name"].as_str()?);
+            given["metadata"]["resourceVersion"] = "1".into();
+            let generated = objects.len().to_string();
+            let name = given["metadata"]["name"].as_str().unwrap_or(&generated);
+            let path = format!("{path}/{name}");
             if objects.contains_key(&path) {
                 return Some(failure(409));
             }
@@ -82,6 +99,12 @@ impl ApiServer for Objects {
         }
         // No two managers write the same key here.
         let object = objects.entry(path.to_owned()).or_default();
+        // The manager of a peer owns its entry, and removes it by applying none.
+        if let Some((_, peer)) = query.split_once("fieldManager=clustermesh-connect-")
+            && let Some(data) = object.get_mut("data").and_then(Value::as_object_mut)
+        {
+            data.remove(peer.split('&').next()?);
+        }
         merge(object, given);
         Some((200, object.clone()))
     }
@@ -93,20 +116,23 @@ fn merge(into: &mut Value, new: Value) {
             for (key, value) in new {
                 merge(into.entry(key).or_insert(Value::Null), value);
             }
+            into.retain(|_, value| !value.is_null());
         }
         (into, new) => *into = new,
     }
 }
 
 /// A machine with a pod of the server.
-struct Machine<'a> {
+pub(super) struct Machine<'a> {
     node: &'a Node,
-    folder: PathBuf,
+    pub folder: PathBuf,
     kubeconfig: PathBuf,
+    /// Those of `setup server` that describe the cluster.
+    flags: String,
 }
 
 impl<'a> Machine<'a> {
-    fn new(node: &'a Node, address: SocketAddr) -> Self {
+    pub fn new(node: &'a Node, address: SocketAddr, flags: &str) -> Self {
         let folder = node.folder().join("server");
         std::fs::create_dir_all(&folder).unwrap();
         let path = folder.join("kubeconfig");
@@ -115,32 +141,42 @@ impl<'a> Machine<'a> {
             node,
             folder,
             kubeconfig: path,
+            flags: flags.to_owned(),
         }
     }
 
+    pub fn command(&self, program: &str) -> Command {
+        let program = self.node.binaries().join(program);
+        let mut command = command_in(self.node.netns(), None, &program);
+        command.env("KUBECONFIG", &self.kubeconfig);
+        command
+    }
+
+    /// `setup` or `renew`.
+    pub fn of_pod(&self, verb: &str) -> Command {
+        let mut command = self.command("clustermesh-kubernetes");
+        command
+            .args([verb, "server"])
+            .args(self.flags.split(' '))
+            .args(["--namespace", "mesh", "--node", self.node.name()])
+            .arg("--settings")
+            .arg(self.folder.join("none.toml"))
+            .arg("--out")
+            .arg(self.folder.join("out"))
+            .arg("--data-dir")
+            .arg(self.folder.join("data"));
+        command
+    }
+
     /// Starts a pod: its set-up, then the server. Returns when the server's group has a leader.
-    async fn start(&self) -> Process {
-        let binaries = self.node.binaries();
-        let command = |name: &str| command_in(self.node.netns(), None, &binaries.join(name));
+    pub async fn start(&self) -> Process {
         // Kubernetes tries again, too: the group may have no leader for a moment.
         until("the pod is set up", || async {
-            let mut setup = command("clustermesh-kubernetes");
-            setup
-                .args(["setup", "server", "--cluster", "a", "--cluster-id", "1"])
-                .args(["--pod-cidr", "10.1.0.0/16", "--replicas", "3"])
-                .args(["--namespace", "mesh", "--node", self.node.name()])
-                .arg("--settings")
-                .arg(self.folder.join("none.toml"))
-                .arg("--out")
-                .arg(self.folder.join("out"))
-                .arg("--data-dir")
-                .arg(self.folder.join("data"))
-                .env("KUBECONFIG", &self.kubeconfig);
-            run(&mut setup).await.map(Some)
+            run(&mut self.of_pod("setup")).await.map(Some)
         })
         .await
         .unwrap();
-        let mut server = command("clustermesh-server");
+        let mut server = self.command("clustermesh-server");
         server
             .arg("--config")
             .arg(self.folder.join("out/server.toml"));
@@ -150,7 +186,7 @@ impl<'a> Machine<'a> {
     }
 
     /// Runs `clustermesh` as in the pod.
-    async fn cli(&self, arguments: &[&str]) -> Result<String> {
+    pub async fn cli(&self, arguments: &[&str]) -> Result<String> {
         let program = self.node.binaries().join("clustermesh");
         let mut command = command_in(self.node.netns(), None, &program);
         let out = self.folder.join("out");
@@ -192,7 +228,10 @@ async fn three_servers_start_at_once_and_another_machine_replaces_a_lost_one() {
     let objects = Arc::new(Objects::of(cluster.nodes()));
     serve(cluster.router_netns(), address, Arc::clone(&objects)).unwrap();
     let machines = cluster.nodes().iter();
-    let machines: Vec<_> = machines.map(|node| Machine::new(node, address)).collect();
+    let flags = "--cluster a --cluster-id 1 --pod-cidr 10.1.0.0/16 --replicas 3";
+    let machines: Vec<_> = machines
+        .map(|node| Machine::new(node, address, flags))
+        .collect();
     let [first, second, third, fourth] = machines.as_slice() else {
         panic!("{} machines", machines.len());
     };

@@ -27,6 +27,10 @@ async fn settings_that_a_program_would_refuse_make_no_manifest() {
         ("server.config=listen_admin='127.0.0.1:1'", "kubelet"),
         ("node.config=dns.prot=53", "prot"),
         (
+            r#"peers={"west":{"clusterID":1,"podCIDRs":["10.2.0.0/16"],"endpoints":["https://a:1"]}}"#,
+            "peers.west: main and west both have the id 1",
+        ),
+        (
             "cni.chaining=true node.config=host_firewall=true",
             "host_firewall",
         ),

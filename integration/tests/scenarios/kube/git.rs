@@ -1,0 +1,171 @@
+//! The chart's values connect two clusters and part them again, without a command. The test plays their API servers.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use clustermesh_integration::kube::fake::serve;
+use clustermesh_integration::kube::git::shared_ca;
+use clustermesh_integration::lab::cluster::Cluster;
+use clustermesh_integration::lab::host::run;
+use clustermesh_integration::lab::process::Process;
+use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::scenario::until;
+use rcgen::{CertificateParams, Issuer, KeyPair};
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use super::chart_servers::{Machine, Objects};
+
+const OWN: &str = "/api/v1/namespaces/mesh";
+
+/// A cluster with the chart's server and controller.
+struct Site<'a> {
+    cluster: &'a Cluster,
+    objects: Arc<Objects>,
+    machine: Machine<'a>,
+}
+
+impl<'a> Site<'a> {
+    fn new(cluster: &'a Cluster) -> Self {
+        let (name, id) = (cluster.name(), cluster.id());
+        let address: SocketAddr = format!("172.30.{id}.1:8001").parse().unwrap();
+        let objects = Arc::new(Objects::of(cluster.nodes()));
+        let list = json!({"metadata": {}, "items": []});
+        objects.put(
+            "/apis/clustermesh.io/v1alpha1/namespaces/mesh/clusterconnections",
+            list,
+        );
+        serve(cluster.router_netns(), address, Arc::clone(&objects)).unwrap();
+        let flags = format!("--cluster {name} --cluster-id {id} --pod-cidr 10.{id}.0.0/16");
+        let machine = Machine::new(cluster.node(0), address, &flags);
+        Self {
+            cluster,
+            objects,
+            machine,
+        }
+    }
+
+    /// Its entry in the value `peers`.
+    fn entry(&self) -> Value {
+        let (id, (address, _)) = (self.cluster.id(), self.cluster.node(0).underlay_addresses());
+        json!({"clusterID": id, "podCIDRs": [format!("10.{id}.0.0/16")], "endpoints": [format!("https://{address}:12379")]})
+    }
+
+    async fn apply(&self, name: &str, peers: &Value) {
+        let id = self.cluster.id();
+        let mut render = self.machine.command("clustermesh-kubernetes");
+        render.args(["manifest", "--namespace=mesh"]).args([
+            format!("--set=cluster.name={name}"),
+            format!("--set=cluster.id={id}"),
+            format!("--set=cluster.podCIDR=10.{id}.0.0/16"),
+            format!("--set=peers={peers}"),
+        ]);
+        let text = String::from_utf8(run(&mut render).await.unwrap().stdout).unwrap();
+        let config = text
+            .split("\n---\n")
+            .find(|of| of.contains("server.toml: |"));
+        let config = serde_saphyr::from_str(config.unwrap()).unwrap();
+        self.objects
+            .put(&format!("{OWN}/configmaps/clustermesh-config"), config);
+    }
+
+    async fn put_secret(&self, name: &str, entries: &[(&str, &str)]) {
+        let (mut data, path) = (json!({}), self.machine.folder.join("plain"));
+        for (key, text) in entries {
+            std::fs::write(&path, text).unwrap();
+            let encoded = run(Command::new("base64").arg("--wrap=0").arg(&path)).await;
+            data[*key] = String::from_utf8(encoded.unwrap().stdout).unwrap().into();
+        }
+        let secret = json!({"metadata": {"name": name}, "data": data});
+        self.objects.put(&format!("{OWN}/secrets/{name}"), secret);
+    }
+
+    async fn start(&self) -> [Process; 3] {
+        let (server, folder) = (self.machine.start().await, &self.machine.folder);
+        let mut controller = self.machine.command("clustermesh-kubernetes");
+        controller
+            .args(["controller", "--cluster", self.cluster.name()])
+            .args(["--namespace", "mesh", "--name", "one", "--out"])
+            .arg(folder.join("controller"));
+        let start = |name: &str, mut command: Command| {
+            Process::start(name, &mut command, &folder.join(format!("{name}.log"))).unwrap()
+        };
+        let sidecar = start("sidecar", self.machine.of_pod("renew"));
+        [server, sidecar, start("controller", controller)]
+    }
+
+    /// Waits for exactly these peers, and for whether each is synced.
+    async fn until_peers(&self, wanted: &[(&str, bool)]) {
+        until("the server's peers", || async {
+            let status: Value =
+                serde_json::from_str(&self.machine.cli(&["status", "-o", "json"]).await?)?;
+            let peers = status["peers"].as_array().into_iter().flatten();
+            let found = peers.map(|of| (of["cluster"].as_str().unwrap(), of["state"] == "synced"));
+            anyhow::ensure!(found.eq(wanted.iter().copied()), "{}", status["peers"]);
+            Ok(Some(()))
+        })
+        .await
+        .unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn values_connect_two_clusters_and_remove_only_their_own_peers() {
+    let config = LabConfig::two_by_two().unwrap();
+    let lab = Lab::build(config).await.unwrap();
+    let [a, b] = [0, 1].map(|place| Site::new(lab.cluster(place)));
+    let (ca, ca_key) = shared_ca().unwrap();
+    let secret = "clustermesh-shared-ca";
+    a.put_secret(secret, &[("ca.crt", &ca), ("ca.key", &ca_key)])
+        .await;
+    // As cert-manager makes it: with a DNS name, and without one of our subjects.
+    let issuer = Issuer::from_ca_cert_pem(&ca, KeyPair::from_pem(&ca_key).unwrap()).unwrap();
+    let key = KeyPair::generate().unwrap();
+    let of_b = CertificateParams::new(["b.peer.clustermesh.internal".to_owned()]).unwrap();
+    let (of_b, key) = (
+        of_b.signed_by(&key, &issuer).unwrap().pem(),
+        key.serialize_pem(),
+    );
+    // As `clustermesh connect` writes it. Nothing listens there.
+    let north = json!({
+        "id": 9, "podCidrs": ["10.9.0.0/16"], "endpoints": ["https://127.0.0.1:1"], "ca": ca, "certificate": of_b, "key": key
+    });
+    a.put_secret("clustermesh-peers", &[("north", &north.to_string())])
+        .await;
+    let peers = json!({"a": a.entry(), "b": b.entry()});
+    tokio::join!(a.apply("a", &peers), b.apply("b", &peers));
+    let processes = tokio::join!(a.start(), b.start());
+
+    until("an event names the missing Secret", || async {
+        let events = b.objects.below(&format!("{OWN}/events"));
+        let is_it = |event: &Value| {
+            event["reason"] == "PeerRefused" && event["message"].to_string().contains(secret)
+        };
+        Ok(events.iter().any(is_it).then_some(()))
+    })
+    .await
+    .unwrap();
+    b.put_secret(
+        secret,
+        &[("ca.crt", &ca), ("tls.crt", &of_b), ("tls.key", &key)],
+    )
+    .await;
+    a.until_peers(&[("b", true), ("north", false)]).await;
+    b.until_peers(&[("a", true)]).await;
+
+    // A lost values file gives the default name, and no peers.
+    a.apply("main", &json!({})).await;
+    until("the controller refuses those values", || async {
+        let log = std::fs::read_to_string(a.machine.folder.join("controller.log"))?;
+        Ok(log.contains("values of another cluster").then_some(()))
+    })
+    .await
+    .unwrap();
+    a.until_peers(&[("b", true), ("north", false)]).await;
+
+    a.apply("a", &json!({})).await;
+    a.until_peers(&[("north", false)]).await;
+    b.until_peers(&[("a", false)]).await;
+    drop(processes);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+}
