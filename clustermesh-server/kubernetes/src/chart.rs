@@ -24,6 +24,7 @@ const TEMPLATES: &[&str] = &[
     include_str!("../../../deploy/kubernetes/chart/templates/spiffe-csi.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/entry-point.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/shared-ca.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/templates/uninstall.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/controller.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/dns.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/node.yaml"),

@@ -72,6 +72,9 @@ pub struct ControllerArgs {
     /// Make CoreDNS forward clusterset.local to the agents
     #[arg(long)]
     pub configure_coredns: bool,
+    /// Undo that instead
+    #[arg(long)]
+    pub restore_coredns: bool,
     /// Read TracingPolicies. Without this they are left to Tetragon
     #[arg(long)]
     pub tracing_policies: bool,
@@ -207,6 +210,7 @@ async fn lead(
         cluster: args.cluster.clone(),
         namespace: args.namespace.clone(),
         configures_coredns: args.configure_coredns,
+        restores_coredns: args.restore_coredns,
         notes: Default::default(),
     };
     tasks.spawn(

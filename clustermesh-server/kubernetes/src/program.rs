@@ -62,6 +62,11 @@ enum Command {
     HandOver(ServerArgs),
     /// Remove the CNI configuration from this pod's node
     RemoveCni(RemoveArgs),
+    /// Remove the CNI configuration, eBPF programs and devices from this pod's node
+    CleanNode(setup::CleanArgs),
+    /// Wait for SIGTERM
+    #[command(hide = true)]
+    Pause,
     /// Check the values of an upgrade, before any pod is replaced
     CheckValues(setup::CheckArgs),
     /// Ask a program at its `--ready-socket` whether it is ready
@@ -124,6 +129,8 @@ async fn start(command: Command, metrics_ip: Option<IpAddr>) -> Result<()> {
     match &command {
         Command::Manifest(args) => return print(args),
         Command::RemoveCni(args) => return setup::remove_cni(args),
+        Command::CleanNode(args) => return setup::clean_node(args).await,
+        Command::Pause => return Ok(shutdown_signal().await?),
         Command::CheckReady { socket, live } => {
             let pending = clustermesh_process::readiness::pending(socket).await?;
             anyhow::ensure!(*live || pending.is_empty(), "waiting for: {pending}");
@@ -176,6 +183,8 @@ async fn start(command: Command, metrics_ip: Option<IpAddr>) -> Result<()> {
         | Command::CheckValues(_)
         | Command::Manifest(_)
         | Command::RemoveCni(_)
+        | Command::CleanNode(_)
+        | Command::Pause
         | Command::Probe(_) => Ok(()),
     }
 }

@@ -22,6 +22,7 @@ pub(crate) mod settings;
 mod snapshots;
 mod spiffe;
 mod ui;
+mod uninstall;
 
 use std::path::Path;
 use std::time::Duration;
@@ -43,6 +44,7 @@ pub use server::{ServerArgs, server};
 use settings::settings;
 pub use spiffe::SpiffeArgs;
 pub use ui::{UiArgs, ui};
+pub use uninstall::{CleanArgs, clean_node};
 
 /// Pause between two looks at something that another pod makes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);

@@ -24,6 +24,9 @@ sharedCA:
     kind: Issuer
     group: cert-manager.io
 
+# Stop the agents, clean all nodes and CoreDNS, and disconnect `peers`. Set it before you delete the chart: docs/install/gitops.md.
+uninstall: false
+
 # The image of all pods, from `make image`
 image: clustermesh:latest
 # When nodes pull it, as in a pod
@@ -339,8 +342,8 @@ node:
   # How agents are replaced. The default takes one node at a time up to 50 nodes, and at most 50 steps in any cluster.
   # A node cannot run two agents, so there is no maxSurge.
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 2%}}
-  # Agents' pods that end take the CNI configuration with them. Set it before `helm uninstall`, and only then: their nodes are not
-  # ready until there is another one.
+  # Agents' pods that end take the CNI configuration with them. Their nodes are not ready until there is another one.
+  # `uninstall` does that, and removes the eBPF programs too.
   removeCNI: false
   # Node selector of all DaemonSets of the chart
   nodeSelector: {kubernetes.io/os: linux}

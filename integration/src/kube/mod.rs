@@ -265,6 +265,10 @@ const ROWS: &[(&str, &str)] = &[
         "`clustermesh install` with a mock of AWS: pods have addresses of the VPC; a node joins through faults, and one leaves",
     ),
     (
+        "git",
+        "`helm template | kubectl apply` alone connects clusters behind NAT, disconnects them, and cleans A's nodes",
+    ),
+    (
         "nat",
         "clusters behind NAT, with one TCP address: `install` and `connect` give a global Service, and nothing in clear on the WAN",
     ),
@@ -411,6 +415,7 @@ impl Scene {
             "load-balancer" => load_balancer::l2(self).await,
             "node-lost" => rows::node_lost(self).await,
             "cloud" => cloud::cloud(self).await,
+            "git" => git::git(self).await,
             "nat" => nat::nat(self).await,
             "via" => nat::via(self).await,
             "nat64" => modes::nat64(self).await,

@@ -18,8 +18,9 @@ use crate::scenario::until;
 use crate::traffic::lookup::Found;
 
 /// The rows, and the number of clusters of each.
-const ROWS: [(&str, usize); 5] = [
+const ROWS: [(&str, usize); 6] = [
     ("cloud", 1),
+    ("git", 2),
     ("nat", 2),
     ("nat64", 2),
     ("srv6", 1),

@@ -82,7 +82,7 @@ pub async fn via(scene: &mut Scene) -> Result<Measured> {
     )))
 }
 
-async fn up_behind_nat(scene: &mut Scene) -> Result<()> {
+pub(super) async fn up_behind_nat(scene: &mut Scene) -> Result<()> {
     hide(&scene.lab).await?;
     // The operator sits at one router, and needs the Kubernetes API of the other clusters.
     for cluster in &scene.lab.clusters()[1..] {
@@ -96,7 +96,7 @@ async fn up_behind_nat(scene: &mut Scene) -> Result<()> {
     modes::up(scene).await
 }
 
-async fn provide_load_balancer(
+pub(super) async fn provide_load_balancer(
     scene: &Scene,
     a: &KubeCluster,
     protocol: &str,

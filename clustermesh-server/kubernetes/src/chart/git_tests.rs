@@ -36,3 +36,20 @@ fn cert_manager_writes_the_secret_that_only_the_controller_reads() {
     let readers = Vec::from_iter(readers.map(|of| &of["metadata"]["name"]));
     assert_eq!(readers, ["clustermesh-controller"]);
 }
+
+#[test]
+fn uninstall_ends_every_pod_that_its_own_pods_wait_for() {
+    let parts = "proxy.enabled=true bgp.enabled=true runtime.enabled=true node.standbyResolver=true encryption.backend=userspace";
+    let all = objects(WEST, &format!("{parts} uninstall=true"));
+    let pod = |set: &Value| set["spec"]["template"]["spec"].clone();
+    let sets = all.iter().filter(|of| of["kind"] == "DaemonSet");
+    let (ended, running): (Vec<&Value>, Vec<&Value>) =
+        sets.partition(|set| pod(set)["nodeName"].is_string());
+    assert_eq!(running.len(), 1, "{running:?}");
+    let awaited = pod(running[0])["affinity"]["podAntiAffinity"].to_string();
+    for name in ended.iter().map(|set| set["metadata"]["name"].to_string()) {
+        // The speaker has neither programs nor maps.
+        assert_eq!(awaited.contains(&name), !name.contains("bgp"), "{name}");
+    }
+    assert!(all.iter().all(|of| of["data"]["peers"].is_null()));
+}

@@ -7,18 +7,20 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt as _};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::helm::Helm;
 use super::rollout::{NAME_LABEL, first_trouble, pending};
 use super::{RELEASE, check_may, find};
 use crate::access::{ApiError, Context, Installation, Target, USUAL_NAMESPACE, wait_until_ready};
 use crate::cluster::{self, NODE};
-use crate::multicluster::corefile;
+use crate::multicluster::dns::restore_coredns;
 
+const COREDNS_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP: &str = "clustermesh-cleanup";
 /// Pods that use the programs and maps of a node.
 const USERS: [&str; 6] = [
@@ -122,7 +124,8 @@ impl Removal {
         if cluster.release.is_some() {
             notes.push(self.effect(cleans_nodes).to_owned());
         }
-        if let Err(error) = restore_coredns(cluster).await {
+        let restored = timeout(COREDNS_TIMEOUT, restore_coredns(cluster.client())).await;
+        if let Err(error) = restored.context("the API server does not answer").flatten() {
             notes.push(format!(
                 "CoreDNS may still forward clusterset.local: {error}"
             ));
@@ -147,34 +150,6 @@ impl Removal {
         notes.extend(peers.keys().map(advice));
         Ok(notes)
     }
-}
-
-/// Takes the controller's block out of CoreDNS's configuration, because another Service may get the address in it.
-async fn restore_coredns(cluster: &Installation) -> Result<(), ApiError> {
-    let (maps, context) = (
-        Api::<ConfigMap>::namespaced(cluster.client().clone(), "kube-system"),
-        cluster.context(),
-    );
-    for name in [corefile::MAIN, corefile::CUSTOM] {
-        let Some(mut map) = context
-            .call("get configmaps", None, maps.get_opt(name))
-            .await?
-        else {
-            continue;
-        };
-        let before = map.data.clone();
-        for text in map.data.iter_mut().flat_map(|data| data.values_mut()) {
-            let (first, rest) = corefile::around_own_block(text);
-            *text = format!("{first}{rest}");
-        }
-        if map.data != before {
-            let params = PostParams::default();
-            context
-                .call("update configmaps", None, maps.replace(name, &params, &map))
-                .await?;
-        }
-    }
-    Ok(())
 }
 
 async fn create_cleanup_pods(cluster: &Installation) -> Result<()> {

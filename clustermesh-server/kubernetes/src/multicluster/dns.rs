@@ -23,6 +23,7 @@ use tracing::{info, warn};
 use super::api::MANAGER;
 use super::corefile::{self, CUSTOM, Data, MAIN};
 use super::slices::SLICE_MANAGER_LABEL;
+use crate::cluster::Said as _;
 use crate::events::Note;
 use crate::store::Store;
 use crate::translate::SERVICE_LABEL;
@@ -50,6 +51,8 @@ pub struct Keeper {
     pub namespace: String,
     /// Whether the controller may edit the configuration of CoreDNS.
     pub configures_coredns: bool,
+    /// The chart is being uninstalled, so the controller only undoes that edit.
+    pub restores_coredns: bool,
     /// Becomes an event on the Service while CoreDNS needs an edit by hand.
     pub notes: watch::Sender<BTreeSet<Note>>,
 }
@@ -77,6 +80,9 @@ impl Keeper {
     }
 
     async fn look(&self) -> Result<()> {
+        if self.restores_coredns {
+            return restore_coredns(&self.client).await;
+        }
         let services = Api::<Service>::namespaced(self.client.clone(), &self.namespace);
         let service = services.get(NAME).await?;
         let address = service
@@ -201,6 +207,28 @@ impl Keeper {
         info!(%address, "updated the block for clusterset.local in ConfigMap {COREDNS_NAMESPACE}/{name}");
         Ok(())
     }
+}
+
+/// Takes the controller's block out of CoreDNS's configuration, because another Service may get the address in it.
+pub(crate) async fn restore_coredns(client: &Client) -> Result<()> {
+    let api = Api::<ConfigMap>::namespaced(client.clone(), COREDNS_NAMESPACE);
+    for name in [MAIN, CUSTOM] {
+        let map = api.get_opt(name).await.said()?.unwrap_or_default();
+        let held = map.data.unwrap_or_default();
+        let mut data = held.clone();
+        for text in data.values_mut() {
+            let (before, after) = corefile::around_own_block(text);
+            *text = format!("{before}{after}");
+        }
+        if data != held {
+            let metadata = json!({"resourceVersion": map.metadata.resource_version});
+            let patch = Patch::Merge(json!({"metadata": metadata, "data": data}));
+            api.patch(name, &PatchParams::default(), &patch)
+                .await
+                .said()?;
+        }
+    }
+    Ok(())
 }
 
 fn node_of_ready(pod: Pod) -> Option<String> {

@@ -229,6 +229,19 @@ async fn forget(args: &NodeArgs, path: &Path) -> Result<()> {
     info!(
         "the cluster has another name or number than before; pods of this node have no network for some seconds"
     );
+    remove_programs(path).await?;
+    for entry in std::fs::read_dir(&args.state_dir)? {
+        let path = entry?.path();
+        let is_state = path.extension().is_some_and(|suffix| suffix == "json");
+        if is_state && path.file_name().is_some_and(|name| name != PODS) {
+            std::fs::remove_file(&path).with_context(|| path.display().to_string())?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes what the agent with the configuration at `path` has left in the kernel.
+pub(super) async fn remove_programs(path: &Path) -> Result<()> {
     let uninstall = Command::new(AGENT)
         .arg("--config")
         .arg(path)
@@ -237,16 +250,9 @@ async fn forget(args: &NodeArgs, path: &Path) -> Result<()> {
     let outcome = uninstall.await.context("cannot start clustermesh-node")?;
     ensure!(
         outcome.status.success(),
-        "cannot remove the programs of the earlier name: {}",
+        "cannot remove the last agent's programs: {}",
         String::from_utf8_lossy(&outcome.stderr).trim()
     );
-    for entry in std::fs::read_dir(&args.state_dir)? {
-        let path = entry?.path();
-        let is_state = path.extension().is_some_and(|suffix| suffix == "json");
-        if is_state && path.file_name().is_some_and(|name| name != PODS) {
-            std::fs::remove_file(&path).with_context(|| path.display().to_string())?;
-        }
-    }
     Ok(())
 }
 
@@ -438,7 +444,7 @@ fn cgroup(root: &Path) -> String {
     }
 }
 
-fn mount_bpffs(path: &Path) -> Result<()> {
+pub(super) fn mount_bpffs(path: &Path) -> Result<()> {
     let is_bpf = |path: &Path| {
         nix::sys::statfs::statfs(path)
             .is_ok_and(|found| found.filesystem_type() == nix::sys::statfs::BPF_FS_MAGIC)

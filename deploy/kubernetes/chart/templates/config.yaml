@@ -24,8 +24,10 @@ data:
   entryPointType: {{ .Values.entryPoint.type | quote }}
   entryPointAddress: {{ .Values.entryPoint.address | quote }}
   {{- if .Values.peers }}
+  {{- if not .Values.uninstall }}
   peers: {{ .Values.peers | toJson | quote }}
   sharedCASecret: {{ .Values.sharedCA.secret | quote }}
+  {{- end }}
   {{- end }}
   server.toml: |
     # Settings of the chart's server.config

@@ -55,6 +55,9 @@ spec:
             - --services={{ .Values.services }}
             {{- if .Values.configureCoreDNS }}
             - --configure-coredns
+            {{- if .Values.uninstall }}
+            - --restore-coredns
+            {{- end }}
             {{- end }}
             - --update-crds
             {{- if .Values.ciliumCRDs }}

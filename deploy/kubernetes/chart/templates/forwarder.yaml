@@ -28,6 +28,9 @@ spec:
       priorityClassName: system-node-critical
       imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
       nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      {{- if .Values.uninstall }}
+      nodeName: none.invalid
+      {{- end }}
       # The server sets this label while it has a relayed peer.
       affinity:
         nodeAffinity:

@@ -29,6 +29,9 @@ spec:
       terminationGracePeriodSeconds: {{ .Values.proxy.terminationGracePeriodSeconds | toJson }}
       imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
       nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      {{- if .Values.uninstall }}
+      nodeName: none.invalid
+      {{- end }}
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:

@@ -27,6 +27,9 @@ spec:
       priorityClassName: system-node-critical
       imagePullSecrets: {{ .Values.imagePullSecrets | toJson }}
       nodeSelector: {{ .Values.node.nodeSelector | toJson }}
+      {{- if .Values.uninstall }}
+      nodeName: none.invalid
+      {{- end }}
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:

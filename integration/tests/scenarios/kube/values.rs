@@ -26,6 +26,7 @@ async fn settings_that_a_program_would_refuse_make_no_manifest() {
         ("server.config=drain_seconds=100000", "drain_seconds"),
         ("server.config=listen_admin='127.0.0.1:1'", "kubelet"),
         ("node.config=dns.prot=53", "prot"),
+        ("uninstall=true cni.chaining=true", ""),
         (
             r#"peers={"west":{"clusterID":1,"podCIDRs":["10.2.0.0/16"],"endpoints":["https://a:1"]}}"#,
             "peers.west: main and west both have the id 1",
