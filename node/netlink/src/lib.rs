@@ -42,7 +42,7 @@ pub use link::{
     Link, LinkAddress, VethPair, add_address, add_dummy_address, addressed, addresses,
     create_external_vxlan, create_quiet_vxlan, create_veth, create_veth_at, delete_link,
     has_dummy_address, interface_name, interfaces, keep_quiet, link_addresses, link_by_name, links,
-    set_down, set_link,
+    loosen_reverse_path, set_down, set_link,
 };
 pub use namespace::{id as namespace_id, inside, open as open_namespace};
 pub use nftables::{commit, delete_table, has_nftables, has_table};

@@ -7,6 +7,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use clustermesh_ebpf_abi::TUNNEL_MAC_DESTINATION;
 use futures_util::TryStreamExt as _;
+use rtnetlink::packet_core::DefaultNla;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
@@ -298,6 +299,29 @@ pub async fn set_link(
     let link = LinkUnspec::new_with_index(index).mtu(mtu).arp(arp).up();
     let set = handle.link().set(link.build()).execute().await;
     set.map_err(|error| NetlinkError::new(format!("set interface {index} up"), error))
+}
+
+/// Like [`accept_other_paths`](crate::accept_other_paths), also in a container, whose `/proc/sys` is read-only.
+///
+/// # Errors
+/// The link is gone, or the kernel refused it.
+pub async fn loosen_reverse_path(handle: &Handle, name: &str) -> Result<(), NetlinkError> {
+    // linux/if_link.h and linux/ip.h. The library writes only the form in which the kernel lists these settings.
+    const IFLA_AF_SPEC: u16 = 26;
+    const AF_INET: u16 = 2;
+    const IFLA_INET_CONF: u16 = 1;
+    const IPV4_DEVCONF_RP_FILTER: u16 = 8;
+    const LOOSE: u32 = 2;
+    if crate::accept_other_paths(name).is_ok() {
+        return Ok(());
+    }
+    let headers = [16, AF_INET, 12, IFLA_INET_CONF, 8, IPV4_DEVCONF_RP_FILTER];
+    let mut nested = headers.map(u16::to_ne_bytes).concat();
+    nested.extend(LOOSE.to_ne_bytes());
+    let setting = LinkAttribute::Other(DefaultNla::new(IFLA_AF_SPEC, nested));
+    let link = LinkUnspec::new_with_name(name).append_extra_attribute(setting);
+    let set = handle.link().set(link.build()).execute().await;
+    set.map_err(|error| NetlinkError::new(format!("set rp_filter of {name} to 2"), error))
 }
 
 /// Sets a link down. It is no error if the link is gone.

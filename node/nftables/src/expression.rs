@@ -204,6 +204,14 @@ pub fn payload_set(header: Header, offset: u8, bytes: u8) -> Expression {
     new("payload", place.number(3, offset).number(4, bytes))
 }
 
+/// Writes an address of the IPv4 header, and updates its checksum and that of TCP or UDP.
+/// `SREG`, `BASE`, `OFFSET`, `LEN`, `CSUM_TYPE` (1 is that of IP), `CSUM_OFFSET`, `CSUM_FLAGS` (1 is the pseudo-header).
+pub fn ipv4_address_set(offset: u32) -> Expression {
+    let place = numbers([(5, REG_1), (2, Header::Network as u32), (3, offset), (4, 4)]);
+    let with_checksum = place.number(6, 1_u32).number(7, 10_u32);
+    new("payload", with_checksum.number(8, 1_u32))
+}
+
 /// Writes into a TCP option. `SREG`, `OP` (1 is TCP), `TYPE`, `OFFSET`, `LEN`.
 pub fn exthdr_set(option: u8, offset: u8, bytes: u8) -> Expression {
     let option = numbers([(7, REG_1), (6, 1)]).bytes(2, &[option]);

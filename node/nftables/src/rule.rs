@@ -1,7 +1,7 @@
 //! Rules. Each method's comment shows the same in the syntax of `nft`.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
 use ipnetwork::IpNetwork;
@@ -415,6 +415,17 @@ impl Rule {
         self.equals(op::meta(Meta::Iftype, REG_1), &ARPHRD_ETHER.to_ne_bytes())
             .then(op::immediate(REG_1, &address))
             .then(op::payload_set(Header::Link, 6, 6))
+    }
+
+    /// `ip saddr set ADDRESS`, without conntrack. Only IPv4 packets match.
+    pub fn set_address(self, end: End, to: Ipv4Addr) -> Self {
+        let offset = match end {
+            End::Source => 12,
+            End::Destination => 16,
+        };
+        self.ip(Ip::V4)
+            .then(op::immediate(REG_1, &to.octets()))
+            .then(op::ipv4_address_set(offset))
     }
 
     /// `masquerade to :PORTS fully-random`. `None`: any port.

@@ -20,7 +20,7 @@ pub async fn set_up(
 ) -> anyhow::Result<u32> {
     let link = find(handle, name).await?;
     // Packets of other nodes come in by this device, though routes to them lead to the underlay.
-    netlink::accept_other_paths(name)?;
+    netlink::loosen_reverse_path(handle, name).await?;
     // The device gets no link-local address, because no peer would accept packets from it.
     if netlink::has_ipv6()
         && let Err(error) =

@@ -6,6 +6,7 @@ mod pair;
 mod routes;
 mod tunnel_address;
 mod tunnel_guard;
+mod tunnel_mapping;
 mod tunnel_sender;
 mod tunnels;
 mod underlay;
@@ -25,6 +26,7 @@ pub(crate) use routes::{
 pub(crate) use tunnel_address::ensure_tunnel_address;
 pub use tunnel_address::remove_tunnel_address;
 pub(crate) use tunnel_guard::{TunnelGuard, TunnelTables, remove_tunnel_guard};
+pub(crate) use tunnel_mapping::Mapping;
 pub(crate) use tunnels::{Tunnels, ensure_tunnel_device, seal};
 pub use underlay::Underlay;
 pub(crate) use underlay::device_to_server;

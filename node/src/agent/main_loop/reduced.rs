@@ -9,7 +9,7 @@ use clustermesh_node_core::endpoints::ipam::Ipam;
 use clustermesh_node_core::kernel::tables::ip;
 
 use super::MainLoop;
-use crate::kernel::host::{self, TunnelGuard, Tunnels};
+use crate::kernel::host::{self, Mapping, TunnelGuard, Tunnels};
 
 impl MainLoop {
     /// Leads tunnel packets for encrypted nodes into the WireGuard devices. Until the records are `complete`, earlier ways
@@ -34,6 +34,7 @@ impl MainLoop {
                     port,
                     senders: nodes.iter().map(|(address, _)| ip(address)).collect(),
                     own: self.own_addresses(),
+                    mapping: self.mapping(),
                     is_closed,
                 })
             }
@@ -54,6 +55,14 @@ impl MainLoop {
             .chain(underlay)
             .chain(self.underlay.device_address)
             .collect()
+    }
+
+    /// Returns this machine's mapped addresses.
+    fn mapping(&self) -> Mapping {
+        let known = self.node.reconciler.snapshot().zip(self.facts.as_ref());
+        known.map_or_else(Mapping::default, |(model, facts)| {
+            Mapping::new(&model.nodes_of_pod_cidrs(), facts)
+        })
     }
 
     /// Returns whether the kernel takes no programs, so that routes carry the packets.

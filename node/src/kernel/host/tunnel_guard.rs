@@ -13,6 +13,7 @@ use clustermesh_nftables::{Chain, Hook, Ip, Rule, Set, Table, TableId, priority}
 use tracing::{debug, info, warn};
 
 use super::HOST_DEVICE;
+use super::tunnel_mapping::Mapping;
 use super::tunnel_sender;
 use crate::netlink::{self, Keeper, NetlinkError, Wanted};
 
@@ -27,17 +28,20 @@ pub struct TunnelGuard {
     pub senders: BTreeSet<IpAddr>,
     /// Addresses of this machine. Packets in the tunnel for others are dropped, even if the machine forwards packets.
     pub own: BTreeSet<IpAddr>,
+    /// The addresses by which peers know it instead.
+    pub mapping: Mapping,
     /// Network policies select the machine, so nothing passes.
     pub is_closed: bool,
 }
 
 impl TunnelGuard {
     /// Lets nothing pass.
-    const fn closed(port: u16) -> Self {
+    fn closed(port: u16) -> Self {
         Self {
             port,
             senders: BTreeSet::new(),
             own: BTreeSet::new(),
+            mapping: Mapping::default(),
             is_closed: true,
         }
     }
@@ -54,7 +58,7 @@ impl TunnelGuard {
         let come = self.is_closed.then(|| arrived().drop());
         let go = self.is_closed.then(|| Rule::new().oif(HOST_DEVICE).drop());
         let filter = |name, hook| Chain::filter(name, hook, priority::FILTER);
-        Table {
+        let mut table = Table {
             id: TABLE,
             sets: Ip::BOTH.into_iter().flat_map(sets).collect(),
             chains: vec![
@@ -66,7 +70,9 @@ impl TunnelGuard {
                 filter("passing", Hook::Forward).with(come).with(go.clone()),
                 filter("leaving", Hook::Output).with(go),
             ],
-        }
+        };
+        table.chains.extend(self.mapping.chains());
+        table
     }
 }
 
@@ -166,6 +172,7 @@ mod tests {
                 own: ["10.1.7.1", "2001:db8:1::1"]
                     .map(|ip| ip.parse().unwrap())
                     .into(),
+                mapping: Mapping::default(),
                 is_closed: false,
             };
             let wanted = Some(open.clone());

@@ -7,9 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
-use clustermesh_ebpf::abi::{
-    NODE_ENCRYPTED, NODE_PRESENT, NODE_STAND_IN, NODE_WITHHELD, NodeValue,
-};
+use clustermesh_ebpf::abi::{NODE_ENCRYPTED, NODE_PRESENT, NODE_WITHHELD, NodeValue};
 use clustermesh_node_core::kernel::tables::ip;
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
@@ -42,13 +40,11 @@ impl Tunnels {
         let mut tunnels = Self::default();
         for (pod_cidr, node) in nodes {
             let is_open = node.flags & (NODE_PRESENT | NODE_WITHHELD) == NODE_PRESENT;
-            // Nobody would put this machine's mapped address into the packets. Their receiver may have a pod with the same address.
-            let is_alike = node.flags & NODE_STAND_IN != 0 && pod_cidr.is_ipv4();
             let has_port = [0, port].contains(&u16::from_be_bytes(node.tunnel_port_be));
             let to = ip(&node.endpoint);
             let Some(from) = underlay
                 .of_family(to.is_ipv4())
-                .filter(|_| is_open && has_port && !is_alike)
+                .filter(|_| is_open && has_port)
             else {
                 continue;
             };
@@ -188,16 +184,15 @@ mod tests {
             (cidr(4), node("192.0.2.4", NODE_PRESENT | NODE_WITHHELD)),
             (cidr(5), node("2001:db8::5", NODE_PRESENT)),
             (cidr(6), other_port),
-            (cidr(7), node("192.0.2.7", NODE_PRESENT | NODE_STAND_IN)),
         ];
         let tunnels = Tunnels::new(&nodes, &underlay(), 70_001, 8_472);
-        let ends: Vec<Option<String>> = (2..8)
+        let ends: Vec<Option<String>> = (2..7)
             .map(|number| Some(tunnels.to(&cidr(number))?.to.to_string()))
             .collect();
         let some = |end: &str| Some(end.to_owned());
         assert_eq!(
             ends,
-            [some("192.0.2.2"), some("192.0.2.3"), None, None, None, None]
+            [some("192.0.2.2"), some("192.0.2.3"), None, None, None]
         );
         let sealed: IpNetwork = "192.0.2.3/32".parse().unwrap();
         assert_eq!(tunnels.sealed, BTreeMap::from([(sealed, 7)]));
