@@ -11,6 +11,7 @@ pub(crate) mod containers;
 mod fallback;
 mod feature;
 mod forward;
+pub(crate) mod imports;
 mod listen;
 mod pending;
 mod port;

@@ -14,6 +14,7 @@ pub mod agent;
 pub mod announce;
 pub mod base;
 pub mod cloud;
+pub mod connector;
 pub mod contract;
 pub mod control;
 pub mod dns;

@@ -45,7 +45,7 @@ pub async fn run(config: &Config, config_path: &Path) -> anyhow::Result<()> {
 }
 
 /// Never fails: a machine leaves even if it cannot reach its server. It may be the last one that knows of the cluster.
-async fn remove_records(config: &Config) {
+pub async fn remove_records(config: &Config) {
     let node = &config.node;
     match revoke(config).await {
         Ok(true) => {}

@@ -3,6 +3,7 @@
 //! The agent itself is the node's library, with the machine as its one endpoint.
 
 mod clock;
+mod connector;
 mod doctor;
 mod inspect;
 mod join;
@@ -54,6 +55,8 @@ enum Command {
     Key,
     /// Run the agent in the foreground; the service does
     Run,
+    /// Carry the exported and imported Services of a cluster whose nodes have no agent; the chart's pods do
+    Connector(Box<connector::ConnectorArgs>),
     /// Carry relayed traffic to other clusters; the agent starts it
     #[command(hide = true)]
     Forwarder(agent::program::ForwarderArguments),
@@ -107,6 +110,12 @@ pub fn main() -> ExitCode {
             Err(error) => failed(&error),
         };
     }
+    if let Command::Connector(args) = &arguments.command {
+        return match runtime.block_on(connector::run(args, &arguments.config)) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => failed(&error),
+        };
+    }
     if matches!(arguments.command, Command::Key) {
         return match join::show_key() {
             Ok(()) => ExitCode::SUCCESS,
@@ -138,7 +147,10 @@ pub fn main() -> ExitCode {
         Command::Config => runtime.block_on(inspect::run(&config, None)),
         Command::Leave => runtime.block_on(leave::run(&config, &arguments.config)),
         Command::EgressDrain(args) => runtime.block_on(command::egress_drain(&config, args)),
-        _ => runtime.block_on(serve(config)),
+        _ => runtime.block_on(async {
+            logging::init(config.log_format.parse()?)?;
+            serve(config).await
+        }),
     };
     match ended {
         Ok(()) => ExitCode::SUCCESS,
@@ -153,7 +165,6 @@ fn failed(error: &anyhow::Error) -> ExitCode {
 
 /// The agent, and beside it the renewal of its certificate, which has a connection of its own.
 async fn serve(config: Config) -> anyhow::Result<()> {
-    logging::init(config.log_format.parse()?)?;
     let (trigger, tasks) = drain();
     let client = config.client();
     if let Some(files) = client.tls.clone() {

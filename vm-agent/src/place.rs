@@ -84,7 +84,7 @@ pub async fn find(
     // It needs a way out over IPv4. A machine without one keeps its own address.
     let has_tunnel = roams || (is_hidden && underlay.of_family(true).is_some());
     let place = Place {
-        tunnel_address: has_tunnel.then(|| settings::tunnel_address(member)),
+        tunnel_address: has_tunnel.then(|| settings::tunnel_address(&member.certificate)),
         device: None,
     };
     Ok((place, is_hidden || is_roaming))

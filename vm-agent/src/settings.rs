@@ -1,6 +1,6 @@
 //! Paths of the agent's files on the machine, and the configuration that `join` writes.
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
@@ -78,9 +78,9 @@ pub fn way_back(node: &str) -> WayBack {
 
 /// An address that is valid in the tunnel only, from a range that no network uses (240.0.0.0/4). The server refuses one
 /// that another machine has. Among 1,000 machines, the chance that this happens at all is 1 in 370.
-pub fn tunnel_address(member: &EnrolResponse) -> Ipv4Addr {
+pub fn tunnel_address(seed: &impl Hash) -> Ipv4Addr {
     let mut hasher = DefaultHasher::new();
-    member.certificate.hash(&mut hasher);
+    seed.hash(&mut hasher);
     let [first, rest @ ..] = hasher.finish().to_be_bytes();
     // 255 begins the broadcast address.
     let free = (240..255).filter(|octet| !POOL_OCTETS.contains(octet));
@@ -135,7 +135,7 @@ mod tests {
             settings: "node = \"other\"\n[encryption]\nmode = \"all\"\n".to_owned(),
             ..EnrolResponse::default()
         };
-        let tunnel = tunnel_address(&member);
+        let tunnel = tunnel_address(&member.certificate);
         assert!((240..255).contains(&tunnel.octets()[0]), "{tunnel}");
         let place = Place {
             tunnel_address: Some(tunnel),

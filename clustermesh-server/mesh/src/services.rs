@@ -4,4 +4,4 @@ mod given;
 mod join;
 mod render;
 
-pub use join::{Change, SERVICE_RECORD_INTERVAL_MS, ServiceJoin};
+pub use join::{CONNECTOR_LABEL, Change, SERVICE_RECORD_INTERVAL_MS, ServiceJoin};

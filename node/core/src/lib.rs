@@ -9,6 +9,7 @@
 
 pub mod announce;
 pub mod change;
+pub mod connector;
 pub mod decode;
 pub mod dns;
 pub mod egress;

@@ -23,6 +23,7 @@ pub const FEATURES: &[Entry] = &[
     Entry::of::<crate::gateway::GatewayFeature>(),
     Entry::of::<crate::service_routes::ServiceRoutesFeature>(),
     Entry::of::<crate::dns::DnsFeature>(),
+    Entry::of::<crate::connector::ConnectorFeature>(),
     Entry::of::<crate::egress::EgressFeature>(),
     Entry::of::<crate::spiffe::SpiffeFeature>(),
     Entry::of::<crate::mtls::MtlsFeature>(),

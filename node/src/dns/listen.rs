@@ -75,6 +75,11 @@ pub(super) trait Resolver: Send + Sync + 'static {
     /// Whether its successor may listen before it has ended.
     const SHARES_PORT: bool;
 
+    /// The only device by which queries may arrive.
+    fn device(&self) -> Option<&str> {
+        None
+    }
+
     /// Returns whether a client is served. Open resolvers are abused to flood others.
     fn serves(&self, client: IpAddr) -> bool;
 
@@ -164,8 +169,12 @@ fn start<R: Resolver>(resolver: &Arc<R>, address: SocketAddr) -> io::Result<Sock
     if setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES).is_err() {
         udp.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
     }
-    let udp = UdpSocket::from_std(udp.into())?;
     let tcp = bind(address, Type::STREAM, R::SHARES_PORT)?;
+    if let Some(device) = resolver.device() {
+        udp.bind_device(Some(device.as_bytes()))?;
+        tcp.bind_device(Some(device.as_bytes()))?;
+    }
+    let udp = UdpSocket::from_std(udp.into())?;
     tcp.listen(BACKLOG)?;
     let listener = TcpListener::from_std(tcp.try_clone()?.into())?;
     let mut tasks = JoinSet::new();

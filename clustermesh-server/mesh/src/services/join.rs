@@ -22,6 +22,10 @@ use crate::settings::ClusterSettings;
 /// change.
 pub const SERVICE_RECORD_INTERVAL_MS: i64 = 1000;
 
+/// The label of connectors, the machines that carry the Services of a cluster without agents. A Service that selects by it finds
+/// them in any namespace.
+pub const CONNECTOR_LABEL: &str = "clustermesh.io/connector";
+
 /// One key to write; `None` deletes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
@@ -50,6 +54,8 @@ struct Workload {
     /// Readiness by the manifest. Probes can only make the workload unready.
     is_ready: bool,
     is_terminating: bool,
+    /// Pods are none, because their owners choose their labels.
+    is_connector: bool,
 }
 
 /// The stored value of a key that this join writes; unknown after a failed write.
@@ -219,6 +225,8 @@ impl ServiceJoin {
             ) => {
                 let workload = match record {
                     Some(Record::Manifest(StoredManifest::Workload(workload))) => Some(Workload {
+                        is_connector: workload.object.metadata.owner.is_none()
+                            && (workload.object.metadata.labels).contains_key(CONNECTOR_LABEL),
                         hostname: (workload.object.metadata.annotations)
                             .get(HOSTNAME_ANNOTATION)
                             .cloned(),
@@ -309,10 +317,13 @@ impl ServiceJoin {
         }
         let selector = &service.object.spec.selector;
         let first = (name.0.clone(), String::new());
+        let everywhere = selector.contains_key(CONNECTOR_LABEL);
+        let everywhere = everywhere.then_some(&self.workloads).into_iter().flatten();
         let members: BTreeSet<Name> = self
             .workloads
             .range(first..)
             .take_while(|(workload, _)| workload.0 == name.0)
+            .chain(everywhere.filter(|(_, workload)| workload.is_connector))
             .filter(|(_, workload)| selects(selector, &workload.labels))
             .map(|(workload, _)| workload.clone())
             .collect();
@@ -353,6 +364,14 @@ impl ServiceJoin {
                     .is_some_and(|found| selects(&found.object.spec.selector, &workload.labels))
                 {
                     backs.insert(service);
+                }
+            }
+        }
+        if workload.is_connector {
+            for (service, found) in &self.services {
+                let selector = &found.object.spec.selector;
+                if selector.contains_key(CONNECTOR_LABEL) && selects(selector, &workload.labels) {
+                    backs.insert(service.clone());
                 }
             }
         }
@@ -443,7 +462,12 @@ impl ServiceJoin {
                 {
                     return None;
                 }
-                let (probed, closed) = render::probed(&service.object.spec.ports, readiness);
+                let (probed, closed) = if workload.is_connector {
+                    // A probe would reach only the connector itself, and a report has too few ports for all its Services.
+                    (Probed::Answers, render::ClosedPorts::default())
+                } else {
+                    render::probed(&service.object.spec.ports, readiness)
+                };
                 let (answers, hangs) = (probed == Probed::Answers, probed == Probed::Hangs);
                 let mut backend = Backend {
                     address,

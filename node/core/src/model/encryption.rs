@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 use super::Model;
 use super::nodes::RemoteNode;
 use super::sources::{OWN, SourceId};
+use crate::connector::CONNECTOR_LABEL;
 use crate::kernel::tables;
 use crate::records::{NodeKey, NodeRecord, WireguardKey};
 use crate::refused::{Item, Reason};
@@ -391,7 +392,9 @@ impl Model {
         let passed_on = record
             .nat_address
             .is_some_and(|seen| self.nodes.index_of_host(source, seen).is_some());
-        if passed_on || record.nat_address == self.nodes.nat_address {
+        // Pods of one cluster reach each other, although each node may masquerade them to the server.
+        let is_pod = source == OWN && record.labels.get(CONNECTOR_LABEL).is_some();
+        if is_pod || passed_on || record.nat_address == self.nodes.nat_address {
             record.device_address
         } else {
             record.nat_address

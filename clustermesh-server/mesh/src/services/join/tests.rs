@@ -562,3 +562,38 @@ proptest! {
         prop_assert!(!join.slices_due() && join.services_due_ms().is_none());
     }
 }
+
+#[test]
+fn only_connectors_back_services_of_other_namespaces() {
+    let label = [(CONNECTOR_LABEL, "true")];
+    let machine = workload("c-0", &[label[0], ("app", "cart")]);
+    let pod = with(&machine, "/metadata/owner", "kubernetes".into());
+    let key = "cilium/state/services/v1/c1/bank/cart";
+    for (backend, selector, expected) in [
+        (&machine, label, 1),
+        (&machine, [("app", "cart")], 0),
+        (&pod, label, 0),
+    ] {
+        let mut lab = Lab::new();
+        let cart = service("cart", &selector, SHARED);
+        lab.apply(&[
+            backend.clone(),
+            with(&cart, "/metadata/namespace", "bank".into()),
+        ]);
+        lab.node("n1", "192.0.2.1");
+        lab.endpoint("n1", "c-0", "10.1.0.4");
+        let mut join = ServiceJoin::from_view(lab.settings.clone(), &lab.reader);
+        // The listing has the Service first. Then it is made anew, after the Workload.
+        for now_ms in [0, SERVICE_RECORD_INTERVAL_MS] {
+            let changes = join.take_services(now_ms).into_iter();
+            lab.reader.apply(changes.map(|of| (of.key, of.value)));
+            let record = lab.reader.get(key.as_bytes()).unwrap();
+            let record = ClusterService::decode(&record.value).unwrap();
+            assert_eq!(record.backends.len(), expected, "{selector:?}");
+            let stored = format!("{STORED_SERVICES_PREFIX}bank/cart");
+            let stored = lab.reader.get(stored.as_bytes()).unwrap();
+            join.handle(&stored.key, None);
+            join.handle(&stored.key, Some(&stored.value));
+        }
+    }
+}
