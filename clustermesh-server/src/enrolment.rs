@@ -122,7 +122,9 @@ pub async fn start(
         EnrolmentServer::new(EnrolmentService::new(Arc::clone(&shared)))
             .max_decoding_message_size(MAX_REQUEST_BYTES)
     };
-    if section.machines {
+    // Connectors renew their certificates and leave as machines do.
+    let pods = section.kubernetes.as_ref();
+    if section.machines || pods.is_some_and(|of| of.connector_account.is_some()) {
         client_port
             .add_service(enrolment())
             .add_service(MachinesServer::new(machines::MachinesService::new(

@@ -72,6 +72,8 @@ pub struct KubernetesSection {
     pub cli_operator_account: Option<String>,
     /// The same for a reader's certificate.
     pub cli_reader_account: Option<String>,
+    /// Pods of this account join as connectors, each under its own name.
+    pub connector_account: Option<String>,
     /// Life of these certificates.
     pub certificate_life_seconds: u32,
 }
@@ -90,6 +92,7 @@ impl KubernetesSection {
             ("node_account", Some(&self.node_account)),
             ("operator_account", self.operator_account.as_ref()),
             ("cli_operator_account", self.cli_operator_account.as_ref()),
+            ("connector_account", self.connector_account.as_ref()),
             ("cli_reader_account", self.cli_reader_account.as_ref()),
         ];
         for (name, account) in accounts {

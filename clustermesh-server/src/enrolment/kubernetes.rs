@@ -16,6 +16,8 @@ use crate::config::KubernetesSection;
 const REVIEWS_PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
 /// The API server notes here on which node the token's pod runs.
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
+/// The same for the pod's own name.
+const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 /// Reviews at once. Anybody may cause one, and the API server must not be flooded.
 const REVIEWS_MAX: usize = 16;
 /// Time that a caller waits for its turn. The limits of the port say how many can.
@@ -40,6 +42,17 @@ pub enum Refusal {
     Unbound,
     #[error("the token's pod runs on node {found}, so it gets no certificate for {wanted}")]
     OtherNode { found: String, wanted: String },
+    #[error("the token is not bound to the pod {0}; a connector joins under its pod's name")]
+    OtherPod(String),
+}
+
+/// The rights of a pod.
+#[derive(Debug)]
+pub enum Granted {
+    /// A certificate of this kind and life.
+    Certificate(Profile, Duration),
+    /// It joins as a machine of this namespace.
+    Connector(String),
 }
 
 /// The parts of a TokenReview that count.
@@ -81,7 +94,7 @@ impl Kubernetes {
     }
 
     /// Says which certificate the pod with this token gets, and for how long. An agent's pod must ask for its own `node`.
-    pub async fn check(&self, token: &str, node: &str) -> Result<(Profile, Duration), Refusal> {
+    pub async fn check(&self, token: &str, node: &str) -> Result<Granted, Refusal> {
         let reviewed = self
             .review(token)
             .await
@@ -112,11 +125,7 @@ impl Kubernetes {
     }
 }
 
-fn judge(
-    settings: &KubernetesSection,
-    reviewed: Reviewed,
-    node: &str,
-) -> Result<(Profile, Duration), Refusal> {
+fn judge(settings: &KubernetesSection, reviewed: Reviewed, node: &str) -> Result<Granted, Refusal> {
     // An authenticator that knows no audiences takes tokens that are meant for the API server itself.
     if !reviewed.authenticated || !reviewed.audiences.contains(&settings.audience) {
         return Err(Refusal::UnknownToken(settings.audience.clone()));
@@ -133,8 +142,16 @@ fn judge(
         ),
     ] {
         if account.as_ref() == Some(&username) {
-            return Ok(granted);
+            return Ok(Granted::Certificate(granted.0, granted.1));
         }
+    }
+    if settings.connector_account.as_ref() == Some(&username) {
+        // system:serviceaccount:NAMESPACE:NAME
+        let namespace = username.split(':').nth(2).unwrap_or_default();
+        return match extra.get(POD_NAME).map(Vec::as_slice) {
+            Some([found]) if found == node => Ok(Granted::Connector(namespace.to_owned())),
+            _ => Err(Refusal::OtherPod(node.to_owned())),
+        };
     }
     if username != settings.node_account {
         return Err(Refusal::Stranger {
@@ -143,7 +160,7 @@ fn judge(
         });
     }
     match extra.get(NODE_NAME).map(Vec::as_slice) {
-        Some([found]) if found == node => Ok((Profile::Node, life)),
+        Some([found]) if found == node => Ok(Granted::Certificate(Profile::Node, life)),
         Some([found]) => Err(Refusal::OtherNode {
             found: found.clone(),
             wanted: node.to_owned(),

@@ -12,9 +12,10 @@ use clustermesh_ca::{Profile, Request as SigningRequest, Subject};
 use clustermesh_client::JoinToken;
 use clustermesh_mesh::Reader;
 use clustermesh_mesh::enrolment::{
-    Asking, EnrolmentError, Redemption, SignedProof, is_waiting, network_of, plan_ask,
+    Asking, EnrolmentError, Grant, Redemption, SignedProof, is_waiting, network_of, plan_ask,
     plan_join_signed, plan_redeem, plan_renew, plan_return,
 };
+use clustermesh_mesh::services::CONNECTOR_LABEL;
 use clustermesh_process::clock::since_epoch;
 use clustermesh_process::permits::Permits;
 use parking_lot::Mutex;
@@ -25,7 +26,7 @@ use tracing::{info, warn};
 
 use super::authority::key_sha256;
 use super::failures::Failures;
-use super::kubernetes::Refusal;
+use super::kubernetes::{Granted, Refusal};
 use super::{CameFrom, Shared, server_urls};
 use crate::auth::{Caller, Role};
 use crate::mesh::planner::CommitError;
@@ -39,6 +40,10 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 /// Calls that wait for the operator at once, and those of one network. Each machine has one, or two after a lost connection.
 const WAITING_MAX: usize = 2_000;
 const WAITING_OF_ONE_NETWORK_MAX: usize = 50;
+/// Connectors of a cluster, with those whose pods were lost and that are not forgotten yet.
+const CONNECTORS_MAX: usize = 64;
+/// A connector without a session is revoked after this time. One that was only cut off joins again.
+const CONNECTOR_FORGOTTEN_SECONDS: u32 = 120;
 
 /// The service; both ports have one.
 #[derive(Debug)]
@@ -116,7 +121,7 @@ impl EnrolmentService {
                 "this server takes no tokens of pods; add [enrolment.kubernetes] to its configuration",
             ));
         };
-        let (holder, life) = kubernetes.check(token, &node).await.map_err(|refusal| {
+        let granted = kubernetes.check(token, &node).await.map_err(|refusal| {
             let status = match refusal {
                 Refusal::NoAnswer(_) => Status::unavailable(refusal.to_string()),
                 _ => Status::permission_denied(refusal.to_string()),
@@ -128,6 +133,12 @@ impl EnrolmentService {
             }
             status
         })?;
+        let (holder, life) = match granted {
+            Granted::Certificate(holder, life) => (holder, life),
+            Granted::Connector(namespace) => {
+                return self.admit_connector(namespace, node, request).await;
+            }
+        };
         let namespace = String::new();
         let admitted = Admitted { node, namespace };
         self.certificate(
@@ -136,6 +147,39 @@ impl EnrolmentService {
             Terms { holder, life },
             "by a service-account token",
         )
+    }
+
+    async fn admit_connector(
+        &self,
+        namespace: String,
+        node: String,
+        request: &SigningRequest,
+    ) -> Result<Response<EnrolResponse>, Status> {
+        let key_sha256 = key_sha256(request);
+        let asked = SignedProof {
+            // No configured issuer has a dot in its name.
+            issuer: "kubernetes.connector".to_owned(),
+            // The token is good for one name only, so the key is used up instead. A restarted container brings a new one.
+            sha256: key_sha256.clone(),
+            ends_unix_ms: clustermesh_raft::wall_clock(),
+            node: node.clone(),
+            key_sha256,
+            grant: Grant {
+                namespace,
+                labels: [(CONNECTOR_LABEL.to_owned(), "true".to_owned())].into(),
+                forget_after_seconds: CONNECTOR_FORGOTTEN_SECONDS,
+            },
+            machines_max: CONNECTORS_MAX,
+            certificate_expires_unix_ms: self.expiry(SystemTime::now()),
+        };
+        let settings = Arc::clone(&self.shared.settings);
+        let plan = move |reader: &dyn Reader, now| plan_join_signed(reader, &settings, &asked, now);
+        let done = self.shared.planner.commit(plan).await;
+        let namespace = done
+            .map_err(|refusal| self.refuse(refusal, &node, None))?
+            .result;
+        let admitted = Admitted { node, namespace };
+        self.certificate(request, admitted, self.of_machines(), "as a connector")
     }
 
     async fn redeem(

@@ -49,7 +49,7 @@ async fn review(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Inf
             "audiences": [audience],
             "user": {
                 "username": format!("system:serviceaccount:mesh:{account}"),
-                "extra": {"authentication.kubernetes.io/node-name": nodes},
+                "extra": {"authentication.kubernetes.io/node-name": nodes, "authentication.kubernetes.io/pod-name": nodes},
             },
         }),
         _ => json!({"user": {}, "error": "invalid bearer token"}),
@@ -61,6 +61,11 @@ async fn review(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Inf
 
 /// A server that serves only pods, and its API server.
 async fn cluster(pki: &Pki) -> Cluster {
+    cluster_and(pki, "").await
+}
+
+/// `more` are further keys of `[enrolment.kubernetes]`.
+async fn cluster_and(pki: &Pki, more: &str) -> Cluster {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let tls = pki.issue("clustermesh:server", "c1", "api");
@@ -81,7 +86,7 @@ async fn cluster(pki: &Pki) -> Cluster {
          node_account = \"system:serviceaccount:mesh:agent\"\noperator_account = \"system:serviceaccount:mesh:page\"\n\
          cli_reader_account = \"system:serviceaccount:mesh:reader\"\ncli_operator_account = \"system:serviceaccount:mesh:operator\"\n"
     );
-    cluster_with(pki, 1, &settings).await
+    cluster_with(pki, 1, &(settings + more)).await
 }
 
 fn token(account: &str, nodes: &str) -> Proof {
@@ -188,4 +193,33 @@ async fn other_audiences_accounts_and_nodes_are_refused_and_delay_nobody() {
     assert!(!files.cert.exists());
     std::fs::write(&own, OWN_TOKEN).unwrap();
     ask(token("agent", "n1")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connectors_pod_joins_as_a_machine_and_again_with_a_new_key_after_it_was_revoked() {
+    let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
+    let account = "connector_account = \"system:serviceaccount:mesh:connector\"\n";
+    let cluster = cluster_and(&pki, account).await;
+    let (first, second) = (files(&folder, "first"), files(&folder, "second"));
+    for pod in ["c-2", ""] {
+        let asks = asking(&pki, &cluster, "c-1", token("connector", pod));
+        let error = enrol(&asks, &first).await.unwrap_err().to_string();
+        assert!(error.contains("not bound to the pod c-1"), "{error}");
+    }
+    let asks = asking(&pki, &cluster, "c-1", token("connector", "c-1"));
+    for _ in 0..2 {
+        let answer = enrol(&asks, &first).await.unwrap();
+        assert_eq!((&*answer.namespace, &*answer.workload), ("mesh", "c-1"));
+    }
+    assert!(is_machine(
+        &CertificateDer::from_pem_file(&first.cert).unwrap()
+    ));
+    let error = enrol(&asks, &second).await.unwrap_err();
+    assert_eq!(code(&error), Some(Code::AlreadyExists), "{error}");
+
+    let own = cluster.client(first.clone());
+    assert!(own.revoke_own("c-1".into(), String::new()).await.unwrap());
+    let error = enrol(&asks, &first).await.unwrap_err();
+    assert_eq!(code(&error), Some(Code::PermissionDenied), "{error}");
+    enrol(&asks, &second).await.unwrap();
 }
