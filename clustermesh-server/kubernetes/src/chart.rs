@@ -28,6 +28,7 @@ const TEMPLATES: &[&str] = &[
     include_str!("../../../deploy/kubernetes/chart/templates/controller.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/dns.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/node.yaml"),
+    include_str!("../../../deploy/kubernetes/chart/templates/connector.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/bgp.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/proxy.yaml"),
     include_str!("../../../deploy/kubernetes/chart/templates/resolver.yaml"),
@@ -289,6 +290,9 @@ mod git_tests;
 mod probe_tests;
 #[cfg(test)]
 mod usual_tests;
+
+#[cfg(test)]
+mod connector_tests;
 
 #[cfg(test)]
 mod tests {

@@ -33,6 +33,7 @@ use crate::connections;
 use crate::custom;
 use crate::events;
 use crate::fabric::{self, FabricArgs};
+use crate::fronts::write_fronts;
 use crate::gateway::{self, Exposure};
 use crate::lease::Leadership;
 use crate::objects::{Objects, Seen, Watched};
@@ -78,6 +79,9 @@ pub struct ControllerArgs {
     /// Read TracingPolicies. Without this they are left to Tetragon
     #[arg(long)]
     pub tracing_policies: bool,
+    /// The nodes have no agents. Connectors carry the exported and imported Services
+    #[arg(long)]
+    pub connectors: bool,
     /// Services of type LoadBalancer
     #[command(flatten)]
     pub fabric: FabricArgs,
@@ -270,6 +274,10 @@ async fn lead(
         objects.has_runtime = has_runtime;
         objects.cluster = own;
     }));
+    if args.connectors {
+        let namespace = args.namespace.clone();
+        let _ = changes.try_send(Box::new(move |objects| objects.use_connectors(namespace)));
+    }
     let settings = args.fabric.clone();
     let _ = changes.try_send(Box::new(move |objects| objects.set_fabric(settings)));
     let is_read = |kind: &ApiKind| args.tracing_policies || !custom::is_tracing_policy(kind);
@@ -310,6 +318,9 @@ async fn lead(
     };
     let mut writer = Writer::new(store, args.cluster.clone(), served, metrics);
     tasks.spawn("events", events::tell(client.clone(), writer.notes()));
+    if args.connectors {
+        tasks.spawn("fronts", write_fronts(client.clone(), writer.fronts()));
+    }
     let statuses = write_statuses(client.clone(), writer.statuses());
     tasks.spawn("load-balancers", statuses);
     tasks.spawn(

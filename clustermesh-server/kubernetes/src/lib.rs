@@ -26,6 +26,7 @@ pub mod crds;
 pub mod custom;
 pub mod events;
 pub mod fabric;
+mod fronts;
 pub mod gateway;
 pub mod install;
 mod key;

@@ -1,5 +1,6 @@
 //! Turns the objects of Kubernetes into the manifests that the store should hold, and finds what differs. Pure.
 
+pub mod connectors;
 mod custom;
 mod exports;
 mod fabric;
@@ -105,6 +106,8 @@ pub struct Objects {
     /// Kinds that the API server did not show. Nothing waits for them.
     hidden: BTreeSet<&'static str>,
     changed: BTreeSet<Key>,
+    /// `None`: the nodes have agents.
+    connectors: Option<connectors::Connectors>,
     exports: exports::Exports,
     fabric: fabric::Fabric,
     /// Our objects in the store; `None`: not known.
@@ -245,9 +248,13 @@ impl Objects {
             {
                 continue;
             }
+            if self.is_beyond_connectors(&key) {
+                difference.delete.extend(stored.remove(&key).map(|_| key));
+                continue;
+            }
             self.conditions.review(&key);
             let known = self.left_out.remove(&key);
-            let wanted = self.wanted(&key);
+            let wanted = self.wanted_in_mode(&key, &stored);
             self.look_for_ignored(&key, matches!(wanted, Some(Ok(_))));
             let wanted = match wanted {
                 // Agents announce their nodes themselves.

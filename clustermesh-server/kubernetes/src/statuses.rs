@@ -29,7 +29,25 @@ pub trait Written: Clone + Ord {
 }
 
 /// Writes each of the `wanted` statuses once, until nobody sends any more.
-pub async fn write_statuses<S: Written>(client: Client, mut wanted: watch::Receiver<BTreeSet<S>>) {
+pub async fn write_statuses<S: Written>(client: Client, wanted: watch::Receiver<BTreeSet<S>>) {
+    let write = |status: S| {
+        let client = client.clone();
+        async move {
+            write(&client, &status).await.map_err(|error| {
+                let (kind, namespace, name) = status.object();
+                format!("{} {namespace}/{name}: {}", kind.kind, reason(&error))
+            })
+        }
+    };
+    write_each("a status", wanted, write).await;
+}
+
+/// The same for anything that `write` writes. Its error names the object.
+pub(crate) async fn write_each<S: Clone + Ord, F: Future<Output = Result<(), String>>>(
+    what: &str,
+    mut wanted: watch::Receiver<BTreeSet<S>>,
+    write: impl Fn(S) -> F,
+) {
     let mut written = BTreeSet::new();
     let (mut backoff, mut last) = (crate::BACKOFF, LastFault::default());
     loop {
@@ -37,21 +55,14 @@ pub async fn write_statuses<S: Written>(client: Client, mut wanted: watch::Recei
         written.retain(|status| statuses.contains(status));
         let mut fault = None;
         for status in &statuses - &written {
-            match write(&client, &status).await {
+            match write(status.clone()).await {
                 Ok(()) => drop(written.insert(status)),
-                Err(error) => {
-                    let (kind, namespace, name) = status.object();
-                    fault = Some(format!(
-                        "{} {namespace}/{name}: {}",
-                        kind.kind,
-                        reason(&error)
-                    ));
-                }
+                Err(error) => fault = Some(error),
             }
         }
         if let Some(error) = fault {
             if last.raise(&error) {
-                warn!(error, "cannot write a status; retrying");
+                warn!(error, "cannot write {what}; retrying");
             }
             sleep(backoff.pause()).await;
             continue;

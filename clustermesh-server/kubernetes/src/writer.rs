@@ -27,6 +27,7 @@ use tracing::warn;
 use crate::cluster::NODE_MARK;
 use crate::events::Note;
 use crate::load_balancer::Status;
+use crate::objects::connectors::Front;
 use crate::objects::{Difference, Key, Objects, Validity};
 use crate::translate::{OWNER, Served};
 
@@ -75,6 +76,7 @@ pub struct Writer {
     statuses: watch::Sender<BTreeSet<Status>>,
     validities: watch::Sender<BTreeSet<Validity>>,
     secrets: watch::Sender<BTreeSet<(String, String)>>,
+    fronts: watch::Sender<BTreeSet<Front>>,
 }
 
 /// Objects that the server refuses, and why.
@@ -111,6 +113,7 @@ impl Writer {
             statuses: watch::Sender::default(),
             validities: watch::Sender::default(),
             secrets: watch::Sender::default(),
+            fronts: watch::Sender::default(),
         }
     }
 
@@ -130,6 +133,12 @@ impl Writer {
     #[must_use]
     pub fn validities(&self) -> watch::Receiver<BTreeSet<Validity>> {
         self.validities.subscribe()
+    }
+
+    /// The imports that must be led to the connectors.
+    #[must_use]
+    pub fn fronts(&self) -> watch::Receiver<BTreeSet<Front>> {
+        self.fronts.subscribe()
     }
 
     /// Namespaces and names of the Secrets that have the passwords of BGP neighbors.
@@ -260,6 +269,9 @@ impl Writer {
         let validities = self.objects.validities(&self.calls.refused.0);
         self.validities
             .send_if_modified(|held| std::mem::replace(held, validities) != *held);
+        let fronts = self.objects.fronts();
+        self.fronts
+            .send_if_modified(|held| std::mem::replace(held, fronts) != *held);
         let mut notes = self.objects.notes();
         notes.extend(pending);
         notes.extend(self.calls.refused.notes(&self.objects));

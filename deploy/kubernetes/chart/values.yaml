@@ -92,6 +92,21 @@ cni:
   # The nodes' directory of CNI configurations
   confPath: /etc/cni/net.d
 
+# For clusters whose CNI plugin allows no agents. A Deployment carries exported and imported Services: docs/guides/connectors.md.
+connector:
+  # It replaces all DaemonSets. `cluster.podCIDR` is then an unused IPv4 range.
+  enabled: false
+  # Pods of the Deployment. All of them carry traffic.
+  replicas: 2
+  # Mount /dev/net/tun of the node, for kernels without WireGuard
+  tun: false
+  # Node selector of these pods
+  nodeSelector: {kubernetes.io/os: linux}
+  # Their tolerations
+  tolerations: []
+  # Their resources
+  resources: {requests: {cpu: 100m, memory: 96Mi}}
+
 # Pods get routable addresses of the cloud's network, without an overlay: docs/guides/cloud-addresses.md.
 cloud:
   # aws, gcp or azure. Empty: off. `cluster.podCIDR` is then an IPv4 range of that network which nothing else uses.

@@ -92,12 +92,15 @@ impl Keeper {
         let address: IpAddr =
             address.with_context(|| format!("Service {NAME} has no ClusterIP"))?;
         let family = IpFamily::of(address);
-        let resolvers = self.resolvers(family).await?;
-        // While no agent is ready, the earlier ones are the best guess.
-        if resolvers.is_empty() {
-            return Ok(());
+        // Connectors are pods, which the Service selects.
+        if service.spec.as_ref().is_none_or(|of| of.selector.is_none()) {
+            let resolvers = self.resolvers(family).await?;
+            // While no agent is ready, the earlier ones are the best guess.
+            if resolvers.is_empty() {
+                return Ok(());
+            }
+            self.write_slice(&service, family, &resolvers).await?;
         }
-        self.write_slice(&service, family, &resolvers).await?;
         if self.configures_coredns {
             self.configure_coredns(&service, address).await?;
         }

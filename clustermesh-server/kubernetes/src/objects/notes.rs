@@ -189,6 +189,7 @@ impl Objects {
             .filter_map(|key| self.ignoring_note(key));
         left_out
             .chain(ignoring)
+            .chain(self.connector_notes())
             .chain(self.fabric.output.notes.iter().cloned())
             .collect()
     }

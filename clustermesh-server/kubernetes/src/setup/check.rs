@@ -109,8 +109,10 @@ fn check_settings(manifest: &str, encrypts: bool) -> Result<ServerArgs> {
     server.settings = folder.path().join("server.toml");
     server.out = folder.path().join("out");
     server.giving.api_host = Some(ADDRESS.to_string());
-    check_agent(&flags(find("DaemonSet", NODE)?)?, &server, encrypts)
-        .context("the agents would not start; check node.config")?;
+    if !server.giving.connectors {
+        check_agent(&flags(find("DaemonSet", NODE)?)?, &server, encrypts)
+            .context("the agents would not start; check node.config")?;
+    }
     check_server(&server)
         .context("the server would not start; check server.config and the values below cluster")?;
     let pod_cidrs = server.pod_cidr.iter().filter_map(|cidr| cidr.parse().ok());

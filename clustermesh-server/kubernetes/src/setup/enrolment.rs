@@ -55,6 +55,9 @@ pub struct GivingArgs {
     /// Give the pod of the page an operator's certificate
     #[arg(long)]
     pub ui: bool,
+    /// Let the pods of connectors join
+    #[arg(long)]
+    pub connectors: bool,
     /// Host of the API server, which says whose a token is. Without it, pods get no certificates
     #[arg(long, value_name = "HOST", env = "KUBERNETES_SERVICE_HOST")]
     pub api_host: Option<String>,
@@ -124,7 +127,10 @@ pub(super) fn serve(args: &ServerArgs, ca: &Pair, listen: &str, table: &mut Tabl
     let page = giving
         .ui
         .then(|| ("operator_account", account(PAGE).into()));
-    let settings = settings.into_iter().chain(page);
+    let connectors = giving
+        .connectors
+        .then(|| ("connector_account", account("clustermesh-connector").into()));
+    let settings = settings.into_iter().chain(page).chain(connectors);
     section(enrolment, "kubernetes")?.extend(settings.map(|(key, value)| (key.to_owned(), value)));
     Ok(())
 }

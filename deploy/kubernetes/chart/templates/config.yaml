@@ -7,6 +7,9 @@ data:
   version: {{ .Chart.AppVersion | quote }}
   image: {{ .Values.image | quote }}
   chaining: {{ .Values.cni.chaining | quote }}
+  {{- if .Values.connector.enabled }}
+  connectors: "true"
+  {{- end }}
   {{- if .Values.cni.calico }}
   calico: "true"
   {{- end }}

@@ -64,8 +64,13 @@ spec:
             - --cilium-crds
             {{- end }}
             - --ready-socket=/run/clustermesh-controller/ready.sock
+            {{- if .Values.connector.enabled }}
+            - --connectors
+            {{- end }}
             {{- if not .Values.cni.chaining }}
+            {{- if not .Values.connector.enabled }}
             - --clear-network-unavailable
+            {{- end }}
             {{- end }}
             {{- if .Values.gateway.enabled }}
             - --gateways={{ .Values.gateway.exposure }}

@@ -5,9 +5,18 @@ metadata:
   name: clustermesh-dns
   namespace: {{ .Release.Namespace }}
 spec:
+  {{- if .Values.connector.enabled }}
+  selector:
+    app.kubernetes.io/name: clustermesh-connector
+  ports:
+    - {name: dns, port: 53, protocol: UDP, targetPort: 10053}
+    - {name: dns-tcp, port: 53, protocol: TCP, targetPort: 10053}
+  {{- end }}
+  {{- if not .Values.connector.enabled }}
   ports:
     - {name: dns, port: 53, protocol: UDP}
     - {name: dns-tcp, port: 53, protocol: TCP}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

@@ -1,3 +1,4 @@
+{{- if not .Values.connector.enabled }}
 {{- if .Values.encryption.forwarder }}
 {{- if eq (toString .Values.encryption.interCluster) "" "true" }}
 apiVersion: apps/v1
@@ -72,5 +73,6 @@ spec:
           hostPath: {path: /run/clustermesh/forwarder, type: DirectoryOrCreate}
         - name: tls
           hostPath: {path: /var/lib/clustermesh/node/tls, type: DirectoryOrCreate}
+{{- end }}
 {{- end }}
 {{- end }}

@@ -1,3 +1,4 @@
+{{- if not .Values.connector.enabled }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -232,3 +233,4 @@ spec:
           hostPath: {path: /sys/fs/cgroup, type: Directory}
         - name: bpffs
           hostPath: {path: /sys/fs/bpf, type: DirectoryOrCreate}
+{{- end }}

@@ -94,6 +94,9 @@ spec:
             - --spiffe-jwt-issuer={{ .Values.spiffe.jwtIssuer }}
             {{- end }}
             {{- end }}
+            {{- if .Values.connector.enabled }}
+            - --connectors
+            {{- end }}
             {{- if .Values.ui.enabled }}
             - --ui
             {{- end }}
