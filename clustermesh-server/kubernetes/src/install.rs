@@ -109,7 +109,10 @@ pub async fn install(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
     } else {
         let plan = choose::choose(&survey::take(&cluster).await?, &given);
         let mut plan = plan.with_context(|| format!("{cluster} was not changed"))?;
-        plan.chosen.extend(cilium_crds(&cluster, &given).await?);
+        // Only agents enforce Cilium's kinds.
+        if given["connector"]["enabled"] != true {
+            plan.chosen.extend(cilium_crds(&cluster, &given).await?);
+        }
         values = plan.values();
         (applied.chosen, applied.notes) = (plan.chosen, plan.notes);
     }

@@ -1,5 +1,6 @@
 //! Chooses the chart's values for a cluster. Pure.
 
+mod connectors;
 pub(super) mod plugin;
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -122,9 +123,17 @@ pub(super) fn choose(survey: &Survey, given: &Value) -> Result<Plan> {
         notes: Vec::new(),
     };
     let id = identity(survey, &mut plan);
-    let networks = plugin::choose(survey, &mut plan)?;
+    ensure!(
+        survey.nodes.is_empty() || survey.nodes.iter().any(takes_agent),
+        "it has only Fargate, virtual or Windows nodes, which run neither agents nor connectors. Add a pool of Linux nodes"
+    );
+    let avoided = connectors::choose(survey, &mut plan)?;
+    let has_agents = avoided.is_none();
+    let networks = avoided.map_or_else(|| plugin::choose(survey, &mut plan), Ok)?;
     pod_cidr(survey, id, &networks, &mut plan)?;
-    directories(survey, &mut plan);
+    if has_agents {
+        directories(survey, &mut plan);
+    }
     let homes = survey
         .nodes
         .iter()
@@ -151,6 +160,9 @@ pub(super) fn choose(survey: &Survey, given: &Value) -> Result<Plan> {
     if plan.given("image").is_none() {
         plan.notes
             .push("without --image, every node must have the image clustermesh:latest".to_owned());
+    }
+    if !has_agents {
+        return Ok(plan);
     }
     let mut all_taints = survey.nodes.iter().flat_map(taints);
     if all_taints.any(|taint| taint.key == CILIUM_TAINT) {
@@ -282,14 +294,14 @@ fn pod_cidr(survey: &Survey, id: u64, networks: &[IpNetwork], plan: &mut Plan) -
     if !networks.is_empty() {
         // Nor do they with pod networks.
         let Some(given) = plan.given(KEY) else {
-            let reason = "an unused range, for one router address of each node";
+            let reason = "an unused range, for one router address of each agent or connector";
             plan.choose(KEY, unused(survey, id, networks)?.to_string(), reason);
             return Ok(());
         };
         let cidrs = given.as_str().and_then(parse_cidrs).unwrap_or_default();
         ensure!(
             !cidrs.is_empty() && !cidrs.iter().any(|cidr| overlaps(*cidr, networks)),
-            "{KEY} is {given}, but with cluster.podNetworks it must be an unused range outside those. Leave the value out"
+            "{KEY} is {given}, but in this mode it must be an unused range outside the pods' networks. Leave the value out"
         );
         return Ok(());
     }

@@ -84,6 +84,9 @@ impl Removal {
     pub fn effect(&self, cleans_nodes: bool) -> &'static str {
         let is_chained = self.cluster.setting("chaining") == Some("true");
         match (cleans_nodes, is_chained) {
+            _ if self.cluster.setting("connectors") == Some("true") => {
+                "Pods keep their network and their policies. Exported and imported Services end."
+            }
             (false, _) => {
                 "Running pods keep their network and their last policies. New pods cannot start until an agent runs again."
             }

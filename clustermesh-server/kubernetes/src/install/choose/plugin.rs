@@ -56,10 +56,6 @@ enum Source {
 
 /// Chooses the mode. Returns the pod networks.
 pub(super) fn choose(survey: &Survey, plan: &mut Plan) -> Result<Vec<IpNetwork>> {
-    ensure!(
-        survey.nodes.is_empty() || survey.nodes.iter().any(takes_agent),
-        "it has only Fargate, virtual or Windows nodes, which cannot run the agent. Add a pool of Linux nodes"
-    );
     let asked = plan.given(CHAINING).and_then(Value::as_bool);
     if asked == Some(false) {
         return without_chaining(plan);
@@ -127,6 +123,12 @@ fn is_enabled(set: &DaemonSet, name: &str) -> bool {
     })
 }
 
+/// The DaemonSet and the name of a plugin that forwards pods' packets itself.
+pub(super) fn without_hook(survey: &Survey) -> Option<(&'static str, &'static str)> {
+    let mut known = WITHOUT_HOOK.into_iter();
+    known.find(|(set, _)| survey.daemon_set(&[*set]).is_some())
+}
+
 /// Why chaining cannot work. Multus is no obstacle unless it `has_plugin`, because it can call ours.
 fn obstacle(survey: &Survey, has_plugin: bool) -> Option<String> {
     let runs = |set: &str| survey.daemon_set(&[set]);
@@ -138,31 +140,25 @@ fn obstacle(survey: &Survey, has_plugin: bool) -> Option<String> {
                 .iter()
                 .any(|of| of["spec"]["bpfEnabled"] == true)
     };
-    Some(
-        if let Some((set, name)) = WITHOUT_HOOK.iter().find(|(set, _)| runs(set).is_some()) {
-            let remedy = match *set {
-            "cilium" => "If you manage Cilium's Helm values, connect the cluster as a Cilium peer: docs/guides/cilium.md".to_owned(),
-            _ => format!("This release has no mode for such a cluster. {GUIDE} lists the plugins that work"),
-        };
-            format!(
-                "{name} (DaemonSet {set}) forwards pods' packets past our programs, so Clustermesh cannot run behind it. {remedy}"
-            )
-        } else if survey.daemon_set(&CALICO).is_some_and(has_ebpf) {
-            format!("{CALICO_EBPF}: {GUIDE}")
-        } else if has_aws("ENABLE_IPv6") || has_aws("ENABLE_V6_EGRESS") {
-            format!(
-                "aws-vpc-cni has ENABLE_IPv6 or ENABLE_V6_EGRESS. Chaining behind it needs pods with IPv4 only: {GUIDE}"
-            )
-        } else {
-            let set = survey
-                .daemon_set(&MULTUS)
-                .filter(|_| has_plugin)?
-                .name_any();
-            format!(
-                "Multus (DaemonSet {set}) can give pods further interfaces, which would bypass policies. Chaining does not work behind it: {GUIDE}"
-            )
-        },
-    )
+    Some(if let Some((set, name)) = without_hook(survey) {
+        format!(
+            "{name} (DaemonSet {set}) forwards pods' packets past our programs, so agents cannot run behind it. Leave {CHAINING} out, and set connector.enabled=true to get connectors: docs/guides/connectors.md"
+        )
+    } else if survey.daemon_set(&CALICO).is_some_and(has_ebpf) {
+        format!("{CALICO_EBPF}: {GUIDE}")
+    } else if has_aws("ENABLE_IPv6") || has_aws("ENABLE_V6_EGRESS") {
+        format!(
+            "aws-vpc-cni has ENABLE_IPv6 or ENABLE_V6_EGRESS. Chaining behind it needs pods with IPv4 only: {GUIDE}"
+        )
+    } else {
+        let set = survey
+            .daemon_set(&MULTUS)
+            .filter(|_| has_plugin)?
+            .name_any();
+        format!(
+            "Multus (DaemonSet {set}) can give pods further interfaces, which would bypass policies. Chaining does not work behind it: {GUIDE}"
+        )
+    })
 }
 
 /// Returns the plugin that attaches pods. Beside a provider's plugin, Calico only enforces policies.
@@ -202,7 +198,7 @@ fn cidr(text: &Value) -> Option<IpNetwork> {
     text.as_str()?.parse().ok()
 }
 
-fn addresses(pod: &Pod) -> Vec<IpAddr> {
+pub(super) fn addresses(pod: &Pod) -> Vec<IpAddr> {
     let all = pod.status.iter().flat_map(|of| &of.pod_ips).flatten();
     all.filter_map(|of| of.ip.parse().ok()).collect()
 }

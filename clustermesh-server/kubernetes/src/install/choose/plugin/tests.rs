@@ -106,7 +106,7 @@ fn a_cluster_without_a_hook_is_refused_also_with_chaining() {
     let with = |sets: &[&str], variable| cluster("10.1.0.0/24", sets, variable, &[]);
     for (found, part) in [
         (with(&["anetd"], ""), "GKE Dataplane V2"),
-        (with(&["azure-cns", "cilium"], ""), "Cilium peer"),
+        (with(&["azure-cns", "cilium"], ""), "Cilium"),
         (with(&["multus", "ovnkube-node"], ""), "OVN-Kubernetes"),
         (with(&["kube-multus-ds", "kindnet"], ""), "Multus"),
         (with(&["calico-node"], "FELIX_BPFENABLED"), "eBPF dataplane"),
