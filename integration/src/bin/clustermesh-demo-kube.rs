@@ -30,7 +30,7 @@ struct Arguments {
     /// Folder of CoreDNS, as conformance/build.sh prints it: mcs.py runs at the end
     #[arg(long, value_name = "FOLDER", conflicts_with = "until")]
     mcs: Option<PathBuf>,
-    /// Leave the clusters running and say how to enter them; no node loses its power then
+    /// Leave the clusters running and say how to enter them; they get CoreDNS, and no node loses its power
     #[arg(long)]
     keep: bool,
     /// Check no rows beyond this one

@@ -240,6 +240,12 @@ impl KubeCluster {
         Ok(())
     }
 
+    /// Gives new pods the DNS server at this address.
+    pub(super) fn use_dns(&self, address: &str) -> Result<()> {
+        let mut machines = self.machines.iter();
+        machines.try_for_each(|machine| machine.use_dns(address))
+    }
+
     /// Cuts the power of a node.
     ///
     /// # Errors

@@ -1,9 +1,11 @@
 //! A node of a Kubernetes cluster: a lab machine with containerd, kube-proxy and kubelet, and paths of its own.
 
+use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use super::images::PAUSE;
 use super::{Tools, family};
@@ -55,12 +57,29 @@ impl Machine {
     /// When it has ended; the message ends with its log.
     pub fn first_process(&self) -> Result<u32> {
         let pid = self.process.pid();
-        let children = std::fs::read_to_string(format!("/proc/{pid}/task/{pid}/children"));
+        let children = read_to_string(format!("/proc/{pid}/task/{pid}/children"));
         let children = children.unwrap_or_default();
         let first = children.split_whitespace().next();
         first
             .and_then(|pid| pid.parse().ok())
             .with_context(|| format!("{} has ended:\n{}", self.name, self.process.log_tail()))
+    }
+
+    /// Gives a kubelet without `clusterDNS` that setting, and kills it. `node.sh` starts it again.
+    pub(super) fn use_dns(&self, address: &str) -> Result<()> {
+        let path = self.process.log().with_file_name("kubelet.yaml");
+        std::fs::write(&path, read_to_string(&path)? + &dns_config(address))?;
+        let of = |pid: &str, file: &str| {
+            read_to_string(format!("/proc/{pid}/task/{pid}/{file}")).unwrap_or_default()
+        };
+        // Each program of the node is the child of a shell that keeps it running.
+        let shells = of(&self.first_process()?.to_string(), "children");
+        let shells = shells.split_whitespace();
+        let programs: String = shells.map(|shell| of(shell, "children")).collect();
+        let mut programs = programs.split_whitespace();
+        let kubelet = programs.find(|pid| of(pid, "comm") == "kubelet\n");
+        let kubelet = kubelet.with_context(|| format!("{} runs no kubelet", self.name))?;
+        Ok(kill(Pid::from_raw(kubelet.parse()?), Signal::SIGKILL)?)
     }
 
     /// Its name in the cluster.
@@ -95,10 +114,12 @@ fn containerd_config() -> String {
     )
 }
 
+fn dns_config(address: &str) -> String {
+    format!("clusterDNS: [\"{address}\"]\nclusterDomain: cluster.local\n")
+}
+
 fn kubelet_config(dns: Option<&str>) -> String {
-    let dns =
-        dns.map(|address| format!("clusterDNS: [\"{address}\"]\nclusterDomain: cluster.local\n"));
-    format!("{KUBELET}{}", dns.unwrap_or_default())
+    format!("{KUBELET}{}", dns.map(dns_config).unwrap_or_default())
 }
 
 const KUBELET: &str = r#"apiVersion: kubelet.config.k8s.io/v1beta1

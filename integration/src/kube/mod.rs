@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod conformance;
 mod connectivity;
 pub mod control_plane;
+mod coredns;
 mod dns;
 mod egress;
 mod enrolment;
@@ -249,6 +250,10 @@ const ROWS: &[(&str, &str)] = &[
         "a LoadBalancer Service gets an address from a pool; its node is cut off, and the other one answers",
     ),
     (
+        "coredns",
+        "CoreDNS runs in both clusters: pods reach a Service by its short name, and in `clusterset.local`",
+    ),
+    (
         "connectivity-faults",
         "`clustermesh connectivity test` passes with DNS and encryption, fails under sabotage, and cleans up after Ctrl-C; no row can follow",
     ),
@@ -347,6 +352,8 @@ impl Scene {
         for &(id, text) in ROWS.iter().filter(|(id, _)| chaining::has_row(id)) {
             let is_optional = install::ROWS.contains(&id) || modes::clusters_for(&[id]).is_some();
             let is_unwanted = self.is_kept && DAMAGING.contains(&id) && until != Some(id);
+            let needs_dns = self.is_kept && self.tools.tests.is_none();
+            let is_optional = is_optional || id == "coredns" && !needs_dns;
             let is_default = only.is_empty() && !is_optional && !is_unwanted;
             let is_needed = SET_UP.contains(&id) && modes::clusters_for(only).is_none();
             if !(is_default || is_needed || only.iter().any(|row| row == id)) {
@@ -389,6 +396,7 @@ impl Scene {
             "policy" => rows::policy(self).await,
             "api-server" => api_server::api_server(self).await,
             "dns" => dns::dns(self).await,
+            "coredns" => coredns::coredns(self).await,
             "http-policy" => http::http(self).await,
             "proxy-replaced" => http::proxy_replaced(self).await,
             "spiffe" => spiffe::spiffe(self).await,
