@@ -13,15 +13,13 @@ Exit codes: 0 nothing found, 1 found something, 2 wrong usage.
 import re
 import sys
 import tomllib
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 AGENT = "node/src"
 WITHOUT_CYCLES = (AGENT, "node/core/src", "cli/src")
 CYCLE_MODULES_MAX = 3
-# Larger groups, as (directory, modules). Never add one: a group that loses a module must lose it here, too.
-EXCEPTIONS: tuple[tuple[str, str], ...] = ()
 ROOTS = ("lib", "main")
 BELOW_FEATURES = ("base", "kernel", "endpoints", "contract")
 ABOVE_FEATURES = ("control", "agent")
@@ -128,7 +126,7 @@ def imports(files: Mapping[str, str]) -> list[Import]:
 
 
 def large_groups(crate: str, found: list[Import]) -> set[tuple[str, str]]:
-    """Returns the groups of too many siblings that all reach each other, in the form of EXCEPTIONS."""
+    """Returns the groups of too many siblings that all reach each other, as (directory, modules)."""
     targets: dict[tuple[str, ...], set[tuple[str, ...]]] = {}
     for step in found:
         targets.setdefault((*step.parent, step.source), set()).add((*step.parent, step.target))
@@ -173,7 +171,7 @@ def wrong_direction(step: Import, features: list[str]) -> str | None:
     return None
 
 
-def faults(crate: str, files: Mapping[str, str], exceptions: Collection[tuple[str, str]]) -> Iterator[str]:
+def faults(crate: str, files: Mapping[str, str]) -> Iterator[str]:
     """Yields one message for each cycle, and for each import in the wrong direction."""
 
     def shown(step: Import) -> str:
@@ -182,12 +180,8 @@ def faults(crate: str, files: Mapping[str, str], exceptions: Collection[tuple[st
     if not any(f"{root}.rs" in files for root in ROOTS):
         yield f"{crate} has no lib.rs or main.rs; correct its path in integration/imports.py"
     found = imports(files)
-    groups = large_groups(crate, found)
-    listed = {group for group in exceptions if f"{group[0]}/".startswith(f"{crate}/")}
-    for directory, names in sorted(groups - listed):
+    for directory, names in sorted(large_groups(crate, found)):
         yield f"{directory}: these modules import each other: {names}; move what they share into a module below them"
-    for directory, names in sorted(listed - groups):
-        yield f"{directory}: these modules are no longer one group: {names}; shorten EXCEPTIONS in integration/imports.py"
     found = [step for step in found if not step.parent and crate in WITHOUT_CYCLES]
     for cycle in cycles(found):
         yield "\n  ".join([f"{crate} has an import cycle:", *map(shown, cycle)])
@@ -213,7 +207,7 @@ def self_test() -> int:
         "lib.rs": "".join(f"pub mod {name};" for name in names),
         FEATURE_LIST: "[Entry::of::<crate::lb::Lb>(), Entry::of::<crate::dns::Dns>()]",
     }
-    cli, other, excepted = "cli/src", "other/src", "excepted/src"
+    cli, other = "cli/src", "other/src"
     ring = {
         "b.rs": "mod w; mod x; mod y; mod z;",
         "b/w.rs": "use super::x::X;",
@@ -238,8 +232,6 @@ def self_test() -> int:
         (other, {"b.rs": "use crate::a;"}, []),
         (other, ring, ["other/src/b: these modules import each other: w x y z"]),
         (other, three, []),
-        (excepted, ring, []),
-        (excepted, three, ["no longer one group"]),
         (AGENT, {"dns.rs": "use crate::{lb, contract, base};", "agent.rs": "use crate::{control, dns, new};"}, []),
         (AGENT, {"base.rs": "use crate::kernel;"}, ["base imports kernel: imports point down"]),
         (AGENT, {"contract.rs": "use crate::new;", "lb.rs": "use crate::control;"}, ["point down", "point down"]),
@@ -252,7 +244,7 @@ def self_test() -> int:
     ]
     failed = 0
     for crate, changed, wanted in cases:
-        found = list(faults(crate, (agent if crate == AGENT else plain) | changed, [(f"{excepted}/b", "w x y z")]))
+        found = list(faults(crate, (agent if crate == AGENT else plain) | changed))
         if len(found) != len(wanted) or any(part not in fault for part, fault in zip(wanted, found)):
             failed = 1
             print(f"self-test: expected {wanted} in {changed}, found {found}", file=sys.stderr)
@@ -270,7 +262,7 @@ def main(arguments: list[str]) -> int:
     members = tomllib.loads((root / "Cargo.toml").read_text("utf-8"))["workspace"]["members"]
     for crate in sorted({*WITHOUT_CYCLES, *(f"{member}/src" for member in members if (root / member / "src").is_dir())}):
         paths = (root / crate).rglob("*.rs")
-        found += faults(crate, {path.relative_to(root / crate).as_posix(): path.read_text("utf-8") for path in paths}, EXCEPTIONS)
+        found += faults(crate, {path.relative_to(root / crate).as_posix(): path.read_text("utf-8") for path in paths})
     for fault in found:
         print(fault)
     return 1 if found else 0
