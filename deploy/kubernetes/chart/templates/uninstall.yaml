@@ -1,4 +1,5 @@
 {{- if .Values.uninstall }}
+{{- if not .Values.connector.enabled }}
 # The other DaemonSets then name a node that does not exist. So their pods end, even if nothing prunes objects.
 apiVersion: apps/v1
 kind: DaemonSet
@@ -85,4 +86,5 @@ spec:
           hostPath: {path: /sys/fs/cgroup, type: Directory}
         - name: bpffs
           hostPath: {path: /sys/fs/bpf, type: DirectoryOrCreate}
+{{- end }}
 {{- end }}
