@@ -1,4 +1,4 @@
-//! Ratios that tell 3 % apart: many short rounds in alternating order, each compared within itself.
+//! Ratios with confidence intervals: many short rounds in alternating order, each compared within itself.
 //!
 //! A shared machine changes its speed from second to second. Both turns of a short round meet nearly the same speed, so their
 //! ratio varies far less than either value.
