@@ -8,4 +8,5 @@ mod node_ports;
 mod peers;
 mod recorded;
 mod reports;
+mod services;
 mod stores;
