@@ -53,6 +53,8 @@ enum Tool {
         /// Each as JSON
         list: Vec<String>,
     },
+    /// The same requests as idle WebSockets; prints each one's server, and then its end
+    Hold { list: Vec<String> },
     /// New connections, one after another
     Probe {
         /// ADDRESS:PORT or NAME:PORT
@@ -220,6 +222,7 @@ async fn main() -> Result<()> {
             let [gap, limit] = [gap_ms, timeout_ms].map(Duration::from_millis);
             report(&requests::send(&list, gap, limit).await?)
         }
+        Tool::Hold { list } => requests::hold(&list).await,
         Tool::Probe {
             to,
             attempts,

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::lookup::{Socket, lookup};
 use super::{http, names};
+use crate::wait::until;
 
 /// The addresses of the host outside the mesh.
 pub const ADDRESSES: [&str; 2] = ["203.0.113.9", "2001:db8:ffff::9"];
@@ -121,11 +122,50 @@ pub async fn send(requests: &[String], gap: Duration, limit: Duration) -> Result
     Ok(try_join_all(tasks).await?)
 }
 
-async fn exchange(request: &Request) -> Result<Outcome> {
+/// Opens a WebSocket for each request, and leaves it idle. Prints the request's index with the server, and later with `ended`.
+///
+/// # Errors
+/// When a request is malformed.
+pub async fn hold(requests: &[String]) -> Result<()> {
+    let mut tasks = Vec::new();
+    for (index, request) in requests.iter().enumerate() {
+        let request: Request = serde_json::from_str(request)?;
+        let (mut stream, server) = until("a WebSocket", || upgrade(&request)).await?;
+        println!("{index} {server}");
+        tasks.push(tokio::spawn(async move {
+            let _ = stream.read_u8().await;
+            println!("{index} ended");
+        }));
+    }
+    Ok(try_join_all(tasks).await.map(drop)?)
+}
+
+async fn upgrade(request: &Request) -> Result<Option<(BufReader<TcpStream>, String)>> {
+    resolve(request).await?;
+    let (word, host) = (&request.word, &request.host);
+    let head = format!(
+        "GET /{word} HTTP/1.1\r\nhost: {host}\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n"
+    );
+    let mut stream = BufReader::new(TcpStream::connect(request.to).await?);
+    stream.write_all(head.as_bytes()).await?;
+    let mut head = String::new();
+    while stream.read_line(&mut head).await? > "\r\n".len() {}
+    ensure!(head.starts_with("HTTP/1.1 101"), "{head}");
+    let head = head.to_ascii_lowercase();
+    let server = head.lines().find_map(|line| line.strip_prefix("server: "));
+    Ok(server.map(|server| (stream, server.to_owned())))
+}
+
+async fn resolve(request: &Request) -> Result<()> {
     if let Some(resolver) = request.resolver {
         let found = lookup(&[resolver], KNOWN_NAME, Socket::Connected).await?;
         ensure!(found[0].addresses.len() == ADDRESSES.len(), "not resolved");
     }
+    Ok(())
+}
+
+async fn exchange(request: &Request) -> Result<Outcome> {
+    resolve(request).await?;
     match request.message {
         Message::Get => fetch(request, "GET").await,
         Message::Delete => fetch(request, "DELETE").await,

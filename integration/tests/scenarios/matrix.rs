@@ -16,16 +16,18 @@ mod failures;
 mod manifests;
 mod oracle;
 mod scene;
+mod steering;
 mod sweep;
 
 use anyhow::{Result, ensure};
 use clustermesh_integration::lab::Lab;
 
-use cells::Failure::{Crash, Drain, Silence};
+use cells::Failure::{Calm, Crash, Drain, Drilled, Evacuated, Silence};
 use cells::Feature::*;
 use cells::Place::{Far, Remote};
 use cells::{Feature, Plan};
 use scene::Scene;
+use steering::Held;
 use sweep::{Report, Wire};
 
 macro_rules! labs {
@@ -49,6 +51,8 @@ labs! {
     relayed_tunnel: [Relay, WireGuard, Overlap], [Crash(Remote), Silence(Far)];
     chained_relayed: [Chaining, Relay, WireGuard, Overlap], [Crash(Far), Silence(Remote)];
     chained_ipv6: [Chaining, Ipv6Only, Overlap], [Crash(Remote), Silence(Far)];
+    steered_native: [Affinity, Resets, NativeRouting, WireGuard, KubeProxyReplacement, Dsr, HostFirewall, Nat64], [Calm, Evacuated, Drilled, Silence(Far)];
+    steered_chained: [Affinity, Resets, Chaining, Relay, WireGuard, Overlap, Ipv6Only], [Calm, Evacuated, Drilled, Silence(Far)];
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,6 +64,9 @@ async fn custom() {
     }
     let words = std::env::var("MATRIX_LAB").unwrap();
     let failures = [
+        Calm,
+        Evacuated,
+        Drilled,
         Drain,
         Crash(Far),
         Crash(Remote),
@@ -82,14 +89,22 @@ async fn run(plan: Plan) -> Result<()> {
         let mut scene = Scene::start(lab, plan).await?;
         report.end_stage(&scene, "start").await?;
         let wire = Wire::tap(scene.lab).await?;
-        let cells = sweep::chosen(plan.cells());
+        let cells = sweep::chosen(plan.swept());
         sweep::check(&scene, &cells, &mut report).await?;
         explain::check(&scene, &cells, &mut report).await?;
         report
             .end_stage(&scene, &format!("{} cells", cells.len()))
             .await?;
+        let mut held = Held::default();
         for &failure in plan.failures {
-            failures::check(&mut scene, failure, &mut report).await?;
+            if failure.is_steering() {
+                held.steer(&scene, failure, &mut report).await?;
+            } else {
+                failures::check(&mut scene, failure, &mut report).await?;
+            }
+            if let (Silence(place), true) = (failure, plan.has(Resets)) {
+                held.check(&scene, Some(place), &mut report).await?;
+            }
             report.end_stage(&scene, &format!("{failure:?}")).await?;
         }
         wire.check(&scene, &cells, &mut report).await?;

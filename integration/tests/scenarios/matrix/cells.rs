@@ -31,10 +31,15 @@ pub enum Feature {
     Vm,
     RemoteCluster,
     Failover,
+    /// Balanced Services prefer the client's cluster, each role in another way.
+    Affinity,
+    Resets,
+    Evacuation,
+    Drill,
 }
 
 impl Feature {
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 23] = [
         WireGuard,
         NativeRouting,
         Chaining,
@@ -54,6 +59,10 @@ impl Feature {
         Vm,
         RemoteCluster,
         Failover,
+        Affinity,
+        Resets,
+        Evacuation,
+        Drill,
     ];
 }
 
@@ -231,6 +240,18 @@ pub enum Failure {
     Silence(Place),
     /// The egress gateway is drained.
     Drain,
+    /// Nothing fails, so only preferences choose the backends.
+    Calm,
+    /// Cluster `a` is evacuated from now on.
+    Evacuated,
+    /// From now on, a drill makes `b` count as dead in `a`.
+    Drilled,
+}
+
+impl Failure {
+    pub fn is_steering(self) -> bool {
+        matches!(self, Self::Calm | Self::Evacuated | Self::Drilled)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -254,7 +275,7 @@ impl Cell {
 
     /// Its Service leads to the server's replicas on all nodes.
     pub fn is_balanced(self) -> bool {
-        self.failure.is_some_and(|of| of != Failure::Drain)
+        self.failure.is_some() && self.server.is_pod()
     }
 }
 
@@ -284,12 +305,30 @@ impl Plan {
         self.settings.contains(&feature)
     }
 
+    /// Whether that stage is the cell's own, or an earlier one.
+    pub fn has_had(self, stage: Failure, cell: Cell) -> bool {
+        let own = self
+            .failures
+            .iter()
+            .position(|of| Some(*of) == cell.failure);
+        own.is_some_and(|own| self.failures[..=own].contains(&stage))
+    }
+
     pub fn is_chained(self, place: Place) -> bool {
         self.has(Chaining) && matches!(place, Near | Far)
     }
 
     pub fn egress_gateway(self) -> Place {
         if self.has(Chaining) { Remote } else { Far }
+    }
+
+    /// The cells that run before any failure. Labs with affinity leave those to the others.
+    pub fn swept(self) -> Vec<Cell> {
+        if self.has(Affinity) {
+            Vec::new()
+        } else {
+            self.cells()
+        }
     }
 
     pub fn cells(self) -> Vec<Cell> {

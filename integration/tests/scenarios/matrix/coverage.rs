@@ -6,7 +6,7 @@ use clustermesh_node_core::exclusions::{Part, among};
 
 use super::LABS;
 use super::cells::Feature::{self, *};
-use super::cells::{Cell, Family, Plan, Trait, VM};
+use super::cells::{Cell, Failure, Family, Plan, Trait, VM};
 use super::oracle::{Promise, promise, survivors};
 
 /// The first settings change the programs that all packets pass. The other features count only for their own connections.
@@ -36,7 +36,10 @@ fn uses(plan: Plan, cell: Cell, promise: &Promise, feature: Feature) -> bool {
                 || promise.sender.has(Trait::Strict) && promise.egress_gateway.is_some()
         }
         Vm => ends.contains(&VM),
-        Failover => cell.failure.is_some(),
+        Failover => cell.failure.is_some_and(|of| !of.is_steering()),
+        Affinity | Resets => plan.has(feature) && cell.failure.is_some(),
+        Evacuation => plan.has_had(Failure::Evacuated, cell),
+        Drill => plan.has_had(Failure::Drilled, cell),
     }
 }
 
@@ -69,7 +72,7 @@ fn untested(labs: &[Plan]) -> BTreeSet<[Feature; 2]> {
     left.retain(|pair| among(|part| pair.iter().any(|of| parts(*of).contains(&part))).count() == 0);
     for &plan in labs {
         let failing = plan.failures.iter().flat_map(|of| survivors(plan, *of));
-        for cell in failing.chain(plan.cells()) {
+        for cell in failing.chain(plan.swept()) {
             let promise = promise(plan, cell);
             if promise.works() {
                 left.retain(|pair| !pair.iter().all(|of| uses(plan, cell, &promise, *of)));

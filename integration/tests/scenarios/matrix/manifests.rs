@@ -233,9 +233,24 @@ impl Service {
             }
         }
         spec["ports"] = ports.into();
+        if plan.has(Feature::Resets) {
+            spec["failover"] = json!({"resetConnections": true});
+        }
+        let [own, other] = [cluster, 1 - cluster].map(|index| ["a", "b"][index]);
+        let mut affinity = "none";
+        match cell.server.role {
+            _ if !plan.has(Feature::Affinity) => {}
+            "vault" => spec["clusters"] = json!({"order": [own, other]}),
+            "http" => spec["clusters"] = json!({"weights": {own: 1}}),
+            _ => affinity = "local",
+        }
+        if plan.has(Feature::Affinity) && cell.server.has(Guarded) {
+            spec["trafficDistribution"] = "PreferSameNode".into();
+        }
         let mut service = object("Service", &self.name, spec);
         service["metadata"]["annotations"] = json!({
             "service.cilium.io/global": cell.server.is_workload().to_string(),
+            "service.cilium.io/affinity": affinity,
             "clustermesh.io/nat46x64": is_translated.to_string(),
         });
         service

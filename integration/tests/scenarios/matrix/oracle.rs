@@ -145,9 +145,37 @@ fn exclusion(plan: Plan, cell: Cell, promise: &Promise) -> Option<&'static Exclu
     at(promise.sender, HttpOut, true).or_else(|| at(cell.server, HttpIn, false))
 }
 
+/// Whether a new connection of a balanced cell may reach this replica.
+pub fn is_chosen(plan: Plan, cell: Cell, replica: End) -> bool {
+    // kube-proxy.md: external clients get the backends of the node at which they enter.
+    let entry = match cell.way {
+        Way::NodePort => Far,
+        _ if cell.client == WORLD || cell.has_gateway() => Near,
+        _ => cell.client.place,
+    };
+    // services.md: an evacuation overrides all preferences. drill.md: traffic also moves to an evacuated cluster.
+    let has_left = plan.has_had(Failure::Evacuated, cell) && !plan.has_had(Failure::Drilled, cell);
+    let cluster = if has_left { 1 } else { entry.cluster() };
+    // services.md, "Topology-aware routing"
+    let stays = replica.has(Guarded) && !has_left && entry != VM.place;
+    !plan.has(Affinity) || replica.place.cluster() == cluster && (!stays || replica.place == entry)
+}
+
 /// The cells that must work after a failure.
 pub fn survivors(plan: Plan, failure: Failure) -> Vec<Cell> {
     let survives = |&cell: &Cell| match failure {
+        // drill.md: egress gateways do not change.
+        Failure::Calm | Failure::Evacuated | Failure::Drilled if !cell.is_balanced() => {
+            let promise = promise(plan, cell);
+            cell.way == Way::ClusterIp && promise.works() && promise.egress_gateway.is_some()
+        }
+        Failure::Calm | Failure::Evacuated | Failure::Drilled => {
+            let works = |server| promise(plan, Cell { server, ..cell }).works();
+            !matches!(cell.way, Way::Address | Way::LocalPort)
+                && cell.is_http()
+                && is_chosen(plan, cell, cell.server)
+                && cell.server.replicas().into_iter().all(works)
+        }
         Failure::Drain => {
             let promise = promise(plan, cell);
             promise.works() && promise.egress_gateway.is_some()

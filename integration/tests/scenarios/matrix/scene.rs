@@ -97,6 +97,10 @@ fn settings(plan: Plan, place: Place) -> String {
         (plan.has(Nat64), "nat64.enabled = true\n"),
         // On an overloaded machine a living node would seem dead, which ends the requests to it.
         (!has_silence, "node_probe_interval_ms = 5000\n"),
+        (
+            has_silence && plan.has(Resets),
+            "node_probe_interval_ms = 3000\n",
+        ),
     ];
     lines
         .into_iter()
@@ -389,7 +393,7 @@ impl<'a> Scene<'a> {
         command_in(&self.outside_netns(cluster), None, &program)
     }
 
-    fn traffic_command(&self, end: End) -> Command {
+    pub fn traffic_command(&self, end: End) -> Command {
         match end.place {
             Outside => self.outside_command(0),
             Place::Machine => self.vm.traffic_command(),

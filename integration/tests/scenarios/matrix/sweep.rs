@@ -17,7 +17,7 @@ use clustermesh_integration::traffic::requests::{Message, Outcome};
 
 use super::cells::{Cell, Feature, WORLD};
 use super::manifests::host_addresses;
-use super::oracle::{promise, survivors};
+use super::oracle::{is_chosen, promise, survivors};
 use super::scene::Scene;
 
 /// A client waits so long for a response before its next request. With less, a slow machine gets requests faster than it serves them.
@@ -125,6 +125,9 @@ pub fn judge(scene: &Scene<'_>, mut cell: Cell, got: &Outcome) -> Option<Fault> 
         cell.server = replicas
             .find(|of| of.to_string() == got.server)
             .unwrap_or(cell.server);
+        if got.status == "200" && !is_chosen(scene.plan, cell, cell.server) {
+            return Some(Fault::Altered(format!("answered by {}", got.server)));
+        }
     }
     let promise = promise(scene.plan, cell);
     let is_refused = promise.has_http_rules && cell.message == Message::Delete;
