@@ -37,6 +37,7 @@ fn is_configured(config: &Config, part: Part) -> bool {
         | Part::DnsRules
         | Part::Mtls
         | Part::ServiceRoutes
+        | Part::Ingress
         | Part::EgressGateway
         | Part::Overlap => false,
     }

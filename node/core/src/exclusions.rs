@@ -25,6 +25,7 @@ pub enum Part {
     DnsRules,
     Mtls,
     ServiceRoutes,
+    Ingress,
     EgressGateway,
     Overlap,
 }
@@ -49,6 +50,7 @@ impl fmt::Display for Part {
             DnsRules => "`rules.dns`",
             Mtls => "mTLS",
             ServiceRoutes => "routes between Services",
+            Ingress => "a gateway without an identity pod",
             EgressGateway => "being an egress gateway",
             Overlap => "overlapping pod CIDRs",
         })
@@ -162,6 +164,14 @@ pub const EXCLUSIONS: &[Exclusion] = &[
     warned(
         [Chaining, EgressGateway],
         "Connections without another gateway are dropped. Name a node that is not chained",
+    ),
+    warned(
+        [Chaining, Ingress],
+        "Policies take it for its node, so it reaches that node's pods despite them. Give it an identity pod",
+    ),
+    warned(
+        [Chaining, DnsRules],
+        "A DNS server on another node takes the client's node for the sender. Admit `remote-node` in its ingress policy, if it has one",
     ),
     warned(
         [Vm, ServiceRoutes],

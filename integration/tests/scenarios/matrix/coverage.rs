@@ -94,6 +94,7 @@ fn few_pairs_are_excluded_even_in_part() {
         WireGuard => &[Part::LocalEncryption][..],
         EgressGateway => &[Part::EgressGateway][..],
         FqdnPolicy => &[Part::DnsRules][..],
+        Gateway => &[Part::Ingress][..],
         Vm => &[Part::Vm][..],
         _ => parts(feature),
     };
@@ -101,5 +102,7 @@ fn few_pairs_are_excluded_even_in_part() {
     excluded.retain(|pair| {
         among(|part| pair.iter().any(|of| all_parts(*of).contains(&part))).count() > 0
     });
+    // Only the setting is refused on a VM, which has no CNI plugin. The labs have VMs in chained clusters.
+    excluded.retain(|pair| *pair != [Chaining, Vm]);
     assert!(excluded.len() <= 15, "{excluded:?}");
 }

@@ -8,7 +8,7 @@ use clustermesh_integration::traffic::requests::Message;
 use serde_json::Value;
 
 use super::cells::{Cell, Feature, NODE, Place, Plan, Trait, Way};
-use super::oracle::promise;
+use super::oracle::{lost_sender, promise};
 use super::scene::Scene;
 use super::sweep::{Report, deleting};
 
@@ -98,9 +98,10 @@ pub async fn check(scene: &Scene<'_>, cells: &[Cell], report: &mut Report) -> Re
             report.add(cell, &fault);
         }
     }
-    let excluded = cells
-        .iter()
-        .filter_map(|&cell| Some((promise(plan, cell).exclusion?.to_string(), cell)));
+    let excluded = cells.iter().filter_map(|&cell| {
+        let exclusion = promise(plan, cell).exclusion.or(lost_sender(plan, cell))?;
+        Some((exclusion.to_string(), cell))
+    });
     for (warning, cell) in BTreeMap::from_iter(excluded) {
         // Warnings come with a node's next report.
         let said = until("the warning", || async {

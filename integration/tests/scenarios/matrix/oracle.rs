@@ -40,16 +40,25 @@ impl Promise {
     }
 }
 
-fn sender(plan: Plan, cell: Cell) -> End {
+/// The exclusion under which policies see the sender's node. The connection must still work.
+pub fn lost_sender(plan: Plan, cell: Cell) -> Option<&'static Exclusion> {
     // mtls.md: over TCP, the resolver asks as the client itself.
     let asks_as_client = cell.client.has_mtls() && cell.message == Message::DnsTcp;
     let is_intercepted = cell.client.has(Named) && !cell.is_http() && !asks_as_client;
-    match cell.way {
-        // cni-chaining.md, "Limits"
-        Way::Ingress if plan.is_chained(cell.server.place) => NODE,
-        _ if is_intercepted && plan.is_chained(cell.client.place) && cell.server.place == Far => {
-            NODE
+    let is_used = |part| match part {
+        Part::Chaining => plan.is_chained(cell.server.place),
+        Part::Ingress => cell.way == Way::Ingress,
+        Part::DnsRules => {
+            is_intercepted && plan.is_chained(cell.client.place) && cell.server.place == Far
         }
+        _ => false,
+    };
+    among(is_used).next()
+}
+
+fn sender(plan: Plan, cell: Cell) -> End {
+    match cell.way {
+        _ if lost_sender(plan, cell).is_some() => NODE,
         // gateway.md, "Network policies"
         Way::Ingress => INGRESS,
         Way::Edge => IDENTITY_POD,
@@ -134,7 +143,8 @@ fn exclusion(plan: Plan, cell: Cell, promise: &Promise) -> Option<&'static Exclu
             Part::Dsr => plan.has(Dsr) && cell.way == Way::ExternalIp && end == WORLD,
             Part::HostFirewall => plan.has(HostFirewall) && end.has(HostNetwork),
             Part::L7Rules => promise.has_http_rules && end.has(rules),
-            Part::DnsRules => !cell.is_http() && end.has(Named),
+            // With chaining they only lose the sender.
+            Part::DnsRules => !cell.is_http() && end.has(Named) && !plan.is_chained(end.place),
             Part::Mtls => promise.has_mtls,
             Part::ServiceRoutes => is_client && promise.is_rewritten,
             Part::Overlap => plan.has(Overlap) && promise.crosses_clusters,

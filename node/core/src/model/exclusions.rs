@@ -1,6 +1,6 @@
 //! The features that records turn on for this node.
 
-use clustermesh_api::manifest::StoredManifest;
+use clustermesh_api::manifest::{GATEWAY_IDENTITY_LABEL, StoredManifest};
 
 use super::Model;
 use super::sources::OWN;
@@ -12,6 +12,17 @@ impl Model {
     pub fn uses(&self, part: Part) -> bool {
         match part {
             Part::EgressGateway => self.is_egress_gateway(OWN, &self.settings.node),
+            Part::Ingress => self.routing_records().any(|record| match &**record {
+                StoredManifest::ProxyGateway(gateway) => {
+                    !gateway.metadata.labels.contains_key(GATEWAY_IDENTITY_LABEL)
+                        && gateway
+                            .spec
+                            .nodes
+                            .iter()
+                            .any(|of| **of == *self.settings.node)
+                }
+                _ => false,
+            }),
             Part::Overlap => !self.nodes.mapped.is_empty(),
             Part::ServiceRoutes => self.routing_records().any(|record| match &**record {
                 StoredManifest::ProxyRoute(route) => {
