@@ -208,7 +208,7 @@ impl PolicyRecords {
                     named.others.push(IDENTITY_REMOTE_NODE);
                     named.others.extend(own);
                 } else {
-                    named.blocks = self.ranges_of_nodes(&nodes, side.is_deny);
+                    named.nodes = self.addresses_of_nodes(&nodes, side.is_deny);
                 }
                 rules.push(named);
             }

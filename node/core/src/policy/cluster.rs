@@ -62,9 +62,10 @@ impl PolicyRecords {
                         .others
                         .extend([IDENTITY_HOST, IDENTITY_REMOTE_NODE]);
                 }
-                compiled.blocks = self.ranges_in_tiers(&rule);
-                let mut named = compiled.without_peers();
                 let is_deny = rule.action == ClusterPolicyAction::Deny;
+                compiled.blocks = ranges_of(&rule);
+                compiled.nodes = self.addresses_of_nodes(&labels_of_nodes(&rule), is_deny);
+                let mut named = compiled.without_peers();
                 let with_hosts = self.with_hosts(compiled, is_deny).into_iter();
                 rules.extend(with_hosts.map(|compiled| (rule.action, compiled)));
                 let names = names_of(&rule);

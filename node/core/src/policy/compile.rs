@@ -52,7 +52,7 @@ pub(super) use ports::PortSet;
 pub(super) use prefixes::{PortPrefix, icmp_prefixes, is_port_of, protocol_prefixes};
 pub(super) use subjects::Subjects;
 
-/// Ranges that the policies of one identity may name, holes included: each is compared with each.
+/// Ranges that the policies of one identity may name, holes included: each is compared with each. Addresses of hosts do not count.
 pub const RANGES_PER_IDENTITY_MAX: usize = 4_096;
 
 /// How many entries the policies may have.
@@ -115,6 +115,8 @@ pub(super) struct Rule {
     pub(super) blocks: Vec<(IpNetwork, Vec<IpNetwork>)>,
     /// Single addresses, beside the ranges: those of names, of which there may be many.
     pub(super) addresses: BTreeSet<IpAddr>,
+    /// Addresses of the nodes that it selects by labels. Each acts as a range, and is never left out.
+    pub(super) nodes: BTreeSet<IpAddr>,
     /// Further addresses of the hosts that another rule means.
     hosts: Hosts,
     /// Addresses in the ranges that it does not mean, because their host is in a hole.
@@ -139,6 +141,7 @@ impl Rule {
             others: vec![IDENTITY_ANY],
             blocks: Vec::new(),
             addresses: BTreeSet::new(),
+            nodes: BTreeSet::new(),
             hosts: Hosts::new(),
             excepted_hosts: Hosts::new(),
             is_for_outside: false,
@@ -182,7 +185,10 @@ impl Rule {
     }
 
     fn has_ranges(&self) -> bool {
-        !self.blocks.is_empty() || !self.addresses.is_empty() || !self.hosts.is_empty()
+        !self.blocks.is_empty()
+            || !self.addresses.is_empty()
+            || !self.nodes.is_empty()
+            || !self.hosts.is_empty()
     }
 }
 
@@ -551,7 +557,11 @@ impl Rule {
             _ => (IpAddr::V6(address), bits),
         };
         let is_single = bits == if address.is_ipv4() { 32 } else { 128 };
-        if is_single && (self.addresses.contains(&address) || self.hosts.contains_key(&address)) {
+        if is_single
+            && (self.addresses.contains(&address)
+                || self.nodes.contains(&address)
+                || self.hosts.contains_key(&address))
+        {
             return true;
         }
         if is_single && self.excepted_hosts.contains_key(&address) {

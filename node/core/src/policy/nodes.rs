@@ -375,11 +375,11 @@ impl PolicyNode {
 impl PolicyRecords {
     /// The addresses of all nodes that one of these selectors means. A denial also counts for addresses that two claim: nobody
     /// can escape it, or get a permission, by naming an address that is not its own.
-    pub(super) fn ranges_of_nodes(
+    pub(super) fn addresses_of_nodes(
         &self,
         selectors: &[&LabelSelector],
         is_deny: bool,
-    ) -> Vec<(IpNetwork, Vec<IpNetwork>)> {
+    ) -> BTreeSet<IpAddr> {
         let means = if is_deny {
             PolicyNode::is_denied
         } else {
@@ -398,8 +398,18 @@ impl PolicyRecords {
             .filter(is_meant)
             .flat_map(PolicyNode::sources);
         let counting = addresses.filter(|(_, is_its_own)| is_deny || *is_its_own);
-        counting
-            .map(|(ip, _)| (IpNetwork::from(ip), Vec::new()))
+        counting.map(|(ip, _)| ip).collect()
+    }
+
+    /// The same as ranges without holes.
+    pub(super) fn ranges_of_nodes(
+        &self,
+        selectors: &[&LabelSelector],
+        is_deny: bool,
+    ) -> Vec<(IpNetwork, Vec<IpNetwork>)> {
+        let addresses = self.addresses_of_nodes(selectors, is_deny).into_iter();
+        addresses
+            .map(|ip| (IpNetwork::from(ip), Vec::new()))
             .collect()
     }
 

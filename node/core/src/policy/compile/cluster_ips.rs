@@ -105,7 +105,8 @@ impl Rule {
         let has = move |range: &IpNetwork| range.contains(address);
         let blocks = self.blocks.iter();
         let blocks = blocks.filter(move |(whole, holes)| has(whole) && !holes.iter().any(has));
-        blocks.map(|(whole, _)| *whole)
+        let node = self.nodes.get(&address).copied().map(IpNetwork::from);
+        blocks.map(|(whole, _)| *whole).chain(node)
     }
 
     /// Whether its author has named exactly this address. A DNS answer names nothing.

@@ -99,7 +99,11 @@ impl DnsRules {
     }
 
     fn add(&mut self, rule: &Rule, names: Option<&Vec<CiliumName>>) {
-        let addresses = rule.addresses.iter().chain(rule.hosts.keys());
+        let addresses = rule
+            .addresses
+            .iter()
+            .chain(&rule.nodes)
+            .chain(rule.hosts.keys());
         let addresses = addresses.map(|ip| ((*ip).into(), Vec::new()));
         self.0.push(DnsRule {
             identities: rule.others.clone(),
@@ -153,9 +157,15 @@ impl DnsRule {
     }
 
     fn as_rule(&self) -> Rule {
+        // There may be an address for each node, and only ranges are compared each with each.
+        let (single, blocks): (Vec<_>, Vec<_>) =
+            self.blocks.iter().cloned().partition(|(whole, holes)| {
+                holes.is_empty() && *whole == IpNetwork::from(whole.ip())
+            });
         Rule {
             others: self.identities.clone(),
-            blocks: self.blocks.clone(),
+            blocks,
+            addresses: single.iter().map(|(whole, _)| whole.ip()).collect(),
             is_for_outside: self.is_for_outside,
             ports: self.ports.clone(),
             ..Rule::open(PolicyType::Egress)

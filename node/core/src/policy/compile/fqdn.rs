@@ -24,6 +24,8 @@ pub(super) struct Budgets {
     limits: HashMap<u32, usize>,
     taken: HashMap<u32, usize>,
     left_out: usize,
+    /// Further addresses of hosts that all identities together may still take beyond [`HOST_ADDRESSES_PER_IDENTITY_MAX`] each.
+    spare_hosts: usize,
     /// Identities that have not fitted even without names. They do without the further addresses of hosts.
     without_hosts: BTreeSet<u32>,
     /// Identities that have got such addresses, and those that lack some.
@@ -51,8 +53,12 @@ impl Budgets {
                 ranges.insert(address.into());
             }
         }
+        let free = RANGES_PER_IDENTITY_MAX.saturating_sub(ranges.len());
+        let nodes = rules.iter().flat_map(|rule| &rule.nodes);
+        ranges.extend(nodes.copied().map(IpNetwork::from));
         let is_without = self.without_hosts.contains(&identity);
-        let most = HOST_ADDRESSES_PER_IDENTITY_MAX * usize::from(!is_without);
+        let most = HOST_ADDRESSES_PER_IDENTITY_MAX.saturating_add(self.spare_hosts)
+            * usize::from(!is_without);
         let before = ranges.len();
         if !add_hosts(rules, most, ranges) {
             self.lacking_hosts.insert(identity);
@@ -60,10 +66,11 @@ impl Budgets {
         if ranges.len() > before {
             self.with_hosts.insert(identity);
         }
+        let beyond = (ranges.len() - before).saturating_sub(HOST_ADDRESSES_PER_IDENTITY_MAX);
+        self.spare_hosts = self.spare_hosts.saturating_sub(beyond);
         let is_new = |address: &IpAddr| !ranges.contains(&IpNetwork::from(*address));
         let named: BTreeSet<IpAddr> = addresses(true).filter(is_new).collect();
         let mut named = Vec::from_iter(named);
-        let free = RANGES_PER_IDENTITY_MAX.saturating_sub(ranges.len());
         let limit = self.limits.get(&identity).map_or(free, |of| free.min(*of));
         if named.len() > limit {
             self.left_out += named.len() - limit;
@@ -98,12 +105,21 @@ impl PolicyRecords {
         held: &HashMap<BlockKey, BlockValue>,
     ) -> Compiled {
         let subjects = subjects.update(&self.subjects);
-        let (mut budgets, mut retries) = (Budgets::default(), 0);
+        let mut budgets = Budgets {
+            spare_hosts: room.blocks_max,
+            ..Budgets::default()
+        };
+        let mut retries = 0;
         loop {
+            let spare = budgets.spare_hosts;
             let mut compiled = self.compile_within(subjects, own, room, held, &mut budgets);
             compiled.fqdn_addresses_left_out = std::mem::take(&mut budgets.left_out);
             compiled.lacking_hosts.append(&mut budgets.lacking_hosts);
             let taken = std::mem::take(&mut budgets.taken);
+            // The hosts of one identity must not take the capacity that another one needs.
+            if !compiled.too_large.is_empty() && std::mem::take(&mut budgets.spare_hosts) < spare {
+                continue;
+            }
             let mut has_shrunk = false;
             for failed in &compiled.too_large {
                 if let Some(count) = taken.get(&failed.identity).filter(|count| **count != 0) {

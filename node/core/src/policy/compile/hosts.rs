@@ -25,7 +25,7 @@ use super::{Compiled, PortSet, RANGES_PER_IDENTITY_MAX, Room, Rule, block_key};
 use crate::policy::nodes::{HostAddress, IDENTITY_CLAIMED, PolicyNode, Role};
 use crate::policy::{IDENTITY_ORPHAN, PolicyRecords};
 
-/// Further addresses of hosts that the policies of one identity may need.
+/// Further addresses of hosts that the policies of one identity get if the node's maps lack capacity for those of all identities.
 pub const HOST_ADDRESSES_PER_IDENTITY_MAX: usize = RANGES_PER_IDENTITY_MAX / 2;
 
 /// The further addresses of all nodes may take this part of a node's ranges.
@@ -116,7 +116,8 @@ impl PolicyRecords {
     /// The rule, followed by rules for the further addresses of the hosts that it means.
     pub(in crate::policy) fn with_hosts(&self, mut rule: Rule, is_deny: bool) -> Vec<Rule> {
         let is_egress = rule.direction == PolicyType::Egress;
-        let has_ranges = !rule.is_for_outside && !rule.blocks.is_empty();
+        let has_ranges =
+            !rule.is_for_outside && (!rule.blocks.is_empty() || !rule.nodes.is_empty());
         let (mut implied, mut excepted, mut rules) = (Hosts::new(), Hosts::new(), Vec::new());
         for node in self
             .nodes
@@ -262,7 +263,7 @@ pub(super) fn add_hosts(rules: &[&Rule], most: usize, ranges: &mut BTreeSet<IpNe
         rules.flat_map(|rule| &rule.hosts)
     };
     let excepted = rules.iter().flat_map(|rule| &rule.excepted_hosts);
-    let limit = RANGES_PER_IDENTITY_MAX.min(ranges.len() + most);
+    let limit = ranges.len().saturating_add(most);
     let mut has_all = true;
     for (ip, identity) in of(true).chain(excepted).chain(of(false)) {
         let range = IpNetwork::from(*ip);

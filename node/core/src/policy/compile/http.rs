@@ -91,7 +91,11 @@ impl HttpRule {
             let hosts = rule.excepted_hosts.keys().copied().map(IpNetwork::from);
             range(*cidr, holes.iter().copied().chain(hosts).collect())
         });
-        let single = rule.addresses.iter().chain(rule.hosts.keys());
+        let single = rule
+            .addresses
+            .iter()
+            .chain(&rule.nodes)
+            .chain(rule.hosts.keys());
         let single = single.map(|address| range((*address).into(), Vec::new()));
         let grant = |ports: &[PortPrefix], peers, ranges| {
             let ports = PortSet::of(ports).ranges_of(PolicyProtocol::Tcp.number());

@@ -1,7 +1,7 @@
 //! Rules that name nodes by their labels.
 
 use clustermesh_api::manifest::CiliumRule;
-use clustermesh_ebpf_abi::IDENTITY_HOST;
+use clustermesh_ebpf_abi::{IDENTITY_HEALTH, IDENTITY_HOST};
 
 use super::*;
 use crate::records::NodeRecord;
@@ -223,4 +223,121 @@ fn the_pods_own_node_needs_a_rule_only_if_policies_are_for_it() {
         let found = [CONTROL, WORKER].map(|own| passes(&tables, &attempt, own.into()));
         assert_eq!(found, expected);
     }
+}
+
+const WORKERS: u16 = 4_000;
+
+/// The underlay, router and health address of a worker.
+fn addresses_of(worker: u16) -> [IpAddr; 3] {
+    let [high, low] = worker.to_be_bytes();
+    [[172, 16, high, low], [10, high, low, 1], [10, high, low, 2]].map(IpAddr::from)
+}
+
+fn large_cluster() -> PolicyRecords {
+    let workers = (0..WORKERS).map(|worker| {
+        let [underlay, routers, health] = addresses_of(worker).map(|ip| vec![ip]);
+        let record = NodeRecord {
+            underlay,
+            routers,
+            health,
+            ..record("worker", WORKER)
+        };
+        PolicyNode::new("here", &format!("w{worker}"), &record, |_| true)
+    });
+    PolicyRecords {
+        nodes: workers.chain([node("west", "control", CONTROL)]).collect(),
+        local_cluster: Some("here".into()),
+        ..records()
+    }
+}
+
+#[test]
+fn a_rule_holds_at_all_addresses_of_4000_nodes() {
+    let cilium = |rules: &str| {
+        let json = format!(r#"{{"endpointSelector":{{}},{rules}}}"#);
+        let rule: CiliumRule = serde_json::from_str(&json).unwrap();
+        Rules::Cilium([rule].into())
+    };
+    let in_tier = r#"{"tier":"Admin","priority":1,"subject":{"namespaces":{}},"egress":[
+        {"action":"Deny","to":[{"nodes":{"matchLabels":{"role":"worker"}}}]}]}"#;
+    let by_network =
+        r#"{"podSelector":{},"ingress":[{"from":[{"ipBlock":{"cidr":"172.16.0.0/12"}}]}]}"#;
+    let (admitted, denied) = ([true, true, false, false], [false, false, false, true]);
+    let cluster = large_cluster();
+    for (rules, direction, expected) in [
+        (
+            cilium(r#""ingress":[{"fromNodes":[{}]}]"#),
+            PolicyType::Ingress,
+            admitted,
+        ),
+        (
+            Rules::Kubernetes(spec(by_network)),
+            PolicyType::Ingress,
+            admitted,
+        ),
+        (
+            cilium(
+                r#""egress":[{"toNodes":[{}],"toPorts":[{"ports":[{"port":"80"}],"rules":{"dns":[{"matchPattern":"*"}]}}]}]"#,
+            ),
+            PolicyType::Egress,
+            admitted,
+        ),
+        (
+            cilium(
+                r#""egress":[{"toEntities":["all"]}],"egressDeny":[{"toNodes":[{"matchLabels":{"role":"worker"}}]}]"#,
+            ),
+            PolicyType::Egress,
+            denied,
+        ),
+        (
+            Rules::InTier(Arc::new(serde_json::from_str(in_tier).unwrap())),
+            PolicyType::Egress,
+            denied,
+        ),
+    ] {
+        let mut records = cluster.clone();
+        records.insert(name("shop/db"), rules.clone());
+        let compiled = records.compile(&[300].into(), Room::OF_KERNEL, &HashMap::new());
+        assert!(
+            compiled.too_large.is_empty() && compiled.lacking_hosts.is_empty(),
+            "{rules:?}"
+        );
+        let [underlay, router, health] = addresses_of(WORKERS - 1);
+        let found = [
+            (IDENTITY_REMOTE_NODE, underlay),
+            (IDENTITY_REMOTE_NODE, router),
+            (IDENTITY_HEALTH, health),
+            (IDENTITY_REMOTE_NODE, IpAddr::from(CONTROL)),
+        ]
+        .map(|(other, address)| {
+            let attempt = Attempt {
+                direction,
+                own: 300,
+                other,
+                protocol: 6,
+                port: 80,
+            };
+            passes(&compiled.tables, &attempt, address)
+        });
+        assert_eq!(found, expected, "{rules:?}");
+    }
+}
+
+#[test]
+fn identities_share_the_capacity_for_further_addresses_of_hosts() {
+    let mut records = large_cluster();
+    let policy =
+        r#"{"podSelector":{},"ingress":[{"from":[{"ipBlock":{"cidr":"172.16.0.0/12"}}]}]}"#;
+    records.policies.insert(name("shop/all"), spec(policy));
+    let room = Room {
+        blocks_max: 5_000,
+        ..ROOM
+    };
+    let compiled = records.compile(&[300, 301].into(), room, &HashMap::new());
+    assert_eq!(compiled.too_large, []);
+    assert_eq!(compiled.lacking_hosts, [300, 301].into());
+    assert_eq!(
+        compiled.tables.blocks.len(),
+        2 * (1 + HOST_ADDRESSES_PER_IDENTITY_MAX)
+    );
 }
