@@ -42,8 +42,8 @@ use clustermesh_api::records::{
     SOURCE_K8S,
 };
 use clustermesh_ebpf_abi::{
-    DIRECTION_EGRESS, DIRECTION_INGRESS, POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS,
-    POLICED_TO_HOST,
+    DIRECTION_EGRESS, DIRECTION_INGRESS, IdentitySplit, POLICED_EGRESS, POLICED_HOST,
+    POLICED_INGRESS, POLICED_TO_HOST,
 };
 use serde::{Deserialize, Serialize};
 
@@ -295,6 +295,8 @@ pub struct PolicyRecords {
     pub issuers: Option<BTreeSet<String>>,
     /// Ports of L7 visibility on which that proxy listens. It would refuse connections to others.
     pub observed_ports: BTreeSet<u16>,
+    /// The mesh's division of identities. With it, a rule for a whole cluster also matches its [anonymous](Numbering::anonymous) pods.
+    pub split: Option<IdentitySplit>,
 }
 
 impl PolicyRecords {

@@ -107,11 +107,12 @@ impl PolicyFeature {
         } else {
             job.kept.clone()
         };
+        let records = with_split(policies, model);
         let mut compile = |own: &BTreeSet<u32>| {
             if self.is_audit() {
                 return (Compiled::default(), 0);
             }
-            let compiled = compiler.compile(policies, own, Room::OF_KERNEL, &inner.tables.blocks);
+            let compiled = compiler.compile(&records, own, Room::OF_KERNEL, &inner.tables.blocks);
             (compiled, compiler.compiled_identities)
         };
         let (mut compiled, count) = compile(&own);
@@ -224,8 +225,9 @@ impl PolicyFeature {
         } = if selected.is_empty() {
             Compiled::default()
         } else {
-            let compile =
-                |all: &PolicyRecords| all.compile(&selected, Room::OF_KERNEL, &HashMap::new());
+            let compile = |all: &PolicyRecords| {
+                with_split(all, model).compile(&selected, Room::OF_KERNEL, &HashMap::new())
+            };
             model.with_audited(compile)
         };
         *self.audited.write().unwrap_or_else(PoisonError::into_inner) = tables;
@@ -338,6 +340,14 @@ impl PolicyFeature {
         for fault in inner.too_large.iter().map(text) {
             error!(fault, "network policies are too large");
         }
+    }
+}
+
+/// The records for a node that may lack the addresses of remote pods.
+fn with_split(records: &PolicyRecords, model: &Snapshot) -> PolicyRecords {
+    PolicyRecords {
+        split: Some(model.numbering().split),
+        ..records.clone()
     }
 }
 

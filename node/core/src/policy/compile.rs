@@ -230,6 +230,7 @@ impl PolicyRecords {
         let mut clusters = tiers::clusters(
             subjects::one_of_each_cluster(&self.subjects).map(|(identity, _)| *identity),
         );
+        subjects.add_lower_halves(&mut clusters);
         clusters.extend(self.has_strict_peers.then_some(super::IDENTITY_CLAIMED));
         let mtls = self.mtls(subjects, own);
         let peer_pods = OnceCell::new();

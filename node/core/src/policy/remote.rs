@@ -117,8 +117,8 @@ impl Numbering {
         set
     }
 
-    /// An entry for a whole cluster names half of its identities, and the anonymous one is in the lower half. That half has no
-    /// entries while the cluster uses none of its numbers.
+    /// An entry for a whole cluster names half of its identities, and the anonymous one is in the lower half. The compiler adds
+    /// that half, but the entries that a node keeps from an earlier release may lack it.
     fn misses_anonymous(self, key: &PolicyKey, tables: &PolicyTables) -> bool {
         self.split == IdentitySplit::CLUSTERS_255
             && key.other & (OTHER_IS_BLOCK | OTHER_IS_CLUSTER | 1) == OTHER_IS_CLUSTER | 1

@@ -104,7 +104,7 @@ impl PolicyRecords {
         room: Room,
         held: &HashMap<BlockKey, BlockValue>,
     ) -> Compiled {
-        let subjects = subjects.update(&self.subjects);
+        let subjects = subjects.update(self);
         let mut budgets = Budgets {
             spare_hosts: room.blocks_max,
             ..Budgets::default()

@@ -40,7 +40,7 @@ impl Compiler {
         held: &HashMap<BlockKey, BlockValue>,
     ) -> Compiled {
         // Also without a compilation, so that no new pod waits for it.
-        self.index.update(&records.subjects);
+        self.index.update(records);
         let updated = self
             .last
             .take()
@@ -106,6 +106,7 @@ impl Last {
             has_proxy,
             issuers,
             observed_ports,
+            split,
         } = now;
         let has_same_settings = (
             *is_enforced_for_node,
@@ -117,11 +118,12 @@ impl Last {
             before.is_enforced_to_node,
             before.has_strict_peers,
             before.has_proxy,
-        ) && (local_cluster, issuers, observed_ports)
+        ) && (local_cluster, issuers, observed_ports, split)
             == (
                 &before.local_cluster,
                 &before.issuers,
                 &before.observed_ports,
+                &before.split,
             );
         let is_in_kernel = self
             .compiled

@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 
 use clustermesh_api::manifest::{LabelSelector, PolicyPort, PolicyType, cilium_label_key};
 use clustermesh_api::records::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
-use clustermesh_ebpf_abi::{IDENTITY_ANY, IdentitySplit, RESERVED_IDENTITY_MAX, all_of_cluster};
+use clustermesh_ebpf_abi::{
+    IDENTITY_ANY, IdentitySplit, OTHER_IS_CLUSTER, RESERVED_IDENTITY_MAX, all_of_cluster,
+};
 
 use super::Rule;
 use super::prefixes::{names_of, port_prefixes};
 use crate::hashes::hash;
-use crate::policy::Subject;
 use crate::policy::meant::Meant;
+use crate::policy::{PolicyRecords, Subject};
 use crate::shared::SharedMap;
 
 /// All identities that rules may mean. Most rules mean pods of one namespace, or with one label.
@@ -19,6 +21,7 @@ pub(in crate::policy) struct Subjects {
     all: SharedMap<u32, Subject>,
     /// The hash of a namespace or a label, and an identity with it. A collision only adds a candidate.
     index: BTreeSet<(u32, u32)>,
+    split: Option<IdentitySplit>,
 }
 
 /// The numbers that have the same [`all_of_cluster`] as this one.
@@ -50,7 +53,9 @@ fn hashes(subject: &Subject) -> impl Iterator<Item = u32> {
 
 impl Subjects {
     /// Follows the identities. The cost is that of their changes since the last call.
-    pub(super) fn update(&mut self, now: &SharedMap<u32, Subject>) -> &Self {
+    pub(super) fn update(&mut self, records: &PolicyRecords) -> &Self {
+        self.split = records.split;
+        let now = &records.subjects;
         let before = std::mem::replace(&mut self.all, now.clone());
         for identity in now.changed_since(&before) {
             for hash in before.get(identity).into_iter().flat_map(hashes) {
@@ -105,6 +110,15 @@ impl Subjects {
         Some(groups[ended].0)
     }
 
+    /// Adds the lower half of each cluster whose upper half is among `others`. The lower one has the cluster's anonymous identity,
+    /// even while the cluster uses none of its numbers.
+    pub(super) fn add_lower_halves(&self, others: &mut BTreeSet<u32>) {
+        if self.split == Some(IdentitySplit::CLUSTERS_255) {
+            let lower = Vec::from_iter(others.range(OTHER_IS_CLUSTER..).map(|half| half & !1));
+            others.extend(lower);
+        }
+    }
+
     /// A rule that allows ports of, or to, everybody or those of certain groups that are meant.
     pub(in crate::policy) fn rule(
         &self,
@@ -128,6 +142,7 @@ impl Subjects {
                 meant.push((identity, subject));
             }
         }
+        self.add_lower_halves(&mut others);
         let names = names_of(ports);
         let mut ports_of_others = Vec::new();
         if direction == PolicyType::Egress && !names.is_empty() {

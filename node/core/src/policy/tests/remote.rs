@@ -19,7 +19,10 @@ const CILIUM: [&str; 4] = [
 ];
 
 fn records(west: impl IntoIterator<Item = (u32, BTreeMap<String, String>)>) -> PolicyRecords {
-    let mut records = PolicyRecords::default();
+    let mut records = PolicyRecords {
+        split: Some(NUMBERING.split),
+        ..PolicyRecords::default()
+    };
     records
         .subjects
         .insert(OWN, subject("shop", &[(CLUSTER_LABEL, "east")]));
@@ -54,6 +57,34 @@ fn only_selectors_with_labels_need_addresses() {
     assert_eq!(compiled(&records, false).1, of(&[WEST | 1]));
     assert_eq!(compiled(&records, true).1, of(&[WEST | 1, WEST | 2]));
     assert_eq!(NUMBERING.remote(WEST..WEST + 9_000), RemoteSet::All);
+}
+
+#[test]
+fn a_rule_for_a_cluster_with_only_high_numbers_needs_no_addresses() {
+    let plain = r#"{"podSelector":{},"egress":[{"to":[{"namespaceSelector":{}}]}]}"#;
+    let in_tier = r#"{"tier":"Admin","priority":1,"subject":{"namespaces":{}},"egress":[
+        {"action":"Accept","to":[{"namespaces":{}}]},{"action":"Deny","to":[{"nodes":{}}]}]}"#;
+    let in_tier = Rules::InTier(Arc::new(serde_json::from_str(in_tier).unwrap()));
+    for rules in [Rules::Kubernetes(spec(plain)), in_tier] {
+        let mut records = records([(40_000, BTreeMap::new())]);
+        records.insert(name("shop/a"), rules);
+        let passes = |tables: &PolicyTables| {
+            let attempt = Attempt {
+                direction: PolicyType::Egress,
+                own: OWN,
+                other: NUMBERING.anonymous(2),
+                protocol: 6,
+                port: 80,
+            };
+            tables.passes(&attempt, ELSEWHERE)
+        };
+        let (tables, need) = compiled(&records, false);
+        assert_eq!((passes(&tables), need), (true, RemoteSet::EMPTY));
+        // With 15 bits, the lower numbers are another cluster's. An earlier release wrote these entries with 16 bits, too.
+        records.split = Some(IdentitySplit::CLUSTERS_511);
+        let (tables, need) = compiled(&records, false);
+        assert_eq!((passes(&tables), need), (false, RemoteSet::All));
+    }
 }
 
 #[test]
