@@ -1,13 +1,13 @@
 //! Compiles only the identities that a change affects, and keeps the entries of the others.
 //!
-//! The result is that of a whole compilation. Identities are independent unless they compete for capacity or use mTLS, and then
-//! all are compiled.
+//! The result is that of a whole compilation. Identities are independent unless they compete for capacity, and then all are compiled.
+//! A changed rule with `authentication` also compiles all, because the peers of the pods that it selects get entries, too.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use clustermesh_api::manifest::PolicyType;
-use clustermesh_ebpf_abi::{BlockKey, BlockValue, IDENTITY_ANY, all_of_cluster};
+use clustermesh_ebpf_abi::{BlockKey, BlockValue, IDENTITY_ANY, POLICED_MTLS, all_of_cluster};
 
 use super::subjects::numbered_like;
 use super::{Compiled, Room, Subjects};
@@ -101,8 +101,7 @@ impl Last {
             is_enforced_to_node,
             local_cluster,
             has_strict_peers,
-            // With mTLS, everything is compiled anyway.
-            has_strict_clients: _,
+            has_strict_clients,
             has_proxy,
             issuers,
             observed_ports,
@@ -112,11 +111,13 @@ impl Last {
             *is_enforced_for_node,
             *is_enforced_to_node,
             *has_strict_peers,
+            *has_strict_clients,
             *has_proxy,
         ) == (
             before.is_enforced_for_node,
             before.is_enforced_to_node,
             before.has_strict_peers,
+            before.has_strict_clients,
             before.has_proxy,
         ) && (local_cluster, issuers, observed_ports, split)
             == (
@@ -133,8 +134,7 @@ impl Last {
             .all(|(key, value)| held.get(key) == Some(value));
         if !has_same_settings
             || !is_in_kernel
-            || now.may_use_mtls(own)
-            || before.may_use_mtls(&self.own)
+            || (now.cilium != before.cilium && !now.authenticating().eq(before.authenticating()))
         {
             return None;
         }
@@ -163,6 +163,7 @@ impl Last {
         if !changed.is_empty() {
             kept = now.unaffected_by(&changed, &before.subjects, kept, room)?;
         }
+        let keeps_members = self.keeps_members(now, &changed, &mut kept);
         let affected = own - &kept;
         let mut compiled = Compiled::default();
         if !affected.is_empty() {
@@ -182,11 +183,17 @@ impl Last {
             return None;
         }
         let Compiled {
-            tables,
+            mut tables,
             dns,
             grants,
+            spiffe_ids,
             ..
         } = self.compiled;
+        let members = Vec::from_iter(tables.entries.extract_if(|key, _| key.own == IDENTITY_ANY));
+        if keeps_members {
+            compiled.tables.entries.extend(members);
+            compiled.spiffe_ids = spiffe_ids;
+        }
         compiled
             .tables
             .keep(&tables, |identity| kept.contains(&identity));
@@ -209,20 +216,42 @@ impl Last {
             .is_separable(room)
             .then_some((compiled, affected.len()))
     }
+
+    /// Whether the lists of mTLS members stay. A node has them while an own identity is a member, and each compilation of a member
+    /// writes them anew. So this takes one member out of `kept` if the `changed` identities may alter them.
+    fn keeps_members(
+        &self,
+        now: &PolicyRecords,
+        changed: &BTreeSet<u32>,
+        kept: &mut BTreeSet<u32>,
+    ) -> bool {
+        let is_member = |identity: &u32| {
+            let policed = self.compiled.tables.policed.get(identity);
+            policed.is_some_and(|of| of.flags & POLICED_MTLS != 0)
+        };
+        let Some(member) = kept.iter().copied().find(is_member) else {
+            return false;
+        };
+        let cluster = now.subjects.get(&member).and_then(Subject::cluster);
+        let may_be_member = |identity: &u32| {
+            let labels = [
+                self.records.subjects.get(identity),
+                now.subjects.get(identity),
+            ];
+            labels
+                .into_iter()
+                .flatten()
+                .any(|of| of.cluster() == cluster || of.mtls_flags() != 0)
+        };
+        let stay = !changed.iter().any(may_be_member);
+        if !stay {
+            kept.remove(&member);
+        }
+        stay
+    }
 }
 
 impl PolicyRecords {
-    fn may_use_mtls(&self, own: &BTreeSet<u32>) -> bool {
-        own.iter()
-            .filter_map(|identity| self.subjects.get(identity))
-            .any(|of| of.mtls_flags() != 0)
-            || self
-                .cilium
-                .values()
-                .flat_map(|rules| rules.iter())
-                .any(|rule| rule.authenticated().is_some())
-    }
-
     /// Whether the same policies select these labels in both.
     pub(in crate::policy) fn selects_like(&self, other: &Self, of: &Subject) -> bool {
         self.selecting(of).eq(other.selecting(of))

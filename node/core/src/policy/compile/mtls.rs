@@ -6,19 +6,19 @@
 //!
 //! A proxy accepts tunnels only from members. The node of a member keeps it from opening one by itself, around its egress rules.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
-use clustermesh_api::manifest::{MTLS_LABEL, MtlsMode, PolicyType};
+use clustermesh_api::manifest::{CiliumRule, LabelSelector, MTLS_LABEL, MtlsMode, PolicyType};
 use clustermesh_api::names::trust_domain_id;
-use clustermesh_api::records::SERVICE_ACCOUNT_LABEL;
+use clustermesh_api::records::{CLUSTER_LABEL, SERVICE_ACCOUNT_LABEL};
 use clustermesh_ebpf_abi::{
-    DIRECTION_EGRESS, DIRECTION_INGRESS, DIRECTION_MTLS, IDENTITY_ANY, POLICED_MTLS,
-    POLICED_MTLS_KNOWN_ONLY, POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT, POLICED_OBSERVED,
-    POLICY_BASE_BITS, PolicyKey, PolicyValue, all_of_cluster,
+    DIRECTION_EGRESS, DIRECTION_INGRESS, DIRECTION_MTLS, IDENTITY_ANY, OTHER_IS_CLUSTER,
+    POLICED_MTLS, POLICED_MTLS_KNOWN_ONLY, POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT,
+    POLICED_OBSERVED, POLICY_BASE_BITS, PolicyKey, PolicyValue, all_of_cluster,
 };
 
 use super::{Compiled, Rule, Share, Subjects};
-use crate::policy::{PolicyRecords, Subject};
+use crate::policy::{PolicyName, PolicyRecords, Subject};
 
 const MEMBER: u32 = POLICED_MTLS | POLICED_OBSERVED;
 
@@ -78,6 +78,21 @@ impl PolicyRecords {
         issuers.is_none_or(|all| cluster.is_some_and(|name| all.contains(name)))
     }
 
+    /// The rules with `authentication`: their policy, their selector, and the connections that must use mTLS.
+    pub(super) fn authenticating(
+        &self,
+    ) -> impl Iterator<Item = (&PolicyName, &LabelSelector, CiliumRule)> {
+        self.cilium.iter().flat_map(|(name, rules)| {
+            rules.iter().filter_map(move |rule| {
+                Some((
+                    name,
+                    rule.endpoint_selector.as_ref()?,
+                    rule.authenticated()?,
+                ))
+            })
+        })
+    }
+
     pub(super) fn mtls(&self, subjects: &Subjects, own: &BTreeSet<u32>) -> Mtls {
         let mut local = own
             .iter()
@@ -85,52 +100,57 @@ impl PolicyRecords {
         let Some(cluster) = local.clone().next().map(Subject::cluster) else {
             return Mtls::default();
         };
-        let near = |is_meant: &dyn Fn(u32, &Subject) -> bool| -> BTreeSet<u32> {
-            let all = self.subjects.iter();
-            all.filter(|(identity, of)| of.cluster() == cluster && is_meant(**identity, of))
-                .map(|(identity, _)| *identity)
-                .collect()
+        let of_cluster = cluster.map(|name| (CLUSTER_LABEL.to_owned(), name.to_owned()));
+        let of_cluster = LabelSelector {
+            match_labels: of_cluster.into_iter().collect(),
+            ..LabelSelector::default()
+        };
+        let is_near = |identity: &u32| {
+            self.subjects
+                .get(identity)
+                .is_some_and(|of| of.cluster() == cluster)
         };
         let mut mtls = Mtls {
             has_svids: self.issues_svids(cluster),
             waived: POLICED_MTLS_KNOWN_ONLY * u32::from(!self.has_strict_clients),
             ..Mtls::default()
         };
-        for (name, rules) in self.cilium.iter() {
-            for whole in rules.iter() {
-                let (Some(required), Some(pods)) =
-                    (whole.authenticated(), &whole.endpoint_selector)
-                else {
-                    continue;
-                };
-                let selected = near(&|_, subject| {
-                    (name.namespace.is_empty() || name.namespace == subject.namespace)
-                        && subject.has_labels_of(pods)
+        for (name, pods, required) in self.authenticating() {
+            let within = (!name.namespace.is_empty()).then_some(&*name.namespace);
+            let mut selected = subjects.among(within, std::iter::once(Some(pods)));
+            selected.retain(|(_, of)| {
+                of.cluster() == cluster
+                    && within.is_none_or(|namespace| namespace == of.namespace())
+                    && of.has_labels_of(pods)
+            });
+            let selected = BTreeSet::from_iter(selected.into_iter().map(|(identity, _)| *identity));
+            if selected.is_empty() {
+                continue;
+            }
+            for rule in self.rules_of_cilium(subjects, &name.namespace, cluster, &required) {
+                let mut peers = BTreeSet::from_iter(rule.others.iter().copied());
+                let is_group =
+                    |other: &u32| *other == IDENTITY_ANY || *other & OTHER_IS_CLUSTER != 0;
+                if peers.iter().any(is_group) {
+                    let mut all = subjects.among(None, std::iter::once(Some(&of_cluster)));
+                    all.retain(|(identity, _)| {
+                        peers.contains(&IDENTITY_ANY) || peers.contains(&all_of_cluster(**identity))
+                    });
+                    peers.extend(all.into_iter().map(|(identity, _)| *identity));
+                }
+                peers.retain(is_near);
+                mtls.members.extend(selected.iter().chain(&peers));
+                mtls.requirements.push(Requirement {
+                    rule,
+                    selected: selected.clone(),
+                    peers,
                 });
-                if selected.is_empty() {
-                    continue;
-                }
-                for rule in self.rules_of_cilium(subjects, &name.namespace, cluster, &required) {
-                    let others: HashSet<u32> = rule.others.iter().copied().collect();
-                    let peers = near(&|identity, _| {
-                        let names = [IDENTITY_ANY, identity, all_of_cluster(identity)];
-                        names.iter().any(|name| others.contains(name))
-                    });
-                    mtls.members.extend(selected.iter().chain(&peers));
-                    mtls.requirements.push(Requirement {
-                        rule,
-                        selected: selected.clone(),
-                        peers,
-                    });
-                }
             }
         }
         if mtls.members.is_disjoint(own) && local.all(|of| of.mtls_mode().is_none()) {
             return Mtls::default();
         }
-        let labelled = self.subjects.iter();
-        let labelled = labelled.filter(|(_, subject)| subject.mtls_mode().is_some());
-        mtls.members.extend(labelled.map(|(identity, _)| identity));
+        mtls.members.extend(subjects.labelled_for_mtls());
         mtls
     }
 }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use clustermesh_api::manifest::{LabelSelector, PolicyPort, PolicyType, cilium_label_key};
+use clustermesh_api::manifest::{
+    LabelSelector, MTLS_LABEL, PolicyPort, PolicyType, cilium_label_key,
+};
 use clustermesh_api::records::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
 use clustermesh_ebpf_abi::{
     IDENTITY_ANY, IdentitySplit, OTHER_IS_CLUSTER, RESERVED_IDENTITY_MAX, all_of_cluster,
@@ -19,7 +21,7 @@ use crate::shared::SharedMap;
 #[derive(Default)]
 pub(in crate::policy) struct Subjects {
     all: SharedMap<u32, Subject>,
-    /// The hash of a namespace or a label, and an identity with it. A collision only adds a candidate.
+    /// The hash of a namespace, a label or the use of mTLS, and an identity with it. A collision only adds a candidate.
     index: BTreeSet<(u32, u32)>,
     split: Option<IdentitySplit>,
 }
@@ -49,6 +51,7 @@ fn hashes(subject: &Subject) -> impl Iterator<Item = u32> {
     labels
         .map(|(key, value)| hash([key, value]))
         .chain([hash([subject.namespace()])])
+        .chain((subject.mtls_flags() != 0).then(|| hash([MTLS_LABEL])))
 }
 
 impl Subjects {
@@ -93,6 +96,16 @@ impl Subjects {
         identities
             .filter_map(|identity| Some((identity, self.all.get(identity)?)))
             .collect()
+    }
+
+    /// The identities whose label asks for mTLS.
+    pub(super) fn labelled_for_mtls(&self) -> impl Iterator<Item = &u32> {
+        let candidates = self.with(hash([MTLS_LABEL]));
+        candidates.filter(|identity| {
+            self.all
+                .get(*identity)
+                .is_some_and(|of| of.mtls_flags() != 0)
+        })
     }
 
     fn with(&self, hash: u32) -> impl Iterator<Item = &u32> {

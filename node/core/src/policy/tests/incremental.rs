@@ -1,5 +1,7 @@
 //! The incremental compiler against the whole one.
 
+use clustermesh_api::manifest::{CiliumRule, MTLS_LABEL};
+
 use super::*;
 use crate::records::NodeRecord;
 
@@ -10,11 +12,13 @@ const KUBERNETES: [&str; 4] = [
     r#""ingress":[{"from":[{"ipBlock":{"cidr":"192.0.2.0/24"}}]}]"#,
     r#""egress":[{"to":[{"podSelector":{"matchLabels":{"app":"db"}}},{"ipBlock":{"cidr":"0.0.0.0/0"}}]}]"#,
 ];
-const CILIUM: [&str; 4] = [
+const CILIUM: [&str; 6] = [
     r#""ingress":[{"fromEntities":["cluster"]}],"ingressDeny":[{"fromEndpoints":[{"matchLabels":{"app":"job"}}]}]"#,
     r#""ingress":[{"fromEndpoints":[{"matchLabels":{"app":"web"}}],"toPorts":[{"ports":[{"port":"80","protocol":"TCP"}],"rules":{"http":[{"method":"GET"}]}}]}]"#,
     r#""egress":[{"toEndpoints":[{"matchLabels":{"app":"db"}}],"toPorts":[{"ports":[{"port":"53"}],"rules":{"dns":[{"matchPattern":"*"}]}}]}]"#,
     r#""ingress":[{"fromEndpoints":[{"matchLabels":{"app":"db"}}],"authentication":{"mode":"required"}}]"#,
+    r#""ingress":[{"fromEntities":["cluster"],"authentication":{"mode":"required"}}]"#,
+    r#""egress":[{"toEndpoints":[{"matchLabels":{"app":"job"}}],"toPorts":[{"ports":[{"port":"80"}]}],"authentication":{"mode":"required"}}]"#,
 ];
 
 fn identity(number: u8) -> u32 {
@@ -22,15 +26,41 @@ fn identity(number: u8) -> u32 {
 }
 
 fn label(records: &mut PolicyRecords, number: u8, app: &str) {
+    label_for_mtls(records, number, app, "disabled");
+}
+
+fn label_for_mtls(records: &mut PolicyRecords, number: u8, app: &str, mode: &str) {
     let cluster = if number < 4 { "east" } else { "west" };
     records.subjects.insert(
         identity(number),
-        subject("shop", &[("app", app), (CLUSTER_LABEL, cluster)]),
+        subject(
+            "shop",
+            &[("app", app), (CLUSTER_LABEL, cluster), (MTLS_LABEL, mode)],
+        ),
     );
 }
 
 fn selecting(field: &str, app: &str, rules: &str) -> String {
     format!(r#"{{"{field}":{{"matchLabels":{{"app":"{app}"}}}},{rules}}}"#)
+}
+
+fn add_cilium(records: &mut PolicyRecords, app: &str, rules: &str) {
+    let rule: CiliumRule =
+        serde_json::from_str(&selecting("endpointSelector", app, rules)).unwrap();
+    records
+        .cilium
+        .insert(name(&format!("shop/{app}")), [rule].into());
+}
+
+/// Returns a function that compares both compilers, and counts the identities that the incremental one has compiled.
+fn counter(own: BTreeSet<u32>) -> impl FnMut(&PolicyRecords) -> usize {
+    let (mut compiler, mut held) = (Compiler::default(), HashMap::new());
+    move |records: &PolicyRecords| {
+        let whole = records.compile(&own, ROOM, &held);
+        assert_eq!(compiler.compile(records, &own, ROOM, &held), whole);
+        held = whole.tables.blocks;
+        compiler.compiled_identities
+    }
 }
 
 fn world() -> (PolicyRecords, BTreeSet<u32>) {
@@ -43,11 +73,8 @@ fn world() -> (PolicyRecords, BTreeSet<u32>) {
 
 #[test]
 fn a_new_identity_recompiles_only_those_whose_rules_name_it() {
-    let ((mut records, own), mut compiler) = (world(), Compiler::default());
-    let mut count = |records: &PolicyRecords| {
-        compiler.compile(records, &own, ROOM, &HashMap::new());
-        compiler.compiled_identities
-    };
+    let (mut records, own) = world();
+    let mut count = counter(own);
     assert_eq!(count(&records), 3);
     records.policies.insert(
         name("shop/db"),
@@ -60,11 +87,29 @@ fn a_new_identity_recompiles_only_those_whose_rules_name_it() {
     assert_eq!(count(&records), 1);
 }
 
+#[test]
+fn with_mtls_a_new_identity_recompiles_only_its_peers_or_one_member() {
+    let (mut records, own) = world();
+    let mut count = counter(own);
+    add_cilium(&mut records, "web", CILIUM[3]);
+    assert_eq!(count(&records), 3);
+    label(&mut records, 5, "job");
+    assert_eq!(count(&records), 0);
+    // One member is compiled for the list of all.
+    label_for_mtls(&mut records, 6, "job", "strict");
+    assert_eq!(count(&records), 1);
+    // No policy selects `db`, but it needs an entry for this new server.
+    label(&mut records, 3, "web");
+    assert_eq!(count(&records), 2);
+    records.cilium.clear();
+    assert_eq!(count(&records), 3);
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(cases(128))]
     #[test]
     fn each_result_is_that_of_a_whole_compilation(
-        steps in prop::collection::vec((0..10_u8, 0..8_u8, select(&APPS[..])), 40),
+        steps in prop::collection::vec((0..11_u8, 0..8_u8, select(&APPS[..])), 40),
         entries_max in select(&[6_usize, 1_000, 1_000][..]),
         is_strict: bool,
     ) {
@@ -75,10 +120,7 @@ proptest! {
             let (policy, which) = (name(&format!("shop/{app}")), usize::from(number % 4));
             match kind {
                 0 => _ = records.policies.insert(policy, spec(&selecting("podSelector", app, KUBERNETES[which]))),
-                1 => {
-                    let rule = serde_json::from_str(&selecting("endpointSelector", app, CILIUM[which])).unwrap();
-                    records.cilium.insert(policy, std::iter::once::<clustermesh_api::manifest::CiliumRule>(rule).collect());
-                }
+                1 => add_cilium(&mut records, app, CILIUM[usize::from(number) % CILIUM.len()]),
                 2 => _ = (records.policies.remove(&policy), records.cilium.remove(&policy)),
                 3 => own = &own ^ &BTreeSet::from([identity(number % 4)]),
                 4 => {
@@ -87,6 +129,7 @@ proptest! {
                     records.nodes = [PolicyNode::new("east", "e2", &node, |_| true).into_strict(&node, false, |_| true)].into();
                 }
                 5 => _ = records.subjects.remove(&identity(number)),
+                6 => label_for_mtls(&mut records, number, app, if app == "db" { "strict" } else { "permissive" }),
                 _ => label(&mut records, number, app),
             }
             let whole = records.compile(&own, room, &held);
