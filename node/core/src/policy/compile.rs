@@ -1,6 +1,7 @@
 //! From policies and labels to the entries of the kernel's maps.
 
 mod alike;
+mod changed_nodes;
 mod cluster_ips;
 mod dns;
 mod fqdn;
@@ -105,6 +106,7 @@ pub struct Compiled {
 }
 
 /// A rule without selectors.
+#[derive(PartialEq, Eq)]
 pub(super) struct Rule {
     direction: PolicyType,
     /// It drops what it names.

@@ -1,5 +1,7 @@
 //! Nodes that rules name by their labels. A node has no labels in the kernel, so such a rule means its addresses.
 
+mod index;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,6 +15,7 @@ use super::{PolicyRecords, reaches};
 use crate::labels::Labels;
 use crate::records::NodeRecord;
 use crate::shared::SharedMap;
+use index::Prefixes;
 
 /// The identity at an address that is a node's only by that node's word. It may as well be an external host's. So a connection
 /// needs the permissions of both, and the denials of either apply. The number is reserved, and Cilium does not use it.
@@ -44,6 +47,38 @@ pub struct PolicyNodes {
     all: SharedMap<PolicyNode, ()>,
     /// This node, VMs, and nodes with further addresses. The others matter only to rules that name addresses or nodes.
     special: SharedMap<PolicyNode, ()>,
+    index: Index,
+}
+
+/// The prefixes of all hosts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Index {
+    own_pods: Prefixes,
+    peer_pods: Prefixes,
+    /// Addresses outside the pod CIDRs.
+    hosts: Prefixes,
+    /// Addresses that a host names although somebody else has them.
+    disputed: Prefixes,
+}
+
+impl Index {
+    fn count(&mut self, node: &PolicyNode, is_added: bool) {
+        let pods = if node.is_of_peer {
+            &mut self.peer_pods
+        } else {
+            &mut self.own_pods
+        };
+        pods.count(node.pod_ranges.iter().copied(), is_added);
+        let outside = node
+            .addresses
+            .iter()
+            .filter(|of| matches!(of.role, Role::Underlay | Role::Other));
+        self.hosts
+            .count(outside.map(|of| IpNetwork::from(of.ip)), is_added);
+        let disputed = node.addresses.iter().filter(|of| !of.is_its_own);
+        self.disputed
+            .count(disputed.map(|of| IpNetwork::from(of.ip)), is_added);
+    }
 }
 
 impl PolicyNodes {
@@ -64,6 +99,42 @@ impl PolicyNodes {
     ) -> impl Iterator<Item = (&'a PolicyNode, bool)> {
         let changed = self.all.changed_since(&before.all).into_iter();
         changed.map(|node| (node, self.all.contains_key(node)))
+    }
+
+    /// Returns the changed nodes as they were and as they are, each with the local node and the index of all nodes.
+    ///
+    /// `None` if more than these decide what rules make of them. That is so for the local node, and for a VM, which rules mean by
+    /// its identity. It is also so for a node whose address another one names, because a denial of that one then includes it.
+    pub(super) fn changed_alone(&self, before: &Self) -> Option<[Self; 2]> {
+        let mut both = [before, self].map(|of| Self::from_iter(of.local().cloned()));
+        for (node, is_added) in self.since(before) {
+            let is_disputed = |ip: IpAddr| {
+                let address = IpNetwork::from(ip);
+                before.index.disputed.has_within(&address)
+                    || self.index.disputed.has_within(&address)
+            };
+            if node.is_local || node.workload.is_some() || node.underlay().any(is_disputed) {
+                return None;
+            }
+            both[usize::from(is_added)].insert(node.clone());
+        }
+        both[0].index = before.index.clone();
+        both[1].index = self.index.clone();
+        Some(both)
+    }
+
+    /// The pod ranges of all peers, or else of this cluster.
+    pub(super) const fn pod_ranges(&self, of_peers: bool) -> &Prefixes {
+        if of_peers {
+            &self.index.peer_pods
+        } else {
+            &self.index.own_pods
+        }
+    }
+
+    /// The addresses of all hosts outside their pod CIDRs.
+    pub(super) const fn network_addresses(&self) -> &Prefixes {
+        &self.index.hosts
     }
 
     pub(super) fn has_special_of(&self, other: &Self) -> bool {
@@ -104,6 +175,7 @@ impl PolicyNodes {
         if let Some(old) = old {
             self.all.remove(&old);
             self.special.remove(&old);
+            self.index.count(&old, false);
         }
         if let Some(new) = new {
             self.insert(new);
@@ -121,6 +193,7 @@ impl PolicyNodes {
         {
             self.special.insert(node.clone(), ());
         }
+        self.index.count(&node, true);
         self.all.insert(node, ());
     }
 }
@@ -284,23 +357,8 @@ impl PolicyNode {
         self.is_local
     }
 
-    pub(super) const fn is_of_peer(&self) -> bool {
-        self.is_of_peer
-    }
-
     pub(super) fn firewalled(&self) -> &[IpAddr] {
         &self.firewalled
-    }
-
-    pub(super) fn pod_ranges(&self) -> &[IpNetwork] {
-        &self.pod_ranges
-    }
-
-    /// Its addresses outside its pod CIDRs.
-    pub(super) fn network_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let addresses = self.addresses.iter();
-        let outside = addresses.filter(|of| matches!(of.role, Role::Underlay | Role::Other));
-        outside.map(|of| of.ip)
     }
 
     pub(super) const fn workload(&self) -> Option<u32> {

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use clustermesh_api::manifest::PolicyType;
 use clustermesh_ebpf_abi::{BlockKey, BlockValue, IDENTITY_ANY, POLICED_MTLS, all_of_cluster};
 
 use super::subjects::numbered_like;
@@ -138,8 +137,7 @@ impl Last {
         {
             return None;
         }
-        let has_same_addresses = *nodes == before.nodes
-            && is_same(names, &before.names)
+        let has_same_addresses = is_same(names, &before.names)
             && is_same(ports, &before.ports)
             && is_same(groups, &before.groups)
             && is_same(gateways, &before.gateways);
@@ -154,6 +152,9 @@ impl Last {
                     && (has_same_addresses || !now.names_addresses(of))
             })
         });
+        if *nodes != before.nodes {
+            kept = now.unaffected_by_nodes(&before.nodes, &kept);
+        }
         let changed = BTreeSet::from_iter(
             subjects
                 .changed_since(&before.subjects)
@@ -259,21 +260,6 @@ impl PolicyRecords {
                 .selecting_of_cilium(of)
                 .eq(other.selecting_of_cilium(of))
             && self.selecting_in_tiers(of) == other.selecting_in_tiers(of)
-    }
-
-    /// False if the policies of these labels only let in pods by their labels.
-    fn names_addresses(&self, of: &Subject) -> bool {
-        for (_, spec) in self.selecting(of) {
-            if spec.is_for(PolicyType::Egress) {
-                return true;
-            }
-            for (_, peers) in spec.rules(PolicyType::Ingress) {
-                if peers.iter().any(|peer| peer.ip_block.is_some()) {
-                    return true;
-                }
-            }
-        }
-        self.selecting_of_cilium(of).next().is_some() || !self.selecting_in_tiers(of).is_empty()
     }
 
     /// Returns those of `own` whose rules mean the `changed` identities as they did `before`.

@@ -58,8 +58,8 @@ impl PolicyRecords {
             let mut blocks = internet.blocks.iter();
             blocks.any(|(whole, holes)| covers(whole, pods) && !holes.iter().any(touches))
         };
-        let mut ranges = self.pod_ranges(false).peekable();
-        if ranges.peek().is_some() && ranges.all(is_whole) {
+        let ranges = self.nodes.pod_ranges(false).widened(is_whole);
+        if !ranges.is_empty() && ranges.iter().all(is_whole) {
             // This needs no exception for each node's addresses in its pod CIDR.
             let cluster = self.subjects.get(&own).map(Subject::cluster);
             let local = self

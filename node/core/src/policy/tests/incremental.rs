@@ -105,8 +105,176 @@ fn with_mtls_a_new_identity_recompiles_only_its_peers_or_one_member() {
     assert_eq!(count(&records), 3);
 }
 
+/// Rules that depend on nodes, each with its kind.
+const FOR_NODES: [(&str, &str); 12] = [
+    (
+        "plain",
+        r#""ingress":[{"from":[{"ipBlock":{"cidr":"0.0.0.0/0"}}]}]"#,
+    ),
+    (
+        "plain",
+        r#""egress":[{"to":[{"ipBlock":{"cidr":"0.0.0.0/0"}}]}]"#,
+    ),
+    (
+        "cilium",
+        r#""ingress":[{"fromNodes":[{"matchLabels":{"role":"control"}}]}]"#,
+    ),
+    (
+        "plain",
+        r#""egress":[{"to":[{"ipBlock":{"cidr":"0.0.0.0/0","except":["10.1.2.0/24"]}}]}]"#,
+    ),
+    (
+        "plain",
+        r#""ingress":[{"from":[{"ipBlock":{"cidr":"10.0.0.0/8","except":["10.1.2.0/23"]}}]}]"#,
+    ),
+    (
+        "plain",
+        r#""ingress":[{"from":[{"ipBlock":{"cidr":"192.0.1.0/24"}}]}]"#,
+    ),
+    (
+        "plain",
+        r#""egress":[{"to":[{"podSelector":{"matchLabels":{"app":"db"}}}]}]"#,
+    ),
+    (
+        "cilium",
+        r#""egress":[{"toEntities":["all"]}],"egressDeny":[{"toNodes":[{"matchLabels":{"role":"control"}}]}]"#,
+    ),
+    (
+        "cilium",
+        r#""egress":[{"toEntities":["all"]}],"egressDeny":[{"toCIDR":["198.51.0.0/16"]}]"#,
+    ),
+    (
+        "cilium",
+        r#""ingress":[{"fromNodes":[{"matchLabels":{"role":"control"}}],"toPorts":[{"ports":[{"port":"80","protocol":"TCP"}],"rules":{"http":[{"method":"GET"}]}}]}]"#,
+    ),
+    (
+        "tier",
+        r#""egress":[{"action":"Deny","to":[{"nodes":{"matchLabels":{"role":"control"}}}]}]"#,
+    ),
+    (
+        "tier",
+        r#""egress":[{"action":"Deny","to":[{"networks":["192.0.2.0/24"]}]}]"#,
+    ),
+];
+
+/// The world with a strict mesh of two nodes in each cluster, and one of [`FOR_NODES`] for each app.
+fn mesh(rules: [usize; 3]) -> (PolicyRecords, BTreeSet<u32>) {
+    let (mut records, own) = world();
+    records.has_strict_peers = true;
+    for (app, (kind, rules)) in APPS.into_iter().zip(rules.map(|place| FOR_NODES[place])) {
+        let policy = name(&format!("shop/{app}"));
+        match kind {
+            "plain" => records.insert(
+                policy,
+                Rules::Kubernetes(spec(&selecting("podSelector", app, rules))),
+            ),
+            "cilium" => add_cilium(&mut records, app, rules),
+            _ => {
+                let pods = selecting("podSelector", app, r#""namespaceSelector":{}"#);
+                let json = format!(
+                    r#"{{"tier":"Admin","priority":1,"subject":{{"pods":{pods}}},{rules}}}"#
+                );
+                records.insert(
+                    policy,
+                    Rules::InTier(Arc::new(serde_json::from_str(&json).unwrap())),
+                );
+            }
+        }
+    }
+    for (cluster, n) in [(1, 0), (1, 1), (2, 0), (2, 1)] {
+        set_node(&mut records, cluster, n, "plain");
+    }
+    (records, own)
+}
+
+/// Sets or removes the node `n` of cluster 1 or 2. The first one of cluster 1 is the local node.
+fn set_node(records: &mut PolicyRecords, cluster: u8, n: u8, shape: &str) {
+    let mut record = NodeRecord {
+        underlay: vec![[192, 0, cluster, n].into()],
+        routers: vec![[10, cluster, n, 1].into()],
+        health: vec![[10, cluster, n, 2].into()],
+        pod_cidrs: vec![format!("10.{cluster}.{n}.0/24").parse().unwrap()],
+        ..NodeRecord::default()
+    };
+    let of_other = IpAddr::from([192, 0, 2, 3]);
+    match shape {
+        "further" => record.other_addresses.push([198, 51, cluster, n].into()),
+        "among pods" => record.underlay = vec![[10, cluster, 200, n].into()],
+        "dual stack" => record
+            .pod_cidrs
+            .push(format!("fd0c:{cluster}:{n}::/64").parse().unwrap()),
+        "claiming" => record.underlay.push(of_other),
+        _ => {}
+    }
+    if matches!(shape, "control" | "claiming") {
+        record.labels = [("role", "control")].into_iter().collect();
+    }
+    let is_its_own = |ip: IpAddr| shape != "claiming" || ip != of_other;
+    let (of, node_name) = (if cluster == 1 { "east" } else { "west" }, format!("n{n}"));
+    let mut node = PolicyNode::new(of, &node_name, &record, is_its_own).into_strict(
+        &record,
+        cluster != 1,
+        is_its_own,
+    );
+    if (cluster, n) == (1, 0) {
+        node = node.into_local();
+    } else if shape == "vm" {
+        node = node.into_workload(identity(4));
+    }
+    records
+        .nodes
+        .set(of, &node_name, (shape != "gone").then_some(node));
+}
+
+#[test]
+fn a_changed_node_recompiles_only_those_whose_rules_it_alters() {
+    let (mut records, own) = mesh([0, 1, 2]);
+    let mut count = counter(own);
+    assert_eq!(count(&records), 3);
+    for (cluster, n, shape, expected) in [
+        (2, 2, "plain", 0),
+        (1, 2, "plain", 0),
+        (2, 1, "gone", 0),
+        (1, 2, "control", 1),
+        // The peer's aggregated pod range shrinks.
+        (2, 2, "among pods", 1),
+        (1, 0, "further", 3),
+    ] {
+        set_node(&mut records, cluster, n, shape);
+        assert_eq!(count(&records), expected, "{cluster} {n} {shape}");
+    }
+}
+
+#[test]
+fn a_new_node_gets_the_denial_of_the_node_that_names_its_address() {
+    let (mut records, own) = mesh([7, 0, 0]);
+    let mut count = counter(own);
+    set_node(&mut records, 1, 1, "claiming");
+    count(&records);
+    set_node(&mut records, 2, 3, "plain");
+    assert_eq!(count(&records), 3);
+}
+
 proptest! {
     #![proptest_config(cases(128))]
+    #[test]
+    fn after_changes_of_nodes_each_result_is_that_of_a_whole_compilation(
+        rules in prop::array::uniform3(0..FOR_NODES.len()),
+        steps in prop::collection::vec(
+            (1..3_u8, 0..4_u8, select(vec!["plain", "gone", "control", "further", "among pods", "dual stack", "claiming", "vm"]), any::<bool>()),
+            20,
+        ),
+    ) {
+        let (mut records, own) = mesh(rules);
+        let mut compare = counter(own);
+        for (cluster, n, shape, is_compiled) in steps {
+            set_node(&mut records, cluster, n, shape);
+            if is_compiled {
+                compare(&records);
+            }
+        }
+    }
+
     #[test]
     fn each_result_is_that_of_a_whole_compilation(
         steps in prop::collection::vec((0..11_u8, 0..8_u8, select(&APPS[..])), 40),
