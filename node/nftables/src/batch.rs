@@ -221,8 +221,12 @@ impl Batch {
     }
 
     fn on_elements(&mut self, kind: u16, flags: u16, set: &Set, id: Option<u32>) {
-        for entries in set.entries.chunks(ENTRIES_PER_MESSAGE) {
-            let list = entries.iter().fold(Attributes::new(), Attributes::and);
+        let entries = Vec::from_iter(set.entries.iter().map(|entry| &entry.0));
+        for chunk in entries.chunks(ENTRIES_PER_MESSAGE) {
+            let list = chunk
+                .iter()
+                .copied()
+                .fold(Attributes::new(), Attributes::and);
             let mut all = Attributes::new().string(NFTA_SET_ELEM_LIST_SET, &set.name);
             if let Some(id) = id {
                 all = all.number(NFTA_SET_ELEM_LIST_SET_ID, id);

@@ -1,5 +1,6 @@
 //! Sets and their elements.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -106,8 +107,27 @@ pub struct Set {
     key: Type,
     value: Option<Type>,
     capacity: Option<usize>,
-    /// Items of the element list. Both ends of an interval are in one entry, so that no message ends between them.
-    pub(crate) entries: Vec<Attributes>,
+    pub(crate) entries: BTreeSet<Entry>,
+}
+
+/// Items of the element list. Both ends of an interval are in one entry, so that no message ends between them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Entry(pub(crate) Attributes);
+
+impl Ord for Entry {
+    /// By key, so that the kernel gets intervals in the order in which `nft` sends them.
+    fn cmp(&self, other: &Self) -> Ordering {
+        /// The headers of the item, of its key, and of the key's value.
+        const KEY_AT: usize = 12;
+        let (one, two) = (self.0.as_bytes(), other.0.as_bytes());
+        (one.get(KEY_AT..), one).cmp(&(two.get(KEY_AT..), two))
+    }
+}
+
+impl PartialOrd for Entry {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 impl Set {
@@ -142,16 +162,13 @@ impl Set {
 
     /// Removes and adds the elements of the sets with its name, as [`Batch::amend`](crate::Batch::amend) does in the kernel.
     pub fn amend(&mut self, gone: &[Self], come: &[Self]) {
-        for set in gone
-            .iter()
-            .filter(|of| of.name == self.name && !of.entries.is_empty())
-        {
-            let gone = BTreeSet::from_iter(set.encoded_elements());
-            self.entries
-                .retain(|entry| !gone.contains(entry.as_bytes()));
+        for set in gone.iter().filter(|of| of.name == self.name) {
+            for entry in &set.entries {
+                self.entries.remove(entry);
+            }
         }
         for set in come.iter().filter(|of| of.name == self.name) {
-            self.entries.extend_from_slice(&set.entries);
+            self.entries.extend(set.entries.iter().cloned());
         }
     }
 
@@ -188,7 +205,7 @@ impl Set {
 
     /// Returns its elements as parts of a netlink list, the form in which the kernel also dumps them.
     pub fn encoded_elements(&self) -> impl ExactSizeIterator<Item = &[u8]> {
-        self.entries.iter().map(Attributes::as_bytes)
+        self.entries.iter().map(|entry| entry.0.as_bytes())
     }
 
     pub(crate) fn anonymous(kind: Type, keys: &BTreeSet<Vec<u8>>) -> Self {
@@ -219,14 +236,14 @@ impl Set {
         }
     }
 
-    const fn new(name: String, flags: u32, key: Type, entries: Vec<Attributes>) -> Self {
+    fn new(name: String, flags: u32, key: Type, entries: Vec<Attributes>) -> Self {
         Self {
             name,
             flags,
             key,
             value: None,
             capacity: None,
-            entries,
+            entries: entries.into_iter().map(Entry).collect(),
         }
     }
 
@@ -338,6 +355,36 @@ mod tests {
     use proptest::test_runner::RngSeed;
 
     use super::*;
+
+    #[test]
+    fn an_amended_set_equals_the_whole_one_and_stays_in_order() {
+        let cidrs = |texts: &[&str]| {
+            Vec::from_iter(texts.iter().map(|of| of.parse::<IpNetwork>().unwrap()))
+        };
+        let part = |texts: &[&str]| {
+            let ranges = cidrs(texts)
+                .into_iter()
+                .map(|of| of.network()..=of.broadcast());
+            [Set::intervals("all", Ip::V4, ranges)]
+        };
+        let mut set = Set::networks(
+            "all",
+            Ip::V4,
+            cidrs(&["10.1.0.0/16", "10.5.0.0/16", "255.0.0.0/8"]),
+        );
+        set.amend(
+            &part(&["10.5.0.0/16"]),
+            &part(&["10.4.0.0/15", "9.0.0.0/8"]),
+        );
+        let all = cidrs(&["9.0.0.0/8", "10.1.0.0/16", "10.4.0.0/15", "255.0.0.0/8"]);
+        // The gap's marker and the interval without an end have other lengths than the rest.
+        let sorted = intervals(Ip::V4, all.clone());
+        assert!(
+            set.encoded_elements()
+                .eq(sorted.iter().map(Attributes::as_bytes))
+        );
+        assert_eq!(set, Set::networks("all", Ip::V4, all));
+    }
 
     proptest! {
         #![proptest_config(ProptestConfig {
