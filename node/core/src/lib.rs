@@ -7,6 +7,7 @@
 //! [`records`] and [`kernel`] hold the values that go in and come out. The other directories have the decisions of the
 //! agent's feature of the same name.
 
+mod addresses;
 pub mod announce;
 pub mod change;
 pub mod connector;

@@ -2,13 +2,11 @@
 //!
 //! Pod CIDRs are mostly adjacent, so they merge into few intervals. Addresses of nodes are scattered, so they get a hash set.
 
-use std::net::IpAddr;
-
 use clustermesh_nftables::{Ip, Set};
 use ipnetwork::IpNetwork;
 
+use crate::addresses::Addresses;
 use crate::intervals::Intervals;
-use crate::shared::SharedMap;
 
 /// The name of the sets of CIDRs.
 pub const RANGES: &str = "mesh";
@@ -18,8 +16,7 @@ pub const ADDRESSES: &str = "nodes";
 /// The elements. Clones share their memory.
 #[derive(Clone, Default)]
 pub struct Members {
-    /// Counts the nodes that have each.
-    addresses: SharedMap<IpAddr, u32>,
+    addresses: Addresses,
     networks: Intervals,
 }
 
@@ -37,20 +34,16 @@ impl Members {
     #[must_use]
     pub fn sets(&self) -> Vec<Set> {
         let ranges = Ip::BOTH.map(|ip| self.networks.set(RANGES, ip));
-        let addresses =
-            Ip::BOTH.map(|ip| Set::addresses(ADDRESSES, ip, self.addresses.keys().copied()));
+        let addresses = Ip::BOTH.map(|ip| self.addresses.set(ADDRESSES, ip));
         ranges.into_iter().chain(addresses).collect()
     }
 
     /// The same sets, with only the elements that `other` lacks.
     #[must_use]
     pub fn sets_beyond(&self, other: &Self) -> Vec<Set> {
-        let changed = self.addresses.changed_since(&other.addresses).into_iter();
-        let addresses = changed
-            .copied()
-            .filter(|ip| !other.addresses.contains_key(ip));
         let ranges = Ip::BOTH.map(|ip| self.networks.set_beyond(&other.networks, RANGES, ip));
-        let addresses = Ip::BOTH.map(|ip| Set::addresses(ADDRESSES, ip, addresses.clone()));
+        let addresses =
+            Ip::BOTH.map(|ip| self.addresses.set_beyond(&other.addresses, ADDRESSES, ip));
         ranges.into_iter().chain(addresses).collect()
     }
 }

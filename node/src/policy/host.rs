@@ -398,7 +398,7 @@ mod tests {
     use clustermesh_node_core::records::NodeRecord;
 
     use super::*;
-    use crate::netlink::test_support::{assert_ruleset, in_own_namespace, ruleset};
+    use crate::netlink::test_support::{assert_ruleset, in_own_namespace, nft, ruleset};
 
     /// The table of node `e9` for one rule.
     fn rules(rule: &str) -> Option<Table> {
@@ -468,6 +468,12 @@ mod tests {
             "egress":[{"toEndpoints":[{"matchLabels":{"app":"web"}}],"toPorts":[{"ports":[{"port":"443"}]}]}],
             "egressDeny":[{"toCIDR":["203.0.113.0/24"]}]}"#;
         in_own_namespace(async move {
+            // Earlier releases have left interval sets, which the kernel cannot redefine.
+            nft("table inet clustermesh_host {
+                set nodes_ip { type ipv4_addr; flags interval; elements = { 192.0.2.7 }; }
+                set mesh_ip { type ipv4_addr; flags interval; }
+                chain coming { ip saddr @nodes_ip ip saddr @mesh_ip accept; }
+            }");
             write(rules(rule)).await;
             assert_ruleset(include_str!("host/expected.nft"));
             write(None).await;
@@ -481,11 +487,13 @@ mod tests {
             "toPorts":[{"ports":[{"port":"0","protocol":"VRRP"},{"port":"0","protocol":"UDP"}]}]}]}"#;
         let text = listed(rule);
         for protocol in [["vrrp", "112"], ["udp", "17"]] {
-            let is_rule = |line: &str| {
-                let mut ends = protocol.iter().map(|name| format!("l4proto {name} accept"));
-                line.contains("@mesh") && ends.any(|end| line.ends_with(&end))
-            };
-            assert!(text.lines().any(is_rule), "{text}");
+            for set in ["@pods", "@hosts"] {
+                let is_rule = |line: &str| {
+                    let mut ends = protocol.iter().map(|name| format!("l4proto {name} accept"));
+                    line.contains(set) && ends.any(|end| line.ends_with(&end))
+                };
+                assert!(text.lines().any(is_rule), "{text}");
+            }
         }
     }
 

@@ -350,6 +350,10 @@ impl PolicyRecords {
         let no_nodes = machines(&|_, _| !side.is_deny);
         let foreign = machines(&|node, _| !side.is_deny && node.name_in(host.cluster).is_none());
         let selected = machines(&|_, identity| meant.contains(&identity));
+        let external = |of: Rule, ip: Ip| {
+            MESH.into_iter()
+                .fold(of, |of, set| of.not_in_set(end, ip, set))
+        };
         let mut others = Vec::new();
         for ip in Ip::BOTH {
             let among = |set| Rule::new().in_set(end, ip, set);
@@ -357,10 +361,10 @@ impl PolicyRecords {
                 |all: &[IpNetwork]| among(NODES).address_not_in(end, ip, all.iter().copied());
             for entity in entities {
                 match entity {
-                    CiliumEntity::World => others.push(Rule::new().not_in_set(end, ip, MESH)),
+                    CiliumEntity::World => others.push(external(Rule::new(), ip)),
                     CiliumEntity::RemoteNode => others.push(nodes_but(&no_nodes)),
                     CiliumEntity::Cluster => others.extend([nodes_but(&foreign), among(OWN)]),
-                    CiliumEntity::ClusterMesh => others.push(among(MESH)),
+                    CiliumEntity::ClusterMesh => others.extend(MESH.map(among)),
                     // The node may always send to it.
                     CiliumEntity::KubeApiserver if side.direction == PolicyType::Ingress => {
                         let senders = self.senders_of_api_server(Some(host.cluster), side.is_deny);
@@ -387,7 +391,7 @@ impl PolicyRecords {
             let further = self.further_addresses().map(|(address, _)| address);
             others.push(Rule::new().address_in(end, ip, further.filter(is_meant)));
             // Ranges mean the world, as they do for pods.
-            let world = Rule::new().address(end, whole).not_in_set(end, ip, MESH);
+            let world = external(Rule::new().address(end, whole), ip);
             others.push(world.address_not_in(end, ip, holes));
         }
         let nodes: Vec<&LabelSelector> = side.nodes.into_iter().flatten().collect();
@@ -422,12 +426,12 @@ impl PolicyRecords {
         all.extend(host.pods.iter().map(to_pods));
         for (ip, ping) in PINGS {
             let to = |set| rule().in_set(Destination, ip, set);
-            all.extend([
-                // Nodes ask each other whether they live, at addresses that lie among those of pods.
-                to(MESH).icmp(ip, &[ping]),
-                to(MESH).ports(&[Tcp], Destination, &[KNOCK_PORT]),
-                to(NODES),
-            ]);
+            // Nodes ask each other whether they live, at addresses that lie among those of pods.
+            for set in MESH {
+                all.push(to(set).icmp(ip, &[ping]));
+                all.push(to(set).ports(&[Tcp], Destination, &[KNOCK_PORT]));
+            }
+            all.push(to(NODES));
         }
         // There, people change policies on Kubernetes. Before this chain, kube-proxy replaces the service's address.
         for server in self.names.of(API_SERVER_NAME) {

@@ -98,7 +98,7 @@ proptest! {
             assert!(model.policies().nodes == model.policy_nodes().into());
             let [gone, come] = host_sets.follow(model.policies(), &[], model.mesh_prefixes_since(&before).unwrap()).unwrap();
             assert!(gone.iter().chain(&come).all(|set| set.encoded_elements().len() <= 12));
-            assert_eq!(sets.len(), 8);
+            assert_eq!(sets.len(), 10);
             for (set, whole) in sets.iter_mut().zip(whole(&model).sets()) {
                 set.amend(&gone, &come);
                 assert!(BTreeSet::from_iter(set.encoded_elements()) == whole.encoded_elements().collect());

@@ -3,6 +3,7 @@
 use clustermesh_nftables::{Ip, Set};
 use ipnetwork::IpNetwork;
 
+use crate::addresses::Addresses;
 use crate::encryption::mesh_prefixes::{MeshPrefix, PrefixKind};
 use crate::intervals::Intervals;
 use crate::policy::nodes::PolicyNodes;
@@ -12,8 +13,12 @@ use crate::policy::{PolicyNode, PolicyRecords};
 pub(super) const NODES: &str = "nodes";
 /// This cluster's pods.
 pub(super) const OWN: &str = "own";
-/// Everybody in the mesh.
-pub(super) const MESH: &str = "mesh";
+/// The pods of all clusters.
+const PODS: &str = "pods";
+/// [`NODES`], and the underlay addresses that two nodes claim or that belong to an unusable one.
+const HOSTS: &str = "hosts";
+/// Everybody in the mesh is in one of these.
+pub(super) const MESH: [&str; 2] = [PODS, HOSTS];
 /// The nodes of peers. Only [`PolicyRecords::has_strict_peers`] needs it.
 pub(super) const PEERS: &str = "peers";
 
@@ -24,12 +29,13 @@ pub(super) fn is_peer(node: &PolicyNode, cluster: &str) -> bool {
 /// The elements, and what they were made from. Clones share their memory.
 #[derive(Clone, Default)]
 pub struct HostSets {
-    nodes: Intervals,
+    nodes: Addresses,
+    hosts: Addresses,
+    peers: Option<Addresses>,
     own: Intervals,
-    mesh: Intervals,
-    peers: Option<Intervals>,
+    pods: Intervals,
     cluster: Box<str>,
-    pods: Vec<IpNetwork>,
+    local_pods: Vec<IpNetwork>,
     known: PolicyNodes,
 }
 
@@ -42,14 +48,14 @@ impl HostSets {
         mesh: impl IntoIterator<Item = MeshPrefix>,
     ) -> Self {
         let mut sets = Self {
-            peers: records.has_strict_peers.then(Intervals::default),
+            peers: records.has_strict_peers.then(Addresses::default),
             cluster: cluster.into(),
-            pods: pods.to_vec(),
+            local_pods: pods.to_vec(),
             ..Self::default()
         };
         for prefix in pods {
             sets.own.count(*prefix, true);
-            sets.mesh.count(*prefix, true);
+            sets.pods.count(*prefix, true);
         }
         sets.count(records, mesh.into_iter().map(|prefix| (prefix, true)));
         sets
@@ -63,7 +69,7 @@ impl HostSets {
         pods: &[IpNetwork],
         mesh: Vec<(MeshPrefix, bool)>,
     ) -> Option<[Vec<Set>; 2]> {
-        if self.pods != pods || self.peers.is_some() != records.has_strict_peers {
+        if self.local_pods != pods || self.peers.is_some() != records.has_strict_peers {
             return None;
         }
         let before = self.clone();
@@ -73,48 +79,57 @@ impl HostSets {
 
     fn count(&mut self, records: &PolicyRecords, mesh: impl Iterator<Item = (MeshPrefix, bool)>) {
         for (member, is_added) in mesh {
-            self.mesh.count(member.prefix, is_added);
+            match member.kind {
+                PrefixKind::Pods => self.pods.count(member.prefix, is_added),
+                PrefixKind::Node => self.hosts.count(member.prefix.ip(), is_added),
+            }
             if member.kind == PrefixKind::Pods && member.cluster == self.cluster {
                 self.own.count(member.prefix, is_added);
             }
         }
         let before = std::mem::replace(&mut self.known, records.nodes.clone());
         for (node, is_added) in records.nodes.since(&before) {
-            for prefix in node.prefixes() {
-                self.nodes.count(prefix, is_added);
-                self.mesh.count(prefix, is_added);
+            for address in node.prefixes().map(|host| host.ip()) {
+                self.nodes.count(address, is_added);
+                self.hosts.count(address, is_added);
                 if let Some(peers) = self.peers.as_mut().filter(|_| is_peer(node, &self.cluster)) {
-                    peers.count(prefix, is_added);
+                    peers.count(address, is_added);
                 }
             }
         }
     }
 
-    fn named(&self) -> impl Iterator<Item = (&'static str, Ip, &Intervals)> {
-        Ip::BOTH.into_iter().flat_map(|ip| {
-            let always = [
-                (NODES, ip, &self.nodes),
-                (OWN, ip, &self.own),
-                (MESH, ip, &self.mesh),
-            ];
-            always
-                .into_iter()
-                .chain(self.peers.as_ref().map(|peers| (PEERS, ip, peers)))
-        })
-    }
-
     /// The sets with all elements.
     #[must_use]
     pub fn sets(&self) -> Vec<Set> {
-        self.named()
-            .map(|(name, ip, of)| of.set(name, ip))
-            .collect()
+        let mut sets = Vec::new();
+        for ip in Ip::BOTH {
+            sets.extend(self.addresses().map(|(name, of)| of.set(name, ip)));
+            sets.extend(self.ranges().map(|(name, of)| of.set(name, ip)));
+        }
+        sets
     }
 
     fn beyond(&self, other: &Self) -> Vec<Set> {
-        let pairs = self.named().zip(other.named());
-        pairs
-            .map(|((name, ip, of), (_, _, other))| of.set_beyond(other, name, ip))
-            .collect()
+        let mut sets = Vec::new();
+        for ip in Ip::BOTH {
+            for ((name, of), (_, other)) in self.addresses().zip(other.addresses()) {
+                sets.push(of.set_beyond(other, name, ip));
+            }
+            for ((name, of), (_, other)) in self.ranges().zip(other.ranges()) {
+                sets.push(of.set_beyond(other, name, ip));
+            }
+        }
+        sets
+    }
+
+    fn addresses(&self) -> impl Iterator<Item = (&'static str, &Addresses)> {
+        [(NODES, &self.nodes), (HOSTS, &self.hosts)]
+            .into_iter()
+            .chain(self.peers.as_ref().map(|of| (PEERS, of)))
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = (&'static str, &Intervals)> {
+        [(OWN, &self.own), (PODS, &self.pods)].into_iter()
     }
 }

@@ -1,0 +1,31 @@
+//! Single addresses that come and go, as the elements of an nftables hash set.
+//!
+//! Scattered addresses do not belong into an interval set, because a commit may cost the kernel a pass over all of its intervals.
+
+use std::net::IpAddr;
+
+use clustermesh_nftables::{Ip, Set};
+
+use crate::shared::SharedMap;
+
+/// Counts the holders of each address. Clones share their memory.
+#[derive(Clone, Default)]
+pub(crate) struct Addresses(SharedMap<IpAddr, u32>);
+
+impl Addresses {
+    /// Notes that an address has one more holder, or one less.
+    pub(crate) fn count(&mut self, address: IpAddr, is_added: bool) {
+        self.0.count(address, is_added);
+    }
+
+    /// The set with all elements.
+    pub(crate) fn set(&self, name: &str, ip: Ip) -> Set {
+        Set::addresses(name, ip, self.0.keys().copied())
+    }
+
+    /// The same set, with only the elements that `other` lacks.
+    pub(crate) fn set_beyond(&self, other: &Self, name: &str, ip: Ip) -> Set {
+        let changed = self.0.changed_since(&other.0).into_iter().copied();
+        Set::addresses(name, ip, changed.filter(|of| !other.0.contains_key(of)))
+    }
+}
