@@ -101,8 +101,14 @@ impl Written {
         let (Some(rules), Some((now, pods))) = (&wanted.table, &wanted.basis) else {
             return keeper.keep(Wanted::Absent).await;
         };
+        let needs_health = wanted
+            .own_traffic
+            .as_ref()
+            .is_some_and(|of| of.needs_health);
         let followed = before.sets.and_then(|(mut sets, seen)| {
-            let changes = sets.follow(now.policies(), pods, now.mesh_prefixes_since(&seen)?)?;
+            let mesh = now.mesh_prefixes_since(&seen)?;
+            let health = needs_health.then(|| now.health_addresses_since(Some(&*seen)));
+            let changes = sets.follow(now.policies(), pods, mesh, health)?;
             Some((sets, changes))
         });
         let is_amended = match &followed {
@@ -113,7 +119,16 @@ impl Written {
         };
         let sets = match followed {
             Some((sets, _)) => sets,
-            None => HostSets::new(now.policies(), cluster, pods, now.prefixes_of_nodes()),
+            None => {
+                let health = needs_health.then(|| now.health_addresses_since(None));
+                HostSets::new(
+                    now.policies(),
+                    cluster,
+                    pods,
+                    now.prefixes_of_nodes(),
+                    health,
+                )
+            }
         };
         let outcome = if is_amended {
             keeper.keep(Wanted::Unknown).await
@@ -439,7 +454,7 @@ mod tests {
             own_traffic: &OwnTraffic::default(),
             mode: HostMode::Drop,
         })?;
-        let sets = HostSets::new(&records, "east", &own_pods, []).sets();
+        let sets = HostSets::new(&records, "east", &own_pods, [], None).sets();
         Some(Table { sets, ..rules })
     }
 

@@ -1,6 +1,7 @@
 //! The changes of nodes between two snapshots, so that a task's work follows the changes instead of the size of the mesh.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
 use ipnetwork::IpNetwork;
@@ -10,6 +11,7 @@ use super::nodes::{RemoteNode, routable};
 use super::sources::OWN;
 use crate::health::reachability::{NodeName, SMALL_MESH_NODES_MAX};
 use crate::kernel::tables::ipcache_key;
+use crate::shared::SharedMap;
 
 /// New values by their keys; `None` for one that is gone.
 pub type Delta<K, V> = Vec<(K, Option<V>)>;
@@ -78,6 +80,28 @@ impl Model {
     pub(super) fn remote_node_at(&self, index: u32) -> Option<RemoteNode<'_>> {
         let (cluster, name) = self.node_at(index)?;
         self.remote_node(cluster, name)
+    }
+
+    /// The changes of other nodes' health addresses, with true for those that have come. Without `before` all have. VMs do not count.
+    #[must_use]
+    pub fn health_addresses_since(&self, before: Option<&Self>) -> Vec<(IpAddr, bool)> {
+        let none = SharedMap::new();
+        let (new, old) = (
+            &self.nodes.by_name,
+            before.map_or(&none, |of| &of.nodes.by_name),
+        );
+        let mut changes = Vec::new();
+        for name in new.changed_since(old) {
+            for (node, is_added) in [(new.get(name), true), (old.get(name), false)] {
+                if let Some(node) = node
+                    && node.index.is_some_and(|index| index != NODE_INDEX_LOCAL)
+                    && node.record.machine_key.is_none()
+                {
+                    changes.extend(node.record.health.iter().map(|ip| (*ip, is_added)));
+                }
+            }
+        }
+        changes
     }
 
     /// The changes of [`Self::remote_pod_cidrs`]; `None` if the caller must read all.

@@ -31,6 +31,7 @@ mod local_networks;
 mod mesh_prefixes;
 mod nat64;
 mod nodes;
+mod own_traffic;
 mod paths;
 mod peers;
 mod pods;

@@ -15,13 +15,15 @@ use clustermesh_api::manifest::{
 use clustermesh_ebpf_abi::{DNAT_ONLY_MARK_BIT, DNS_UPSTREAM_MARK, MARK_MASK};
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Sctp, Tcp, Udp};
-use clustermesh_nftables::{Chain, Direction, Hook, Ip, Rule, Table, TableId, ct, priority};
+use clustermesh_nftables::{
+    Chain, Direction, Hook, Ip, Protocol, Rule, Table, TableId, ct, priority,
+};
 use ipnetwork::IpNetwork;
 
 use super::names::API_SERVER_NAME;
 use super::{DIRECTIONS, PolicyName, PolicyNode, PolicyRecords, PolicyRef, reaches};
 pub use sets::HostSets;
-use sets::{MESH, NODES, OWN};
+use sets::{HEALTH, MESH, NODES, OWN};
 
 /// A node, and everything that passes whatever policies say.
 #[derive(Clone, Copy, Debug)]
@@ -61,9 +63,19 @@ pub struct OwnTraffic {
     pub coming: Vec<Rule>,
     /// From the host.
     pub going: Vec<Rule>,
+    /// Whether the [`HostSets`] must have the health addresses of other nodes.
+    pub needs_health: bool,
 }
 
 impl OwnTraffic {
+    /// Adds the clients of other nodes' NodePorts, whose backend is at these ports. SNAT gives them the health address of their node.
+    pub(crate) fn add_node_ports(&mut self, pod_devices: &str, protocol: Protocol, ports: &[u16]) {
+        let from_nodes = Ip::BOTH.map(|ip| Rule::new().iif(pod_devices).in_set(Source, ip, HEALTH));
+        self.coming
+            .extend(from_nodes.map(|of| of.ports(&[protocol], Destination, ports)));
+        self.needs_health = true;
+    }
+
     /// Adds the nodes as clients of flows, so that a policy's drops can be read. They need a certificate.
     pub fn add_flows(&mut self, port: u16) {
         let from_nodes = Ip::BOTH.map(|ip| Rule::new().in_set(Source, ip, NODES));

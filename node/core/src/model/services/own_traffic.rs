@@ -7,7 +7,7 @@ use clustermesh_api::manifest::{ListenerProtocol, PolicyProtocol, StoredManifest
 use clustermesh_ebpf_abi::{INGRESS_MARK, MARK_MASK, PROBE_MARK};
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Tcp, Udp};
-use clustermesh_nftables::{Ip, Rule, tcp};
+use clustermesh_nftables::{Rule, tcp};
 
 use super::{Model, OWN};
 use crate::policy::OwnTraffic;
@@ -19,7 +19,11 @@ impl Model {
     /// That traffic of this node. The mesh's packets come by `pod_devices`.
     #[must_use]
     pub fn own_traffic(&self, pod_devices: &str) -> OwnTraffic {
-        let mut coming = self.traffic_of_services(pod_devices);
+        let OwnTraffic {
+            mut coming,
+            needs_health,
+            ..
+        } = self.traffic_of_services(pod_devices);
         let mut going = vec![
             Rule::new().mark(MARK_MASK, &[PROBE_MARK]),
             // The policies of gateways and backends judge these.
@@ -62,7 +66,11 @@ impl Model {
                 going.extend(policy.object.spec.checks.iter().copied().map(to));
             }
         }
-        OwnTraffic { coming, going }
+        OwnTraffic {
+            coming,
+            going,
+            needs_health,
+        }
     }
 
     /// Names the gateways' listeners on this node that its host policies close to external clients.
@@ -100,7 +108,7 @@ impl Model {
     }
 
     /// Health checks of load balancers, and the clients of other nodes' NodePorts whose backend is this host.
-    fn traffic_of_services(&self, pod_devices: &str) -> Vec<Rule> {
+    fn traffic_of_services(&self, pod_devices: &str) -> OwnTraffic {
         let own = self.nodes.get(OWN, &self.settings.node);
         let (mut health_ports, mut served) = (Vec::new(), BTreeSet::new());
         for (service, declared) in self.services.declarations() {
@@ -119,7 +127,10 @@ impl Model {
                 }
             }
         }
-        let mut rules = vec![Rule::new().ports(&[Tcp], Destination, &health_ports)];
+        let mut traffic = OwnTraffic {
+            coming: vec![Rule::new().ports(&[Tcp], Destination, &health_ports)],
+            ..OwnTraffic::default()
+        };
         for protocol in [Tcp, Udp] {
             let ports = Vec::from_iter(
                 served
@@ -127,22 +138,10 @@ impl Model {
                     .filter(|of| of.0 == protocol as u8)
                     .map(|of| of.1),
             );
-            if ports.is_empty() {
-                continue;
+            if !ports.is_empty() {
+                traffic.add_node_ports(pod_devices, protocol, &ports);
             }
-            // SNAT gives those clients the health address of their node.
-            let nodes = self
-                .remote_nodes()
-                .filter(|of| of.record.machine_key.is_none());
-            let senders =
-                BTreeSet::from_iter(nodes.flat_map(|of| of.record.health.iter().copied()));
-            rules.extend(Ip::BOTH.map(|ip| {
-                Rule::new()
-                    .iif(pod_devices)
-                    .address_in(Source, ip, senders.iter().copied())
-                    .ports(&[protocol], Destination, &ports)
-            }));
         }
-        rules
+        traffic
     }
 }

@@ -59,7 +59,7 @@ proptest! {
         model.apply(Change::Policy { policy, spec: Some(Arc::default()) });
         model.policies.set_defaults(crate::records::Defaults::new(|_| true));
         model.take_policies_changed();
-        let whole = |of: &Model| HostSets::new(of.policies(), "east", &[], of.prefixes_of_nodes());
+        let whole = |of: &Model| HostSets::new(of.policies(), "east", &[], of.prefixes_of_nodes(), Some(of.health_addresses_since(None)));
         let mut host_sets = whole(&model);
         let mut sets = host_sets.sets();
 
@@ -96,9 +96,10 @@ proptest! {
             assert!(leads(paths(&before), model.changed_nodes(&before).map(|all| all.iter().map(|of| (of.clone(), model.path_named(of))).collect()), &paths(&model)));
             model.take_policies_changed();
             assert!(model.policies().nodes == model.policy_nodes().into());
-            let [gone, come] = host_sets.follow(model.policies(), &[], model.mesh_prefixes_since(&before).unwrap()).unwrap();
+            let health = Some(model.health_addresses_since(Some(&*before)));
+            let [gone, come] = host_sets.follow(model.policies(), &[], model.mesh_prefixes_since(&before).unwrap(), health).unwrap();
             assert!(gone.iter().chain(&come).all(|set| set.encoded_elements().len() <= 12));
-            assert_eq!(sets.len(), 10);
+            assert_eq!(sets.len(), 12);
             for (set, whole) in sets.iter_mut().zip(whole(&model).sets()) {
                 set.amend(&gone, &come);
                 assert!(BTreeSet::from_iter(set.encoded_elements()) == whole.encoded_elements().collect());

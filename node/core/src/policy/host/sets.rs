@@ -1,5 +1,7 @@
 //! The named sets of the host policies' tables. They follow the nodes one by one, while the rules stay.
 
+use std::net::IpAddr;
+
 use clustermesh_nftables::{Ip, Set};
 use ipnetwork::IpNetwork;
 
@@ -21,6 +23,8 @@ const HOSTS: &str = "hosts";
 pub(super) const MESH: [&str; 2] = [PODS, HOSTS];
 /// The nodes of peers. Only [`PolicyRecords::has_strict_peers`] needs it.
 pub(super) const PEERS: &str = "peers";
+/// The health addresses of other nodes. Only [`OwnTraffic::needs_health`](super::OwnTraffic::needs_health) needs it.
+pub(super) const HEALTH: &str = "health";
 
 pub(super) fn is_peer(node: &PolicyNode, cluster: &str) -> bool {
     node.name_in(cluster).is_none() && node.workload().is_none()
@@ -32,6 +36,7 @@ pub struct HostSets {
     nodes: Addresses,
     hosts: Addresses,
     peers: Option<Addresses>,
+    health: Option<Addresses>,
     own: Intervals,
     pods: Intervals,
     cluster: Box<str>,
@@ -41,14 +46,17 @@ pub struct HostSets {
 
 impl HostSets {
     /// Makes those of a node of `cluster` with these pod CIDRs. `mesh` has the prefixes of each other node.
+    /// `health` has their health addresses, if the rules need them.
     pub fn new(
         records: &PolicyRecords,
         cluster: &str,
         pods: &[IpNetwork],
         mesh: impl IntoIterator<Item = MeshPrefix>,
+        health: Option<Vec<(IpAddr, bool)>>,
     ) -> Self {
         let mut sets = Self {
             peers: records.has_strict_peers.then(Addresses::default),
+            health: health.is_some().then(Addresses::default),
             cluster: cluster.into(),
             local_pods: pods.to_vec(),
             ..Self::default()
@@ -57,27 +65,45 @@ impl HostSets {
             sets.own.count(*prefix, true);
             sets.pods.count(*prefix, true);
         }
-        sets.count(records, mesh.into_iter().map(|prefix| (prefix, true)));
+        sets.count(
+            records,
+            mesh.into_iter().map(|prefix| (prefix, true)),
+            health,
+        );
         sets
     }
 
-    /// Takes later records, and the changes of the mesh's prefixes. Returns the elements that go and those that come; `None` if the
-    /// caller needs [new](Self::new) sets.
+    /// Takes later records, and the changes of the mesh's prefixes and health addresses. Returns the elements that go and those that
+    /// come; `None` if the caller needs [new](Self::new) sets.
     pub fn follow(
         &mut self,
         records: &PolicyRecords,
         pods: &[IpNetwork],
         mesh: Vec<(MeshPrefix, bool)>,
+        health: Option<Vec<(IpAddr, bool)>>,
     ) -> Option<[Vec<Set>; 2]> {
-        if self.local_pods != pods || self.peers.is_some() != records.has_strict_peers {
+        if self.local_pods != pods
+            || self.peers.is_some() != records.has_strict_peers
+            || self.health.is_some() != health.is_some()
+        {
             return None;
         }
         let before = self.clone();
-        self.count(records, mesh.into_iter());
+        self.count(records, mesh.into_iter(), health);
         Some([before.beyond(self), self.beyond(&before)])
     }
 
-    fn count(&mut self, records: &PolicyRecords, mesh: impl Iterator<Item = (MeshPrefix, bool)>) {
+    fn count(
+        &mut self,
+        records: &PolicyRecords,
+        mesh: impl Iterator<Item = (MeshPrefix, bool)>,
+        health: Option<Vec<(IpAddr, bool)>>,
+    ) {
+        if let Some(held) = &mut self.health {
+            for (address, is_added) in health.into_iter().flatten() {
+                held.count(address, is_added);
+            }
+        }
         for (member, is_added) in mesh {
             match member.kind {
                 PrefixKind::Pods => self.pods.count(member.prefix, is_added),
@@ -127,6 +153,7 @@ impl HostSets {
         [(NODES, &self.nodes), (HOSTS, &self.hosts)]
             .into_iter()
             .chain(self.peers.as_ref().map(|of| (PEERS, of)))
+            .chain(self.health.as_ref().map(|of| (HEALTH, of)))
     }
 
     fn ranges(&self) -> impl Iterator<Item = (&'static str, &Intervals)> {

@@ -1,0 +1,103 @@
+//! The traffic of other features that passes a host policy.
+
+use std::collections::BTreeMap;
+
+use clustermesh_api::manifest::CiliumRule;
+use clustermesh_nftables::End::{Destination, Source};
+use clustermesh_nftables::Protocol::Tcp;
+use clustermesh_nftables::{Ip, Rule, Set, TableId};
+use serde_json::{from_value, json};
+
+use super::*;
+use crate::policy::{Host, HostMode, HostSets};
+
+fn in_shop(name: &str) -> ServiceName {
+    ServiceName {
+        namespace: "shop".into(),
+        name: name.into(),
+    }
+}
+
+/// Whether a host policy that admits only the cluster accepts these packets: on ingress, and on egress.
+fn accepts(model: &Model, packets: Rule) -> [bool; 2] {
+    let cluster = json!(["cluster"]);
+    let rule = json!({"nodeSelector": {}, "ingress": [{"fromEntities": cluster}], "egress": [{"toEntities": cluster}]});
+    let rule: CiliumRule = from_value(rule).unwrap();
+    let mut records = model.policies().clone();
+    records.nodes = model.policy_nodes().into();
+    records.cilium.insert(in_shop("hosts"), [rule].into());
+    let table = records.host_rules(&Host {
+        table: TableId::inet("host"),
+        cluster: "east",
+        node: "e1",
+        pod_devices: "cm_*",
+        pods: &[],
+        named_pods: &BTreeMap::new(),
+        udp_ports: &[],
+        tcp_ports: &[],
+        relay_port: None,
+        server_ports: &[],
+        dns_port: 53,
+        own_traffic: &model.own_traffic("cm_*"),
+        mode: HostMode::Drop,
+    });
+    let table = format!("{table:?}");
+    let (coming, going) = table.split_once(r#""going""#).unwrap();
+    let [accept, default] =
+        [packets.accept(), Rule::new().counter().drop()].map(|of| format!("{of:?}"));
+    [coming, going].map(|chain| chain.split_once(&default).unwrap().0.contains(&accept))
+}
+
+fn declare(model: &mut Model, edit: impl FnOnce(&mut ServiceDeclaration)) {
+    let mut web = service("172.20.0.1", Affinity::None);
+    if let Change::Service {
+        declaration: Some(declaration),
+        ..
+    } = &mut web
+    {
+        edit(declaration);
+    }
+    model.apply(web);
+}
+
+#[test]
+fn node_ports_of_other_nodes_reach_this_host_by_a_set_that_follows_the_nodes() {
+    let mut model = listed(two_clusters(), Tables::default());
+    declare(&mut model, |of| {
+        of.node_ports.push(crate::records::NodePort {
+            node_port: 30_080,
+            port: 80,
+            protocol: 6,
+        });
+    });
+    let clients = Rule::new()
+        .iif("cm_*")
+        .in_set(Source, Ip::V4, "health")
+        .ports(&[Tcp], Destination, &[8_080]);
+    assert_eq!(accepts(&model, clients.clone()), [false; 2]);
+    assert!(!model.own_traffic("cm_*").needs_health);
+    model.apply(slice("east", "web-e", &[("192.0.2.1", Ready)]));
+    assert_eq!(accepts(&model, clients), [true, false]);
+
+    let before = model.own_traffic("cm_*");
+    // This node, another one, and a VM.
+    for number in [1, 2, 3_u8] {
+        model.apply(Change::Node {
+            cluster: cluster("east"),
+            name: format!("e{number}").into(),
+            node: Some(Box::new(NodeRecord {
+                underlay: vec![[192, 0, 2, number].into()],
+                health: vec![[10, 1, number, 2].into()],
+                machine_key: (number == 3).then(|| "key".into()),
+                ..NodeRecord::default()
+            })),
+        });
+    }
+    assert!(before.needs_health && model.own_traffic("cm_*") == before);
+    let (records, health) = (model.policies(), Some(model.health_addresses_since(None)));
+    let expected = Set::addresses("health", Ip::V4, [parse("10.1.2.2")]);
+    let sets = HostSets::new(records, "east", &[], [], health.clone()).sets();
+    assert!(sets.contains(&expected), "{sets:?}");
+    let mut without = HostSets::new(records, "east", &[], [], None);
+    assert_eq!(without.follow(records, &[], Vec::new(), health), None);
+}
