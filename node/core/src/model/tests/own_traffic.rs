@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::manifest::CiliumRule;
+use clustermesh_api::manifest::{CiliumRule, StoredEgressGatewayPolicy};
 use clustermesh_nftables::End::{Destination, Source};
-use clustermesh_nftables::Protocol::Tcp;
-use clustermesh_nftables::{Ip, Rule, Set, TableId};
+use clustermesh_nftables::Protocol::{Tcp, Udp};
+use clustermesh_nftables::{Ip, Rule, Set, TableId, tcp};
 use serde_json::{from_value, json};
 
 use super::*;
+use crate::announce::Announced;
 use crate::policy::{Host, HostMode, HostSets};
 
 fn in_shop(name: &str) -> ServiceName {
@@ -58,6 +59,66 @@ fn declare(model: &mut Model, edit: impl FnOnce(&mut ServiceDeclaration)) {
         edit(declaration);
     }
     model.apply(web);
+}
+
+#[test]
+fn bgp_and_bfd_pass_only_on_the_nodes_that_use_them() {
+    let router = |end| Rule::new().address(end, parse("192.0.2.254"));
+    let bfd = |end| router(end).ports(&[Udp], Destination, &[3_784, 4_784]);
+    let elsewhere = json!({"matchLabels": {"kubernetes.io/hostname": "e2"}});
+    for (mut spec, has_bgp, has_bfd) in [
+        (json!({"bfd": {}, "nodeSelector": elsewhere}), false, false),
+        (json!({}), true, false),
+        (json!({"bfd": {}}), true, true),
+    ] {
+        let mut model = listed(two_clusters(), Tables::default());
+        spec["address"] = json!("192.0.2.254");
+        let neighbor = Some(from_value(spec).unwrap());
+        model
+            .announced
+            .apply(Announced::Neighbor("tor".to_owned(), neighbor));
+        let to_router = router(Destination).ports(&[Tcp], Destination, &[179]);
+        let from_router = router(Source)
+            .tcp_flags(tcp::SYN, 0)
+            .ports(&[Tcp], Source, &[179]);
+        assert_eq!(accepts(&model, to_router), [false, has_bgp]);
+        assert_eq!(accepts(&model, from_router), [has_bgp, false]);
+        assert_eq!(accepts(&model, bfd(Destination)), [false, has_bfd]);
+        assert_eq!(accepts(&model, bfd(Source)), [has_bfd, false]);
+    }
+}
+
+#[test]
+fn a_health_check_node_port_is_open_while_a_service_has_it() {
+    let mut model = listed(two_clusters(), Tables::default());
+    for port in [Some(32_000), None] {
+        declare(&mut model, |of| of.health_port = port);
+        let checks = Rule::new().ports(&[Tcp], Destination, &[32_000]);
+        assert_eq!(accepts(&model, checks), [port.is_some(), false]);
+    }
+}
+
+#[test]
+fn only_a_gateway_of_an_egress_policy_may_send_its_checks() {
+    let mut model = listed(two_clusters(), Tables::default());
+    for (cluster, node, passes) in [
+        ("east", "e1", true),
+        ("east", "e2", false),
+        ("west", "e1", false),
+    ] {
+        let policy = json!({"apiVersion": "clustermesh.io/v1", "kind": "EgressGatewayPolicy", "metadata": {"name": "out", "namespace": "shop"},
+            "spec": {"podSelector": {}, "destinationCIDRs": ["203.0.113.0/24"], "gateways": [{"node": node}], "checks": ["203.0.113.7:443"]},
+            "status": {"gateways": [{"cluster": cluster, "node": node}]}});
+        let policy = StoredEgressGatewayPolicy::decode(policy.to_string().as_bytes()).unwrap();
+        model.apply(Change::EgressPolicy {
+            policy: in_shop("out"),
+            record: Some(Arc::new(policy)),
+        });
+        let checks = Rule::new()
+            .address(Destination, parse("203.0.113.7"))
+            .ports(&[Tcp], Destination, &[443]);
+        assert_eq!(accepts(&model, checks), [false, passes], "{cluster}/{node}");
+    }
 }
 
 #[test]
