@@ -6,4 +6,4 @@ mod host;
 
 pub use config::Nat64;
 pub use feature::Nat64Feature;
-pub use host::{guards, routes};
+pub use host::{guards, ranges, routes};

@@ -81,13 +81,18 @@ pub fn routes(node: &Node, underlay: &Underlay, has_v6: bool) -> Vec<(IpNetwork,
     routes
 }
 
+/// Returns the ranges of translated addresses, if this node translates.
+#[must_use]
+pub fn ranges(config: &Config) -> Option<[IpNetwork; 2]> {
+    Some([ALIAS_NETWORK, Nat64::prefix(config)?.network()])
+}
+
 /// Returns the chains that keep external hosts from these routes.
 #[must_use]
 pub fn guards(config: &Config) -> Vec<Chain> {
-    let Some(prefix) = Nat64::prefix(config) else {
+    let Some(ranges) = ranges(config) else {
         return Vec::new();
     };
-    let ranges = [ALIAS_NETWORK, prefix.network()];
     let drops = |rule: Rule, end| ranges.map(|range| rule.clone().address(end, range).drop());
     // This runs before netfilter's reverse NAT. Replies with that mark have had the one of the eBPF programs.
     let external = Chain::filter("nat64", Hook::Prerouting, priority::RAW)

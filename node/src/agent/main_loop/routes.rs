@@ -84,10 +84,8 @@ impl MainLoop {
 
     /// A node that claims one of NAT64's ranges as its pod CIDR must not change that route.
     fn has_translated_range(&self, delta: &[(IpNetwork, Option<u16>)]) -> bool {
-        let ranges = nat64::routes(&self.node, &self.underlay, true);
-        delta
-            .iter()
-            .any(|(cidr, _)| ranges.iter().any(|(range, _)| range == cidr))
+        nat64::ranges(&self.node.config)
+            .is_some_and(|ranges| delta.iter().any(|(cidr, _)| ranges.contains(cidr)))
     }
 
     pub(super) async fn ensure_routes(&mut self) -> anyhow::Result<()> {
