@@ -226,6 +226,12 @@ impl Translation {
         }
     }
 
+    /// Whether any address has an alias.
+    #[must_use]
+    pub fn has_aliases(&self) -> bool {
+        !self.aliases.is_empty()
+    }
+
     /// Forgets all aliases but these.
     pub fn keep(&mut self, used: &HashSet<Ipv4Addr>) {
         self.aliases.retain(|alias, _| used.contains(alias));

@@ -199,10 +199,12 @@ impl Nat64Feature {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .take();
-        if let Some(mut idle) = idle {
+        round
+            .observations
+            .extend(idle.is_some().then_some(Observation::AliasesSwept));
+        if let Some(mut idle) = idle.filter(|all| !all.is_empty()) {
             let used = round.snapshot.aliases_in_use();
             idle.retain(|alias| !used.contains(&(*alias).into()));
-            round.observations.push(Observation::AliasesSwept);
             self.node.maps.aliases.delete(&idle)?;
         }
         let Some(translation) = round

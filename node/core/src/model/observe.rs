@@ -200,12 +200,7 @@ impl Model {
                     translation.unwritten.clear();
                 }
             }
-            Observation::AliasesSwept => {
-                let used = self.aliases_in_use();
-                if let Some(translation) = &mut self.translation {
-                    translation.keep(&used);
-                }
-            }
+            Observation::AliasesSwept => self.forget_unused_aliases(),
         }
     }
 }

@@ -72,7 +72,10 @@ impl Model {
     /// Gives an IPv6-only node of another cluster an alias, so that an IPv4-only node can probe it.
     pub(in crate::model) fn alias_node(&mut self, source: SourceId, record: Option<&NodeRecord>) {
         let health = record.filter(|_| source != OWN).map(|of| &of.health[..]);
-        if let (Some(translation), Some([only])) = (&mut self.translation, health) {
+        if let (Some(translation), Some([only])) = (&mut self.translation, health)
+            // A mutable access would copy all aliases.
+            && translation.find(*only).is_none()
+        {
             translation.translate(*only);
         }
     }
@@ -102,6 +105,17 @@ impl Model {
             IpAddr::V6(_) => None,
         });
         used.collect()
+    }
+
+    /// This takes a pass over all nodes and lists, which a node without aliases is spared.
+    pub(in crate::model) fn forget_unused_aliases(&mut self) {
+        if !self.translated().is_some_and(Translation::has_aliases) {
+            return;
+        }
+        let used = self.aliases_in_use();
+        if let Some(translation) = &mut self.translation {
+            translation.keep(&used);
+        }
     }
 
     /// Whether a frontend may have backends of the other family. With `externalTrafficPolicy: Local` it may not, because the

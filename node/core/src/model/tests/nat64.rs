@@ -68,6 +68,34 @@ fn a_cluster_without_a_ready_backend_of_the_family_gives_those_of_the_other() {
 }
 
 #[test]
+fn a_sweep_forgets_unused_aliases_and_a_mesh_without_any_copies_nothing() {
+    let west = |health: Option<&str>| Change::Node {
+        cluster: cluster("west"),
+        name: "w2".into(),
+        node: health.map(|health| {
+            Box::new(NodeRecord {
+                underlay: vec![parse("192.0.2.22")],
+                health: vec![parse(health)],
+                ..NodeRecord::default()
+            })
+        }),
+    };
+    let mut model = model(true, false);
+    let before = model.snapshot();
+    model.apply(west(Some("10.2.1.2")));
+    model.observe(Observation::AliasesSwept);
+    assert!(std::ptr::eq(
+        model.translated().unwrap(),
+        before.translated().unwrap()
+    ));
+    for health in [Some("fd0c:2:1::2"), None] {
+        model.apply(west(health));
+        model.observe(Observation::AliasesSwept);
+        assert_eq!(model.translated().unwrap().has_aliases(), health.is_some());
+    }
+}
+
+#[test]
 fn an_anycast_address_is_served_by_translated_backends() {
     let name = model(true, true)
         .declared_services()
