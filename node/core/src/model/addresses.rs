@@ -359,18 +359,20 @@ impl Model {
                 .wanted
                 .ipcache
                 .get(key)
-                .is_some_and(|of| nodes.contains(&of.node_index))
+                .is_some_and(|of| nodes.contains_key(&of.node_index))
     }
 
-    /// The addresses that a node's pods have in its pod networks.
+    /// The addresses that a node's pods have in its pod networks, if each needs a route of the host.
     pub(super) fn single_pods(&self, node: RemoteNode<'_>) -> impl Iterator<Item = IpAddr> {
-        let hosts = node.record.underlay.iter();
+        let is_by_pod = self.nodes.routed_by_pod.contains_key(&node.index);
+        let hosts = node.record.underlay.iter().filter(move |_| is_by_pod);
         let keys = hosts.filter_map(move |host| self.addresses.by_host.get(&(node.source, *host)));
         keys.flatten()
             .map(|key| ip(&key.address))
             .filter(move |address| {
+                let entry = self.wanted.ipcache.get(&host_key(*address));
                 // A route to a node's address would lead the tunnel into itself.
-                self.node_of(*address) == Some(node.index)
+                entry.is_some_and(|of| of.node_index == node.index)
                     && !node.record.underlay.contains(address)
                     && node
                         .record
@@ -378,6 +380,18 @@ impl Model {
                         .iter()
                         .any(|of| of.contains(*address))
             })
+    }
+
+    /// The addresses whose entry or host differs from `before`. For a node that stays as it is, [`Self::single_pods`] depends on nothing else.
+    pub(super) fn changed_addresses(&self, before: &Self) -> Vec<IpAddr> {
+        let mut keys = self.wanted.ipcache.changed_since(&before.wanted.ipcache);
+        let (new, old) = (&self.addresses.by_host, &before.addresses.by_host);
+        for host in new.changed_since(old) {
+            let [new, old] = [new.get(host), old.get(host)]
+                .map(|of| BTreeSet::from_iter(of.into_iter().flatten()));
+            keys.extend(new.symmetric_difference(&old).copied());
+        }
+        keys.into_iter().map(|key| ip(&key.address)).collect()
     }
 
     /// Whether a record gives the address to a pod of this node.

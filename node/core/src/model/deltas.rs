@@ -108,19 +108,31 @@ impl Model {
     #[must_use]
     pub fn remote_pod_cidrs_since(&self, before: &Self) -> Option<Delta<IpNetwork, u16>> {
         let both = [self, before];
-        // Routes to single pods change without their node.
-        let names = self
-            .changed_nodes(before)
-            .filter(|_| both.iter().all(|of| of.nodes.routed_by_pod.is_empty()))?;
+        let names = self.changed_nodes(before)?;
         let nodes = names
             .iter()
             .flat_map(|name| both.map(|of| of.node_named(&name.cluster, &name.node)));
-        let cidrs = BTreeSet::from_iter(
+        let mut cidrs = BTreeSet::from_iter(
             nodes
                 .flatten()
                 .flat_map(|of| of.record.routed())
                 .filter(routable),
         );
+        for of in both {
+            for name in &names {
+                if let Some(node) = of.remote_node(&name.cluster, &name.node) {
+                    cidrs.extend(of.single_pods(node).map(IpNetwork::from));
+                }
+            }
+        }
+        // Routes to single pods also change without their node.
+        if both.iter().any(|of| !of.nodes.routed_by_pod.is_empty()) {
+            cidrs.extend(
+                self.changed_addresses(before)
+                    .into_iter()
+                    .map(IpNetwork::from),
+            );
+        }
         let sizes = cidrs.into_iter().map(|cidr| (cidr, self.routed_mtu(cidr)));
         Some(
             sizes
@@ -129,12 +141,16 @@ impl Model {
         )
     }
 
-    /// The size that [`Self::remote_pod_cidrs`] has for a CIDR of nodes.
+    /// The size that [`Self::remote_pod_cidrs`] has for a routable CIDR.
     fn routed_mtu(&self, cidr: IpNetwork) -> Option<u16> {
-        let indexes = self.addresses.claiming_nodes(&ipcache_key(cidr));
+        let key = ipcache_key(cidr);
+        let mut indexes = self.addresses.claiming_nodes(&key);
+        indexes.extend(self.wanted.ipcache.get(&key).map(|of| of.node_index));
         let sizes = indexes.into_iter().filter_map(|index| {
             let node = self.remote_node_at(index)?;
-            let is_routed = self.is_routed(node) && node.record.routed().any(|of| of == cidr);
+            let pods = self.single_pods(node).map(IpNetwork::from);
+            let is_routed =
+                self.is_routed(node) && node.record.routed().chain(pods).any(|of| of == cidr);
             is_routed.then_some(self.wanted.nodes.get(&index)?.path_mtu_bytes)
         });
         sizes.min()

@@ -48,7 +48,7 @@ pub(super) struct Nodes {
     /// Nodes for which no index was free.
     waiting: Shared<BTreeSet<(SourceId, Box<str>)>>,
     /// Indexes of the nodes whose pods each need a route of the host.
-    pub(super) routed_by_pod: Shared<HashSet<u32>>,
+    pub(super) routed_by_pod: SharedMap<u32, ()>,
     /// Indexes of the nodes with mapped addresses.
     pub(super) mapped: SharedMap<u32, ()>,
     /// Indexes of dead nodes.
@@ -203,9 +203,7 @@ impl Model {
             let mtu_bytes = value.map_or(0, |value| value.path_mtu_bytes);
             let ranges = node.record.routed().filter(routable);
             cidrs.extend(ranges.map(|cidr| (cidr, mtu_bytes)));
-            if self.nodes.routed_by_pod.contains(&node.index) {
-                cidrs.extend(self.single_pods(node).map(|ip| (ip.into(), mtu_bytes)));
-            }
+            cidrs.extend(self.single_pods(node).map(|ip| (ip.into(), mtu_bytes)));
         }
         // Of one that two nodes claim, the smaller size.
         cidrs.sort_unstable();
@@ -438,7 +436,7 @@ impl Model {
         if record.pod_networks.is_empty() || self.is_native(source, &record) {
             self.nodes.routed_by_pod.remove(&index);
         } else {
-            self.nodes.routed_by_pod.insert(index);
+            self.nodes.routed_by_pod.insert(index, ());
         }
         for (place, ip) in record.underlay.iter().enumerate() {
             let mut addresses = record.underlay.iter();

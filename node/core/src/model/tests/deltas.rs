@@ -106,6 +106,38 @@ proptest! {
             }
         }
     }
+
+    #[test]
+    fn routes_to_single_pods_change_one_by_one(steps in prop::collection::vec((0..8_u8, 0..2_u16, 0..3_u8), 60)) {
+        let in_vpc = |number: u16| {
+            let mut change = west(number, Some(number));
+            if let Change::Node { node: Some(node), .. } = &mut change {
+                node.pod_networks.push("10.0.0.0/8".parse().unwrap());
+            }
+            change
+        };
+        // The last one is the health address of x0, so a record for it changes no entry.
+        let addresses = ["10.9.0.1", "10.9.0.2", "10.100.0.2"];
+        let pod_at = |address: &str, number: u16| pod("west", address, WEST_ID << 16 | 300, &format!("172.100.{number}.1"));
+        let nodes = (2..270).map(|number| west(number, Some(number))).chain([in_vpc(0), in_vpc(1), pod_at(addresses[0], 0)]);
+        let mut model = listed(two_clusters().into_iter().chain(nodes).collect(), Tables::default());
+        settle(&mut model);
+        let cidrs = |of: &Model| BTreeMap::from_iter(of.remote_pod_cidrs());
+        assert!(cidrs(&model).contains_key(&ipnetwork::IpNetwork::from(parse(addresses[0]))));
+
+        for (kind, number, other) in steps {
+            let (before, address) = (model.snapshot(), addresses[usize::from(other)]);
+            match kind {
+                0 => model.apply(west(number, (other == 0).then_some(number))),
+                1 | 2 => model.apply(in_vpc(number)),
+                3 => model.set_path_mtu("west", &format!("x{number}"), 1_300 + u16::from(other)),
+                4 => model.apply(no_pod("west", address)),
+                _ => model.apply(pod_at(address, number)),
+            }
+            settle(&mut model);
+            assert!(leads(cidrs(&before), model.remote_pod_cidrs_since(&before), &cidrs(&model)));
+        }
+    }
 }
 
 /// West has 300 further nodes, each with a backend.
