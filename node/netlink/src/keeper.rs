@@ -23,6 +23,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Any program's commit makes the keeper read its table. Each element beyond this number delays the next reading of the elements.
 const ELEMENTS_READ_AT_ONCE: usize = 2_048;
 const PAUSE_PER_ELEMENT: Duration = Duration::from_millis(4);
+/// The sets of whole tables enforce policies, so they wait less.
+const PAUSE_PER_ELEMENT_OF_WHOLE: Duration = Duration::from_micros(250);
 /// Errors that say nothing about the table. A new one would lose the set elements of an earlier run.
 const TRANSIENT: [io::ErrorKind; 3] = [
     io::ErrorKind::Interrupted,
@@ -270,27 +272,19 @@ impl Keeper {
                 return false;
             }
         };
-        let sets = if self.is_whole {
-            &table.sets
+        let (sets, pause) = if self.is_whole {
+            (&table.sets, PAUSE_PER_ELEMENT_OF_WHOLE)
         } else {
-            &self.elements
+            (&self.elements, PAUSE_PER_ELEMENT)
         };
         let is_same = *self.hash.get_or_insert(found.hash) == found.hash
             && found.rule_count == table.rule_count()
             && sets.iter().all(|set| found.has_elements_of(set));
         self.generation = is_same.then_some(found.generation);
         self.has_unread_elements = !with_elements;
-        if is_same && with_elements {
-            // The sets of whole tables enforce policies, so they never wait.
-            let count: usize = self
-                .elements
-                .iter()
-                .map(|set| set.encoded_elements().len())
-                .sum();
-            self.elements_due = Instant::now()
-                + PAUSE_PER_ELEMENT
-                    * u32::try_from(count.saturating_sub(ELEMENTS_READ_AT_ONCE))
-                        .unwrap_or(u32::MAX);
+        if with_elements {
+            let beyond = found.element_count().saturating_sub(ELEMENTS_READ_AT_ONCE);
+            self.elements_due = Instant::now() + pause * u32::try_from(beyond).unwrap_or(u32::MAX);
         }
         !is_same
     }
@@ -534,6 +528,36 @@ mod tests {
             assert!(other.amend(&peers(4), &[]).await);
             assert!(keeper.keep(Wanted::Unknown).await.unwrap());
             assert_eq!(ruleset(), right);
+        });
+    }
+
+    #[test]
+    fn large_sets_are_read_after_a_pause_and_rules_at_once() {
+        in_own_namespace(async {
+            let networks = (0..4_096_u16).map(|number| {
+                let [high, low] = (2 * number).to_be_bytes();
+                format!("10.{high}.{low}.0/24").parse().unwrap()
+            });
+            let large = Table {
+                sets: vec![Set::networks("peers", Ip::V4, networks)],
+                ..table("eth0")
+            };
+            let (mut keeper, begun) = (Keeper::new(ID), Instant::now());
+            assert!(keeper.keep(Wanted::Table(&large)).await.unwrap());
+            assert!(keeper.elements_due >= begun + PAUSE_PER_ELEMENT_OF_WHOLE * 6_000);
+            keeper.elements_due += Duration::from_secs(3_600);
+            nft("insert rule inet kept only accept");
+            assert!(keeper.keep(Wanted::Unknown).await.unwrap());
+            keeper.elements_due = begun;
+            assert!(!keeper.keep(Wanted::Unknown).await.unwrap());
+
+            keeper.elements_due += Duration::from_secs(3_600);
+            nft("add element inet kept peers_ip { 192.0.2.0/24 }");
+            assert!(!keeper.keep(Wanted::Unknown).await.unwrap());
+            // The end of the pause is enough, without a further commit.
+            keeper.elements_due = begun;
+            assert!(keeper.keep(Wanted::Unknown).await.unwrap());
+            assert!(!ruleset().contains("192.0.2.0"));
         });
     }
 

@@ -53,6 +53,11 @@ pub struct Content {
 }
 
 impl Content {
+    /// Returns the number of elements that were read. An interval has two.
+    pub fn element_count(&self) -> usize {
+        self.elements.values().map(BTreeSet::len).sum()
+    }
+
     /// Returns whether the kernel has exactly the elements of this set.
     pub fn has_elements_of(&self, set: &Set) -> bool {
         self.elements
@@ -79,7 +84,7 @@ pub fn generation_by(socket: &Socket) -> io::Result<u32> {
     found.ok_or_else(raw::too_short)
 }
 
-/// Fails if the table is gone, or if any program commits meanwhile.
+/// Fails if the table is gone, or if any program commits before the rules are read.
 pub async fn read(table: TableId, with_elements: bool) -> io::Result<Content> {
     let socket = open()?;
     tokio::task::spawn_blocking(move || read_by(&socket, table, with_elements)).await?
@@ -133,6 +138,11 @@ fn read_by(socket: &Socket, table: TableId, with_elements: bool) -> io::Result<C
             find(all, NFTA_SET_NAME).filter(|set| flags & VOLATILE == 0 && !set.starts_with(b"__"));
         sets.extend(set.map(<[u8]>::to_vec));
     })?;
+    if generation_by(socket)? != generation {
+        return Err(io::ErrorKind::Interrupted.into());
+    }
+    // Large sets take so long that a busy host would always interrupt them. A commit to another table does not disturb their dump,
+    // and any commit makes the generation outdated, so that the caller reads again.
     let mut by_set = BTreeMap::new();
     for set in sets.into_iter().filter(|_| with_elements) {
         let mut found = Elements::new();
@@ -147,9 +157,6 @@ fn read_by(socket: &Socket, table: TableId, with_elements: bool) -> io::Result<C
             },
         )?;
         by_set.insert(set, found);
-    }
-    if generation_by(socket)? != generation {
-        return Err(io::ErrorKind::Interrupted.into());
     }
     Ok(Content {
         generation,
