@@ -3,6 +3,7 @@
 //! This file adds no cryptography. It finds the tunnel of a message, and decides when a handshake is wanted. It also sends
 //! persistent keepalives, whose interval a `Tunn` cannot change.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,6 +117,20 @@ struct Remote {
 }
 
 impl Remote {
+    fn new(peer: &Arc<Peer>) -> Self {
+        Self {
+            peer: Arc::clone(peer),
+            tunnel: None,
+            preshared_key: None,
+            keepalive: None,
+            is_keepalive_due: false,
+            wanted_until: None,
+            initiated: None,
+            answered: None,
+            handshakes: (0, None),
+        }
+    }
+
     /// The tunnel, ready for a handshake.
     fn tunnel(&mut self, local: &Local) -> Result<Arc<Mutex<Tunnel>>, HandshakeError> {
         if let Some(tunnel) = &self.tunnel {
@@ -287,6 +302,8 @@ impl Remote {
 /// The peers of one device.
 pub struct Tunnels {
     local: Option<Local>,
+    peers: BTreeMap<Slot, Arc<Peer>>,
+    /// Only the peers that have had a packet, an authentic handshake message, keepalives or a preshared key.
     remotes: BTreeMap<Slot, Remote>,
     slots: HashMap<PublicKey, Slot>,
     free: Vec<Slot>,
@@ -300,6 +317,7 @@ impl Default for Tunnels {
     fn default() -> Self {
         Self {
             local: None,
+            peers: BTreeMap::new(),
             remotes: BTreeMap::new(),
             slots: HashMap::new(),
             free: Vec::new(),
@@ -328,34 +346,34 @@ impl Tunnels {
     /// Adds a peer with this `turn`, or changes it. If keepalives were off, the first one is due now. A `Tunn` cannot change its
     /// preshared key, so another one ends the peer's sessions.
     pub fn set_peer(&mut self, config: &PeerConfig, turn: Turn) -> Arc<Peer> {
-        let next = Slot::try_from(self.remotes.len()).unwrap_or(Slot::MAX);
+        let next = Slot::try_from(self.peers.len()).unwrap_or(Slot::MAX);
         let slot = self.slots.entry(config.public_key);
         let slot = *slot.or_insert_with(|| self.free.pop().unwrap_or(next));
-        let remote = self.remotes.entry(slot).or_insert_with(|| Remote {
-            peer: Arc::new(Peer::new(slot, config.public_key, turn)),
-            tunnel: None,
-            preshared_key: None,
-            keepalive: None,
-            is_keepalive_due: false,
-            wanted_until: None,
-            initiated: None,
-            answered: None,
-            handshakes: (0, None),
-        });
+        let new = || Arc::new(Peer::new(slot, config.public_key, turn));
+        let peer = Arc::clone(self.peers.entry(slot).or_insert_with(new));
+        let seconds = config.persistent_keepalive_seconds;
+        if seconds.is_none() && config.preshared_key.is_none() && !self.remotes.contains_key(&slot)
+        {
+            return peer;
+        }
+        let remote = self
+            .remotes
+            .entry(slot)
+            .or_insert_with(|| Remote::new(&peer));
         if remote.preshared_key != config.preshared_key {
             remote.preshared_key.clone_from(&config.preshared_key);
             remote.end_sessions();
         }
-        let seconds = config.persistent_keepalive_seconds;
         remote.is_keepalive_due |= seconds.is_some() && remote.keepalive.is_none();
         remote.keepalive = seconds.map(|seconds| Duration::from_secs(seconds.into()));
         self.awake.insert(slot);
-        Arc::clone(&remote.peer)
+        peer
     }
 
     /// Removes a peer with all its keys. Returns its slot.
     pub fn remove_peer(&mut self, key: &PublicKey) -> Option<Slot> {
         let slot = self.slots.remove(key)?;
+        self.peers.remove(&slot);
         self.remotes.remove(&slot);
         self.free.push(slot);
         Some(slot)
@@ -363,6 +381,7 @@ impl Tunnels {
 
     pub(super) fn remove_all_peers(&mut self) {
         self.slots.clear();
+        self.peers.clear();
         self.remotes.clear();
         self.free.clear();
     }
@@ -372,7 +391,7 @@ impl Tunnels {
     }
 
     pub(super) fn peer(&self, key: &PublicKey) -> Option<&Peer> {
-        self.remote(key).map(|remote| &*remote.peer)
+        self.peers.get(self.slots.get(key)?).map(|peer| &**peer)
     }
 
     /// The number of finished handshakes with a peer, and the time of the last since the Unix epoch.
@@ -383,9 +402,13 @@ impl Tunnels {
 
     /// Lets the packets go that wait for a peer, or starts a handshake for them.
     pub fn wanted(&mut self, slot: Slot, now: Now, out: &mut Actions) {
-        let Some(remote) = self.remotes.get_mut(&slot) else {
+        let Some(peer) = self.peers.get(&slot) else {
             return;
         };
+        let remote = self
+            .remotes
+            .entry(slot)
+            .or_insert_with(|| Remote::new(peer));
         self.awake.insert(slot);
         if let Some(tunnel) = remote.tunnel.clone() {
             remote.follow(&mut tunnel.lock(), now, out);
@@ -412,11 +435,17 @@ impl Tunnels {
     ) -> Result<&Peer, HandshakeError> {
         let local = self.local.as_ref().ok_or(HandshakeError::NoPrivateKey)?;
         let slot = self.sender_of(local, datagram)?;
-        let remote = self.remotes.get_mut(&slot);
-        let remote = remote.ok_or(HandshakeError::UnknownIndex)?;
+        let peer: &Arc<Peer> = self.peers.get(&slot).ok_or(HandshakeError::UnknownIndex)?;
         self.awake.insert(slot);
-        remote.take(local, datagram, from, now, out)?;
-        Ok(&remote.peer)
+        match self.remotes.entry(slot) {
+            Entry::Occupied(held) => held.into_mut().take(local, datagram, from, now, out)?,
+            Entry::Vacant(place) => {
+                let mut remote = Remote::new(peer);
+                remote.take(local, datagram, from, now, out)?;
+                place.insert(remote);
+            }
+        }
+        Ok(peer)
     }
 
     fn sender_of(&self, local: &Local, datagram: &[u8]) -> Result<Slot, HandshakeError> {
@@ -451,5 +480,44 @@ impl Tunnels {
                 remote.is_some_and(|remote| remote.tick(local, &mut greetings, now, out))
             });
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use super::*;
+
+    #[test]
+    fn only_a_packet_or_an_authentic_initiation_gives_a_peer_protocol_state() {
+        let key = |byte: u8| PrivateKey::from_bytes([byte; 32]);
+        let [mut a, mut b] = [(1, 2), (2, 1)].map(|(own, other)| {
+            let mut tunnels = Tunnels::default();
+            tunnels.set_private_key(Some(&key(own)));
+            for byte in [other, 3] {
+                tunnels.set_peer(&PeerConfig::new(key(byte).public()), Turn::Open);
+            }
+            assert!(tunnels.remotes.is_empty() && tunnels.awake.is_empty());
+            assert_eq!(tunnels.peer(&key(3).public()).unwrap().slot, 1);
+            tunnels
+        });
+        let at = |seconds| Now {
+            monotonic: Duration::from_secs(seconds),
+            wall: Duration::from_secs(seconds),
+        };
+        let from = Endpoint::from(SocketAddr::from(([192, 0, 2, 1], 51_871)));
+        let mut out = Actions::new();
+        a.wanted(0, at(1), &mut out);
+        let Some((_, Action::Send(initiation))) = out.pop() else {
+            panic!("no initiation");
+        };
+        let mut damaged = initiation.clone();
+        damaged[100] ^= 1;
+        assert!(b.take(&damaged, from, at(1), &mut out).is_err());
+        assert!(b.remotes.is_empty());
+        b.take(&initiation, from, at(2), &mut out).unwrap();
+        assert!(b.take(&initiation, from, at(3), &mut out).is_err());
+        assert_eq!((a.remotes.len(), b.remotes.len()), (1, 1));
     }
 }
