@@ -119,6 +119,38 @@ pub enum ConfigError {
     TooManyPrefixes,
 }
 
+/// A [`PeerConfig`] in less than half the memory, because a device may have tens of thousands. Most have one or two prefixes, and a
+/// tree's smallest node has room for eleven.
+#[derive(Clone, Debug)]
+struct StoredPeer {
+    preshared_key: Option<Box<PresharedKey>>,
+    endpoint: Option<SocketAddr>,
+    persistent_keepalive_seconds: Option<u16>,
+    allowed_ips: Box<[IpNetwork]>,
+}
+
+impl StoredPeer {
+    fn new(peer: PeerConfig) -> Self {
+        Self {
+            preshared_key: peer.preshared_key.map(Box::new),
+            endpoint: peer.endpoint,
+            persistent_keepalive_seconds: peer.persistent_keepalive_seconds,
+            // Collecting into the box would allocate for four and shrink, which leaves a gap in the heap.
+            allowed_ips: Vec::from_iter(peer.allowed_ips).as_slice().into(),
+        }
+    }
+
+    fn config(&self, public_key: PublicKey) -> PeerConfig {
+        PeerConfig {
+            public_key,
+            preshared_key: self.preshared_key.as_deref().cloned(),
+            endpoint: self.endpoint,
+            persistent_keepalive_seconds: self.persistent_keepalive_seconds,
+            allowed_ips: self.allowed_ips.iter().copied().collect(),
+        }
+    }
+}
+
 /// The current configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Config {
@@ -126,7 +158,7 @@ pub struct Config {
     public_key: Option<PublicKey>,
     listen_port: u16,
     fwmark: u32,
-    peers: BTreeMap<PublicKey, PeerConfig>,
+    peers: BTreeMap<PublicKey, StoredPeer>,
     owners: HashMap<IpNetwork, PublicKey>,
 }
 
@@ -151,13 +183,13 @@ impl Config {
 
     /// A peer.
     #[must_use]
-    pub fn peer(&self, key: &PublicKey) -> Option<&PeerConfig> {
-        self.peers.get(key)
+    pub fn peer(&self, key: &PublicKey) -> Option<PeerConfig> {
+        self.peers.get(key).map(|peer| peer.config(*key))
     }
 
     /// All peers, by key.
-    pub fn peers(&self) -> impl Iterator<Item = &PeerConfig> {
-        self.peers.values()
+    pub fn peers(&self) -> impl Iterator<Item = PeerConfig> + '_ {
+        self.peers.iter().map(|(key, peer)| peer.config(*key))
     }
 
     /// Every prefix and its owner.
@@ -172,7 +204,7 @@ impl Config {
             private_key: self.private_key.clone(),
             listen_port: self.listen_port,
             fwmark: self.fwmark,
-            peers: self.peers.values().cloned().collect(),
+            peers: self.peers().collect(),
         }
     }
 
@@ -223,18 +255,19 @@ impl Config {
         if self.owners.len() + change.add_allowed_ips.len() > PREFIXES_MAX {
             return Err(ConfigError::TooManyPrefixes);
         }
+        let mut losers = BTreeSet::new();
         for prefix in &change.add_allowed_ips {
             let owner = self.owners.insert(*prefix, key);
-            if let Some(other) = owner.filter(|owner| *owner != key)
-                && let Some(other) = self.peers.get_mut(&other)
-            {
-                other.allowed_ips.remove(prefix);
+            losers.extend(owner.filter(|owner| *owner != key));
+        }
+        for loser in losers {
+            if let Some(other) = self.peers.get_mut(&loser) {
+                let held = other.allowed_ips.iter().copied();
+                let kept = held.filter(|prefix| self.owners.get(prefix) == Some(&loser));
+                other.allowed_ips = kept.collect();
             }
         }
-        let peer = self
-            .peers
-            .entry(key)
-            .or_insert_with(|| PeerConfig::new(key));
+        let mut peer = self.peer(&key).unwrap_or_else(|| PeerConfig::new(key));
         if let Some(preshared_key) = &change.preshared_key {
             peer.preshared_key.clone_from(preshared_key);
         }
@@ -256,6 +289,7 @@ impl Config {
             }
         }
         peer.allowed_ips.extend(&change.add_allowed_ips);
+        self.peers.insert(key, StoredPeer::new(peer));
         Ok(())
     }
 }

@@ -236,9 +236,9 @@ pub fn describe(
 }
 
 /// As [`describe`], with only these peers.
-pub fn describe_peers<'a>(
+pub fn describe_peers(
     config: &Config,
-    peers: impl IntoIterator<Item = &'a PeerConfig>,
+    peers: impl IntoIterator<Item = PeerConfig>,
     listen_port: u16,
     secrets: Secrets,
     status: impl Fn(&PublicKey) -> PeerStatus,

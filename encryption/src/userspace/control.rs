@@ -330,7 +330,7 @@ impl Control {
             Change::Peer(change) => Some(change.public_key),
             _ => None,
         };
-        let before = concerned.and_then(|key| Some(self.config.peer(&key)?.allowed_ips.clone()));
+        let before = concerned.and_then(|key| Some(self.config.peer(&key)?.allowed_ips));
         self.config.apply(change)?;
         // `change_peer` adds those that stay, before the workers see the table.
         for prefix in before.into_iter().flatten() {
@@ -382,7 +382,7 @@ impl Control {
         let Some(wanted) = self.config.peer(&key) else {
             return;
         };
-        let peer = self.tunnels.set_peer(wanted, self.shared.first_turn());
+        let peer = self.tunnels.set_peer(&wanted, self.shared.first_turn());
         self.table.set_peer(peer.slot, Some(Arc::clone(&peer)));
         for prefix in &wanted.allowed_ips {
             self.table.allowed_ips.set(*prefix, Some(peer.slot));
@@ -460,11 +460,7 @@ impl Control {
     }
 
     /// The description for the control socket, with our own counters first.
-    fn describe<'a>(
-        &self,
-        secrets: Secrets,
-        peers: impl Iterator<Item = &'a PeerConfig>,
-    ) -> SecretText {
+    fn describe(&self, secrets: Secrets, peers: impl Iterator<Item = PeerConfig>) -> SecretText {
         use std::fmt::Write as _;
 
         let mut text = SecretText::default();
