@@ -134,6 +134,8 @@ fn block_signals() -> Result<SigSet> {
 }
 
 fn run(name: &str, arguments: &Arguments) -> Result<()> {
+    // A description of all peers takes megabytes, which would stay in the control thread's heap. Workers hardly allocate.
+    clustermesh_process::memory::keep_little();
     let socket_dir =
         std::path::absolute(&arguments.socket_dir).context("directory of the socket")?;
     if arguments.detached {
