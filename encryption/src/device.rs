@@ -155,12 +155,24 @@ pub trait Device: fmt::Debug + Send + Sync {
     /// # Errors
     /// When the wanted configuration contradicts itself, or the device cannot apply it.
     fn configure(&self, wanted: &DeviceConfig, others: Others) -> Result<usize, DeviceError> {
-        let actual = self.describe()?.config;
+        self.configure_from(&self.describe()?.config, wanted, others)
+    }
+
+    /// The same for a caller that has just read the `actual` configuration.
+    ///
+    /// # Errors
+    /// As [`Self::configure`].
+    fn configure_from(
+        &self,
+        actual: &DeviceConfig,
+        wanted: &DeviceConfig,
+        others: Others,
+    ) -> Result<usize, DeviceError> {
         let whole = match others {
             Others::Removed => wanted,
-            Others::Kept => &with_present(&actual, wanted),
+            Others::Kept => &with_present(actual, wanted),
         };
-        let changes = difference(&actual, whole).map_err(|source| DeviceError::Difference {
+        let changes = difference(actual, whole).map_err(|source| DeviceError::Difference {
             device: self.name().to_owned(),
             source,
         })?;

@@ -423,8 +423,10 @@ impl Encryption {
             } else {
                 CHANGE_KEEPALIVE_SECONDS
             };
-            let known: HashMap<PublicKey, PeerStatus> =
-                open.device.status()?.peers.into_iter().collect();
+            let described = open.device.describe()?;
+            let mut actual = described.config;
+            let held = actual.peers.iter().map(|peer| peer.public_key);
+            let known: HashMap<PublicKey, PeerStatus> = held.zip(described.peers).collect();
             let peers: Vec<PeerConfig> = of_epoch
                 .map(|peer| {
                     let keepalive_seconds = peers::keepalive_seconds(peer, chosen_seconds);
@@ -449,10 +451,12 @@ impl Encryption {
                     .map(peers::greeted)
                     .collect();
                 let greeting = device_config(&open.key, open.port, greeted);
-                open.device.configure(&greeting, Others::Kept)?;
+                open.device
+                    .configure_from(&actual, &greeting, Others::Kept)?;
+                actual = open.device.describe()?.config;
             }
             let wanted = device_config(&open.key, open.port, peers);
-            steps += open.device.configure(&wanted, others)?;
+            steps += open.device.configure_from(&actual, &wanted, others)?;
         }
         let given_now = SharedMap::from_iter(given_now);
         self.lock().given = given_now;
