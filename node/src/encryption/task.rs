@@ -33,6 +33,9 @@ const PROGRAMS_WAIT: Duration = Duration::from_secs(2);
 const ROUND_TRIPS_EVERY: Duration = Duration::from_secs(15);
 /// Changes of records within this time are handled together.
 const GATHER: Duration = Duration::from_millis(10);
+/// Time from a large batch of changes until free memory goes back to the system. That walks the whole heap, and a rotation
+/// brings many batches.
+const GIVE_BACK_AFTER: Duration = Duration::from_secs(10);
 
 /// Keeps the devices in step with the records until the drain.
 pub async fn run(
@@ -52,6 +55,7 @@ pub async fn run(
         watched: Vec::new(),
         is_large: false,
         poll_at: Instant::now(),
+        give_back_at: None,
         configured: None,
         last_fault: LastFault::default(),
         reported: EncryptionReport::default(),
@@ -90,6 +94,7 @@ struct Task {
     watched: Vec<String>,
     is_large: bool,
     poll_at: Instant,
+    give_back_at: Option<Instant>,
     change: KeyChange,
     last_fault: LastFault,
     reported: EncryptionReport,
@@ -224,7 +229,12 @@ impl Task {
             .observe(Observation::Wireguard(self.encryption.state()));
         // After an error, or during a listing, it is `None`. The next round with records then compares everything.
         self.seen = now.filter(|_| self.is_large).cloned();
-        if self.is_large && handled.is_none_or(|count| count > SMALL_MESH_NODES_MAX) {
+        if handled.is_some_and(|count| count > SMALL_MESH_NODES_MAX) && self.give_back_at.is_none()
+        {
+            self.give_back_at = Some(Instant::now() + GIVE_BACK_AFTER);
+        }
+        let due = self.give_back_at.take_if(|at| *at <= Instant::now());
+        if due.is_some() || (self.is_large && handled.is_none()) {
             memory::give_back();
         }
         Ok(())
