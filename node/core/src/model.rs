@@ -295,7 +295,6 @@ impl Model {
                 name,
                 node,
             } => {
-                self.mesh_changed = true;
                 if let Some(source) = self.source(&cluster) {
                     self.alias_node(source, node.as_deref());
                     // A clone has no spare capacity, and does not lie between the decoder's freed buffers.

@@ -112,6 +112,15 @@ pub fn is_tunnel_address(cidr: IpNetwork) -> bool {
 }
 
 impl NodeRecord {
+    /// Whether the two differ at most in their WireGuard keys. Getting the first key or losing the last one changes more.
+    pub(crate) fn is_same_but_for_keys(&self, other: &Self) -> bool {
+        let rekeyed = Self {
+            keys: self.keys.clone(),
+            ..other.clone()
+        };
+        self.keys.is_empty() == other.keys.is_empty() && *self == rekeyed
+    }
+
     /// The prefixes that the host routes to it. Backends in the node's own network have its tunnel address.
     pub(crate) fn routed(&self) -> impl Iterator<Item = IpNetwork> + '_ {
         let own = self.underlay.iter().map(|ip| IpNetwork::from(*ip));

@@ -1,6 +1,7 @@
 //! Nodes: a stable index for each, its place in the node map, and its addresses.
 
 mod duplicates;
+mod rekey;
 mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -317,11 +318,16 @@ impl Model {
             self.set_own_zone(own.map(|of| of.zone).unwrap_or_default());
         }
         let Some(record) = node else {
+            self.mesh_changed = true;
             self.note_keys(source, &name, &[]);
             self.withdraw_node(source, &name);
             return;
         };
         self.note_keys(source, &name, &record.keys);
+        if self.rekey_node(source, &name, &record) {
+            return;
+        }
+        self.mesh_changed = true;
         let held = self.nodes.get(source, &name);
         if held.is_some_and(|held| *held.record == *record && held.index.is_some()) {
             return;

@@ -373,6 +373,55 @@ fn a_new_key_is_used_when_its_owner_has_answered_under_it() {
 }
 
 #[test]
+fn a_rotation_changes_no_prefix_of_the_mesh() {
+    let settings = encrypting(EncryptionMode::All, false);
+    let mut model = list(Model::new(settings, Tables::default()), world());
+    model.set_wireguard(knows(&[(2, DEVICE, true), (3, NEXT_DEVICE, false)]));
+    settle(&mut model);
+    assert!(model.take_nodes_changed() && model.take_mesh_changed());
+    for (keys, expected, is_whole) in [
+        (vec![key(2, 0), key(3, 1)], ENCRYPTED, false),
+        (vec![key(3, 1)], (NODE_ENCRYPTED, NEXT_DEVICE, 1390), false),
+        (vec![key(4, 2)], AWAITED, true),
+        (Vec::new(), CLEAR, true),
+    ] {
+        model.apply(node_with("east", "e2", &["192.0.2.2"], &keys));
+        settle(&mut model);
+        assert_eq!(path(&model, "192.0.2.2"), expected);
+        assert!(model.take_nodes_changed());
+        assert_eq!(model.take_mesh_changed(), is_whole, "{keys:?}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn other_keys_alone_have_the_effect_of_a_whole_record(
+        steps in proptest::collection::vec((0..2_usize, proptest::collection::btree_set(1..7_u8, 0..3)), 1..20),
+        strict in any::<bool>(),
+    ) {
+        let mut short = list(Model::new(encrypting(EncryptionMode::All, strict), Tables::default()), world());
+        short.set_wireguard(knows(&[(2, DEVICE, true), (3, DEVICE, false), (4, NEXT_DEVICE, true), (5, NEXT_DEVICE, false)]));
+        let mut whole = short.clone();
+        for (step, (place, numbers)) in steps.into_iter().enumerate() {
+            let (of, name, underlay) = [("east", "e2", "192.0.2.2"), ("west", "w1", "192.0.2.21")][place];
+            let keys = Vec::from_iter((0_u32..).zip(numbers).map(|(epoch, number)| key(number, epoch)));
+            let mut change = node_with(of, name, &[underlay], &keys);
+            short.apply(change.clone());
+            if let Change::Node { node: Some(record), .. } = &mut change {
+                record.zone = Zone::named(&step.to_string());
+            }
+            whole.apply(change);
+            let [one, other] = [&mut short, &mut whole].map(|model| {
+                settle(model);
+                let maps = model.actual();
+                (maps.nodes.clone(), maps.node_addresses.clone(), maps.ipcache.clone(), model.wireguard_nodes())
+            });
+            prop_assert_eq!(one, other);
+        }
+    }
+}
+
+#[test]
 fn no_node_with_a_key_is_sent_to_in_clear_whatever_the_keys_epochs() {
     let settings = encrypting(EncryptionMode::All, false);
     let mut model = list(Model::new(settings, Tables::default()), world());
