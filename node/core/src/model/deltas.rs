@@ -32,13 +32,18 @@ impl Model {
     /// small mesh it always does.
     #[must_use]
     pub fn changed_nodes(&self, before: &Self) -> Option<BTreeSet<NodeName>> {
-        let own = &self.settings.node;
+        let [own, own_before] = [self, before].map(|of| of.nodes.get(OWN, &self.settings.node));
+        // This node's record decides how it reaches all others, but its keys do not.
+        let is_own_same = own == own_before
+            || own
+                .zip(own_before)
+                .is_some_and(|(now, then)| now.record.is_same_but_for_keys(&then.record));
         let is_comparable = [self, before]
             .iter()
             .all(|of| of.is_large_mesh() && of.is_listed())
             && self.listings == before.listings
             && self.settings == before.settings
-            && self.nodes.get(OWN, own) == before.nodes.get(OWN, own);
+            && is_own_same;
         is_comparable.then(|| {
             let recorded = self
                 .nodes

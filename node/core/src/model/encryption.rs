@@ -214,7 +214,8 @@ impl Model {
     /// The nodes that may have changed, as they were `before` and as they are now; `None` if the caller must read all.
     #[must_use]
     pub fn wireguard_nodes_since(&self, before: &Self) -> Option<[WireguardNodes; 2]> {
-        if !self.has_sources_of(before) || self.wireguard.own_keys != before.wireguard.own_keys {
+        let (own, own_before) = (&self.wireguard.own_keys, &before.wireguard.own_keys);
+        if !self.has_sources_of(before) || own.is_empty() != own_before.is_empty() {
             return None;
         }
         let (changed, both) = (self.changed_nodes(before)?, [before, self]);
@@ -225,6 +226,9 @@ impl Model {
             .node_addresses
             .changed_since(&before.wanted.node_addresses);
         for of in both {
+            // No other node may use a key of this one.
+            let own_changed = own.symmetric_difference(own_before);
+            names.extend(own_changed.flat_map(|key| of.holders_of(key)));
             let owners = addresses
                 .iter()
                 .filter_map(|address| of.wanted.node_addresses.get(*address));

@@ -9,6 +9,7 @@ use crate::encryption::mesh_prefixes::MeshPrefix;
 use crate::health::focus::{Focus, IN_USE_MS, WITNESSES_MAX};
 use crate::health::reachability::{DeadNodes, NodeName, Reachability};
 use crate::policy::HostSets;
+use crate::records::NodeKey;
 
 /// Node NUMBER of west, with the pod CIDR of that `place`. Its further address is in the next one.
 fn west(number: u16, place: Option<u16>) -> Change {
@@ -22,7 +23,7 @@ fn west(number: u16, place: Option<u16>) -> Change {
         other_addresses: vec![at(10, place + 1, 9)],
         pod_cidrs: vec![ipnetwork::IpNetwork::new(at(10, place, 0), 24).unwrap()],
         is_ours: true,
-        keys: Vec::from_iter(u8::try_from(place).map(|byte| crate::records::NodeKey {
+        keys: Vec::from_iter(u8::try_from(place).map(|byte| NodeKey {
             epoch: 0,
             key: [byte; 32],
             port: 51_871,
@@ -138,6 +139,47 @@ proptest! {
             assert!(leads(cidrs(&before), model.remote_pod_cidrs_since(&before), &cidrs(&model)));
         }
     }
+}
+
+#[test]
+fn this_nodes_next_key_concerns_only_the_nodes_that_claim_it() {
+    let record = |bytes: &[u8]| {
+        let mut change = node("east", "e1", "192.0.2.1", "10.1.0.1");
+        if let Change::Node {
+            node: Some(own), ..
+        } = &mut change
+        {
+            own.keys.extend(bytes.iter().map(|byte| NodeKey {
+                epoch: 0,
+                key: [*byte; 32],
+                port: 51_871,
+            }));
+        }
+        change
+    };
+    let devices = |bytes: &[u8]| WireguardState {
+        own_keys: bytes.iter().map(|byte| [*byte; 32]).collect(),
+        ..WireguardState::default()
+    };
+    let mut records = two_clusters();
+    records.extend((10..280).map(|number| west(number, Some(number))));
+    let mut model = listed(records, Tables::default());
+    model.set_wireguard(devices(&[1]));
+    model.apply(record(&[1]));
+    settle(&mut model);
+    let before = model.snapshot();
+    let peers = |now: &Model| {
+        let both = now.wireguard_nodes_since(&before)?;
+        Some(both.map(|of| of.peers.len()))
+    };
+    // West's x20 has that key, too.
+    model.set_wireguard(devices(&[1, 20]));
+    assert_eq!(peers(&model), Some([1, 0]));
+    model.apply(record(&[1, 20]));
+    assert_eq!(peers(&model), Some([1, 0]));
+    assert_eq!(model.remote_pod_cidrs_since(&before), Some(Vec::new()));
+    model.apply(node("east", "e1", "192.0.2.1", "10.1.0.9"));
+    assert_eq!(peers(&model), None);
 }
 
 /// West has 300 further nodes, each with a backend.
