@@ -129,11 +129,10 @@ impl Model {
             .get(OWN, &self.settings.node)
             .filter(|_| self.policies().has_strict_peers)?
             .record;
-        let others = self
-            .nodes
-            .of(OWN)
-            .filter(|(name, _)| **name != *self.settings.node);
-        let further = others.flat_map(|(_, of)| {
+        // The policies' list of such nodes would not do: it is empty while there are no policies.
+        let names = self.nodes.with_further.keys();
+        let others = names.filter_map(|name| self.nodes.get(OWN, name));
+        let further = others.flat_map(|of| {
             of.record
                 .other_addresses
                 .iter()

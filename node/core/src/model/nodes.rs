@@ -52,6 +52,8 @@ pub(super) struct Nodes {
     pub(super) routed_by_pod: SharedMap<u32, ()>,
     /// Indexes of the nodes with mapped addresses.
     pub(super) mapped: SharedMap<u32, ()>,
+    /// Names of this cluster's other nodes that have further addresses.
+    pub(super) with_further: SharedMap<Box<str>, ()>,
     /// Indexes of dead nodes.
     pub(super) dead: Shared<HashSet<u32>>,
     /// This node itself is behind a NAT, by its own record.
@@ -136,6 +138,15 @@ impl Nodes {
 
     fn insert(&mut self, name: (SourceId, Box<str>), record: Arc<NodeRecord>, index: Option<u32>) {
         self.by_name.set(name, Node { record, index });
+    }
+
+    fn note_further(&mut self, name: &str, record: Option<&NodeRecord>) {
+        if record.is_none_or(|of| of.other_addresses.is_empty() && of.virtual_addresses.is_empty())
+        {
+            self.with_further.remove(&name.into());
+        } else {
+            self.with_further.set(name.into(), ());
+        }
     }
 
     pub(super) fn index_of_host(&self, source: SourceId, host: IpAddr) -> Option<u32> {
@@ -316,6 +327,8 @@ impl Model {
             self.follow_own_networks(own);
             self.follow_own_pod_cidr(own);
             self.set_own_zone(own.map(|of| of.zone).unwrap_or_default());
+        } else if source == OWN {
+            self.nodes.note_further(&name, node.as_deref());
         }
         let Some(record) = node else {
             self.mesh_changed = true;

@@ -2,8 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use clustermesh_nftables::TableId;
+
 use super::*;
 use crate::encryption::mesh_prefixes::{MeshPrefix, PrefixKind};
+use crate::records::Defaults;
 
 fn full_node(of: &str, name: &str, underlay: &[&str], cidrs: &[&str]) -> Change {
     Change::Node {
@@ -105,4 +108,38 @@ fn changes_are_told_once() {
     assert!(!model.take_mesh_changed());
     model.apply(full_node("east", "e2", &["192.0.2.2"], &["10.1.1.0/24"]));
     assert!(model.take_mesh_changed());
+}
+
+#[test]
+fn the_plaintext_guard_follows_the_nodes_with_further_addresses_without_any_policy() {
+    let east = |name: &str, host: u8, other: &[&str], on_loopback: &[&str]| Change::Node {
+        cluster: cluster("east"),
+        name: name.into(),
+        node: Some(Box::new(NodeRecord {
+            underlay: vec![[192, 0, 2, host].into()],
+            other_addresses: other.iter().map(|text| parse(text)).collect(),
+            virtual_addresses: on_loopback.iter().map(|text| parse(text)).collect(),
+            node_networks: vec!["192.0.2.0/24".parse().unwrap()],
+            ..NodeRecord::default()
+        })),
+    };
+    let gone = Change::Node {
+        cluster: cluster("east"),
+        name: "e2".into(),
+        node: None,
+    };
+    let mut model = listed(two_clusters(), Tables::default());
+    model.policies.set_defaults(Defaults::new(|_| true));
+    for (change, count) in [
+        (east("e1", 1, &["192.0.2.101"], &[]), 0_usize),
+        (east("e2", 2, &["192.0.2.102"], &[]), 1),
+        (east("e2", 2, &[], &[]), 0),
+        (east("e2", 2, &[], &["192.0.2.102"]), 1),
+        (gone, 0),
+    ] {
+        model.apply(change);
+        assert_eq!(model.nodes.with_further.len(), count);
+        let guard = model.plaintext_guard(TableId::inet("guard"));
+        assert_eq!(guard.is_some(), count > 0);
+    }
 }
