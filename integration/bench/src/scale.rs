@@ -424,7 +424,7 @@ async fn until_applied(a: &Cluster) -> Result<()> {
 }
 
 /// Rewrites all nodes' records twice, as a key rotation does. Returns the processor time of the agent and of its WireGuard
-/// processes, seconds. The agent's own change of keys begins, but does not end.
+/// processes, seconds.
 async fn rotate(a: &Cluster, size: u32) -> Result<[f64; 2]> {
     let (node, mut all) = (a.node(0), Vec::new());
     for id in 1..=1 + PEERS {
@@ -455,14 +455,7 @@ async fn measure(lab: &mut Lab, size: u32, setup: Setup, seconds: u32) -> Result
     lab.start().await?;
     let a = lab.cluster_mut(0);
     a.wait_converged().await?;
-    let own = a
-        .store()?
-        .get("cilium/state/nodes/v1/a/n1")
-        .await?
-        .context("the node has no record")?;
-    let key = clustermesh_api::records::Node::decode(&own)?
-        .wireguard_keys()
-        .next();
+    let has_keys = setup != Setup::Clear;
     a.node_mut(0).stop_agent(Signal::SIGTERM).await?;
     let device = in_netns(&netns_path(a.router_netns()), || open_tun("nodes"))?;
     ip_batch(
@@ -474,10 +467,14 @@ async fn measure(lab: &mut Lab, size: u32, setup: Setup, seconds: u32) -> Result
     )
     .await?;
     let (silent, mut answering) = (Arc::new(AtomicU32::new(0)), JoinSet::new());
-    answering.spawn(nodes::answer(poll_tap(device)?, key, Arc::clone(&silent)));
+    answering.spawn(nodes::answer(
+        poll_tap(device)?,
+        has_keys,
+        Arc::clone(&silent),
+    ));
     let begun = Instant::now();
     let step = |what: &str| eprintln!("bench: {:>3} s: {what}", begun.elapsed().as_secs());
-    fill(a, size, key.is_some()).await?;
+    fill(a, size, has_keys).await?;
     if setup == Setup::Full {
         a.apply(HOST_POLICY).await?;
         a.node_mut(0).edit_config(|text| {
@@ -490,11 +487,11 @@ async fn measure(lab: &mut Lab, size: u32, setup: Setup, seconds: u32) -> Result
     until_applied(a).await?;
     // An agent begins by probing the nodes of its cluster, unless that needs handshakes.
     sleep(Duration::from_millis(
-        5_000 + IN_USE_MS * u64::from(key.is_none()),
+        5_000 + IN_USE_MS * u64::from(!has_keys),
     ))
     .await;
     step("new pods");
-    let (pods, adds) = under_churn(a, 2, key.is_some(), add_pods(a)).await?;
+    let (pods, adds) = under_churn(a, 2, has_keys, add_pods(a)).await?;
     until_applied(a).await?;
     sleep(Duration::from_secs(3)).await;
     step("idle");
@@ -528,12 +525,9 @@ async fn measure(lab: &mut Lab, size: u32, setup: Setup, seconds: u32) -> Result
     step("new identities");
     let identity = cost_ms(a, seconds.div_ceil(2), idle_ms, Synthetic::identity).await?;
     step("new nodes");
-    let joined = cost_ms(a, seconds.div_ceil(2), idle_ms, |new| {
-        new.node(key.is_some())
-    })
-    .await?;
+    let joined = cost_ms(a, seconds.div_ceil(2), idle_ms, |new| new.node(has_keys)).await?;
     step("dead nodes");
-    let [dead, failed] = under_churn(a, 4, key.is_some(), fail_over(a, &pods[0], &silent)).await?;
+    let [dead, failed] = under_churn(a, 4, has_keys, fail_over(a, &pods[0], &silent)).await?;
     let series = node
         .metrics()
         .await?
@@ -543,9 +537,10 @@ async fn measure(lab: &mut Lab, size: u32, setup: Setup, seconds: u32) -> Result
     let [rss, peak] = [cpu::resident_mib(agent)?, cpu::status_mib(agent, "VmHWM:")?];
     let device_rss = device.map_or(Ok(0.0), cpu::resident_mib)?;
     step("new keys");
-    let [rotation, device_rotation] = match key {
-        Some(_) => rotate(a, size).await?,
-        None => [0.0; 2],
+    let [rotation, device_rotation] = if has_keys {
+        rotate(a, size).await?
+    } else {
+        [0.0; 2]
     };
     Ok([
         dead,

@@ -1,6 +1,6 @@
 //! Synthetic nodes. They live behind a TUN device of the lab's router, shake hands, and answer echo requests and connections.
 
-use std::collections::HashMap;
+use std::collections::hash_map::{Entry, HashMap};
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::Ipv4Addr;
@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::Result;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use boringtun::noise::{Tunn, TunnResult};
+use boringtun::noise::handshake::parse_handshake_anon;
+use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::{PublicKey, StaticSecret};
 use clustermesh_integration::scenario::{NAMESPACE, ip_record, node_record};
 use serde_json::json;
@@ -19,6 +20,8 @@ use tokio::io::unix::AsyncFd;
 /// The underlay addresses of all of them.
 pub(super) const UNDERLAY: &str = "172.16.0.0/14";
 const TUNNEL_PORT: u16 = 8_472;
+/// The port of the key after a rotation.
+const NEXT_PORT: u16 = 51_872;
 const IP_BYTES: usize = 20;
 const UDP_END: usize = IP_BYTES + 8;
 /// After the headers of VXLAN and Ethernet.
@@ -38,6 +41,11 @@ impl Synthetic {
         } else {
             format!("peer-{}", self.0)
         }
+    }
+
+    const fn at(underlay: Ipv4Addr) -> Self {
+        let place = underlay.to_bits() >> 1;
+        Self((place >> 12) & 0x1f, place & 0xfff)
     }
 
     const fn place(self) -> u32 {
@@ -82,16 +90,16 @@ impl Synthetic {
         (key, node.to_string())
     }
 
-    /// Its record during a rotation of its key, or after it. Nothing answers under the next key.
+    /// Its record during a rotation of its key, or after it.
     pub(super) fn rotating(self, is_over: bool) -> Result<Record> {
         let (key, text) = self.node(true);
         let mut node: serde_json::Value = serde_json::from_str(&text)?;
         let next = BASE64_STANDARD.encode(PublicKey::from(&secret(self.inside(0))).as_bytes());
         node["clustermesh.io"]["wireguard"] = if is_over {
             node["WireguardPubKey"] = json!(next);
-            json!({"port": 51_872, "epoch": 1})
+            json!({"port": NEXT_PORT, "epoch": 1})
         } else {
-            json!({"port": 51_871, "next": {"pubKey": next, "port": 51_872, "epoch": 1}})
+            json!({"port": 51_871, "next": {"pubKey": next, "port": NEXT_PORT, "epoch": 1}})
         };
         Ok((key, node.to_string()))
     }
@@ -142,10 +150,10 @@ fn secret(node: Ipv4Addr) -> StaticSecret {
     key.into()
 }
 
-/// Answers for all nodes but the one whose address is in `silent`. `agent` is the WireGuard key of the real node.
+/// Answers for all nodes but the one whose address is in `silent`.
 pub(super) async fn answer(
     device: AsyncFd<File>,
-    agent: Option<[u8; 32]>,
+    has_keys: bool,
     silent: Arc<AtomicU32>,
 ) -> Result<()> {
     let mut sessions: HashMap<Ipv4Addr, Box<Tunn>> = HashMap::new();
@@ -160,22 +168,25 @@ pub(super) async fn answer(
         else {
             continue;
         };
-        let Some(agent) = agent else {
+        if !has_keys {
             if let Some(reply) = reply_to(packet) {
                 device.get_ref().write_all(&reply)?;
             }
             continue;
+        }
+        let is_next = packet[IP_BYTES + 2..IP_BYTES + 4] == NEXT_PORT.to_be_bytes();
+        let seed = if is_next {
+            Synthetic::at(node).inside(0)
+        } else {
+            node
         };
-        let session = sessions.entry(node).or_insert_with(|| {
-            Box::new(Tunn::new(
-                secret(node),
-                agent.into(),
-                None,
-                None,
-                node.to_bits() & 0xf_ffff,
-                None,
-            ))
-        });
+        let session = match sessions.entry(seed) {
+            Entry::Occupied(open) => open.into_mut(),
+            Entry::Vacant(place) => match accept(seed, &packet[UDP_END..]) {
+                Some(session) => place.insert(session),
+                None => continue,
+            },
+        };
         let result = match session.decapsulate(None, &packet[UDP_END..], &mut opened) {
             TunnResult::WriteToTunnelV4(inner, _) => match reply_to(inner) {
                 Some(reply) => session.encapsulate(&reply, &mut sealed),
@@ -190,6 +201,17 @@ pub(super) async fn answer(
             device.get_ref().write_all(&reply)?;
         }
     }
+}
+
+/// A session with the sender of a handshake initiation.
+fn accept(seed: Ipv4Addr, datagram: &[u8]) -> Option<Box<Tunn>> {
+    let Ok(Packet::HandshakeInit(message)) = Tunn::parse_incoming_packet(datagram) else {
+        return None;
+    };
+    let (own, index) = (secret(seed), seed.to_bits() & 0xf_ffff);
+    let half = parse_handshake_anon(&own, &PublicKey::from(&own), &message).ok()?;
+    let sender = half.peer_static_public.into();
+    Some(Box::new(Tunn::new(own, sender, None, None, index, None)))
 }
 
 fn udp_destination(packet: &[u8]) -> Option<Ipv4Addr> {
@@ -231,8 +253,7 @@ fn reply_to(packet: &[u8]) -> Option<Vec<u8>> {
             let mut summed = [&inner[12..], &[0, 6], &short(segment.len()), &segment].concat();
             set_checksum(&mut summed, 12 + 16);
             reply.extend(&summed[12..]);
-            let place = udp_destination(packet)?.to_bits() >> 1;
-            let identity = Synthetic((place >> 12) & 0x1f, place & 0xfff).identity_number();
+            let identity = Synthetic::at(udp_destination(packet)?).identity_number();
             reply[UDP_END + 4..UDP_END + 7].copy_from_slice(&identity.to_be_bytes()[1..]);
         }
         _ => return None,
