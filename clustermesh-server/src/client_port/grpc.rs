@@ -6,8 +6,8 @@
 //! after the snapshot that was restored. And so is a cluster that is no peer any more.
 
 use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +15,8 @@ use clustermesh_mesh::claims::ClaimError;
 use clustermesh_mesh::enrolment::check_certificate;
 use http::{HeaderMap, Request, Response};
 use hyper::body::Frame;
-use tokio::time::{Interval, MissedTickBehavior};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -26,7 +27,7 @@ use crate::mesh::peering::PeerStatuses;
 use crate::mesh::reader::StateReader;
 use crate::store::Store;
 
-/// Streams look this often whether they may go on.
+/// Interval at which the conditions of open calls are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The services; clones share them.
@@ -36,6 +37,7 @@ pub struct Services {
     store: Store,
     peers: ReadingPeers,
     statuses: PeerStatuses,
+    open: OpenCalls,
 }
 
 impl Services {
@@ -44,6 +46,7 @@ impl Services {
     pub fn new(routes: Routes, store: Store, peers: ReadingPeers, statuses: PeerStatuses) -> Self {
         Self {
             routes: routes.prepare(),
+            open: OpenCalls::default(),
             store,
             peers,
             statuses,
@@ -102,7 +105,14 @@ impl Services {
             Err(never) => match never {},
         };
         if conditions.can_end() {
-            response.map(|body| Body::new(While::new(body, conditions, self.store.clone())))
+            response.map(|body| {
+                Body::new(While {
+                    body: Some(body),
+                    call: Arc::new((conditions, self.store.clone())),
+                    open: self.open.clone(),
+                    refusal: None,
+                })
+            })
         } else {
             response
         }
@@ -116,6 +126,7 @@ fn needs_leader(headers: &HeaderMap) -> bool {
 }
 
 /// Conditions that must hold as long as a call lasts.
+#[derive(Debug)]
 struct Conditions {
     needs_leader: bool,
     /// The node that calls.
@@ -150,26 +161,52 @@ impl Conditions {
     }
 }
 
+/// The calls that have conditions. One task checks them all, because a timer for each would wake thousands of tasks a second.
+/// It runs while there are any.
+#[derive(Debug, Clone, Default)]
+struct OpenCalls(Arc<Mutex<Vec<OpenCall>>>);
+
+type OpenCall = (Weak<(Conditions, Store)>, oneshot::Sender<Status>);
+
+impl OpenCalls {
+    /// The result gets the reason once the conditions fail.
+    fn watch(&self, call: &Arc<(Conditions, Store)>) -> oneshot::Receiver<Status> {
+        let (sender, refusal) = oneshot::channel();
+        let mut calls = self.0.lock();
+        calls.push((Arc::downgrade(call), sender));
+        if calls.len() == 1 {
+            tokio::spawn(self.clone().check());
+        }
+        refusal
+    }
+
+    async fn check(self) {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let mut calls = self.0.lock();
+            for (call, sender) in std::mem::take(&mut *calls) {
+                match call.upgrade().map(|of| of.0.check(&of.1)) {
+                    None => {}
+                    Some(Ok(())) => calls.push((call, sender)),
+                    // The call may have ended meanwhile.
+                    Some(Err(status)) => _ = sender.send(status),
+                }
+            }
+            if calls.is_empty() {
+                return;
+            }
+        }
+    }
+}
+
 /// An answer that ends with an error once its conditions do not hold any more.
 struct While {
     /// Until it was ended.
     body: Option<Body>,
-    conditions: Conditions,
-    store: Store,
-    looks: Interval,
-}
-
-impl While {
-    fn new(body: Body, conditions: Conditions, store: Store) -> Self {
-        let mut looks = tokio::time::interval(CHECK_INTERVAL);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self {
-            body: Some(body),
-            conditions,
-            store,
-            looks,
-        }
-    }
+    call: Arc<(Conditions, Store)>,
+    open: OpenCalls,
+    /// From its first wait on, which most answers never have.
+    refusal: Option<oneshot::Receiver<Status>>,
 }
 
 impl hyper::body::Body for While {
@@ -187,17 +224,18 @@ impl hyper::body::Body for While {
         if let Poll::Ready(frame) = Pin::new(body).poll_frame(context) {
             return Poll::Ready(frame);
         }
-        while this.looks.poll_tick(context).is_ready() {
-            if let Err(status) = this.conditions.check(&this.store) {
-                this.body = None;
-                let mut trailers = HeaderMap::new();
-                return Poll::Ready(Some(match status.add_header(&mut trailers) {
-                    Ok(()) => Ok(Frame::trailers(trailers)),
-                    Err(status) => Err(status),
-                }));
-            }
-        }
-        Poll::Pending
+        let refusal = this
+            .refusal
+            .get_or_insert_with(|| this.open.watch(&this.call));
+        let status = ready!(Pin::new(refusal).poll(context))
+            .unwrap_or_else(|_| Status::unavailable("etcdserver: server stopped"));
+        this.body = None;
+        let mut trailers = HeaderMap::new();
+        Poll::Ready(Some(
+            status
+                .add_header(&mut trailers)
+                .map(|()| Frame::trailers(trailers)),
+        ))
     }
 
     fn is_end_stream(&self) -> bool {
