@@ -4,3 +4,4 @@ pub mod coalesce;
 pub mod pending;
 pub mod ports;
 pub mod tcp;
+pub mod wakes;

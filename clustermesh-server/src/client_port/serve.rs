@@ -39,6 +39,7 @@ use crate::connections::coalesce::Coalesced;
 use crate::connections::pending::{Evicted, PendingConnection, PendingConnections};
 use crate::connections::ports::not_bound;
 use crate::connections::tcp;
+use crate::connections::wakes::on_own_wakes;
 use crate::metrics::ServeMetrics;
 use crate::response_budget::hold_until_sent;
 
@@ -309,7 +310,7 @@ async fn serve_http<S>(
     let mut connection = std::pin::pin!(connection);
     let outcome = tokio::select! {
         outcome = connection.as_mut() => outcome,
-        stuck = progress.stuck(limits.http_start_timeout(), limits.keepalive()) => {
+        stuck = on_own_wakes(progress.stuck(limits.http_start_timeout(), limits.keepalive())) => {
             match stuck {
                 Stuck::NoHttp => shared.metrics.handshakes_failed.inc(),
                 Stuck::InFrame => shared.metrics.stuck_closed.inc(),
@@ -318,7 +319,7 @@ async fn serve_http<S>(
             return;
         }
         () = evicted.told() => return,
-        () = drain.draining() => {
+        () = on_own_wakes(drain.draining()) => {
             connection.as_mut().graceful_shutdown();
             tokio::select! {
                 outcome = connection.as_mut() => outcome,

@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status};
 
 use crate::auth::Caller;
 use crate::config::Config;
+use crate::connections::wakes::on_own_wakes;
 use crate::mesh::agents::feed::{Feed, stopped};
 use crate::mesh::agents::ledgers::Ledgers;
 use crate::mesh::agents::listing::{can_resume, is_rolled_back, may_leave_out};
@@ -220,12 +221,17 @@ impl AgentStreamService {
                 });
                 changed.await.is_ok()
             };
+            let interrupted = async {
+                tokio::select! {
+                    refusal = asker.refused(|asker| asker.permit_records(Access::Read)) => Err(refusal),
+                    () = messages.closed() => Ok(()),
+                    true = other_peers => Err(Status::aborted("the cluster's peers have changed")),
+                    () = drain.draining() => Err(stopped()),
+                }
+            };
             let ended = tokio::select! {
                 ended = outgoing.run(start, listing) => ended,
-                refusal = asker.refused(|asker| asker.permit_records(Access::Read)) => Err(refusal),
-                () = messages.closed() => Ok(()),
-                true = other_peers => Err(Status::aborted("the cluster's peers have changed")),
-                () = drain.draining() => Err(stopped()),
+                ended = on_own_wakes(interrupted) => ended,
             };
             if let Err(status) = ended {
                 // The agent may be gone already.
