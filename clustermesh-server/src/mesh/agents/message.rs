@@ -5,7 +5,9 @@ use bytes::BufMut;
 use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::etcd::mvcc::{Event, KeyValue};
 use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::{AgentWatchRequest, AgentWatchResponse, RemoteIdentities};
+use clustermesh_api::v1::{
+    AgentWatchRequest, AgentWatchResponse, RemoteIdentities, Watermark, Watermarks,
+};
 use clustermesh_core::Version;
 use prost::Message as _;
 use prost::encoding::{
@@ -17,6 +19,8 @@ use tonic_prost::ProstDecoder;
 
 /// `events` in `clustermesh.v1.AgentWatchResponse`.
 const MESSAGE_TAG: u32 = 3;
+/// `watermarks` there.
+const WATERMARKS_TAG: u32 = 6;
 /// Fields of `clustermesh.v1.Events`.
 const REVISION_TAG: u32 = 1;
 const EVENTS_TAG: u32 = 2;
@@ -122,11 +126,46 @@ impl Changes {
     }
 }
 
+/// An encoded `clustermesh.v1.Watermarks`. Each watermark is encoded once, and copied for every agent.
+#[derive(Debug, Default)]
+pub struct Marks(Vec<u8>);
+
+impl Marks {
+    pub(super) fn of(watermark: Watermark) -> Self {
+        let watermarks = vec![watermark];
+        Self(Watermarks { watermarks }.encode_to_vec())
+    }
+
+    /// In protobuf, concatenating messages merges their lists.
+    pub(super) fn joined<'a>(all: impl Iterator<Item = &'a Self> + Clone) -> Self {
+        let mut encoded = Vec::with_capacity(all.clone().map(|of| of.0.len()).sum());
+        all.for_each(|of| encoded.extend_from_slice(&of.0));
+        Self(encoded)
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Agents of earlier releases take one watermark in each message.
+    pub(super) fn into_messages(self, takes_several: bool) -> Vec<AgentMessage> {
+        if takes_several && !self.is_empty() {
+            return vec![AgentMessage::Marks(self)];
+        }
+        let each = Watermarks::decode(&self.0[..])
+            .into_iter()
+            .flat_map(|all| all.watermarks);
+        each.map(|one| Message::Watermark(one).into()).collect()
+    }
+}
+
 /// One message of a stream.
 #[derive(Debug)]
 pub enum AgentMessage {
     /// Events.
     Changes(Changes),
+    /// Watermarks.
+    Marks(Marks),
     /// Everything else.
     Other(Message),
 }
@@ -178,6 +217,10 @@ impl Encoder for AgentEncoder {
                 changes.encode(bytes, buffer);
                 Ok(())
             }
+            AgentMessage::Marks(Marks(encoded)) => {
+                prost::encoding::bytes::encode(WATERMARKS_TAG, &encoded, buffer);
+                Ok(())
+            }
             AgentMessage::Other(message) => {
                 let response = AgentWatchResponse {
                     message: Some(message),
@@ -195,6 +238,37 @@ mod tests {
 
     use super::*;
     use crate::mesh::agents::fixture;
+
+    #[test]
+    fn several_watermarks_are_one_message_for_agents_that_take_it() {
+        let watermarks = Vec::from(["c2", "c3"].map(|cluster| Watermark {
+            cluster: cluster.to_owned(),
+            store_id: 5,
+            revision: 9,
+        }));
+        let each = Vec::from_iter(watermarks.iter().cloned().map(Marks::of));
+        let sent = |takes_several| {
+            let messages = Marks::joined(each.iter()).into_messages(takes_several);
+            Vec::from_iter(messages.into_iter().map(|message| match message {
+                AgentMessage::Marks(Marks(marks)) => {
+                    let mut encoded = Vec::new();
+                    prost::encoding::bytes::encode(WATERMARKS_TAG, &marks, &mut encoded);
+                    AgentWatchResponse::decode(&encoded[..])
+                        .unwrap()
+                        .message
+                        .unwrap()
+                }
+                AgentMessage::Other(message) => message,
+                AgentMessage::Changes(changes) => panic!("{changes:?}"),
+            }))
+        };
+        assert_eq!(
+            sent(false),
+            Vec::from_iter(watermarks.iter().cloned().map(Message::Watermark))
+        );
+        assert_eq!(sent(true), [Message::Watermarks(Watermarks { watermarks })]);
+        assert!(Marks::default().into_messages(true).is_empty());
+    }
 
     #[test]
     fn changes_are_encoded_as_the_message_is() {

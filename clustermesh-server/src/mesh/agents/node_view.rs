@@ -6,13 +6,13 @@ use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::CLUSTER_CONFIG_PREFIX;
 use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
-use clustermesh_api::v1::{RemoteIdentities, Watermark};
+use clustermesh_api::v1::RemoteIdentities;
 use clustermesh_core::{Compacted, KeyRange, State};
 use clustermesh_mesh::prefix_end;
 
 use super::audience::{Audience, Classified, Effect, below, has_slices};
 use super::catalog::Catalog;
-use super::message::Changes;
+use super::message::{Changes, Marks};
 use super::records::Records;
 
 /// Limit of the addresses that one message adds and deletes for other identities. A larger difference needs a listing.
@@ -59,7 +59,7 @@ impl RemotePods {
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     pub changes: Changes,
-    pub watermarks: Vec<Watermark>,
+    pub watermarks: Marks,
     /// The node's access to private keys must be checked before anything is sent.
     pub has_gateways: bool,
 }

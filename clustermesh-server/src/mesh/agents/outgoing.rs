@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
 use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::{Progress, StreamStart, Watermark, Watermarks};
+use clustermesh_api::v1::{Progress, StreamStart};
 use clustermesh_process::permits::Permits;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -111,6 +111,10 @@ impl Outgoing {
                 // Without jitter, streams that one change has woken would send in bursts from then on.
                 let pause = pause.mul_f64(rand::random_range(0.9..1.0));
                 sleep(pause).await;
+                // The pauses have spread the streams, so this one needs no throttle.
+                if self.records.has_changed().map_err(|_| stopped())? {
+                    continue;
+                }
             }
             tokio::select! {
                 changed = self.records.changed() => changed.map_err(|_| stopped())?,
@@ -158,7 +162,7 @@ impl Outgoing {
         } else if revision > sent_revision {
             self.send(Message::Progress(Progress { revision })).await?;
         }
-        for message in in_messages(batch.watermarks, self.takes_watermarks) {
+        for message in batch.watermarks.into_messages(self.takes_watermarks) {
             self.send(message).await?;
         }
         Ok(())
@@ -168,14 +172,6 @@ impl Outgoing {
         let sent = self.messages.send(Ok(message.into())).await;
         sent.map_err(|_| Status::cancelled("the agent is gone"))
     }
-}
-
-/// The messages with these watermarks, all in one if the agent takes that.
-fn in_messages(watermarks: Vec<Watermark>, takes_several: bool) -> Vec<Message> {
-    if takes_several && watermarks.len() > 1 {
-        return vec![Message::Watermarks(Watermarks { watermarks })];
-    }
-    watermarks.into_iter().map(Message::Watermark).collect()
 }
 
 /// The pause after a message while so many streams are open.
@@ -189,29 +185,6 @@ fn pause_with(streams: usize) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn several_watermarks_are_one_message_for_agents_that_take_it() {
-        let of = |cluster: &str| Watermark {
-            cluster: cluster.to_owned(),
-            ..Watermark::default()
-        };
-        let one = vec![of("c2")];
-        let two = vec![of("c2"), of("c3")];
-        for (watermarks, takes_several, expected) in
-            [(&one, true, 1), (&two, false, 2), (&two, true, 1)]
-        {
-            let messages = in_messages(watermarks.clone(), takes_several);
-            assert_eq!(messages.len(), expected);
-            let told = messages.into_iter().flat_map(|message| match message {
-                Message::Watermark(one) => vec![one],
-                Message::Watermarks(all) => all.watermarks,
-                other => panic!("{other:?}"),
-            });
-            assert_eq!(told.collect::<Vec<_>>(), *watermarks);
-        }
-        assert!(in_messages(Vec::new(), true).is_empty());
-    }
 
     #[test]
     fn only_many_agents_get_changes_together() {

@@ -7,6 +7,7 @@ use clustermesh_core::{PeerCursor, Version};
 
 use super::audience::{Audience, Classified};
 use super::catalog::{Catalog, bytes_of};
+use super::message::Marks;
 
 /// Size of the log. A stream that is further behind reads the store's history itself.
 const LOG_BYTES_MAX: usize = 16 << 20;
@@ -21,7 +22,7 @@ pub(super) struct Records {
     log_after: i64,
     log_bytes: usize,
     /// By cluster, with the `sequence` of the last change.
-    watermarks: BTreeMap<String, (u64, Watermark)>,
+    watermarks: BTreeMap<String, (u64, Marks)>,
     /// Counts the changes of watermarks.
     pub sequence: u64,
 }
@@ -81,7 +82,8 @@ impl Records {
             revision: cursor.revision,
         };
         self.sequence += 1;
-        self.watermarks.insert(cluster, (self.sequence, watermark));
+        self.watermarks
+            .insert(cluster, (self.sequence, Marks::of(watermark)));
     }
 
     /// `None` if the log does not reach back so far.
@@ -90,8 +92,8 @@ impl Records {
         (revision >= self.log_after).then(|| self.log.range(first..))
     }
 
-    pub(super) fn watermarks_after(&self, sequence: u64) -> Vec<Watermark> {
+    pub(super) fn watermarks_after(&self, sequence: u64) -> Marks {
         let newer = self.watermarks.values().filter(|(at, _)| *at > sequence);
-        newer.map(|(_, watermark)| watermark.clone()).collect()
+        Marks::joined(newer.map(|(_, marks)| marks))
     }
 }
