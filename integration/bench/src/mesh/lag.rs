@@ -67,6 +67,8 @@ pub async fn run_all(
     let (others, replicas) = addresses.split_first().context("no loopback address")?;
     let own = Cluster::large(OWN_ID, nodes / 33 * 4, PODS_PER_NODE);
     let mut site = Site::make(programs, folder, replicas.try_into()?, own.clone())?;
+    // Real agents have processors of their own. With a fourth of this machine, the simulated ones would measure their own backlog.
+    site.nice = 5;
     let (mut tasks, mut peers) = (JoinSet::new(), Vec::new());
     for number in 1..=PEERS {
         let cluster = Cluster::large(OWN_ID + number, nodes / 33, PODS_PER_NODE);

@@ -37,6 +37,8 @@ pub(super) struct Site {
     folder: PathBuf,
     pub(super) ca: Pair,
     pub(super) own: Cluster,
+    /// Niceness of the servers.
+    pub(super) nice: u8,
     /// Those of the group. The single server has the first one.
     addresses: [Ipv4Addr; REPLICAS],
     /// By the place of the address.
@@ -65,6 +67,7 @@ impl Site {
             folder: folder.to_owned(),
             ca: Authority::create("bench", SystemTime::now())?,
             own,
+            nice: 0,
             addresses,
             processes: [const { None }; REPLICAS],
         };
@@ -223,8 +226,10 @@ impl Site {
 
     /// Starts the server with this name and waits until it is ready.
     async fn run(&self, name: &str) -> Result<Process> {
-        let mut command = Command::new(self.programs.join("clustermesh-server"));
+        let mut command = Command::new("nice");
         command
+            .arg(format!("-n{}", self.nice))
+            .arg(self.programs.join("clustermesh-server"))
             .arg("--config")
             .arg(self.config_path(name))
             .env("RUST_LOG", "warn");
