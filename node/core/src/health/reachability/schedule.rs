@@ -14,8 +14,9 @@ const SWEEP_MS: u64 = 2_500;
 const BURST_MAX: usize = 160;
 /// Limit of requests in one poll to nodes that nobody needs here.
 const SPARE_PER_POLL_MAX: usize = 10;
-/// A large mesh only samples those nodes, one in this time, milliseconds.
-const SAMPLE_EVERY_MS: u64 = 150;
+/// A large mesh only samples those nodes, so many in this time, milliseconds. Waking up for the answers costs more than sending.
+const SAMPLES_AT_ONCE: usize = 4;
+const SAMPLE_EVERY_MS: u64 = 600;
 /// After a death it probes them at the full rate for this long, milliseconds. A whole cluster may have died.
 const ALERT_MS: u64 = 10_000;
 
@@ -144,7 +145,7 @@ impl Schedule {
     pub(super) fn due(&mut self, now_ms: u64, passed_ms: u64) -> Vec<Arc<NodeName>> {
         let mut spare_max = SPARE_PER_POLL_MAX;
         if self.only_samples(now_ms) {
-            spare_max = usize::from(now_ms >= self.sample_at_ms);
+            spare_max = SAMPLES_AT_ONCE * usize::from(now_ms >= self.sample_at_ms);
             if spare_max != 0 {
                 self.sample_at_ms = now_ms + SAMPLE_EVERY_MS;
             }

@@ -170,8 +170,8 @@ fn in_a_large_mesh_nodes_that_are_needed_do_not_wait_for_the_others() {
     world.core.set_targets(targets, 0);
     let sent = world.sent;
     world.run(20_000, |_, _| true);
-    // The others are sampled, one in 150 ms.
-    assert_eq!(world.core.known().len(), 10 + 133);
+    // The others are sampled, four in 600 ms.
+    assert_eq!(world.core.known().len(), 10 + 34 * 4);
     assert!(world.sent - sent < 1_000, "{}", world.sent - sent);
     let took_ms = world.until_dead(1, |to, _| to != address(2));
     assert!(took_ms <= 1_500, "{took_ms} ms");
