@@ -111,7 +111,17 @@ impl Tracker {
     /// Ends a successful pass. It may have missed changes since its start.
     pub fn finish(&mut self, pass: Pass) {
         if let Some(feature) = self.features.get_mut(pass.number) {
-            feature.reached = (feature.changes != pass.changes).then_some(pass.vector);
+            let mut reached = pass.vector;
+            // Rounds that did not concern the feature may have taken it further than this pass.
+            for (cluster, held) in feature.reached.iter().flat_map(Vector::iter) {
+                if reached
+                    .get(cluster)
+                    .is_some_and(|of| of.store_id == held.store_id)
+                {
+                    reached.advance(cluster, held);
+                }
+            }
+            feature.reached = (feature.changes != pass.changes).then_some(reached);
         }
     }
 
@@ -157,6 +167,20 @@ mod tests {
         tracker.advance(east(8, 3));
         assert_eq!(tracker.reached(), Vector::default());
         assert!(tracker.lagging().eq(["lb"]));
+    }
+
+    #[test]
+    fn the_end_of_an_early_pass_takes_no_revision_back() {
+        let mut tracker = Tracker::default();
+        let lb = tracker.add("lb");
+        tracker.advance(east(7, 10));
+        tracker.finish(tracker.begin(lb));
+        let early = tracker.begin(lb);
+        tracker.advance(east(7, 11));
+        tracker.invalidate(lb);
+        tracker.advance(east(7, 12));
+        tracker.finish(early);
+        assert_eq!(tracker.reached(), east(7, 11));
     }
 
     proptest! {
