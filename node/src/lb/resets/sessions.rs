@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clustermesh_ebpf::abi::{
     CONNECTION_ASKED, CONNECTION_DSR, CONNECTION_ENDED, CONNECTION_OF_CLIENT, ConnectionKey,
-    FrontendKey,
+    FrontendKey, PROBE_MARK,
 };
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::model::Resets;
@@ -86,6 +86,8 @@ fn send_keep_alives(sessions: &[&ConnectionKey], is_v4: bool) -> std::io::Result
     // Such a socket receives nothing, and takes the IP header from the message.
     let socket = Socket::new(domain, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
     socket.set_write_timeout(Some(SEND_TIMEOUT))?;
+    // A host policy would drop them otherwise.
+    socket.set_mark(PROBE_MARK)?;
     for session in sessions {
         let client = SocketAddr::new(ip(&session.source), 0);
         // A client without a route is no reason to leave out the others.
