@@ -32,12 +32,13 @@ use clustermesh_mesh::{ClusterSettings, Reader};
 use clustermesh_process::{Drain, TaskGroup, Tasks};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::task::block_in_place;
 use tracing::{info, warn};
 
 use crate::config::{Config, PeerConfig};
 use crate::mesh::peering::writer::Writer;
 use crate::mesh::planner::Planner;
-use crate::mesh::reader::StateReader;
+use crate::mesh::reader::LiveReader;
 use crate::metrics::{ClusterLabels, PeeringMetrics};
 use crate::store::Store;
 
@@ -61,7 +62,7 @@ struct Shared {
     planner: Planner,
     settings: Arc<ClusterSettings>,
     /// Owners of the pod CIDRs. When one peer releases a range, another's claim may become acceptable.
-    owners: Mutex<CidrOwners>,
+    owners: tokio::sync::Mutex<CidrOwners>,
     /// Cluster ids in use by peers, with their names.
     ids: Mutex<BTreeMap<u32, String>>,
     /// How much of each peer is copied.
@@ -108,11 +109,18 @@ impl Shared {
         link::Link::new(Arc::clone(self), peer, client, route)
     }
 
+    /// Runs work that takes a pass over a whole copy, for one peer at a time. On a worker of the runtime, or under the state's lock,
+    /// a large copy would hold up Raft's heartbeats until the group elects another leader, which then starts the same work.
+    async fn judge<T>(&self, work: impl FnOnce(&mut CidrOwners, &dyn Reader) -> T) -> T {
+        let mut owners = self.owners.lock().await;
+        block_in_place(|| work(&mut owners, &LiveReader(&self.store)))
+    }
+
     /// Frees the id and the ranges of a former peer. Every replica does that, because each may lead later.
-    fn release(&self, name: &str) {
+    async fn release(&self, name: &str) {
         self.statuses.remove(name);
         self.offers.forget(name);
-        self.owners.lock().release_cluster(name);
+        self.owners.lock().await.release_cluster(name);
         self.ids.lock().retain(|_, holder| holder != name);
         let labels = ClusterLabels {
             cluster: name.to_owned(),
@@ -140,7 +148,7 @@ impl Peering {
             store: store.clone(),
             planner: planner.clone(),
             settings: Arc::clone(settings),
-            owners: Mutex::new(CidrOwners::new(settings)),
+            owners: tokio::sync::Mutex::new(CidrOwners::new(settings)),
             ids: Mutex::new(BTreeMap::new()),
             quota: CopyQuota {
                 records_max: config.limits.max_records_per_peer,
@@ -176,8 +184,8 @@ impl Peering {
     /// Copies until the drain begins, and follows the peers of `current`. Links of unchanged peers are not touched.
     pub async fn run(self, mut current: watch::Receiver<Arc<Config>>, drain: Drain) {
         // Ours come first; what changes while the stored copies are taken up is seen by the follower.
-        drop(own_nodes::take_up(&self.shared));
-        self.take_up_stored();
+        drop(own_nodes::take_up(&self.shared).await);
+        self.take_up_stored().await;
         let Self { shared, mut links } = self;
         let (mut tasks, mut forgetting) = (drain.group(), drain.group());
         tasks.spawn("own-nodes", own_nodes::follow(Arc::clone(&shared)));
@@ -209,7 +217,7 @@ impl Peering {
                 }
                 group.shutdown().await;
                 if !terms.configured.contains(&peer.name) {
-                    shared.release(&peer.name);
+                    shared.release(&peer.name).await;
                 }
             }
             *shared.terms.lock() = terms;
@@ -235,27 +243,24 @@ impl Peering {
     }
 
     /// Peers whose copies stand in the store keep their ids and pod CIDRs against newcomers, whoever connects first.
-    fn take_up_stored(&self) {
+    async fn take_up_stored(&self) {
         let terms = self.shared.terms();
-        let mut owners = self.shared.owners.lock();
-        let mut ids = self.shared.ids.lock();
         for name in &terms.configured {
             let key = RecordKey::ClusterConfig {
                 cluster: name.clone(),
             }
             .to_bytes();
-            self.shared.store.read(|state| {
-                let reader = StateReader(state);
+            self.shared.judge(|owners, reader| {
                 let Some(stored) = reader.get(&key) else {
                     return;
                 };
-                let chosen = aliases::stored(&reader, &terms.settings, name);
-                let value = Some(&stored.value[..]);
+                let chosen = aliases::stored(reader, &terms.settings, name);
+                let (value, mut ids) = (Some(&stored.value[..]), self.shared.ids.lock());
                 match accept_config(&terms.settings, name, value, &ids, chosen.as_ref()) {
                     Ok(peer) => {
                         ids.insert(peer.cluster_id, name.clone());
                         // Only its claims matter here; what has to change is found again when the peer is connected.
-                        drop(PeerCopyState::restore(peer, &mut owners, &reader));
+                        drop(PeerCopyState::restore(peer, owners, reader));
                     }
                     Err(error) => {
                         warn!(
@@ -266,7 +271,7 @@ impl Peering {
                         );
                     }
                 }
-            });
+            }).await;
         }
     }
 }
@@ -345,12 +350,9 @@ async fn forget_others(shared: Arc<Shared>, configured: BTreeSet<String>) {
 /// Deletes all that is copied of `cluster`, then its cursor; the number of records.
 async fn drain_copy(shared: &Shared, cluster: &str) -> Result<usize, tonic::Status> {
     let mut writer = Writer::new(shared, cluster).await?;
-    let changes = {
-        let mut owners = shared.owners.lock();
-        shared
-            .store
-            .read(|state| forget(cluster, &mut owners, &StateReader(state)))
-    };
+    let changes = shared
+        .judge(|owners, reader| forget(cluster, owners, reader))
+        .await;
     let records = changes.len();
     writer.unsync();
     writer.write(changes).await?;

@@ -12,6 +12,8 @@ use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_core::{EventKind, State};
 use clustermesh_mesh::{ClusterIndex, IdentityUsage, Kv, Reader, prefix_end};
 
+use crate::store::Store;
+
 /// One state, held for as long as the planner runs.
 #[derive(Debug, Clone, Copy)]
 pub struct StateReader<'a>(pub &'a State);
@@ -54,6 +56,25 @@ impl Reader for StateReader<'_> {
                 return;
             }
         }
+    }
+}
+
+/// The newest state at each call. The state is locked only while records are copied, so a long reader does not hold up apply.
+#[derive(Debug, Clone, Copy)]
+pub struct LiveReader<'a>(pub &'a Store);
+
+impl Reader for LiveReader<'_> {
+    fn revision(&self) -> i64 {
+        self.0.revision()
+    }
+
+    fn get(&self, key: &[u8]) -> Option<Kv> {
+        self.0.read(|state| StateReader(state).get(key))
+    }
+
+    fn scan(&self, prefix: &[u8], visit: &mut dyn FnMut(Kv) -> ControlFlow<()>) {
+        let found = self.0.read(|state| StateReader(state).list(prefix));
+        let _ = found.into_iter().try_for_each(visit);
     }
 }
 

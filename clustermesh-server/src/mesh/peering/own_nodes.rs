@@ -23,7 +23,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Follows our node records until it is dropped.
 pub(super) async fn follow(shared: Arc<Shared>) {
     loop {
-        let mut watcher = take_up(&shared);
+        let mut watcher = take_up(&shared).await;
         match changes(&shared, &mut watcher).await {
             Ok(never) => match never {},
             Err(end) => debug!(%end, "own nodes are read again"),
@@ -33,7 +33,7 @@ pub(super) async fn follow(shared: Arc<Shared>) {
 }
 
 /// Reads all nodes; the watcher yields what changes from then on.
-pub(super) fn take_up(shared: &Shared) -> TokioWatcher {
+pub(super) async fn take_up(shared: &Shared) -> TokioWatcher {
     let prefix = Kind::Nodes.state_prefix(&shared.settings.name);
     let (nodes, revision) = shared.store.read(|state| {
         let listed = StateReader(state).list(prefix.as_bytes());
@@ -46,7 +46,7 @@ pub(super) fn take_up(shared: &Shared) -> TokioWatcher {
             .collect();
         (nodes, state.revision())
     });
-    shared.owners.lock().set_own_nodes(&nodes);
+    shared.owners.lock().await.set_own_nodes(&nodes);
     shared.store.watch(WatchSpec {
         ranges: vec![KeyRange::Between(
             prefix.clone().into(),
@@ -64,7 +64,7 @@ async fn changes(shared: &Shared, watcher: &mut TokioWatcher) -> Result<Infallib
         let WatchItem::Events(group) = watcher.next().await? else {
             continue;
         };
-        let mut owners = shared.owners.lock();
+        let mut owners = shared.owners.lock().await;
         for event in group.events() {
             let Some(name) = name_of(event.key(), &prefix) else {
                 continue;

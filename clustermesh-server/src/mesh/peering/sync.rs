@@ -31,7 +31,6 @@ use super::status::config_key;
 use super::switch;
 use super::timing::{Listings, Timing};
 use super::writer::Writer;
-use crate::mesh::reader::StateReader;
 use crate::metrics::{ClusterLabels, ClusterReasonLabels};
 
 /// Shortest time between listings that are repeated because a range became free.
@@ -132,17 +131,17 @@ impl<'a> CopySession<'a> {
             // Another replica may have copied on before the cursor was read.
             *copy = None;
         }
-        let state = match copy.take() {
-            Some(state) if *state.peer() == peer && !state.is_outdated(&shared.owners.lock()) => {
-                state
-            }
-            _ => {
-                let (state, changes) = {
-                    let mut owners = shared.owners.lock();
-                    shared.store.read(|state| {
-                        PeerCopyState::restore(peer, &mut owners, &StateReader(state))
-                    })
-                };
+        let owners = shared.owners.lock().await;
+        let kept = copy
+            .take()
+            .filter(|of| *of.peer() == peer && !of.is_outdated(&owners));
+        drop(owners);
+        let state = match kept {
+            Some(state) => state,
+            None => {
+                let (state, changes) = shared
+                    .judge(|owners, reader| PeerCopyState::restore(peer, owners, reader))
+                    .await;
                 writer.write(changes).await?;
                 state.with_quota(shared.quota)
             }
@@ -206,8 +205,10 @@ impl<'a> CopySession<'a> {
             .into_iter()
             .map(|kv| (kv.key, Some(kv.value)))
             .collect();
+        let mut owners = self.shared.owners.lock().await;
         self.copy.begin_canaries();
-        let outcome = self.copy.ingest(&mut self.shared.owners.lock(), &events);
+        let outcome = self.copy.ingest(&mut owners, &events);
+        drop(owners);
         self.log_refused(&outcome);
         Ok(listing.revision)
     }
@@ -315,14 +316,11 @@ impl<'a> CopySession<'a> {
 
     async fn replace(&mut self, kind: Kind, records: &[(Bytes, Bytes)]) -> Result<(), LinkError> {
         self.update_share();
-        let outcome = {
-            let mut owners = self.shared.owners.lock();
+        let judged = self.shared.judge(|owners, reader| {
             let now = clustermesh_raft::wall_clock();
-            self.shared.store.read(|state| {
-                self.copy
-                    .replace(&mut owners, kind, records, &StateReader(state), now)
-            })
-        };
+            self.copy.replace(owners, kind, records, reader, now)
+        });
+        let outcome = judged.await;
         self.log_refused(&outcome);
         self.writer.write(outcome.changes).await?;
         Ok(())
@@ -458,7 +456,7 @@ impl<'a> CopySession<'a> {
         self.update_share();
         let outcome = self
             .copy
-            .ingest(&mut self.shared.owners.lock(), &batch.events);
+            .ingest(&mut *self.shared.owners.lock().await, &batch.events);
         self.log_refused(&outcome);
         self.writer
             .advance(outcome.changes, batch.revision, self.writer.is_synced())
@@ -486,7 +484,7 @@ impl<'a> CopySession<'a> {
     /// Refused records may be acceptable since another peer gave something up.
     async fn reconsider(&mut self) -> Result<Option<Next>, LinkError> {
         let (changes, relist) = {
-            let mut owners = self.shared.owners.lock();
+            let mut owners = self.shared.owners.lock().await;
             if self.copy.is_outdated(&owners) {
                 return Err(LinkError::Outdated);
             }

@@ -50,7 +50,7 @@ async fn next((queue, incoming): &mut Stream) -> Option<RelayDatagram> {
     .await
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn senders_are_named_by_their_certificates_until_the_peer_is_removed() {
     let (pki, budget) = (Pki::new(), Budget::new(1 << 20));
     let mut one = relaying(&pki).await;
@@ -70,7 +70,7 @@ async fn senders_are_named_by_their_certificates_until_the_peer_is_removed() {
     assert_eq!(refusal.code(), Some(Code::PermissionDenied));
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn only_nodes_and_relayed_peers_get_streams_and_each_only_some() {
     let (pki, budget) = (Pki::new(), Budget::new(1 << 20));
     let one = relaying(&pki).await;
@@ -103,7 +103,7 @@ async fn only_nodes_and_relayed_peers_get_streams_and_each_only_some() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn udp_counts_only_from_the_greeting_address_until_the_certificate_is_revoked() {
     let (pki, budget) = (Pki::new(), Budget::new(1 << 20));
     let one = relaying(&pki).await;
@@ -148,7 +148,7 @@ async fn udp_counts_only_from_the_greeting_address_until_the_certificate_is_revo
     assert_eq!(next(&mut far).await, None);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_channel_carries_only_its_nodes_datagrams_and_under_its_true_name() {
     let (pki, budget, now) = (Pki::new(), Budget::new(1 << 20), Duration::ZERO);
     let one = relaying(&pki).await;

@@ -9,7 +9,7 @@ use crate::support::{Cluster, Pki, soon, until};
 
 const COPY: &str = "cilium/cache/nodes/v1/c1/w1";
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_peer_comes_goes_and_returns_without_a_restart() {
     let pki = Pki::new();
     let (one, _) = with_a_node(&pki).await;
@@ -27,7 +27,7 @@ async fn a_peer_comes_goes_and_returns_without_a_restart() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_file_leaves_the_peers_as_they_are() {
     let pki = Pki::new();
     let (one, at_one) = with_a_node(&pki).await;
@@ -54,7 +54,7 @@ async fn a_damaged_file_leaves_the_peers_as_they_are() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_server_on_an_unknown_node_is_found_once_it_calls() {
     let pki = Pki::new();
     let (mut one, _) = with_a_node(&pki).await;
