@@ -8,7 +8,7 @@ use clustermesh_api::v1::agent_watch_response::Message;
 use clustermesh_api::v1::{Progress, StreamStart};
 use clustermesh_process::permits::Permits;
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
 use super::audience::classify;
@@ -34,6 +34,9 @@ const PAUSES: [(Duration, Duration); 2] = [
     (Duration::from_micros(500), Duration::from_millis(100)),
     (Duration::from_micros(300), Duration::from_millis(400)),
 ];
+/// A stream that wakes up late has found the replica short of processor time, and so do commits. Its next pause grows by this
+/// multiple of the delay, up to so many pauses. Timers themselves are late by less than the last value.
+const BACKOFF: (u32, u32, Duration) = (20, 3, Duration::from_millis(2));
 /// A listing keeps its records in memory, also those that were deleted since.
 const LISTING_TIME_MAX: Duration = Duration::from_hours(1);
 /// Streams that go on in one pass of the scheduler.
@@ -86,6 +89,7 @@ impl Outgoing {
             })??;
         }
         let (mut sent_revision, mut progress_due) = (self.view.revision, Instant::now());
+        let mut late = Duration::ZERO;
         loop {
             let (batch, newest) = self.next_batch().map_err(|cause| {
                 Status::aborted(format!("{cause}; begin again with a full listing"))
@@ -109,8 +113,10 @@ impl Outgoing {
             let pause = pause_with(self.permits.taken());
             if is_sent && !pause.is_zero() {
                 // Without jitter, streams that one change has woken would send in bursts from then on.
-                let pause = pause.mul_f64(rand::random_range(0.9..1.0));
-                sleep(pause).await;
+                let due =
+                    Instant::now() + backed_off(pause, late).mul_f64(rand::random_range(0.9..1.0));
+                sleep_until(due).await;
+                late = due.elapsed();
                 // The pauses have spread the streams, so this one needs no throttle.
                 if self.records.has_changed().map_err(|_| stopped())? {
                     continue;
@@ -182,6 +188,12 @@ fn pause_with(streams: usize) -> Duration {
     few.max(many)
 }
 
+fn backed_off(pause: Duration, late: Duration) -> Duration {
+    let (factor, pauses_max, usual) = BACKOFF;
+    let more = late.saturating_sub(usual).saturating_mul(factor);
+    pause.saturating_add(more).min(pause * pauses_max)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -192,6 +204,15 @@ mod tests {
         assert_eq!(pause_with(116), Duration::from_millis(50));
         assert_eq!(pause_with(300), Duration::from_millis(100));
         assert_eq!(pause_with(4_000), Duration::from_millis(400));
+    }
+
+    #[test]
+    fn only_a_busy_replica_pauses_longer() {
+        let after = |late_ms| backed_off(pause_with(4_000), Duration::from_millis(late_ms));
+        assert_eq!(
+            [1, 12, 60_000].map(after),
+            [400, 600, 1_200].map(Duration::from_millis)
+        );
     }
 
     #[tokio::test]
