@@ -7,7 +7,7 @@
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -106,11 +106,11 @@ impl Services {
         };
         if conditions.can_end() {
             response.map(|body| {
+                let call = Arc::new((conditions, self.store.clone()));
                 Body::new(While {
                     body: Some(body),
-                    call: Arc::new((conditions, self.store.clone())),
-                    open: self.open.clone(),
-                    refusal: None,
+                    refusal: self.open.watch(&call),
+                    _call: call,
                 })
             })
         } else {
@@ -203,10 +203,9 @@ impl OpenCalls {
 struct While {
     /// Until it was ended.
     body: Option<Body>,
-    call: Arc<(Conditions, Store)>,
-    open: OpenCalls,
-    /// From its first wait on, which most answers never have.
-    refusal: Option<oneshot::Receiver<Status>>,
+    /// It is checked as long as this holds it.
+    _call: Arc<(Conditions, Store)>,
+    refusal: oneshot::Receiver<Status>,
 }
 
 impl hyper::body::Body for While {
@@ -221,14 +220,11 @@ impl hyper::body::Body for While {
         let Some(body) = &mut this.body else {
             return Poll::Ready(None);
         };
-        if let Poll::Ready(frame) = Pin::new(body).poll_frame(context) {
-            return Poll::Ready(frame);
-        }
-        let refusal = this
-            .refusal
-            .get_or_insert_with(|| this.open.watch(&this.call));
-        let status = ready!(Pin::new(refusal).poll(context))
-            .unwrap_or_else(|_| Status::unavailable("etcdserver: server stopped"));
+        // First, because the body of a slow reader is always ready.
+        let Poll::Ready(refusal) = Pin::new(&mut this.refusal).poll(context) else {
+            return Pin::new(body).poll_frame(context);
+        };
+        let status = refusal.unwrap_or_else(|_| Status::unavailable("etcdserver: server stopped"));
         this.body = None;
         let mut trailers = HeaderMap::new();
         Poll::Ready(Some(
