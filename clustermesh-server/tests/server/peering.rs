@@ -418,6 +418,15 @@ async fn two_clusters_that_copy_each_other_come_to_rest() {
     until_state(&at_b, State::Synced).await;
     until_there(&at_a, "clustermesh.io/alloc/history/Peer/c2").await;
     until_there(&at_b, "clustermesh.io/alloc/history/Peer/c1").await;
+    // The restart may still cause a late write. Clusters that answered each other's writes would never get past this.
+    let revisions = || [&a, &b].map(|of| of.server().store().revision());
+    let settled = async {
+        let mut seen = [0; 2];
+        while std::mem::replace(&mut seen, revisions()) != seen {
+            tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+        }
+    };
+    soon("the last write", settled).await;
     let mut watch = b.node(&pki, "n1").agent_watch(0, 0).await.unwrap();
     // Waits until both copies are up to date, then for twice the idle interval.
     let mut told = 0;
