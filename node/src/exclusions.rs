@@ -81,6 +81,10 @@ impl ExclusionsFeature {
             }
         };
         let mut warnings = Vec::from_iter(among(is_used).map(ToString::to_string));
+        if config.host_firewall && config.kube_proxy_replacement {
+            let lost = records.read(|snapshot| snapshot.denials_lost_by_snat());
+            warnings.extend(lost.unwrap_or_default());
+        }
         if config.host_firewall {
             warnings.extend(
                 records

@@ -339,8 +339,14 @@ fn compile_policies(
     server_ports.sort_unstable();
     server_ports.dedup();
     let exempts = is_own && model.has_default(ChangedDefault::HostPolicyExemptions)?;
-    let own_traffic = exempts.then(|| model.own_traffic(POD_DEVICES));
+    let own_traffic =
+        (exempts || (is_own && policies.has_strict_peers)).then(|| model.own_traffic(POD_DEVICES));
     let mut passing = own_traffic.clone().unwrap_or_default();
+    if !exempts {
+        // Deny rules still need the ports of Services.
+        passing.coming.clear();
+        passing.going.clear();
+    }
     if let Some(port) = ports.flows.filter(|_| exempts) {
         passing.add_flows(port);
     }

@@ -192,7 +192,7 @@ async fn strict_encryption_lets_no_pod_reach_a_further_address_in_clear() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_policy_shows_its_drops_in_audit_mode_and_spares_node_ports() {
+async fn a_host_policy_shows_its_drops_in_audit_mode_and_spares_node_ports_unless_it_denies_them() {
     let mut lab = lab_with_flows(LabConfig::one_cluster(2).unwrap())
         .await
         .unwrap();
@@ -242,4 +242,29 @@ async fn a_host_policy_shows_its_drops_in_audit_mode_and_spares_node_ports() {
         .check(outside(), &format!("{first}:30080"), true)
         .await
         .unwrap();
+
+    // SNAT hides the client, on the backend's node too.
+    for (denial, is_enforced) in [
+        (json!({"fromEntities": ["world"]}), true),
+        (json!({"fromCIDR": ["198.51.100.0/24"]}), false),
+        (json!({"fromCIDR": ["0.0.0.0/0"]}), true),
+    ] {
+        policy["spec"]["ingressDeny"] = json!([denial]);
+        policy["spec"]["ingressDeny"][0]["toPorts"] = json!([{"ports": [{"port": "9100"}]}]);
+        cluster.apply(&policy.to_string()).await.unwrap();
+        cluster.wait_converged().await.unwrap();
+        for node in [&first, &second] {
+            let to = format!("{node}:30080");
+            let probe = ["probe", "--to", &to, "--attempts", "1"];
+            let answer = run_unchecked(outside().args(probe)).await.unwrap();
+            let answer: Value = serde_json::from_slice(&answer.stdout).unwrap();
+            assert_eq!(answer["ok"], u8::from(!is_enforced), "{denial} at {to}");
+        }
+        until("the status of the denial", || async {
+            let status = ask(&lab, &["status"]).await.to_string();
+            Ok((status.contains("SNAT hides them") != is_enforced).then_some(()))
+        })
+        .await
+        .unwrap();
+    }
 }

@@ -3,6 +3,7 @@
 
 mod masqueraded;
 mod sets;
+mod snat_clients;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::iter::repeat;
@@ -65,6 +66,8 @@ pub struct OwnTraffic {
     pub going: Vec<Rule>,
     /// Whether the [`HostSets`] must have the health addresses of other nodes.
     pub needs_health: bool,
+    /// The ports at which the host is a backend of NodePorts or external addresses.
+    pub served: Vec<(Protocol, Vec<u16>)>,
 }
 
 impl OwnTraffic {
@@ -74,6 +77,7 @@ impl OwnTraffic {
         self.coming
             .extend(from_nodes.map(|of| of.ports(&[protocol], Destination, ports)));
         self.needs_health = true;
+        self.served.push((protocol, ports.to_vec()));
     }
 
     /// Adds the nodes as clients of flows, so that a policy's drops can be read. They need a certificate.
@@ -184,6 +188,7 @@ impl PolicyRecords {
                 ),
             };
             let mut own = own.clone();
+            let mut chain = host.mode.base_chain(name, hook);
             if direction == PolicyType::Ingress {
                 // Clients of a Service whose backend is this host. Released versions hid them from deny rules, by SNAT.
                 let clients = Rule::new()
@@ -191,14 +196,15 @@ impl PolicyRecords {
                     .mark(DNAT_ONLY_MARK_BIT, &[DNAT_ONLY_MARK_BIT]);
                 if self.has_strict_peers {
                     own.push(clients);
+                    let denials = snat_clients::denials(host, &rules);
+                    if !denials.is_empty() {
+                        chain = chain.with(answers().map(Rule::accept)).with(denials);
+                    }
                 } else {
                     always.push(clients);
                 }
             }
-            let mut chain = host
-                .mode
-                .base_chain(name, hook)
-                .with(always.into_iter().map(Rule::accept));
+            chain = chain.with(always.into_iter().map(Rule::accept));
             if direction == PolicyType::Ingress
                 && let Some((jumps, target)) = self.chain_for_peers(host, &rules)
             {
@@ -310,15 +316,6 @@ impl PolicyRecords {
         protocol: PolicyProtocol,
         port: u16,
     ) -> bool {
-        let names_port = |of: &PolicyPort| {
-            of.protocol == protocol
-                && match of.port {
-                    Some(PortNumberOrName::Number(first)) => {
-                        (first..=of.end_port.map_or(first, i64::from)).contains(&i64::from(port))
-                    }
-                    _ => of.port.is_none(),
-                }
-        };
         let opens = |side: CiliumSide<'_>| {
             let mut entities = side.entities.unwrap_or_default().iter();
             let is_external = !side.names_peers()
@@ -328,10 +325,7 @@ impl PolicyRecords {
             side.direction == PolicyType::Ingress
                 && !side.is_deny
                 && is_external
-                && side.icmps.is_none()
-                && side
-                    .enforced_ports()
-                    .is_some_and(|all| all.is_empty() || all.iter().any(names_port))
+                && has_port(&side, protocol, port)
         };
         let rules = || self.selecting_node(cluster, node).map(|(_, rule)| rule);
         rules().any(|rule| rule.is_default_deny(PolicyType::Ingress))
@@ -523,6 +517,21 @@ fn always_let_in(host: &Host<'_>) -> Vec<Rule> {
         ]);
     }
     all
+}
+
+/// Whether a policy's rule applies to this port.
+fn has_port(side: &CiliumSide<'_>, protocol: PolicyProtocol, port: u16) -> bool {
+    let names_port = |of: &PolicyPort| {
+        of.protocol == protocol
+            && match of.port {
+                Some(PortNumberOrName::Number(first)) => {
+                    (first..=of.end_port.map_or(first, i64::from)).contains(&i64::from(port))
+                }
+                _ => of.port.is_none(),
+            }
+    };
+    let ports = side.enforced_ports().filter(|_| side.icmps.is_none());
+    ports.is_some_and(|all| all.is_empty() || all.iter().any(names_port))
 }
 
 /// Narrows a match to each port or ICMP type of a policy's rule. Empty if the rule allows nothing.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use clustermesh_api::manifest::{ListenerProtocol, PolicyProtocol, StoredManifest};
+use clustermesh_api::manifest::{ListenerProtocol, PolicyProtocol, PolicyType, StoredManifest};
 use clustermesh_ebpf_abi::{INGRESS_MARK, MARK_MASK, PROBE_MARK};
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Tcp, Udp};
@@ -11,6 +11,7 @@ use clustermesh_nftables::{Rule, tcp};
 
 use super::{Model, OWN};
 use crate::policy::OwnTraffic;
+use crate::records::ServiceDeclaration;
 
 /// Single-hop and multihop (RFC 5881, RFC 5883).
 const BFD_PORTS: [u16; 2] = [3_784, 4_784];
@@ -19,18 +20,15 @@ impl Model {
     /// That traffic of this node. The mesh's packets come by `pod_devices`.
     #[must_use]
     pub fn own_traffic(&self, pod_devices: &str) -> OwnTraffic {
-        let OwnTraffic {
-            mut coming,
-            needs_health,
-            ..
-        } = self.traffic_of_services(pod_devices);
-        let mut going = vec![
+        let mut traffic = self.traffic_of_services(pod_devices);
+        let OwnTraffic { coming, going, .. } = &mut traffic;
+        going.extend([
             Rule::new().mark(MARK_MASK, &[PROBE_MARK]),
             // The policies of gateways and backends judge these.
             Rule::new()
                 .oif(pod_devices)
                 .mark(MARK_MASK, &[INGRESS_MARK]),
-        ];
+        ]);
         let to = |at: SocketAddr| {
             Rule::new()
                 .address(Destination, at.ip())
@@ -66,11 +64,7 @@ impl Model {
                 going.extend(policy.object.spec.checks.iter().copied().map(to));
             }
         }
-        OwnTraffic {
-            coming,
-            going,
-            needs_health,
-        }
+        traffic
     }
 
     /// Names the gateways' listeners on this node that its host policies close to external clients.
@@ -107,13 +101,45 @@ impl Model {
         warnings
     }
 
-    /// Health checks of load balancers, and the clients of other nodes' NodePorts whose backend is this host.
-    fn traffic_of_services(&self, pod_devices: &str) -> OwnTraffic {
+    /// Names the deny rules of this node's host policies that the clients of a Service escape.
+    #[must_use]
+    pub fn denials_lost_by_snat(&self) -> Vec<String> {
+        let (cluster, node) = (&*self.settings.cluster, &*self.settings.node);
+        if !self
+            .policies()
+            .has_host_policy(cluster, node, PolicyType::Ingress)
+        {
+            return Vec::new();
+        }
+        let is_strict = self.policies().has_strict_peers;
+        let remedy = if is_strict {
+            "SNAT hides them. Give the Service externalTrafficPolicy: Local"
+        } else {
+            "Turn on strict_policy_peers (docs/operations/defaults.md)"
+        };
+        let mut warnings = BTreeSet::new();
+        for (protocol, port) in self.served_ports(|of| !(is_strict && of.is_external_traffic_local))
+        {
+            for policy in self
+                .policies()
+                .denials_lost_by_snat(cluster, node, protocol, port)
+            {
+                warnings.insert(format!(
+                    "a deny rule of {policy} misses the clients that reach port {port} of this host by a NodePort or an external address. {remedy}"
+                ));
+            }
+        }
+        warnings.into_iter().collect()
+    }
+
+    /// Protocols and ports at which this host is a backend of such Services with NodePorts or external addresses.
+    fn served_ports(&self, which: impl Fn(&ServiceDeclaration) -> bool) -> BTreeSet<(u8, u16)> {
         let own = self.nodes.get(OWN, &self.settings.node);
-        let (mut health_ports, mut served) = (Vec::new(), BTreeSet::new());
+        let mut served = BTreeSet::new();
         for (service, declared) in self.services.declarations() {
-            health_ports.extend(declared.health_port);
-            if declared.node_ports.is_empty() && declared.external_addresses.is_empty() {
+            if (declared.node_ports.is_empty() && declared.external_addresses.is_empty())
+                || !which(declared)
+            {
                 continue;
             }
             let origins = service.origins.iter().filter(|of| of.source == OWN);
@@ -127,6 +153,14 @@ impl Model {
                 }
             }
         }
+        served
+    }
+
+    /// Health checks of load balancers, and the clients of other nodes' NodePorts whose backend is this host.
+    fn traffic_of_services(&self, pod_devices: &str) -> OwnTraffic {
+        let declarations = self.services.declarations();
+        let health_ports = Vec::from_iter(declarations.filter_map(|(_, of)| of.health_port));
+        let served = self.served_ports(|_| true);
         let mut traffic = OwnTraffic {
             coming: vec![Rule::new().ports(&[Tcp], Destination, &health_ports)],
             ..OwnTraffic::default()

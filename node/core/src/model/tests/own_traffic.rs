@@ -162,3 +162,49 @@ fn node_ports_of_other_nodes_reach_this_host_by_a_set_that_follows_the_nodes() {
     let mut without = HostSets::new(records, "east", &[], [], None);
     assert_eq!(without.follow(records, &[], Vec::new(), health), None);
 }
+
+#[test]
+fn a_denial_that_the_clients_of_a_node_port_escape_is_named_with_its_remedy() {
+    let (world, some) = (
+        json!({"fromEntities": ["world"]}),
+        json!({"fromCIDR": ["198.51.100.0/24"]}),
+    );
+    let one_family = json!({"fromCIDR": ["0.0.0.0/0", "2001:db8::/32"]});
+    let other_port =
+        json!({"fromCIDR": ["198.51.100.0/24"], "toPorts": [{"ports": [{"port": "22"}]}]});
+    for (denial, is_strict, is_local, remedy) in [
+        (&world, true, false, None),
+        (&some, true, false, Some("externalTrafficPolicy")),
+        (&one_family, true, false, Some("externalTrafficPolicy")),
+        (&other_port, true, false, None),
+        (&some, true, true, None),
+        (&world, false, false, Some("strict_policy_peers")),
+        (&world, false, true, Some("strict_policy_peers")),
+    ] {
+        let mut model = listed(two_clusters(), Tables::default());
+        declare(&mut model, |of| {
+            of.external_addresses.push(parse("203.0.113.1"));
+            of.is_external_traffic_local = is_local;
+        });
+        model.apply(slice("east", "web-e", &[("192.0.2.1", Ready)]));
+        let rule: CiliumRule =
+            from_value(json!({"nodeSelector": {}, "ingressDeny": [denial]})).unwrap();
+        let nodes = model.policy_nodes().into();
+        let records = &mut model.policies.records;
+        (records.nodes, records.has_strict_peers) = (nodes, is_strict);
+        records.cilium.insert(in_shop("hosts"), [rule].into());
+        let warnings = model.denials_lost_by_snat();
+        assert_eq!(
+            warnings.len(),
+            usize::from(remedy.is_some()),
+            "{denial} {warnings:?}"
+        );
+        assert!(
+            warnings
+                .iter()
+                .zip(remedy)
+                .all(|(of, remedy)| of.contains(remedy)),
+            "{warnings:?}"
+        );
+    }
+}
