@@ -159,6 +159,11 @@ pub async fn start(lab: &mut Lab) -> Result<()> {
     hide(lab).await?;
     balance(lab, ENTRY, "tcp").await?;
     lab.start().await?;
+    // With distinct ranges, the checks use the pods' real addresses.
+    let overlap = match lab.config().same_pod_range {
+        true => "",
+        false => "\nallow_overlap = false",
+    };
     for (own, cluster) in lab.clusters().iter().enumerate() {
         cluster.edit_server_config(|mut text| {
             for (other, peer) in lab.clusters().iter().enumerate() {
@@ -167,9 +172,10 @@ pub async fn start(lab: &mut Lab) -> Result<()> {
                     (_, 0) => format!("[\"{ENTRY}:2379\"]"),
                     _ => format!("[]\nvia = {:?}", lab.cluster(0).name()),
                 };
-                // The certificates of all replicas have this name. The checks use the pods' real addresses.
-                let relayed =
-                    format!("endpoints = {endpoints}\nserver_name = \"127.0.0.1\"\nrelay = true\nallow_overlap = false");
+                // The certificates of all replicas have this name.
+                let relayed = format!(
+                    "endpoints = {endpoints}\nserver_name = \"127.0.0.1\"\nrelay = true{overlap}"
+                );
                 text = text.replace(&format!("endpoints = {:?}", peer.endpoints()), &relayed);
             }
             format!("meeting_point = {}\n{text}", own == 0)

@@ -1,5 +1,7 @@
 //! Two clusters run different models of plugins that route to each pod: Calico, Canal, Azure CNI, and one with an unknown name.
 
+mod overlap;
+
 use std::net::UdpSocket;
 use std::time::SystemTime;
 
