@@ -279,6 +279,12 @@ pub(crate) const MOVED_PORTS: Spec =
     Spec::of::<u32, u32>("moved_ports", "MOVED_PORTS", Kind::Array, MOVED_SLOTS);
 pub(crate) const TUNNEL_ADDRESS: Spec =
     Spec::of::<u32, u32>("tunnel_address", "TUNNEL_ADDRESS", Kind::Array, 1);
+pub(crate) const MAPPED_NETWORKS: Spec = Spec::of::<clustermesh_ebpf_abi::MappedNetworkKey, u32>(
+    "mapped_networks",
+    "MAPPED_NETWORKS",
+    Kind::Trie,
+    clustermesh_ebpf_abi::MAPPED_NETWORKS_MAX,
+);
 pub(crate) const NAT64: Spec = Spec::of::<u32, Nat64Config>("nat64", "NAT64", Kind::Array, 1);
 pub(crate) const ALIASES: Spec =
     Spec::of::<u32, AliasValue>("aliases", "ALIASES", Kind::Hash, ALIASES_MAX);
@@ -288,7 +294,7 @@ pub(crate) const UDP_CHOICES: Spec =
     Spec::of::<u32, UdpSocketChoices>("udp_choices", "UDP_CHOICES", Kind::SocketStorage, 0);
 
 /// All maps that are pinned.
-pub(crate) const SPECS: [Spec; 46] = [
+pub(crate) const SPECS: [Spec; 47] = [
     CONFIG,
     NODES,
     NODE_ADDRESSES,
@@ -332,6 +338,7 @@ pub(crate) const SPECS: [Spec; 46] = [
     MOVED_PORTS,
     NAT64,
     TUNNEL_ADDRESS,
+    MAPPED_NETWORKS,
     ALIASES,
     SOCKET_CHOICES,
     UDP_CHOICES,

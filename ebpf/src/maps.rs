@@ -15,9 +15,9 @@ use clustermesh_ebpf_abi::{
     QuotaUsage, RoutedKey, SentValue, SocketChoice, SourceKey, SourceRangeKey, SourceValue,
     TRAFFIC_MOVED_SLOT, TRAFFIC_XDP_SLOT, TrafficPath, TrafficValue, WireTraffic,
 };
-use clustermesh_ebpf_abi::{AliasValue, Nat64Config};
+use clustermesh_ebpf_abi::{AliasValue, MappedNetworkKey, Nat64Config};
 
-use crate::layout::{ALIASES, DESTINATIONS, NAT64, TUNNEL_ADDRESS};
+use crate::layout::{ALIASES, DESTINATIONS, MAPPED_NETWORKS, NAT64, TUNNEL_ADDRESS};
 use crate::layout::{
     BACKENDS, BEGUN, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS,
     INTERFACES, IPCACHE, KEPT, MAGLEV, MAGLEV_PAGES, MESH, MOVED_PORTS, NODE_ADDRESSES,
@@ -108,6 +108,8 @@ pub struct Maps {
     pub aliases: Table<u32, AliasValue>,
     /// The address by which peers in other networks know this node, in network order.
     pub tunnel_address: ArrayTable<u32>,
+    /// The pod networks that peers know by mapped addresses.
+    pub mapped_networks: Table<MappedNetworkKey, u32>,
     config: ArrayTable<NodeConfig>,
     /// Counters and flow records are missing where there are no programs to write them.
     drops: Option<Arc<OwnedFd>>,
@@ -174,6 +176,7 @@ impl Maps {
             nat64: array(pins, &NAT64)?,
             aliases: table(pins, &ALIASES)?,
             tunnel_address: array(pins, &TUNNEL_ADDRESS)?,
+            mapped_networks: table(pins, &MAPPED_NETWORKS)?,
             config: array(pins, &CONFIG)?,
             drops: Some(Arc::new(open_checked(&pins.map(&DROPS), &DROPS)?)),
             traffic: Some(Arc::new(open_checked(&pins.map(&TRAFFIC), &TRAFFIC)?)),
@@ -227,6 +230,7 @@ impl Maps {
             nat64: ArrayTable::in_process(NAT64.name, NAT64.entries_max),
             aliases: table(&ALIASES),
             tunnel_address: ArrayTable::in_process(TUNNEL_ADDRESS.name, TUNNEL_ADDRESS.entries_max),
+            mapped_networks: table(&MAPPED_NETWORKS),
             config: ArrayTable::in_process(CONFIG.name, CONFIG.entries_max),
             drops: None,
             traffic: None,

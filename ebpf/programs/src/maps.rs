@@ -43,6 +43,11 @@ pub static CONFIG: Array<NodeConfig> = Array::with_max_entries(1, 0);
 #[map]
 pub static TUNNEL_ADDRESS: Array<u32> = Array::with_max_entries(1, 0);
 
+/// The pod networks that peers know by mapped addresses; the key in user space is `MappedNetworkKey`.
+#[map]
+pub static MAPPED_NETWORKS: LpmTrie<[u32; 2], u32> =
+    LpmTrie::with_max_entries(clustermesh_ebpf_abi::MAPPED_NETWORKS_MAX, BPF_F_NO_PREALLOC);
+
 /// Local endpoints by address.
 #[map]
 pub static ENDPOINTS: HashMap<Address, EndpointValue> =

@@ -47,6 +47,7 @@ plain!(
     clustermesh_ebpf_abi::HandshakeCounts,
     clustermesh_ebpf_abi::AliasValue,
     clustermesh_ebpf_abi::Nat64Config,
+    clustermesh_ebpf_abi::MappedNetworkKey,
     InterfaceValue,
     IpcacheKey,
     IpcacheValue,

@@ -3,17 +3,20 @@
 //! Between such clusters a packet carries the mapped addresses of both pods. The sending node puts in that of its own pod, and the
 //! receiving node turns that of its own pod back. So both pods see their own address, and the mapped address of the other one.
 //! Only the prefix of an address differs: nothing is remembered.
+//! The node map has the rule for this node's pod CIDR. A cluster can have many pod networks, so theirs are in a trie.
 //!
 //! A node's tunnel address replaces its underlay address in the same way, in the inner and in the outer header.
 
 use aya_ebpf::bindings::{__sk_buff, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR};
 use aya_ebpf::helpers::generated::{bpf_l3_csum_replace, bpf_l4_csum_replace};
+use aya_ebpf::maps::lpm_trie::Key;
 use clustermesh_ebpf_abi::{
-    DropReason, IdentitySplit, NODE_RENUMBERED, NODE_STAND_IN, NODE_TUNNEL_ADDRESS, NodeConfig,
-    NodeValue, RESERVED_IDENTITY_MAX, stand_in_half,
+    CONFIG_CHAINED, DropReason, IdentitySplit, MAPPED_NETWORK_ARRIVING, MAPPED_NETWORK_BASE_BITS,
+    NODE_RENUMBERED, NODE_STAND_IN, NODE_TUNNEL_ADDRESS, NodeConfig, NodeValue,
+    RESERVED_IDENTITY_MAX, stand_in_half,
 };
 
-use crate::maps::{CONFIG, NODES, TUNNEL_ADDRESS};
+use crate::maps::{CONFIG, MAPPED_NETWORKS, NODES, TUNNEL_ADDRESS};
 use crate::packet::frame::Frame;
 use crate::packet::ip::{IP_OFFSET, V4_CHECKSUM, V4_DESTINATION, V4_SOURCE};
 use crate::packet::parse::{PROTOCOL_ICMP, PROTOCOL_TCP, PROTOCOL_UDP, Packet, Words};
@@ -96,6 +99,24 @@ extern "C" fn own_tunnel_address(underlay: u32) -> u32 {
     }
 }
 
+/// The bits that `node`'s cluster changes in an address of a pod network; 0 for any other address.
+#[inline(always)]
+fn network_bits(config: &NodeConfig, node: &NodeValue, direction: u32, address: u32) -> u32 {
+    if config.flags & CONFIG_CHAINED == 0 {
+        return 0;
+    }
+    mapped_network_bits(u32::from(node.cluster_id) | direction, address)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn mapped_network_bits(scope: u32, address: u32) -> u32 {
+    let words = [MAPPED_NETWORK_BASE_BITS + 32, scope, address];
+    // SAFETY: same size and layout, weaker alignment.
+    let key: &Key<[u32; 2]> = unsafe { &*core::ptr::from_ref(&words).cast() };
+    MAPPED_NETWORKS.get(key).map_or(0, |bits| *bits)
+}
+
 /// Gives the packet the source by which `node` knows its sender.
 ///
 /// # Errors
@@ -110,7 +131,11 @@ pub fn leave(
     if packet.source.0[3] == underlay(config) {
         hide_node(frame, config, node)
     } else if node.flags & NODE_STAND_IN != 0 {
-        change(frame, V4_SOURCE, Rule::of_pods(config, node))
+        let rule = match network_bits(config, node, 0, packet.source.0[3]) {
+            0 => Rule::of_pods(config, node),
+            bits => Rule::exact(packet.source.0[3], packet.source.0[3] ^ bits),
+        };
+        change(frame, V4_SOURCE, rule)
     } else {
         Ok(())
     }
@@ -183,7 +208,10 @@ extern "C" fn mapped_find_real(node_index: u32) -> u32 {
         {
             underlay(config)
         } else if node.flags & NODE_STAND_IN != 0 {
-            Rule::of_pods(config, node).reversed().apply(mapped)
+            match network_bits(config, node, MAPPED_NETWORK_ARRIVING, mapped) {
+                0 => Rule::of_pods(config, node).reversed().apply(mapped),
+                bits => mapped ^ bits,
+            }
         } else {
             mapped
         };

@@ -1,8 +1,9 @@
 //! Pods of a cluster that has the same pod range: packets on the way have stand-ins for both pods.
 
 use clustermesh_ebpf_abi::{
-    DropReason, IDENTITY_REMOTE_NODE, NODE_PRESENT, NODE_RENUMBERED, NODE_STAND_IN,
-    NODE_TUNNEL_ADDRESS, TrafficPath,
+    CONFIG_CHAINED, DropReason, EndpointValue, IDENTITY_REMOTE_NODE, InterfaceValue,
+    MAPPED_NETWORK_ARRIVING, MAPPED_NETWORK_BASE_BITS, MappedNetworkKey, NODE_PRESENT,
+    NODE_RENUMBERED, NODE_STAND_IN, NODE_TUNNEL_ADDRESS, NodeConfig, TrafficPath,
 };
 
 use crate::support::bpf::{Datapath, addr};
@@ -144,4 +145,61 @@ fn a_twin_sees_mapped_pods_and_the_tunnel_address_and_gets_another_id() {
     datapath.set_node(7, &twin);
     assert_eq!(datapath.run("from_network", &to(own)).verdict, DROP);
     assert_eq!(datapath.drops(DropReason::TunnelForgedIdentity), 1);
+}
+
+#[test]
+fn a_pod_network_is_mapped_beside_the_pod_cidr_for_the_peer_that_chose_it() {
+    let (real, mapped) = ("172.16.9.4", "244.1.9.4");
+    let datapath = overlapping();
+    datapath.set_config(&NodeConfig {
+        flags: CONFIG_CHAINED,
+        ..config()
+    });
+    for (scope, address) in [
+        (2, [172, 16, 0, 0]),
+        (2 | MAPPED_NETWORK_ARRIVING, [244, 1, 0, 0]),
+    ] {
+        let key = MappedNetworkKey {
+            prefix_len_bits: MAPPED_NETWORK_BASE_BITS + 16,
+            scope,
+            address,
+        };
+        let bits = u32::from_ne_bytes([172 ^ 244, 16 ^ 1, 0, 0]);
+        datapath.update("MAPPED_NETWORKS", &key, &bits);
+    }
+    let pod = EndpointValue {
+        ifindex: LOOPBACK,
+        identity: POD,
+        pod_mac: POD_MAC,
+        host_mac: END_MAC,
+        flags: 0,
+    };
+    datapath.set_endpoint(addr(real), &pod);
+    let send = |source: &str, packet: &[u8]| {
+        let interface = InterfaceValue {
+            address_v4: addr(source),
+            address_v6: addr(V6),
+            identity: POD,
+            flags: 0,
+        };
+        datapath.set_interface(LOOPBACK, &interface);
+        let frame = ethernet(packet);
+        forwarded(&datapath, "from_chained", &frame, TrafficPath::TunnelOut).packet
+    };
+    for (own, known) in [(real, mapped), (V4, OWN)] {
+        let out = send(own, &datagram(own, OTHER));
+        assert_tunnelled(&out, NODE, OTHER_NODE, POD, &datagram(known, OTHER));
+        let out = send(own, &refused(own, OTHER, &datagram(OTHER, own)));
+        assert_eq!(out[64..], refused(known, OTHER, &datagram(OTHER, known)));
+        let frame = tunnelled(OTHER_NODE, NODE, REMOTE, &segment(OTHER, known));
+        let out = forwarded(&datapath, "from_network", &frame, TrafficPath::TunnelIn);
+        assert_eq!(out.packet[14..], segment(OTHER, own));
+    }
+
+    datapath.set_node(7, &node(OTHER_NODE, 3, NODE_PRESENT | NODE_STAND_IN));
+    let sent = datagram(real, OTHER);
+    assert_eq!(send(real, &sent)[64..], sent);
+    let frame = tunnelled(OTHER_NODE, NODE, (3 << 16) | 9, &segment(OTHER, mapped));
+    assert_eq!(datapath.run("from_network", &frame).verdict, DROP);
+    assert_eq!(datapath.drops(DropReason::TunnelNotHere), 1);
 }

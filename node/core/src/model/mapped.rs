@@ -1,11 +1,15 @@
 //! Nodes of peers that know this node by other addresses, or that have another id here.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
-use clustermesh_ebpf_abi::{NODE_RENUMBERED, NODE_STAND_IN, NODE_TUNNEL_ADDRESS};
+use clustermesh_ebpf_abi::{
+    MAPPED_NETWORK_ARRIVING, MAPPED_NETWORK_BASE_BITS, MappedNetworkKey, NODE_RENUMBERED,
+    NODE_STAND_IN, NODE_TUNNEL_ADDRESS,
+};
 use ipnetwork::IpNetwork;
 
 use super::Model;
+use super::sources::OWN;
 use crate::records::NodeRecord;
 
 impl Model {
@@ -18,12 +22,48 @@ impl Model {
         let flags =
             flag(how.tunnel_addresses, NODE_TUNNEL_ADDRESS) | flag(how.renumbered, NODE_RENUMBERED);
         let own = self.nodes.own_pod_cidr;
+        // The peer may map only the pod networks. The pod CIDR then maps to itself.
+        let may_map_networks = self.nodes.is_chained && !how.reader.0.is_empty();
         match own.map(|cidr| how.reader.network(cidr)) {
-            Some(IpNetwork::V4(mapped)) if own != Some(IpNetwork::V4(mapped)) => {
+            Some(IpNetwork::V4(mapped))
+                if may_map_networks || own != Some(IpNetwork::V4(mapped)) =>
+            {
                 (flags | NODE_STAND_IN, mapped.network().to_bits())
             }
             _ => (flags, 0),
         }
+    }
+
+    /// The entries that translate this node's `pod_networks` for the peers that map them.
+    ///
+    /// A peer chooses only how it sees those networks, so it can neither add entries nor change the packets of another cluster.
+    #[must_use]
+    pub fn mapped_networks(&self, pod_networks: &[IpNetwork]) -> BTreeMap<MappedNetworkKey, u32> {
+        let mut entries = BTreeMap::new();
+        for (source, cluster_id) in self.sources.accepted().filter(|(of, _)| *of != OWN) {
+            // The server writes the same mapping into all node records of a peer.
+            let first = self.nodes.of(source).find(|(_, node)| node.index.is_some());
+            let Some(how) = first.and_then(|(_, node)| node.record.mapping.as_ref()) else {
+                continue;
+            };
+            for &network in pod_networks {
+                if let (IpNetwork::V4(real), IpNetwork::V4(mapped)) =
+                    (network, how.reader.network(network))
+                    && real != mapped
+                {
+                    let bits = real.network().to_bits() ^ mapped.network().to_bits();
+                    for (direction, prefix) in [(0, real), (MAPPED_NETWORK_ARRIVING, mapped)] {
+                        let key = MappedNetworkKey {
+                            prefix_len_bits: MAPPED_NETWORK_BASE_BITS + u32::from(prefix.prefix()),
+                            scope: u32::from(cluster_id) | direction,
+                            address: prefix.network().octets(),
+                        };
+                        entries.insert(key, bits.to_be());
+                    }
+                }
+            }
+        }
+        entries
     }
 
     /// Pods keep their addresses while this node has no record.

@@ -8,6 +8,7 @@ use clustermesh_process::memory;
 use ipnetwork::IpNetwork;
 
 use super::MainLoop;
+use crate::base::state::NodeFacts;
 use crate::kernel::host;
 use crate::{nat64, netlink};
 
@@ -74,12 +75,28 @@ impl MainLoop {
             )
             .await?
         {
+            self.write_mapped_networks(&now, facts)?;
             self.routes_sampled
                 .retain(|cidr| !delta.contains(&(*cidr, None)));
             self.routed = Some(now);
             return Ok(());
         }
         self.ensure_routes().await
+    }
+
+    /// Tells the programs how peers see this node's pod networks. As with routes, earlier entries stay until the records are complete.
+    fn write_mapped_networks(&self, now: &Snapshot, facts: &NodeFacts) -> anyhow::Result<()> {
+        if !facts.is_chained {
+            return Ok(());
+        }
+        let map = &self.node.maps.mapped_networks;
+        let wanted = now.mapped_networks(&facts.pod_networks);
+        if now.is_settled() {
+            map.replace_all(&wanted)?;
+        } else {
+            map.upsert(&Vec::from_iter(wanted))?;
+        }
+        Ok(())
     }
 
     /// A node that claims one of NAT64's ranges as its pod CIDR must not change that route.
@@ -100,7 +117,8 @@ impl MainLoop {
         match &now {
             Some(now) => {
                 (self.remote_cidrs.cidrs, self.remote_cidrs.complete) =
-                    (now.remote_pod_cidrs(), now.is_settled())
+                    (now.remote_pod_cidrs(), now.is_settled());
+                self.write_mapped_networks(now, facts)?;
             }
             // The list may lack the last deltas.
             None => self.remote_cidrs.complete &= self.is_reduced(),

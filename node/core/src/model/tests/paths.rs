@@ -2,8 +2,8 @@
 
 use clustermesh_api::stand_in::{NodeMapping, StandIns};
 use clustermesh_ebpf_abi::{
-    NODE_NARROW, NODE_PRESENT, NODE_RENUMBERED, NODE_STAND_IN, NODE_TUNNEL_ADDRESS, NODE_WITHHELD,
-    stand_in_half,
+    MAPPED_NETWORK_ARRIVING, NODE_NARROW, NODE_PRESENT, NODE_RENUMBERED, NODE_STAND_IN,
+    NODE_TUNNEL_ADDRESS, NODE_WITHHELD, stand_in_half,
 };
 
 use super::*;
@@ -285,4 +285,54 @@ fn a_twin_gets_the_mapped_pod_cidr_in_either_order_and_no_plaintext() {
         assert_eq!(node.srv6_node.to_be_bytes(), [244, 17, 0, 0]);
         assert_eq!(model.remote_pod_cidrs()[0].0.ip(), parse("249.0.0.1"));
     }
+}
+
+#[test]
+fn a_peer_maps_only_the_pod_networks_that_this_node_has() {
+    let ranges = [
+        ("192.168.0.0/16", "244.1.0.0/16"),
+        ("172.16.0.0/16", "244.2.0.0/16"),
+    ];
+    let ranges = ranges.map(|(real, mapped)| (real.parse().unwrap(), mapped.parse().unwrap()));
+    let mut changes = world();
+    changes.pop();
+    changes.push(Change::Node {
+        cluster: cluster("west"),
+        name: "w1".into(),
+        node: Some(Box::new(NodeRecord {
+            underlay: vec![parse("192.0.2.21")],
+            has_stand_ins: true,
+            mapping: Some(Box::new(NodeMapping {
+                reader: StandIns(ranges.into()),
+                ..NodeMapping::default()
+            })),
+            ..NodeRecord::default()
+        })),
+    });
+    let mut model = model_of(Tables::default());
+    model.set_chained();
+    let mut model = list(model, changes);
+    settle(&mut model);
+    let node = model.actual().nodes.values().next().unwrap();
+    assert_eq!(node.flags, NODE_PRESENT | NODE_STAND_IN);
+    assert_eq!(node.srv6_node.to_be_bytes(), [10, 1, 0, 0]);
+
+    let own = ["192.168.0.0/16", "10.9.0.0/16"].map(|network| network.parse().unwrap());
+    let entries = model.mapped_networks(&own).into_iter();
+    let found = entries.map(|(key, bits)| (key.scope, key.prefix_len_bits, key.address, bits));
+    let bits = u32::from_ne_bytes([192 ^ 244, 168 ^ 1, 0, 0]);
+    assert_eq!(
+        Vec::from_iter(found),
+        [
+            (WEST_ID, 48, [192, 168, 0, 0], bits),
+            (WEST_ID | MAPPED_NETWORK_ARRIVING, 48, [244, 1, 0, 0], bits)
+        ]
+    );
+    assert!(model.take_pod_cidrs_changed());
+    model.apply(Change::Node {
+        cluster: cluster("west"),
+        name: "w1".into(),
+        node: None,
+    });
+    assert!(model.take_pod_cidrs_changed() && model.mapped_networks(&own).is_empty());
 }
