@@ -56,7 +56,7 @@ struct Side {
     peers: BTreeMap<String, Peer>,
     /// Its release can map any id and range.
     has_aliases: bool,
-    /// The part of `facts.pod_cidrs` that cannot be mapped.
+    /// The part of `facts.pod_cidrs` that earlier releases cannot map.
     pod_networks: Vec<IpNetwork>,
     /// The clusters meet at an entry point, and `facts.endpoints` has only that.
     relay: bool,
@@ -251,11 +251,11 @@ impl Side {
         let mut others = self.peers.clone();
         others.retain(|name, _| !earlier.contains(&name));
         let mut found = clashes(&self.facts, &others, &new.facts, allow_overlap, self.relay);
-        if allow_overlap {
+        if allow_overlap && !(self.has_aliases && new.has_aliases) {
             let unmapped = clashes(&self.facts, &others, &new.facts, false, self.relay);
             found.extend(unmapped.into_iter().filter(|clash| {
                 match clash {
-                    Clash::Id { .. } => !(self.has_aliases && new.has_aliases),
+                    Clash::Id { .. } => true,
                     Clash::PodCidrs { a_cidr, b_cidr, .. } => new
                         .pod_networks
                         .iter()

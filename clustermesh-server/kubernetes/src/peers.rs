@@ -89,7 +89,7 @@ pub enum Clash {
     /// Pods could have one address.
     #[error(
         "pods of {a} ({a_cidr}) and of {b} ({b_cidr}) could have the same addresses; one of them needs another range, or use \
-         --allow-overlap, which maps IPv4 ranges other than podNetworks (docs/guides/cluster-mesh.md)"
+         --allow-overlap, which maps IPv4 ranges (docs/guides/cluster-mesh.md)"
     )]
     PodCidrs {
         /// One cluster.
@@ -116,7 +116,7 @@ pub enum Clash {
 }
 
 impl Clash {
-    /// The message. Overlapping `pod_networks` need another remedy than pod CIDRs.
+    /// The message. For overlapping `pod_networks`, `--allow-overlap` is no remedy in earlier releases.
     pub(crate) fn explain(&self, pod_networks: &[IpNetwork]) -> String {
         match self {
             Self::PodCidrs {
@@ -125,8 +125,8 @@ impl Clash {
                 b,
                 b_cidr,
             } if pod_networks.iter().any(|of| of == a_cidr || of == b_cidr) => format!(
-                "pods of {a} ({a_cidr}) and of {b} ({b_cidr}) could have the same addresses, and cluster.podNetworks cannot be mapped. \
-                 Narrow that value to the subnets in use, or move one cluster's pods to another IP pool or subnet (docs/guides/cni-chaining.md)"
+                "pods of {a} ({a_cidr}) and of {b} ({b_cidr}) could have the same addresses, and earlier releases cannot map cluster.podNetworks. \
+                 Upgrade both clusters, and connect them again"
             ),
             _ => self.to_string(),
         }

@@ -110,8 +110,9 @@ pub fn choose(
         before: before.map(|of| of.ranges).unwrap_or_default(),
         fixed: fixed.unwrap_or_default(),
     };
+    let claimed = [&facts.pod_cidrs[..], &facts.pod_networks].concat();
     let ranges = space
-        .place(&agreed(settings, peer, &facts.pod_cidrs))
+        .place(&agreed(settings, peer, &claimed))
         .map_err(|range| ConfigRefused::PoolFull {
             peer: peer.to_owned(),
             range,
@@ -316,8 +317,11 @@ mod tests {
                 ..ClusterConfig::default()
             };
             theirs.set_overlaps(["c1".to_owned()].into());
+            // Ranges after the first are pod networks.
+            let mut ranges = range.split(' ').map(|range| range.parse().unwrap());
             theirs.set_addressing(Some(Addressing {
-                pod_cidrs: vec![range.parse().unwrap()],
+                pod_cidrs: Vec::from_iter(ranges.next()),
+                pod_networks: ranges.collect(),
                 ..Addressing::default()
             }));
             let mut draft = Draft::new(&self.0);
@@ -355,6 +359,36 @@ mod tests {
         assert_eq!(hub.shown("twin", 1, "10.1.0.0/16"), "255 244.1.0.0/16");
         hub.1.pod_cidrs.push("10.3.0.0/16".parse().unwrap());
         assert_eq!(hub.shown("free", 3, "10.3.0.0/16"), "3 244.0.0.0/16");
+    }
+
+    #[test]
+    fn pod_networks_are_mapped_like_pod_cidrs_within_what_the_operator_agreed() {
+        let mut hub = Hub::new();
+        hub.1.pod_networks = vec!["192.168.0.0/16".parse().unwrap()];
+        let mut changed = |peer: &str, id, ranges: &str, agreed: &[&str]| {
+            let limits = hub.1.peer_ranges.entry(peer.to_owned()).or_default();
+            limits.pod_cidrs = agreed.iter().map(|of| of.parse().unwrap()).collect();
+            let chosen = hub.connect(peer, id, ranges).unwrap().ranges.changed();
+            let pairs = chosen.0.iter().map(|(real, to)| format!("{real}={to}"));
+            Vec::from_iter(pairs).join(" ")
+        };
+        assert_eq!(
+            changed("calico", 2, "10.2.0.0/16 192.168.0.0/16 10.9.0.0/16", &[]),
+            "192.168.0.0/16=244.0.0.0/16"
+        );
+        assert_eq!(
+            changed("azure", 3, "10.3.0.0/16 10.1.0.0/16 10.9.0.0/16", &[]),
+            "10.1.0.0/16=244.1.0.0/16 10.9.0.0/16=244.2.0.0/16"
+        );
+        assert_eq!(
+            changed(
+                "confined",
+                4,
+                "10.4.0.0/16 192.168.0.0/16",
+                &["10.4.0.0/16"]
+            ),
+            ""
+        );
     }
 
     #[test]

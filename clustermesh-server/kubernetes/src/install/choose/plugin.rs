@@ -353,8 +353,7 @@ fn describe(survey: &Survey, name: &str, networks: &[IpNetwork], plan: &mut Plan
     ));
     if !networks.is_empty() {
         plan.notes.push(format!(
-            "no peer may have addresses of {NETWORKS}, because those are not mapped. A new pod outside them cannot start, so extend \
-             the value before you add a subnet or pool"
+            "a new pod outside {NETWORKS} cannot start, so extend the value before you add a subnet or pool"
         ));
     }
     let others = survey.nodes.iter().filter(|node| !takes_agent(node));

@@ -453,6 +453,35 @@ fn a_peers_pod_network_is_checked_like_a_pod_cidr() {
 }
 
 #[test]
+fn a_pod_network_that_we_have_too_is_copied_with_mapped_addresses() {
+    let record = json!({"Name": "n1", "Cluster": "c2", "ClusterID": 2,
+        "IPAddresses": [{"Type": "InternalIP", "IP": "192.0.2.21"}],
+        "clustermesh.io": {"podNetworks": [{"IP": "10.1.0.0", "Mask": "////AA=="}]}});
+    let events = [
+        put("cilium/state/nodes/v1/c2/n1", record),
+        ip("10.1.0.4", ID, "192.0.2.21"),
+        service("c2", "10.1.0.4"),
+    ];
+    for nodes in [Some(NodeMapping::default()), None] {
+        let can_translate = nodes.is_some();
+        let mut twin = peer("c2", 2);
+        twin.ranges.pod_cidrs = vec!["10.1.0.0/24".parse().unwrap()];
+        twin.rewriting = Some(Rewriting {
+            real_id: 2,
+            pods: serde_json::from_value(json!({"10.1.0.0/24": "244.0.7.0/24"})).unwrap(),
+            nodes,
+            ..Rewriting::default()
+        });
+        let mut state = PeerCopyState::new(twin);
+        let outcome = state.ingest(&mut CidrOwners::new(&example()), &events);
+        let copies = outcome.changes.iter().filter_map(|of| of.value.as_ref());
+        let mapped = copies.filter(|value| String::from_utf8_lossy(value).contains("244.0.7."));
+        assert_eq!(mapped.count(), if can_translate { 3 } else { 0 });
+        assert_eq!(reasons(&state).is_empty(), can_translate);
+    }
+}
+
+#[test]
 fn pods_of_a_peer_with_the_same_range_are_known_by_stand_ins() {
     let all = StandIns::fixed(example().pod_cidrs, 1, 2).unwrap();
     let peer = Peer {

@@ -16,6 +16,11 @@ fn with_flannels_range(config: String) -> String {
     config.replace("10.50.0.0/16", "10.244.0.0/16")
 }
 
+fn with_pod_network(config: &str, network: &str) -> String {
+    let section = format!("[cluster]\npod_networks = [{network:?}]\n");
+    config.replace("[cluster]\n", &section)
+}
+
 const FLANNEL: Side = Side {
     model: Model {
         kind: "flannel",
@@ -32,6 +37,24 @@ const CANAL: Side = Side {
         ..FLANNEL.model
     },
     configure: with_flannels_range,
+};
+const AZURE: Side = Side {
+    model: Model {
+        kind: "azure",
+        plugin: "azure-vnet",
+        ipam: "azure-cns",
+        range: "10.244",
+    },
+    configure: |config| with_pod_network(&config, "10.244.0.0/16"),
+};
+const CALICO: Side = Side {
+    model: Model {
+        kind: "calico",
+        plugin: "calico",
+        ipam: "calico-ipam",
+        range: "192.168",
+    },
+    configure: |config| with_pod_network(&config, "192.168.0.0/16"),
 };
 
 /// Replaces Flannel's plugin by the real `bridge`, with the configuration that Flannel passes to it.
@@ -187,4 +210,14 @@ async fn run_behind_nat(sides: [Side; 2]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flannel_and_canal_with_equal_pod_cidrs_connect_behind_nat() -> Result<()> {
     run_behind_nat([FLANNEL, CANAL]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pod_network_of_azure_cni_may_equal_flannels_pod_cidr() -> Result<()> {
+    run_behind_nat([AZURE, FLANNEL]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_clusters_with_calicos_default_pool_connect_behind_nat() -> Result<()> {
+    run_behind_nat([CALICO, CALICO]).await
 }
