@@ -110,7 +110,8 @@ pub async fn install(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
         let plan = choose::choose(&survey::take(&cluster).await?, &given);
         let mut plan = plan.with_context(|| format!("{cluster} was not changed"))?;
         // Only agents enforce Cilium's kinds.
-        if given["connector"]["enabled"] != true {
+        let all = [given.clone(), plan.values()];
+        if !all.iter().any(|of| of["connector"]["enabled"] == true) {
             plan.chosen.extend(cilium_crds(&cluster, &given).await?);
         }
         values = plan.values();

@@ -71,7 +71,8 @@ spec:
     text
 }
 
-pub(super) async fn first_plugin(scene: &mut Scene) -> Result<Measured> {
+/// Gives A's nodes their own network, and waits until they are ready.
+pub(super) async fn give_first_plugin(scene: &Scene) -> Result<()> {
     let (a, lab) = (&scene.clusters[0], scene.lab.cluster(0));
     let mut cidrs = Vec::new();
     for node in a.nodes() {
@@ -117,7 +118,13 @@ pub(super) async fn first_plugin(scene: &mut Scene) -> Result<Measured> {
             list.to_string(),
         )?;
     }
-    a.wait("wait --for=condition=Ready nodes --all").await?;
+    a.wait("wait --for=condition=Ready nodes --all").await
+}
+
+pub(super) async fn first_plugin(scene: &mut Scene) -> Result<Measured> {
+    give_first_plugin(scene).await?;
+    let a = &scene.clusters[0];
+    let roots = a.roots()?;
     a.apply("held", &held(a)).await?;
     a.wait(&format!(
         "wait --for=condition=Ready pods --all --namespace={NAMESPACE}"

@@ -7,6 +7,7 @@ mod cloud;
 pub mod cluster;
 pub mod conformance;
 mod connectivity;
+mod connectors;
 pub mod control_plane;
 mod coredns;
 mod dns;
@@ -289,6 +290,10 @@ const ROWS: &[(&str, &str)] = &[
         "via",
         "two clusters that only dial out meet at a third; user-space WireGuard carries traffic without the agents",
     ),
+    (
+        "connectors",
+        "A's CNI plugin has no hook: `install` chooses connectors, which export and import, also after one is killed",
+    ),
 ];
 
 /// The rows that all others need.
@@ -428,6 +433,7 @@ impl Scene {
             "via" => nat::via(self).await,
             "nat64" => modes::nat64(self).await,
             "srv6" => modes::srv6(self).await,
+            "connectors" => connectors::connectors(self).await,
             _ => bail!("there is no row {id}"),
         }
     }

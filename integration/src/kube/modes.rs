@@ -30,7 +30,8 @@ const ROWS: [(&str, usize); 6] = [
 /// The number of clusters, if `only` names one of these rows.
 pub(super) fn clusters_for(only: &[impl AsRef<str>]) -> Option<usize> {
     let is_named = |id: &str| only.iter().any(|row| row.as_ref() == id);
-    let (_, clusters) = ROWS.into_iter().find(|(id, _)| is_named(id))?;
+    let mut all = ROWS.into_iter().chain([("connectors", 2)]);
+    let (_, clusters) = all.find(|(id, _)| is_named(id))?;
     Some(clusters)
 }
 

@@ -15,7 +15,12 @@ const GUIDE: &str = "docs/guides/connectors.md";
 
 /// Returns `None` if the cluster gets agents. Otherwise returns the cluster's own networks, which the mesh must avoid.
 pub(super) fn choose(survey: &Survey, plan: &mut Plan) -> Result<Option<Vec<IpNetwork>>> {
-    if plan.given(KEY).and_then(Value::as_bool) != Some(true) {
+    let found = without_hook(survey);
+    if let Some((set, name)) = found.filter(|_| plan.given("cni.chaining").is_none()) {
+        let reason = format!("{name} (DaemonSet {set}) leaves no hook for agents");
+        plan.choose(KEY, true, &reason);
+    }
+    if !is_on(plan) {
         return Ok(None);
     }
     let mut nodes = survey.nodes.iter().flat_map(internal_addresses);
@@ -28,11 +33,16 @@ pub(super) fn choose(survey: &Survey, plan: &mut Plan) -> Result<Option<Vec<IpNe
          traffic between pods' addresses, policies by a peer's identity, global Services by annotation, headless and IPv6 Services, \
          and all features of agents: {GUIDE}"
     ));
-    if without_hook(survey).is_some_and(|(set, _)| set == "cilium") {
+    if found.is_some_and(|(set, _)| set == "cilium") {
         let note = "if you manage Cilium's Helm values, a Cilium peer has more features: docs/guides/cilium.md";
         plan.notes.push(note.to_owned());
     }
     Ok(Some(networks(survey)))
+}
+
+fn is_on(plan: &Plan) -> bool {
+    plan.given(KEY).and_then(Value::as_bool) == Some(true)
+        || plan.chosen.iter().any(|choice| choice.key == KEY)
 }
 
 /// Many such plugins have their own ranges, which only their pods reveal.
@@ -52,7 +62,7 @@ mod tests {
     use serde_json::{from_value, json};
 
     use crate::install::choose::choose;
-    use crate::install::choose::tests::{daemon_set, refusal, survey};
+    use crate::install::choose::tests::{daemon_set, refusal, survey, values};
 
     use super::*;
 
@@ -64,17 +74,18 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_without_a_hook_is_offered_connectors_and_told_what_they_lack() {
-        let on = json!({"connector": {"enabled": true}});
+    fn a_cluster_without_a_hook_gets_connectors_and_is_told_what_they_lack() {
         for set in ["anetd", "cilium", "ovnkube-node"] {
             let found = cluster(set, "172.31.5.4");
-            assert!(refusal(&found, &json!({})).contains(KEY));
-            let plan = choose(&found, &on).unwrap();
-            assert!(plan.values()["cni"].is_null());
-            let notes = plan.notes.join("\n");
+            let chosen = values(&found);
+            assert_eq!(chosen["connector"], json!({"enabled": true}));
+            assert!(chosen["cni"].is_null(), "{chosen}");
+            let notes = choose(&found, &json!({})).unwrap().notes.join("\n");
             assert!(notes.contains("mode: connectors") && notes.contains("lacks"));
+            let off = json!({"connector": {"enabled": false}});
+            assert!(refusal(&found, &off).contains(KEY));
         }
-        assert!(refusal(&cluster("cilium", "fd00::4"), &on).contains("IPv4"));
+        assert!(refusal(&cluster("cilium", "fd00::4"), &json!({})).contains("IPv4"));
     }
 
     #[test]

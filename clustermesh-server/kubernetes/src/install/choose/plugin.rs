@@ -142,7 +142,7 @@ fn obstacle(survey: &Survey, has_plugin: bool) -> Option<String> {
     };
     Some(if let Some((set, name)) = without_hook(survey) {
         format!(
-            "{name} (DaemonSet {set}) forwards pods' packets past our programs, so agents cannot run behind it. Leave {CHAINING} out, and set connector.enabled=true to get connectors: docs/guides/connectors.md"
+            "{name} (DaemonSet {set}) forwards pods' packets past our programs, so agents cannot run behind it. Leave {CHAINING} and connector.enabled out to get connectors: docs/guides/connectors.md"
         )
     } else if survey.daemon_set(&CALICO).is_some_and(has_ebpf) {
         format!("{CALICO_EBPF}: {GUIDE}")

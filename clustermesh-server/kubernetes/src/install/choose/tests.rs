@@ -146,7 +146,7 @@ fn a_living_plugin_is_never_replaced_unasked() {
     found.nodes[0].spec.as_mut().unwrap().taints = serde_json::from_value(json!([taint])).unwrap();
     assert!(notes(&found).contains(CILIUM_TAINT));
     found.daemon_sets = vec![daemon_set("cilium", "")];
-    assert!(refusal(&found, &json!({})).contains("DaemonSet cilium"));
+    assert_eq!(values(&found)["connector"]["enabled"], true);
     choose(&found, &json!({"cni": {"chaining": false}})).unwrap();
     found.daemon_sets = vec![daemon_set("kube-flannel-ds", "")];
     assert_eq!(values(&found)["cni"]["chaining"], true);

@@ -113,7 +113,7 @@ fn a_cluster_without_a_hook_is_refused_also_with_chaining() {
         (by_operator, "eBPF dataplane"),
         (with(&["aws-node"], "ENABLE_V6_EGRESS"), "IPv4 only"),
     ] {
-        assert_refused(&found, &json!({}), part);
+        assert_refused(&found, &json!({"connector": {"enabled": false}}), part);
         assert_refused(&found, &json!({"cni": {"chaining": true}}), part);
         choose(&found, &json!({"cni": {"chaining": false}})).unwrap();
     }
