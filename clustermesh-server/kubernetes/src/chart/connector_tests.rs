@@ -41,6 +41,23 @@ fn connectors_replace_every_daemon_set_and_have_nothing_of_their_node() {
 }
 
 #[test]
+fn a_connector_reads_node_config_alone_from_its_own_pod() {
+    // The chart's own values have a key in this table, too.
+    let config = "[encryption]\nrotate_hours = 1\n";
+    let text = render("mesh", ON, &[format!("node.config={config}")]).unwrap();
+    let mut objects = text.split("\n---\n");
+    let found = objects.find(|one| one.contains("command: [clustermesh-vm, connector]"));
+    let deployment: Value = serde_saphyr::from_str(found.unwrap()).unwrap();
+    let (pod, key) = (&deployment["spec"]["template"], "clustermesh.io/settings");
+    assert_eq!(pod["metadata"]["annotations"][key], config);
+    let field = json!({"fieldPath": format!("metadata.annotations['{key}']")});
+    assert_eq!(
+        pod["spec"]["volumes"][0]["projected"]["sources"][2]["downwardAPI"]["items"],
+        json!([{"path": "node.toml", "fieldRef": field}])
+    );
+}
+
+#[test]
 fn values_that_need_agents_are_refused() {
     let pairs = "cni.chaining=true cloud.provider=gcp kubeProxyReplacement=true machines.enabled=true proxy.enabled=true \
                  gateway.enabled=true runtime.enabled=true spiffe.enabled=true bgp.enabled=true node.standbyResolver=true \

@@ -151,7 +151,8 @@ spec:
             sources:
               - serviceAccountToken: {path: token, audience: clustermesh.io/enrolment, expirationSeconds: 600}
               - configMap: {name: clustermesh-ca, items: [{key: ca.crt, path: ca.crt}]}
-              - configMap: {name: clustermesh-config, items: [{key: node.toml, path: node.toml}]}
+              # The ConfigMap's file is two TOML documents in one, and would change under the pods that a rollout keeps.
+              - downwardAPI: {items: [{path: node.toml, fieldRef: {fieldPath: "metadata.annotations['clustermesh.io/settings']"}}]}
         - {name: config, emptyDir: {medium: Memory}}
         - {name: state, emptyDir: {medium: Memory}}
         - {name: run, emptyDir: {medium: Memory}}
