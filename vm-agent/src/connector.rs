@@ -16,8 +16,9 @@ use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol_over, new_key};
 use clustermesh_node::agent::{self, FEATURES};
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::{command, uninstall};
+use clustermesh_node::kernel::reduced;
 use clustermesh_process::files::install;
-use clustermesh_process::{KnownAuthority, LastFault, dial, logging, shutdown_signal};
+use clustermesh_process::{KnownAuthority, LastFault, LogFormat, dial, logging, shutdown_signal};
 use tokio::time::{sleep, timeout};
 use toml::{Table, Value};
 use tracing::warn;
@@ -174,20 +175,54 @@ async fn enrol(args: &ConnectorArgs) -> anyhow::Result<EnrolResponse> {
 
 fn configure(
     args: &ConnectorArgs,
-    mut member: EnrolResponse,
+    member: EnrolResponse,
     config_path: &Path,
 ) -> anyhow::Result<Config> {
     let ready_socket = args.ready_socket.as_deref().unwrap_or_default();
-    member.settings = own_settings(given_settings(args)?, ready_socket)?;
+    let text = configuration(member, given_settings(args)?, ready_socket)?;
+    write(config_path, &text)?;
+    agent::load_config(config_path)
+}
+
+/// Checks a file for `--settings`, on behalf of an imaginary connector.
+///
+/// # Errors
+/// A connector would not start with it.
+pub fn check(settings: &Path) -> anyhow::Result<()> {
+    check_settings(&read(settings)?)
+}
+
+fn check_settings(text: &str) -> anyhow::Result<()> {
+    let name = || "check".to_owned();
+    let member = EnrolResponse {
+        node: name(),
+        cluster: name(),
+        // Nothing connects to it (RFC 5737).
+        servers: vec!["https://192.0.2.1:2379".to_owned()],
+        namespace: name(),
+        workload: name(),
+        ..EnrolResponse::default()
+    };
+    configuration(member, text.parse()?, "").map(drop)
+}
+
+/// Returns the checked text of the agent's configuration file.
+fn configuration(
+    mut member: EnrolResponse,
+    given: Table,
+    ready_socket: &str,
+) -> anyhow::Result<String> {
+    member.settings = own_settings(given, ready_socket)?;
     // Other clusters cannot dial a pod, so it counts as behind NAT whatever the server sees.
     let place = Place {
         tunnel_address: Some(settings::tunnel_address(&(&member.cluster, &member.node))),
         device: None,
     };
     let text = settings::text(&member, &place)?;
-    agent::parse_config(&text).context("the connector's settings")?;
-    write(config_path, &text)?;
-    agent::load_config(config_path)
+    let config = agent::parse_config(&text).context("the connector's settings")?;
+    let _: LogFormat = config.log_format.parse()?;
+    reduced::check(&config).context("a connector runs in reduced mode")?;
+    Ok(text)
 }
 
 fn given_settings(args: &ConnectorArgs) -> anyhow::Result<Table> {
@@ -223,6 +258,21 @@ fn own_settings(mut all: Table, ready_socket: &str) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_check_refuses_settings_with_which_a_connector_would_not_start() {
+        check_settings("").unwrap();
+        check_settings("[encryption]\nrotate_hours = 1").unwrap();
+        for (text, expected) in [
+            ("dns.prot = 53", "prot"),
+            ("encryption.mode = 'off'", "WireGuard"),
+            ("routing = 'direct'", "routing"),
+            ("log_format = 'xml'", "xml"),
+        ] {
+            let said = format!("{:#}", check_settings(text).unwrap_err());
+            assert!(said.contains(expected), "{text}: {said}");
+        }
+    }
 
     #[test]
     fn a_connector_always_encrypts_and_starts_its_own_forwarder() {

@@ -57,6 +57,12 @@ enum Command {
     Run,
     /// Carry the exported and imported Services of a cluster whose nodes have no agent; the chart's pods do
     Connector(Box<connector::ConnectorArgs>),
+    /// Check a file for `connector --settings`; the chart does before an upgrade
+    #[command(hide = true)]
+    CheckConnector {
+        /// The file
+        settings: PathBuf,
+    },
     /// Carry relayed traffic to other clusters; the agent starts it
     #[command(hide = true)]
     Forwarder(agent::program::ForwarderArguments),
@@ -92,6 +98,10 @@ pub fn main() -> ExitCode {
     if let Command::Forwarder(arguments) = arguments.command {
         let ended = agent::program::forward(arguments);
         return ended.map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS);
+    }
+    if let Command::CheckConnector { settings } = &arguments.command {
+        let checked = connector::check(settings);
+        return checked.map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

@@ -16,6 +16,7 @@ use super::peers::add_peers;
 use super::record::{KEYS, Record};
 use super::replicas::{Start, Urls};
 use super::server::{Place, complete};
+use super::settings::NODE_CONFIG;
 use super::{NodeArgs, ServerArgs, replace, settings};
 use crate::certificates::Pair;
 use crate::cluster::{CONFIG, NODE, SERVER, endpoint};
@@ -25,6 +26,8 @@ use crate::program::{NODE_METRICS_PORT, SERVER_METRICS_PORT};
 
 /// Address of the imaginary node (RFC 5737). Nothing connects to it.
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+/// The program of connectors.
+const CONNECTOR: &str = "clustermesh-vm";
 
 /// Arguments of `check-values`.
 #[derive(Debug, Args)]
@@ -74,7 +77,9 @@ pub fn check(args: &CheckArgs) -> Result<()> {
 /// # Errors
 /// Names the value that is wrong.
 pub fn check_manifest(text: &str) -> Result<()> {
-    if program(SERVER)?.exists() && program(NODE)?.exists() && tempfile::tempdir().is_ok() {
+    let has_connectors = text.contains("- --connectors\n");
+    let agent = if has_connectors { CONNECTOR } else { NODE };
+    if program(SERVER)?.exists() && program(agent)?.exists() && tempfile::tempdir().is_ok() {
         return check_settings(text, false).map(drop);
     }
     eprintln!(
@@ -109,7 +114,10 @@ fn check_settings(manifest: &str, encrypts: bool) -> Result<ServerArgs> {
     server.settings = folder.path().join("server.toml");
     server.out = folder.path().join("out");
     server.giving.api_host = Some(ADDRESS.to_string());
-    if !server.giving.connectors {
+    if server.giving.connectors {
+        check_connector(folder.path())
+            .context("the connectors would not start; check node.config")?;
+    } else {
         check_agent(&flags(find("DaemonSet", NODE)?)?, &server, encrypts)
             .context("the agents would not start; check node.config")?;
     }
@@ -164,6 +172,15 @@ fn check_agent(args: &NodeArgs, server: &ServerArgs, encrypts: bool) -> Result<(
     let table = super::node::configuration(args, given, endpoints, &serde_json::from_value(node)?)?;
     check_probed(&table, "admin", NODE_METRICS_PORT)?;
     ask(NODE, &table, &server.out)
+}
+
+/// Connectors get `node.config` without the chart's own keys.
+fn check_connector(folder: &Path) -> Result<()> {
+    let both = std::fs::read_to_string(folder.join(AGENT_SETTINGS))?;
+    let (_, config) = both.split_once(NODE_CONFIG).unwrap_or_default();
+    let file = "connector.toml";
+    replace(&folder.join(file), config.as_bytes(), 0o600)?;
+    run(CONNECTOR, &["check-connector", file], folder)
 }
 
 fn check_server(args: &ServerArgs) -> Result<()> {
@@ -223,10 +240,13 @@ fn check_probed(table: &Table, key: &str, port: u16) -> Result<()> {
 fn ask(name: &str, table: &Table, folder: &Path) -> Result<()> {
     let file = format!("{name}.toml");
     replace(&folder.join(&file), table.to_string().as_bytes(), 0o600)?;
+    let words = ["--check-config", "--without-files", "--config", &file];
+    run(name, &words, folder)
+}
+
+fn run(name: &str, words: &[&str], folder: &Path) -> Result<()> {
     let mut command = Command::new(program(name)?);
-    command
-        .args(["--check-config", "--without-files", "--config", &file])
-        .current_dir(folder);
+    command.args(words).current_dir(folder);
     let output = command
         .output()
         .with_context(|| format!("cannot start {name}"))?;

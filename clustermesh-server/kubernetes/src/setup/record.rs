@@ -73,7 +73,8 @@ fn covers(outer: IpNetwork, inner: IpNetwork) -> bool {
 pub(super) async fn write(client: &Client, args: &ServerArgs, node: &Node) -> Result<()> {
     let mut used = cidrs(&args.pod_cidr.join(","));
     // A range that contradicts Kubernetes is a mistake, which an upgrade may correct.
-    if args.cloud_node_mask_size.is_none() && args.pod_networks.is_empty() {
+    let has_own_range = args.cloud_node_mask_size.is_some() || args.giving.connectors;
+    if !has_own_range && args.pod_networks.is_empty() {
         for block in cidrs(&cluster::pod_cidrs(node).join(",")) {
             if !used.iter().any(|cidr| covers(*cidr, block)) {
                 used.retain(|cidr| cidr.is_ipv4() != block.is_ipv4());

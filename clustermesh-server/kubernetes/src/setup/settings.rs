@@ -7,7 +7,7 @@ use toml::{Table, Value};
 
 /// In the agents' settings, the keys of the chart's own values stand before this line, and `node.config` after it. Both may have
 /// the same key or table, which one TOML document must not. They share a file because images of earlier releases read only that.
-const NODE_CONFIG: &str = "# Settings of the chart's node.config\n";
+pub(super) const NODE_CONFIG: &str = "# Settings of the chart's node.config\n";
 
 /// Settings that an operator wrote beside ours; a file that is not there has none.
 pub(super) fn settings(path: &Path) -> Result<Table> {
