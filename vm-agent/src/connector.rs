@@ -71,11 +71,20 @@ pub async fn run(args: &ConnectorArgs, config_path: &Path) -> anyhow::Result<()>
         signal = shutdown_signal() => return Ok(signal?),
     };
     tokio::select! {
-        ended = serve(config.clone()) => ended?,
+        ended = serve(config.clone()) => ended.map_err(with_remedy)?,
         refusal = stay_member(args, config_path, &config) => return Err(refusal),
     }
     leave::remove_records(&config).await;
     forget_key()
+}
+
+/// `install` cannot see whether the nodes' kernel has WireGuard, so it shows this line when the pod fails.
+fn with_remedy(error: anyhow::Error) -> anyhow::Error {
+    let ways = ["/sys/module/wireguard", "/dev/net/tun"];
+    if ways.iter().any(|path| Path::new(path).exists()) {
+        return error;
+    }
+    error.context("if this node's kernel lacks WireGuard, set the chart's value connector.tun=true")
 }
 
 /// Asks until a server answers. The pod's network outlives its container, and may have the devices of an earlier membership.

@@ -125,7 +125,9 @@ pub(super) fn choose(survey: &Survey, given: &Value) -> Result<Plan> {
     let id = identity(survey, &mut plan);
     ensure!(
         survey.nodes.is_empty() || survey.nodes.iter().any(takes_agent),
-        "it has only Fargate, virtual or Windows nodes, which run neither agents nor connectors. Add a pool of Linux nodes"
+        "it has only Fargate, virtual or Windows nodes, which allow neither host network nor NET_ADMIN. Add a pool of Linux nodes, such as \
+         a managed node group of EKS; one node is enough. With connector.enabled=true, Fargate's pods then use imports and back exports: \
+         docs/guides/connectors.md"
     );
     let avoided = connectors::choose(survey, &mut plan)?;
     let has_agents = avoided.is_none();

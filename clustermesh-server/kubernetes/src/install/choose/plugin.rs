@@ -360,7 +360,8 @@ fn describe(survey: &Survey, name: &str, networks: &[IpNetwork], plan: &mut Plan
     let others: Vec<String> = others.map(|node| node.name_any()).collect();
     if !others.is_empty() {
         plan.notes.push(format!(
-            "pods of Fargate, virtual and Windows nodes stay outside the mesh: {}",
+            "pods of Fargate, virtual and Windows nodes stay outside the mesh: {}. With connector.enabled=true they can use imports \
+             and back exports: docs/guides/connectors.md",
             first_names(&others)
         ));
     }

@@ -203,5 +203,7 @@ fn pods_and_nodes_that_stay_outside_are_named() {
     );
     assert_eq!(values(&found)["server"]["replicas"], 1);
     found.nodes.remove(0);
-    assert_refused(&found, &json!({}), "Add a pool of Linux nodes");
+    for given in [json!({}), json!({"connector": {"enabled": true}})] {
+        assert_refused(&found, &given, "Add a pool of Linux nodes");
+    }
 }
