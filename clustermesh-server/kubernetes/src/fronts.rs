@@ -18,7 +18,7 @@ use crate::statuses::write_each;
 use crate::translate::SERVICE_LABEL;
 
 /// Another name than that of the imports' other slices, whose manager deletes those that it does not know.
-const MANAGER: &str = "clustermesh-connector";
+pub(crate) const MANAGER: &str = "clustermesh-connector";
 /// Time limit for the calls of one import.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 

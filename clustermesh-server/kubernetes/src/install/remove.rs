@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt as _};
 use serde_json::{Value, json};
@@ -17,8 +18,10 @@ use super::helm::Helm;
 use super::rollout::{NAME_LABEL, first_trouble, pending};
 use super::{RELEASE, check_may, find};
 use crate::access::{ApiError, Context, Installation, Target, USUAL_NAMESPACE, wait_until_ready};
-use crate::cluster::{self, NODE};
+use crate::cluster::{self, NODE, unless_absent};
+use crate::fronts;
 use crate::multicluster::dns::restore_coredns;
+use crate::multicluster::slices::SLICE_MANAGER_LABEL;
 
 const COREDNS_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP: &str = "clustermesh-cleanup";
@@ -127,6 +130,14 @@ impl Removal {
         if cluster.release.is_some() {
             notes.push(self.effect(cleans_nodes).to_owned());
         }
+        if cluster.setting("connectors") == Some("true")
+            && let Err(error) = delete_fronts(cluster).await
+        {
+            notes.push(format!(
+                "Delete the EndpointSlices with the label {SLICE_MANAGER_LABEL}={}: {error}",
+                fronts::MANAGER
+            ));
+        }
         let restored = timeout(COREDNS_TIMEOUT, restore_coredns(cluster.client())).await;
         if let Err(error) = restored.context("the API server does not answer").flatten() {
             notes.push(format!(
@@ -153,6 +164,22 @@ impl Removal {
         notes.extend(peers.keys().map(advice));
         Ok(notes)
     }
+}
+
+/// Otherwise the ClusterIPs of imports would lead to the pods that get the connectors' addresses next.
+async fn delete_fronts(cluster: &Installation) -> Result<(), ApiError> {
+    let (context, client) = (cluster.context(), || cluster.client().clone());
+    let all = Api::<EndpointSlice>::all(client());
+    let ours = ListParams::default().labels(&format!("{SLICE_MANAGER_LABEL}={}", fronts::MANAGER));
+    let listed = context.call("list endpointslices", None, all.list_metadata(&ours));
+    for slice in listed.await?.items {
+        let (namespace, name) = (slice.namespace().unwrap_or_default(), slice.name_any());
+        let slices = Api::<EndpointSlice>::namespaced(client(), &namespace);
+        let params = DeleteParams::default();
+        let deleted = unless_absent(slices.delete(&name, &params));
+        context.call("delete endpointslices", None, deleted).await?;
+    }
+    Ok(())
 }
 
 async fn create_cleanup_pods(cluster: &Installation) -> Result<()> {
