@@ -9,8 +9,10 @@ use clustermesh_node_core::connector::{Route, Side};
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::PROTOCOL_UDP;
 use clustermesh_process::permits::{Permit, Permits};
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use socket2::{Domain, Socket, Type};
+use tokio::sync::Semaphore;
 use tracing::debug;
 
 use crate::base::metrics::{Counters, labels, metrics};
@@ -19,12 +21,16 @@ use crate::kernel::host::HOST_DEVICE;
 
 /// Limit of TCP connections, and of UDP flows. One namespace gets half of them.
 const CONNECTIONS_MAX: usize = 16_384;
+/// Limit of the datagrams that wait in the queues of all UDP ports.
+const QUEUED_BYTES_MAX: usize = 16 << 20;
 
 metrics! {
     /// Metrics of a connector.
     pub struct ConnectorMetrics in "clustermesh_node_connector" {
         /// TCP connections and UDP flows, by `side` and `outcome`: `carried`, `failed` or `too_many`
         connections: Counters,
+        /// UDP datagrams that found no room in a queue
+        dropped_datagrams: Counter,
         /// Ports that the connector cannot open; see the log
         faults: Gauge,
     }
@@ -46,6 +52,7 @@ pub struct Place {
 pub struct Limits {
     tcp: Permits,
     udp: Permits,
+    pub queued_bytes: Arc<Semaphore>,
 }
 
 impl Default for Limits {
@@ -54,6 +61,7 @@ impl Default for Limits {
         Self {
             tcp: permits(),
             udp: permits(),
+            queued_bytes: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
         }
     }
 }
@@ -143,7 +151,7 @@ impl Proxy {
     }
 
     pub fn permit(&self) -> Option<Permit> {
-        let Limits { tcp, udp } = &self.limits;
+        let Limits { tcp, udp, .. } = &self.limits;
         let permits = if self.is_udp() { udp } else { tcp };
         let permit = permits.take(Some(self.route.service.namespace.to_string()));
         permit.inspect_err(|_| self.count("too_many")).ok()

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use socket2::Type;
 use tokio::net::UdpSocket;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tracing::warn;
 
@@ -19,10 +19,29 @@ use crate::base::ticks;
 const DATAGRAM_BYTES_MAX: usize = 65_535;
 /// Datagrams of one flow that wait; further ones are dropped.
 const QUEUE: usize = 32;
+/// The same for all flows of one port, so that it leaves room for the other ports.
+const QUEUED_BYTES_OF_PORT_MAX: usize = 1 << 20;
 /// Interval at which a flow checks that its backend still takes traffic.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// A flow ends after so many checks without a datagram, as in conntrack.
 const IDLE_CHECKS_MAX: u32 = 30;
+
+/// A datagram in a queue. Its bytes count against the limits of its port and of the connector until it is dropped.
+struct Queued {
+    bytes: Vec<u8>,
+    _room: [OwnedSemaphorePermit; 2],
+}
+
+impl Queued {
+    fn new(bytes: &[u8], limits: [&Arc<Semaphore>; 2]) -> Option<Self> {
+        let size = u32::try_from(bytes.len()).ok()?;
+        let [of_port, of_all] = limits.map(|of| Arc::clone(of).try_acquire_many_owned(size).ok());
+        Some(Self {
+            _room: [of_port?, of_all?],
+            bytes: bytes.to_vec(),
+        })
+    }
+}
 
 pub fn listen(proxy: &Proxy) -> io::Result<UdpSocket> {
     UdpSocket::from_std(proxy.bind(Type::DGRAM)?.into())
@@ -30,7 +49,8 @@ pub fn listen(proxy: &Proxy) -> io::Result<UdpSocket> {
 
 pub async fn serve(proxy: Arc<Proxy>, socket: UdpSocket) {
     let (socket, mut tasks) = (Arc::new(socket), JoinSet::new());
-    let mut flows: HashMap<SocketAddr, mpsc::Sender<Vec<u8>>> = HashMap::new();
+    let mut flows: HashMap<SocketAddr, mpsc::Sender<Queued>> = HashMap::new();
+    let of_port = Arc::new(Semaphore::new(QUEUED_BYTES_OF_PORT_MAX));
     let mut buffer = Vec::with_capacity(DATAGRAM_BYTES_MAX);
     loop {
         buffer.clear();
@@ -66,7 +86,10 @@ pub async fn serve(proxy: Arc<Proxy>, socket: UdpSocket) {
                 new.insert(sender)
             }
         };
-        drop(flow.try_send(buffer.clone()));
+        let queued = Queued::new(&buffer, [&of_port, &proxy.limits.queued_bytes]);
+        if queued.is_none_or(|queued| flow.try_send(queued).is_err()) {
+            proxy.metrics.dropped_datagrams.inc();
+        }
     }
 }
 
@@ -82,7 +105,7 @@ async fn carry(
     proxy: &Proxy,
     outer: &UdpSocket,
     client: SocketAddr,
-    mut queue: mpsc::Receiver<Vec<u8>>,
+    mut queue: mpsc::Receiver<Queued>,
 ) -> io::Result<()> {
     let (target, inner) = proxy.counted(connect(proxy, client))?;
     let (mut checks, mut idle) = (ticks::every(CHECK_EVERY), 0);
@@ -91,7 +114,7 @@ async fn carry(
         buffer.clear();
         tokio::select! {
             Some(datagram) = queue.recv() => {
-                inner.send(&datagram).await?;
+                inner.send(&datagram.bytes).await?;
             }
             received = inner.recv_buf(&mut buffer) => {
                 received?;
@@ -106,5 +129,22 @@ async fn carry(
             }
         }
         idle = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queued_bytes_stay_within_both_limits_and_are_free_again_afterwards() {
+        let [one, other, all] = [100, 100, 150].map(|bytes| Arc::new(Semaphore::new(bytes)));
+        let first = Queued::new(&[0; 80], [&one, &all]).unwrap();
+        assert!(Queued::new(&[0; 21], [&one, &all]).is_none());
+        assert!(Queued::new(&[0; 71], [&other, &all]).is_none());
+        let second = Queued::new(&[0; 70], [&other, &all]).unwrap();
+        drop((first, second));
+        let free = [one, other, all].map(|of| of.available_permits());
+        assert_eq!(free, [100, 100, 150]);
     }
 }
