@@ -292,7 +292,7 @@ const ROWS: &[(&str, &str)] = &[
     ),
     (
         "connectors",
-        "A's CNI plugin has no hook: `install` chooses connectors, which export and import, also after one is killed",
+        "A's CNI plugin has no hook: `install` chooses connectors, which export and import encrypted, also after one is killed; `uninstall` removes them",
     ),
 ];
 

@@ -18,8 +18,9 @@ use crate::scenario::until;
 use crate::traffic::lookup::Found;
 
 /// The rows, and the number of clusters of each.
-const ROWS: [(&str, usize); 6] = [
+const ROWS: [(&str, usize); 7] = [
     ("cloud", 1),
+    ("connectors", 2),
     ("git", 2),
     ("nat", 2),
     ("nat64", 2),
@@ -30,8 +31,7 @@ const ROWS: [(&str, usize); 6] = [
 /// The number of clusters, if `only` names one of these rows.
 pub(super) fn clusters_for(only: &[impl AsRef<str>]) -> Option<usize> {
     let is_named = |id: &str| only.iter().any(|row| row.as_ref() == id);
-    let mut all = ROWS.into_iter().chain([("connectors", 2)]);
-    let (_, clusters) = all.find(|(id, _)| is_named(id))?;
+    let (_, clusters) = ROWS.into_iter().find(|(id, _)| is_named(id))?;
     Some(clusters)
 }
 
