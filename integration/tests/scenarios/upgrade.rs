@@ -6,6 +6,7 @@ mod daemons;
 mod interfaces;
 mod node_ports;
 mod peers;
+mod policies;
 mod recorded;
 mod reports;
 mod services;
