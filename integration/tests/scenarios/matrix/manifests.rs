@@ -27,6 +27,8 @@ const GATEWAY_IDENTITY: &str = "clustermesh.io/gateway-identity";
 fn object(kind: &str, name: &str, spec: Value) -> Value {
     let version = if kind.starts_with("Cilium") {
         "cilium.io/v2"
+    } else if kind == "NetworkPolicy" {
+        "networking.k8s.io/v1"
     } else {
         "clustermesh.io/v1"
     };
@@ -96,7 +98,7 @@ fn policy(end: End) -> Option<Value> {
         web[0]["rules"] = json!({"http": [{"method": "GET"}]});
     }
     let mut spec = if end.has(Guarded) {
-        json!({"ingress": [friends(), {"fromEntities": ["ingress"]}]})
+        json!({"ingress": [{"fromEntities": ["ingress"]}]})
     } else if end.has(HttpIn) {
         json!({"ingress": [{"fromEntities": ["all"], "toPorts": web}, {"toPorts": dns}]})
     } else if end.has(Named) {
@@ -125,8 +127,14 @@ pub fn policies(plan: Plan, cluster: usize) -> String {
         "egress": [{"toPorts": ports(&[HTTP_PORT, IPV4_PORT], "TCP")}],
     });
     let hosts = object("CiliumClusterwideNetworkPolicy", "hosts", hosts);
+    // Guarded servers admit friends by Kubernetes' kind. It cannot name gateways, so Cilium's does that.
+    let guarded = json!({
+        "podSelector": {"matchLabels": {"role": "guarded"}},
+        "ingress": [{"from": [{"podSelector": {"matchLabels": {"friend": "true"}}}]}],
+    });
     documents(
         own.filter_map(policy)
+            .chain([object("NetworkPolicy", "guarded", guarded)])
             .chain(plan.has(Feature::HostFirewall).then_some(hosts)),
     )
 }
