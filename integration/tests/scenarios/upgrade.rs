@@ -4,6 +4,7 @@
 mod agents;
 mod daemons;
 mod interfaces;
+mod nat;
 mod node_ports;
 mod peers;
 mod policies;

@@ -136,7 +136,7 @@ async fn upgrade_agents(cluster: &mut Cluster, today: &Path) -> Result<()> {
     Ok(())
 }
 
-async fn upgrade_vm(vm: &Machine) -> Result<()> {
+pub async fn upgrade_vm(vm: &Machine) -> Result<()> {
     let replace = format!(
         "set -e; ln -sf {TOOLS}/clustermesh-vm \"$(command -v clustermesh-vm)\"
          old=$(cat /run/clustermesh-vm.pid); kill $old; while [ -e /proc/$old/exe ]; do sleep 0.1; done
