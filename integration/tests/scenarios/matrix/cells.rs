@@ -36,10 +36,12 @@ pub enum Feature {
     Resets,
     Evacuation,
     Drill,
+    /// The VM is behind an IPv4 NAT that changes ports. It needs WireGuard. Such a lab has only the VM's cells.
+    VmBehindNat,
 }
 
 impl Feature {
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 24] = [
         WireGuard,
         NativeRouting,
         Chaining,
@@ -63,6 +65,7 @@ impl Feature {
         Resets,
         Evacuation,
         Drill,
+        VmBehindNat,
     ];
 }
 
@@ -322,9 +325,9 @@ impl Plan {
         if self.has(Chaining) { Remote } else { Far }
     }
 
-    /// The cells that run before any failure. Labs with affinity leave those to the others.
+    /// The cells that run before any failure. Labs with affinity leave those to the others, which have no NAT.
     pub fn swept(self) -> Vec<Cell> {
-        if self.has(Affinity) {
+        if self.has(Affinity) && !self.has(VmBehindNat) {
             Vec::new()
         } else {
             self.cells()
@@ -352,6 +355,7 @@ impl Plan {
             }
         }
         cells.retain(|&cell| self.has_way(cell) && self.has_family(cell) && has_message(cell));
+        cells.retain(|&cell| !self.has(VmBehindNat) || traverses_nat(cell));
         cells
     }
 
@@ -395,6 +399,12 @@ impl Plan {
             }
         }
     }
+}
+
+/// The VM reaches a node's own address without the mesh, and has no IPv6 route to outside hosts.
+fn traverses_nat(cell: Cell) -> bool {
+    let leaves = cell.server.place == Outside && cell.family == Family::V4;
+    cell.server == VM || cell.client == VM && (cell.server.is_pod() || leaves)
 }
 
 fn has_message(cell: Cell) -> bool {

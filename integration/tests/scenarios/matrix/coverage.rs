@@ -36,6 +36,7 @@ fn uses(plan: Plan, cell: Cell, promise: &Promise, feature: Feature) -> bool {
                 || promise.sender.has(Trait::Strict) && promise.egress_gateway.is_some()
         }
         Vm => ends.contains(&VM),
+        VmBehindNat => plan.has(feature) && ends.contains(&VM),
         Failover => cell.failure.is_some_and(|of| !of.is_steering()),
         Affinity | Resets => plan.has(feature) && cell.failure.is_some(),
         Evacuation => plan.has_had(Failure::Evacuated, cell),

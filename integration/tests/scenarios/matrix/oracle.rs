@@ -96,7 +96,9 @@ pub fn promise(plan: Plan, cell: Cell) -> Promise {
     let crosses_clusters = (sender.place == Remote) != (last == Remote);
     // encryption.md: without `nodes`, hosts talk to each other in clear text.
     let is_between_hosts = !sender.is_pod() && server.has(HostNetwork);
-    let is_covered = crosses_clusters || !plan.has(Chaining) && !is_between_hosts;
+    // vms.md, "Behind NAT": its traffic is encrypted whatever `mode` says.
+    let has_nat = plan.has(VmBehindNat) && [sender, server].contains(&VM);
+    let is_covered = crosses_clusters || has_nat || !plan.has(Chaining) && !is_between_hosts;
     let mut promise = Promise {
         sender,
         connects: is_own_node || may_leave && is_admitted && !lacks_mtls,

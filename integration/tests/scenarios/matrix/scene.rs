@@ -7,6 +7,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_integration::lab::host::{command_in, ip_batch, run};
 use clustermesh_integration::lab::machine::{Machine, TOOLS};
+use clustermesh_integration::lab::nat::{Nat, Ports};
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::pod::conflist::{CONF_DIR, RESULTS_DIR};
@@ -245,6 +246,9 @@ impl<'a> Scene<'a> {
             });
             node.start_agent().await?;
             processes.push(node.start_proxy().await?);
+        }
+        if plan.has(VmBehindNat) {
+            Nat::before(lab, node(lab, VM.place), Ports::Changed).await?;
         }
         let vm = join_vm(lab).await?;
         let mut proxy = vm.command(&format!("{TOOLS}/clustermesh-proxy"));
