@@ -195,11 +195,11 @@ $(AREAS:%=test-%): test-%:
 area-encryption area-machines area-network area-policy area-store: references
 area-encryption area-network: layout-next
 area-policy: http-clients
-area-egress area-store area-upgrade: older
+area-egress area-kube area-store area-upgrade: older
 area-fabric: setup-fabric
 area-kafka: setup-kafka
 area-kube: MORE = $(MAKE) --no-print-directory demo-kube CONFORMANCE=1 && $(MAKE) --no-print-directory gateway-conformance && \
-	$(foreach row,cloud connectors git nat srv6 via,$(MAKE) --no-print-directory demo-kube ONLY=$(row) &&) $(MAKE) --no-print-directory demo-kube ONLY=nat64 IPV6=b
+	$(foreach row,cloud connectors git nat released srv6 via,$(MAKE) --no-print-directory demo-kube ONLY=$(row) &&) $(MAKE) --no-print-directory demo-kube ONLY=nat64 IPV6=b
 area-store: MORE = $(MAKE) --no-print-directory -j2 judged-1 judged-3 WHOSE=ours && \
 	$(CARGO) test --quiet $(WORKSPACE) --features clustermesh-sim/mutants --test mutants
 $(AREAS:%=area-%): area-%: setup-test build

@@ -9,7 +9,7 @@ cd "$(dirname "$0")"
 pinned=(
     "4bbeef8198f4119ca80f0a0708818b9974fd6d5b clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard"
     "b9aafbc694278218c46bf4911511bc074a391d85 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm"
-    "9cff2ab1a096542e356102ea4764585eb0908b64 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh-proxy clustermesh-bgp clustermesh-runtime"
+    "9cff2ab1a096542e356102ea4764585eb0908b64 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh-proxy clustermesh-bgp clustermesh-runtime clustermesh-kubernetes"
 )
 cache=${CLUSTERMESH_OLDER:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/older}
 target=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/target}

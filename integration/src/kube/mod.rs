@@ -33,6 +33,7 @@ mod mtls;
 mod nat;
 mod outside;
 mod page;
+mod released;
 mod requests;
 mod rows;
 mod runtime;
@@ -283,6 +284,10 @@ const ROWS: &[(&str, &str)] = &[
         "A has IPv4 and B IPv6: both answer a global Service, and B's pods reach an IPv4 host by DNS64 and a gateway",
     ),
     (
+        "released",
+        "two clusters with the chart of 9cff2ab1 are upgraded one after the other, under load",
+    ),
+    (
         "srv6",
         "`clustermesh upgrade` to SRv6: BIRD learns the locators, and pods' packets go to SIDs",
     ),
@@ -432,6 +437,7 @@ impl Scene {
             "nat" => nat::nat(self).await,
             "via" => nat::via(self).await,
             "nat64" => modes::nat64(self).await,
+            "released" => released::released(self).await,
             "srv6" => modes::srv6(self).await,
             "connectors" => connectors::connectors(self).await,
             _ => bail!("there is no row {id}"),

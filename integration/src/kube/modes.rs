@@ -18,12 +18,13 @@ use crate::scenario::until;
 use crate::traffic::lookup::Found;
 
 /// The rows, and the number of clusters of each.
-const ROWS: [(&str, usize); 7] = [
+const ROWS: [(&str, usize); 8] = [
     ("cloud", 1),
     ("connectors", 2),
     ("git", 2),
     ("nat", 2),
     ("nat64", 2),
+    ("released", 2),
     ("srv6", 1),
     ("via", 3),
 ];

@@ -1,0 +1,121 @@
+//! The command, chart and image of 9cff2ab1 set two clusters up. Today's command upgrades them one after the other.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+
+use super::cluster::KubeCluster;
+use super::manifests::NAMESPACE;
+use super::modes::{self, until_answered, with_values};
+use super::rows::{self, CLIENT, PRODUCT_NAMESPACE, REQUESTS, ask, service_address};
+use super::{Scene, Tools, family, images, install};
+use crate::demo::Measured;
+use crate::lab::host::run;
+use crate::older;
+use crate::scenario::until;
+
+const IMAGE: &str = "localhost/clustermesh-released:1";
+const PROGRAMS: [&str; 8] = [
+    "clustermesh",
+    "clustermesh-cni",
+    "clustermesh-kubernetes",
+    "clustermesh-node",
+    "clustermesh-server",
+    "clustermesh-vm",
+    "clustermesh-wireguard",
+    "ip",
+];
+
+pub async fn released(scene: &mut Scene) -> Result<Measured> {
+    let release = Tools {
+        binaries: older::programs(older::DAEMONS).await?,
+        ..scene.tools.clone()
+    };
+    modes::up(scene).await?;
+    let image = images::pack_one(&release, scene.lab.folder(), IMAGE, &PROGRAMS, "").await?;
+    for (cluster, home) in scene.clusters.iter().zip(scene.lab.clusters()) {
+        cluster.import_image(&image).await?;
+        let own = json!({"id": home.id(), "podCIDR": family::pods(home.id())});
+        let values = json!({"image": IMAGE, "cluster": own, "machines": {"enabled": true}});
+        with_values(&release, cluster, "install", values).await?;
+    }
+    let [a, b] = rows::clusters(scene)?;
+    run(&mut rows::connect_command(&release, a, b)).await?;
+    rows::attach(scene).await?;
+    until_both_serve_both(scene).await?;
+    for cluster in &scene.clusters {
+        let today = json!({"image": images::PRODUCT});
+        tokio::select! {
+            upgraded = with_values(&scene.tools, cluster, "upgrade", today) => upgraded?,
+            Err(error) = ask_without_end(cluster) => return Err(error),
+        }
+        check_upgraded(&scene.tools, cluster).await?;
+        // Both clusters must learn of new backends, also while their releases differ.
+        let backends = format!("deployment/web --namespace={NAMESPACE}");
+        for cluster in &scene.clusters {
+            cluster
+                .kubectl(&format!("rollout restart {backends}"))
+                .await?;
+            cluster.wait(&format!("rollout status {backends}")).await?;
+        }
+        until_both_serve_both(scene).await?;
+    }
+    rows::failover(scene).await?;
+    Ok(Measured::statement(
+        "no request failed during the upgrades; values, store and peering stay; new pods serve, and fail over".to_owned(),
+    ))
+}
+
+async fn until_both_serve_both(scene: &Scene) -> Result<()> {
+    for cluster in &scene.clusters {
+        let to = service_address(cluster, "web").await?;
+        until_answered(cluster, &to, &["a", "b"]).await?;
+    }
+    Ok(())
+}
+
+/// Ends only if a request fails.
+async fn ask_without_end(cluster: &KubeCluster) -> Result<()> {
+    let to = service_address(cluster, "web").await?;
+    loop {
+        let report = ask(cluster, CLIENT, &to, REQUESTS).await?;
+        ensure!(
+            report["failed"] == 0,
+            "during the upgrade of {}: {report}",
+            cluster.name()
+        );
+    }
+}
+
+async fn check_upgraded(tools: &Tools, cluster: &KubeCluster) -> Result<()> {
+    let list =
+        format!("get pods -n {PRODUCT_NAMESPACE} --output=jsonpath={{.items[*].spec..image}}");
+    until("all pods have today's image", || async {
+        let used = cluster.kubectl(&list).await?;
+        ensure!(used.split(' ').all(|of| of == images::PRODUCT), "{used}");
+        Ok(Some(()))
+    })
+    .await?;
+    until(
+        "the store and its peer are those of the release",
+        || async {
+            let status = install::json(tools, cluster, "status").await?;
+            // A store that had lost its data would count as new, and have no old defaults.
+            let is_old = status["oldDefaults"]
+                .to_string()
+                .contains("strict_policy_peers");
+            ensure!(
+                is_old && status["peers"][0]["state"] == "synced",
+                "{status}"
+            );
+            Ok(Some(()))
+        },
+    )
+    .await?;
+    let get = format!("get statefulset clustermesh-server -n {PRODUCT_NAMESPACE} --output=json");
+    let server = cluster.kubectl(&get).await?;
+    ensure!(
+        server.contains("clustermesh.io/machine-settings"),
+        "machines.enabled is lost: {server}"
+    );
+    Ok(())
+}
