@@ -45,13 +45,19 @@ pub(super) async fn wait_for_plugin(
     .await
 }
 
+/// Refuses pod networks without a first plugin.
+pub(super) fn check_networks(settings: &Table, networks: &[IpNetwork]) -> Result<()> {
+    ensure!(
+        is_on(settings) || networks.is_empty(),
+        "cluster.podNetworks needs cni.chaining=true"
+    );
+    Ok(())
+}
+
 fn check_plugin(settings: &Table, conf_dir: &Path, networks: &[IpNetwork]) -> Result<()> {
+    check_networks(settings, networks)?;
     let is_chained = conf_dir.join(CONFLIST).exists();
     if !is_on(settings) {
-        ensure!(
-            networks.is_empty(),
-            "cluster.podNetworks needs cni.chaining=true"
-        );
         ensure!(
             !is_chained,
             "this node runs Clustermesh behind another CNI plugin. Set cni.chaining=true, or uninstall first"

@@ -7,17 +7,18 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Parser};
+use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 use toml::Table;
 
 use super::defaults;
 use super::machines::AGENT_SETTINGS;
 use super::peers::add_peers;
-use super::record::{KEYS, Record};
+use super::record::{KEYS, Record, cidrs};
 use super::replicas::{Start, Urls};
 use super::server::{Place, complete};
 use super::settings::NODE_CONFIG;
-use super::{NodeArgs, ServerArgs, replace, settings};
+use super::{NodeArgs, ServerArgs, chaining, replace, settings};
 use crate::certificates::Pair;
 use crate::cluster::{CONFIG, NODE, SERVER, endpoint};
 use crate::connections::values;
@@ -57,7 +58,7 @@ pub fn check(args: &CheckArgs) -> Result<()> {
         .running
         .iter()
         .filter_map(|of| std::fs::read(of.join(defaults::KEY)).ok());
-    let server = check_settings(&text, noted.any(|text| text == b"true"))?;
+    let (server, is_chained) = check_settings(&text, noted.any(|text| text == b"true"))?;
     let Some(folder) = args.running.iter().find(|of| of.join("name").exists()) else {
         return Ok(());
     };
@@ -69,7 +70,33 @@ pub fn check(args: &CheckArgs) -> Result<()> {
     };
     Record(KEYS.into_iter().filter_map(read).collect())
         .check(&server)
+        .and_then(|()| check_mode(&args.running, is_chained, &server.pod_networks))
         .context("the values do not fit the running cluster (upgradeCheck=false skips this check)")
+}
+
+/// Refuses values with which the running pods would leave the mesh. Only the chart's own ConfigMap has these keys.
+fn check_mode(running: &[PathBuf], is_chained: bool, networks: &[IpNetwork]) -> Result<()> {
+    let read = |key: &str| {
+        let mut folders = running.iter();
+        folders.find_map(|of| std::fs::read_to_string(of.join(key)).ok())
+    };
+    if let Some(before) = read("chaining") {
+        ensure!(
+            before == is_chained.to_string(),
+            "cni.chaining is {is_chained}, but the nodes run with {before}, and no agent would start. Keep the value, or uninstall first"
+        );
+    }
+    // Narrower networks are the remedy for a peer that overlaps, so one common range is enough.
+    let before = read("podNetworks").unwrap_or_default();
+    let is_kept = |used: &IpNetwork| {
+        let mut wanted = networks.iter();
+        wanted.any(|of| of.contains(used.network()) || used.contains(of.network()))
+    };
+    ensure!(
+        before.is_empty() || cidrs(&before).iter().any(is_kept),
+        "pods have addresses of {before}, and cluster.podNetworks names none of them. Keep the networks that are in use"
+    );
+    Ok(())
 }
 
 /// Checks the settings in the chart's objects, if server and agent are beside this program, as in the image.
@@ -92,7 +119,8 @@ fn program(name: &str) -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name(name))
 }
 
-fn check_settings(manifest: &str, encrypts: bool) -> Result<ServerArgs> {
+/// Returns the server's arguments, and the value `cni.chaining`.
+fn check_settings(manifest: &str, encrypts: bool) -> Result<(ServerArgs, bool)> {
     let mut objects: Vec<Value> = Vec::new();
     for document in manifest.split("\n---\n") {
         objects.push(serde_saphyr::from_str(document)?);
@@ -134,7 +162,8 @@ fn check_settings(manifest: &str, encrypts: bool) -> Result<ServerArgs> {
         &own,
         find("ConfigMap", CONFIG)?["data"][values::KEY].as_str(),
     )?;
-    Ok(server)
+    let is_chained = find("ConfigMap", CONFIG)?["data"]["chaining"] == "true";
+    Ok((server, is_chained))
 }
 
 /// The arguments of a workload's `setup` container.
@@ -163,6 +192,7 @@ fn check_agent(args: &NodeArgs, server: &ServerArgs, encrypts: bool) -> Result<(
     let addresses = json!([{"type": "InternalIP", "address": ADDRESS}]);
     let node = json!({"spec": {"podCIDRs": blocks(server)}, "status": {"addresses": addresses}});
     let mut given = settings(&server.settings.with_file_name(AGENT_SETTINGS))?;
+    chaining::check_networks(&given, &args.pod_networks)?;
     defaults::apply(&mut given, encrypts)?;
     // This machine's hierarchy says nothing about the nodes'.
     given

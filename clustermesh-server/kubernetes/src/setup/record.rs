@@ -59,7 +59,7 @@ impl Record {
     }
 }
 
-fn cidrs(list: &str) -> Vec<IpNetwork> {
+pub(super) fn cidrs(list: &str) -> Vec<IpNetwork> {
     list.split(',')
         .filter_map(|cidr| cidr.parse().ok())
         .collect()

@@ -17,6 +17,7 @@ async fn settings_that_a_program_would_refuse_make_no_manifest() {
             "",
         ),
         ("cni.chaining=true cluster.podNetworks=192.168.0.0/19", ""),
+        ("cluster.podNetworks=192.168.0.0/19", "needs cni.chaining"),
         ("cloud.provider=aws", ""),
         (
             "server.config=peers=[{name='west',follow_evacuations=true}]",
@@ -49,5 +50,60 @@ async fn settings_that_a_program_would_refuse_make_no_manifest() {
             said.is_empty(),
         ];
         assert_eq!(outcome, [refusal.is_empty(); 3], "{values}: {said}");
+    }
+}
+
+#[tokio::test]
+async fn an_upgrade_keeps_the_first_plugin_and_its_pod_networks() {
+    let program = binaries_folder().unwrap().join("clustermesh-kubernetes");
+    let vpc = "192.168.0.0/16";
+    for (chaining, networks, values, refusal) in [
+        ("false", "", "cni.chaining=false", ""),
+        ("false", "", "cni.chaining=true", "cni.chaining is true"),
+        ("true", "", "cni.chaining=true", ""),
+        ("true", "", "cni.chaining=false", "cni.chaining is false"),
+        ("true", vpc, "cni.chaining=true", "names none"),
+        (
+            "true",
+            vpc,
+            "cni.chaining=true cluster.podNetworks=172.16.0.0/16",
+            "names none",
+        ),
+        (
+            "true",
+            vpc,
+            "cni.chaining=true cluster.podNetworks=192.168.32.0/19",
+            "",
+        ),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new(&program);
+        command
+            .arg("manifest")
+            .args(values.split(' ').map(|value| format!("--set={value}")));
+        let manifest = dir.path().join("manifest");
+        std::fs::write(&manifest, run_unchecked(&mut command).await.unwrap().stdout).unwrap();
+        for (key, text) in [
+            ("name", "main"),
+            ("id", "1"),
+            ("chaining", chaining),
+            ("podNetworks", networks),
+        ] {
+            std::fs::write(dir.path().join(key), text).unwrap();
+        }
+        let mut command = Command::new(&program);
+        command
+            .arg("check-values")
+            .arg(&manifest)
+            .arg("--running")
+            .arg(dir.path());
+        let output = run_unchecked(&mut command).await.unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(said.contains(refusal), "{values}: {said}");
+        assert_eq!(
+            output.status.success(),
+            refusal.is_empty(),
+            "{values}: {said}"
+        );
     }
 }
