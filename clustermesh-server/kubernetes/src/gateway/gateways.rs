@@ -22,6 +22,8 @@ use super::status::{Condition, Problem};
 
 /// Kubernetes' limit of a label's value.
 const LABEL_BYTES_MAX: usize = 63;
+/// Cilium's name for [`GATEWAY_NAME_LABEL`] on a Service. Its users' pools and announcements select by it.
+const CILIUM_NAME_LABEL: &str = "io.cilium.gateway/owning-gateway";
 
 /// A Gateway of one of our classes.
 struct Ours<'a> {
@@ -340,6 +342,11 @@ impl State {
         infrastructure
             .labels
             .insert(GATEWAY_NAME_LABEL.to_owned(), short.to_owned());
+        let mut of_service = infrastructure.clone();
+        of_service
+            .labels
+            .entry(CILIUM_NAME_LABEL.to_owned())
+            .or_insert_with(|| short.to_owned());
         let (exposure, mut settings) = ours.class.clone()?;
         if ours.inherited.keeps_paths {
             settings.gateway.normalize_paths = Some(false);
@@ -357,7 +364,7 @@ impl State {
                 .filter_map(|of| Some((of.written.port, of.protocol?.transport())))
                 .collect(),
             addresses: requested(&spec.addresses)?,
-            infrastructure: infrastructure.clone(),
+            infrastructure: of_service,
         };
         plan.wish = Some(wish);
         // The planner translates a new wish, and then this Gateway again, before it writes anything.

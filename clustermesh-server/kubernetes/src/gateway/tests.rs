@@ -361,10 +361,12 @@ fn a_gateway_gets_the_address_of_its_service_and_keeps_its_ports() {
         "unused Secrets stay in Kubernetes"
     );
     let service = cluster.find("Service", "gateway-shop-edge-");
-    assert_eq!(
-        service["metadata"]["labels"]["gateway.networking.k8s.io/gateway-name"],
-        "edge"
-    );
+    for key in [
+        "gateway.networking.k8s.io/gateway-name",
+        "io.cilium.gateway/owning-gateway",
+    ] {
+        assert_eq!(service["metadata"]["labels"][key], "edge");
+    }
     let gateway = &specs(&plan, KIND_PROXY_GATEWAY)[0];
     assert_eq!(gateway["nodes"], json!(["n1"]));
     assert_eq!(
