@@ -1,7 +1,7 @@
 //! Starts and ends devices on behalf of an agent in another container. A process ends with its container, but a device must outlive
 //! its agent.
 //!
-//! A request is one line: `start NAME MTU [FOLLOWS]` or `end NAME`. The answer is an error's text, or empty.
+//! A request is one line: `start NAME MTU [FOLLOWS]`, `end NAME` or `ping`. The answer is an error's text, or empty.
 
 use std::convert::Infallible;
 use std::fs::{self, Permissions};
@@ -9,7 +9,7 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
@@ -17,7 +17,7 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::geteuid;
 
 use crate::process::{ANSWER_SECONDS_MAX, LAUNCHER_SOCKET, ProcessOptions, end_here, start_here};
-use crate::socket_client::connect_now;
+use crate::socket_client::{ask, connect_now};
 
 const REQUEST_BYTES_MAX: u64 = 128;
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
@@ -50,6 +50,15 @@ pub fn serve(socket_dir: &Path) -> Result<Infallible> {
     }
 }
 
+/// Succeeds if a launcher serves requests there.
+///
+/// # Errors
+/// None listens, or it does not answer in time.
+pub fn ping(socket_dir: &Path) -> io::Result<()> {
+    let deadline = Instant::now() + Duration::from_secs(ANSWER_SECONDS_MAX);
+    ask(&socket_dir.join(LAUNCHER_SOCKET), b"ping\n", deadline).map(drop)
+}
+
 fn talk(mut stream: &UnixStream, socket_dir: &Path) -> io::Result<()> {
     if getsockopt(stream, PeerCredentials)?.uid() != geteuid().as_raw() {
         return Err(io::ErrorKind::PermissionDenied.into());
@@ -75,6 +84,7 @@ fn execute(request: &str, socket_dir: &Path) -> Result<()> {
             Ok(start_here(name, &options)?)
         }
         ["end", name] => Ok(end_here(name, socket_dir)?),
+        ["ping"] => Ok(()),
         _ => bail!("unknown request; the launcher needs the agent's version"),
     }
 }

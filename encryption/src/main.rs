@@ -34,6 +34,9 @@ struct Arguments {
     /// Start devices for an agent with the same socket directory, so that they outlive that agent's container.
     #[arg(long, conflicts_with_all = ["name", "workers", "mtu", "follows"])]
     launcher: bool,
+    /// Only ask whether that launcher answers: the readiness probe of its pod.
+    #[arg(long, hide = true, requires = "launcher")]
+    check_ready: bool,
     /// Stay in the foreground; otherwise the command returns when the device is ready.
     #[arg(short, long)]
     foreground: bool,
@@ -58,6 +61,10 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let result = match &arguments.name {
+        None if arguments.check_ready => {
+            clustermesh_encryption::launcher::ping(&arguments.socket_dir)
+                .context("the launcher does not answer")
+        }
         None => run_launcher(&arguments.socket_dir),
         Some(name) if arguments.foreground || arguments.detached => run(name, &arguments),
         Some(_) => start_in_background(),

@@ -477,6 +477,12 @@ fn the_kernel_passes_the_same_suite() {
 fn a_launcher_in_another_pid_namespace_starts_and_ends_devices() {
     apart(|| {
         let (name, dir) = (name('l'), tempfile::tempdir().unwrap());
+        let is_ready = || {
+            let mut probe = Command::new(env!("CARGO_BIN_EXE_clustermesh-wireguard"));
+            probe.args(["--launcher", "--check-ready", "--socket-dir"]);
+            probe.arg(dir.path()).output().unwrap().status.success()
+        };
+        assert!(!is_ready());
         let mut command = Command::new("unshare");
         command.args([
             "--pid",
@@ -503,8 +509,10 @@ fn a_launcher_in_another_pid_namespace_starts_and_ends_devices() {
             std::thread::yield_now();
         }
         let seen = (open(), end_silent(&name, dir.path()).is_ok(), open());
+        let was_ready = is_ready();
         launcher.kill().unwrap();
         launcher.wait().unwrap();
+        assert!(was_ready);
         assert_eq!(seen, (Some(Origin::Adopted), true, Some(Origin::Started)));
     });
 }

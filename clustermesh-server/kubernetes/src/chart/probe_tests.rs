@@ -5,7 +5,8 @@ use serde_json::Value;
 #[test]
 fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
     let parts = ["proxy", "bgp", "runtime", "ui"].map(|part| format!("{part}.enabled=true"));
-    let text = super::render("mesh", "node: {standbyResolver: true}", &parts).unwrap();
+    let values = "{node: {standbyResolver: true}, encryption: {backend: userspace}}";
+    let text = super::render("mesh", values, &parts).unwrap();
     let mut pods = 0;
     for document in text.split("\n---\n") {
         let object: Value = serde_saphyr::from_str(document).expect(document);
@@ -18,8 +19,11 @@ fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
         if let Some(words) = main["readinessProbe"]["exec"]["command"].as_array() {
             let last = words.last().unwrap().as_str().unwrap();
             let socket = last.trim_start_matches("--check-ready=");
+            let own = main["command"].as_array().unwrap();
+            // The launcher of WireGuard devices is asked by its own command line.
             assert!(
-                document.contains(&format!("--ready-socket={socket}")),
+                words.starts_with(own) && last == "--check-ready"
+                    || document.contains(&format!("--ready-socket={socket}")),
                 "{document}"
             );
         } else {
@@ -35,7 +39,7 @@ fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
             }
         }
     }
-    assert!(pods >= 8, "{pods}");
+    assert!(pods >= 9, "{pods}");
 }
 
 #[test]

@@ -48,6 +48,10 @@ spec:
           env: [{name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }]
           {{- end }}
           command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard]
+          readinessProbe:
+            exec: {command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard, --check-ready]}
+            periodSeconds: 10
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
           securityContext:
             # Some runtimes deny /dev/net/tun to other containers.
             privileged: true
