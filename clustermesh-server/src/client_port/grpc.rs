@@ -204,7 +204,7 @@ struct While {
     /// Until it was ended.
     body: Option<Body>,
     /// It is checked as long as this holds it.
-    _call: Arc<(Conditions, Store)>,
+    _call: Arc<dyn Send + Sync>,
     refusal: oneshot::Receiver<Status>,
 }
 
@@ -238,5 +238,31 @@ impl hyper::body::Body for While {
         self.body
             .as_ref()
             .is_none_or(hyper::body::Body::is_end_stream)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use hyper::body::Body as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_refusal_ends_an_answer_that_has_more_to_send() {
+        for is_refused in [false, true] {
+            let (sender, refusal) = oneshot::channel();
+            let mut answer = While {
+                body: Some(Body::new("records".to_owned())),
+                _call: Arc::new(()),
+                refusal,
+            };
+            if is_refused {
+                sender.send(Status::permission_denied("removed")).unwrap();
+            }
+            let frame = poll_fn(|context| Pin::new(&mut answer).poll_frame(context)).await;
+            assert_eq!(frame.unwrap().unwrap().is_trailers(), is_refused);
+        }
     }
 }
