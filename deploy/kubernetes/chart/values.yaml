@@ -6,7 +6,7 @@ cluster:
   # To rename a cluster: its earlier name and ID, such as `west-2`. The server then begins with an empty store.
   replaces: ""
   # The cluster's pod CIDR, as Kubernetes has it (kubeadm: --pod-network-cidr, k3s: --cluster-cidr); each further range
-  # of either family follows a comma, which `helm --set` wants as `\,`. No other cluster may have addresses of it.
+  # of either family follows a comma, which `helm --set` wants as `\,`. Only IPv4 ranges may overlap with a peer's.
   podCIDR: 10.244.0.0/16
   # Behind aws-vpc-cni, Azure CNI or Calico's IPAM: the IPv4 subnets or IP pools of the pods, separated by commas. `podCIDR` is then an unused range.
   podNetworks: ""
