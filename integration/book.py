@@ -20,8 +20,10 @@ ROOT = Path(__file__).resolve().parent.parent
 SITE = ROOT / "dist/site"
 CONTENTS = "docs/README.md"
 # mdbook-mermaid's own script for this looks for theme buttons that mdBook has renamed. A white background suits all themes.
+# In a narrow window a diagram scrolls, because it would shrink until nobody can read it.
 START_MERMAID = """
-document.querySelectorAll('.mermaid').forEach((diagram) => { diagram.style.background = 'white'; });
+const diagrams = '.mermaid { background: white; overflow-x: auto } .mermaid > svg { min-width: 700px }';
+document.head.insertAdjacentHTML('beforeend', `<style>${diagrams}</style>`);
 mermaid.initialize({ startOnLoad: true, sequence: { mirrorActors: false } });
 """
 
