@@ -135,6 +135,8 @@ pub const MAX_ROUTE_MIRRORS: usize = 16;
 pub const MAX_ROUTE_RETRIES: u32 = 16;
 /// Rate limits of one rule, such as one for each second and one for each minute.
 pub const MAX_CLIENT_RATES: usize = 2;
+/// Patterns of devices, and networks, that a node names because it cannot answer ARP and NDP there.
+pub const MAX_L2_GAPS: usize = 32;
 /// Egress policies that a gateway names because it cannot serve them.
 pub const MAX_EGRESS_FAULTS: usize = 32;
 /// Longest name of such a policy (a namespace and a name), and longest reason.

@@ -9,7 +9,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::{AgentStatusResponse, BgpRoute, BgpSession, ReportApplied};
+use clustermesh_api::limits::MAX_L2_GAPS;
+use clustermesh_api::v1::{AgentStatusResponse, BgpRoute, BgpSession, Hello, ReportApplied};
 use clustermesh_node_core::announce::Vip;
 use clustermesh_node_core::kernel::tables::frontend_key;
 use clustermesh_node_core::srv6::Learnt;
@@ -54,6 +55,7 @@ pub struct AnnounceFeature {
     lb: Arc<LbFeature>,
     liveness: Liveness,
     l2: watch::Sender<l2::Status>,
+    gaps: watch::Sender<placement::Gaps>,
     bgp: watch::Sender<bgp::Sessions>,
     sessions: watch::Sender<Vec<BgpSession>>,
     /// The learnt routes with SRv6 SIDs.
@@ -65,10 +67,16 @@ pub struct AnnounceFeature {
 impl Lifecycle for AnnounceFeature {
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
         let node = setup.node.clone();
+        // The L2 task finds them again if the file is damaged.
+        let gaps = node
+            .files
+            .read_or_default(l2::GAPS_FILE)
+            .unwrap_or_default();
         Ok(Self {
             lb: node.features.get()?,
             liveness: node.features.get::<HealthFeature>()?.liveness.clone(),
             l2: watch::Sender::default(),
+            gaps: watch::Sender::new(gaps),
             bgp: watch::Sender::default(),
             sessions: watch::Sender::default(),
             sids: watch::Sender::default(),
@@ -86,6 +94,7 @@ impl Lifecycle for AnnounceFeature {
         vec![
             config.run_dir.join(clustermesh_api::bgp::SOCKET),
             config.state_dir.join(l2::ADDRESSES_FILE),
+            config.state_dir.join(l2::GAPS_FILE),
         ]
     }
 }
@@ -103,9 +112,20 @@ impl Feature for AnnounceFeature {
         bgp::start(self, drain)
     }
 
+    fn hello(&self, hello: &mut Hello) {
+        let gaps = self.gaps.borrow();
+        hello.unmatched_interfaces = gaps.patterns.iter().take(MAX_L2_GAPS).cloned().collect();
+        let networks = gaps.networks.iter().take(MAX_L2_GAPS);
+        hello.unlinked_networks = networks.map(ToString::to_string).collect();
+    }
+
     fn report(&self, report: &mut ReportApplied) {
         report.bgp_sessions = self.sessions.borrow().clone();
-        report.won_addresses = self.l2.borrow().won.clone();
+        let l2 = self.l2.borrow();
+        report.won_addresses = l2.won.clone();
+        for problem in &l2.problems {
+            report.add_problem(problem.clone());
+        }
     }
 
     fn status(&self, status: &mut AgentStatusResponse) {

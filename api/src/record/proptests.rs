@@ -66,6 +66,7 @@ fn any_node() -> impl Strategy<Value = Node> {
         virtual_addresses: vec![[192, 0, 2, 78].into()],
         host_firewall: true,
         node_networks: vec![Cidr("192.0.2.0/24".parse().unwrap())],
+        l2_gaps: Some(Box::default()),
         chained: true,
         cloud_addresses: true,
         pod_networks: vec![Cidr("172.30.0.0/16".parse().unwrap())],

@@ -160,6 +160,9 @@ pub struct NodeExtension {
     /// The networks in which its own policies believe the further addresses of other nodes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub node_networks: Vec<Cidr>,
+    /// The places at which it cannot answer ARP and NDP; `None` = there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub l2_gaps: Option<Box<NodeL2Gaps>>,
     /// It enforces host policies, so other nodes apply them to the pods that they masquerade.
     #[serde(skip_serializing_if = "is_default")]
     pub host_firewall: bool,
@@ -192,6 +195,18 @@ pub struct NodeMachine {
     /// The zone that it declares itself. This is no label, because selectors grant access by labels.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
+}
+
+/// The places at which a node cannot answer ARP and NDP for the addresses of Services.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NodeL2Gaps {
+    /// Patterns in the `interfaces` of L2 announcements that match none of its devices with a link.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub interfaces: Vec<String>,
+    /// Networks in which none of its devices has a link.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<Cidr>,
 }
 
 /// An egress gateway that others should not choose for new connections.

@@ -45,8 +45,12 @@ pub struct Vip {
     pub is_draining: bool,
     /// One of these nodes answers ARP and NDP for it.
     pub l2_nodes: Arc<BTreeSet<Box<str>>>,
-    /// These are not in its network, although another node is. They rank last.
+    /// These are not in its network, although another node is.
     pub far_nodes: Arc<BTreeSet<Box<str>>>,
+    /// These report that they have no link in its network.
+    pub unlinked_nodes: Arc<BTreeSet<Box<str>>>,
+    /// These report that none of their devices with a link matches its `interfaces`.
+    pub unmatched_nodes: Arc<BTreeSet<Box<str>>>,
     /// Patterns for the devices on which this node may answer for it; empty: all.
     pub interfaces: Vec<String>,
     /// All of `nodes` announce it by BGP.

@@ -183,6 +183,7 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
         .as_ref()
         .is_some_and(|own| own.wireguard.is_some());
     let of_own = node.extension.as_ref().filter(|_| is_own);
+    let gaps = of_own.and_then(|own| own.l2_gaps.as_deref());
     NodeRecord {
         underlay,
         routers: of_type(&AddressType::CiliumInternalIP),
@@ -191,6 +192,12 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
         node_networks: of_own
             .iter()
             .flat_map(|own| &own.node_networks)
+            .map(|cidr| cidr.0)
+            .collect(),
+        unmatched_interfaces: gaps.map_or_else(Vec::new, |gaps| gaps.interfaces.clone()),
+        unlinked_networks: gaps
+            .iter()
+            .flat_map(|gaps| &gaps.networks)
             .map(|cidr| cidr.0)
             .collect(),
         has_host_firewall: of_own.is_some_and(|own| own.host_firewall),

@@ -63,6 +63,10 @@ pub struct NodeRecord {
     pub virtual_addresses: Vec<IpAddr>,
     /// The networks in which its policies believe the further addresses of other nodes.
     pub node_networks: Vec<IpNetwork>,
+    /// Patterns in the `interfaces` of L2 announcements that match none of its devices with a link.
+    pub unmatched_interfaces: Vec<String>,
+    /// Networks with addresses of Services in which none of its devices has a link.
+    pub unlinked_networks: Vec<IpNetwork>,
     /// It is of this cluster, and enforces host policies.
     pub has_host_firewall: bool,
     /// Health addresses.

@@ -44,6 +44,13 @@ impl HeldAddress {
         self.prefix_bits < if self.ip.is_ipv4() { 32 } else { 128 }
     }
 
+    /// Returns its network, without the bits of the host.
+    #[must_use]
+    pub fn network(&self) -> Option<IpNetwork> {
+        let own = IpNetwork::new(self.ip, self.prefix_bits).ok()?;
+        IpNetwork::new(own.network(), self.prefix_bits).ok()
+    }
+
     /// Returns whether `ip` is in this address's network.
     #[must_use]
     pub fn is_near(&self, ip: IpAddr) -> bool {

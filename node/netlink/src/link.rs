@@ -34,6 +34,8 @@ pub struct Link {
     pub mtu: u32,
     /// True if the link is administratively up.
     pub up: bool,
+    /// True if it is up and has a carrier.
+    pub has_carrier: bool,
     /// True if the link does not resolve neighbours.
     pub noarp: bool,
     /// True if the eBPF programs can read its packets.
@@ -107,6 +109,7 @@ fn read(message: &LinkMessage) -> Link {
     let mut link = Link {
         index: header.index,
         up: header.flags.contains(LinkFlags::Up),
+        has_carrier: header.flags.contains(LinkFlags::LowerUp),
         noarp: header.flags.contains(LinkFlags::Noarp),
         has_ethernet_header: matches!(layer, LinkLayerType::Ether | LinkLayerType::Loopback),
         is_loopback: layer == LinkLayerType::Loopback,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use clustermesh_api::v1::Problem;
 use clustermesh_node_core::announce::Vip;
 use clustermesh_node_core::announce::conflicts::{Conflicts, Mac};
 use clustermesh_node_core::announce::election::Election;
@@ -19,7 +20,8 @@ use rtnetlink::Handle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tracing::{info, warn};
 
-use super::{AnnounceFeature, Changes, filter, placement};
+use super::placement::{self, Gaps, Links};
+use super::{AnnounceFeature, Changes, filter};
 use crate::base::ticks;
 use crate::contract::lifecycle::Uninstall;
 use crate::kernel::host::ensure_forwarding;
@@ -28,6 +30,8 @@ use crate::netlink::{self, Keeper, NetlinkError, Wanted};
 
 /// The addresses that this node may hold. It lists all from pools, so that their failover does not wait for the disk.
 pub(super) const ADDRESSES_FILE: &str = "load-balancer-ips.json";
+/// The last [`Gaps`]. A restarted agent reports them at once, or it would win addresses that it cannot announce.
+pub(super) const GAPS_FILE: &str = "l2-gaps.json";
 /// Pauses between gratuitous announcements. They never end: a neighbour may have heard a second holder that this node never saw.
 const REPEATS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 /// After a start, addresses stay until the probes know which nodes are dead, milliseconds.
@@ -42,6 +46,8 @@ pub(super) struct Status {
     /// With cloud addresses: those that the cloud should deliver here. Until it does, it may answer ARP for their last holder.
     pub won: Vec<String>,
     pub warnings: Vec<String>,
+    /// Addresses that it has won although it cannot announce them.
+    pub problems: Vec<Problem>,
 }
 
 /// The parts of the records that the task needs.
@@ -68,8 +74,9 @@ struct Task {
     /// The contents of [`ADDRESSES_FILE`].
     known: BTreeSet<IpAddr>,
     held: BTreeSet<IpAddr>,
-    /// Addresses that it has won, and whose `interfaces` match no device.
-    unplaced: BTreeSet<IpAddr>,
+    links: Links,
+    /// Addresses that it has won and cannot answer for, with the reason.
+    unplaced: BTreeMap<IpAddr, String>,
     repeats: Backoff,
     announce_at: Instant,
     cannot_announce: LastFault,
@@ -105,7 +112,8 @@ pub(super) async fn run(
         records: None,
         known,
         held: BTreeSet::new(),
-        unplaced: BTreeSet::new(),
+        links: Links::default(),
+        unplaced: BTreeMap::new(),
         repeats: REPEATS,
         announce_at: Instant::now(),
         cannot_announce: LastFault::default(),
@@ -274,7 +282,10 @@ impl Task {
     /// Whether there is nothing to hold and nothing to remove.
     fn is_idle(&self) -> bool {
         self.records.as_ref().is_none_or(|records| {
-            records.vips.is_empty() && self.known.is_empty() && !self.keeper.has_fault()
+            records.vips.is_empty()
+                && self.known.is_empty()
+                && !self.keeper.has_fault()
+                && *self.feature.gaps.borrow() == Gaps::default()
         })
     }
 
@@ -292,6 +303,7 @@ impl Task {
         let mut warnings =
             Vec::from_iter(outcome.err().map(|error| format!("{failed}: {error:#}")));
         let config = &self.feature.node.config;
+        let mut problems = Vec::new();
         if let Some(records) = &self.records {
             let own = records
                 .vips
@@ -306,17 +318,18 @@ impl Task {
                 )
             }));
             let all = records.vips.iter();
-            let unplaced = all.filter(|vip| self.unplaced.contains(&vip.address));
-            warnings.extend(unplaced.take(NAMED_MAX).map(|vip| {
-                format!(
-                    "{} of Service {} is not announced, because no device of this node that is up matches {}. Correct the \
-                     announcement's interfaces, or its node selector",
-                    vip.address,
-                    vip.service,
-                    vip.interfaces.join(" or ")
-                )
-            }));
+            let unplaced = all.filter_map(|vip| Some((vip, self.unplaced.get(&vip.address)?)));
+            for (vip, fault) in unplaced.take(NAMED_MAX) {
+                let object = format!("{} of Service {}", vip.address, vip.service);
+                let detail = format!("no other node takes it over, and {fault}");
+                warnings.push(format!("{object} is not announced: {detail}"));
+                problems.push(Problem::new("not-announced", object, detail));
+            }
         }
+        let unlinked = self.feature.gaps.borrow().networks.clone();
+        warnings.extend(unlinked.iter().take(NAMED_MAX).map(|network| {
+            format!("no device in {network} has a link, so this node announces no address of a Service there")
+        }));
         let conflicts = self.conflicts.found();
         warnings.extend(
             conflicts
@@ -338,8 +351,9 @@ impl Task {
             held: self.held.clone(),
             won: won.clone(),
             warnings,
+            problems: problems.clone(),
         });
-        if before.won != won {
+        if before.won != won || before.problems != problems {
             self.feature.node.inputs.report_again();
         }
     }
@@ -368,11 +382,14 @@ impl Task {
             ensure_forwarding(true).await?;
         }
         let present = netlink::held_addresses(&self.netlink).await?;
-        let own_vips = Vec::from_iter(records.vips.iter().filter(|vip| won.contains(&vip.address)));
-        let places = placement::places(&self.netlink, &own_vips, &present).await?;
-        let unplaced = places.iter().filter(|(_, place)| place.is_nowhere());
-        self.unplaced = unplaced.map(|(ip, _)| *ip).collect();
-        won = &won - &self.unplaced;
+        let links = self.links.current(&self.netlink).await?;
+        let underlay = node.signals.underlay.borrow().addresses.clone();
+        let (mut places, gaps) = placement::places(&records.vips, links, &present, &underlay);
+        self.report_gaps(&gaps);
+        places.retain(|ip, _| won.contains(ip));
+        let fault = |vip: &Vip| Some((vip.address, places.get(&vip.address)?.fault(vip)?));
+        self.unplaced = records.vips.iter().filter_map(fault).collect();
+        won.retain(|ip| !self.unplaced.contains_key(ip));
         let own = present.iter().filter(|of| {
             of.is_floating && (self.known.contains(&of.ip) || pooled.contains(&of.ip))
         });
@@ -436,6 +453,22 @@ impl Task {
             }
         }
         outcome
+    }
+
+    fn report_gaps(&self, gaps: &Gaps) {
+        if self.feature.gaps.send_replace(gaps.clone()) == *gaps {
+            return;
+        }
+        info!(
+            unmatched_interfaces = ?gaps.patterns,
+            unlinked_networks = ?Vec::from_iter(gaps.networks.iter().map(ToString::to_string)),
+            "the devices that can announce addresses of Services have changed; telling the other nodes"
+        );
+        let node = &self.feature.node;
+        node.signals.hello_changes.send_replace(());
+        if let Err(error) = tokio::task::block_in_place(|| node.files.write(GAPS_FILE, gaps)) {
+            warn!(%error, "after a restart, this node may briefly win addresses that it cannot announce");
+        }
     }
 
     /// Neighbours may have learnt another holder.

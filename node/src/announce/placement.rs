@@ -1,11 +1,14 @@
 //! Chooses the devices that get the address of a Service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::InterfacePattern;
 use clustermesh_node_core::announce::Vip;
+use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use crate::netlink::{self, HeldAddress, Link, NetlinkError};
 
@@ -14,6 +17,39 @@ const DEVICES_MAX: usize = 16;
 /// The name of a pod's device is `cm` and twelve digits.
 const POD_NAME_BYTES: usize = 14;
 
+/// The places at which this node cannot answer. Its record tells the other nodes, which then win those addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Gaps {
+    /// Patterns of `interfaces` that match no device with a link.
+    pub patterns: BTreeSet<String>,
+    /// Networks with addresses of Services in which no device has a link.
+    pub networks: BTreeSet<IpNetwork>,
+}
+
+/// This node's devices. The kernel describes every pod's device, too, so they are listed only after a change.
+#[derive(Default)]
+pub(super) struct Links {
+    all: Vec<Link>,
+    changes: Option<watch::Receiver<()>>,
+}
+
+impl Links {
+    pub async fn current(&mut self, handle: &Handle) -> Result<&[Link], NetlinkError> {
+        let has_changed = self.changes.as_ref().map(watch::Receiver::has_changed);
+        if !matches!(has_changed, Some(Ok(false))) {
+            let open = self.changes.take().filter(|of| of.has_changed().is_ok());
+            let mut changes = open.or_else(|| netlink::address_changes().ok());
+            if let Some(changes) = &mut changes {
+                changes.mark_unchanged();
+            }
+            self.all = netlink::links(handle).await?;
+            self.changes = changes;
+        }
+        Ok(&self.all)
+    }
+}
+
 /// The devices of one address.
 #[derive(Debug)]
 pub(super) struct Place {
@@ -21,12 +57,24 @@ pub(super) struct Place {
     devices: Vec<u32>,
     /// The names of those that may answer for it; `None`: all may.
     pub answering: Option<Vec<String>>,
+    /// Its network, if the devices there have no link.
+    unlinked: Option<IpNetwork>,
 }
 
 impl Place {
-    /// Whether its `interfaces` match no device.
-    pub fn is_nowhere(&self) -> bool {
-        self.answering.as_ref().is_some_and(Vec::is_empty)
+    /// Why this node cannot answer for the address, and the remedy.
+    pub fn fault(&self, vip: &Vip) -> Option<String> {
+        if let Some(network) = self.unlinked {
+            return Some(format!(
+                "no device of this node in {network} has a link. Restore the link"
+            ));
+        }
+        self.answering.as_ref().is_some_and(Vec::is_empty).then(|| {
+            format!(
+                "no device of this node that has a link matches {}. Correct the announcement's interfaces, or its node selector",
+                vip.interfaces.join(" or ")
+            )
+        })
     }
 
     /// Puts the address on its devices, and takes it from others. Returns whether a device has got it.
@@ -60,55 +108,69 @@ impl Place {
 fn can_answer(link: &Link) -> bool {
     let name = link.name.as_str();
     let is_ours = name.starts_with("cm_") || name.starts_with("cm") && name.len() == POD_NAME_BYTES;
-    link.up
-        && link.has_ethernet_header
-        && !(link.is_loopback || link.noarp || link.is_port || is_ours)
+    link.has_ethernet_header && !(link.is_loopback || link.noarp || link.is_port || is_ours)
 }
 
-fn matching<'a>(texts: &[String], links: &'a [Link]) -> Vec<&'a Link> {
+fn matching<'a>(texts: &[String], links: &'a [Link], down: &BTreeSet<u32>) -> Vec<&'a Link> {
     let patterns = Vec::from_iter(texts.iter().filter_map(|text| InterfacePattern::new(text)));
     let mut found = Vec::from_iter(links.iter().filter(|link| {
         can_answer(link) && patterns.iter().any(|pattern| pattern.matches(&link.name))
     }));
-    found.sort_by_key(|link| link.index);
+    found.sort_by_key(|link| (down.contains(&link.index), link.index));
     found.truncate(DEVICES_MAX);
     found
 }
 
 /// An address goes on the device of its network. If its `interfaces` match no such device, it goes on all that they match.
-pub(super) async fn places(
-    handle: &Handle,
-    vips: &[&Vip],
+///
+/// A device with one of the `underlay` addresses always counts as linked. Without its link the node could tell nobody, and the
+/// probes of the other nodes move its addresses.
+pub(super) fn places(
+    vips: &[Vip],
+    links: &[Link],
     present: &[HeldAddress],
-) -> Result<BTreeMap<IpAddr, Place>, NetlinkError> {
-    let mut links = Vec::new();
-    if vips.iter().any(|vip| !vip.interfaces.is_empty()) {
-        links = netlink::links(handle).await?;
+    underlay: &[IpAddr],
+) -> (BTreeMap<IpAddr, Place>, Gaps) {
+    let down = links.iter().filter(|link| !link.has_carrier);
+    let mut down: BTreeSet<u32> = down.map(|link| link.index).collect();
+    for own in present.iter().filter(|of| underlay.contains(&of.ip)) {
+        down.remove(&own.index);
     }
     let networks = Vec::from_iter(present.iter().filter(|of| of.has_network()));
-    let (mut matches, mut places) = (BTreeMap::new(), BTreeMap::new());
+    let (mut matches, mut places, mut gaps) = (BTreeMap::new(), BTreeMap::new(), Gaps::default());
     for vip in vips {
-        let near = networks.iter().filter(|of| of.is_near(vip.address));
-        let near = Vec::from_iter(near.map(|of| of.index));
+        let found = matches
+            .entry(&vip.interfaces)
+            .or_insert_with(|| matching(&vip.interfaces, links, &down));
+        let near = Vec::from_iter(networks.iter().filter(|of| {
+            of.is_near(vip.address)
+                && (vip.interfaces.is_empty() || found.iter().any(|link| link.index == of.index))
+        }));
+        let mut linked = Vec::from_iter(near.iter().map(|of| of.index));
+        linked.retain(|index| !down.contains(index));
+        let unlinked = near.first().filter(|_| linked.is_empty());
+        let unlinked = unlinked.and_then(|of| of.network());
+        gaps.networks.extend(unlinked);
         let place = if vip.interfaces.is_empty() {
             Place {
-                devices: Vec::from_iter(near.first().copied()),
+                devices: Vec::from_iter(linked.first().copied()),
                 answering: None,
+                unlinked,
             }
         } else {
-            let found = matches
-                .entry(&vip.interfaces)
-                .or_insert_with(|| matching(&vip.interfaces, &links));
-            let mut devices = Vec::from_iter(found.iter().map(|link| link.index));
-            if devices.iter().any(|index| near.contains(index)) {
-                devices.retain(|index| near.contains(index));
+            let usable = Vec::from_iter(found.iter().filter(|link| !down.contains(&link.index)));
+            if usable.is_empty() {
+                gaps.patterns.extend(vip.interfaces.iter().cloned());
             }
+            let mut devices = Vec::from_iter(usable.iter().map(|link| link.index));
+            devices.retain(|index| linked.is_empty() || linked.contains(index));
             Place {
                 devices,
-                answering: Some(found.iter().map(|link| link.name.clone()).collect()),
+                answering: Some(usable.iter().map(|link| link.name.clone()).collect()),
+                unlinked,
             }
         };
         places.insert(vip.address, place);
     }
-    Ok(places)
+    (places, gaps)
 }

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use clustermesh_api::address::{Cidr, parse_address, parse_cidr};
 use clustermesh_api::keys::{Kind, READINESS_PREFIX};
 use clustermesh_api::limits::{
-    MAX_EGRESS_FAULT_CHARACTERS, MAX_EGRESS_FAULTS, MAX_LABELS_PER_OBJECT,
+    MAX_EGRESS_FAULT_CHARACTERS, MAX_EGRESS_FAULTS, MAX_L2_GAPS, MAX_LABELS_PER_OBJECT,
     MAX_OTHER_ADDRESSES_PER_NODE,
 };
 use clustermesh_api::names::check_dns_subdomain;
 use clustermesh_api::records::{
     AddressType, IpIdentityPair, NextWireguardKey, Node, NodeAddress, NodeEgress, NodeExtension,
-    NodeWireguard, Session, SessionState, WIREGUARD_ENCRYPTION_KEY,
+    NodeL2Gaps, NodeWireguard, Session, SessionState, WIREGUARD_ENCRYPTION_KEY,
 };
 use clustermesh_api::v1::{EgressReport, Hello, WireguardKey};
 use ipnetwork::IpNetwork;
@@ -149,6 +149,7 @@ pub fn plan_hello_from(
             extension.srv6_block = super::srv6::accepted_block(settings, &hello.srv6_block);
         }
         extension.egress = hello.egress.as_ref().map(|report| Box::new(egress(report)));
+        extension.l2_gaps = l2_gaps(hello);
     }
     if let Some(keys) = wireguard {
         record.wireguard_pub_key = keys.public_key;
@@ -187,6 +188,19 @@ fn egress(report: &EgressReport) -> NodeEgress {
             .map(|(policy, fault)| (short(policy), short(fault)))
             .collect(),
     }
+}
+
+/// The places at which a node cannot answer ARP and NDP, cut to the size that a record may have.
+fn l2_gaps(hello: &Hello) -> Option<Box<NodeL2Gaps>> {
+    let patterns = hello.unmatched_interfaces.iter().take(MAX_L2_GAPS);
+    let patterns = patterns.filter(|text| text.len() <= MAX_HELLO_TEXT_BYTES);
+    let networks = hello.unlinked_networks.iter().take(MAX_L2_GAPS);
+    let networks = networks.filter_map(|text| parse_cidr(text).ok());
+    let gaps = NodeL2Gaps {
+        interfaces: patterns.cloned().collect(),
+        networks: networks.map(Cidr).collect(),
+    };
+    (gaps != NodeL2Gaps::default()).then(|| Box::new(gaps))
 }
 
 /// Every agent of the mesh reads the node's record, so a node cannot make it large.

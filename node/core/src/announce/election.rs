@@ -2,7 +2,11 @@
 //!
 //! All nodes rank the eligible ones by a hash of node and address (rendezvous hashing), and the first live one answers. That
 //! needs no lease and no server. The first nodes of each ranking probe each other as often as egress gateways are probed. For
-//! the others, the slower probes of all nodes decide. Nodes outside the address's network rank last.
+//! the others, the slower probes of all nodes decide.
+//!
+//! Nodes rank lower if they have no link in the address's network, still lower outside that network, and last without a device for
+//! its `interfaces`. A winner that cannot answer reports that. Only the nodes' records count, so all nodes agree. Agents of earlier
+//! releases rank by the hash alone and never rank lower, so whatever they win by their own view they also win by ours.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -54,7 +58,11 @@ impl Election {
         for vip in vips.iter().filter(|vip| vip.l2_nodes.contains(&self.own)) {
             let mut ranked: Vec<&str> = vip.l2_nodes.iter().map(|node| &**node).collect();
             ranked.sort_by_cached_key(|node| {
-                (vip.far_nodes.contains(*node), weight(node, vip.address))
+                let lower = [&vip.unmatched_nodes, &vip.far_nodes, &vip.unlinked_nodes];
+                (
+                    lower.map(|nodes| nodes.contains(*node)),
+                    weight(node, vip.address),
+                )
             });
             let is_live = |node: &str| !dead.contains(&self.cluster, node);
             let mut live = ranked.iter().enumerate().filter(|(_, node)| is_live(node));
@@ -171,6 +179,8 @@ mod tests {
             let vip = |host| Vip {
                 pool: None,
                 far_nodes: Arc::default(),
+                unlinked_nodes: Arc::default(),
+                unmatched_nodes: Arc::default(),
                 interfaces: Vec::new(),
                 labels: BTreeMap::new(),
                 is_draining: false,

@@ -42,6 +42,46 @@ async fn until_on(cluster: &Cluster, address: &str, wanted: &[&str]) -> Result<(
     .await
 }
 
+/// Connects a node's new device `dmz` to the router's bridge, by the port `dmz0` for the first node.
+async fn connect(cluster: &Cluster, index: usize) -> Result<()> {
+    let netns = cluster.node(index).netns();
+    let pair = format!(
+        "link add dmz{index} type veth peer name dmz netns {netns}\nlink set dmz{index} master dmz up\n"
+    );
+    ip_batch(Some(cluster.router_netns()), &pair).await?;
+    ip_batch(Some(netns), &up(11 + index)).await?;
+    Ok(())
+}
+
+fn up(host: usize) -> String {
+    format!(
+        "address add 192.0.2.{host}/24 dev dmz\naddress add fd92::{host}/64 dev dmz nodad\nlink set dmz up\n"
+    )
+}
+
+/// The second node joins the network, and takes over while the first one has no link.
+async fn addresses_follow_the_link(cluster: &Cluster) -> Result<()> {
+    let (first, router) = (cluster.node(0), cluster.router_netns());
+    // By the hash, the first node wins .240 and the second one .241.
+    connect(cluster, 1).await?;
+    until_on(cluster, "192.0.2.241", &[]).await?;
+    let to: SocketAddr = "192.0.2.240:80".parse()?;
+    for (netns, device) in [(router, "dmz0"), (first.netns(), "dmz")] {
+        until_on(cluster, "192.0.2.240", &["dmz"]).await?;
+        reached(cluster, to).await;
+        ip_batch(Some(netns), &format!("link set {device} down\n")).await?;
+        reached(cluster, to).await;
+        until_on(cluster, "192.0.2.240", &[]).await?;
+        until("the agent names the network", || async {
+            let status = first.agent_status().await?.to_string();
+            Ok(status.contains("no device in 192.0.2.0/24").then_some(()))
+        })
+        .await?;
+        ip_batch(Some(netns), &format!("link set {device} up\n")).await?;
+    }
+    until_on(cluster, "192.0.2.240", &["dmz"]).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn addresses_are_served_on_a_second_network_and_on_the_interfaces_that_are_named()
 -> Result<()> {
@@ -50,17 +90,9 @@ async fn addresses_are_served_on_a_second_network_and_on_the_interfaces_that_are
     let cluster = lab.cluster(0);
     // Only the first node gets the second network, and only the other one has a backend.
     let (first, router) = (cluster.node(0), cluster.router_netns());
-    let up = |host: u8| {
-        format!(
-            "address add 192.0.2.{host}/24 dev dmz\naddress add fd92::{host}/64 dev dmz nodad\nlink set dmz up\n"
-        )
-    };
-    let pair = format!(
-        "link add dmz type veth peer name dmz netns {}\n",
-        first.netns()
-    );
-    ip_batch(Some(router), &format!("{pair}{}", up(1))).await?;
-    ip_batch(Some(first.netns()), &up(11)).await?;
+    let bridge = "link add dmz address 02:00:00:00:92:01 type bridge\n";
+    ip_batch(Some(router), &format!("{bridge}{}", up(1))).await?;
+    connect(cluster, 0).await?;
     let _backend = backend(cluster, cluster.node(1)).await?;
     let mut manifests = pool(
         "dmz",
@@ -71,6 +103,18 @@ async fn addresses_are_served_on_a_second_network_and_on_the_interfaces_that_are
     for n in 0..8 {
         reached(cluster, format!("192.0.2.24{n}:80").parse()?).await;
         reached(cluster, format!("[fd92::24{n}]:80").parse()?).await;
+    }
+
+    // No node is in the network of these, and the second one lacks the device.
+    let mut manifests = pool(
+        "bare",
+        r#"addresses: [100.64.2.240-100.64.2.243, "fd93::240-fd93::243"], l2Announcements: [{interfaces: ["^dmz$"]}]"#,
+    );
+    manifests.extend((0..4).map(|n| service(&format!("bare{n}"), PORT, "")));
+    cluster.apply(&manifests).await?;
+    ip_batch(Some(router), "route add 100.64.2.0/24 dev dmz\n").await?;
+    for n in 0..4 {
+        reached(cluster, format!("100.64.2.24{n}:80").parse()?).await;
     }
 
     // That network gets nothing but these addresses: no NodePort.
@@ -112,6 +156,14 @@ async fn addresses_are_served_on_a_second_network_and_on_the_interfaces_that_are
         Ok(status.contains("matches ^absent$").then_some(()))
     })
     .await?;
+    until("the cluster's status names the address", || async {
+        let status = String::from_utf8(cluster.try_cli(&["status"]).await?.stdout)?;
+        let named = format!("192.0.2.99 of Service {NAMESPACE}/ports (not-announced)");
+        ensure!(status.contains(&named), "{status}");
+        Ok(Some(()))
+    })
+    .await?;
+    addresses_follow_the_link(cluster).await?;
     assert_eq!(lab.remove().await, Vec::<String>::new());
     Ok(())
 }

@@ -101,6 +101,35 @@ fn announcements(pool: &LoadBalancerPoolSpec, holders: &[Holder<'_>]) -> Vec<L2A
     all.filter(applies).cloned().collect()
 }
 
+/// The patterns for a node's devices; none: all may answer. Announcements add up, so one without a limit ends the limits of the others.
+fn interfaces(announcements: &[L2Announcement], name: &str, node: &NodeRecord) -> Vec<String> {
+    let all = announcements.iter();
+    let applying = all.filter(|one| selects(one.node_selector.as_ref(), name, node));
+    if applying.clone().any(|one| one.interfaces.is_empty()) {
+        return Vec::new();
+    }
+    applying.flat_map(|one| one.interfaces.clone()).collect()
+}
+
+/// See [`Vip::unlinked_nodes`].
+fn unlinked(nodes: &[(&str, &NodeRecord)], address: IpAddr) -> Nodes {
+    let found = nodes.iter().filter(|(_, node)| {
+        let mut networks = node.unlinked_networks.iter();
+        networks.any(|network| network.contains(address))
+    });
+    Arc::new(found.map(|(name, _)| Box::from(*name)).collect())
+}
+
+/// See [`Vip::unmatched_nodes`].
+fn unmatched(nodes: &[(&str, &NodeRecord)], announcements: &[L2Announcement]) -> Nodes {
+    let found = nodes.iter().filter(|(name, node)| {
+        let patterns = interfaces(announcements, name, node);
+        let is_unmatched = |pattern: &String| node.unmatched_interfaces.contains(pattern);
+        !patterns.is_empty() && patterns.iter().all(is_unmatched)
+    });
+    Arc::new(found.map(|(name, _)| Box::from(*name)).collect())
+}
+
 impl Model {
     /// The addresses of Services that may be announced: those from pools, and external IPs.
     #[must_use]
@@ -132,6 +161,9 @@ impl Model {
         }
         let (mut of_pools, mut vips) = (BTreeMap::new(), Vec::new());
         let mut networks = Networks::new(self.own_nodes());
+        let with_gaps = Vec::from_iter(self.own_nodes().filter(|(_, node)| {
+            !(node.unmatched_interfaces.is_empty() && node.unlinked_networks.is_empty())
+        }));
         let of_external = LoadBalancerPoolSpec::default();
         for ((address, pool_name), holders) in groups {
             let (pool, l2) = match pool_name.map(|name| self.announced.pools.get(name)) {
@@ -152,6 +184,8 @@ impl Model {
                 self.by_traffic_policy(nodes, *holder)
             });
             let l2_nodes = self.l2_nodes(&nodes, &l2);
+            let unlinked_nodes = unlinked(&with_gaps, address);
+            let unmatched_nodes = unmatched(&with_gaps, &l2);
             for (service, claim) in holders {
                 let route = self.anycast_route((service, claim), is_ipv4);
                 vips.push(Vip {
@@ -164,7 +198,9 @@ impl Model {
                     is_draining: route == Route::Draining,
                     l2_nodes: Arc::clone(&l2_nodes),
                     far_nodes: networks.far_from(address),
-                    interfaces: self.own_interfaces(&l2),
+                    unlinked_nodes: Arc::clone(&unlinked_nodes),
+                    unmatched_nodes: Arc::clone(&unmatched_nodes),
+                    interfaces: self.own_interfaces(all, &l2),
                     is_bgp: pool.is_bgp() && route != Route::Withdrawn,
                     nodes: Arc::clone(&nodes),
                 });
@@ -248,18 +284,11 @@ impl Model {
         Arc::new(selected.map(|(name, _)| name.into()).collect())
     }
 
-    /// See [`Vip::interfaces`]. Announcements add up, so one without a limit ends the limits of the others.
-    fn own_interfaces(&self, announcements: &[L2Announcement]) -> Vec<String> {
+    /// See [`Vip::interfaces`]. A node outside the pool has none, so it reports none as unmatched.
+    fn own_interfaces(&self, of_pool: &Nodes, announcements: &[L2Announcement]) -> Vec<String> {
         let name = &*self.settings.node;
-        let Some(own) = self.nodes.get(OWN, name) else {
-            return Vec::new();
-        };
-        let all = announcements.iter();
-        let applying = all.filter(|one| selects(one.node_selector.as_ref(), name, &own.record));
-        if applying.clone().any(|one| one.interfaces.is_empty()) {
-            return Vec::new();
-        }
-        applying.flat_map(|one| one.interfaces.clone()).collect()
+        let own = self.nodes.get(OWN, name).filter(|_| of_pool.contains(name));
+        own.map_or_else(Vec::new, |own| interfaces(announcements, name, &own.record))
     }
 
     /// An evacuation ends a route only while a peer can serve the address, so the last cluster keeps it.

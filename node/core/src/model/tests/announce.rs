@@ -12,6 +12,11 @@ use crate::health::reachability::DeadNodes;
 
 /// The nodes `e1` to `e3` in 192.0.2.0/24. Only `e2` is also in 198.51.100.0/24, which `e3` merely lists.
 fn model() -> Model {
+    model_of(|_| NodeRecord::default())
+}
+
+/// The same. `rest` gives the other fields of each node, by its number.
+fn model_of(rest: impl Fn(u8) -> NodeRecord) -> Model {
     let mut changes = vec![config("east", 1), service("172.20.0.1", Affinity::None)];
     for n in 1..=3_u8 {
         let networks = ["192.0.2.0/24", "198.51.100.0/24"].map(|of| of.parse().unwrap());
@@ -23,7 +28,7 @@ fn model() -> Model {
                 other_addresses: Vec::from_iter((n == 2).then(|| parse("198.51.100.2"))),
                 node_networks: networks[..usize::from(n.min(2))].to_vec(),
                 pod_cidrs: vec![format!("10.1.{n}.0/24").parse().unwrap()],
-                ..NodeRecord::default()
+                ..rest(n)
             })),
         });
     }
@@ -55,6 +60,22 @@ fn set_named_claim(model: &mut Model, name: &str, spec: &Value, address: Option<
         .apply(Announced::Claim(name, Some(Box::new(claim))));
 }
 
+/// The nodes that win some of 50 addresses of a network. Each address must have one winner.
+fn winners(model: &mut Model, [a, b, c]: [u8; 3]) -> Vec<&'static str> {
+    let mut winners = BTreeSet::new();
+    for host in 100..150_u8 {
+        set_claim(model, &json!({}), Some([a, b, c, host].into()));
+        let found = Vec::from_iter(["e1", "e2", "e3"].into_iter().filter(|name| {
+            let mut election = Election::new("east", name, 300, 1);
+            election.set(&model.vips(), &[], &DeadNodes::default(), 0);
+            election.won().next().is_some()
+        }));
+        assert_eq!(found.len(), 1, "{found:?}");
+        winners.extend(found);
+    }
+    Vec::from_iter(winners)
+}
+
 #[test]
 fn a_node_in_the_network_of_an_address_wins_it() {
     let mut model = model();
@@ -64,16 +85,49 @@ fn a_node_in_the_network_of_an_address_wins_it() {
         ([192, 0, 2], &["e1", "e2", "e3"]),
         ([203, 0, 113], &["e1", "e2", "e3"]),
     ] {
-        let ([a, b, c], mut winners) = (network, BTreeSet::new());
-        for host in 100..150_u8 {
-            set_claim(&mut model, &json!({}), Some([a, b, c, host].into()));
-            winners.extend(["e1", "e2", "e3"].into_iter().filter(|name| {
-                let mut election = Election::new("east", name, 300, 1);
-                election.set(&model.vips(), &[], &DeadNodes::default(), 0);
-                election.won().next().is_some()
-            }));
-        }
-        assert_eq!(Vec::from_iter(winners), expected, "{network:?}");
+        assert_eq!(winners(&mut model, network), expected, "{network:?}");
+    }
+}
+
+#[test]
+fn a_node_without_a_link_in_a_network_leaves_its_addresses_to_the_others_there() {
+    let mut model = model_of(|n| NodeRecord {
+        unlinked_networks: match n {
+            1 => vec!["192.0.2.0/24".parse().unwrap()],
+            2 => vec!["198.51.100.0/24".parse().unwrap()],
+            _ => Vec::new(),
+        },
+        ..NodeRecord::default()
+    });
+    set_pool(&mut model, json!({}));
+    assert_eq!(winners(&mut model, [192, 0, 2]), ["e2", "e3"]);
+    assert_eq!(winners(&mut model, [203, 0, 113]), ["e1", "e2", "e3"]);
+    // No other node is in that network. One that held these addresses would hide the fault.
+    assert_eq!(winners(&mut model, [198, 51, 100]), ["e2"]);
+}
+
+#[test]
+fn a_node_without_a_device_for_the_interfaces_leaves_the_addresses_to_those_with_one() {
+    let lacking = [&["a", "c"][..], &["a", "b", "c"], &["c"]];
+    let mut model = model_of(|n| NodeRecord {
+        unmatched_interfaces: Vec::from_iter(
+            lacking[usize::from(n - 1)].iter().map(ToString::to_string),
+        ),
+        ..NodeRecord::default()
+    });
+    for (interfaces, network, expected) in [
+        (json!(["a"]), [203, 0, 113], &["e3"][..]),
+        (json!(["a"]), [198, 51, 100], &["e3"]),
+        (json!(["a", "b"]), [203, 0, 113], &["e1", "e3"]),
+        (json!([]), [203, 0, 113], &["e1", "e2", "e3"]),
+        // The winner reports that it cannot answer.
+        (json!(["c"]), [203, 0, 113], &["e1", "e2", "e3"]),
+    ] {
+        set_pool(
+            &mut model,
+            json!({"l2Announcements": [{"interfaces": interfaces}]}),
+        );
+        assert_eq!(winners(&mut model, network), expected, "{interfaces}");
     }
 }
 
