@@ -141,7 +141,7 @@ pub async fn install(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
         .iter()
         .for_each(|note| say(&format!("note: {note}")));
     if is_there {
-        check::run(request, &given, &helm, &cluster, &say).await?;
+        check::run(request, &helm, &cluster, &say).await?;
     } else {
         // Wrong values are found before anything is created.
         helm.check(request, &values).await?;
@@ -171,7 +171,7 @@ pub async fn upgrade(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
         helm.settle(request.is_dry_run, &say).await?,
         "the installation in {cluster} was interrupted: run `clustermesh install` again"
     );
-    check::run(request, &given, &helm, &cluster, &say).await?;
+    check::run(request, &helm, &cluster, &say).await?;
     if !request.is_dry_run {
         apply(request, &helm, &cluster, &json!({}), say).await?;
     }

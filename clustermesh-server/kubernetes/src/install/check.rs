@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 use kube::api::{DeleteParams, ListParams, PostParams};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::Request;
 use super::helm::Helm;
@@ -20,16 +20,10 @@ const WHAT: &str = "the check of the values";
 
 pub(super) async fn run(
     request: &Request,
-    given: &Value,
     helm: &Helm,
     cluster: &Installation,
     say: impl Fn(&str),
 ) -> Result<()> {
-    // An interrupted installation may have no settings yet.
-    if cluster.setting("name").is_some() {
-        check_mode(cluster.setting("connectors") == Some("true"), given)
-            .with_context(|| format!("{cluster} was not changed"))?;
-    }
     let Some(mut job) = helm.rehearse(request, &json!({})).await? else {
         say("note: the values are not checked, because the release has upgradeCheck=false");
         return Ok(());
@@ -46,16 +40,6 @@ pub(super) async fn run(
         .call("delete jobs", &name, None, jobs.delete(&name, &params))
         .await;
     checked.with_context(|| format!("{cluster} was not changed"))
-}
-
-/// Helm would delete the agents and leave their CNI configuration, or start them in front of the cluster's own plugin.
-fn check_mode(has_connectors: bool, given: &Value) -> Result<()> {
-    let wanted = given["connector"]["enabled"].as_bool();
-    ensure!(
-        wanted.is_none_or(|wanted| wanted == has_connectors),
-        "connector.enabled is {has_connectors}, and cannot change while Clustermesh runs. Run `clustermesh uninstall` first"
-    );
-    Ok(())
 }
 
 async fn outcome(cluster: &Installation, job: &str) -> Result<()> {
@@ -91,22 +75,6 @@ async fn outcome(cluster: &Installation, job: &str) -> Result<()> {
             let trouble = first_trouble(cluster, &pods).await;
             let state = trouble.unwrap_or_else(|| format!("Job {job} has not finished"));
             pending(cluster, WHAT, Ok(vec![state]))
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_upgrade_never_changes_between_agents_and_connectors() {
-        let given = |is_on: bool| json!({"connector": {"enabled": is_on}});
-        for is_on in [false, true] {
-            check_mode(is_on, &json!({})).unwrap();
-            check_mode(is_on, &given(is_on)).unwrap();
-            let error = check_mode(is_on, &given(!is_on)).unwrap_err();
-            assert!(error.to_string().contains("uninstall"), "{error}");
         }
     }
 }

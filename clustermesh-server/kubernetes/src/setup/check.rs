@@ -70,16 +70,23 @@ pub fn check(args: &CheckArgs) -> Result<()> {
     };
     Record(KEYS.into_iter().filter_map(read).collect())
         .check(&server)
-        .and_then(|()| check_mode(&args.running, is_chained, &server.pod_networks))
+        .and_then(|()| check_mode(&args.running, is_chained, &server))
         .context("the values do not fit the running cluster (upgradeCheck=false skips this check)")
 }
 
 /// Refuses values with which the running pods would leave the mesh. Only the chart's own ConfigMap has these keys.
-fn check_mode(running: &[PathBuf], is_chained: bool, networks: &[IpNetwork]) -> Result<()> {
+fn check_mode(running: &[PathBuf], is_chained: bool, server: &ServerArgs) -> Result<()> {
     let read = |key: &str| {
         let mut folders = running.iter();
         folders.find_map(|of| std::fs::read_to_string(of.join(key)).ok())
     };
+    // Helm would delete the agents and leave their CNI configuration, or start them in front of the cluster's own plugin.
+    // After an uninstallation only the record is left, and either mode may follow.
+    let has_connectors = read("connectors").is_some();
+    ensure!(
+        read("server.toml").is_none() || has_connectors == server.giving.connectors,
+        "connector.enabled is {has_connectors}, and cannot change while Clustermesh runs. Keep the value, or run `clustermesh uninstall` first"
+    );
     if let Some(before) = read("chaining") {
         ensure!(
             before == is_chained.to_string(),
@@ -89,7 +96,7 @@ fn check_mode(running: &[PathBuf], is_chained: bool, networks: &[IpNetwork]) -> 
     // Narrower networks are the remedy for a peer that overlaps, so one common range is enough.
     let before = read("podNetworks").unwrap_or_default();
     let is_kept = |used: &IpNetwork| {
-        let mut wanted = networks.iter();
+        let mut wanted = server.pod_networks.iter();
         wanted.any(|of| of.contains(used.network()) || used.contains(of.network()))
     };
     ensure!(

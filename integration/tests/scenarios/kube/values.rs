@@ -55,7 +55,6 @@ async fn settings_that_a_program_would_refuse_make_no_manifest() {
 
 #[tokio::test]
 async fn an_upgrade_keeps_the_first_plugin_and_its_pod_networks() {
-    let program = binaries_folder().unwrap().join("clustermesh-kubernetes");
     let vpc = "192.168.0.0/16";
     for (chaining, networks, values, refusal) in [
         ("false", "", "cni.chaining=false", ""),
@@ -76,34 +75,50 @@ async fn an_upgrade_keeps_the_first_plugin_and_its_pod_networks() {
             "",
         ),
     ] {
-        let dir = tempfile::tempdir().unwrap();
-        let mut command = Command::new(&program);
-        command
-            .arg("manifest")
-            .args(values.split(' ').map(|value| format!("--set={value}")));
-        let manifest = dir.path().join("manifest");
-        std::fs::write(&manifest, run_unchecked(&mut command).await.unwrap().stdout).unwrap();
-        for (key, text) in [
-            ("name", "main"),
-            ("id", "1"),
-            ("chaining", chaining),
-            ("podNetworks", networks),
-        ] {
-            std::fs::write(dir.path().join(key), text).unwrap();
-        }
-        let mut command = Command::new(&program);
-        command
-            .arg("check-values")
-            .arg(&manifest)
-            .arg("--running")
-            .arg(dir.path());
-        let output = run_unchecked(&mut command).await.unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(said.contains(refusal), "{values}: {said}");
-        assert_eq!(
-            output.status.success(),
-            refusal.is_empty(),
-            "{values}: {said}"
-        );
+        let running = [("chaining", chaining), ("podNetworks", networks)];
+        assert_upgrade(&running, values, refusal).await;
     }
+}
+
+#[tokio::test]
+async fn an_upgrade_never_changes_between_agents_and_connectors() {
+    // Releases before connectors have the keys of `agents`.
+    let agents = [("server.toml", "")];
+    let connectors = [("server.toml", ""), ("connectors", "true")];
+    let (on, off) = ("connector.enabled=true", "connector.enabled=false");
+    assert_upgrade(&agents, off, "").await;
+    assert_upgrade(&agents, on, "connector.enabled is false").await;
+    assert_upgrade(&connectors, on, "").await;
+    assert_upgrade(&connectors, off, "clustermesh uninstall").await;
+    // An uninstallation has left only the record.
+    assert_upgrade(&[], on, "").await;
+}
+
+/// Runs the hook's check against these keys of the running ConfigMaps. An empty `refusal` expects success.
+async fn assert_upgrade(running: &[(&str, &str)], values: &str, refusal: &str) {
+    let program = binaries_folder().unwrap().join("clustermesh-kubernetes");
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(&program);
+    command
+        .arg("manifest")
+        .args(values.split(' ').map(|value| format!("--set={value}")));
+    let manifest = dir.path().join("manifest");
+    std::fs::write(&manifest, run_unchecked(&mut command).await.unwrap().stdout).unwrap();
+    for (key, text) in [("name", "main"), ("id", "1")].iter().chain(running) {
+        std::fs::write(dir.path().join(key), text).unwrap();
+    }
+    let mut command = Command::new(&program);
+    command
+        .arg("check-values")
+        .arg(&manifest)
+        .arg("--running")
+        .arg(dir.path());
+    let output = run_unchecked(&mut command).await.unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(said.contains(refusal), "{values}: {said}");
+    assert_eq!(
+        output.status.success(),
+        refusal.is_empty(),
+        "{values}: {said}"
+    );
 }
