@@ -40,6 +40,30 @@ fn values_with_which_no_agent_would_start_are_refused() {
 }
 
 #[test]
+fn no_two_listeners_of_the_server_share_a_port() {
+    let keys = [
+        "server.port",
+        "server.peerPort",
+        "machines.port",
+        "entryPoint.targetPort",
+    ];
+    let with_entry = |pairs: String| set(&format!("entryPoint.type=NodePort {pairs}"));
+    for (place, first) in keys.iter().enumerate() {
+        with_entry(format!("{first}=7000")).unwrap();
+        let metrics = crate::program::SERVER_METRICS_PORT;
+        let error = with_entry(format!("{first}={metrics}")).unwrap_err();
+        assert!(error.to_string().starts_with(first), "{error}");
+        for second in &keys[..place] {
+            let error = with_entry(format!("{first}=7000 {second}=7000")).unwrap_err();
+            let said = error.to_string();
+            assert!(said.contains(first) && said.contains(second), "{said}");
+        }
+    }
+    // Without an entry point its port is free.
+    set("server.port=12382").unwrap();
+}
+
+#[test]
 fn no_daemon_set_runs_on_windows_fargate_or_virtual_nodes() {
     let sets = TEMPLATES.iter().filter(|of| of.contains("kind: DaemonSet"));
     for template in sets {
