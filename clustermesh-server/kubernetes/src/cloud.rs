@@ -160,5 +160,22 @@ impl CloudArgs {
     }
 }
 
+/// Refuses a value `cloud` with which the controller would not start in any environment. It calls nothing.
+pub(crate) fn check(json: &str, cluster: &str, pod_cidrs: Vec<IpNetwork>) -> Result<()> {
+    // A Secret or a webhook may give the controller's pod a region, and credentials that need no metadata service.
+    let environment = Environment([("AWS_REGION".to_owned(), "any".to_owned())].into());
+    let mut values: serde_json::Value = serde_json::from_str(json)?;
+    if let Some(serde_json::Value::Object(urls)) = values.get_mut("endpoints")
+        && let Some(api) = urls.get("api").cloned()
+    {
+        urls.entry("metadata").or_insert(api);
+    }
+    let args = CloudArgs {
+        cloud: Some(values.to_string()),
+        cloud_pod_cidr: pod_cidrs,
+    };
+    args.open(cluster, environment).map(drop)
+}
+
 #[cfg(test)]
 mod tests;

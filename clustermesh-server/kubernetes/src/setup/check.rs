@@ -29,6 +29,7 @@ use crate::program::{NODE_METRICS_PORT, SERVER_METRICS_PORT};
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 /// The program of connectors.
 const CONNECTOR: &str = "clustermesh-vm";
+const CONTROLLER: &str = "clustermesh-controller";
 
 /// Arguments of `check-values`.
 #[derive(Debug, Args)]
@@ -158,6 +159,8 @@ fn check_settings(manifest: &str, encrypts: bool) -> Result<(ServerArgs, bool)> 
     }
     check_server(&server)
         .context("the server would not start; check server.config and the values below cluster")?;
+    check_controller(find("Deployment", CONTROLLER)?, &server)
+        .context("the controller would not start; check the values below cloud")?;
     let pod_cidrs = server.pod_cidr.iter().filter_map(|cidr| cidr.parse().ok());
     let own = Facts {
         name: server.cluster.clone(),
@@ -218,6 +221,15 @@ fn check_connector(folder: &Path) -> Result<()> {
     let file = "connector.toml";
     replace(&folder.join(file), config.as_bytes(), 0o600)?;
     run(CONNECTOR, &["check-connector", file], folder)
+}
+
+fn check_controller(workload: &Value, server: &ServerArgs) -> Result<()> {
+    let variables = workload["spec"]["template"]["spec"]["containers"][0]["env"].as_array();
+    let found = variables.and_then(|all| all.iter().find(|one| one["name"] == "CLOUD"));
+    let Some(json) = found.and_then(|one| one["value"].as_str()) else {
+        return Ok(());
+    };
+    crate::cloud::check(json, &server.cluster, cidrs(&server.pod_cidr.join(",")))
 }
 
 fn check_server(args: &ServerArgs) -> Result<()> {

@@ -4,7 +4,7 @@ sync too, so it needs no other object. A Job cannot be changed, so for `helm tem
 */ -}}
 {{- if .Values.upgradeCheck }}
 {{- $objects := list }}
-{{- range list "config" "server" "node" }}
+{{- range list "config" "server" "node" "controller" }}
 {{- $objects = append $objects (include (printf "%s/%s.yaml" $.Template.BasePath .) $ | splitList "\n---\n" | first | fromYaml | toJson) }}
 {{- end }}
 {{- $manifest := join "\n---\n" $objects }}

@@ -18,7 +18,23 @@ async fn settings_that_a_program_would_refuse_make_no_manifest() {
         ),
         ("cni.chaining=true cluster.podNetworks=192.168.0.0/19", ""),
         ("cluster.podNetworks=192.168.0.0/19", "needs cni.chaining"),
-        ("cloud.provider=aws", ""),
+        // The controller's environment may have the region and the credentials.
+        (
+            r#"cloud.provider=aws cloud.subnets=["subnet-1"] cloud.endpoints={"api":"https://127.0.0.1:1"}"#,
+            "",
+        ),
+        (
+            r#"cloud.provider=aws cloud.endpoints={"api":"https://127.0.0.1:1"}"#,
+            "cloud.subnets is empty",
+        ),
+        (
+            r#"cloud.provider=gcp cloud.project=shop cloud.endpoints={"api":"https://127.0.0.1:1"}"#,
+            "",
+        ),
+        (
+            r#"cloud.provider=gcp cloud.endpoints={"api":"https://127.0.0.1:1"}"#,
+            "`project`",
+        ),
         (
             "server.config=peers=[{name='west',follow_evacuations=true}]",
             "",
