@@ -5,14 +5,18 @@ use serde_json::Value;
 #[test]
 fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
     let parts = ["proxy", "bgp", "runtime", "ui"].map(|part| format!("{part}.enabled=true"));
-    let values = "{node: {standbyResolver: true}, encryption: {backend: userspace}}";
+    let values = "{node: {standbyResolver: true}, encryption: {backend: userspace}, spiffe: {csiDriverImage: a, csiRegistrarImage: b}}";
     let text = super::render("mesh", values, &parts).unwrap();
     let mut pods = 0;
     for document in text.split("\n---\n") {
         let object: Value = serde_saphyr::from_str(document).expect(document);
-        let Some(main) = object.pointer("/spec/template/spec/containers/0") else {
+        let Some(containers) = object["spec"]["template"]["spec"]["containers"].as_array() else {
             continue;
         };
+        let probed = containers
+            .iter()
+            .find(|of| of["readinessProbe"].is_object());
+        let main = probed.expect(document);
         pods += 1;
         let number = |probe: &str, key: &str| main[probe][key].as_u64().expect(document);
         assert!(number("readinessProbe", "timeoutSeconds") >= 5);
@@ -28,6 +32,15 @@ fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
             );
         } else {
             assert_ne!(object["kind"], "Deployment", "its pods may share a port");
+            // The CSI registrar has no default port.
+            let flag = format!(
+                "--http-endpoint=127.0.0.1:{}\n",
+                main["readinessProbe"]["httpGet"]["port"]
+            );
+            assert!(
+                main["name"] != "registrar" || document.contains(&flag),
+                "{document}"
+            );
         }
         if main["livenessProbe"].is_object() {
             for probe in ["startupProbe", "livenessProbe"] {
@@ -39,7 +52,7 @@ fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
             }
         }
     }
-    assert!(pods >= 9, "{pods}");
+    assert!(pods >= 10, "{pods}");
 }
 
 #[test]

@@ -29,7 +29,7 @@ spec:
       annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       automountServiceAccountToken: false
-      # It uses no network, and so needs no pod address.
+      # It uses only loopback, and so needs no pod address.
       hostNetwork: true
       dnsPolicy: Default
       priorityClassName: system-node-critical
@@ -59,7 +59,15 @@ spec:
         - name: registrar
           image: {{ .Values.spiffe.csiRegistrarImage | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
-          args: [--csi-address=/plugin/csi.sock, "--kubelet-registration-path={{ .Values.spiffe.kubeletDir }}/plugins/csi.spiffe.io/csi.sock"]
+          args:
+            - --csi-address=/plugin/csi.sock
+            - "--kubelet-registration-path={{ .Values.spiffe.kubeletDir }}/plugins/csi.spiffe.io/csi.sock"
+            - --http-endpoint=127.0.0.1:9970
+          # It answers once the driver has told its name and the kubelet can register it. It exits if the kubelet refuses.
+          readinessProbe:
+            httpGet: {host: 127.0.0.1, port: 9970, path: /healthz}
+            periodSeconds: 10
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
           resources: {{ .Values.spiffe.csiResources | toJson }}
           volumeMounts:
             - {name: plugin, mountPath: /plugin}
