@@ -102,7 +102,6 @@ async fn on_chart(scene: &Scene, place: usize, verb: &str, values: &Value) -> Re
     helm.args([
         "template",
         "clustermesh",
-        "--include-crds",
         "--no-hooks",
         "-n",
         PRODUCT_NAMESPACE,
