@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use ipnetwork::IpNetwork;
 use serde_json::Value;
 
-use super::plugin::{addresses, without_hook};
+use super::plugin::{addresses, cidr, without_hook};
 use super::{Plan, Survey, configured, widened};
 use crate::cluster::{internal_addresses, pod_cidrs};
 
@@ -54,7 +54,14 @@ fn networks(survey: &Survey) -> Vec<IpNetwork> {
     let of_nodes: Vec<IpNetwork> = of_nodes.filter_map(|cidr| cidr.parse().ok()).collect();
     let settings = survey.settings.iter();
     let named = settings.filter_map(|(_, text)| configured(text)).flatten();
-    used.chain(widened(&of_nodes, true)).chain(named).collect()
+    let pools = survey
+        .ip_pools
+        .iter()
+        .filter_map(|of| cidr(&of["spec"]["cidr"]));
+    used.chain(widened(&of_nodes, true))
+        .chain(named)
+        .chain(pools)
+        .collect()
 }
 
 #[cfg(test)]
@@ -86,6 +93,18 @@ mod tests {
             assert!(refusal(&found, &off).contains(KEY));
         }
         assert!(refusal(&cluster("cilium", "fd00::4"), &json!({})).contains("IPv4"));
+    }
+
+    #[test]
+    fn calicos_ebpf_dataplane_gets_connectors_outside_its_pools() {
+        let mut found = cluster("calico-node", "172.31.5.4");
+        found.felix_configurations = vec![json!({"spec": {"bpfEnabled": true}})];
+        let first = values(&found);
+        assert_eq!(first["connector"], json!({"enabled": true}));
+        assert!(first["cni"].is_null(), "{first}");
+        let range = &first["cluster"]["podCIDR"];
+        found.ip_pools = vec![json!({"spec": {"cidr": range}})];
+        assert_ne!(&values(&found)["cluster"]["podCIDR"], range);
     }
 
     #[test]

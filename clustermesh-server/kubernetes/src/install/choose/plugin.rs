@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clustermesh_node_core::endpoints::chain::CALICO_EBPF;
 use clustermesh_node_core::endpoints::ipam::Ipam;
 use ipnetwork::IpNetwork;
 use k8s_openapi::api::apps::v1::DaemonSet;
@@ -13,8 +12,8 @@ use kube::ResourceExt as _;
 use serde_json::Value;
 
 use super::{
-    Plan, Survey, conditions, has_cloud_addresses, has_flannel_of_k3s, parse_cidrs, taints,
-    takes_agent,
+    Plan, Survey, conditions, has_cloud_addresses, has_flannel_of_k3s, has_version, parse_cidrs,
+    taints, takes_agent,
 };
 use crate::cluster::{internal_addresses, pod_cidrs};
 use crate::install::{GUIDE, first_names};
@@ -125,27 +124,29 @@ fn is_enabled(set: &DaemonSet, name: &str) -> bool {
 
 /// The DaemonSet and the name of a plugin that forwards pods' packets itself.
 pub(super) fn without_hook(survey: &Survey) -> Option<(&'static str, &'static str)> {
-    let mut known = WITHOUT_HOOK.into_iter();
-    known.find(|(set, _)| survey.daemon_set(&[*set]).is_some())
+    let runs = |set: &str| survey.daemon_set(&[set]);
+    let has_ebpf = |set: &DaemonSet| {
+        let mut configurations = survey.felix_configurations.iter();
+        is_enabled(set, "FELIX_BPFENABLED")
+            || configurations.any(|of| of["spec"]["bpfEnabled"] == true)
+    };
+    let known = WITHOUT_HOOK
+        .into_iter()
+        .find(|&(set, _)| runs(set).is_some());
+    let calico = CALICO
+        .into_iter()
+        .find(|&set| runs(set).is_some_and(has_ebpf));
+    known.or(calico.map(|set| (set, "Calico's eBPF dataplane")))
 }
 
 /// Why chaining cannot work. Multus is no obstacle unless it `has_plugin`, because it can call ours.
 fn obstacle(survey: &Survey, has_plugin: bool) -> Option<String> {
     let runs = |set: &str| survey.daemon_set(&[set]);
     let has_aws = |name| runs("aws-node").is_some_and(|set| is_enabled(set, name));
-    let has_ebpf = |set: &DaemonSet| {
-        is_enabled(set, "FELIX_BPFENABLED")
-            || survey
-                .felix_configurations
-                .iter()
-                .any(|of| of["spec"]["bpfEnabled"] == true)
-    };
     Some(if let Some((set, name)) = without_hook(survey) {
         format!(
             "{name} (DaemonSet {set}) forwards pods' packets past our programs, so agents cannot run behind it. Leave {CHAINING} and connector.enabled out to get connectors: docs/guides/connectors.md"
         )
-    } else if survey.daemon_set(&CALICO).is_some_and(has_ebpf) {
-        format!("{CALICO_EBPF}: {GUIDE}")
     } else if has_aws("ENABLE_IPv6") || has_aws("ENABLE_V6_EGRESS") {
         format!(
             "aws-vpc-cni has ENABLE_IPv6 or ENABLE_V6_EGRESS. Chaining behind it needs pods with IPv4 only: {GUIDE}"
@@ -190,11 +191,13 @@ fn detect(survey: &Survey) -> Option<(&'static str, Source)> {
     match names.find(|name| PLAIN.iter().any(|known| name.starts_with(known))) {
         Some(name) if name.starts_with("kindnet") => Some(("kindnet", Source::PodCidrs)),
         Some(_) => Some(("Flannel", Source::PodCidrs)),
+        // Without Dataplane V2 and Calico, GKE configures `ptp` with `host-local`. Not every cluster has a DaemonSet for that.
+        None if has_version(survey, "-gke.") => Some(("GKE's ptp", Source::PodCidrs)),
         None => has_flannel_of_k3s(survey).then_some(("the Flannel of k3s", Source::PodCidrs)),
     }
 }
 
-fn cidr(text: &Value) -> Option<IpNetwork> {
+pub(super) fn cidr(text: &Value) -> Option<IpNetwork> {
     text.as_str()?.parse().ok()
 }
 

@@ -125,7 +125,7 @@ fn three_replicas_need_three_nodes_that_take_the_server() {
 #[test]
 fn a_living_plugin_is_never_replaced_unasked() {
     let mut node = with_cidrs(&["10.1.0.0/24"]);
-    node["status"] = json!({"conditions": [{"type": "Ready", "status": "True"}], "nodeInfo": {"kubeletVersion": "v1.33.1-gke.100"}});
+    node["status"] = json!({"conditions": [{"type": "Ready", "status": "True"}]});
     let mut found = survey(&[node]);
     let notes = |found: &Survey| {
         choose(found, &json!({"image": "x"}))
@@ -134,7 +134,6 @@ fn a_living_plugin_is_never_replaced_unasked() {
             .concat()
     };
     assert!(notes(&found).contains("a former CNI plugin has left"));
-    assert_eq!(values(&found)["cni"]["binPath"], "/home/kubernetes/bin");
     found.pods = vec![Pod::default()];
     assert!(refusal(&found, &json!({})).contains("does not know"));
     found.nodes[0]

@@ -100,6 +100,19 @@ fn six_kinds_of_cluster_keep_their_plugin_without_a_flag() {
 }
 
 #[test]
+fn gke_gets_chaining_unless_it_has_dataplane_v2() {
+    let mut found = cluster("10.4.0.0/24", &[], "", &["10.4.0.5"]);
+    found.nodes[0].status.as_mut().unwrap().node_info =
+        from_value(json!({"kubeletVersion": "v1.34.1-gke.100"})).unwrap();
+    let chosen = values(&found);
+    assert_eq!(chosen["cni"]["chaining"], true);
+    assert_eq!(chosen["cni"]["binPath"], "/home/kubernetes/bin");
+    assert!(notes(&found).contains("chained behind GKE's ptp."));
+    found.daemon_sets = vec![daemon_set("anetd", "")];
+    assert_eq!(values(&found)["connector"]["enabled"], true);
+}
+
+#[test]
 fn a_cluster_without_a_hook_is_refused_also_with_chaining() {
     let mut by_operator = calico(&[], &[json!({"cidr": "192.168.0.0/16"})]);
     by_operator.felix_configurations = vec![json!({"spec": {"bpfEnabled": true}})];
