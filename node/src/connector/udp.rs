@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::Type;
+use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -101,6 +102,28 @@ fn connect(proxy: &Proxy, client: SocketAddr) -> io::Result<(Target, UdpSocket)>
     Ok((target, UdpSocket::from_std(socket.into())?))
 }
 
+/// Waits without a buffer, because one for each flow would add up to 1 GiB.
+async fn receive(socket: &UdpSocket) -> io::Result<Vec<u8>> {
+    loop {
+        // An ICMP error does not make the socket readable.
+        let ready = socket.ready(Interest::READABLE | Interest::ERROR).await?;
+        if ready.is_error() {
+            let error = socket.take_error()?;
+            return Err(error.unwrap_or_else(|| io::Error::other("the socket has failed")));
+        }
+        let mut bytes = Vec::with_capacity(DATAGRAM_BYTES_MAX);
+        match socket.try_recv_buf(&mut bytes) {
+            Ok(_) => {
+                // The flow keeps it while the port's send buffer is full.
+                bytes.shrink_to_fit();
+                return Ok(bytes);
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
 async fn carry(
     proxy: &Proxy,
     outer: &UdpSocket,
@@ -109,16 +132,14 @@ async fn carry(
 ) -> io::Result<()> {
     let (target, inner) = proxy.counted(connect(proxy, client))?;
     let (mut checks, mut idle) = (ticks::every(CHECK_EVERY), 0);
-    let mut buffer = Vec::with_capacity(DATAGRAM_BYTES_MAX);
     loop {
-        buffer.clear();
         tokio::select! {
             Some(datagram) = queue.recv() => {
                 inner.send(&datagram.bytes).await?;
             }
-            received = inner.recv_buf(&mut buffer) => {
-                received?;
-                outer.send_to(&buffer, client).await?;
+            reply = receive(&inner) => {
+                let reply = reply?;
+                outer.send_to(&reply, client).await?;
             }
             () = checks.tick() => {
                 idle += 1;
@@ -135,6 +156,26 @@ async fn carry(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_reply_takes_only_its_own_size_and_a_refusal_is_an_error() {
+        let flow = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let backend = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let (from, to) = (flow.local_addr().unwrap(), backend.local_addr().unwrap());
+        flow.connect(to).await.unwrap();
+        for size in [0, 100, 65_507] {
+            backend.send_to(&vec![7; size], from).await.unwrap();
+            let reply = receive(&flow).await.unwrap();
+            assert_eq!((reply.len(), reply.capacity()), (size, size));
+        }
+        // The socket must no longer count as readable, so that only the error wakes it.
+        flow.try_recv(&mut [0]).unwrap_err();
+        // It keeps its port, and the kernel refuses all other senders.
+        backend.connect(to).await.unwrap();
+        flow.send(b"ping").await.unwrap();
+        let error = receive(&flow).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
+    }
 
     #[test]
     fn queued_bytes_stay_within_both_limits_and_are_free_again_afterwards() {
