@@ -437,7 +437,8 @@ fn report(sessions: &Sessions, claims: &Claims, applied: Applied) -> ReportAppli
     report
 }
 
-fn readiness(claims: &mut Claims, changes: Vec<AddressReadiness>) -> Option<Request> {
+fn readiness(claims: &mut Claims, mut changes: Vec<AddressReadiness>) -> Option<Request> {
+    changes.retain(|(address, _)| claims.may_report(*address));
     if changes.is_empty() {
         return None;
     }
@@ -476,6 +477,28 @@ mod tests {
     use clustermesh_api::v1::Refused;
 
     use super::*;
+    use crate::base::state::StoredEndpoint;
+    use crate::fixture::stored_pod;
+
+    fn pod_at(number: u8) -> StoredEndpoint {
+        StoredEndpoint {
+            addresses: vec![IpAddr::from([10, 1, 0, number])],
+            ..stored_pod(&format!("pod-{number}"))
+        }
+    }
+
+    #[test]
+    fn readiness_is_reported_only_while_the_endpoint_is_claimed() {
+        let one = || vec![(IpAddr::from([10, 1, 0, 4]), Vec::new())];
+        let mut claims = Claims::default();
+        assert!(readiness(&mut claims, one()).is_none());
+        claims.update(&[pod_at(4)]);
+        assert_eq!(missing_readiness(&mut claims, one).len(), 1);
+        claims.update(&[]);
+        assert!(readiness(&mut claims, one()).is_none());
+        assert!(missing_readiness(&mut claims, Vec::new).is_empty());
+        assert!(claims.take_lacks_readiness().is_empty());
+    }
 
     #[test]
     fn an_address_that_the_server_does_not_know_holds_up_no_other() {
@@ -484,9 +507,10 @@ mod tests {
             addresses.map(|address| (address, Vec::new())).to_vec()
         };
         let mut claims = Claims::default();
+        claims.sync(&[pod_at(4), pod_at(5)]);
         assert!(readiness(&mut claims, all()).is_some());
         claims.answer(Some(Response::Refused(Refused {
-            request_id: 1,
+            request_id: 2,
             reason: 2,
             message: "node n1 has no endpoint 10.1.0.4".to_owned(),
         })));

@@ -36,7 +36,7 @@ pub struct Claims {
     claimed: HashMap<Attachment, Vec<IpAddr>>,
     stored: HashSet<Attachment>,
     refused: HashSet<Attachment>,
-    /// Addresses in refused reports of readiness. The server did not know one of each report.
+    /// Addresses whose readiness is held back, or was in a refused report.
     lacks_readiness: BTreeSet<IpAddr>,
     /// The last refusal of each object that was logged.
     logged: HashMap<String, String>,
@@ -52,6 +52,16 @@ impl Claims {
     /// Returns a request number for a report of these addresses' readiness.
     pub fn readiness_request(&mut self, addresses: Vec<IpAddr>) -> u64 {
         self.request(Pending::Readiness(addresses))
+    }
+
+    /// Whether the server can take a report of this address's readiness. If not, the report waits as a refused one does:
+    /// the endpoint is either deleted, or its claim is still to come.
+    pub fn may_report(&mut self, address: IpAddr) -> bool {
+        let is_claimed = self.claimed.values().any(|all| all.contains(&address));
+        if !is_claimed {
+            self.lacks_readiness.insert(address);
+        }
+        is_claimed
     }
 
     /// Returns the complete set of endpoints, which is the first message of a session.
