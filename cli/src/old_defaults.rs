@@ -138,7 +138,8 @@ async fn dependents(
             let split = explain::split(client, own).await?;
             let records = policy::records(client, own, split, &BTreeSet::new()).await?;
             let policies = if default == ChangedDefault::StrictPolicyPeers {
-                records.with_loose_peers()
+                let chained = policy::chained_nodes(client, own, split).await?;
+                records.with_loose_peers(!chained.is_empty())
             } else {
                 records.closing_hosts()
             };

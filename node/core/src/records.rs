@@ -125,6 +125,15 @@ impl NodeRecord {
         self.keys.is_empty() == other.keys.is_empty() && *self == rekeyed
     }
 
+    /// The first address of each pod CIDR, if another CNI plugin uses these. Flannel's VXLAN device has it, so the node sends to
+    /// other nodes' pods from it. The server gives it to no pod, so this needs no report of the node.
+    pub fn overlay_addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
+        let has_them =
+            self.is_chained && self.machine_key.is_none() && self.pod_networks.is_empty();
+        let cidrs = self.pod_cidrs.iter().filter(move |_| has_them);
+        cidrs.map(|cidr| cidr.network())
+    }
+
     /// The prefixes that the host routes to it. Backends in the node's own network have its tunnel address.
     pub(crate) fn routed(&self) -> impl Iterator<Item = IpNetwork> + '_ {
         let own = self.underlay.iter().map(|ip| IpNetwork::from(*ip));

@@ -270,9 +270,11 @@ impl World {
             return Some(self.side(&place));
         }
         let mut nodes = self.nodes();
-        let (cluster, node, record) = nodes.find(|(_, _, record)| {
+        let (cluster, node, record) = nodes.find(|(cluster, _, record)| {
             let own = record.underlay.iter().chain(&record.routers);
+            let has_overlay = self.policies.has_strict_peers && ***cluster == *self.cluster();
             own.chain(&record.health).any(|held| *held == address)
+                || (has_overlay && record.overlay_addresses().any(|held| held == address))
         })?;
         // A VM is its workload at each of its addresses.
         let mut places = record

@@ -1,6 +1,7 @@
 //! Nodes: a stable index for each, its place in the node map, and its addresses.
 
 mod duplicates;
+mod overlay;
 mod rekey;
 mod underlay;
 
@@ -374,8 +375,8 @@ impl Model {
             for ip in addresses.filter(|ip| !record.underlay.contains(ip)) {
                 self.drop_underlay(source, *ip, index);
             }
-            let kept: Vec<IpNetwork> = claimed(&record).map(|(ip, _)| ip).collect();
-            for (ip, _) in claimed(&old.record).filter(|(ip, _)| !kept.contains(ip)) {
+            let kept: Vec<IpNetwork> = possible_claims(&record).collect();
+            for ip in possible_claims(&old.record).filter(|ip| !kept.contains(ip)) {
                 self.drop_claim(ip, source, Origin::Node(index));
             }
         }
@@ -477,6 +478,9 @@ impl Model {
             let identity = self.claimed_identity(source, &record, identity);
             self.claim_node_address(source, ip, identity, index);
         }
+        if source == OWN {
+            self.claim_overlay_addresses(&record, index);
+        }
         self.pod_cidrs_changed = true;
         self.nodes_changed = true;
         self.nodes.insert((source, name), record, Some(index));
@@ -500,7 +504,7 @@ impl Model {
         for ip in &node.record.underlay {
             self.drop_underlay(source, *ip, index);
         }
-        for (ip, _) in claimed(&node.record) {
+        for ip in possible_claims(&node.record) {
             self.drop_claim(ip, source, Origin::Node(index));
         }
         if index != NODE_INDEX_LOCAL {
@@ -579,4 +583,10 @@ fn claimed(record: &NodeRecord) -> impl Iterator<Item = (IpNetwork, u32)> + '_ {
         .chain(record.health.iter().map(with(IDENTITY_HEALTH)))
         .chain(record.ingress.iter().map(with(IDENTITY_INGRESS)))
         .chain(cidrs.map(|cidr| (*cidr, IDENTITY_WORLD)))
+}
+
+/// All prefixes that a node with this record may have claimed.
+fn possible_claims(record: &NodeRecord) -> impl Iterator<Item = IpNetwork> + '_ {
+    let overlay = record.overlay_addresses().map(IpNetwork::from);
+    claimed(record).map(|(prefix, _)| prefix).chain(overlay)
 }

@@ -30,14 +30,14 @@ fn is_loose_rule(direction: PolicyType, ports: &[PolicyPort], peers: &[PolicyPee
         })
 }
 
-fn is_loose_side(rule: &CiliumRule, side: &CiliumSide<'_>) -> bool {
+fn is_loose_side(rule: &CiliumRule, side: &CiliumSide<'_>, is_chained: bool) -> bool {
     let has = |entity| side.entities.is_some_and(|all| all.contains(&entity));
     let is_external = has(CiliumEntity::World)
         || side.cidr.is_some()
         || side.cidr_set.is_some()
         || side.names.is_some();
     if side.direction == PolicyType::Ingress {
-        return rule.node_selector.is_some();
+        return rule.node_selector.is_some() || (is_chained && (is_external || side.is_deny));
     }
     let is_broad = !side.names_peers() || has(CiliumEntity::All) || has(CiliumEntity::Cluster);
     is_external
@@ -47,8 +47,9 @@ fn is_loose_side(rule: &CiliumRule, side: &CiliumSide<'_>) -> bool {
 
 impl PolicyRecords {
     /// The policies to review before a cluster adopts strict peers, because they may then allow less.
+    /// `is_chained`: it has chained nodes, whose overlay addresses are then no longer external.
     #[must_use]
-    pub fn with_loose_peers(&self) -> Vec<PolicyRef> {
+    pub fn with_loose_peers(&self, is_chained: bool) -> Vec<PolicyRef> {
         let of_kubernetes = self.policies.iter().filter(|(_, spec)| {
             let mut directions = DIRECTIONS.into_iter().filter(|of| spec.is_for(*of));
             directions.any(|direction| {
@@ -58,7 +59,11 @@ impl PolicyRecords {
         });
         let of_cilium = self.cilium.iter().filter(|(_, rules)| {
             let mut rules = rules.iter();
-            rules.any(|rule| rule.sides().iter().any(|side| is_loose_side(rule, side)))
+            rules.any(|rule| {
+                rule.sides()
+                    .iter()
+                    .any(|side| is_loose_side(rule, side, is_chained))
+            })
         });
         let in_tiers = self.tiers.iter().filter(|(_, spec)| {
             let mut peers = spec.rules(PolicyType::Egress).flat_map(|rule| rule.peers);

@@ -219,6 +219,8 @@ impl<I: IntoIterator<Item = PolicyNode>> From<I> for PolicyNodes {
 pub(super) enum Role {
     Underlay,
     Router,
+    /// See [`NodeRecord::overlay_addresses`].
+    Overlay,
     Health,
     /// See [`NodeRecord::other_addresses`].
     Other,
@@ -238,7 +240,13 @@ pub(super) struct HostAddress {
 impl HostAddress {
     /// Whether it has a node's identity although the ipcache lacks it.
     pub(super) fn is_further(&self) -> bool {
-        self.role == Role::Other && self.identity != IDENTITY_WORLD
+        (self.role == Role::Other && self.identity != IDENTITY_WORLD)
+            || (self.role == Role::Overlay && self.identity == IDENTITY_HOST)
+    }
+
+    /// Whether the host sends to pods from it.
+    pub(super) const fn faces_pods(&self) -> bool {
+        matches!(self.role, Role::Router | Role::Overlay)
     }
 }
 
@@ -297,13 +305,16 @@ impl PolicyNode {
             .other_addresses
             .iter()
             .chain(&record.virtual_addresses);
-        let further = further.map(|ip| HostAddress {
-            ip: *ip,
-            role: Role::Other,
+        let further = further.map(|ip| (*ip, Role::Other));
+        let overlay = record.overlay_addresses().filter(|_| !is_of_peer);
+        let added = further.chain(overlay.map(|ip| (ip, Role::Overlay)));
+        let added = added.map(|(ip, role)| HostAddress {
+            ip,
+            role,
             identity: IDENTITY_REMOTE_NODE,
-            is_its_own: is_its_own(*ip),
+            is_its_own: is_its_own(ip),
         });
-        let addresses = routed.copied().chain(further).collect();
+        let addresses = routed.copied().chain(added).collect();
         let pod_ranges = record.pod_cidrs.iter().chain(&record.pod_networks);
         Self {
             addresses,
@@ -384,8 +395,8 @@ impl PolicyNode {
     /// Addresses from which it sends as a node. `false`: somebody else may have this one.
     fn sources(&self) -> impl Iterator<Item = (IpAddr, bool)> + Clone {
         let addresses = self.addresses.iter();
-        let sources = addresses
-            .filter(|of| matches!(of.role, Role::Underlay | Role::Router) || of.is_further());
+        let sources =
+            addresses.filter(|of| of.role == Role::Underlay || of.faces_pods() || of.is_further());
         sources.map(|of| (of.ip, of.is_its_own && of.identity != IDENTITY_CLAIMED))
     }
 

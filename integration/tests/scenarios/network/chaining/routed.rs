@@ -258,6 +258,34 @@ async fn calico_finds_the_nodes_address(lab: &Lab, model: &Model, client: &Pod) 
     Ok(())
 }
 
+/// The first node sends from the address of `flannel.1`. `target` runs on the second one, and admits only pods so far.
+async fn nodes_are_not_the_world(lab: &Lab, target: &Pod) -> Result<()> {
+    let a = lab.cluster(0);
+    let to = format!("{}:{PORT}", target.address(false)?);
+    let entity = |name: &str| {
+        format!(
+            "apiVersion: cilium.io/v2\nkind: CiliumNetworkPolicy\nmetadata: {{namespace: shop, name: nodes}}\nspec: \
+             {{endpointSelector: {{matchLabels: {{app: web}}}}, ingress: [{{fromEntities: [{name}]}}]}}\n"
+        )
+    };
+    let block = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {namespace: shop, name: all}\nspec: \
+         {podSelector: {matchLabels: {app: web}}, ingress: [{from: [{ipBlock: {cidr: 0.0.0.0/0}}]}]}\n";
+    for (policy, is_allowed) in [
+        (entity("remote-node"), true),
+        (entity("cluster"), true),
+        (entity("world"), false),
+        (block.to_owned(), true),
+    ] {
+        a.apply(&policy).await?;
+        a.wait_converged().await?;
+        Drops::at(a.node(1).bpffs())
+            .check(a.node(0).traffic_command(), &to, is_allowed)
+            .await
+            .context(policy)?;
+    }
+    Ok(())
+}
+
 /// The first model has Calico's plugin.
 async fn scenario(lab: &mut Lab, models: &[Model; 2]) -> Result<()> {
     let (mut pods, mut strangers, mut servers, mut before) = (vec![], vec![], vec![], vec![]);
@@ -300,6 +328,9 @@ async fn scenario(lab: &mut Lab, models: &[Model; 2]) -> Result<()> {
         new.detach_by_conflist().await?;
     }
     policies_are_enforced(lab, &pods, &strangers).await?;
+    if models[0].kind == "canal" {
+        nodes_are_not_the_world(lab, &pods[1]).await?;
+    }
     is_still_open().context("after the adoption")?;
 
     for (index, before) in before.iter().enumerate() {

@@ -1,6 +1,9 @@
 //! Nodes, their addresses, and the pods behind them.
 
+use clustermesh_ebpf_abi::IDENTITY_REMOTE_NODE;
+
 use super::*;
+use crate::records::Defaults;
 
 #[test]
 fn remote_addresses_are_in_the_ipcache_and_own_pods_are_not() {
@@ -307,4 +310,51 @@ fn the_cluster_and_namespace_that_fill_the_ipcache_give_way() {
     assert_eq!(held, [85, 84, 84, 233, 20]);
     assert_eq!(model.actual().ipcache.len(), 510);
     assert_eq!(model.problem_counts()["map-full"], 1_020 - 506);
+}
+
+#[test]
+fn a_chained_neighbour_has_the_first_address_of_its_pod_cidr_only_with_strict_peers() {
+    let chained = |of: &str, host: u8, block: Option<u8>| Change::Node {
+        cluster: cluster(of),
+        name: format!("n{host}").into(),
+        node: block.map(|block| {
+            Box::new(NodeRecord {
+                underlay: vec![[192, 0, 2, host].into()],
+                pod_cidrs: vec![format!("10.1.{block}.0/24").parse().unwrap()],
+                is_chained: true,
+                ..NodeRecord::default()
+            })
+        }),
+    };
+    let strict = |is_strict: bool| {
+        let mut change = config("east", 1);
+        if let Change::Cluster {
+            config: Some(own), ..
+        } = &mut change
+        {
+            own.defaults = Defaults::new(|_| is_strict);
+        }
+        change
+    };
+    let mut model = listed(vec![config("west", 2)], Tables::default());
+    for (change, expected) in [
+        (chained("east", 2, Some(2)), None),
+        (strict(true), Some(2)),
+        (chained("west", 21, Some(4)), Some(2)),
+        (chained("east", 2, Some(3)), Some(3)),
+        (strict(false), None),
+        (strict(true), Some(3)),
+        (chained("east", 2, None), None),
+    ] {
+        model.apply(change);
+        settle(&mut model);
+        for block in 2..=4_u8 {
+            let entry = model
+                .actual()
+                .ipcache
+                .get(&host_key([10, 1, block, 0].into()));
+            let wanted = (expected == Some(block)).then_some(IDENTITY_REMOTE_NODE);
+            assert_eq!(entry.map(|of| of.identity), wanted, "{block}, {expected:?}");
+        }
+    }
 }

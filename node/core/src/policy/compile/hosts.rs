@@ -2,7 +2,7 @@
 //!
 //! | the rule | also holds for |
 //! |---|---|
-//! | has the underlay address in a range | the router address, from which the host sends to pods |
+//! | has the underlay address in a range | the router and overlay addresses, from which the host sends to pods |
 //! | has it in an `except` of a range | none of the host's addresses in that range |
 //! | selects a VM as receiver | its underlay addresses |
 //! | denies egress to the host | all its addresses, of both families |
@@ -63,12 +63,12 @@ impl Rule {
         let is_egress = self.direction == PolicyType::Egress;
         let mut meant = node.underlay().filter(|own| self.has_in_ranges(*own));
         if is_deny {
-            return (is_egress || address.role == Role::Router) && meant.next().is_some();
+            return (is_egress || address.faces_pods()) && meant.next().is_some();
         }
         // A permission stays within the family, unless the host's underlay lacks that.
         let is_of_family = |own: IpAddr| own.is_ipv4() == address.ip.is_ipv4();
         let mut holes = self.blocks.iter().flat_map(|(_, holes)| holes);
-        address.role == Role::Router
+        address.faces_pods()
             && meant.any(|own| is_of_family(own) || !node.underlay().any(is_of_family))
             && !(is_egress && holes.any(|hole| hole.contains(address.ip)))
     }
@@ -89,9 +89,9 @@ impl Rule {
         match address.role {
             Role::Underlay => is_workload,
             Role::Health => is_workload && is_deny,
-            Role::Other if node.is_local() => names(IDENTITY_HOST),
+            Role::Other | Role::Overlay if node.is_local() => names(IDENTITY_HOST),
             Role::Other => is_deny && !address.is_further() && names(IDENTITY_REMOTE_NODE),
-            Role::Router => false,
+            Role::Router | Role::Overlay => false,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use clustermesh_ebpf_abi::IDENTITY_HOST;
 use serde_json::{Value, json};
 
 use super::published::{OP, WEB, records};
@@ -108,7 +109,11 @@ fn check(kind: &str, spec: &Value, strict: &str, old: &str) {
     assert_eq!(reached(&in_mesh(&policies, false)), old, "old: {spec}");
     let is_kept = |name: &str| strict.split(' ').any(|kept| kept == name);
     if !old.split_whitespace().all(is_kept) {
-        assert_eq!(policies.with_loose_peers().len(), 1, "not listed: {spec}");
+        assert_eq!(
+            policies.with_loose_peers(false).len(),
+            1,
+            "not listed: {spec}"
+        );
     }
 }
 
@@ -328,4 +333,57 @@ fn a_denial_of_pods_holds_at_a_disputed_address() {
         compiled.tables.passes(&attempt, [10, 1, 2, 9].into())
     });
     assert_eq!(passes, [true, false, false]);
+}
+
+#[test]
+fn rules_mean_a_chained_node_at_the_first_address_of_its_pod_cidr() {
+    let chained = |n: u8| {
+        let record = NodeRecord {
+            underlay: vec![[192, 0, 1, n].into()],
+            pod_cidrs: vec![format!("10.1.{n}.0/24").parse().unwrap()],
+            is_chained: true,
+            ..NodeRecord::default()
+        };
+        let found = PolicyNode::new("east", &format!("n{n}"), &record, |_| true);
+        found.into_strict(&record, false, |_| true)
+    };
+    let cilium = |rule: Value| {
+        let spec = json!({"endpointSelector": {}, "ingress": [rule]});
+        records("CiliumNetworkPolicy", &spec)
+    };
+    let entity = |name: &str| cilium(json!({"fromEntities": [name]}));
+    let named = |name: &str| {
+        cilium(json!({"fromNodes": [{"matchLabels": {"kubernetes.io/hostname": name}}]}))
+    };
+    let block = |cidr: &str| {
+        let spec = json!({"podSelector": {}, "ingress": [{"from": [{"ipBlock": {"cidr": cidr}}]}]});
+        records("NetworkPolicy", &spec)
+    };
+    let attempt = Attempt {
+        direction: PolicyType::Ingress,
+        own: WEB,
+        other: IDENTITY_REMOTE_NODE,
+        protocol: 6,
+        port: 443,
+    };
+    for (name, policies, is_admitted) in [
+        ("remote-node", entity("remote-node"), true),
+        ("API server", entity("kube-apiserver"), true),
+        ("world", entity("world"), false),
+        ("its name", named("n2"), true),
+        ("another name", named("n1"), false),
+        ("all addresses", block("0.0.0.0/0"), true),
+        ("pod range", block("10.1.0.0/16"), true),
+        ("nodes' network", block("192.0.1.0/24"), true),
+        ("another network", block("198.51.100.0/24"), false),
+    ] {
+        let mut all = in_mesh(&policies, true);
+        all.nodes = [chained(1).into_local(), chained(2), node(2, 1, true)].into();
+        let tables = all.compile(&[WEB].into(), ROOM, &HashMap::new()).tables;
+        let passes = tables.passes(&attempt, IpAddr::from([10, 1, 2, 0]));
+        assert_eq!(passes, is_admitted, "{name}");
+        assert_eq!(all.further_identity([10, 1, 1, 0].into()), IDENTITY_HOST);
+    }
+    let listed = [false, true].map(|is_chained| entity("world").with_loose_peers(is_chained).len());
+    assert_eq!(listed, [0, 1]);
 }
