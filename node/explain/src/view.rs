@@ -85,6 +85,13 @@ pub(super) fn model(world: &World, node: &str, underlay: Vec<IpAddr>) -> Model {
     if let Some(block) = world.own_node(node).and_then(|own| own.srv6_block) {
         model.set_srv6(block);
     }
+    // Across a NAT, two nodes with devices encrypt whatever their settings say.
+    let own_keys = world.own_node(node).into_iter().flat_map(|own| &own.keys);
+    let devices = WireguardState {
+        own_keys: own_keys.map(|of| of.key).collect(),
+        ..WireguardState::default()
+    };
+    model.set_wireguard(devices.clone());
     model.set_dead_nodes(&world.dead_nodes(node));
     for change in &world.changes {
         if !matches!(change, Change::Workload { .. }) {
@@ -99,7 +106,7 @@ pub(super) fn model(world: &World, node: &str, underlay: Vec<IpAddr>) -> Model {
     let peers = model.wireguard_peers().into_iter();
     model.set_wireguard(WireguardState {
         peers: peers.map(|peer| (peer.key.key, ready)).collect(),
-        ..WireguardState::default()
+        ..devices
     });
     model
 }
