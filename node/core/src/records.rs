@@ -125,13 +125,22 @@ impl NodeRecord {
         self.keys.is_empty() == other.keys.is_empty() && *self == rekeyed
     }
 
-    /// The first address of each pod CIDR, if another CNI plugin uses these. Flannel's VXLAN device has it, so the node sends to
-    /// other nodes' pods from it. The server gives it to no pod, so this needs no report of the node.
+    /// The addresses of the first CNI plugin's tunnel devices, from which the node sends to other nodes' pods.
+    ///
+    /// Flannel takes the first address of the pod CIDR, which the server gives to no pod. Calico's IPAM takes any of a pod network, so
+    /// only the node's report names it. The node could claim the same address for a pod.
     pub fn overlay_addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
-        let has_them =
-            self.is_chained && self.machine_key.is_none() && self.pod_networks.is_empty();
-        let cidrs = self.pod_cidrs.iter().filter(move |_| has_them);
-        cidrs.map(|cidr| cidr.network())
+        let has = |all: &[IpNetwork], ip: &IpAddr| all.iter().any(|of| of.contains(*ip));
+        let cidrs = self
+            .pod_cidrs
+            .iter()
+            .filter(|_| self.pod_networks.is_empty());
+        // In a VPC, such an address is a VIP on the nodes' network.
+        let reported = self.virtual_addresses.iter().copied();
+        let reported =
+            reported.filter(move |ip| has(&self.pod_networks, ip) && !has(&self.node_networks, ip));
+        let all = cidrs.map(|cidr| cidr.network()).chain(reported);
+        all.filter(|_| self.is_chained && self.machine_key.is_none())
     }
 
     /// The prefixes that the host routes to it. Backends in the node's own network have its tunnel address.

@@ -53,6 +53,8 @@ struct AddressClaim {
     source: SourceId,
     identity: u32,
     origin: Origin,
+    /// A node's overlay address. The first plugin may have given it to a pod since, whose record then counts.
+    is_overlay: bool,
 }
 
 impl Claim for AddressClaim {
@@ -69,6 +71,7 @@ impl Claim for AddressClaim {
     }
     fn rank(&self) -> u8 {
         match self.origin {
+            Origin::Node(_) if self.is_overlay => 2,
             Origin::Node(_) => 0,
             Origin::Record(_) => 1,
         }
@@ -138,6 +141,7 @@ impl Model {
             source,
             identity: owner.identity,
             origin: Origin::Record(owner.host),
+            is_overlay: false,
         };
         let replaced = self.addresses.claims.insert(key, claim);
         if replaced == Some(claim) {
@@ -204,12 +208,26 @@ impl Model {
         identity: u32,
         index: u32,
     ) {
-        let key = ipcache_key(prefix);
         let claim = AddressClaim {
             source,
             identity,
             origin: Origin::Node(index),
+            is_overlay: false,
         };
+        self.add_claim(ipcache_key(prefix), claim);
+    }
+
+    pub(super) fn claim_overlay_address(&mut self, address: IpAddr, index: u32) {
+        let claim = AddressClaim {
+            source: OWN,
+            identity: IDENTITY_REMOTE_NODE,
+            origin: Origin::Node(index),
+            is_overlay: true,
+        };
+        self.add_claim(host_key(address), claim);
+    }
+
+    fn add_claim(&mut self, key: IpcacheKey, claim: AddressClaim) {
         self.remote_pods.note(&key);
         if self.addresses.claims.insert(key, claim) != Some(claim) {
             self.resolve_address(key);
@@ -226,6 +244,7 @@ impl Model {
             source,
             identity: 0,
             origin,
+            is_overlay: false,
         };
         if let Some(removed) = self.addresses.claims.remove(&key, &claimant) {
             if let Origin::Record(host) = removed.origin {

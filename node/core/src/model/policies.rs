@@ -420,8 +420,9 @@ impl Model {
         nodes: impl Iterator<Item = (&'a (SourceId, Box<str>), &'a Node)>,
     ) -> impl Iterator<Item = PolicyNode> {
         let is_strict = self.policies.records.has_strict_peers;
-        let is_further = |of: &NodeRecord, ip: IpAddr| {
-            of.other_addresses.contains(&ip) || of.virtual_addresses.contains(&ip)
+        let is_further = move |of: &NodeRecord, ip: IpAddr| {
+            (of.other_addresses.contains(&ip) || of.virtual_addresses.contains(&ip))
+                && !(is_strict && of.overlay_addresses().any(|held| held == ip))
         };
         // Many nodes may have one address, such as that of a container bridge. Packets for it stay on this one.
         let own = self

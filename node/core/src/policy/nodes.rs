@@ -305,6 +305,7 @@ impl PolicyNode {
             .other_addresses
             .iter()
             .chain(&record.virtual_addresses);
+        let further = further.filter(|ip| !record.overlay_addresses().any(|held| held == **ip));
         let further = further.map(|ip| (*ip, Role::Other));
         let overlay = record.overlay_addresses().filter(|_| !is_of_peer);
         let added = further.chain(overlay.map(|ip| (ip, Role::Overlay)));

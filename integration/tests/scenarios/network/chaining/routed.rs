@@ -258,7 +258,7 @@ async fn calico_finds_the_nodes_address(lab: &Lab, model: &Model, client: &Pod) 
     Ok(())
 }
 
-/// The first node sends from the address of `flannel.1`. `target` runs on the second one, and admits only pods so far.
+/// The first node sends from the address of its overlay device. `target` runs on the second one, and admits only pods so far.
 async fn nodes_are_not_the_world(lab: &Lab, target: &Pod) -> Result<()> {
     let a = lab.cluster(0);
     let to = format!("{}:{PORT}", target.address(false)?);
@@ -328,9 +328,7 @@ async fn scenario(lab: &mut Lab, models: &[Model; 2]) -> Result<()> {
         new.detach_by_conflist().await?;
     }
     policies_are_enforced(lab, &pods, &strangers).await?;
-    if models[0].kind == "canal" {
-        nodes_are_not_the_world(lab, &pods[1]).await?;
-    }
+    nodes_are_not_the_world(lab, &pods[1]).await?;
     is_still_open().context("after the adoption")?;
 
     for (index, before) in before.iter().enumerate() {

@@ -1,6 +1,6 @@
 //! The ipcache entries of [`NodeRecord::overlay_addresses`]. Released versions count these as `world`, so they need strict peers.
 
-use clustermesh_ebpf_abi::{IDENTITY_REMOTE_NODE, NODE_INDEX_LOCAL};
+use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
 
 use crate::model::Model;
 use crate::model::addresses::Origin;
@@ -12,7 +12,7 @@ impl Model {
     pub(super) fn claim_overlay_addresses(&mut self, record: &NodeRecord, index: u32) {
         for ip in record.overlay_addresses() {
             if self.policies().has_strict_peers {
-                self.claim_node_address(OWN, ip.into(), IDENTITY_REMOTE_NODE, index);
+                self.claim_overlay_address(ip, index);
             } else {
                 self.drop_claim(ip.into(), OWN, Origin::Node(index));
             }

@@ -358,3 +358,51 @@ fn a_chained_neighbour_has_the_first_address_of_its_pod_cidr_only_with_strict_pe
         }
     }
 }
+
+#[test]
+fn a_reported_tunnel_address_counts_only_in_a_pod_network_and_until_a_pod_has_it() {
+    let (tunnel, vip, outside) = ("10.1.7.9", "10.1.200.9", "198.51.100.9");
+    let mut strict = config("east", 1);
+    if let Change::Cluster {
+        config: Some(own), ..
+    } = &mut strict
+    {
+        own.defaults = Defaults::new(|_| true);
+    }
+    let calico = |host: u8, reported: &[&str]| Change::Node {
+        cluster: cluster("east"),
+        name: format!("n{host}").into(),
+        node: Some(Box::new(NodeRecord {
+            underlay: vec![[192, 0, 2, host].into()],
+            pod_networks: vec!["10.1.0.0/16".parse().unwrap()],
+            node_networks: vec!["10.1.200.0/24".parse().unwrap()],
+            virtual_addresses: reported.iter().map(|ip| parse(ip)).collect(),
+            is_chained: true,
+            ..NodeRecord::default()
+        })),
+    };
+    let mut model = listed(vec![strict, calico(3, &[])], Tables::default());
+    let identity = (1 << 16) + 300;
+    for (change, expected) in [
+        (
+            calico(2, &[tunnel, vip, outside]),
+            Some(IDENTITY_REMOTE_NODE),
+        ),
+        (pod("east", tunnel, identity, "192.0.2.3"), Some(identity)),
+        (calico(2, &[]), Some(identity)),
+        (calico(2, &[tunnel]), Some(identity)),
+        (no_pod("east", tunnel), Some(IDENTITY_REMOTE_NODE)),
+        (calico(2, &[]), None),
+    ] {
+        model.apply(change);
+        settle(&mut model);
+        let found = |ip| {
+            model
+                .actual()
+                .ipcache
+                .get(&host_key(parse(ip)))
+                .map(|of| of.identity)
+        };
+        assert_eq!([tunnel, vip, outside].map(found), [expected, None, None]);
+    }
+}
