@@ -125,7 +125,8 @@ fn three_replicas_need_three_nodes_that_take_the_server() {
 #[test]
 fn a_living_plugin_is_never_replaced_unasked() {
     let mut node = with_cidrs(&["10.1.0.0/24"]);
-    node["status"] = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+    node["status"] = json!({"conditions": [{"type": "Ready", "status": "True"}],
+        "addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]});
     let mut found = survey(&[node]);
     let notes = |found: &Survey| {
         choose(found, &json!({"image": "x"}))
