@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::cluster::KubeCluster;
 use super::modes::until_answered;
 use super::rows::{self, CLIENT, PRODUCT_NAMESPACE, REQUESTS, ask_until, service_address};
-use super::{Scene, family, nat};
+use super::{Scene, family, install, nat};
 use crate::demo::Measured;
 use crate::lab::host::run;
 use crate::scenario::behind_nat::ENTRY;
@@ -63,6 +63,13 @@ pub(super) async fn git(scene: &mut Scene) -> Result<Measured> {
 
     of_a["peers"]["b"] = Value::Null;
     on_chart(scene, 0, "apply", &of_a).await?;
+    // A connection that is open at that moment would wait for longer than the row does.
+    until("A has removed its peer", || async {
+        let status = install::json(&scene.tools, a, "status --wait").await?;
+        let peers = status["peers"].as_array().context("no list of peers")?;
+        Ok(peers.is_empty().then_some(()))
+    })
+    .await?;
     let is_alone = |report: &Value| report["by_name"]["a"] == REQUESTS;
     ask_until(a, CLIENT, &service_address(a, "web").await?, is_alone).await?;
 
