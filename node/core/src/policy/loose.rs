@@ -20,13 +20,21 @@ fn names_https(ports: &[PolicyPort]) -> bool {
     !ports.is_empty() && is_port_of(ports, &attempt)
 }
 
-fn is_loose_rule(direction: PolicyType, ports: &[PolicyPort], peers: &[PolicyPeer]) -> bool {
+fn is_loose_rule(
+    direction: PolicyType,
+    ports: &[PolicyPort],
+    peers: &[PolicyPeer],
+    is_chained: bool,
+) -> bool {
     let is_egress = direction == PolicyType::Egress;
     let mut blocks = peers.iter().filter_map(|of| of.ip_block.as_ref()?.ranges());
     (is_egress && peers.is_empty() && names_https(ports))
         || blocks.any(|(whole, holes)| {
             let is_single = whole.prefix() == if whole.is_ipv4() { 32 } else { 128 };
-            whole.prefix() == 0 || !holes.is_empty() || (is_egress && !is_single)
+            whole.prefix() == 0
+                || !holes.is_empty()
+                || (is_egress && !is_single)
+                || (is_chained && !is_egress)
         })
 }
 
@@ -37,7 +45,10 @@ fn is_loose_side(rule: &CiliumRule, side: &CiliumSide<'_>, is_chained: bool) -> 
         || side.cidr_set.is_some()
         || side.names.is_some();
     if side.direction == PolicyType::Ingress {
-        return rule.node_selector.is_some() || (is_chained && (is_external || side.is_deny));
+        let names_nodes =
+            side.nodes.is_some() || (side.entities.is_some() && !has(CiliumEntity::All));
+        return rule.node_selector.is_some()
+            || (is_chained && (is_external || names_nodes || side.is_deny));
     }
     let is_broad = !side.names_peers() || has(CiliumEntity::All) || has(CiliumEntity::Cluster);
     is_external
@@ -47,14 +58,14 @@ fn is_loose_side(rule: &CiliumRule, side: &CiliumSide<'_>, is_chained: bool) -> 
 
 impl PolicyRecords {
     /// The policies to review before a cluster adopts strict peers, because they may then allow less.
-    /// `is_chained`: it has chained nodes, whose overlay addresses are then no longer external.
+    /// `is_chained`: it has chained nodes, whose overlay addresses are then no longer external. Rules for nodes then allow more.
     #[must_use]
     pub fn with_loose_peers(&self, is_chained: bool) -> Vec<PolicyRef> {
         let of_kubernetes = self.policies.iter().filter(|(_, spec)| {
             let mut directions = DIRECTIONS.into_iter().filter(|of| spec.is_for(*of));
             directions.any(|direction| {
                 let mut rules = spec.rules(direction);
-                rules.any(|(ports, peers)| is_loose_rule(direction, ports, peers))
+                rules.any(|(ports, peers)| is_loose_rule(direction, ports, peers, is_chained))
             })
         });
         let of_cilium = self.cilium.iter().filter(|(_, rules)| {

@@ -384,6 +384,9 @@ fn rules_mean_a_chained_node_at_the_first_address_of_its_pod_cidr() {
         assert_eq!(passes, is_admitted, "{name}");
         assert_eq!(all.further_identity([10, 1, 1, 0].into()), IDENTITY_HOST);
     }
-    let listed = [false, true].map(|is_chained| entity("world").with_loose_peers(is_chained).len());
-    assert_eq!(listed, [0, 1]);
+    for (name, expected) in [("world", [0, 1]), ("cluster", [0, 1]), ("all", [0, 0])] {
+        let listed =
+            [false, true].map(|is_chained| entity(name).with_loose_peers(is_chained).len());
+        assert_eq!(listed, expected, "{name}");
+    }
 }
