@@ -71,6 +71,8 @@ pub(super) struct Nodes {
     pub(super) own_zone: Zone,
     /// Another CNI plugin attaches this node's pods.
     pub(super) is_chained: bool,
+    /// This node has an overlay address, by its own record.
+    has_overlay: bool,
     /// This node routes by SRv6.
     pub(super) srv6_block: Option<ipnetwork::Ipv6Network>,
     next_index: u32,
@@ -327,6 +329,7 @@ impl Model {
             self.follow_own_record(own);
             self.follow_own_networks(own);
             self.follow_own_pod_cidr(own);
+            self.follow_own_overlay(own);
             self.set_own_zone(own.map(|of| of.zone).unwrap_or_default());
         } else if source == OWN {
             self.nodes.note_further(&name, node.as_deref());
@@ -393,6 +396,9 @@ impl Model {
             // Claimed so that no other cluster can have them; local claims give no entry.
             for (ip, identity) in claimed(&record) {
                 self.claim_node_address(OWN, ip, identity, NODE_INDEX_LOCAL);
+            }
+            for ip in record.overlay_addresses() {
+                self.claim_node_address(OWN, ip.into(), IDENTITY_REMOTE_NODE, NODE_INDEX_LOCAL);
             }
             self.nodes
                 .insert((source, name), record, Some(NODE_INDEX_LOCAL));

@@ -360,7 +360,7 @@ fn a_chained_neighbour_has_the_first_address_of_its_pod_cidr_only_with_strict_pe
 }
 
 #[test]
-fn a_reported_tunnel_address_counts_only_in_a_pod_network_and_until_a_pod_has_it() {
+fn a_reported_tunnel_address_counts_only_behind_an_overlay_and_until_a_pod_has_it() {
     let (tunnel, vip, outside) = ("10.1.7.9", "10.1.200.9", "198.51.100.9");
     let mut strict = config("east", 1);
     if let Change::Cluster {
@@ -371,7 +371,7 @@ fn a_reported_tunnel_address_counts_only_in_a_pod_network_and_until_a_pod_has_it
     }
     let calico = |host: u8, reported: &[&str]| Change::Node {
         cluster: cluster("east"),
-        name: format!("n{host}").into(),
+        name: format!("e{host}").into(),
         node: Some(Box::new(NodeRecord {
             underlay: vec![[192, 0, 2, host].into()],
             pod_networks: vec!["10.1.0.0/16".parse().unwrap()],
@@ -384,10 +384,11 @@ fn a_reported_tunnel_address_counts_only_in_a_pod_network_and_until_a_pod_has_it
     let mut model = listed(vec![strict, calico(3, &[])], Tables::default());
     let identity = (1 << 16) + 300;
     for (change, expected) in [
-        (
-            calico(2, &[tunnel, vip, outside]),
-            Some(IDENTITY_REMOTE_NODE),
-        ),
+        // The first one is this node, which has no tunnel at first.
+        (calico(1, &[vip]), None),
+        (calico(2, &[tunnel, vip, outside]), None),
+        (calico(1, &[tunnel]), None),
+        (calico(1, &["10.1.6.9"]), Some(IDENTITY_REMOTE_NODE)),
         (pod("east", tunnel, identity, "192.0.2.3"), Some(identity)),
         (calico(2, &[]), Some(identity)),
         (calico(2, &[tunnel]), Some(identity)),
