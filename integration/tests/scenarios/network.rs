@@ -2,7 +2,7 @@
 
 mod alone;
 mod black_hole;
-mod chaining;
+pub mod chaining;
 mod cilium;
 mod cloud;
 mod cnitool;

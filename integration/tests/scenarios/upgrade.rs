@@ -2,6 +2,7 @@
 //! read.
 
 mod agents;
+mod chaining;
 mod daemons;
 mod interfaces;
 mod nat;

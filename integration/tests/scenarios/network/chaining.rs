@@ -14,6 +14,7 @@ use clustermesh_integration::lab::host::{ip_batch, netns_path, run};
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::pod::conflist::{CONF_DIR, RESULTS_DIR};
+use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::tap::in_netns;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::{
@@ -30,7 +31,7 @@ use crate::verdict::Drops;
 const FIRST_FILE: &str = "10-first.conflist";
 const SERVICE: &str = "apiVersion: clustermesh.io/v1\nkind: Service\nmetadata: {namespace: shop, name: web, annotations: \
      {service.cilium.io/global: \"true\"}}\nspec: {selector: {app: web}, ports: [{name: http, port: 80, targetPort: 8080}]}\n";
-const POLICY: &str = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {namespace: shop, name: web}\nspec: \
+pub const POLICY: &str = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {namespace: shop, name: web}\nspec: \
      {podSelector: {matchLabels: {app: web}}, ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]}\n---\n\
      apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {namespace: shop, name: mute}\nspec: \
      {podSelector: {matchLabels: {app: mute}}, policyTypes: [Egress]}\n";
@@ -57,7 +58,7 @@ fn write_first_plugin(node: &Node, index: usize, mtu: u32) -> Result<()> {
     Ok(std::fs::write(dir.join(FIRST_FILE), list.to_string())?)
 }
 
-async fn start_pod(node: &Node, name: &str) -> Result<Pod> {
+pub async fn start_pod(node: &Node, name: &str) -> Result<Pod> {
     let mut pod = node.prepare_pod(NAMESPACE, name).await?;
     pod.attach_by_conflist().await?;
     Ok(pod)
@@ -93,7 +94,7 @@ async fn until_status(node: &Node, what: &str, is_so: impl Fn(&Value) -> bool) -
     .await
 }
 
-async fn until_endpoints(node: &Node, count: usize) -> Result<()> {
+pub async fn until_endpoints(node: &Node, count: usize) -> Result<()> {
     until_status(node, "the server has the node's pods", |status| {
         let all = status["endpoints"].as_array();
         all.is_some_and(|all| all.len() == count && all.iter().all(|of| of["registered"] == true))
@@ -125,7 +126,7 @@ async fn install_first_plugin(lab: &mut Lab) -> Result<()> {
     Ok(())
 }
 
-async fn policies_are_enforced(lab: &Lab, pods: &[Pod], strangers: &[Pod]) -> Result<()> {
+pub async fn policies_are_enforced(lab: &Lab, pods: &[Pod], strangers: &[Pod]) -> Result<()> {
     let a = lab.cluster(0);
     a.apply(POLICY).await?;
     a.wait_converged().await?;
@@ -144,7 +145,7 @@ async fn policies_are_enforced(lab: &Lab, pods: &[Pod], strangers: &[Pod]) -> Re
 }
 
 /// The copy follows the first plugin's file, and outlasts a damaged one. A new pod has its policy from the start.
-async fn new_pods_are_chained(lab: &Lab, server: &Pod) -> Result<()> {
+pub async fn new_pods_are_chained(lab: &Lab, server: &Pod) -> Result<()> {
     let (a, node) = (lab.cluster(0), lab.cluster(0).node(0));
     let dir = node.folder().join(CONF_DIR);
     // The agent sees this pod's result before the server knows the pod, and cannot enter its namespace.
@@ -194,52 +195,92 @@ async fn new_pods_are_chained(lab: &Lab, server: &Pod) -> Result<()> {
     until_endpoints(node, 2).await
 }
 
-async fn scenario(lab: &mut Lab) -> Result<()> {
-    install_first_plugin(lab).await?;
-    let (mut pods, mut strangers, mut servers, mut before) = (vec![], vec![], vec![], vec![]);
-    for node in lab.cluster(0).nodes() {
-        pods.push(start_pod(node, &format!("a-{}", node.name())).await?);
-        strangers.push(start_pod(node, &format!("other-{}", node.name())).await?);
-        before.push(state_of(node).await?);
-    }
-    ensure!(
-        pods[0].address(false)? == "10.1.7.2",
-        "a node's health address elsewhere"
-    );
-    for pod in &pods {
-        servers.push(serve(pod, "serve").await?);
-    }
-    let streams = Streams::begin(&pods).await?;
-    let (mut watcher, mut watched) = idle_connection(&pods[0], &strangers[1])?;
+pub struct Scene {
+    /// The Service's backends, one on each node.
+    pub pods: Vec<Pod>,
+    /// Pods that the policy does not admit, one on each node of cluster A.
+    pub strangers: Vec<Pod>,
+    servers: Vec<Process>,
+    before: Vec<String>,
+}
 
-    lab.start().await?;
-    let (a, b) = (lab.cluster(0), lab.cluster(1));
-    for (pod, other) in pods.iter().zip(&strangers) {
-        a.apply(&(workload(pod.name(), "web") + &workload(other.name(), "other")))
-            .await?;
-    }
-    for node in b.nodes() {
-        let name = format!("b-{}", node.name());
-        b.apply(&workload(&name, "web")).await?;
-        let pod = node.add_pod(NAMESPACE, &name).await?;
-        servers.push(serve(&pod, "serve").await?);
-        pods.push(pod);
-    }
-    for node in a.nodes() {
-        until_endpoints(node, 2).await?;
-    }
-    for cluster in [a, b] {
-        cluster.apply(SERVICE).await?;
-        for node in cluster.nodes() {
-            until_traffic(node, "encrypted", 2).await?;
+impl Scene {
+    /// Starts cluster A's pods with the first plugin alone.
+    pub async fn without_mesh(lab: &mut Lab) -> Result<Self> {
+        install_first_plugin(lab).await?;
+        let (mut pods, mut strangers, mut servers, mut before) = (vec![], vec![], vec![], vec![]);
+        for node in lab.cluster(0).nodes() {
+            pods.push(start_pod(node, &format!("a-{}", node.name())).await?);
+            strangers.push(start_pod(node, &format!("other-{}", node.name())).await?);
+            before.push(state_of(node).await?);
         }
+        ensure!(
+            pods[0].address(false)? == "10.1.7.2",
+            "a node's health address elsewhere"
+        );
+        for pod in &pods {
+            servers.push(serve(pod, "serve").await?);
+        }
+        Ok(Self {
+            pods,
+            strangers,
+            servers,
+            before,
+        })
     }
-    for cluster in [a, b] {
-        cluster.wait_converged().await?;
+
+    /// Starts Clustermesh, which adopts these pods and shares the Service with cluster B.
+    pub async fn join(&mut self, lab: &mut Lab) -> Result<()> {
+        lab.start().await?;
+        let (a, b) = (lab.cluster(0), lab.cluster(1));
+        for (pod, other) in self.pods.iter().zip(&self.strangers) {
+            a.apply(&(workload(pod.name(), "web") + &workload(other.name(), "other")))
+                .await?;
+        }
+        for node in b.nodes() {
+            let name = format!("b-{}", node.name());
+            b.apply(&workload(&name, "web")).await?;
+            let pod = node.add_pod(NAMESPACE, &name).await?;
+            self.servers.push(serve(&pod, "serve").await?);
+            self.pods.push(pod);
+        }
+        for node in a.nodes() {
+            until_endpoints(node, 2).await?;
+        }
+        for cluster in [a, b] {
+            cluster.apply(SERVICE).await?;
+            for node in cluster.nodes() {
+                until_traffic(node, "encrypted", 2).await?;
+            }
+        }
+        for cluster in [a, b] {
+            cluster.wait_converged().await?;
+        }
+        // Strict mode drops whatever would cross between the clusters in clear.
+        all_reach_all(&self.pods).await?;
+        all_backends_answer(lab, &self.pods).await
     }
-    // Strict mode drops whatever would cross between the clusters in clear.
-    all_reach_all(&pods).await?;
-    all_backends_answer(lab, &pods).await?;
+
+    /// Removes Clustermesh from cluster A's nodes, and checks that they are as before.
+    pub async fn leave(&self, lab: &mut Lab) -> Result<()> {
+        for (index, before) in self.before.iter().enumerate() {
+            let node = lab.cluster_mut(0).node_mut(index);
+            node.stop_agent(Signal::SIGTERM).await?;
+            node.cleanup().await?;
+            let after = state_of(node).await?;
+            ensure!(after == *before, "before:\n{before}\nafter:\n{after}");
+        }
+        Ok(())
+    }
+}
+
+async fn scenario(lab: &mut Lab) -> Result<()> {
+    let mut scene = Scene::without_mesh(lab).await?;
+    let streams = Streams::begin(&scene.pods).await?;
+    let (mut watcher, mut watched) = idle_connection(&scene.pods[0], &scene.strangers[1])?;
+
+    scene.join(lab).await?;
+    let (a, pods, strangers) = (lab.cluster(0), &scene.pods, &scene.strangers);
     for (pod, resolver) in [(&pods[0], "10.1.7.1:53"), (&pods[0], "10.1.8.1:53")] {
         let name = "web.shop.svc.clusterset.local";
         let answers = pod
@@ -262,7 +303,7 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
     let seconds = WAIT_SECONDS.parse()?;
     let ping = async || pods[0].ping_within(to, seconds).await.map(drop);
     a.node(1).flow_record(is_wanted, ping).await?;
-    policies_are_enforced(lab, &pods, &strangers).await?;
+    policies_are_enforced(lab, pods, strangers).await?;
     let to_v6 = format!("[{}]:{PORT}", pods[1].address(true)?);
     Drops::at(a.node(1).bpffs())
         .check_pod(&strangers[0], &to_v6, false)
@@ -281,13 +322,7 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
         .check_pod(&strangers[0], &to, false)
         .await?;
 
-    for (index, before) in before.iter().enumerate() {
-        let node = lab.cluster_mut(0).node_mut(index);
-        node.stop_agent(Signal::SIGTERM).await?;
-        node.cleanup().await?;
-        let after = state_of(node).await?;
-        ensure!(after == *before, "before:\n{before}\nafter:\n{after}");
-    }
+    scene.leave(lab).await?;
     Drops::at(lab.cluster(1).node(0).bpffs())
         .check_pod(&strangers[0], &to, true)
         .await?;

@@ -126,7 +126,7 @@ async fn vip(cluster: &Cluster, service: &str) -> Result<String> {
     Ok(SocketAddr::new(address.parse()?, 80).to_string())
 }
 
-async fn upgrade_agents(cluster: &mut Cluster, today: &Path) -> Result<()> {
+pub async fn upgrade_agents(cluster: &mut Cluster, today: &Path) -> Result<()> {
     cluster.set_programs(today);
     for index in 0..2 {
         let node = cluster.node_mut(index);
