@@ -48,7 +48,7 @@ Exit codes:
 
 /// Operate a mesh of clusters.
 #[derive(Debug, Parser)]
-#[command(name = "clustermesh", version, after_help = EXIT_CODES, propagate_version = true)]
+#[command(name = "clustermesh", version = clustermesh_process::release::description(), after_help = EXIT_CODES, propagate_version = true)]
 pub struct Cli {
     #[command(flatten)]
     pub global: GlobalArgs,

@@ -200,7 +200,7 @@ impl Dump {
 fn contents(time: &str, dump: &Dump) -> (String, Vec<u8>) {
     let mut text = format!(
         "Made {time} by clustermesh {}.\n\nInside:\n",
-        env!("CARGO_PKG_VERSION")
+        clustermesh_process::release::description()
     );
     for (name, bytes) in &dump.files {
         text += &format!("  {name}, {} bytes\n", bytes.len());

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use clap::Args;
 use clustermesh_kubernetes::access::{Installation, NoKubeconfig};
+use clustermesh_process::release::{self, Stamp};
 use serde::Serialize;
 
 use crate::connect::connect;
 use crate::global::{GlobalArgs, Output};
 use crate::output::{self, Table};
 
-const OWN: &str = env!("CARGO_PKG_VERSION");
 /// Stands for a part that does not say its version.
 const EARLIER: &str = "an earlier release";
 
@@ -26,6 +26,8 @@ pub struct VersionArgs {
 #[derive(Debug, Default, Serialize)]
 struct Versions {
     client: &'static str,
+    /// The client's; only a release has one.
+    commit: Option<&'static str>,
     chart: Option<String>,
     image: Option<String>,
     server: Option<String>,
@@ -64,7 +66,7 @@ impl Versions {
 
     fn table(&self) -> Table {
         let mut table = Table::new(&["PART", "VERSION"]);
-        table.row(vec!["client".to_owned(), self.client.to_owned()]);
+        table.row(vec!["client".to_owned(), release::description().to_owned()]);
         for (part, version) in [
             ("chart", &self.chart),
             ("image", &self.image),
@@ -92,7 +94,8 @@ impl Versions {
 
 pub async fn run(global: &GlobalArgs, args: &VersionArgs) -> Result<()> {
     let mut versions = Versions {
-        client: OWN,
+        client: release::VERSION,
+        commit: Stamp::own().commit,
         ..Versions::default()
     };
     let asked = if args.client {

@@ -72,7 +72,7 @@ Exit codes: 0 success, 1 failed or check-data found errors, 2 wrong usage, 64 ba
 #[derive(Debug, Parser)]
 #[command(
     name = "clustermesh-server",
-    version,
+    version = clustermesh_process::release::description(),
     about,
     after_help = EXAMPLES,
     args_conflicts_with_subcommands = true,

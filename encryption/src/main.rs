@@ -26,7 +26,7 @@ const READY_SECONDS_MAX: u64 = 30;
 
 /// A WireGuard device in user space, with segmentation offload. Configure it with `wg` (package wireguard-tools).
 #[derive(Parser)]
-#[command(name = "clustermesh-wireguard", version)]
+#[command(name = "clustermesh-wireguard", version = clustermesh_process::release::description())]
 struct Arguments {
     /// Name of the network device.
     #[arg(required_unless_present = "launcher")]
@@ -59,6 +59,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
+    clustermesh_process::stamp!();
     let arguments = Arguments::parse();
     let result = match &arguments.name {
         None if arguments.check_ready => {

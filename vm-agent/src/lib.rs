@@ -38,7 +38,7 @@ Exit codes: 0 success, 1 failed, 2 wrong usage, 64 bad configuration.";
 
 /// The agent of a machine outside Kubernetes: the machine itself is a workload of the mesh.
 #[derive(Debug, Parser)]
-#[command(name = "clustermesh-vm", version, after_help = EXAMPLES)]
+#[command(name = "clustermesh-vm", version = clustermesh_process::release::description(), after_help = EXAMPLES)]
 struct Arguments {
     /// Configuration file; `join` writes it
     #[arg(long, global = true, value_name = "FILE", default_value = CONFIG_FILE)]

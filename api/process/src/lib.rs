@@ -19,6 +19,7 @@ pub mod notify;
 pub mod permits;
 pub mod readiness;
 pub mod redact;
+pub mod release;
 pub mod retry;
 mod rlimit;
 pub mod startup;

@@ -23,7 +23,7 @@ pub(crate) const NODE_METRICS_PORT: u16 = 9964;
 #[derive(Debug, Parser)]
 #[command(
     name = "clustermesh-kubernetes",
-    version,
+    version = clustermesh_process::release::description(),
     after_help = "\
 Examples:
   clustermesh-kubernetes manifest --set cluster.name=east --set cluster.id=1 | kubectl apply -f -

@@ -5,3 +5,4 @@ mod dist;
 mod manual;
 mod tutorial;
 mod units;
+mod version;

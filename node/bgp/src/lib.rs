@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, watch};
 
 /// The Clustermesh BGP speaker: announces this node's routes to the routers that BGPNeighbors name.
 #[derive(Parser)]
-#[command(name = "clustermesh-bgp", version)]
+#[command(name = "clustermesh-bgp", version = clustermesh_process::release::description())]
 struct Arguments {
     /// The agent's `run_dir`.
     #[arg(long, value_name = "DIR", default_value = "/run/clustermesh")]

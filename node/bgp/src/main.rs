@@ -1,5 +1,6 @@
 //! `clustermesh-bgp`.
 
 fn main() -> std::process::ExitCode {
+    clustermesh_process::stamp!();
     clustermesh_bgp::main()
 }

@@ -6,8 +6,10 @@ use std::io::{Read as _, Write as _};
 use std::process::ExitCode;
 
 use clustermesh_node_core::endpoints::cni::{CONFIG_BYTES_MAX, CniError, code};
+use clustermesh_process::release;
 
 fn main() -> ExitCode {
+    clustermesh_process::stamp!();
     let outcome = run();
     let (text, exit) = match outcome {
         Ok(text) => (text, ExitCode::SUCCESS),
@@ -22,6 +24,11 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Result<Option<String>, CniError> {
+    // Container runtimes pass no arguments.
+    let first = std::env::args_os().nth(1).unwrap_or_default();
+    if first == "--version" {
+        return Ok(Some(format!("clustermesh-cni {}", release::description())));
+    }
     let failed = |error: std::io::Error| {
         CniError::new(
             code::IO_FAILURE,

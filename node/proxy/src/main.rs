@@ -1,5 +1,6 @@
 //! `clustermesh-proxy`.
 
 fn main() -> std::process::ExitCode {
+    clustermesh_process::stamp!();
     clustermesh_proxy::program::main()
 }

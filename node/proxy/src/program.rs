@@ -44,7 +44,7 @@ const THREADS_BY_DEFAULT_MAX: usize = 8;
 
 /// The node's HTTP proxy. It enforces the HTTP rules of network policies, and gets its configuration from the node agent.
 #[derive(Parser)]
-#[command(name = "clustermesh-proxy", version)]
+#[command(name = "clustermesh-proxy", version = clustermesh_process::release::description())]
 struct Arguments {
     /// The agent's `run_dir`.
     #[arg(long, value_name = "DIR", default_value = "/run/clustermesh")]

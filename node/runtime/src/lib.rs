@@ -62,7 +62,7 @@ const CONNECTIONS_MAX: usize = 64;
 
 /// Reports the processes of this node's pods, and enforces TracingPolicies. The agent needs `[runtime] enabled = true`.
 #[derive(Parser)]
-#[command(name = "clustermesh-runtime", version)]
+#[command(name = "clustermesh-runtime", version = clustermesh_process::release::description())]
 struct Arguments {
     /// The agent's `run_dir`. Tetragon's API is served there, at tetragon.sock
     #[arg(long, value_name = "DIR", default_value = "/run/clustermesh")]

@@ -1,5 +1,6 @@
 //! `clustermesh-runtime`.
 
 fn main() -> std::process::ExitCode {
+    clustermesh_process::stamp!();
     clustermesh_runtime::main()
 }

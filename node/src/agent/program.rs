@@ -16,7 +16,7 @@ pub use clustermesh_relay::forwarder::Arguments as ForwarderArguments;
 
 /// The Clustermesh node agent: keeps the kernel's state equal to the mesh's records.
 #[derive(Parser)]
-#[command(name = "clustermesh-node", version, after_help = agent::config_help())]
+#[command(name = "clustermesh-node", version = clustermesh_process::release::description(), after_help = agent::config_help())]
 struct Arguments {
     /// Configuration file.
     #[arg(long, global = true, default_value = DEFAULT_CONFIG, env = "CLUSTERMESH_NODE_CONFIG")]

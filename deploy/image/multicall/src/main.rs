@@ -20,6 +20,7 @@ const PROGRAMS: [(&str, Main); 8] = [
 ];
 
 fn main() -> ExitCode {
+    clustermesh_process::stamp!();
     let path = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     if let Some((_, main)) = PROGRAMS.iter().find(|(name, _)| path.ends_with(name)) {
         return main();
