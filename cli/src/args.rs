@@ -294,14 +294,14 @@ It finds the pod CIDR, the CNI directories and other CNI plugins, and says what 
 It needs Helm 3.14 or newer in PATH. The result is an ordinary Helm release.
 
 Examples:
-  clustermesh install --context east --image IMAGE
+  clustermesh install --context east
   clustermesh install --dry-run
   clustermesh install --cluster-name east --cluster-id 1 -f values.yaml --set ui.enabled=true")]
     Install(InstallArgs),
     /// Replace the Helm chart by this command's, keep its values, and wait for its pods
     #[command(after_help = "\
 Examples:
-  clustermesh upgrade --context east --image IMAGE
+  clustermesh upgrade --context east
   clustermesh upgrade --set server.replicas=3")]
     Upgrade(ChartArgs),
     /// Remove the Helm chart, and what its agents have set up on the nodes

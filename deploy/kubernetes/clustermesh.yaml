@@ -393,8 +393,8 @@ metadata:
   name: clustermesh-config
   namespace: clustermesh
 data:
-  version: "0.1.0"
-  image: "clustermesh:latest"
+  version: "0.2.0"
+  image: "clustermesh:0.2.0"
   chaining: "false"
   name: "main"
   id: "1"
@@ -457,7 +457,7 @@ spec:
               labelSelector: {matchLabels: {app.kubernetes.io/name: clustermesh-server}}
       initContainers:
         - name: setup
-          image: "clustermesh:latest"
+          image: "clustermesh:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-kubernetes, setup, server]
           resources: {}
@@ -482,7 +482,7 @@ spec:
             - {name: data, mountPath: /var/lib/clustermesh/server}
       containers:
         - name: server
-          image: "clustermesh:latest"
+          image: "clustermesh:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-server, --config, /run/clustermesh-server/server.toml]
           # For `clustermesh status` and others in this pod.
@@ -532,7 +532,7 @@ spec:
             - {name: run, mountPath: /run/clustermesh-server}
             - {name: data, mountPath: /var/lib/clustermesh/server}
         - name: certificates
-          image: "clustermesh:latest"
+          image: "clustermesh:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-kubernetes, renew, server]
           args:
@@ -605,7 +605,7 @@ spec:
       tolerations: [{"key":"CriticalAddonsOnly","operator":"Exists"},{"key":"node-role.kubernetes.io/control-plane","operator":"Exists"},{"key":"node-role.kubernetes.io/etcd","operator":"Exists"},{"key":"node-role.kubernetes.io/master","operator":"Exists"},{"key":"node.cilium.io/agent-not-ready","operator":"Exists"},{"key":"node.cloudprovider.kubernetes.io/uninitialized","operator":"Exists"},{"key":"node.kubernetes.io/disk-pressure","operator":"Exists"},{"key":"node.kubernetes.io/memory-pressure","operator":"Exists"},{"key":"node.kubernetes.io/network-unavailable","operator":"Exists"},{"key":"node.kubernetes.io/not-ready","operator":"Exists"},{"key":"node.kubernetes.io/pid-pressure","operator":"Exists"},{"effect":"NoExecute","key":"node.kubernetes.io/unreachable","operator":"Exists","tolerationSeconds":30}]
       containers:
         - name: controller
-          image: "clustermesh:latest"
+          image: "clustermesh:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-kubernetes, controller]
           args:
@@ -758,7 +758,7 @@ spec:
         seLinuxOptions: {"level":"s0","type":"spc_t"}
       initContainers:
         - name: setup
-          image: "clustermesh:latest"
+          image: "clustermesh:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-kubernetes, setup, node]
           resources: {}
@@ -787,7 +787,7 @@ spec:
             - {name: bpffs, mountPath: /sys/fs/bpf, mountPropagation: Bidirectional}
       containers:
         - name: agent
-          image: "clustermesh:latest"
+          image: "clustermesh:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-node, --config, /var/lib/clustermesh/node/node.toml]
           env:
@@ -817,7 +817,7 @@ spec:
             - {name: cgroup, mountPath: /host/cgroup}
             - {name: bpffs, mountPath: /sys/fs/bpf, mountPropagation: HostToContainer}
         - name: certificate
-          image: "clustermesh:latest"
+          image: "clustermesh:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-kubernetes, renew, node]
           args:
@@ -895,7 +895,7 @@ spec:
         seLinuxOptions: {"level":"s0","type":"spc_t"}
       containers:
         - name: forwarder
-          image: "clustermesh:latest"
+          image: "clustermesh:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-node, forwarder]
           args: [--ready-socket=/run/pod/ready.sock]

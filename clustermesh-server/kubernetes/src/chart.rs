@@ -2,12 +2,13 @@
 //! of Helm that its templates use: values, a few filters, and `if`, `end` and `fail` on lines of their own.
 
 use anyhow::{Context as _, Result, bail, ensure};
+use clustermesh_process::release::{Stamp, VERSION};
 use serde_json::Value;
 
 /// All files of the chart, with their paths in it. `clustermesh install` gives them to Helm.
 pub(crate) const FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/chart.rs"));
-/// The chart's `appVersion`.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The repository in `values.yaml`. No registry serves it, so the nodes must have the image.
+pub(crate) const LOCAL_REPOSITORY: &str = "clustermesh";
 /// Values of the chart when none are given.
 const VALUES: &str = include_str!("../../../deploy/kubernetes/chart/values.yaml");
 /// The rules by which Helm checks values.
@@ -39,12 +40,31 @@ const TEMPLATES: &[&str] = &[
     include_str!("../../../deploy/kubernetes/chart/templates/metrics.yaml"),
 ];
 
+/// The default image of a program with this stamp.
+pub(crate) fn image(stamp: Stamp) -> String {
+    let repository = stamp.image_repository.unwrap_or(LOCAL_REPOSITORY);
+    format!("{repository}:{VERSION}")
+}
+
+/// A file of the chart, with the image and the commit of a release.
+pub(crate) fn stamped(path: &str, text: &str, stamp: Stamp) -> String {
+    let line = |stamp| format!("\nimage: {}\n", image(stamp));
+    match (path, stamp.commit) {
+        ("values.yaml", _) => text.replace(&line(Stamp::default()), &line(stamp)),
+        ("Chart.yaml", Some(commit)) => {
+            format!("{text}annotations:\n  org.opencontainers.image.revision: {commit:?}\n")
+        }
+        _ => text.to_owned(),
+    }
+}
+
 /// The manifests for `namespace`, which is among them. `given` is YAML as in `values.yaml`, `set` has `KEY=VALUE`.
 ///
 /// # Errors
 /// The chart has no such value, the values exclude each other, or the YAML cannot be read.
 pub fn render(namespace: &str, given: &str, set: &[String]) -> Result<String> {
-    let mut values: Value = serde_saphyr::from_str(VALUES).context("values.yaml")?;
+    let defaults = stamped("values.yaml", VALUES, Stamp::own());
+    let mut values: Value = serde_saphyr::from_str(&defaults).context("values.yaml")?;
     let schema: Value = serde_json::from_str(SCHEMA)?;
     if !given.trim().is_empty() {
         let given: Value = serde_saphyr::from_str(given).context("the file of values")?;
@@ -621,18 +641,34 @@ node: {standbyResolver: true}";
     }
 
     #[test]
-    fn helm_and_kubectl_get_the_same_templates_and_version() {
+    fn helm_and_kubectl_get_the_same_templates() {
         for (path, text) in FILES {
             if path.starts_with("templates/") && path.ends_with(".yaml") {
                 let is_of_helm = path.ends_with("/renamed.yaml") || path.ends_with("/check.yaml");
                 assert!(is_of_helm || TEMPLATES.contains(text), "{path}");
             }
         }
-        let (_, chart) = FILES
-            .iter()
-            .find(|(path, _)| *path == "Chart.yaml")
-            .unwrap();
-        assert!(chart.contains(&format!("appVersion: {VERSION}\n")));
+    }
+
+    #[test]
+    fn chart_and_image_have_the_version_of_the_programs_and_a_release_adds_its_stamp() {
+        let read = |wanted: &str, stamp| -> Value {
+            let (path, text) = FILES.iter().find(|(path, _)| *path == wanted).unwrap();
+            serde_saphyr::from_str(&stamped(path, text, stamp)).unwrap()
+        };
+        let release = Stamp {
+            commit: Some("12345678"),
+            image_repository: Some("team/mesh"),
+        };
+        for (stamp, repository) in [(Stamp::default(), "clustermesh"), (release, "team/mesh")] {
+            let chart = read("Chart.yaml", stamp);
+            assert_eq!(chart["version"], VERSION);
+            assert_eq!(chart["appVersion"], VERSION);
+            let commit = &chart["annotations"]["org.opencontainers.image.revision"];
+            assert_eq!(commit.as_str(), stamp.commit);
+            let values = read("values.yaml", stamp);
+            assert_eq!(values["image"], format!("{repository}:{VERSION}"));
+        }
     }
 
     #[test]

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use clustermesh_process::release::{Stamp, VERSION, numbers};
 use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -25,7 +26,7 @@ use serde_json::{Value, json};
 use crate::access::{
     ApiError, Context, Installation, NotInstalled, Target, USUAL_NAMESPACE, wait_until_ready,
 };
-use crate::chart::VERSION;
+use crate::chart::{self, LOCAL_REPOSITORY};
 pub use choose::Choice;
 pub use foreign::{unread_policies, unread_warning};
 use helm::Helm;
@@ -101,8 +102,11 @@ pub async fn install(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
     let mut applied = Applied::nothing(&cluster);
     applied.has_cloud_addresses = choose::has_cloud_addresses(&given);
     let is_there = helm.settle(request.is_dry_run, &say).await?;
-    let mut values = json!({});
+    let values;
     if is_there {
+        let is_kept = given.get("image").is_none();
+        let image = cluster.setting("image").filter(|_| is_kept);
+        values = helm.image_values(image).await?;
         say(&format!(
             "{cluster} has Clustermesh already; its values stay, unless you name others"
         ));
@@ -141,7 +145,7 @@ pub async fn install(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
         .iter()
         .for_each(|note| say(&format!("note: {note}")));
     if is_there {
-        check::run(request, &helm, &cluster, &say).await?;
+        check::run(request, &helm, &cluster, &values, &say).await?;
     } else {
         // Wrong values are found before anything is created.
         helm.check(request, &values).await?;
@@ -164,16 +168,25 @@ pub async fn upgrade(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
     check_may(&cluster, "patch").await?;
     let helm = Helm::new(&request.target, &cluster)?;
     let given = helm.given_values(request).await?;
-    check_versions(cluster.setting("version"), given.get("image").is_some())
-        .and_then(|()| check_toml(&given))
+    let (installed, running) = (cluster.setting("version"), cluster.setting("image"));
+    let has_image = given.get("image").is_some();
+    let image = check_toml(&given)
+        .and_then(|()| next_image(installed, running, has_image, Stamp::own()))
         .with_context(|| format!("{cluster} was not changed"))?;
     ensure!(
         helm.settle(request.is_dry_run, &say).await?,
         "the installation in {cluster} was interrupted: run `clustermesh install` again"
     );
-    check::run(request, &helm, &cluster, &say).await?;
+    let image = image.as_deref();
+    if let Some(image) = image.filter(|_| image != running) {
+        say(&format!(
+            "image={image}: that of this release; --image names another"
+        ));
+    }
+    let values = helm.image_values(image).await?;
+    check::run(request, &helm, &cluster, &values, &say).await?;
     if !request.is_dry_run {
-        apply(request, &helm, &cluster, &json!({}), say).await?;
+        apply(request, &helm, &cluster, &values, say).await?;
     }
     Ok(Applied::nothing(&cluster))
 }
@@ -232,22 +245,33 @@ fn version_text(cluster: &Installation) -> &str {
     cluster.setting("version").unwrap_or("an earlier release")
 }
 
-/// Chart and image must be of one release, and stored data cannot go back.
-fn check_versions(installed: Option<&str>, has_image: bool) -> Result<()> {
-    let numbers = |version: &str| -> Vec<u64> {
-        let parts = version.split(['.', '-', '+']);
-        parts.map_while(|part| part.parse().ok()).collect()
-    };
+/// The image after an upgrade, unless the user has named it. Chart and image must be of one release, and stored data cannot go back.
+fn next_image(
+    installed: Option<&str>,
+    running: Option<&str>,
+    has_image: bool,
+    stamp: Stamp,
+) -> Result<Option<String>> {
     if let Some(newer) = installed.filter(|installed| numbers(installed) > numbers(VERSION)) {
         bail!(
             "it has Clustermesh {newer}, which is newer than this command, {VERSION}. Use the command of that release"
         );
     }
+    if has_image {
+        return Ok(None);
+    }
+    // Only values change. The image may be from a mirror, or a command of another build may have chosen it.
+    if installed == Some(VERSION) {
+        return Ok(running.map(str::to_owned));
+    }
+    let is_local = running
+        .and_then(|image| image.rsplit_once(':'))
+        .is_some_and(|(repository, _)| repository == LOCAL_REPOSITORY);
     ensure!(
-        has_image || installed == Some(VERSION),
+        is_local || stamp.image_repository.is_some(),
         "its image is of an earlier release than this command's chart. Name the image of {VERSION} with --image"
     );
-    Ok(())
+    Ok(Some(chart::image(stamp)))
 }
 
 /// Helm takes these values as text, and the pods would fail by them.
@@ -337,15 +361,26 @@ mod tests {
 
     #[test]
     fn an_upgrade_keeps_chart_and_image_together_and_never_goes_back() {
-        check_versions(Some(VERSION), false).unwrap();
-        for earlier in [None, Some("0.0.9")] {
-            check_versions(earlier, true).unwrap();
-            let error = check_versions(earlier, false).unwrap_err().to_string();
-            assert!(error.contains("--image"), "{error}");
+        let built = Stamp::default();
+        let released = Stamp {
+            commit: None,
+            image_repository: Some("team/mesh"),
+        };
+        let mirror = Some("mirror/clustermesh:1");
+        for stamp in [built, released] {
+            let kept = next_image(Some(VERSION), mirror, false, stamp).unwrap();
+            assert_eq!(kept.as_deref(), mirror);
+            let error = next_image(Some("100.0.0-rc.1"), mirror, true, stamp).unwrap_err();
+            assert!(error.to_string().contains("newer than"), "{error}");
         }
-        let error = check_versions(Some("100.0.0-rc.1"), true)
-            .unwrap_err()
-            .to_string();
-        assert!(error.contains("newer than this command"), "{error}");
+        for (earlier, running) in [(None, None), (Some("0.1.0"), mirror)] {
+            assert_eq!(next_image(earlier, running, true, released).unwrap(), None);
+            let own = next_image(earlier, running, false, released).unwrap();
+            assert_eq!(own, Some(format!("team/mesh:{VERSION}")));
+            let error = next_image(earlier, running, false, built).unwrap_err();
+            assert!(error.to_string().contains("--image"), "{error}");
+        }
+        let local = next_image(Some("0.1.0"), Some("clustermesh:latest"), false, built);
+        assert_eq!(local.unwrap(), Some(format!("clustermesh:{VERSION}")));
     }
 }

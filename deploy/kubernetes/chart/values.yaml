@@ -27,8 +27,8 @@ sharedCA:
 # Stop the agents, clean all nodes and CoreDNS, and disconnect `peers`. Set it before you delete the chart: docs/install/gitops.md.
 uninstall: false
 
-# The image of all pods, from `make image`
-image: clustermesh:latest
+# The image of all pods. A released chart names its published image.
+image: clustermesh:0.2.0
 # When nodes pull it, as in a pod
 imagePullPolicy: IfNotPresent
 # Secrets of the chart's namespace, as in a pod: `[{name: NAME}]`

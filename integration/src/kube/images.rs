@@ -10,7 +10,7 @@ use super::Tools;
 use crate::lab::host::run;
 
 /// The product's image, by the default name in its chart.
-pub(super) const PRODUCT: &str = "clustermesh:latest";
+pub(super) const PRODUCT: &str = concat!("clustermesh:", env!("CARGO_PKG_VERSION"));
 /// Image for the pods of the demo, by the name in its manifests.
 pub const TRAFFIC: &str = "localhost/clustermesh-lab:1";
 /// Image of the process with which containerd keeps each pod's namespaces.

@@ -13,7 +13,8 @@ use crate::lab::host::run;
 use crate::older;
 use crate::scenario::until;
 
-const IMAGE: &str = "localhost/clustermesh-released:1";
+/// It has the repository of today's image, so today's command needs no `--image` to replace it.
+const IMAGE: &str = "clustermesh:released";
 const PROGRAMS: [&str; 8] = [
     "clustermesh",
     "clustermesh-cni",
@@ -43,9 +44,8 @@ pub async fn released(scene: &mut Scene) -> Result<Measured> {
     rows::attach(scene).await?;
     until_both_serve_both(scene).await?;
     for cluster in &scene.clusters {
-        let today = json!({"image": images::PRODUCT});
         tokio::select! {
-            upgraded = with_values(&scene.tools, cluster, "upgrade", today) => upgraded?,
+            upgraded = with_values(&scene.tools, cluster, "upgrade", json!({})) => upgraded?,
             Err(error) = ask_without_end(cluster) => return Err(error),
         }
         check_upgraded(&scene.tools, cluster).await?;

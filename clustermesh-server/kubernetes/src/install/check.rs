@@ -7,7 +7,7 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 use kube::api::{DeleteParams, ListParams, PostParams};
-use serde_json::json;
+use serde_json::Value;
 
 use super::Request;
 use super::helm::Helm;
@@ -22,9 +22,10 @@ pub(super) async fn run(
     request: &Request,
     helm: &Helm,
     cluster: &Installation,
+    values: &Value,
     say: impl Fn(&str),
 ) -> Result<()> {
-    let Some(mut job) = helm.rehearse(request, &json!({})).await? else {
+    let Some(mut job) = helm.rehearse(request, values).await? else {
         say("note: the values are not checked, because the release has upgradeCheck=false");
         return Ok(());
     };

@@ -6,6 +6,7 @@ pub(super) mod plugin;
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use clustermesh_process::release::Stamp;
 use ipnetwork::IpNetwork;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
@@ -14,6 +15,7 @@ use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::chart;
 use crate::cluster::{SERVER_CLUSTER_ID, SERVER_LABEL, internal_addresses, pod_cidrs};
 
 const NAME_BYTES_MAX: usize = 32;
@@ -160,8 +162,12 @@ pub(super) fn choose(survey: &Survey, given: &Value) -> Result<Plan> {
     let reason = "a default deny of egress includes the pod's own node";
     plan.choose("node.egressPoliciesForNode", true, reason);
     if plan.given("image").is_none() {
-        plan.notes
-            .push("without --image, every node must have the image clustermesh:latest".to_owned());
+        let stamp = Stamp::own();
+        let verb = stamp.image_repository.map_or("have", |_| "be able to pull");
+        plan.notes.push(format!(
+            "without --image, every node must {verb} the image {}",
+            chart::image(stamp)
+        ));
     }
     if !has_agents {
         return Ok(plan);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use clustermesh_process::release::Stamp;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -20,7 +21,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{RELEASE, Request};
 use crate::access::{Installation, Target};
-use crate::chart::FILES;
+use crate::chart::{FILES, image, stamped};
 use crate::cluster::unless_absent;
 use crate::replace::replace;
 
@@ -55,6 +56,7 @@ impl Helm {
         let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
         for (chart, files) in [("chart", FILES), ("mirror", &MIRROR[..])] {
             for (path, text) in files {
+                let text = stamped(path, text, Stamp::own());
                 let path = directory.path().join(chart).join(path);
                 std::fs::create_dir_all(path.parent().unwrap_or(&path))?;
                 std::fs::write(&path, text).with_context(|| path.display().to_string())?;
@@ -76,6 +78,22 @@ impl Helm {
             .get_mut("given")
             .map(Value::take)
             .unwrap_or_default())
+    }
+
+    /// The values that make an existing release run `wanted`. Helm keeps them for later upgrades, so they leave out an image
+    /// that is the default. It then follows the chart, also in an upgrade by Helm alone.
+    pub async fn image_values(&self, wanted: Option<&str>) -> Result<Value> {
+        let Some(wanted) = wanted else {
+            return Ok(json!({}));
+        };
+        let words = ["get", "values", &self.release, "--output=json"];
+        let printed = self.run(words.map(OsString::from).into()).await?;
+        let kept: Value = serde_json::from_str(&printed).context("the output of helm")?;
+        let is_default = kept["image"].is_null() && wanted == image(Stamp::own());
+        Ok(match is_default {
+            true => json!({}),
+            false => json!({"image": wanted}),
+        })
     }
 
     /// Checks the values against the chart, without the cluster.
