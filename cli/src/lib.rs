@@ -40,6 +40,7 @@ mod selector;
 mod service;
 mod shell;
 mod silence;
+mod skew;
 mod snapshot;
 mod spiffe;
 mod status;

@@ -94,15 +94,40 @@ async fn ask_one(way: Way) -> Result<StatusResponse, String> {
         let client = way.connect().await?;
         client.store_status().await
     };
-    let limit = match way.access {
-        Some(_) => FORWARDED_ANSWER_TIMEOUT,
-        None => ANSWER_TIMEOUT,
-    };
+    let limit = answer_timeout(&way);
     match timeout(limit, asking).await {
         Ok(Ok(status)) => Ok(status),
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err(format!("no answer within {} s", limit.as_secs())),
     }
+}
+
+fn answer_timeout(way: &Way) -> Duration {
+    match way.access {
+        Some(_) => FORWARDED_ANSWER_TIMEOUT,
+        None => ANSWER_TIMEOUT,
+    }
+}
+
+/// Names and versions of the replicas that answer. The store's own status has only the version of etcd's API.
+pub async fn versions(way: &Way, replicas: &[Replica], answered: &str) -> Vec<(String, String)> {
+    if let [only] = replicas {
+        return vec![(only.member.name.clone(), answered.to_owned())];
+    }
+    let mut asking = JoinSet::new();
+    for replica in replicas.iter().filter(|replica| replica.answer.is_ok()) {
+        let (mut way, member) = (way.clone(), replica.member.clone());
+        way.config.endpoints = member.client_ur_ls;
+        let name = member.name;
+        asking.spawn(async move {
+            let status = async { way.connect().await?.known_mesh_status().await };
+            let status = timeout(answer_timeout(&way), status).await.ok()?.ok()?;
+            Some((name, status.server_version))
+        });
+    }
+    let mut versions = Vec::from_iter(asking.join_all().await.into_iter().flatten());
+    versions.sort();
+    versions
 }
 
 impl Replica {

@@ -9,6 +9,7 @@ use clustermesh_api::v1::{
     MeshStatusResponse, NodeStatus, PeerStatus, WaitProgress, node_status, peer_status,
 };
 use clustermesh_client::{Client, ClientError, Messages};
+use clustermesh_process::release;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
@@ -22,7 +23,7 @@ use crate::{
     problems,
     replicas::{self, Replica},
     silence::Silence,
-    unenforced,
+    skew, unenforced,
 };
 
 /// The server ends the wait itself. This long after the limit, the command no longer waits for that.
@@ -70,6 +71,14 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
         Some(status) if seen.quorum => old_defaults::ask(&client, status).await,
         _ => None,
     };
+    let servers = match &seen.status {
+        Some(status) if seen.quorum => {
+            replicas::versions(&way, &seen.replicas, &status.server_version).await
+        }
+        _ => Vec::new(),
+    };
+    let status = seen.status.as_ref();
+    let skew = status.and_then(|status| skew::find(release::VERSION, &servers, status));
     let unread = unenforced::of_first_plugin(way.access.as_ref().map(|of| of.installation())).await;
     match global.output {
         Output::Json => {
@@ -86,6 +95,9 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
             if let (Some(value), Some(defaults)) = (value.as_object_mut(), old_defaults) {
                 value.insert("oldDefaults".to_owned(), json!(defaults));
             }
+            if let (Some(value), Some(skew)) = (value.as_object_mut(), skew) {
+                value.insert("versionSkew".to_owned(), json!(skew));
+            }
             output::json(&value)?;
         }
         Output::Table => {
@@ -94,6 +106,7 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
             cluster += &unenforced::first_plugin_text(&unread.unwrap_or_default());
             cluster += &cloud::to_text(&cloud.unwrap_or_default());
             cluster += &old_defaults::to_text(&old_defaults.unwrap_or_default());
+            cluster += &skew.as_ref().map_or_else(String::new, skew::to_text);
             let replicas = indent(&replicas::table(&seen.replicas).render());
             let gap = if cluster.is_empty() { "" } else { "\n" };
             let remark = if seen.quorum { "" } else { NO_QUORUM };

@@ -6,6 +6,7 @@ use clustermesh_api::records::ClusterConfig;
 use clustermesh_api::v1::{
     AgentStatusResponse, MeshStatusResponse, PathStatus, PeerStatus, node_status, peer_status,
 };
+use clustermesh_process::release::numbers;
 
 use super::judge::Check;
 use crate::peer_path::PeerPath;
@@ -189,13 +190,6 @@ fn versions(place: &str, status: &MeshStatusResponse) -> Check {
         format!("{text}: {count} agents are newer than the server, {first} for one"),
         "upgrade the servers: they come before the agents",
     )
-}
-
-/// Major, minor and patch; a version that has none is older than all others.
-fn numbers(version: &str) -> Vec<u64> {
-    let plain = version.split(['-', '+']).next().unwrap_or_default();
-    let numbers: Result<Vec<u64>, _> = plain.split('.').map(str::parse::<u64>).collect();
-    numbers.unwrap_or_default()
 }
 
 fn connection(peer: &PeerStatus) -> Check {

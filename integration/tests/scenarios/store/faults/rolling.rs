@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::run;
-use clustermesh_integration::scenario::WAIT;
+use clustermesh_integration::scenario::{WAIT, until};
 use clustermesh_integration::{older, promise};
 use nix::sys::signal::Signal;
+use serde_json::Value;
 use tokio::process::Command;
 
 use super::support::{
@@ -78,6 +79,18 @@ async fn rolling_upgrade_from_4bbeef8_loses_nothing() -> Result<()> {
     rolling_upgrade(older::LAYOUT_4).await
 }
 
+/// Waits until `status` names so many replicas of the release.
+async fn until_skew_names(cluster: &Cluster, count: usize) -> Result<()> {
+    until("`status` names the earlier replicas", || async {
+        let status = cluster.run_cli(&["status", "-o", "json"]).await?;
+        let status: Value = serde_json::from_str(&status)?;
+        let earlier = status["versionSkew"]["servers"]["0.1.0"].as_array();
+        ensure!(earlier.map_or(0, Vec::len) == count, "{status}");
+        Ok(Some(()))
+    })
+    .await
+}
+
 async fn rolling_upgrade(commit: &str) -> Result<()> {
     let older = older::programs(commit).await?.join("clustermesh-server");
     in_lab(scenario_config()?, async |lab| {
@@ -100,6 +113,9 @@ async fn rolling_upgrade(commit: &str) -> Result<()> {
             ))?;
             ensure!(runs == newer, "{} runs", runs.display());
             load.goes_on_everywhere().await?;
+            if commit == older::DAEMONS {
+                until_skew_names(cluster, ALL.len() - 1 - index).await?;
+            }
             load.run_for(BETWEEN).await;
         }
         // A new replica must also read what the new ones have written, after another restart.
