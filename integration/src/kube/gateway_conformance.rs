@@ -184,6 +184,11 @@ fn counts(report: &str) -> Result<BTreeMap<String, u64>> {
     Ok(counts)
 }
 
+fn version(report: &str) -> Result<Value> {
+    let report: Value = serde_saphyr::from_str(report)?;
+    Ok(report["implementation"]["version"].clone())
+}
+
 fn compare(report: &Path, checked_in: &Path, may_update: bool) -> Result<Measured> {
     let read =
         |path: &Path| std::fs::read_to_string(path).with_context(|| path.display().to_string());
@@ -192,10 +197,15 @@ fn compare(report: &Path, checked_in: &Path, may_update: bool) -> Result<Measure
     if may_update {
         std::fs::write(checked_in, format!("{REPORT_NOTE}{text}"))?;
     }
-    for (what, before) in counts(&read(checked_in)?)? {
+    let earlier = read(checked_in)?;
+    for (what, before) in counts(&earlier)? {
         let now = new.get(&what).copied().unwrap_or_default();
         ensure!(now >= before, "{what} has fallen from {before} to {now}");
     }
+    ensure!(
+        version(&earlier)? == version(&text)?,
+        "the checked-in report is of another version; UPDATE=1 writes it again"
+    );
     let texts = new.iter().map(|(what, count)| format!("{what} {count}"));
     Ok(Measured::statement(Vec::from_iter(texts).join(", ")))
 }
@@ -217,6 +227,20 @@ mod tests {
         compare(&high, &low, false).unwrap();
         let error = compare(&low, &high, false).unwrap_err();
         assert_eq!(error.to_string(), "TCP core has fallen from 2 to 1");
+    }
+
+    #[test]
+    fn a_report_of_another_version_fails_until_it_is_written_again() {
+        let folder = tempfile::tempdir().unwrap();
+        let [old, new] = ["0.1.0", "0.2.0"].map(|version| {
+            let path = folder.path().join(version);
+            let text = format!("implementation: {{version: {version}}}\nprofiles: []");
+            std::fs::write(&path, text).unwrap();
+            path
+        });
+        let error = compare(&new, &old, false).unwrap_err();
+        assert!(error.to_string().contains("UPDATE=1"), "{error}");
+        compare(&new, &old, true).unwrap();
     }
 
     #[test]
