@@ -22,6 +22,9 @@ const ANSWER_WAIT: Duration = Duration::from_secs(10);
 /// # Errors
 /// No agent answers there; the message names the socket.
 pub async fn connect(socket: &Path) -> Result<Channel, String> {
+    if !cfg!(target_os = "linux") {
+        return Err("agents run only on Linux: run this command on a node, or name a cluster with --context".to_owned());
+    }
     let path: PathBuf = socket.to_owned();
     // tonic needs an address here but does not use it.
     Endpoint::from_static("http://agent.local")

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream, ToSocketAddrs, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -70,9 +69,10 @@ pub fn socket_for(address: SocketAddr) -> io::Result<TcpSocket> {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
+    #[cfg(target_os = "linux")]
     if let Some(mark) = MARK.get() {
         // A user without the right to mark goes the way of other programs.
-        let _ = SockRef::from(&socket).set_mark(*mark);
+        let _ = socket2::SockRef::from(&socket).set_mark(*mark);
     }
     Ok(socket)
 }

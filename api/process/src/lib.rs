@@ -6,6 +6,7 @@ pub mod clock;
 pub mod dial;
 pub mod drain;
 pub mod errors;
+#[cfg(target_os = "linux")]
 pub mod feed;
 pub mod files;
 pub mod heartbeat;
@@ -15,6 +16,7 @@ pub mod listener;
 pub mod logging;
 pub mod memory;
 mod metrics;
+#[cfg(target_os = "linux")]
 pub mod notify;
 pub mod permits;
 pub mod readiness;
@@ -34,6 +36,7 @@ pub use heartbeat::{Heartbeat, Heartbeats};
 pub use identity::{CertificateSubject, Organisation};
 pub use listener::Listener;
 pub use logging::{LogFormat, LoggingError};
+#[cfg(target_os = "linux")]
 pub use notify::{notify_ready, notify_starting, notify_stopping};
 pub use retry::{Backoff, LastFault};
 pub use rlimit::raise_file_limit;

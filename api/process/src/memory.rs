@@ -1,5 +1,8 @@
 //! Memory of this process: its size, and the return of unused memory from the allocator to the system.
-#![expect(unsafe_code, reason = "malloc_trim and mallopt have no safe wrappers")]
+#![cfg_attr(
+    target_env = "gnu",
+    expect(unsafe_code, reason = "malloc_trim and mallopt have no safe wrappers")
+)]
 
 /// Returns free memory to the system. True if there was any. For the end of a start, which uses much that is not needed
 /// later.

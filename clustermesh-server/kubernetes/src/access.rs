@@ -9,18 +9,17 @@ mod forward;
 mod installation;
 mod kubeconfig;
 mod pods;
+mod private_file;
 #[cfg(test)]
 mod tests;
 mod user;
 
 use std::fmt;
 use std::io;
-use std::os::fd::{AsRawFd as _, OwnedFd};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, Error, Result, anyhow, bail};
+use anyhow::{Context as _, Error, Result, bail};
 use clustermesh_api::v1::EnrolResponse;
 use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol_over, new_key};
@@ -31,7 +30,6 @@ use futures_util::stream::FuturesUnordered;
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{ConfigMap, ServiceAccount};
 use kube::api::PostParams;
-use nix::sys::memfd::{MFdFlags, memfd_create};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -73,7 +71,7 @@ struct Issuer {
     key: String,
     files: TlsPaths,
     /// Keeps `files` in existence.
-    _memory: [OwnedFd; 3],
+    _holders: [private_file::Holder; 3],
 }
 
 impl fmt::Debug for Access {
@@ -225,9 +223,9 @@ fn io_error(error: Error) -> io::Error {
 impl Issuer {
     fn new(installation: Installation, user: String, port: u16, ca: &str) -> Result<Self> {
         let key = new_key()?;
-        let (ca_memory, ca_path) = in_memory(ca)?;
-        let (cert_memory, cert_path) = in_memory("")?;
-        let (key_memory, key_path) = in_memory(&key)?;
+        let (ca_holder, ca_path) = private_file::create(ca)?;
+        let (cert_holder, cert_path) = private_file::create("")?;
+        let (key_holder, key_path) = private_file::create(&key)?;
         Ok(Self {
             installation,
             user,
@@ -238,7 +236,7 @@ impl Issuer {
                 cert: cert_path,
                 key: key_path,
             },
-            _memory: [ca_memory, cert_memory, key_memory],
+            _holders: [ca_holder, cert_holder, key_holder],
         })
     }
 
@@ -321,15 +319,6 @@ where
     }
     reasons.sort();
     Err(installation.not_ready(&reasons.join("; ")).into())
-}
-
-/// A file without a name, so that nothing is left behind however the process ends.
-fn in_memory(text: &str) -> Result<(OwnedFd, PathBuf)> {
-    let memory = memfd_create("clustermesh", MFdFlags::MFD_CLOEXEC)
-        .map_err(|error| anyhow!("cannot create a file in memory: {error}"))?;
-    let path = PathBuf::from(format!("/proc/self/fd/{}", memory.as_raw_fd()));
-    std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
-    Ok((memory, path))
 }
 
 /// A token that only the server's enrolment service accepts.

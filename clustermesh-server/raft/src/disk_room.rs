@@ -75,9 +75,11 @@ impl Room {
     /// Returns `None` if the disk's size is unknown.
     pub(crate) fn look<R: AsyncRuntime>(folder: &Path, shared: &Shared<R>) -> Option<Self> {
         let disk = statvfs(folder).ok().filter(|disk| disk.blocks() > 0)?;
+        // The width of both numbers depends on the operating system.
+        let free = u128::from(disk.blocks_available()) * u128::from(disk.fragment_size());
         let applied = shared.applied.read();
         Some(Self {
-            free: disk.blocks_available().saturating_mul(disk.fragment_size()),
+            free: u64::try_from(free).unwrap_or(u64::MAX),
             data: applied.state.approximate_bytes(),
             log: shared.reports.long_log_bytes(&applied.state),
         })

@@ -444,6 +444,12 @@ fn cgroup(root: &Path) -> String {
     }
 }
 
+#[cfg(not(target_os = "linux"))]
+pub(super) fn mount_bpffs(_: &Path) -> Result<()> {
+    anyhow::bail!("a node needs Linux")
+}
+
+#[cfg(target_os = "linux")]
 pub(super) fn mount_bpffs(path: &Path) -> Result<()> {
     let is_bpf = |path: &Path| {
         nix::sys::statfs::statfs(path)
