@@ -5,33 +5,46 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 passed=integration/areas.passed
+areas=(egress encryption fabric kafka kube machines matrix network package policy store upgrade)
+scenarios=integration/tests/scenarios
 
 # Every file is an input of every area, unless it is named here: an unknown path makes all areas stale, not none.
 never=({README,ARCHITECTURE,CHANGELOG,CONTRIBUTING,SECURITY}.md docs .github .ci LICENSE fuzz "$passed" integration/{links,wording}.py)
-declare -A unrelated=(
-    [egress]="clustermesh-server/kubernetes deploy/kubernetes"
-    [encryption]="clustermesh-server/kubernetes deploy/kubernetes vm-agent"
-    [fabric]="clustermesh-server/kubernetes deploy/kubernetes encryption"
-    [kafka]="clustermesh-server/kubernetes deploy/kubernetes egress-gw encryption vm-agent"
-    [kube]=""
-    [machines]="clustermesh-server/kubernetes deploy/kubernetes"
-    [matrix]="clustermesh-server/kubernetes deploy/kubernetes"
-    [network]="clustermesh-server/kubernetes deploy/kubernetes vm-agent"
-    [package]=""
-    [policy]="clustermesh-server/kubernetes deploy/kubernetes encryption vm-agent"
-    [store]="clustermesh-server/kubernetes deploy egress-gw encryption vm-agent"
-    [upgrade]="clustermesh-server/kubernetes deploy/kubernetes"
+# These are inputs only of the areas whose scenarios match the pattern, and of the two that run whole demos.
+declare -A optional=(
+    [clustermesh-server/kubernetes]='clustermesh.kubernetes|kube::'
+    [deploy/kubernetes]='deploy/kubernetes|kube::'
+    [encryption]='[Ee]ncrypt|ENCRYPT|wireguard'
+    [vm-agent]='Machine|clustermesh-vm'
 )
 
+# Runs `git grep` on the scenarios of the areas in `used`.
+in_scenarios() {
+    local paths=("${used[@]/#/$scenarios/}")
+    git grep --untracked -E "$@" -- "${paths[@]}" "${paths[@]/%/.rs}"
+}
+
 hash_of() {
-    local left_out other files
-    read -ra left_out <<<"${unrelated[$1]}"
-    left_out+=("${never[@]}")
-    for other in "${!unrelated[@]}"; do
-        [ "$other" = "$1" ] || left_out+=("integration/tests/scenarios/$other" "integration/tests/scenarios/$other.rs")
+    local used=("$1") left_out=("${never[@]}") before=0 imports other path files
+    # Scenarios import from those of other areas, and these may import from a third.
+    while [ "$before" != ${#used[@]} ]; do
+        before=${#used[@]}
+        imports=$(in_scenarios -h 'crate::' || true)
+        for other in "${areas[@]}"; do
+            [[ " ${used[*]} " = *" $other "* || ! $imports =~ (crate::|\{|,\ )$other:: ]] || used+=("$other")
+        done
     done
-    files=$(git ls-files --cached --others --exclude-standard -- . "${left_out[@]/#/:!}" | LC_ALL=C sort -u)
-    [ "$1" != package ] || files+=$'\n'docs/tutorial.md
+    for other in "${areas[@]}"; do
+        [[ " ${used[*]} " = *" $other "* ]] || left_out+=("$scenarios/$other" "$scenarios/$other.rs")
+    done
+    for path in "${!optional[@]}"; do
+        [[ $1 = kube || $1 = package ]] || in_scenarios -q "${optional[$path]}" || left_out+=("$path")
+    done
+    files=$({
+        git ls-files --cached --others --exclude-standard -- . "${left_out[@]/#/:!}"
+        # Some scenarios run the examples of a page.
+        { in_scenarios -oh 'docs/[a-z0-9/-]+\.md"' || true; } | tr -d '"'
+    } | LC_ALL=C sort -u)
     # Git still lists a deleted file until that is staged.
     while read -r file; do [ ! -f "$file" ] || printf '%s\n' "$file"; done <<<"$files" |
         xargs -d '\n' sha256sum | sha256sum | cut -c1-16
@@ -39,7 +52,7 @@ hash_of() {
 
 case ${1:-} in
     stale)
-        for area in $(printf '%s\n' "${!unrelated[@]}" | sort); do
+        for area in "${areas[@]}"; do
             grep -qx "$area $(hash_of "$area")" "$passed" || printf '%s\n' "$area"
         done
         ;;

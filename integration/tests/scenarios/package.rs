@@ -3,6 +3,7 @@
 mod demo;
 mod dist;
 mod manual;
+mod scripts;
 mod tutorial;
 mod units;
 mod version;

@@ -1,0 +1,84 @@
+//! The scripts that decide what is stale, released or installed. Each runs in a repository of its own.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::{Command, Output};
+
+use tempfile::TempDir;
+
+const AREAS: &str = "integration/areas.sh";
+
+struct Repository(TempDir);
+
+impl Repository {
+    /// Has these files of the checkout, and no commit.
+    fn with(files: &[&str]) -> Self {
+        let repository = Self(tempfile::tempdir().unwrap());
+        let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        for file in files {
+            repository.write(file, &std::fs::read_to_string(checkout.join(file)).unwrap());
+        }
+        repository.write("integration/areas.passed", "");
+        repository.run("git init --quiet");
+        repository
+    }
+
+    fn write(&self, file: &str, text: &str) {
+        let path = self.0.path().join(file);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, text).unwrap();
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
+    }
+
+    fn output(&self, line: &str) -> Output {
+        let mut shell = Command::new("bash");
+        shell.args(["-e", "-o", "pipefail", "-c", line]);
+        shell.current_dir(self.0.path()).output().unwrap()
+    }
+
+    fn run(&self, line: &str) -> String {
+        let output = self.output(line);
+        assert!(output.status.success(), "{line}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn stale(&self) -> String {
+        self.run(&format!("{AREAS} stale | xargs echo -n"))
+    }
+
+    fn pass_all_areas(&self) {
+        self.run(&format!(
+            "for area in $({AREAS} stale); do {AREAS} run $area true; done"
+        ));
+    }
+}
+
+#[test]
+fn an_area_is_stale_after_a_change_of_anything_that_its_scenarios_use() {
+    let repository = Repository::with(&[AREAS]);
+    // `~` keeps the script from taking these lines for imports of this file.
+    for (file, text) in [
+        ("upgrade/a.rs", "use crate~network~a;"),
+        ("network.rs", "use crate~{verdict, fabric~b};"),
+        (
+            "policy/c.rs",
+            "Machine~boot(include_str!(\"docs/tutorial.md\"))",
+        ),
+    ] {
+        let file = format!("integration/tests/scenarios/{file}");
+        repository.write(&file, &text.replace('~', "::"));
+    }
+    for (file, stale) in [
+        (
+            "integration/tests/scenarios/fabric/b.rs",
+            "fabric network upgrade",
+        ),
+        ("vm-agent/d.rs", "kube package policy"),
+        ("docs/tutorial.md", "policy"),
+        ("README.md", ""),
+    ] {
+        repository.pass_all_areas();
+        repository.write(file, "changed");
+        assert_eq!(repository.stale(), stale, "{file}");
+    }
+}
