@@ -3,7 +3,8 @@
 # Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, arm64, browser, site, websockets, moto, proxies, fabric)
 set -euo pipefail
 
-bpf_linker_version=0.13.0
+tested() { sed -n "s/^$1 //p" "$(dirname "$0")/../ebpf/compiler"; }
+bpf_linker_version=$(tested bpf-linker)
 cargo_deny_version=0.19.0
 cargo_nextest_version=0.9.132
 mdbook_version=0.5.2

@@ -1,8 +1,8 @@
 //! For build scripts: compiles a package of eBPF programs, and hands the object's path to the crate in `CLUSTERMESH_BPF_OBJECT`.
 //!
 //! The programs need `core` built from source, so the script looks for a compiler with its sources: Debian's
-//! `rustc-web` with `rust-web-src`, else a rustup nightly with `rust-src`. Cargo is called directly, in a target folder
-//! of its own: the outer cargo holds the lock of the shared one.
+//! `rustc-web` with `rust-web-src`, or a toolchain of rustup with `rust-src`. It prefers the version in the file `compiler`.
+//! Cargo is called directly, in a target folder of its own: the outer cargo holds the lock of the shared one.
 
 use std::env;
 use std::ffi::OsString;
@@ -21,7 +21,10 @@ const RUSTFLAGS: [&str; 4] = [
     "-Ctarget-cpu=v3",
 ];
 const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
-const DEBIAN_CARGO: &str = "/usr/bin/cargo";
+/// Lines of the form `TOOL VERSION`.
+const TESTED: &str = include_str!("compiler");
+/// `make release` sets this variable.
+const RELEASE: &str = "CLUSTERMESH_RELEASE";
 
 /// An eBPF object.
 pub struct Object {
@@ -49,11 +52,11 @@ impl fmt::Display for BuildError {
     }
 }
 
-/// A compiler that can build `core`, and how to start its cargo.
+/// A compiler that can build `core`. Its programs are in `bin` below the sysroot.
 struct Toolchain {
+    /// The output of `rustc --version`.
     name: String,
-    cargo: Vec<OsString>,
-    rustc: Option<PathBuf>,
+    sysroot: PathBuf,
 }
 
 fn build(wanted: &Object) -> Result<(), BuildError> {
@@ -70,16 +73,17 @@ fn build(wanted: &Object) -> Result<(), BuildError> {
     let toolchain = find_toolchain()?;
     let linker = find_linker()?;
     println!("cargo::rerun-if-changed={}", linker.display());
+    check_tested(&toolchain.name)?;
+    check_tested(&first_line(Command::new(&linker).arg("--version")))?;
     // All objects share `core` and libraries. The outer cargo's lock keeps another build from writing an object of the
     // same name before this one is copied.
     let target_dir = target_root(&out_dir).join("ebpf").join("layout");
 
-    let mut command = Command::new(&toolchain.cargo[0]);
-    command
-        .args(&toolchain.cargo[1..])
-        .current_dir(&manifest_dir);
+    let mut command = Command::new(toolchain.sysroot.join("bin/cargo"));
+    command.current_dir(&manifest_dir);
     command.args([
         "build",
+        "--locked",
         "--package",
         wanted.package,
         "--bin",
@@ -107,9 +111,8 @@ fn build(wanted: &Object) -> Result<(), BuildError> {
     }
     command.env("CARGO_ENCODED_RUSTFLAGS", RUSTFLAGS.join("\x1f"));
     command.env("CARGO_TARGET_BPFEL_UNKNOWN_NONE_LINKER", &linker);
-    if let Some(rustc) = &toolchain.rustc {
-        command.env("RUSTC", rustc).env("RUSTC_BOOTSTRAP", "1");
-    }
+    command.env("RUSTC", toolchain.sysroot.join("bin/rustc"));
+    command.env("RUSTC_BOOTSTRAP", "1");
 
     println!(
         "cargo::warning=eBPF programs: compiled by {}",
@@ -141,15 +144,22 @@ fn build(wanted: &Object) -> Result<(), BuildError> {
 
 /// Removes DWARF, which is three quarters of the object. Only the linker needs it, to make BTF. Without LLVM's tool it stays.
 fn strip(object: &Path, toolchain: &Toolchain) {
-    let of_compiler = toolchain.rustc.as_ref().and_then(|rustc| {
-        let said = Command::new(rustc).arg("-vV").output().ok()?;
+    let rustc = toolchain.sysroot.join("bin/rustc");
+    let said = Command::new(rustc).arg("-vV").output().ok();
+    let of_debian = said.and_then(|said| {
         let said = String::from_utf8(said.stdout).ok()?;
         let (major, _) = said.split_once("LLVM version: ")?.1.split_once('.')?;
-        Some(format!("llvm-strip-{major}"))
+        Some(PathBuf::from(format!("llvm-strip-{major}")))
     });
-    let mut tools = of_compiler.into_iter().chain(["llvm-strip".to_owned()]);
-    let strips = |tool: String| {
-        let status = Command::new(tool).arg("--strip-debug").arg(object).status();
+    let host = env::var("HOST").unwrap_or_default();
+    let of_rustup = format!("lib/rustlib/{host}/bin/rust-objcopy");
+    let others = [toolchain.sysroot.join(of_rustup), "llvm-strip".into()];
+    let mut tools = of_debian.into_iter().chain(others);
+    let strips = |tool: PathBuf| {
+        let mut tool = Command::new(tool);
+        // rustup's tool does not find its LLVM by itself.
+        tool.env("LD_LIBRARY_PATH", toolchain.sysroot.join("lib"));
+        let status = tool.arg("--strip-debug").arg(object).status();
         status.is_ok_and(|status| status.success())
     };
     if !tools.any(strips) {
@@ -169,45 +179,64 @@ fn target_root(out_dir: &Path) -> &Path {
     out_dir.ancestors().nth(4).unwrap_or(out_dir)
 }
 
-fn find_toolchain() -> Result<Toolchain, BuildError> {
-    let debian = Path::new(DEBIAN_RUSTC);
-    if Path::new(DEBIAN_CARGO).is_file() && has_core_source(Command::new(debian)) {
-        return Ok(Toolchain {
-            name: format!(
-                "{DEBIAN_CARGO} with {}",
-                first_line(Command::new(debian).arg("--version"))
-            ),
-            cargo: vec![DEBIAN_CARGO.into()],
-            rustc: Some(debian.to_owned()),
-        });
-    }
-    let mut nightly = Command::new("rustup");
-    nightly.args(["run", "nightly", "rustc"]);
-    if has_core_source(nightly) {
-        let version =
-            first_line(Command::new("rustup").args(["run", "nightly", "rustc", "--version"]));
-        return Ok(Toolchain {
-            name: format!("rustup's nightly, {version}"),
-            cargo: ["rustup", "run", "nightly", "cargo"]
-                .map(OsString::from)
-                .to_vec(),
-            rustc: None,
-        });
-    }
-    Err(BuildError(
-        "no Rust compiler with the sources of `core` was found. Run `make setup`, or install one by hand: \
-         `apt-get install rustc-web cargo-web rust-web-src` (Debian), \
-         `rustup toolchain install nightly --component rust-src` (elsewhere)"
-            .to_owned(),
-    ))
+fn tested_version(tool: &str) -> &'static str {
+    let mut versions = TESTED.lines();
+    let found = versions.find_map(|line| line.strip_prefix(tool)?.strip_prefix(' '));
+    found.unwrap_or_default()
 }
 
-fn has_core_source(mut rustc: Command) -> bool {
-    let sysroot = first_line(rustc.args(["--print", "sysroot"]));
-    !sysroot.is_empty()
-        && Path::new(&sysroot)
-            .join("lib/rustlib/src/rust/library/core/Cargo.toml")
-            .is_file()
+/// `said` is a tool's answer to `--version`.
+fn is_tested(said: &str) -> bool {
+    let mut words = said.split(' ');
+    words.next().map(tested_version) == words.next()
+}
+
+/// Ordinary builds only warn, because Debian replaces its compiler from time to time.
+fn check_tested(said: &str) -> Result<(), BuildError> {
+    if is_tested(said) {
+        return Ok(());
+    }
+    // A release must not take this object from an earlier build. It may take that of tested tools.
+    println!("cargo::rerun-if-env-changed={RELEASE}");
+    let fault = format!("`{said}` is not the tested version, which ebpf/compiler names");
+    if env::var_os(RELEASE).is_some() {
+        return Err(BuildError(format!("{fault}. A release needs that one")));
+    }
+    println!("cargo::warning=eBPF programs: {fault}. Older kernels may refuse them");
+    Ok(())
+}
+
+fn find_toolchain() -> Result<Toolchain, BuildError> {
+    let version = tested_version("rustc");
+    let of_rustup = |name| {
+        let mut rustc = Command::new("rustup");
+        rustc.args(["run", name, "rustc"]);
+        rustc
+    };
+    let candidates = [
+        Command::new(DEBIAN_RUSTC),
+        of_rustup(version),
+        of_rustup("nightly"),
+    ];
+    let usable = candidates.into_iter().filter_map(with_core_source);
+    let best = usable.min_by_key(|toolchain| !is_tested(&toolchain.name));
+    best.ok_or_else(|| {
+        BuildError(format!(
+            "no Rust compiler with the sources of `core` was found. Run `make setup`, or install one by hand: \
+             `apt-get install rustc-web cargo-web rust-web-src` (Debian), \
+             `rustup toolchain install {version} --component rust-src` (elsewhere)"
+        ))
+    })
+}
+
+fn with_core_source(mut rustc: Command) -> Option<Toolchain> {
+    let sysroot = PathBuf::from(first_line(rustc.args(["--print", "sysroot"])));
+    let needed = ["bin/cargo", "lib/rustlib/src/rust/library/core/Cargo.toml"];
+    let is_usable = sysroot.is_absolute() && needed.iter().all(|file| sysroot.join(file).is_file());
+    is_usable.then(|| Toolchain {
+        name: first_line(Command::new(sysroot.join("bin/rustc")).arg("--version")),
+        sysroot,
+    })
 }
 
 /// First line of what a command prints; empty when it fails.
@@ -236,10 +265,10 @@ fn find_linker() -> Result<PathBuf, BuildError> {
         .map(|folder| folder.join("bpf-linker"))
         .find(|candidate| candidate.is_file())
         .ok_or_else(|| {
-            BuildError(
-                "bpf-linker is not installed. Run `make setup`, or `cargo install bpf-linker --version 0.13.0 --locked` \
-                 with the LLVM feature that matches the compiler"
-                    .to_owned(),
-            )
+            BuildError(format!(
+                "bpf-linker is not installed. Run `make setup`, or `cargo install bpf-linker --version {} --locked` \
+                 with the LLVM feature that matches the compiler",
+                tested_version("bpf-linker")
+            ))
         })
 }

@@ -52,7 +52,7 @@ jobs:
             ~/.cargo/registry
             ~/.cache/clustermesh/*
             !~/.cache/clustermesh/target
-          key: tools-${{ matrix.target }}-${{ hashFiles('Cargo.lock', 'deploy/setup.sh', 'integration/**/go.mod') }}
+          key: tools-${{ matrix.target }}-${{ hashFiles('Cargo.lock', 'deploy/setup.sh', 'ebpf/compiler', 'integration/**/go.mod') }}
           restore-keys: tools-${{ matrix.target }}-
       - name: Gate
         if: matrix.target == 'gate'

@@ -82,3 +82,25 @@ fn an_area_is_stale_after_a_change_of_anything_that_its_scenarios_use() {
         assert_eq!(repository.stale(), stale, "{file}");
     }
 }
+
+#[test]
+fn a_build_warns_about_an_untested_ebpf_linker_and_a_release_refuses_it() {
+    let repository = Repository::with(&[
+        "ebpf/build.rs",
+        "ebpf/compile.rs",
+        "ebpf/compiler",
+        "rust-toolchain.toml",
+    ]);
+    repository.write("bin/bpf-linker", "#!/bin/sh\necho bpf-linker 0.0.1\n");
+    repository.run("rustc --edition 2024 ebpf/build.rs");
+    // Both runs fail, because there is no package to build.
+    let build =
+        "PATH=$PWD/bin:$PATH CARGO_MANIFEST_DIR=$PWD OUT_DIR=$PWD/1/2/3/4 ./build 2>&1 || true";
+    let said = repository.run(build);
+    assert!(said.contains("0.0.1` is not the tested version"), "{said}");
+    assert!(said.contains("env-changed=CLUSTERMESH_RELEASE"), "{said}");
+    assert!(said.contains("compiled by"), "{said}");
+    let said = repository.run(&format!("CLUSTERMESH_RELEASE=1 {build}"));
+    assert!(said.contains("A release needs that one"), "{said}");
+    assert!(!said.contains("compiled by"), "{said}");
+}
