@@ -77,7 +77,7 @@ kube-mcs: setup-demo ## The Multi-Cluster Services API on two clusters of the la
 	$(STEP) "running the checks" $(CARGO_TARGET_DIR)/debug/clustermesh-demo-kube --only attach \
 		--programs "$$(integration/kube/build.sh prebuilt)" --mcs "$$(integration/kube/conformance/build.sh)"
 
-setup: setup-test setup-fabric setup-kafka references http-clients older ## Install everything that any target needs on a fresh Debian 12 with rustup; root
+setup: setup-test setup-fabric setup-kafka references http-clients older ## Install everything that any target needs on a fresh Debian 12 or 13 with rustup; root
 	$(STEP) "installing tools for lint" deploy/setup.sh lint
 
 setup-demo: ## Install what building and the demo need
@@ -134,7 +134,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 # Scripts that are older than these checks are not in the lists.
 TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
 	integration/book.py integration/websockets/echo.py
-SCRIPTS := .ci/run deploy/conda.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
+SCRIPTS := .ci/run deploy/conda.sh deploy/container.sh deploy/setup.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
 	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/count-policies
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 CLIPPY := $(SYNCED) integration/clippy.sh

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs what a fresh Debian 12 with rustup lacks, for the purposes that are named. Does nothing where all is there.
+# Installs what a fresh Debian or Ubuntu with rustup lacks, for the purposes that are named. Does nothing where all is there.
 # Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, arm64, browser, site, websockets, moto, proxies, fabric)
 set -euo pipefail
 
@@ -15,34 +15,65 @@ tools=${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/tools
 
 say() { printf 'setup: %s\n' "$*" >&2; }
 
+# Ends the script while nothing is installed yet.
+give_up() {
+    say "$*"
+    say "nothing was installed. 'deploy/container.sh make TARGET' runs a target in a container of Debian 12 instead"
+    exit 2
+}
+
 [ $# -gt 0 ] || { sed -n '2,3s/^# //p' "$0" >&2; exit 2; }
-command -v cargo >/dev/null || { say "cargo not found: install rustup first (https://rustup.rs)"; exit 2; }
+# shellcheck source=/dev/null
+system=$(. /etc/os-release && echo "${ID:-linux} ${VERSION_ID:-}") || system="this system"
+command -v dpkg-query >/dev/null || give_up "$system has no dpkg, and this script knows only the packages of Debian and Ubuntu"
+command -v cargo >/dev/null || give_up "cargo not found: install rustup first (https://rustup.rs)"
+
+# The functions of the purposes run twice. The first pass changes nothing: it lists the packages to install and to download.
+planning=yes
+to_install=()
+to_download=()
+
+read_status() {
+    status=$(dpkg-query -W -f '${Status} ${Package};' || true)
+}
+
+is_installed() {
+    [[ $status = *"ok installed $1;"* ]]
+}
+
+update_lists() {
+    [ "$(id -u)" != 0 ] || [ -n "${lists_are_new:-}" ] || apt-get update -qq
+    lists_are_new=yes
+}
 
 # Installs those of the packages that are missing.
 packages() {
     local package wanted=()
     for package in "$@"; do
-        dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'ok installed' || wanted+=("$package")
+        is_installed "$package" || wanted+=("$package")
     done
+    [ -z "$planning" ] || { to_install+=("${wanted[@]}"); return; }
     [ ${#wanted[@]} -gt 0 ] || return 0
-    [ "$(id -u)" = 0 ] || { say "these packages are missing, and only root can install them: ${wanted[*]}"; exit 2; }
     say "installing packages: ${wanted[*]}"
-    [ -n "${lists_are_new:-}" ] || apt-get update -qq
-    lists_are_new=yes
+    update_lists
     DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${wanted[@]}" >/dev/null
+    read_status
 }
 
 # Unpacks a package below the tools, so that its daemon does not start on this machine.
-# Usage: unpack PACKAGE DIRECTORY PROGRAM
+# Usage: unpack PACKAGE DIRECTORY PROGRAM [FURTHER-PACKAGE...]
 unpack() {
-    local target=$tools/$2 unpacked
+    local target=$tools/$2 names=("$1" "${@:4}") unpacked file
     [ ! -x "$target/$3" ] || return 0
+    [ -z "$planning" ] || { to_download+=("${names[@]}"); return; }
     say "unpacking $1"
     mkdir -p "$tools"
     unpacked=$(mktemp -d "$tools/.$2-XXXXXX")
-    [ "$(id -u)" != 0 ] || [ -n "${lists_are_new:-}" ] || apt-get update -qq
-    lists_are_new=yes
-    (cd "$unpacked" && apt-get download -qq -o APT::Sandbox::User=root "$1" && dpkg-deb -x "$1"_*.deb . && rm "$1"_*.deb)
+    (cd "$unpacked" && apt-get download -qq -o APT::Sandbox::User=root "${names[@]}")
+    for file in "$unpacked"/*.deb; do
+        dpkg-deb -x "$file" "$unpacked"
+        rm "$file"
+    done
     chmod 755 "$unpacked"
     rm -rf "$target"
     mv -T "$unpacked" "$target"
@@ -52,6 +83,7 @@ unpack() {
 tool() {
     local name=$1 version=$2 begun=$SECONDS
     shift 2
+    [ -z "$planning" ] || return 0
     if [ "$("$tools/bin/$name" --version 2>/dev/null | awk 'NR == 1 {sub(/^v/, "", $2); print $2}')" != "$version" ]; then
         # Somebody may have it already.
         [ "$("$name" --version 2>/dev/null | awk 'NR == 1 {sub(/^v/, "", $2); print $2}')" != "$version" ] || return 0
@@ -70,6 +102,7 @@ tool() {
 # Usage: prebuilt_tool NAME VERSION CARGO-OPTION...
 prebuilt_tool() {
     local prebuilt
+    [ -z "$planning" ] || return 0
     if prebuilt=$("$(dirname "$0")/conda.sh" "$1=$2"); then
         mkdir -p "$HOME/.cargo/bin"
         ln -sf "$prebuilt/$1" "$HOME/.cargo/bin/$1"
@@ -78,26 +111,61 @@ prebuilt_tool() {
     fi
 }
 
+# The eBPF programs need a compiler with the sources of core, and a bpf-linker that is linked against its LLVM.
 for_build() {
-    # The kernel programs need a compiler with the sources of core. A rustup nightly with rust-src does as well.
-    local compiler=/usr/bin/rustc nightly llvm
-    nightly=$(rustup run nightly rustc --print sysroot 2>/dev/null || true)
     packages build-essential rsync
-    if [ -n "$nightly" ] && [ -d "$nightly/lib/rustlib/src/rust/library" ]; then
-        [ -x "$compiler" ] || compiler=$nightly/bin/rustc
+    # rustc-web would replace these two packages.
+    if [[ $system = "debian "1[23] ]] && ! is_installed rustc && ! is_installed rustup; then
+        debian_compiler
     else
-        packages rustc-web cargo-web rust-web-src
+        rustup_compiler
     fi
-    # bpf-linker must link against the LLVM of the compiler that builds the programs.
-    llvm=$("$compiler" -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+}
+
+# Usage: linker RUSTC LLVM-PREFIX
+linker() {
+    LLVM_PREFIX=$2 tool bpf-linker "$bpf_linker_version" --features "llvm-$(llvm_of "$1")"
+}
+
+llvm_of() {
+    "$1" -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p'
+}
+
+debian_compiler() {
+    local llvm
+    packages rustc-web cargo-web rust-web-src
+    is_installed rustc-web || return 0
+    llvm=$(llvm_of /usr/bin/rustc)
     packages "llvm-$llvm-dev"
-    PATH=/usr/lib/llvm-$llvm/bin:$PATH LLVM_PREFIX=/usr/lib/llvm-$llvm \
-        tool bpf-linker "$bpf_linker_version" --features "llvm-$llvm"
+    linker /usr/bin/rustc "/usr/lib/llvm-$llvm"
+}
+
+# Other systems have no package of this LLVM, so bpf-linker uses the toolchain's own library.
+rustup_compiler() {
+    local version sysroot library
+    version=$(tested rustc)
+    command -v rustup >/dev/null || give_up "on $system the eBPF compiler comes from rustup, which is missing (https://rustup.rs)"
+    [ -z "$planning" ] || return 0
+    sysroot=$(rustup run "$version" rustc --print sysroot 2>/dev/null || true)
+    if [ -z "$sysroot" ] || [ ! -d "$sysroot/lib/rustlib/src/rust/library" ]; then
+        say "installing Rust $version for the eBPF programs"
+        rustup --quiet toolchain install "$version" --profile minimal --component rust-src --no-self-update >&2
+        sysroot=$(rustup run "$version" rustc --print sysroot)
+    fi
+    library=$(echo "$sysroot"/lib/libLLVM.so.*)
+    mkdir -p "$tools/llvm/lib"
+    ln -sf "$library" "$tools/llvm/lib/"
+    ln -sf "$library" "$tools/llvm/lib/libLLVM.so"
+    linker "$sysroot/bin/rustc" "$tools/llvm"
 }
 
 for_demo() {
     packages curl iproute2 iputils-ping ethtool tcpdump iperf3 nftables procps util-linux
-    packages libssh-gcrypt-4 libreadline8
+    case $system in
+        "debian 12") packages libssh-gcrypt-4 libreadline8 ;;
+        "ubuntu 24.04") packages libssh-gcrypt-4 libssh-4 libreadline8t64 ;;
+        *) packages libssh-4 libreadline8t64 ;;
+    esac
     unpack bird2 bird usr/sbin/birdc
     packages openssl
     python_client spiffe
@@ -109,6 +177,7 @@ python_client() {
     local target=$tools/$1 pins
     pins=$(dirname "$0")/../integration/$1/requirements.txt
     packages python3-venv
+    [ -z "$planning" ] || return 0
     ! cmp -s "$pins" "$target/requirements.txt" || return 0
     say "installing the Python packages of integration/$1"
     /usr/bin/python3 -m venv --clear "$target"
@@ -130,10 +199,9 @@ for_test() {
 for_resolved() {
     local target=$tools/systemd-resolved.deb fetched
     [ ! -e "$target" ] || return 0
+    [ -z "$planning" ] || { to_download+=(systemd-resolved); return; }
     mkdir -p "$tools"
     fetched=$(mktemp -d "$tools/.resolved-XXXXXX")
-    [ "$(id -u)" != 0 ] || [ -n "${lists_are_new:-}" ] || apt-get update -qq
-    lists_are_new=yes
     (cd "$fetched" && apt-get download -qq -o APT::Sandbox::User=root systemd-resolved)
     mv "$fetched"/systemd-resolved_*.deb "$target"
     rmdir "$fetched"
@@ -141,7 +209,10 @@ for_resolved() {
 
 # Prometheus checks rules and dashboards. As an installed package it would begin to watch this machine.
 for_monitoring() {
-    unpack prometheus prometheus usr/bin/promtool
+    case $system in
+        "debian 12") unpack prometheus prometheus usr/bin/promtool ;;
+        *) unpack prometheus prometheus usr/bin/promtool promtool ;;
+    esac
 }
 
 for_go() {
@@ -168,6 +239,7 @@ for_image() {
 for_arm64() {
     local target=$tools/arm64 work package options
     packages gcc-aarch64-linux-gnu libc6-dev-arm64-cross
+    [ -z "$planning" ] || return 0
     (cd "$(dirname "$0")/.." && rustup --quiet target add aarch64-unknown-linux-gnu)
     [ ! -d "$target" ] || return 0
     say "unpacking programs for arm64"
@@ -214,13 +286,20 @@ for_proxies() {
 
 # Also the sidecar of the lab's pods.
 for_haproxy() {
-    packages liblua5.3-0 libopentracing-c-wrapper0 libpcre2-8-0
+    case $system in
+        "debian 12") packages liblua5.3-0 libopentracing-c-wrapper0 libpcre2-8-0 ;;
+        *) packages libjemalloc2 liblua5.4-0 libopentracing-c-wrapper0t64 libpcre2-8-0 ;;
+    esac
     unpack haproxy haproxy usr/sbin/haproxy
 }
 
 # Routers for `make test-fabric`, and references for `make bench-fabric`.
 for_fabric() {
-    packages libc-ares2 libcap2 libjson-c5 libyang2 libglib2.0-0 libnftnl11 libnl-genl-3-200 libsnmp40
+    packages libcap2 libjson-c5 libnftnl11 libnl-genl-3-200
+    case $system in
+        "debian 12") packages libc-ares2 libyang2 libglib2.0-0 libsnmp40 ;;
+        *) packages libcares2 libyang3 libglib2.0-0t64 libsnmp40t64 liblua5.3-0 libprotobuf-c1 libunwind8 ;;
+    esac
     unpack frr frr usr/lib/frr/bgpd
     unpack gobgpd gobgp usr/bin/gobgpd
     unpack keepalived keepalived usr/sbin/keepalived
@@ -234,6 +313,7 @@ for_kafka() {
 for_lint() {
     local prebuilt
     packages python3 mypy shellcheck
+    [ -z "$planning" ] || return 0
     prebuilt_tool cargo-deny "$cargo_deny_version"
     mkdir -p "$tools/bin"
     if prebuilt=$("$(dirname "$0")/conda.sh" "actionlint=$actionlint_version"); then
@@ -241,9 +321,22 @@ for_lint() {
     fi
 }
 
+read_status
 for purpose in "$@"; do
-    case "$purpose" in
-        build | demo | test | go | monitoring | lint | kafka | kube | conformance | image | arm64 | browser | site | websockets | moto | proxies | fabric) "for_$purpose" ;;
-        *) say "unknown purpose $purpose: build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, arm64, browser, site, websockets, moto, proxies or fabric"; exit 2 ;;
-    esac
+    declare -F "for_$purpose" >/dev/null || { say "unknown purpose $purpose: $(compgen -A function for_ | sed 's/^for_//' | xargs)"; exit 2; }
+    "for_$purpose"
+done
+if [ $((${#to_install[@]} + ${#to_download[@]})) -gt 0 ]; then
+    [ ${#to_install[@]} = 0 ] || [ "$(id -u)" = 0 ] || give_up "these packages are missing, and only root can install them: ${to_install[*]}"
+    update_lists
+    problem=$(apt-get install --simulate -qq --no-install-recommends "${to_install[@]}" 2>&1 >/dev/null) ||
+        give_up "apt cannot install the packages on $system: $problem"
+    [ ${#to_download[@]} = 0 ] || problem=$(apt-get download --print-uris "${to_download[@]}" 2>&1 >/dev/null) ||
+        give_up "apt cannot download the packages on $system: $problem"
+fi
+
+planning=
+packages "${to_install[@]}"
+for purpose in "$@"; do
+    "for_$purpose"
 done

@@ -104,3 +104,33 @@ fn a_build_warns_about_an_untested_ebpf_linker_and_a_release_refuses_it() {
     assert!(said.contains("A release needs that one"), "{said}");
     assert!(!said.contains("compiled by"), "{said}");
 }
+
+#[test]
+fn setup_asks_for_the_packages_of_its_system_and_installs_none_if_apt_lacks_one() {
+    let repository = Repository::with(&["deploy/setup.sh", "ebpf/compiler"]);
+    repository.write("bin/dpkg-query", "#!/bin/sh\nexit 1\n");
+    let apt =
+        "#!/bin/sh\necho \"$*\" >>apt.log\n[ $1 = update ] || { echo no iperf3 >&2; exit 100; }\n";
+    repository.write("bin/apt-get", apt);
+    for (id, version, wanted, unwanted) in [
+        ("debian", "12", "rustc-web", "libreadline8t64"),
+        ("debian", "13", "libreadline8t64", "libssh-gcrypt-4"),
+        ("ubuntu", "24.04", "libreadline8t64", "rustc-web"),
+    ] {
+        repository.write("os-release", &format!("ID={id}\nVERSION_ID={version}\n"));
+        repository.write("apt.log", "");
+        let output = repository.output(
+            "PATH=$PWD/bin:$PATH XDG_CACHE_HOME=$PWD/cache unshare --mount \
+             sh -ec 'mount --bind os-release /etc/os-release; deploy/setup.sh build demo'",
+        );
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{said}");
+        let reason = format!("on {id} {version}: no iperf3");
+        assert!(said.contains(&reason), "{said}");
+        let calls = repository.run("test ! -e cache; grep -v ^update apt.log");
+        assert!(calls.starts_with("install --simulate"), "{calls}");
+        assert_eq!(calls.lines().count(), 1, "{calls}");
+        assert!(calls.contains(wanted), "{calls}");
+        assert!(!calls.contains(unwanted), "{calls}");
+    }
+}
