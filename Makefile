@@ -134,7 +134,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 # Scripts that are older than these checks are not in the lists.
 TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
 	integration/book.py integration/websockets/echo.py
-SCRIPTS := .ci/run deploy/conda.sh deploy/container.sh deploy/setup.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
+SCRIPTS := .ci/run deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/setup.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
 	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/count-policies
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 CLIPPY := $(SYNCED) integration/clippy.sh
@@ -275,8 +275,8 @@ IMAGE := $(sort $(filter clustermesh%,$(shell sed 's/.*=//' deploy/image/content
 CROSS = $(filter-out $(shell dpkg --print-architecture),$(ARCH))
 image: TARGET = $(CROSS:arm64=aarch64-unknown-linux-gnu)
 image: export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER = aarch64-linux-gnu-gcc
-image: setup-demo ## Build the container image into dist/, as a file for ctr and docker (IMAGE_NAME=clustermesh:latest ARCH=arm64)
-	@deploy/setup.sh image $(CROSS)
+image: ## Build the container image into dist/, as a file for ctr and docker (IMAGE_NAME=clustermesh:VERSION ARCH=arm64)
+	$(STEP) "installing what building needs" deploy/setup.sh build image $(CROSS)
 	$(STEP) "building optimised programs" $(RELEASE) $(TARGET:%=--target %) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS))
 	@mkdir -p dist
 	@ARCH=$(ARCH) deploy/image/build.sh $(CARGO_TARGET_DIR)$(TARGET:%=/%)/release dist/clustermesh-image$(CROSS:%=-%).tar $(IMAGE_NAME)

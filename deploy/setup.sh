@@ -231,7 +231,7 @@ for_conformance() {
 }
 
 for_image() {
-    packages buildah
+    packages ca-certificates iproute2
 }
 
 # For an image that another machine runs: a compiler, and Debian's programs and libraries of the image. These are only unpacked,
