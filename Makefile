@@ -16,7 +16,7 @@ SYNCED := deploy/synced.sh
 CARGO := $(SYNCED) cargo
 
 .PHONY: help setup setup-demo setup-test setup-fabric setup-kafka references http-clients peers older build layout-next check scenario demo-programs test-programs reference lint test test-changed test-loaded test-all \
-	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui site image \
+	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui site image release \
 	kernels count-policies bench bench-store bench-kube bench-encryption bench-mesh bench-scale bench-vm bench-proxy bench-runtime bench-fabric soak clean
 
 # Targets with a text after `##`, in the order of this file; `#!` instead puts one at the top.
@@ -134,7 +134,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 # Scripts that are older than these checks are not in the lists.
 TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
 	integration/book.py integration/websockets/echo.py
-SCRIPTS := .ci/run deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/setup.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
+SCRIPTS := .ci/run deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/setup.sh deploy/release.sh deploy/rpm.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
 	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/count-policies
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 CLIPPY := $(SYNCED) integration/clippy.sh
@@ -273,13 +273,24 @@ dist: setup-demo ## Pack programs, units and sample configurations for machines 
 IMAGE := $(sort $(filter clustermesh%,$(shell sed 's/.*=//' deploy/image/contents)))
 # The architecture in ARCH, if this machine has another one.
 CROSS = $(filter-out $(shell dpkg --print-architecture),$(ARCH))
-image: TARGET = $(CROSS:arm64=aarch64-unknown-linux-gnu)
-image: export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER = aarch64-linux-gnu-gcc
+image release: TARGET = $(CROSS:arm64=aarch64-unknown-linux-gnu)
+image release: export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER = aarch64-linux-gnu-gcc
 image: ## Build the container image into dist/, as a file for ctr and docker (IMAGE_NAME=clustermesh:VERSION ARCH=arm64)
 	$(STEP) "installing what building needs" deploy/setup.sh build image $(CROSS)
 	$(STEP) "building optimised programs" $(RELEASE) $(TARGET:%=--target %) $(addprefix --bin ,$(IMAGE) $(KUBE_CLIENTS))
 	@mkdir -p dist
 	@ARCH=$(ARCH) deploy/image/build.sh $(CARGO_TARGET_DIR)$(TARGET:%=/%)/release dist/clustermesh-image$(CROSS:%=-%).tar $(IMAGE_NAME)
+
+# Only here do programs get a stamp. Labs cannot use one that names a published image.
+release: STAMP = env CLUSTERMESH_RELEASE=1 CLUSTERMESH_COMMIT=$(shell git rev-parse HEAD | cut -c1-12) CLUSTERMESH_IMAGE_REPOSITORY=$(IMAGE_REPOSITORY)
+release: ## Build all files of a release into dist/ (IMAGE_REPOSITORY=REGISTRY/clustermesh SIGNING_KEY=FILE; ARCH=arm64: a second image)
+	@deploy/release.sh check
+	$(STEP) "installing what a release needs" deploy/setup.sh release $(CROSS)
+	$(STEP) "building optimised programs" $(STAMP) $(RELEASE) $(addprefix --bin ,$(PRODUCT) $(IMAGE))
+	$(if $(TARGET),$(STEP) "building for $(CROSS)" $(STAMP) $(RELEASE) --target $(TARGET) $(addprefix --bin ,$(IMAGE)))
+	@deploy/release.sh check
+	$(STEP) "packing" $(STAMP) $(if $(TARGET),CROSS_PROGRAMS=$(CARGO_TARGET_DIR)/$(TARGET)/release) \
+		deploy/release.sh pack $(CARGO_TARGET_DIR)/release dist $(WITH_FILES)
 
 hubble: build ## Cilium's `hubble` and `hubble-relay` on flows of ours (ten minutes to build them, once)
 	@deploy/setup.sh test go

@@ -30,6 +30,7 @@ cp "$here/../LICENSE" "$root/usr/share/doc/clustermesh-vm/copyright"
 libc=$(objdump -T "$root"/usr/bin/* | grep -o 'GLIBC_[0-9.]*' | sort -uV | tail -1)
 cp -r "$here/debian" "$root/DEBIAN"
 sed -i "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/; s/@LIBC@/${libc#GLIBC_}/" "$root/DEBIAN/control"
+[ -z "${CLUSTERMESH_COMMIT:-}" ] || printf ' .\n Built from commit %s.\n' "$CLUSTERMESH_COMMIT" >>"$root/DEBIAN/control"
 chmod 755 "$root"/DEBIAN/{postinst,prerm,postrm}
 package=$out/clustermesh-vm_${version}_$architecture.deb
 dpkg-deb "-Z$compression" --root-owner-group --build "$root" "$made/package.deb" >/dev/null

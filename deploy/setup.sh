@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs what a fresh Debian or Ubuntu with rustup lacks, for the purposes that are named. Does nothing where all is there.
-# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, arm64, browser, site, websockets, moto, proxies, fabric)
+# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, rpm, release, arm64, browser, site, websockets, moto, proxies, fabric)
 set -euo pipefail
 
 tested() { sed -n "s/^$1 //p" "$(dirname "$0")/../ebpf/compiler"; }
@@ -232,6 +232,18 @@ for_conformance() {
 
 for_image() {
     packages ca-certificates iproute2
+}
+
+for_rpm() {
+    packages rpm openssh-client python3
+}
+
+# Debian may have replaced the tested eBPF compiler.
+for_release() {
+    for_build
+    for_image
+    for_rpm
+    [[ $(/usr/bin/rustc --version 2>/dev/null) = "rustc $(tested rustc) "* ]] || rustup_compiler
 }
 
 # For an image that another machine runs: a compiler, and Debian's programs and libraries of the image. These are only unpacked,

@@ -16,6 +16,14 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
+  # A release builds the CLI there, and no other job would notice a call that only Linux has.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install && cargo check --locked -p clustermesh-cli
+
   test:
     name: ${{ matrix.target }}
     runs-on: ubuntu-24.04

@@ -134,3 +134,27 @@ fn setup_asks_for_the_packages_of_its_system_and_installs_none_if_apt_lacks_one(
         assert!(!calls.contains(unwanted), "{calls}");
     }
 }
+
+#[test]
+fn a_release_refuses_changes_stale_areas_and_wrong_settings() {
+    let chart = "deploy/kubernetes/chart/Chart.yaml";
+    let repository = Repository::with(&[AREAS, chart, "deploy/release.sh"]);
+    let commit = "git add . && git -c user.name=test -c user.email=test@example.com \
+                  -c commit.gpgSign=false commit --quiet --message=test";
+    let refuses = |before: &str, reason: &str| {
+        let output = repository.output(&format!("{before} deploy/release.sh check"));
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && said.contains(reason), "{said}");
+    };
+    refuses(&format!("{commit};"), "have not passed");
+    repository.pass_all_areas();
+    refuses("", "M integration/areas.passed");
+    let version = env!("CARGO_PKG_VERSION");
+    repository.run(&format!(
+        "{commit}; git update-ref refs/tags/v{version} HEAD; \
+         IMAGE_REPOSITORY=example.com:5000/a/b deploy/release.sh check"
+    ));
+    refuses("IMAGE_REPOSITORY=example.com/a:1", "without a tag");
+    refuses("SIGNING_KEY=none", "SIGNING_KEY");
+    refuses("git update-ref refs/tags/v0.0.1 HEAD;", "the tag v0.0.1,");
+}
