@@ -15,8 +15,8 @@ STEP := @deploy/step.sh
 SYNCED := deploy/synced.sh
 CARGO := $(SYNCED) cargo
 
-.PHONY: help setup setup-demo setup-test setup-fabric setup-kafka references http-clients peers older build layout-next check scenario demo-programs test-programs reference lint test test-changed test-loaded test-all \
-	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui site image release \
+.PHONY: help setup setup-demo setup-test setup-fabric setup-kafka setup-package references http-clients peers older build layout-next check scenario demo-programs test-programs reference lint test test-changed test-loaded test-all \
+	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui site image release try-release cli-from-git \
 	kernels count-policies bench bench-store bench-kube bench-encryption bench-mesh bench-scale bench-vm bench-proxy bench-runtime bench-fabric soak clean
 
 # Targets with a text after `##`, in the order of this file; `#!` instead puts one at the top.
@@ -77,7 +77,7 @@ kube-mcs: setup-demo ## The Multi-Cluster Services API on two clusters of the la
 	$(STEP) "running the checks" $(CARGO_TARGET_DIR)/debug/clustermesh-demo-kube --only attach \
 		--programs "$$(integration/kube/build.sh prebuilt)" --mcs "$$(integration/kube/conformance/build.sh)"
 
-setup: setup-test setup-fabric setup-kafka references http-clients older ## Install everything that any target needs on a fresh Debian 12 or 13 with rustup; root
+setup: setup-test setup-fabric setup-kafka setup-package references http-clients older ## Install everything that any target needs on a fresh Debian 12 or 13 with rustup; root
 	$(STEP) "installing tools for lint" deploy/setup.sh lint
 
 setup-demo: ## Install what building and the demo need
@@ -104,6 +104,9 @@ setup-fabric: ## Install FRR, GoBGP, keepalived and tayga, for `make test-fabric
 setup-kafka: ## Install kcat, Java and a Kafka broker, for `make test-kafka`
 	@deploy/setup.sh kafka
 	$(STEP) "fetching Kafka" integration/references/build.sh kafka
+
+setup-package: ## Install rpm, and root file systems of Debian 12 and 13, for `make test-package`
+	@deploy/setup.sh image rpm roots
 
 peers: references ## The earlier name of references
 
@@ -195,7 +198,9 @@ $(AREAS:%=test-%): test-%:
 area-encryption area-machines area-network area-policy area-store: references
 area-encryption area-network: layout-next
 area-policy: http-clients
-area-egress area-kube area-store area-upgrade: older
+area-egress area-kube area-package area-store area-upgrade: older
+area-package: setup-package
+area-package: MORE = $(MAKE) --no-print-directory cli-from-git
 area-fabric: setup-fabric
 area-kafka: setup-kafka
 area-kube: MORE = $(MAKE) --no-print-directory demo-kube CONFORMANCE=1 && $(MAKE) --no-print-directory gateway-conformance && \
@@ -291,6 +296,16 @@ release: ## Build all files of a release into dist/ (IMAGE_REPOSITORY=REGISTRY/c
 	@deploy/release.sh check
 	$(STEP) "packing" $(STAMP) $(if $(TARGET),CROSS_PROGRAMS=$(CARGO_TARGET_DIR)/$(TARGET)/release) \
 		deploy/release.sh pack $(CARGO_TARGET_DIR)/release dist $(WITH_FILES)
+
+try-release: setup-package test-programs older ## Connect two clusters and join VMs with the files in dist/ alone
+	$(STEP) "trying the files" env CLUSTERMESH_RELEASE_FILES=$(abspath dist) $(RUN_GATE) --ignore-default-filter -E 'test(/^package::dist::/)'
+
+# The workspace may enable a feature that the CLI alone lacks. Cargo takes the last commit, without later changes.
+cli-from-git: INSTALLED = $(abspath $(CARGO_TARGET_DIR))/installed
+cli-from-git: ## Install the CLI as the README says, from this repository into the target directory
+	$(STEP) "installing the CLI" cargo install --locked --debug --force --git file://$(CURDIR) --rev $(shell git rev-parse HEAD) \
+		--target-dir $(INSTALLED) --root $(INSTALLED) clustermesh-cli
+	@$(INSTALLED)/bin/clustermesh --version
 
 hubble: build ## Cilium's `hubble` and `hubble-relay` on flows of ours (ten minutes to build them, once)
 	@deploy/setup.sh test go

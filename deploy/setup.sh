@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs what a fresh Debian or Ubuntu with rustup lacks, for the purposes that are named. Does nothing where all is there.
-# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, rpm, release, arm64, browser, site, websockets, moto, proxies, fabric)
+# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, rpm, roots, release, arm64, browser, site, websockets, moto, proxies, fabric)
 set -euo pipefail
 
 tested() { sed -n "s/^$1 //p" "$(dirname "$0")/../ebpf/compiler"; }
@@ -236,6 +236,32 @@ for_image() {
 
 for_rpm() {
     packages rpm openssh-client python3
+}
+
+# Root file systems in which the lab installs our packages. They come from this machine's mirror.
+for_roots() {
+    local release target mirror unit
+    packages mmdebstrap debian-archive-keyring
+    [ -z "$planning" ] || return 0
+    for release in 12:bookworm 13:trixie; do
+        target=$tools/debian-${release%:*}
+        [ ! -d "$target" ] || continue
+        say "creating a root file system of Debian ${release%:*}"
+        update_lists
+        # shellcheck disable=SC2016
+        mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
+        [ -n "$mirror" ] || { say "apt has no source of Debian's packages; use deploy/container.sh"; exit 2; }
+        mkdir -p "$tools"
+        rm -rf --one-file-system "$target.new"
+        mmdebstrap --quiet --variant=apt --include=dbus,iproute2,rpm,systemd --aptopt='APT::Sandbox::User "root"' \
+            --dpkgopt=force-unsafe-io "${release#*:}" "$target.new" "deb $mirror ${release#*:} main"
+        rm -f "$target.new"/etc/{apt/sources.list,hostname,resolv.conf}
+        # The lab's machines share this machine's kernel.
+        for unit in binfmt modules-load pstore sysctl; do
+            ln -s /dev/null "$target.new/etc/systemd/system/systemd-$unit.service"
+        done
+        mv -T "$target.new" "$target"
+    done
 }
 
 # Debian may have replaced the tested eBPF compiler.

@@ -36,7 +36,7 @@ jobs:
   linux:
     needs: macos
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 240
     # Programs need the glibc of their build or a newer one. The test of the files needs root, namespaces, cgroups and eBPF.
     container:
       image: debian:12
@@ -64,6 +64,8 @@ jobs:
           rm -f /tmp/key
         env:
           KEY: ${{ secrets.SIGNING_KEY }}
+      - name: Try the files
+        run: make try-release
       - uses: actions/upload-artifact@v4
         with:
           name: release

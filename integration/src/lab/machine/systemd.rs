@@ -1,5 +1,5 @@
 //! A machine with systemd and dpkg, as most machines have them. Both write to layers in memory above this machine's
-//! files.
+//! files, or above another root file system.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -15,25 +15,30 @@ use crate::lab::process::Process;
 /// Longest time until systemd answers.
 const BOOT_SECONDS_MAX: u64 = 60;
 
-/// Makes the root folder and becomes its first process. Arguments: root folder, host name, folder of the lab's tools.
+/// Makes the root folder and becomes its first process. Arguments: root folder, host name, folder of the lab's tools,
+/// folder of the system.
 const SET_UP: &str = r#"
 set -eu
-root=$1 name=$2 tools=$3
+root=$1 name=$2 tools=$3 system=$4
 mount -t tmpfs machine "$root"
 cd "$root"
 mkdir -p usr etc/systemd/system var/lib/dpkg var/log run tmp root proc sys dev lab layers
 for folder in usr var/lib/dpkg; do
   mkdir -p "layers/$folder" "layers/work/$folder"
-  mount -t overlay -o "lowerdir=/$folder,upperdir=$root/layers/$folder,workdir=$root/layers/work/$folder" layer "$folder"
+  mount -t overlay -o "lowerdir=$system/$folder,upperdir=$root/layers/$folder,workdir=$root/layers/work/$folder" layer "$folder"
 done
 # It forbids packages to start their services, where this machine is a container.
 rm -f usr/sbin/policy-rc.d
 mount -t tmpfs machine usr/local
 mkdir usr/local/bin
 for folder in bin sbin lib lib32 lib64; do
-  if [ -L "/$folder" ]; then cp -P "/$folder" .; fi
+  if [ -L "$system/$folder" ]; then cp -P "$system/$folder" .; fi
 done
-cp /etc/passwd /etc/group /etc/nsswitch.conf etc/
+if [ "$system" = / ]; then
+  cp /etc/passwd /etc/group /etc/nsswitch.conf etc/
+else
+  tar -C "$system" --exclude=var/lib/dpkg -c etc var | tar -x
+fi
 touch etc/machine-id var/log/dpkg.log
 mount --bind "$tools" lab
 mount -t tmpfs machine run
@@ -61,6 +66,14 @@ impl Machine {
     /// # Errors
     /// When systemd does not get ready; it is in the package `systemd`.
     pub async fn boot_systemd(node: &Node, name: &str) -> Result<Self> {
+        Self::boot_system(node, name, Path::new("/")).await
+    }
+
+    /// Does the same with the root file system in `system`, which stays unchanged.
+    ///
+    /// # Errors
+    /// When its systemd does not get ready.
+    pub async fn boot_system(node: &Node, name: &str, system: &Path) -> Result<Self> {
         let folder = node.folder().join("machine");
         std::fs::create_dir_all(&folder)?;
         let mut command = command_in(node.netns(), Some(node.cgroup()), Path::new("unshare"));
@@ -70,7 +83,8 @@ impl Machine {
             .args(["sh", "-c", SET_UP, "machine"])
             .arg(&folder)
             .arg(name)
-            .arg(node.binaries());
+            .arg(node.binaries())
+            .arg(system);
         let log = node.folder().join("machine.log");
         let holder = Process::start(&format!("machine {name}"), &mut command, &log)?;
         let begun = Instant::now();
