@@ -336,8 +336,8 @@ moto: setup-demo ## The AWS driver against moto's EC2
 		$(CARGO) test $(WORKSPACE) --test drivers moto -- --ignored
 
 KERNELS ?= 5.10 6.1 6.12
-kernels: setup-demo ## eBPF programs and WireGuard devices on other kernels, in VMs (KERNELS="6.1 6.12" ONLY=conformance); not part of test
-	@$(if $(ONLY),ONLY=$(ONLY)) $(SYNCED) integration/kernels/check $(KERNELS)
+kernels: setup-demo ## eBPF programs and WireGuard devices on other kernels, in VMs (KERNELS="6.1 6.12" ONLY=conformance; DIST=1: the objects of dist/); not part of test
+	@$(if $(ONLY),ONLY=$(ONLY)) $(if $(filter 1,$(DIST)),TARBALL="$$(echo $(abspath dist)/*.tar.gz)") $(SYNCED) integration/kernels/check $(KERNELS)
 
 count-policies: setup ## Which TracingPolicies of a directory load (POLICIES=DIR; KERNEL=6.1: in a VM); not part of test
 	@$(SYNCED) integration/kernels/count-policies "$(abspath $(POLICIES))" $(KERNEL)
