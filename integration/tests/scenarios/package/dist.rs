@@ -122,6 +122,8 @@ async fn all_name_one_version_and_commit(files: &Path) -> Result<String> {
         grep -Fx '  org.opencontainers.image.revision: \"{commit}\"' clustermesh/Chart.yaml
         dpkg-deb --field clustermesh-vm_{VERSION}_*.deb Description | grep {commit}
         rpm --dbpath $PWD/rpm -qp --qf %{{description}} clustermesh-vm-{VERSION}-1.*.rpm | grep {commit}
+        # VMs download this program, and glibc before 2.36 cannot load packed relocations.
+        [[ $(readelf -d image/usr/local/bin/clustermesh-vm) != *RELR* ]]
         for program in $(ls image/usr/local/bin | grep -vx {TRAFFIC}); do
             chroot image /usr/local/bin/$program --version | grep \"^$program {VERSION}\"
         done"
