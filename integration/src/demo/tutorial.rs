@@ -42,10 +42,7 @@ impl Tutorial {
         let mut servers = vec![Process::start("http on the VM", &mut serve, &log)?];
 
         let env = Path::new("env");
-        let mut on_vm = vm.command("env");
-        // nsenter leaves the working directory outside the VM's root.
-        on_vm.arg("--chdir=/");
-        let mut places = vec![(VM.to_owned(), on_vm)];
+        let mut places = vec![(VM.to_owned(), vm.command("env"))];
         for (name, .., is_backend) in PODS {
             // With `--until up` there are no pods.
             let Ok(pod) = scene.pod(name) else { continue };

@@ -234,7 +234,8 @@ impl Machine {
         let mut command = command_in(&self.netns, Some(&self.cgroup), Path::new("nsenter"));
         command
             .args(["--target", &self.first.to_string()])
-            .args(["--mount", "--uts", "--root", "--wd=/"])
+            // nsenter would open a named directory before it enters. Without a name it takes the first process's, the root.
+            .args(["--mount", "--uts", "--root", "--wd"])
             .args(self.more_namespaces)
             .args(["--", program])
             .env_clear()

@@ -178,6 +178,8 @@ async fn tokens_that_do_not_fit_let_nobody_in_and_say_why() {
         .paste("printf 'options timeout:2\\n' > /etc/resolv.conf")
         .await
         .unwrap();
+    // A relative path must not lead to the host's files.
+    machine.paste("test . -ef /").await.unwrap();
     let before = machine.state().await.unwrap();
 
     let of_b = line(&lab, 1, &[]).await;
