@@ -14,7 +14,8 @@ cd "$(dirname "$0")"
 # The programs of a cross-build cannot be asked.
 version=$(sed -n 's/^appVersion: //p' ../kubernetes/chart/Chart.yaml)
 name=${3:-clustermesh:$version}
-[[ ${name##*/} = *:* ]] || name+=:$version
+# As for docker, so that the same name pushes and pulls it.
+[[ ${name##*/} = *:* ]] || name+=:latest
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

@@ -158,3 +158,20 @@ fn a_release_refuses_changes_stale_areas_and_wrong_settings() {
     refuses("SIGNING_KEY=none", "SIGNING_KEY");
     refuses("git update-ref refs/tags/v0.0.1 HEAD;", "the tag v0.0.1,");
 }
+
+#[test]
+fn an_image_has_the_version_as_its_tag_unless_it_is_given_a_name() {
+    let chart = "deploy/kubernetes/chart/Chart.yaml";
+    let repository = Repository::with(&[chart, "deploy/image/build.sh", "deploy/image/contents"]);
+    repository.write("deploy/image/root.sh", "#!/bin/sh\nmkdir \"$1\"\n");
+    for (name, tagged) in [
+        ("", concat!("clustermesh:", env!("CARGO_PKG_VERSION"))),
+        ("team/mesh:1", "team/mesh:1"),
+        ("example.com:5000/mesh", "example.com:5000/mesh:latest"),
+    ] {
+        let said = repository.run(&format!(
+            "deploy/image/build.sh . image.tar {name}; tar -xOf image.tar manifest.json"
+        ));
+        assert!(said.contains(&format!("[\"{tagged}\"]")), "{said}");
+    }
+}
