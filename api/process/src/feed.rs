@@ -13,7 +13,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -269,7 +269,31 @@ pub struct Change<V> {
 pub async fn follow<V, E, F>(
     socket: &Path,
     process: Option<&Tasks>,
+    events: mpsc::Receiver<E>,
+    apply: impl FnMut(Change<V>) -> F,
+) -> Infallible
+where
+    V: DeserializeOwned + Clone,
+    E: Serialize,
+    F: Future<Output = ()>,
+{
+    follow_packing(socket, process, events, None, apply).await
+}
+
+/// A shorter form of events, which earlier agents cannot read.
+pub struct Packing<E> {
+    /// An agent that reads it publishes an entry with this key.
+    pub key: &'static str,
+    /// Rewrites the events of one write.
+    pub pack: fn(&mut Vec<E>),
+}
+
+/// Like [`follow`]. Events wait in their plain form, because the next agent may be an earlier release.
+pub async fn follow_packing<V, E, F>(
+    socket: &Path,
+    process: Option<&Tasks>,
     mut events: mpsc::Receiver<E>,
+    packing: Option<Packing<E>>,
     mut apply: impl FnMut(Change<V>) -> F,
 ) -> Infallible
 where
@@ -285,9 +309,18 @@ where
         let Err(error) = async {
             let stream = UnixStream::connect(socket).await?;
             let (confirm, confirmed) = mpsc::channel(1);
+            let agreed = OnceLock::new();
+            let mut apply = |change: Change<V>| {
+                if let Some(packing) = &packing
+                    && change.entries.contains_key(packing.key)
+                {
+                    agreed.get_or_init(|| packing);
+                }
+                apply(change)
+            };
             tokio::select! {
                 ended = receive_changes(&stream, &mut entries, &mut apply, confirm) => ended,
-                ended = send_replies(&stream, process, &mut events, confirmed) => ended,
+                ended = send_replies(&stream, process, &mut events, &agreed, confirmed) => ended,
             }
         }
         .await;
@@ -349,6 +382,7 @@ async fn send_replies<E: Serialize>(
     stream: &UnixStream,
     process: Option<&Tasks>,
     events: &mut mpsc::Receiver<E>,
+    packing: &OnceLock<&Packing<E>>,
     mut confirmed: mpsc::Receiver<()>,
 ) -> io::Result<Infallible> {
     let mut writer = Writer::new(stream);
@@ -382,6 +416,9 @@ async fn send_replies<E: Serialize>(
         batch.extend(std::iter::from_fn(|| events.try_recv().ok()).take(room));
         if batch.len() < EVENTS_AT_ONCE_MAX {
             gathered_at = Instant::now() + EVENTS_GATHER_FOR;
+        }
+        if let Some(packing) = packing.get() {
+            (packing.pack)(&mut batch);
         }
         for reply in batch.drain(..).map(Reply::Event).chain(last) {
             if let Err(error) = writer.push(&reply) {

@@ -94,6 +94,38 @@ async fn a_part_keeps_its_entries_until_a_new_agent_publishes() {
 }
 
 #[tokio::test]
+async fn events_are_packed_only_for_the_agent_that_has_asked() {
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("feed");
+    let ((sender, queued), path) = (mpsc::channel(1), socket.clone());
+    let packing = Packing::<u32> {
+        key: "packs",
+        pack: |events| events.fill(2),
+    };
+    tokio::spawn(async move {
+        let apply = |_: Change<String>| async {};
+        follow_packing(&path, None, queued, Some(packing), apply).await
+    });
+    let (feed, mut events, serving) = agent(&socket);
+    for (key, expected) in [("other", 1), ("packs", 2)] {
+        feed.publish(entries(&[(key, "")])).await;
+        feed.serving().wait_for(|serving| *serving).await.unwrap();
+        sender.send(1).await.unwrap();
+        assert_eq!(events.recv().await, Some(expected));
+    }
+    serving.abort();
+    serving.await.unwrap_err();
+
+    // The part still has the entry, but this agent has not published it.
+    let (_feed, mut events, _) = agent(&socket);
+    let repeated = async { while sender.send(1).await.is_ok() {} };
+    tokio::select! {
+        event = events.recv() => assert_eq!(event, Some(1)),
+        () = repeated => panic!("the part has ended"),
+    }
+}
+
+#[tokio::test]
 async fn each_entry_arrives_with_its_own_descriptors() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("feed");
