@@ -19,7 +19,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
-use clustermesh_ebpf::abi::{CONFIG_POLICY, FlowRecord};
+use clustermesh_ebpf::abi::{CONFIG_POLICY, FlowRecord, VERDICT_AUDITED};
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::policy::{
     Awaited, Compiler, HOST_ADDRESSES_PER_IDENTITY_MAX, PolicyRecords, PolicyTables,
@@ -203,7 +203,9 @@ impl PolicyFeature {
 
     /// Checks the proxy's verdict on a request against the plain rules of those policies, which the proxy does not know.
     pub fn confirm_audit(&self, record: &mut FlowRecord, is_egress: bool) {
-        self.audited().confirm_audit(record, is_egress);
+        if record.verdict == VERDICT_AUDITED {
+            self.audited().confirm_audit(record, is_egress);
+        }
     }
 
     /// Returns the HTTP rules that would hold if the policies in audit mode were enforced, too.

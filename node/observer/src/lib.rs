@@ -1,5 +1,6 @@
 //! Flow records as Hubble's clients see them: with names, chosen by the clients' filters, the latest ones kept.
 
+mod by_labels;
 mod connections;
 mod denied;
 mod dns;
@@ -38,6 +39,7 @@ use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::policy::{Attempt, Denial, Subject};
 use clustermesh_node_core::records::{PodName, ServiceName};
 
+pub use by_labels::{ByLabels, FastMap};
 pub use connections::{CONNECTIONS_MAX, Connections};
 pub use denied::denied_flow;
 pub use dns::DnsQuery;

@@ -5,14 +5,14 @@
 
 mod l7;
 
-use std::collections::{BTreeSet, HashMap};
-use std::hash::Hash;
+use std::collections::BTreeSet;
+use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use clustermesh_ebpf_abi::{Address, FlowRecord, v4_mapped};
 
-use crate::{End, Seen};
+use crate::{End, FastMap, Seen};
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::{ClusterName, PodName, ServiceName};
 
@@ -134,10 +134,12 @@ pub(super) fn namespaces(flows: &[Seen]) -> BTreeSet<(ClusterName, Box<str>)> {
     let ends = flows
         .iter()
         .flat_map(|seen| [&seen.source, &seen.destination]);
-    let pods: BTreeSet<_> = ends
-        .filter_map(|end| end.pod.as_deref())
-        .map(|pod| (&pod.cluster, &*pod.namespace))
-        .collect();
+    let mut pods = FastMap::default();
+    for pod in ends.filter_map(|end| end.pod.as_ref()) {
+        pods.insert(Arc::as_ptr(pod), pod);
+    }
+    let pods = pods.into_values();
+    let pods: BTreeSet<_> = pods.map(|pod| (&pod.cluster, &*pod.namespace)).collect();
     let owned = |(cluster, namespace): (&ClusterName, &str)| {
         (ClusterName::clone(cluster), Box::from(namespace))
     };
@@ -164,12 +166,21 @@ fn unpack(bytes: &[u8]) -> Result<(u64, Vec<Seen>), PackedError> {
 type Kind = (u16, [u8; 5]);
 
 /// An address with what is known of it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Endpoint<'a> {
     address: Address,
     identity: u32,
-    pod: Option<&'a PodName>,
+    /// Two clones of an `Arc` are equal without a look at the names.
+    pod: Option<&'a Arc<PodName>>,
     outside: Option<&'a str>,
+}
+
+/// An address seldom changes its names within one part.
+impl Hash for Endpoint<'_> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u128(u128::from_ne_bytes(self.address));
+        state.write_u32(self.identity);
+    }
 }
 
 const HAS_POD: u64 = 1;
@@ -183,14 +194,14 @@ const HAS_SOURCE_SERVICE: u64 = 1 << 3;
 const HAS_DESTINATION_SERVICE: u64 = 1 << 4;
 
 /// Numbers of values, in the order in which they came.
-type Numbers<T> = HashMap<T, u64>;
+type Numbers<T> = FastMap<T, u64>;
 
 #[derive(Default)]
 struct Writer<'a> {
     bytes: Vec<u8>,
     texts: Numbers<&'a str>,
     ends: Numbers<Endpoint<'a>>,
-    services: Numbers<&'a ServiceName>,
+    services: Numbers<&'a Arc<ServiceName>>,
     kinds: Numbers<Kind>,
 }
 
@@ -244,7 +255,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn service(&mut self, service: &'a ServiceName) {
+    fn service(&mut self, service: &'a Arc<ServiceName>) {
         if self.is_new(|own| &mut own.services, service) {
             self.text(&service.namespace);
             self.text(&service.name);
@@ -310,7 +321,7 @@ fn endpoint(end: &End, address: Address, identity: u32) -> Endpoint<'_> {
     Endpoint {
         address,
         identity,
-        pod: end.pod.as_deref(),
+        pod: end.pod.as_ref(),
         outside: end.outside.as_deref(),
     }
 }

@@ -1,6 +1,5 @@
 //! Finds the service behind an address and a port.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use clustermesh_ebpf_abi::Address;
@@ -9,6 +8,8 @@ use clustermesh_node_core::Model;
 use clustermesh_node_core::kernel::tables::address;
 use clustermesh_node_core::records::ServiceName;
 
+use crate::FastMap;
+
 /// Addresses with ports that have a name.
 const PORTS_MAX: usize = 1 << 18;
 
@@ -16,9 +17,9 @@ const PORTS_MAX: usize = 1 << 18;
 #[derive(Debug, Default)]
 pub struct ServicePorts {
     /// By address, port (big-endian) and IP protocol.
-    ports: HashMap<(Address, [u8; 2], u8), Arc<ServiceName>>,
+    ports: FastMap<(Address, [u8; 2], u8), Arc<ServiceName>>,
     /// The first service at each address, whatever the port.
-    addresses: HashMap<Address, Arc<ServiceName>>,
+    addresses: FastMap<Address, Arc<ServiceName>>,
 }
 
 impl ServicePorts {

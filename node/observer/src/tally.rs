@@ -1,7 +1,5 @@
 //! Aggregates flows by source and destination, for the server.
 
-use std::collections::HashMap;
-
 use clustermesh_api::limits::MAX_FLOW_PAIRS_PER_REPORT;
 use clustermesh_api::v1::{FlowEnd, FlowPair, ReportFlows, Requests};
 use clustermesh_ebpf_abi::{
@@ -10,7 +8,7 @@ use clustermesh_ebpf_abi::{
 };
 use clustermesh_node_core::shared::SharedMap;
 
-use crate::{End, L7, L7Request, Seen, ServicePorts, is_forged};
+use crate::{ByLabels, End, FastMap, L7, L7Request, Seen, ServicePorts, is_forged};
 use clustermesh_api::names::NAME_LABELS;
 use clustermesh_node_core::policy::Subject;
 
@@ -21,8 +19,8 @@ const CLIENT_PORTS_BEGIN: u16 = 32_768;
 /// Ports between two ends that a report names. Otherwise one pod that scans ports would hide what all others do.
 const PORTS_PER_ENDS_MAX: usize = 16;
 
-/// Source and destination of a connection.
-type Ends = (FlowEnd, FlowEnd);
+/// Cluster, namespace and name of an end.
+type Name<'a> = [&'a str; 3];
 
 /// Protocol of IP, and port. ICMPv6 counts as ICMP.
 type Port = (u8, u16);
@@ -32,12 +30,17 @@ type Port = (u8, u16);
 pub struct FlowAggregates {
     /// The node's own cluster.
     cluster: Box<str>,
-    /// Each pair has only its counts until it is reported.
-    ends: HashMap<Ends, HashMap<Port, FlowPair>>,
-    /// Number of all ports of all ends.
-    pairs: usize,
+    pairs: Pairs,
     /// Flows that found no place.
     others: u64,
+}
+
+#[derive(Debug, Default)]
+struct Pairs {
+    /// Source and destination, and their ports. Each pair has only its counts until it is reported.
+    ends: ByLabels<([FlowEnd; 2], FastMap<Port, FlowPair>)>,
+    /// Number of all ports of all ends.
+    count: usize,
 }
 
 /// Records that name the ends of flows.
@@ -77,11 +80,23 @@ impl FlowAggregates {
         let source = if is_forged(record) {
             outside("outside")
         } else {
-            self.end(&seen.source, &record.source, record.source_identity, names)
+            names.end(
+                &self.cluster,
+                &seen.source,
+                &record.source,
+                record.source_identity,
+            )
         };
         let identity = record.destination_identity;
-        let destination = self.end(&seen.destination, &record.destination, identity, names);
-        let is_of_mesh = !source.cluster.is_empty() || !destination.cluster.is_empty();
+        let destination = names.end(
+            &self.cluster,
+            &seen.destination,
+            &record.destination,
+            identity,
+        );
+        let is_of_mesh = [source, destination]
+            .iter()
+            .any(|[cluster, ..]| !cluster.is_empty());
         if !is_of_mesh && !is_dropped && !is_audited {
             // Nodes check each other all the time.
             return;
@@ -92,16 +107,16 @@ impl FlowAggregates {
         };
         let (ends, port) = if seen.is_reply == Some(true) {
             (
-                (destination, source),
+                [destination, source],
                 u16::from_be_bytes(record.source_port_be),
             )
         } else {
             let port = u16::from_be_bytes(record.destination_port_be);
             // This may be a reply to a client, whose port is another one each time.
             let is_unclear = seen.is_reply.is_none() && port >= CLIENT_PORTS_BEGIN;
-            ((source, destination), if is_unclear { 0 } else { port })
+            ([source, destination], if is_unclear { 0 } else { port })
         };
-        let Some(counts) = self.counts(ends, (protocol, port)) else {
+        let Some(counts) = self.pairs.counts(ends, (protocol, port)) else {
             self.others += 1;
             return;
         };
@@ -122,10 +137,20 @@ impl FlowAggregates {
         };
         let record = &seen.record;
         let identity = record.destination_identity;
-        let client = self.end(&seen.destination, &record.destination, identity, names);
-        let server = self.end(&seen.source, &record.source, record.source_identity, names);
+        let client = names.end(
+            &self.cluster,
+            &seen.destination,
+            &record.destination,
+            identity,
+        );
+        let server = names.end(
+            &self.cluster,
+            &seen.source,
+            &record.source,
+            record.source_identity,
+        );
         let port = (record.protocol, u16::from_be_bytes(record.source_port_be));
-        let Some(counts) = self.counts((client, server), port) else {
+        let Some(counts) = self.pairs.counts([client, server], port) else {
             self.others += 1;
             return;
         };
@@ -145,37 +170,16 @@ impl FlowAggregates {
         Requests::add(side, Some(one));
     }
 
-    /// Counts of a pair. `None`: the report is full.
-    fn counts(&mut self, ends: Ends, port: Port) -> Option<&mut FlowPair> {
-        let is_full = self.pairs >= MAX_FLOW_PAIRS_PER_REPORT;
-        if is_full && !self.ends.contains_key(&ends) {
-            return None;
-        }
-        let ports = self.ends.entry(ends).or_default();
-        let is_many = ports.len() >= PORTS_PER_ENDS_MAX;
-        let port = if is_many && !ports.contains_key(&port) {
-            (port.0, 0)
-        } else {
-            port
-        };
-        if !ports.contains_key(&port) {
-            if is_full {
-                return None;
-            }
-            self.pairs += 1;
-        }
-        Some(ports.entry(port).or_default())
-    }
-
     /// Returns the report and begins anew. `None`: there were no flows.
     pub fn take(&mut self) -> Option<ReportFlows> {
         let others = std::mem::take(&mut self.others);
-        self.pairs = 0;
-        if self.ends.is_empty() && others == 0 {
+        self.pairs.count = 0;
+        let ends = self.pairs.ends.take();
+        if ends.is_empty() && others == 0 {
             return None;
         }
         let mut pairs = Vec::new();
-        for ((source, destination), ports) in self.ends.drain() {
+        for ([source, destination], ports) in ends {
             pairs.extend(
                 ports
                     .into_iter()
@@ -190,18 +194,48 @@ impl FlowAggregates {
         }
         Some(ReportFlows { pairs, others })
     }
+}
 
-    /// Names an end by its service, else by the workload in the pod's labels, else by the pod.
-    fn end(&self, end: &End, address: &Address, identity: u32, names: &FlowNames<'_>) -> FlowEnd {
+impl Pairs {
+    /// Counts of a pair. `None`: the report is full.
+    fn counts(&mut self, ends: [Name<'_>; 2], port: Port) -> Option<&mut FlowPair> {
+        let is_full = self.count >= MAX_FLOW_PAIRS_PER_REPORT;
+        let owned = |[cluster, namespace, name]: Name<'_>| FlowEnd {
+            cluster: cluster.to_owned(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        };
+        let (_, ports) = if is_full {
+            self.ends.get_mut(ends.as_flattened(), [0; 4])?
+        } else {
+            let new = || (ends.map(owned), FastMap::default());
+            self.ends
+                .get_or_insert_with(ends.as_flattened(), [0; 4], new)
+        };
+        let is_many = ports.len() >= PORTS_PER_ENDS_MAX;
+        let port = if is_many && !ports.contains_key(&port) {
+            (port.0, 0)
+        } else {
+            port
+        };
+        if !ports.contains_key(&port) {
+            if is_full {
+                return None;
+            }
+            self.count += 1;
+        }
+        Some(ports.entry(port).or_default())
+    }
+}
+
+impl<'a> FlowNames<'a> {
+    /// Names an end by its service, else by the workload in the pod's labels, else by the pod. `cluster` is the node's.
+    fn end(self, cluster: &'a str, end: &'a End, address: &Address, identity: u32) -> Name<'a> {
         let service = end.service.as_deref();
         let Some(pod) = end.pod.as_deref() else {
             return match (service, &end.outside, identity) {
                 // The VIP of a service without a backend.
-                (Some(service), ..) => FlowEnd {
-                    cluster: self.cluster.to_string(),
-                    namespace: service.namespace.to_string(),
-                    name: service.name.to_string(),
-                },
+                (Some(service), ..) => [cluster, &service.namespace, &service.name],
                 (None, Some(name), _) => outside(name),
                 (None, None, IDENTITY_HOST | IDENTITY_REMOTE_NODE) => outside("nodes"),
                 (None, None, IDENTITY_HEALTH) => outside("health"),
@@ -209,40 +243,31 @@ impl FlowAggregates {
                 (None, None, _) => outside("outside"),
             };
         };
-        let service = service.or_else(|| names.services.behind(address));
+        let service = service.or_else(|| self.services.behind(address));
         // An endpoint that somebody wrote by hand may be a pod of another namespace.
         let service = service.filter(|service| service.namespace == pod.namespace);
         let name = match service {
             Some(service) => &*service.name,
-            None => names.workload(identity).unwrap_or(&pod.name),
+            None => self.workload(identity).unwrap_or(&pod.name),
         };
-        FlowEnd {
-            cluster: pod.cluster.to_string(),
-            namespace: pod.namespace.to_string(),
-            name: name.to_owned(),
-        }
+        [&pod.cluster, &pod.namespace, name]
     }
-}
 
-impl<'a> FlowNames<'a> {
     /// The name of a workload, by the labels of its identity.
     #[must_use]
     pub fn workload(&self, identity: u32) -> Option<&'a str> {
-        let subject = self.subjects?.get(&identity)?;
-        NAME_LABELS.iter().find_map(|wanted| {
-            let mut labels = subject.labels();
-            let (_, value) = labels.find(|(key, value)| key == wanted && !value.is_empty())?;
-            Some(value)
-        })
+        let labels = self.subjects?.get(&identity)?.labels();
+        let names = labels.filter_map(|(key, value)| {
+            let rank = NAME_LABELS.iter().position(|wanted| *wanted == key)?;
+            (!value.is_empty()).then_some((rank, value))
+        });
+        names.min_by_key(|(rank, _)| *rank).map(|(_, name)| name)
     }
 }
 
 /// An end without a cluster.
-fn outside(name: &str) -> FlowEnd {
-    FlowEnd {
-        name: name.to_owned(),
-        ..FlowEnd::default()
-    }
+const fn outside(name: &str) -> Name<'_> {
+    ["", "", name]
 }
 
 #[cfg(test)]

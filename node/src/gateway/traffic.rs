@@ -1,9 +1,11 @@
 //! Counts the requests of gateways by route and host. Labels come from the routes, so no client can add a series.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use clustermesh_api::manifest::StoredManifest;
+use clustermesh_observer::{ByLabels, FastMap};
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
 use crate::base::metrics::{Counters, Labels, labels, metrics};
@@ -23,16 +25,19 @@ metrics! {
 
 pub(super) struct Traffic {
     metrics: GatewayMetrics,
-    routes: HashMap<String, Arc<StoredManifest>>,
+    routes: FastMap<String, Arc<StoredManifest>>,
     series: HashSet<Labels>,
+    /// Both counters by route, host and class. The routes limit their number. Only a change of routes ends series, or makes room.
+    found: ByLabels<[Counter; 2]>,
 }
 
 impl Traffic {
     pub(super) fn new(registry: &mut Registry) -> Self {
         Self {
             metrics: GatewayMetrics::register(registry),
-            routes: HashMap::new(),
+            routes: FastMap::default(),
             series: HashSet::new(),
+            found: ByLabels::default(),
         }
     }
 
@@ -44,6 +49,7 @@ impl Traffic {
         self.routes = routes
             .map(|(name, record)| (name.to_owned(), record.clone()))
             .collect();
+        self.found.take();
         for gone in self
             .series
             .extract_if(|of| !self.routes.contains_key(&of[0].1))
@@ -55,11 +61,7 @@ impl Traffic {
 
     /// `route` is empty if none has matched.
     pub(super) fn count(&mut self, route: &str, url: &str, status: u16, latency_ns: u64) {
-        let class = format!("{}xx", status / 100);
-        let series = |route: &str, host: &str| {
-            labels(&[("route", route), ("host", host), ("status", &class)])
-        };
-        let chosen = match self.routes.get(route).map(|of| &**of) {
+        let (route, host) = match self.routes.get(route).map(|of| &**of) {
             Some(StoredManifest::ProxyRoute(known)) => {
                 let asked = url
                     .split(['/', ':'])
@@ -74,21 +76,33 @@ impl Traffic {
                             .is_some_and(|end| asked.ends_with(end))
                     })
                 });
-                let own = series(route, host.map_or("*", String::as_str));
-                match self.series.contains(&own)
-                    || (self.series.len() < SERIES_MAX && self.series.insert(own.clone()))
-                {
-                    true => own,
-                    false => series("other", ""),
-                }
+                (route, host.map_or("*", String::as_str))
             }
-            _ => series("", ""),
+            _ => ("", ""),
         };
-        self.metrics.requests.get_or_create(&chosen).inc();
-        self.metrics
-            .latency_microseconds
-            .get_or_create(&chosen)
-            .inc_by(latency_ns / 1000);
+        let class = status / 100;
+        let find = || {
+            let class = format!("{class}xx");
+            let series = |route: &str, host: &str| {
+                labels(&[("route", route), ("host", host), ("status", &class)])
+            };
+            let own = series(route, host);
+            let is_admitted = route.is_empty()
+                || self.series.contains(&own)
+                || (self.series.len() < SERIES_MAX && self.series.insert(own.clone()));
+            let chosen = if is_admitted {
+                own
+            } else {
+                series("other", "")
+            };
+            [&self.metrics.requests, &self.metrics.latency_microseconds]
+                .map(|family| family.get_or_create_owned(&chosen))
+        };
+        let [requests, latency] =
+            self.found
+                .get_or_insert_with(&[route, host], [class, 0, 0, 0], find);
+        requests.inc();
+        latency.inc_by(latency_ns / 1000);
     }
 }
 
@@ -109,10 +123,14 @@ mod tests {
             traffic.count(name, "http://a.example:81/x", 200, 0);
             traffic.count(name, "https://B.example/", 204, 0);
         }
-        traffic.set_routes([("0", &route)].into_iter());
+        // The last route has room now.
+        let last = names[SERIES_MAX].as_str();
+        traffic.set_routes([("0", &route), (last, &route)].into_iter());
+        traffic.count(last, "http://a.example/", 200, 0);
         for (route, host, count) in [
             ("0", "*.example", 2),
             ("1", "*.example", 0),
+            (last, "*.example", 1),
             ("other", "", 2),
         ] {
             let series = labels(&[("route", route), ("host", host), ("status", "2xx")]);

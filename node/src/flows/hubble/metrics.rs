@@ -4,6 +4,7 @@ mod l7;
 
 use std::collections::HashSet;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use clustermesh_ebpf::abi::{
     FlowRecord, IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_INGRESS, IDENTITY_REMOTE_NODE,
@@ -11,7 +12,7 @@ use clustermesh_ebpf::abi::{
 };
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::PodName;
-use clustermesh_observer::{Seen, TcpFlag, metric_labels, protocol_name};
+use clustermesh_observer::{ByLabels, Seen, TcpFlag, metric_labels, protocol_name};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
@@ -26,6 +27,8 @@ const L7_SERIES_PER_PAIR: usize = 2;
 const DURATION_BUCKETS: [f64; 11] = [
     0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
+/// Limit of [`HubbleMetrics::found`]. Past it all are forgotten.
+const FOUND_MAX: usize = 4_096;
 /// Label of everything without a time series of its own.
 const OTHER: &str = "other";
 
@@ -85,6 +88,42 @@ pub struct HubbleMetrics {
     requests: Series<(Workload, Workload, &'static str, u16)>,
     /// Both ends, and a DNS name.
     queries: Series<(Labels, String)>,
+    /// The time series of earlier flows, by everything that their labels depend on. Building labels takes microseconds.
+    ///
+    /// An entry stays right: no series is ever removed, and [`Series::admits`] never changes its answer.
+    found: Mutex<ByLabels<Found>>,
+}
+
+/// The time series in which one flow counts.
+#[derive(Default)]
+struct Found {
+    counters: Vec<Counter>,
+    durations: Option<Histogram>,
+}
+
+impl Found {
+    fn add(&mut self, family: &Counters, own: &[(&str, &str)], context: &Labels) {
+        let mut all = labels(own);
+        all.extend_from_slice(context);
+        self.counters.push(family.get_or_create_owned(&all));
+    }
+
+    fn count(&self, latency_ns: u64) {
+        for counter in &self.counters {
+            counter.inc();
+        }
+        if let Some(durations) = &self.durations {
+            durations.observe(Duration::from_nanos(latency_ns).as_secs_f64());
+        }
+    }
+}
+
+/// One end of a flow.
+#[derive(Clone, Copy)]
+struct Side<'a> {
+    /// A pod's namespace, or a name for any other kind of end.
+    name: &'a str,
+    is_pod: bool,
 }
 
 /// Values with a time series of their own: the first ones that were seen. All others count as [`OTHER`].
@@ -109,12 +148,6 @@ impl<T: Eq + std::hash::Hash> Series<T> {
     }
 }
 
-fn increment(family: &Counters, own: &[(&str, &str)], context: &Labels) {
-    let mut all = labels(own);
-    all.extend_from_slice(context);
-    family.get_or_create(&all).inc();
-}
-
 impl HubbleMetrics {
     pub fn new(registry: &mut Registry, cluster: &str, settings: &Hubble) -> Self {
         Self {
@@ -124,19 +157,58 @@ impl HubbleMetrics {
             ports: Series::new(settings.metric_ports),
             requests: Series::new(settings.metric_pairs * L7_SERIES_PER_PAIR),
             queries: Series::new(settings.metric_pairs * L7_SERIES_PER_PAIR),
+            found: Mutex::default(),
         }
     }
 
-    /// Counts a flow.
+    /// Counts a flow in its time series. `find` must depend only on `texts` and `numbers`.
+    fn count_in(
+        &self,
+        texts: &[&str],
+        numbers: [u16; 4],
+        latency_ns: u64,
+        find: impl FnOnce() -> Found,
+    ) {
+        let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
+        if found.count() >= FOUND_MAX {
+            found.take();
+        }
+        found
+            .get_or_insert_with(texts, numbers, find)
+            .count(latency_ns);
+    }
+
+    /// Counts the flow of a packet.
     pub(super) fn count(&self, seen: &Seen) {
         let record = &seen.record;
+        let ([from, to], words) = (sides(seen), metric_labels(record));
+        let is_of_client = seen.is_reply == Some(false) && words.reason.is_none();
+        let port = is_of_client.then(|| u16::from_be_bytes(record.destination_port_be));
+        let is_ipv4 = ip(&record.source).is_ipv4();
+        let reason = words.reason.unwrap_or_default();
+        let texts = [
+            words.kind,
+            words.subtype,
+            words.verdict,
+            reason,
+            from.name,
+            to.name,
+        ];
+        let numbers = [
+            bits([from.is_pod, to.is_pod, is_ipv4, is_of_client]),
+            record.protocol.into(),
+            record.flags_or_type.into(),
+            port.unwrap_or(0),
+        ];
+        self.count_in(&texts, numbers, 0, || self.find(record, [from, to], port));
+    }
+
+    /// Only a forwarded packet of a client has a `port`.
+    fn find(&self, record: &FlowRecord, sides: [Side<'_>; 2], port: Option<u16>) -> Found {
         let words = metric_labels(record);
         let protocol = protocol_name(record.protocol).unwrap_or("Unknown");
-        let context = self.context(
-            (seen.source.pod.as_deref(), record.source_identity),
-            (seen.destination.pod.as_deref(), record.destination_identity),
-        );
-        let count = |family: &Counters, own: &[(&str, &str)]| increment(family, own, &context);
+        let (context, mut found) = (self.context(sides), Found::default());
+        let mut count = |family: &Counters, own: &[(&str, &str)]| found.add(family, own, &context);
         let all = &self.families;
         count(
             &all.flows_processed,
@@ -149,7 +221,7 @@ impl HubbleMetrics {
         );
         if let Some(reason) = words.reason {
             count(&all.drop, &[("reason", reason), ("protocol", protocol)]);
-            return;
+            return found;
         }
         let family = if ip(&record.source).is_ipv4() {
             "IPv4"
@@ -163,8 +235,7 @@ impl HubbleMetrics {
             let kind = icmp_type(record);
             count(&all.icmp, &[("family", family), ("type", &kind)]);
         }
-        if seen.is_reply == Some(false) {
-            let port = u16::from_be_bytes(record.destination_port_be);
+        if let Some(port) = port {
             let port = if self.ports.admits((record.protocol, port)) {
                 port.to_string()
             } else {
@@ -175,37 +246,47 @@ impl HubbleMetrics {
                 &[("protocol", protocol), ("port", &port)],
             );
         }
+        found
     }
 
-    /// Returns the labels of both ends. Each end has an identity, and a pod if there is one.
-    fn context(
-        &self,
-        (source_pod, source): (Option<&PodName>, u32),
-        (destination_pod, destination): (Option<&PodName>, u32),
-    ) -> Labels {
-        let source = end(source_pod, source);
-        let destination = end(destination_pod, destination);
-        let pair = (source.clone(), destination.clone());
-        let (source, destination) = if self.pairs.admits(pair) {
-            (source, destination)
-        } else {
-            (OTHER.to_owned(), OTHER.to_owned())
-        };
-        let has_namespace = |pod: Option<&PodName>, end: &str| pod.is_some() || end == OTHER;
-        let [from, to] = [(source_pod, &*source), (destination_pod, &*destination)]
-            .map(|(pod, end)| if has_namespace(pod, end) { end } else { "" });
+    /// Returns the labels of both ends.
+    fn context(&self, [mut from, mut to]: [Side<'_>; 2]) -> Labels {
+        if !self
+            .pairs
+            .admits((from.name.to_owned(), to.name.to_owned()))
+        {
+            (from.name, to.name) = (OTHER, OTHER);
+        }
+        let [from_namespace, to_namespace] = [from, to].map(|side| {
+            let has_namespace = side.is_pod || side.name == OTHER;
+            if has_namespace { side.name } else { "" }
+        });
         labels(&[
             ("cluster", &self.cluster),
-            ("source_namespace", from),
-            ("destination_namespace", to),
-            ("source", &source),
-            ("destination", &destination),
+            ("source_namespace", from_namespace),
+            ("destination_namespace", to_namespace),
+            ("source", from.name),
+            ("destination", to.name),
         ])
     }
 }
 
-/// Returns a pod's namespace, or a name for any other kind of end.
-fn end(pod: Option<&PodName>, identity: u32) -> String {
+fn bits([a, b, c, d]: [bool; 4]) -> u16 {
+    u16::from(a) | (u16::from(b) << 1) | (u16::from(c) << 2) | (u16::from(d) << 3)
+}
+
+/// Returns the source and the destination.
+fn sides(seen: &Seen) -> [Side<'_>; 2] {
+    [
+        side(seen.source.pod.as_deref(), seen.record.source_identity),
+        side(
+            seen.destination.pod.as_deref(),
+            seen.record.destination_identity,
+        ),
+    ]
+}
+
+fn side(pod: Option<&PodName>, identity: u32) -> Side<'_> {
     let name = match (pod, identity) {
         (Some(pod), _) => &*pod.namespace,
         (None, IDENTITY_HOST) => "host",
@@ -215,7 +296,8 @@ fn end(pod: Option<&PodName>, identity: u32) -> String {
         (None, IDENTITY_REMOTE_NODE) => "remote-node",
         (None, _) => "unknown",
     };
-    name.to_owned()
+    let is_pod = pod.is_some();
+    Side { name, is_pod }
 }
 
 /// Returns the flags that begin or end a connection.
@@ -243,165 +325,4 @@ fn icmp_type(record: &FlowRecord) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use clustermesh_ebpf::abi::{HOOK_FROM_POD, TrafficPath, VERDICT_FORWARDED, v4_mapped};
-    use clustermesh_observer::{
-        DnsQuery, End, FlowNames, HttpRequest, L7, L7Request, ServicePorts,
-    };
-    use prometheus_client::encoding::text::encode;
-
-    use super::*;
-
-    fn seen(namespace: &str, flags: u8) -> Seen {
-        let pod = |name: &str| End {
-            pod: Some(Arc::new(PodName {
-                cluster: "east".into(),
-                namespace: namespace.into(),
-                name: name.into(),
-            })),
-            ..End::default()
-        };
-        Seen {
-            l7: None,
-            time_unix_ns: 1,
-            lost_before: 0,
-            record: FlowRecord {
-                time_ns: 1,
-                source: v4_mapped([10, 1, 0, 4]),
-                destination: v4_mapped([10, 1, 0, 5]),
-                source_identity: 65_538,
-                path_or_reason: TrafficPath::Local as u16,
-                flags_or_type: flags,
-                lost_before: 0,
-                length_bytes: 60,
-                source_port_be: 40_000_u16.to_be_bytes(),
-                destination_port_be: 5_432_u16.to_be_bytes(),
-                protocol: 6,
-                hook: HOOK_FROM_POD,
-                verdict: VERDICT_FORWARDED,
-                policy_direction: 0,
-                destination_identity: 65_539,
-            },
-            source: pod("web-1"),
-            destination: pod("db-1"),
-            is_reply: Some(false),
-        }
-    }
-
-    fn text(registry: &Registry) -> String {
-        let mut text = String::new();
-        encode(&mut text, registry).unwrap();
-        text
-    }
-
-    #[test]
-    fn flows_have_the_names_that_dashboards_ask_for() {
-        let mut registry = Registry::default();
-        let metrics = HubbleMetrics::new(&mut registry, "east", &Hubble::default());
-        metrics.count(&seen("shop", TcpFlag::Syn as u8));
-        let page = text(&registry);
-        let line = |name: &str| {
-            let mut lines = page.lines();
-            lines.find(|line| line.starts_with(name)).unwrap_or(&page)
-        };
-        let flows = line("hubble_flows_processed_total");
-        for part in [
-            "type=\"Trace\"",
-            "subtype=\"to-endpoint\"",
-            "verdict=\"FORWARDED\"",
-            "cluster=\"east\"",
-            "source_namespace=\"shop\"",
-        ] {
-            assert!(flows.contains(part), "{part}: {flows}");
-        }
-        assert!(line("hubble_tcp_flags_total").contains("flag=\"SYN\""));
-        assert!(line("hubble_port_distribution_total").contains("port=\"5432\""));
-    }
-
-    #[test]
-    fn requests_and_queries_have_the_labels_that_dashboards_ask_for_within_a_limit() {
-        let mut registry = Registry::default();
-        let settings = Hubble {
-            metric_pairs: 1,
-            ..Hubble::default()
-        };
-        let metrics = HubbleMetrics::new(&mut registry, "east", &settings);
-        let names = FlowNames {
-            services: &ServicePorts::default(),
-            subjects: None,
-        };
-        let count = |request: L7Request| {
-            let l7 = L7 {
-                is_egress: false,
-                latency_ns: 20_000_000,
-                request,
-            };
-            for is_reply in [Some(false), Some(true)] {
-                let seen = Seen {
-                    is_reply,
-                    ..seen("shop", 0)
-                };
-                metrics.count_l7(&seen, &l7, &names);
-            }
-        };
-        for (method, status) in [("GET", 200), ("INVENTED", 404), ("GET", 503)] {
-            count(L7Request::Http(HttpRequest {
-                method: method.into(),
-                url: "http://db/".into(),
-                protocol: "HTTP/1.1".into(),
-                status,
-                details: Default::default(),
-            }));
-        }
-        for name in ["db.example.", "a\"b.example.", "third.example."] {
-            count(L7Request::Dns(DnsQuery {
-                name: name.into(),
-                asked: 1,
-                code: 0,
-                ttl_seconds: 5,
-                types: vec![1],
-                addresses: vec![[192, 0, 2, 1].into()],
-                aliases: Vec::new(),
-            }));
-        }
-        let page = text(&registry);
-        for part in [
-            r#"hubble_dns_queries_total{rcode="",qtypes="A",ips_returned="0",query="db.example.""#,
-            r#"hubble_dns_responses_total{rcode="No Error",qtypes="A",ips_returned="1",query="other""#,
-            r#"hubble_dns_response_types_total{type="A""#,
-            r#"hubble_http_requests_total{protocol="HTTP/1.1",status="200",cluster="east",source_namespace="shop",source_workload="db-1""#,
-            r#"destination_workload="web-1",destination="shop",method="other",reporter="server"} 1"#,
-            r#"status="5xx",cluster="east",source_namespace="other""#,
-            r#"hubble_http_request_duration_seconds_bucket{le="0.025""#,
-        ] {
-            assert!(page.contains(part), "{part}: {page}");
-        }
-        assert!(!page.contains("a\"b") && !page.contains("third"), "{page}");
-    }
-
-    #[test]
-    fn the_configuration_bounds_the_number_of_series() {
-        let mut registry = Registry::default();
-        let settings = Hubble {
-            metric_pairs: 7,
-            metric_ports: 3,
-            ..Hubble::default()
-        };
-        let metrics = HubbleMetrics::new(&mut registry, "east", &settings);
-        for number in 0..20_u16 {
-            let mut seen = seen(&format!("n{number}"), 0);
-            seen.record.destination_port_be = number.to_be_bytes();
-            metrics.count(&seen);
-        }
-        let page = text(&registry);
-        let series = |name: &str| page.lines().filter(|line| line.starts_with(name)).count();
-        assert_eq!(series("hubble_flows_processed_total"), 7 + 1, "{page}");
-        assert!(page.contains("source_namespace=\"other\""));
-        // The first three ports, and all others: of the known pairs, and of the rest.
-        assert_eq!(page.matches("port=\"2\"").count(), 1, "{page}");
-        assert_eq!(page.matches("port=\"3\"").count(), 0, "{page}");
-        assert!(page.contains("port=\"other\""));
-    }
-}
+mod tests;
