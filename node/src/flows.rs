@@ -26,7 +26,7 @@ pub(crate) struct FlowsFeature {
     /// Its process events are served on the same port.
     runtime: Arc<RuntimeFeature>,
     flows: ring::Flows,
-    requests: http::Requests,
+    requests: Arc<http::Requests>,
     spans: hubble::Spans,
     /// Takes DNS answers, which name addresses outside the mesh; `None` while Hubble is off.
     pub outside: Option<hubble::Outside>,

@@ -46,19 +46,17 @@ impl Lifecycle for GatewayFeature {
         let (reported, inputs) = (warnings.clone(), setup.node.inputs.clone());
         let traffic = Arc::new(Mutex::new(traffic::Traffic::new(setup.registry)));
         let counted = traffic.clone();
-        proxy.on_event(move |event| {
-            if let Event::Request(of) = event
-                && let Some(routing) = of
-                    .details
-                    .routing
-                    .as_ref()
-                    .filter(|of| !of.gateway.is_empty())
+        proxy.on_request(move |of| {
+            if let Some(routing) = &of.details.routing
+                && !routing.gateway.is_empty()
             {
                 counted
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
                     .count(&routing.route, &of.url, of.status, of.latency_ns);
             }
+        });
+        proxy.on_event(move |event| {
             if let Event::GatewayWarnings(new) = event {
                 reported
                     .lock()

@@ -6,6 +6,7 @@ mod config;
 mod feature;
 mod health;
 mod liveness;
+mod requests;
 mod rules;
 
 use std::collections::BTreeMap;
@@ -15,7 +16,9 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use clustermesh_process::feed::{Entries, Feed};
-use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Event, Item, LOCK_NAME, TELEMETRY_KEY};
+use clustermesh_proxy_core::feed::{
+    BATCHES_KEY, DIRECTORY_NAME, Event, Exchange, Item, LOCK_NAME, TELEMETRY_KEY, Telemetry,
+};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 
@@ -41,7 +44,7 @@ metrics! {
 
 const RUNNING_POLLED_EVERY: Duration = Duration::from_millis(200);
 
-type Subscriber = Box<dyn Fn(&Event) + Send + Sync>;
+type Subscribers<T> = RwLock<Vec<Box<dyn Fn(&T) + Send + Sync>>>;
 
 /// The agent's side of the proxy.
 pub struct ProxyFeature {
@@ -53,7 +56,8 @@ pub struct ProxyFeature {
     rules: Source,
     health: Source,
     lb: Arc<LbFeature>,
-    subscribers: RwLock<Vec<Subscriber>>,
+    subscribers: Subscribers<Event>,
+    request_subscribers: Subscribers<Exchange>,
     /// Why the proxy cannot enforce rules, in its own words.
     fault: Mutex<Option<String>>,
     /// Why its connections do not fail over, likewise.
@@ -109,7 +113,8 @@ impl Source {
             .await
             .map(drop);
         let _turn = turn.lock().await;
-        let mut union = Entries::new();
+        let batches = Item::Telemetry(Telemetry::default());
+        let mut union = Entries::from([(BATCHES_KEY.to_owned(), batches.into())]);
         if let Some(item) = telemetry {
             union.insert(TELEMETRY_KEY.to_owned(), item.clone().into());
         }
@@ -143,12 +148,19 @@ impl ProxyFeature {
         self.sources.feed.serving()
     }
 
-    /// Calls `subscriber` with each event of the proxy. It must not block.
+    /// Calls `subscriber` with each event of the proxy. It must not block. For HTTP requests, use [`Self::on_request`].
     pub fn on_event(&self, subscriber: impl Fn(&Event) + Send + Sync + 'static) {
         let mut subscribers = self
             .subscribers
             .write()
             .unwrap_or_else(PoisonError::into_inner);
+        subscribers.push(Box::new(subscriber));
+    }
+
+    /// Calls `subscriber` with each HTTP request, whether it comes alone or in a batch. It must not block.
+    pub fn on_request(&self, subscriber: impl Fn(&Exchange) + Send + Sync + 'static) {
+        let subscribers = self.request_subscribers.write();
+        let mut subscribers = subscribers.unwrap_or_else(PoisonError::into_inner);
         subscribers.push(Box::new(subscriber));
     }
 }

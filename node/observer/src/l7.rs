@@ -1,5 +1,6 @@
 //! Flows of HTTP requests, which the node's proxy reports, and of DNS queries.
 
+use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -54,11 +55,11 @@ pub enum L7Request {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpRequest {
     /// Such as `GET`.
-    pub method: Arc<str>,
+    pub method: Cow<'static, str>,
     /// Without credentials.
-    pub url: Arc<str>,
+    pub url: String,
     /// Such as `HTTP/1.1`.
-    pub protocol: Arc<str>,
+    pub protocol: Cow<'static, str>,
     /// Status of the response.
     pub status: u16,
     /// Its trace, headers and route.
@@ -87,9 +88,9 @@ pub fn http_flows(exchange: Exchange, receiver: u32) -> [Seen; 2] {
         is_egress: exchange.is_egress,
         latency_ns: exchange.latency_ns,
         request: L7Request::Http(HttpRequest {
-            method: exchange.method.into(),
-            url: exchange.url.into(),
-            protocol: exchange.protocol.into(),
+            method: exchange.method,
+            url: exchange.url,
+            protocol: exchange.protocol,
             status: exchange.status,
             details: exchange.details,
         }),
@@ -310,7 +311,7 @@ impl HttpRequest {
         let http = Http {
             code: if is_reply { (*status).into() } else { 0 },
             method: method.to_string(),
-            url: url.to_string(),
+            url: url.clone(),
             protocol: protocol.to_string(),
             headers: Vec::from_iter(headers.map(|(key, value)| HttpHeader { key, value })),
         };

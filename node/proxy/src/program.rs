@@ -9,13 +9,15 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Parser;
-use clustermesh_process::feed::{self, Change};
+use clustermesh_process::feed::{self, Change, Packing};
 use clustermesh_process::permits::Permits;
 use clustermesh_process::{
     DrainTrigger, LogFormat, ReadyToken, Startup, Tasks, drain, inspect, logging, notify_ready,
     raise_file_limit, shutdown_signal,
 };
-use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Item, LIVENESS_SOCKET_NAME, SOCKET_NAME};
+use clustermesh_proxy_core::feed::{
+    BATCHES_KEY, Batch, DIRECTORY_NAME, Item, LIVENESS_SOCKET_NAME, SOCKET_NAME,
+};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -137,7 +139,11 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
                 }
             }
         };
-        feed::follow(&socket, Some(&process), queued, apply).await;
+        let packing = Packing {
+            key: BATCHES_KEY,
+            pack: Batch::pack,
+        };
+        feed::follow_packing(&socket, Some(&process), queued, Some(packing), apply).await;
     });
     let context = Context {
         workers: Workers::start(threads.unwrap_or(NonZeroUsize::MIN), permits[0].clone())?,

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use clustermesh_process::clock;
 use clustermesh_process::feed::Change;
-use clustermesh_proxy_core::feed::{Details, Event, Exchange, Item, TELEMETRY_KEY, Telemetry};
+use clustermesh_proxy_core::feed::{
+    Details, Event, Exchange, Item, TELEMETRY_KEY, Telemetry, word,
+};
 use clustermesh_proxy_core::route::Chosen;
 use clustermesh_proxy_core::{head, redact, trace};
 use http::{HeaderMap, Request, StatusCode, Version};
@@ -256,9 +258,9 @@ impl Pending {
             source,
             source_identity: 0,
             destination,
-            method: method[..method.floor_char_boundary(METHOD_BYTES_MAX)].to_owned(),
+            method: word(&method[..method.floor_char_boundary(METHOD_BYTES_MAX)]),
             url: redact::url(scheme, head::host(request), target),
-            protocol: protocol.to_owned(),
+            protocol: protocol.into(),
             status: 0,
             denied: false,
             audited: false,

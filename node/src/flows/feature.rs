@@ -28,7 +28,7 @@ impl Lifecycle for FlowsFeature {
         let exported = ExportMetrics::register(setup.registry);
         Ok(Self {
             client: setup.client.clone(),
-            requests: super::http::Requests::new(),
+            requests: Arc::default(),
             runtime: node.features.get()?,
             flows: Flows::new(node.maps.clone(), node.settings.clone()),
             outside: is_on.then(|| Outside::new(metrics)),

@@ -1,29 +1,28 @@
 //! Requests that the node's proxy or resolver has served, on their way to Hubble's history.
 
+use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use clustermesh_ebpf::abi::IDENTITY_WORLD;
 use clustermesh_node_core::kernel::tables::host_key;
 use clustermesh_observer::{
-    DnsQuery, L7, L7Ends, L7Request, Seen, denied_flow, http_flows, kafka_flows, mtls_flow,
-    server_name_flow,
+    DnsQuery, FastMap, L7, L7Ends, L7Request, Seen, denied_flow, http_flows, kafka_flows,
+    mtls_flow, server_name_flow,
 };
 use clustermesh_process::Drain;
 use clustermesh_proxy_core::feed::{DeniedConnection, Exchange, KafkaExchange, RefusedName};
 use clustermesh_proxy_core::mtls::Report;
-use tokio::sync::mpsc;
+use tokio::sync::Notify;
 
 use super::FlowsFeature;
 use super::hubble::now_unix_ns;
 
 /// Limit of flows that wait for the recorder. A request has two.
 const WAITING_MAX: usize = 16_384;
-
-/// The flows of requests and of their responses.
-pub(super) type Receiver = mpsc::Receiver<Seen>;
+/// An empty queue keeps memory for so many.
+const ROOM_KEPT: usize = 1_024;
 
 /// A query that the node's resolver has answered.
 pub struct Answered<'a> {
@@ -39,39 +38,89 @@ pub struct Answered<'a> {
     pub answer: &'a [u8],
 }
 
-/// The queue to the recorder.
+/// The queue to the recorder. One lock moves a whole batch.
+#[derive(Default)]
 pub(super) struct Requests {
-    sender: mpsc::Sender<Seen>,
-    receiver: Mutex<Option<Receiver>>,
+    waiting: Mutex<VecDeque<Seen>>,
+    grown: Notify,
 }
 
 impl Requests {
-    pub(super) fn new() -> Self {
-        let (sender, receiver) = mpsc::channel(WAITING_MAX);
-        let receiver = Mutex::new(Some(receiver));
-        Self { sender, receiver }
+    fn waiting(&self) -> MutexGuard<'_, VecDeque<Seen>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn take_receiver(&self) -> anyhow::Result<Receiver> {
-        let mut receiver = self.receiver.lock().unwrap_or_else(PoisonError::into_inner);
-        receiver.take().context("flows have one recorder only")
+    /// Returns the flows that find no room.
+    fn put(&self, mut flows: Vec<Seen>) -> Vec<Seen> {
+        let mut waiting = self.waiting();
+        let refused = flows.split_off(flows.len().min(WAITING_MAX - waiting.len()));
+        waiting.append(&mut flows.into());
+        drop(waiting);
+        self.grown.notify_one();
+        refused
+    }
+
+    /// Returns when flows wait.
+    pub(super) async fn until_some(&self) {
+        // Other tasks get a turn, even if the queue is never empty.
+        tokio::task::coop::consume_budget().await;
+        while self.waiting().is_empty() {
+            self.grown.notified().await;
+        }
+    }
+
+    /// Moves the oldest flows to `taken`, at most `count`.
+    pub(super) fn take(&self, count: usize, taken: &mut Vec<Seen>) {
+        let mut waiting = self.waiting();
+        let count = count.min(waiting.len());
+        taken.extend(waiting.drain(..count));
+        if waiting.is_empty() {
+            waiting.shrink_to(ROOM_KEPT);
+        }
     }
 }
 
-impl FlowsFeature {
-    /// Adds a request and its response to the flows, or counts them as lost. It never waits.
-    pub fn record_request(&self, mut exchange: Exchange) {
-        if self.outside.is_none() {
-            return;
-        }
+/// The flows of HTTP requests that have come together. They are queued when this is dropped.
+pub struct RequestFlows<'a> {
+    feature: &'a FlowsFeature,
+    /// The requests are older than these look-ups, so a later look-up would not be more exact.
+    identities: FastMap<IpAddr, u32>,
+    flows: Vec<Seen>,
+}
+
+impl RequestFlows<'_> {
+    /// Adds a request and its response.
+    pub fn add(&mut self, mut exchange: Exchange) {
         if exchange.source_identity == 0 {
             exchange.source_identity = self.identity_at(exchange.source.ip());
         }
         let receiver = self.identity_at(exchange.destination.ip());
-        self.queue(http_flows(exchange, receiver));
+        self.flows.extend(http_flows(exchange, receiver));
     }
 
-    /// The same for a refused TLS server name.
+    fn identity_at(&mut self, address: IpAddr) -> u32 {
+        let known = self.identities.entry(address);
+        *known.or_insert_with(|| self.feature.identity_at(address))
+    }
+}
+
+impl Drop for RequestFlows<'_> {
+    fn drop(&mut self) {
+        self.feature.queue(std::mem::take(&mut self.flows));
+    }
+}
+
+impl FlowsFeature {
+    /// Begins a batch of HTTP requests. `None`: this node records no flows.
+    pub fn record_requests(&self) -> Option<RequestFlows<'_>> {
+        self.outside.as_ref().map(|_| RequestFlows {
+            feature: self,
+            identities: FastMap::default(),
+            flows: Vec::new(),
+        })
+    }
+
+    /// Adds a refused TLS server name to the flows, or counts it as lost. It never waits.
     pub fn record_server_name(&self, refused: RefusedName) {
         if self.outside.is_none() {
             return;
@@ -145,11 +194,9 @@ impl FlowsFeature {
     }
 
     pub(super) fn queue(&self, flows: impl IntoIterator<Item = Seen>) {
-        for flow in flows {
-            if let Err(refused) = self.requests.sender.try_send(flow) {
-                self.metrics.lost_flows.inc();
-                self.spans.lose(&refused.into_inner());
-            }
+        for flow in self.requests.put(Vec::from_iter(flows)) {
+            self.metrics.lost_flows.inc();
+            self.spans.lose(&flow);
         }
     }
 
@@ -169,5 +216,36 @@ impl FlowsFeature {
         own.map(|pod| pod.identity)
             .or_else(remote)
             .unwrap_or(IDENTITY_WORLD)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_queue_keeps_the_order_refuses_the_excess_and_wakes_the_recorder() {
+        let address = SocketAddr::from(([10, 1, 0, 4], 80));
+        let ends = DeniedConnection {
+            source: address,
+            destination: address,
+            is_udp: false,
+        };
+        let flows =
+            Vec::from_iter((0..WAITING_MAX as u64 + 2).map(|time| denied_flow(ends, [1, 2], time)));
+        let queue = Requests::default();
+        let mut woken = Box::pin(queue.until_some());
+        assert_eq!((&mut woken).now_or_never(), None);
+        assert!(queue.put(flows[..3].to_vec()).is_empty());
+        assert_eq!(woken.now_or_never(), Some(()));
+        assert_eq!(queue.put(flows[3..].to_vec()), flows[WAITING_MAX..]);
+        let mut taken = Vec::new();
+        queue.take(2, &mut taken);
+        assert_eq!(taken, flows[..2]);
+        queue.take(usize::MAX, &mut taken);
+        assert!(taken == flows[..WAITING_MAX]);
+        assert_eq!(queue.until_some().now_or_never(), None);
     }
 }

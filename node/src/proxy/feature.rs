@@ -8,12 +8,14 @@ use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
 use clustermesh_node_core::exclusions::{self, Part};
 use clustermesh_process::Drain;
 use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Event, Item, SOCKET_NAME, Telemetry};
+use tracing::warn;
 
 use super::config::Proxy;
+use super::requests::verdict;
 use super::{ProxyFeature, ProxyMetrics, Source, Sources, health, liveness, rules};
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
-use crate::base::metrics::{label, labels};
+use crate::base::metrics::label;
 use crate::base::root_socket::listen_for_root;
 use crate::contract::feature::Feature;
 use crate::contract::inputs::Topic;
@@ -57,6 +59,7 @@ impl Lifecycle for ProxyFeature {
             without_failover: Default::default(),
             sources,
             subscribers: Default::default(),
+            request_subscribers: Default::default(),
             fault: Default::default(),
         })
     }
@@ -154,28 +157,18 @@ impl ProxyFeature {
             .unwrap_or_else(PoisonError::into_inner);
         subscribers.iter().for_each(|subscriber| subscriber(&event));
         match event {
-            Event::Request(exchange) => {
-                let verdict = if exchange.denied {
-                    "denied"
-                } else {
-                    "forwarded"
-                };
-                let class = format!("{}xx", exchange.status / 100);
-                let kind = labels(&[("verdict", verdict), ("status", &class)]);
-                self.metrics.requests.get_or_create(&kind).inc();
-                flows.record_request(*exchange);
+            Event::Request(exchange) => self.take_requests(flows, |take| take(*exchange)),
+            Event::Requests(batch) => {
+                if let Err(error) = self.take_requests(flows, |take| batch.unpack(take)) {
+                    warn!(%error, "some requests of the proxy have no flows and no metrics; this is a bug, please report it");
+                }
             }
             Event::ServerName(refused) => flows.record_server_name(*refused),
             Event::Denied(denied) => flows.record_denied(denied),
             Event::Mtls(report) => flows.record_mtls(&report),
             Event::Kafka(exchange) => {
-                let verdict = if exchange.denied {
-                    "denied"
-                } else {
-                    "forwarded"
-                };
-                let requests = &self.metrics.kafka_requests;
-                requests.get_or_create(&label("verdict", verdict)).inc();
+                let kind = label("verdict", verdict(exchange.denied));
+                self.metrics.kafka_requests.get_or_create(&kind).inc();
                 flows.record_kafka(*exchange);
             }
             Event::Faults { reason, count } => {

@@ -1,7 +1,7 @@
 //! The request or DNS query of a packed flow.
 
 use clustermesh_node_core::kernel::tables::{address, ip};
-use clustermesh_proxy_core::feed::{Details, Routing};
+use clustermesh_proxy_core::feed::{Details, Routing, word};
 use clustermesh_proxy_core::redact::HEADERS_MAX;
 use clustermesh_proxy_core::trace::Trace;
 
@@ -112,9 +112,9 @@ impl Reader<'_> {
             })
         } else if head & HAS_HTTP != 0 {
             L7Request::Http(HttpRequest {
-                method: self.text()?,
-                url: self.text()?,
-                protocol: self.text()?,
+                method: word(&self.text()?),
+                url: (*self.text()?).to_owned(),
+                protocol: word(&self.text()?),
                 status: self.short()?,
                 details: match head & HAS_DETAILS {
                     0 => Details::default(),

@@ -1,11 +1,15 @@
 //! The messages between agent and proxy. They may only gain fields, because the two are upgraded one after the other.
 
+mod batch;
+
+use std::borrow::Cow;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
 use crate::policy::Workload;
 use crate::trace::{Sampling, Trace};
+pub use batch::{Batch, DamagedBatch};
 
 /// Name of the agent's socket for the proxy, beside its other sockets.
 pub const SOCKET_NAME: &str = "proxy.sock";
@@ -30,6 +34,9 @@ pub const TELEMETRY_KEY: &str = "telemetry";
 
 /// The key of the entry that has [`Telemetry::health`].
 pub const HEALTH_KEY: &str = "health/paths";
+
+/// An agent that reads [`Event::Requests`] publishes this key. Its value is an empty [`Item::Telemetry`], which earlier proxies ignore.
+pub const BATCHES_KEY: &str = "batches";
 
 /// One entry of the proxy's configuration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -76,6 +83,8 @@ pub struct Telemetry {
 pub enum Event {
     /// A request has been answered.
     Request(Box<Exchange>),
+    /// Several have. Only an agent that publishes [`BATCHES_KEY`] gets this.
+    Requests(Batch),
     /// No rule allows the server name of a TLS client.
     ServerName(Box<RefusedName>),
     /// A Kafka request has got its verdict.
@@ -179,11 +188,11 @@ pub struct Exchange {
     /// The backend, or the address that the client has dialled if no backend was chosen.
     pub destination: SocketAddr,
     /// Such as `GET`.
-    pub method: String,
+    pub method: Cow<'static, str>,
     /// With scheme and host.
     pub url: String,
     /// `HTTP/1.1` or `HTTP/2`.
-    pub protocol: String,
+    pub protocol: Cow<'static, str>,
     /// Status of the response.
     pub status: u16,
     /// The proxy has refused the request.
@@ -197,6 +206,16 @@ pub struct Exchange {
     /// The parts that only some requests have.
     #[serde(default, skip_serializing_if = "Details::is_empty")]
     pub details: Details,
+}
+
+/// Returns a method or a protocol for an [`Exchange`]. The usual ones need no allocation.
+#[must_use]
+pub fn word(text: &str) -> Cow<'static, str> {
+    const USUAL: [&str; 9] = [
+        "GET", "HTTP/1.1", "HTTP/2", "POST", "PUT", "DELETE", "HEAD", "PATCH", "OPTIONS",
+    ];
+    let usual = USUAL.into_iter().find(|usual| *usual == text);
+    usual.map_or_else(|| Cow::Owned(text.to_owned()), Cow::Borrowed)
 }
 
 /// The optional parts of an [`Exchange`].

@@ -1,6 +1,5 @@
 //! Stores flow records in the history together with their names. A pod may be gone by the time a client asks.
 
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,7 +8,7 @@ use clustermesh_ebpf::abi::{Address, FlowRecord};
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::PodName;
-use clustermesh_observer::{Connections, End, FlowNames, Seen, ServicePorts};
+use clustermesh_observer::{Connections, End, FastMap, FlowNames, Seen, ServicePorts};
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::{broadcast, watch};
@@ -31,9 +30,9 @@ const SERVICES_READ_EVERY: Duration = Duration::from_secs(5);
 pub(super) struct Recorder {
     observer: Arc<Observer>,
     records: broadcast::Receiver<FlowRecord>,
-    requests: http::Receiver,
+    requests: Arc<http::Requests>,
     /// Names of the node's own pods.
-    pods: HashMap<IpAddr, Arc<PodName>>,
+    pods: FastMap<IpAddr, Arc<PodName>>,
     endpoints: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
     services: Services,
     outside: Outside,
@@ -42,6 +41,8 @@ pub(super) struct Recorder {
     summary: Summary,
     spans: Spans,
     connections: Connections,
+    /// `hubble.repeat_seconds`.
+    quiet_ns: u64,
     lost_flows: Counter,
     /// Records lost since the last one that was kept.
     lost: u64,
@@ -56,11 +57,12 @@ impl Recorder {
     ) -> anyhow::Result<Self> {
         let mut endpoints = feature.node.pods.clone();
         endpoints.mark_changed();
+        let settings = feature.node.config.section::<Hubble>();
         Ok(Self {
             observer,
             records,
-            requests: feature.requests.take_receiver()?,
-            pods: HashMap::new(),
+            requests: Arc::clone(&feature.requests),
+            pods: FastMap::default(),
             endpoints,
             services: Services::default(),
             outside,
@@ -69,6 +71,7 @@ impl Recorder {
             summary: feature.summary.clone(),
             spans: feature.spans.clone(),
             connections: Connections::default(),
+            quiet_ns: u64::from(settings.repeat_seconds) * SECOND_NS,
             lost_flows: feature.metrics.lost_flows.clone(),
             lost: 0,
         })
@@ -86,16 +89,13 @@ impl Recorder {
                         Err(RecvError::Lagged(count)) => self.lose(count),
                         Err(RecvError::Closed) => return,
                     },
-                    Some(flow) = self.requests.recv() => waiting.push(flow),
+                    () = self.requests.until_some() => {}
                     () = drain.draining() => return,
                 }
             }
             // Half of a batch at most, so that neither packets nor requests starve.
-            while waiting.len() < FLOWS_AT_ONCE_MAX / 2
-                && let Ok(flow) = self.requests.try_recv()
-            {
-                waiting.push(flow);
-            }
+            let room = (FLOWS_AT_ONCE_MAX / 2).saturating_sub(waiting.len());
+            self.requests.take(room, &mut waiting);
             while waiting.len() < FLOWS_AT_ONCE_MAX {
                 match self.records.try_recv() {
                     Ok(record) => self.take(record, &mut waiting),
@@ -153,14 +153,12 @@ impl Recorder {
         if record.lost_before > 0 {
             self.lose(record.lost_before.into());
         }
-        let settings = self.observer.node.config.section::<Hubble>();
-        let quiet_ns = u64::from(settings.repeat_seconds) * SECOND_NS;
         // Probes would push everything else out of the history.
-        if self.connections.note_probe(&mut record) && quiet_ns != 0 {
+        if self.connections.note_probe(&mut record) && self.quiet_ns != 0 {
             return;
         }
         let is_reply = self.connections.is_reply(&record);
-        if self.connections.is_news(&record, quiet_ns) {
+        if self.connections.is_news(&record, self.quiet_ns) {
             self.policy.audit(&mut record, is_reply);
             kept.push(Seen {
                 time_unix_ns: 0,
@@ -280,9 +278,9 @@ impl Services {
     }
 }
 
-fn names(cluster: &str, endpoints: &[StoredEndpoint]) -> HashMap<IpAddr, Arc<PodName>> {
+fn names(cluster: &str, endpoints: &[StoredEndpoint]) -> FastMap<IpAddr, Arc<PodName>> {
     let cluster: Arc<str> = cluster.into();
-    let mut names = HashMap::new();
+    let mut names = FastMap::default();
     for endpoint in endpoints {
         let pod = Arc::new(PodName {
             cluster: Arc::clone(&cluster),
