@@ -32,6 +32,8 @@ const CONFIRM_WITHIN: Duration = Duration::from_secs(60);
 const EVENTS_AT_ONCE_MAX: usize = 256;
 /// Pause after a write with fewer events. Otherwise each request of a proxy would wake two threads.
 const EVENTS_GATHER_FOR: Duration = Duration::from_millis(10);
+/// The same while events are packed. Then the wake-ups, with their cold caches, cost as much as a hundred events.
+const PACKED_GATHER_FOR: Duration = Duration::from_millis(25);
 
 /// One value, with the file descriptors that belong to it.
 #[derive(Clone, Debug)]
@@ -415,7 +417,10 @@ async fn send_replies<E: Serialize>(
         let room = EVENTS_AT_ONCE_MAX - batch.len();
         batch.extend(std::iter::from_fn(|| events.try_recv().ok()).take(room));
         if batch.len() < EVENTS_AT_ONCE_MAX {
-            gathered_at = Instant::now() + EVENTS_GATHER_FOR;
+            let pause = packing
+                .get()
+                .map_or(EVENTS_GATHER_FOR, |_| PACKED_GATHER_FOR);
+            gathered_at = Instant::now() + pause;
         }
         if let Some(packing) = packing.get() {
             (packing.pack)(&mut batch);
