@@ -19,8 +19,8 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::{info, warn};
 
 use crate::{Backoff, LastFault, Listener, Tasks};
@@ -192,7 +192,7 @@ impl<V: Serialize + PartialEq> Part<V> {
         on_event: &impl Fn(E),
     ) -> io::Result<Infallible> {
         self.note(|new| new.reached = 0);
-        let applied = tokio::sync::Notify::new();
+        let applied = Notify::new();
         let read = async {
             let mut reader = Reader::new(stream);
             loop {
@@ -288,6 +288,8 @@ pub struct Packing<E> {
     pub key: &'static str,
     /// Rewrites the events of one write.
     pub pack: fn(&mut Vec<E>),
+    /// Packed events wait longer for their write. Notify this after queueing an event that must not wait.
+    pub urgent: Arc<Notify>,
 }
 
 /// Like [`follow`]. Events wait in their plain form, because the next agent may be an earlier release.
@@ -396,10 +398,15 @@ async fn send_replies<E: Serialize>(
         }
     });
     let mut has_told = false;
-    let mut gathered_at = Instant::now();
+    let connected_at = Instant::now();
+    let mut gathered_at = connected_at;
     loop {
         let gathered = async {
-            sleep_until(gathered_at).await;
+            if let Some(packing) = packing.get() {
+                let _ = timeout_at(gathered_at, packing.urgent.notified()).await;
+            } else {
+                sleep_until(gathered_at).await;
+            }
             events.recv_many(&mut batch, EVENTS_AT_ONCE_MAX).await
         };
         let last = tokio::select! {
@@ -421,6 +428,9 @@ async fn send_replies<E: Serialize>(
                 .get()
                 .map_or(EVENTS_GATHER_FOR, |_| PACKED_GATHER_FOR);
             gathered_at = Instant::now() + pause;
+        } else {
+            // The urgent event that has ended a pause may be further back.
+            gathered_at = connected_at;
         }
         if let Some(packing) = packing.get() {
             (packing.pack)(&mut batch);

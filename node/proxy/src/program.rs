@@ -128,7 +128,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
     ending.spawn("faults", events.clone().report_faults());
     let (changes, changed) = mpsc::channel(1);
     let socket = arguments.run_dir.join(SOCKET_NAME);
-    let process = Tasks::clone(&ending);
+    let (process, urgent) = (Tasks::clone(&ending), events.urgent());
     ending.spawn("feed", async move {
         let apply = |change| {
             let changes = changes.clone();
@@ -142,6 +142,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
         let packing = Packing {
             key: BATCHES_KEY,
             pack: Batch::pack,
+            urgent,
         };
         feed::follow_packing(&socket, Some(&process), queued, Some(packing), apply).await;
     });

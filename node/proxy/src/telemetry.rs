@@ -13,7 +13,7 @@ use clustermesh_proxy_core::feed::{
 use clustermesh_proxy_core::route::Chosen;
 use clustermesh_proxy_core::{head, redact, trace};
 use http::{HeaderMap, Request, StatusCode, Version};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
 /// Limit of events that wait for the agent.
 const EVENTS_MAX: usize = 8192;
@@ -148,7 +148,7 @@ impl Fault {
 
 /// The queue to the agent. Clones share it.
 #[derive(Clone)]
-pub struct Events(mpsc::Sender<Event>, Arc<Settings>);
+pub struct Events(mpsc::Sender<Event>, Arc<Settings>, Arc<Notify>);
 
 #[derive(Default)]
 struct Settings {
@@ -169,7 +169,13 @@ impl Events {
     #[must_use]
     pub fn new() -> (Self, mpsc::Receiver<Event>) {
         let (sender, receiver) = mpsc::channel(EVENTS_MAX);
-        (Self(sender, Arc::default()), receiver)
+        (Self(sender, Arc::default(), Arc::default()), receiver)
+    }
+
+    /// Is notified of each queued event that drives a failover.
+    #[must_use]
+    pub fn urgent(&self) -> Arc<Notify> {
+        Arc::clone(&self.2)
     }
 
     /// Takes the settings from a change of the feed.
@@ -200,8 +206,11 @@ impl Events {
 
     /// Queues an event, or counts it as lost.
     pub fn send(&self, event: Event) {
+        let is_urgent = matches!(event, Event::Refused { .. });
         if self.0.try_send(event).is_err() {
             Fault::EventLost.count();
+        } else if is_urgent {
+            self.2.notify_one();
         }
     }
 
@@ -282,4 +291,24 @@ impl Pending {
 
 fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn only_a_refusal_is_urgent() {
+        let (events, _queued) = Events::new();
+        let urgent = events.urgent();
+        events.send(Event::GatewayWarnings(Vec::new()));
+        assert_eq!(urgent.notified().now_or_never(), None);
+        events.send(Event::Refused {
+            backend: SocketAddr::from(([10, 1, 0, 5], 80)),
+            is_verified: true,
+        });
+        assert_eq!(urgent.notified().now_or_never(), Some(()));
+    }
 }

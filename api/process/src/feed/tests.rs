@@ -101,6 +101,7 @@ async fn events_are_packed_only_for_the_agent_that_has_asked() {
     let packing = Packing::<u32> {
         key: "packs",
         pack: |events| events.fill(2),
+        urgent: Arc::default(),
     };
     tokio::spawn(async move {
         let apply = |_: Change<String>| async {};
@@ -122,6 +123,38 @@ async fn events_are_packed_only_for_the_agent_that_has_asked() {
     tokio::select! {
         event = events.recv() => assert_eq!(event, Some(1)),
         () = repeated => panic!("the part has ended"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_urgent_event_ends_the_pause_even_behind_a_backlog() {
+    const BACKLOG: usize = EVENTS_AT_ONCE_MAX + 1;
+    let (stream, agent) = UnixStream::pair().unwrap();
+    let mut agent = agent.into_std().unwrap();
+    stream.writable().await.unwrap();
+    let packing = Packing::<u32> {
+        key: "packs",
+        pack: |_| {},
+        urgent: Arc::default(),
+    };
+    let agreed = OnceLock::from(&packing);
+    let (sender, mut events) = mpsc::channel(BACKLOG + 1);
+    let (_confirm, confirmed) = mpsc::channel(1);
+    let mut sending = pin!(send_replies(&stream, None, &mut events, &agreed, confirmed));
+    // The first event goes at once, and begins the pause.
+    for (queued, is_urgent, expected) in
+        [(1, false, 1), (BACKLOG, false, 0), (1, true, BACKLOG + 1)]
+    {
+        (0..queued).for_each(|_| sender.try_send(1).unwrap());
+        if is_urgent {
+            packing.urgent.notify_one();
+        }
+        let moment = Duration::from_millis(2);
+        timeout(moment, &mut sending).await.unwrap_err();
+        let mut bytes = Vec::new();
+        let error = agent.read_to_end(&mut bytes).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+        assert_eq!(String::from_utf8(bytes).unwrap().lines().count(), expected);
     }
 }
 
