@@ -4,6 +4,7 @@
 //! check. `run.sh` feeds the targets from libFuzzer. The crate's test replays the seeds and `corpus/`.
 
 mod agents;
+mod batches;
 mod clouds;
 mod flows;
 mod gateways;
@@ -48,7 +49,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 34] = [
+pub const TARGETS: [Target; 35] = [
     Target {
         name: "etcd_request",
         run: requests::grpc,
@@ -68,6 +69,11 @@ pub const TARGETS: [Target; 34] = [
         name: "kafka_stream",
         run: kafka::stream,
         seeds: kafka::seeds,
+    },
+    Target {
+        name: "request_batch",
+        run: batches::unpack,
+        seeds: batches::seeds,
     },
     Target {
         name: "queued_packet",
