@@ -10,6 +10,7 @@ mod tc;
 use core::marker::PhantomPinned;
 use core::ptr::null_mut;
 
+use aya_ebpf::helpers::generated::bpf_jiffies64;
 use clustermesh_ebpf_abi::{
     CONNECTION_ASKED, CONNECTION_DATAGRAM, CONNECTION_ENDED, CONNECTION_FROM_POD, CONNECTION_KEPT,
     CONNECTION_OBSERVED, CONNECTION_PROXIED, ConnectionKey, ConnectionValue, DropReason,
@@ -61,8 +62,10 @@ pub struct Connection {
     read: [u32; 11],
     tcp_flags: u8,
     reserved: [u8; 3],
-    /// When the packet came. The clock is slow to read.
+    /// When the packet came, at most one tick of the kernel (10 ms) too early. The clock is slow to read.
     now_seconds: u32,
+    /// The tick in which `now_seconds` was read. The kernel's count is never 0.
+    now_ticks: u64,
     /// Stages use this struct while their caller holds a `&mut` to it, as they do `Seen`.
     shared: PhantomPinned,
 }
@@ -123,7 +126,12 @@ impl Connection {
         }
         self.key.protocol = u32::from(packet.protocol);
         self.key.ports = 0;
-        self.now_seconds = seconds();
+        // SAFETY: takes nothing. The verifier turns the call into one load.
+        let ticks = unsafe { bpf_jiffies64() };
+        if ticks != self.now_ticks {
+            self.now_ticks = ticks;
+            self.now_seconds = seconds();
+        }
     }
 
     /// Makes the key that of the TCP connection whose packets to the pod have this tuple.

@@ -216,6 +216,23 @@ fn connections_are_forgotten_after_the_same_time_as_linux_forgets_them() {
 }
 
 #[test]
+fn the_time_of_a_busy_connection_follows_the_clock() {
+    stay_on_this_cpu();
+    let datapath = policed(POLICED_INGRESS);
+    datapath.allow(&port(DIRECTION_INGRESS, REMOTE, TCP, PORT));
+    open(&datapath, 1000);
+    let seen_seconds = || {
+        let entry = datapath.connection("KEPT", &key(TCP, 1000));
+        entry.expect("it is established").seen_seconds
+    };
+    let (first, begun) = (seen_seconds(), now_seconds());
+    while seen_seconds() == first {
+        assert!(now_seconds() < begun + 60, "the time stands still");
+        assert_eq!(asks(&datapath, 1000, ACK), REDIRECT);
+    }
+}
+
+#[test]
 fn a_connection_that_has_ended_makes_room_and_can_begin_anew() {
     let datapath = policed(POLICED_INGRESS);
     datapath.allow(&port(DIRECTION_INGRESS, REMOTE, TCP, PORT));
