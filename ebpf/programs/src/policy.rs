@@ -67,7 +67,7 @@ fn sent_by(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<Action, Dr
 /// The verdict of the entries that need no proxy.
 #[inline(always)]
 fn plain_egress(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), DropReason> {
-    if flags == 0 && !pod::begins(frame, &seen.packet) {
+    if flags == 0 && !seen.packet.begins() {
         return Ok(());
     }
     let how = flags | IS_EGRESS;
@@ -111,7 +111,7 @@ pub fn ingress(frame: Frame, seen: &Seen, own: u32, flags: u32) -> Result<(), Dr
     if flags & POLICED_PROXIED != 0 {
         return proxy::enter(frame, seen, own, flags);
     }
-    if flags == 0 && !pod::begins(frame, &seen.packet) {
+    if flags == 0 && !seen.packet.begins() {
         return Ok(());
     }
     conclude(enforce_policy(frame.skb, own, seen.identity, flags))

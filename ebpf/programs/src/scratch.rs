@@ -16,7 +16,7 @@ use clustermesh_ebpf_abi::{CONFIG_FLOWS, DropReason, EndpointValue, NodeConfig};
 use crate::conntrack::pod::Connection;
 use crate::lookup::Keys;
 use crate::packet::frame::Frame;
-use crate::packet::parse::{Family, Packet, Words};
+use crate::packet::parse::{Family, PROTOCOL_TCP, Packet, Words};
 use crate::packet::transport::flow_fields;
 use crate::verdict::{Action, config};
 
@@ -80,7 +80,7 @@ pub struct Seen {
     pub identity: u32,
     /// Not 0: the records do not place that identity on the sending node. See [`crate::policy::identity`].
     pub recorded_identity: u32,
-    /// Ports as they stand in the packet; 0 where there are none or flow records are off.
+    /// Ports as they stand in the packet; 0 where there are none, or [`Seen::read_ports`] has skipped them.
     pub ports: u32,
     /// See [`crate::pipeline::route::Next::Done`].
     pub action: Action,
@@ -136,10 +136,11 @@ impl Seen {
         Ok(&mut Scratch::here().ok_or(DropReason::NotConfigured)?.seen)
     }
 
-    /// Reads the packet's ports, and its flags or type, if flow records are wanted.
+    /// Reads the packet's ports, and its flags or type, for TCP or if flow records are wanted. Policies need this done.
     #[inline(always)]
     pub fn read_ports(&mut self, config: &NodeConfig, frame: Frame) {
-        if config.flags & CONFIG_FLOWS != 0 && !self.packet.later_fragment {
+        let is_wanted = self.packet.protocol == PROTOCOL_TCP || config.flags & CONFIG_FLOWS != 0;
+        if is_wanted && !self.packet.later_fragment {
             let protocol = self.packet.protocol.into();
             let found = flow_fields(frame.skb, self.packet.transport_offset, protocol);
             self.ports = found as u32;

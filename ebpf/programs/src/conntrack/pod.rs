@@ -23,7 +23,9 @@ use crate::packet::bytes::Bytes;
 use crate::packet::parse::{
     PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_SCTP, PROTOCOL_TCP, PROTOCOL_UDP, Packet, Words,
 };
-use crate::packet::transport::{TCP_ACK, TCP_FIN, TCP_FLAGS_OFFSET, TCP_RST, TCP_SYN};
+use crate::packet::transport::{
+    TCP_ACK, TCP_FIN, TCP_FLAGS_OFFSET, TCP_RST, TCP_SYN, tcp_in_place,
+};
 pub use tc::find;
 
 const ICMP_ECHO_REPLY: u8 = 0;
@@ -101,18 +103,6 @@ pub enum Standing {
     Request,
 }
 
-/// Whether a packet begins a TCP connection.
-#[inline(always)]
-pub fn begins(frame: impl Bytes, packet: &Packet) -> bool {
-    let mut flags = 0_u8;
-    packet.protocol == PROTOCOL_TCP
-        && !packet.later_fragment
-        && frame
-            .load(packet.transport_offset + TCP_FLAGS_OFFSET, &mut flags)
-            .is_ok()
-        && flags & (TCP_SYN | TCP_ACK) == TCP_SYN
-}
-
 impl Connection {
     /// Takes the addresses and the protocol of a packet that the pod sends (`is_egress`) or gets.
     #[inline(always)]
@@ -152,24 +142,26 @@ impl Connection {
         is_egress: bool,
     ) -> Result<Place, DropReason> {
         self.begin(packet, is_egress);
+        let protocol = packet.protocol;
+        if protocol == PROTOCOL_TCP
+            && let Some((ports, flags)) = tcp_in_place(frame, packet.transport_offset)
+        {
+            (self.read[0], self.tcp_flags) = (ports, flags);
+            self.set_ports(ports, is_egress);
+            return Ok(self.tcp_place());
+        }
         let mut place = Place {
             is_first: false,
             is_error: false,
             port: 0,
         };
-        let protocol = packet.protocol;
         let has_ports = matches!(protocol, PROTOCOL_TCP | PROTOCOL_UDP | PROTOCOL_SCTP);
         if !has_ports && !matches!(protocol, PROTOCOL_ICMP | PROTOCOL_ICMPV6) {
             return Ok(place);
         }
         // All of these headers have 8 bytes at least.
         self.load::<2>(frame, packet.transport_offset)?;
-        let ports = self.ports(protocol);
-        self.key.ports = if is_egress {
-            ports
-        } else {
-            ports.rotate_right(16)
-        };
+        self.set_ports(self.ports(protocol), is_egress);
         if has_ports {
             place.port = (self.read[0] >> 16) as u16;
             if protocol == PROTOCOL_TCP {
@@ -192,6 +184,16 @@ impl Connection {
             self.relate(frame, packet, is_egress);
         }
         Ok(place)
+    }
+
+    /// Takes the ports of a packet that the pod sends (`is_egress`) or gets.
+    #[inline(always)]
+    const fn set_ports(&mut self, ports: u32, is_egress: bool) {
+        self.key.ports = if is_egress {
+            ports
+        } else {
+            ports.rotate_right(16)
+        };
     }
 
     #[inline(always)]

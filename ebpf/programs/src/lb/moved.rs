@@ -30,7 +30,7 @@ use clustermesh_ebpf_abi::{
 };
 
 use crate::conntrack::entry::{Key, Value, forget, lookup, lookup_entry};
-use crate::conntrack::{self, pod, quiet_seconds, seconds};
+use crate::conntrack::{self, quiet_seconds, seconds};
 use crate::egress::snat::{fragments, icmp};
 use crate::maps::{BEGUN, MOVED_PORTS, OVERFLOW};
 use crate::nat::session::PORT_TRIES_MAX;
@@ -63,7 +63,7 @@ pub fn request(frame: Frame, seen: &mut Seen) {
         return;
     }
     let skb = frame.skb;
-    if seen.packet.length_bytes <= SYN_BYTES_MAX && pod::begins(frame, &seen.packet) {
+    if seen.packet.length_bytes <= SYN_BYTES_MAX && seen.packet.begins() {
         let outcome = moved_syn(skb);
         let needs_port =
             outcome == NEEDS_PORT || (outcome == IS_RETRANSMITTED && select::another(skb));

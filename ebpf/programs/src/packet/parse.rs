@@ -6,6 +6,7 @@ use clustermesh_ebpf_abi::{Address, DropReason};
 use crate::packet::frame::{
     ETHERNET_BYTES, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IPV6_BYTES,
 };
+use crate::packet::transport::{TCP_ACK, TCP_SYN};
 
 /// IPv6 extension headers that are walked.
 pub const EXTENSION_HEADERS_MAX: usize = 6;
@@ -121,7 +122,7 @@ pub struct Packet {
     pub tos: u8,
     /// Not the first fragment: no transport header here.
     pub later_fragment: bool,
-    /// See [`clustermesh_ebpf_abi::FlowRecord::flags_or_type`]; read only where flow records are wanted.
+    /// See [`clustermesh_ebpf_abi::FlowRecord::flags_or_type`]. [`crate::scratch::Seen::read_ports`] sets it.
     pub flags_or_type: u8,
     /// A number that all fragments of one datagram have in common; 0 = it is whole.
     pub datagram: u32,
@@ -141,6 +142,12 @@ impl Packet {
         flags_or_type: 0,
         datagram: 0,
     };
+
+    /// Whether it begins a TCP connection, by [`Self::flags_or_type`].
+    #[inline(always)]
+    pub const fn begins(&self) -> bool {
+        self.protocol == PROTOCOL_TCP && self.flags_or_type & (TCP_SYN | TCP_ACK) == TCP_SYN
+    }
 }
 
 /// An IPv4 header as words in memory order.

@@ -2,6 +2,7 @@
 
 use aya_ebpf::bindings::__sk_buff;
 
+use crate::packet::bytes::Bytes;
 use crate::packet::frame::Frame;
 use crate::packet::parse::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_TCP, PROTOCOL_UDP};
 
@@ -42,6 +43,21 @@ pub const fn is_icmp_error(is_v6: bool, kind: u8) -> bool {
     kind < 32 && errors >> kind & 1 != 0
 }
 
+/// The verifier needs a limit for offsets that are no constants. Only extension headers lead beyond this one.
+const DIRECT_OFFSET_MAX: u32 = 255;
+
+/// The ports, as they stand there, and the flags of the TCP header at `offset`, without a call of a helper. `None` unless the linear
+/// part holds them.
+#[inline(always)]
+pub fn tcp_in_place(frame: impl Bytes, offset: u32) -> Option<(u32, u8)> {
+    if offset > DIRECT_OFFSET_MAX {
+        return None;
+    }
+    let words = frame.at::<[u32; 4]>(offset as usize)?;
+    // SAFETY: `at` has checked the bounds.
+    Some(unsafe { ((*words)[0], ((*words)[3] >> 8) as u8) })
+}
+
 /// Reads the parts of a transport header that flow records show. The lower 32 bits are the ports as they stand there,
 /// above them is [`clustermesh_ebpf_abi::FlowRecord::flags_or_type`]. A packet that is cut off is forwarded like any other; its record shows
 /// nothing of this.
@@ -49,6 +65,11 @@ pub const fn is_icmp_error(is_v6: bool, kind: u8) -> bool {
 #[inline(never)]
 pub extern "C" fn flow_fields(skb: *mut __sk_buff, offset: u32, protocol: u32) -> u64 {
     let frame = Frame { skb };
+    if protocol as u8 == PROTOCOL_TCP
+        && let Some((ports, flags)) = tcp_in_place(frame, offset)
+    {
+        return u64::from(ports) | (u64::from(flags) << 32);
+    }
     let mut words = [0_u32; 4];
     match protocol as u8 {
         PROTOCOL_TCP if frame.load(offset, &mut words).is_ok() => {

@@ -34,11 +34,7 @@ impl Connection {
             packet.transport_offset + TCP_FLAGS_OFFSET,
             &mut self.tcp_flags,
         )?;
-        self.key.ports = if is_egress {
-            self.read[0]
-        } else {
-            self.read[0].rotate_right(16)
-        };
+        self.set_ports(self.read[0], is_egress);
         Ok(self.tcp_place())
     }
 
