@@ -10,6 +10,7 @@ use clustermesh_ebpf_abi::{
 
 use crate::maps::{BLOCKS, CONFIG, ENDPOINTS, IPCACHE, IpcacheData, NODE_ADDRESSES};
 use crate::packet::parse::{Family, Words, in_network};
+use crate::scratch::Scratch;
 
 /// An `IpcacheKey` for one address, aligned so that it is written by words.
 #[repr(C, align(8))]
@@ -99,10 +100,53 @@ pub fn is_underlay(config: &NodeConfig, address: &Words) -> bool {
     !own.is_zero() && own.equals(address)
 }
 
+/// The ipcache's last answer for the present packet. Policies, routing and the flow record all ask about its destination.
+#[repr(C)]
+pub struct LastAnswer {
+    key: AddressKey,
+    value: IpcacheValue,
+    state: Answer,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
+enum Answer {
+    Unasked,
+    Missing,
+    Found,
+}
+
+impl LastAnswer {
+    /// No answer may outlast its packet.
+    #[inline(always)]
+    pub const fn forget(&mut self) {
+        self.state = Answer::Unasked;
+    }
+
+    /// As [`ipcache`].
+    #[inline(always)]
+    pub fn of(&mut self, address: &Words) -> Option<&IpcacheValue> {
+        // NAT may have changed the packet's destination since.
+        if self.state == Answer::Unasked || !Words(self.key.address).equals(address) {
+            self.state = Answer::Missing;
+            self.value = *ipcache_in(&mut self.key, address)?;
+            self.state = Answer::Found;
+        }
+        (self.state == Answer::Found).then_some(&self.value)
+    }
+}
+
+/// As [`ipcache`], for the destination of the packet in [`Scratch`].
+#[inline(always)]
+pub fn destination() -> Option<&'static IpcacheValue> {
+    let all = Scratch::here()?;
+    all.keys.ipcache.of(&all.seen.packet.destination)
+}
+
 /// Keys of lookups.
 #[repr(C)]
 pub struct Keys {
-    pub address: AddressKey,
+    pub ipcache: LastAnswer,
     pub policy: PolicyWords,
     pub block: BlockWords,
 }
@@ -135,12 +179,12 @@ impl Keys {
                 IDENTITY_HOST
             };
         }
-        if let Some(value) = ipcache_in(&mut self.address, address) {
+        if let Some(value) = self.ipcache.of(address) {
             return value.identity;
         }
         match CONFIG.get(0) {
             Some(config) if is_underlay(config, address) => IDENTITY_HOST,
-            _ => further_identity(&self.address),
+            _ => further_identity(&self.ipcache.key),
         }
     }
 }

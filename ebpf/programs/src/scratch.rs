@@ -119,7 +119,8 @@ impl Seen {
     /// None in fact: the map's only entry always exists.
     #[inline(always)]
     pub fn begin() -> Result<&'static mut Self, DropReason> {
-        let seen = Self::here()?;
+        let Scratch { seen, keys, .. } = Scratch::here().ok_or(DropReason::NotConfigured)?;
+        keys.ipcache.forget();
         seen.packet = Packet::EMPTY;
         seen.identity = 0;
         seen.recorded_identity = 0;

@@ -13,7 +13,7 @@ use clustermesh_ebpf_abi::{
 
 use crate::answer::{self, Why};
 use crate::forward::deliver::{back_to_pod, for_this_host, to_host, to_node};
-use crate::lookup::{endpoint, in_pod_cidr, ipcache, is_node, mesh};
+use crate::lookup::{self, endpoint, in_pod_cidr, is_node, mesh};
 use crate::maps::NODES;
 use crate::nat64::Origin;
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
@@ -84,7 +84,7 @@ fn route(frame: Frame, config: &NodeConfig, seen: &mut Seen) -> Result<Action, D
             _ => Action::pass_on(TrafficPath::ToHost),
         });
     }
-    let node_index = ipcache(destination).map_or(NODE_INDEX_LOCAL, |value| value.node_index);
+    let node_index = lookup::destination().map_or(NODE_INDEX_LOCAL, |value| value.node_index);
     if node_index == NODE_INDEX_LOCAL {
         // Pods of a VPC are in no pod CIDR. A redirect would skip kube-proxy's reverse NAT.
         if endpoint(destination).is_some() {

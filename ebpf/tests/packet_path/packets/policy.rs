@@ -263,6 +263,19 @@ fn denials_come_first_and_some_ranges_mean_only_the_outside() {
 }
 
 #[test]
+fn the_next_packet_of_a_connection_sees_the_new_identity_of_its_receiver() {
+    super::connections::stay_on_this_cpu();
+    let datapath = policed(POLICED_EGRESS);
+    datapath.allow(&port(DIRECTION_EGRESS, REMOTE, TCP, 80));
+    let sends = |flags| goes_out(&datapath, &segment((V4, 1000), (OTHER[0], 80), flags));
+    assert!(sends(SYN));
+    for (identity, expected) in [(REMOTE + 1, false), (REMOTE, true)] {
+        datapath.set_ipcache(addr(OTHER[0]), 128, identity, 2);
+        assert_eq!(sends(ACK), expected);
+    }
+}
+
+#[test]
 fn a_first_policy_knows_who_began_the_open_connections() {
     let datapath = datapath();
     for (own, other) in OWN.into_iter().zip(OTHER) {

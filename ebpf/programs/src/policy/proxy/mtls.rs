@@ -25,7 +25,7 @@ use super::outgoing::{proxy_receiver, socket_mark};
 use super::{device, with_tcp, workload_at};
 use crate::conntrack::pod::{self, Connection};
 use crate::forward::deliver::to_proxy;
-use crate::lookup::{endpoint, ipcache_in};
+use crate::lookup::endpoint;
 use crate::packet::frame::Frame;
 use crate::packet::parse::PROTOCOL_TCP;
 use crate::policy::{IS_EGRESS, has_entry};
@@ -353,7 +353,7 @@ extern "C" fn mtls_lacks_server(how: u32) -> u32 {
         return 1;
     };
     let server = &seen.packet.destination;
-    let known = ipcache_in(&mut keys.address, server);
+    let known = keys.ipcache.of(server);
     (known.is_some_and(|of| of.identity == IDENTITY_WORLD) && endpoint(server).is_none()).into()
 }
 
