@@ -6,12 +6,12 @@ use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::{
-    DropReason, ENDPOINT_BALANCED, EndpointValue, HOOK_FROM_HOST, HOOK_FROM_NETWORK, HOOK_FROM_POD,
-    IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NodeConfig, RESERVED_IDENTITY_MAX,
-    TrafficPath,
+    DropReason, ENDPOINT_BALANCED, ENDPOINT_HOST, EndpointValue, HOOK_FROM_HOST, HOOK_FROM_NETWORK,
+    HOOK_FROM_POD, IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NodeConfig,
+    RESERVED_IDENTITY_MAX, TrafficPath,
 };
 
-use crate::lookup::{endpoint, ipcache, is_node, is_own_host, mesh};
+use crate::lookup::{endpoint, ipcache, is_node, is_underlay, mesh};
 use crate::maps::INTERFACES;
 use crate::packet::frame::Frame;
 use crate::packet::own_device::{self, Inside};
@@ -96,11 +96,12 @@ fn sender(
     hook: &mut u8,
 ) -> Result<u32, DropReason> {
     let source = &packet.source;
+    let local = endpoint(source);
     // The host has masqueraded somebody else, as kube-proxy does.
-    if is_own_host(config, source) {
+    if is_underlay(config, source) || local.is_some_and(|of| of.flags & ENDPOINT_HOST != 0) {
         return Ok(IDENTITY_REMOTE_NODE);
     }
-    if let Some(pod) = endpoint(source) {
+    if let Some(pod) = local {
         *hook = HOOK_FROM_POD;
         return Ok(pod.identity);
     }
