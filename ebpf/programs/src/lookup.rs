@@ -143,6 +143,13 @@ pub fn destination() -> Option<&'static IpcacheValue> {
     all.keys.ipcache.of(&all.seen.packet.destination)
 }
 
+/// [`Keys::identity_of`] the destination of the packet in [`Scratch`]. It is a stage, because it has many paths and many callers.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn receiver_identity() -> u32 {
+    Scratch::here().map_or(0, |all| all.keys.identity_of(&all.seen.packet.destination))
+}
+
 /// Keys of lookups.
 #[repr(C)]
 pub struct Keys {

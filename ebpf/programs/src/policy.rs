@@ -22,7 +22,7 @@ use clustermesh_ebpf_abi::{
 
 use crate::conntrack::pod::{self, Standing};
 use crate::egress::Entry;
-use crate::lookup::{Keys, PolicyWords, endpoint, ipcache, is_own_host};
+use crate::lookup::{Keys, PolicyWords, endpoint, ipcache, is_own_host, receiver_identity};
 use crate::maps::{BLOCKS, CONFIG, INTERFACES, POLICED, POLICIES};
 use crate::nat64;
 use crate::packet::frame::Frame;
@@ -329,6 +329,11 @@ extern "C" fn policy_note_datagram(how: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn policy_allows(own: u32, other: u32, how: u32, port: u32) -> u32 {
+    let other = if how & IS_EGRESS == 0 {
+        other
+    } else {
+        receiver_identity()
+    };
     let Some(Scratch { seen, keys, .. }) = Scratch::here() else {
         return 0;
     };
@@ -347,12 +352,10 @@ impl Keys {
         how: u32,
         (protocol, port): (u8, u16),
     ) -> bool {
-        let is_egress = how & IS_EGRESS != 0;
-        let (direction, other) = if is_egress {
-            let receiver = self.identity_of(&packet.destination);
-            (DIRECTION_EGRESS, receiver)
+        let direction = if how & IS_EGRESS == 0 {
+            DIRECTION_INGRESS
         } else {
-            (DIRECTION_INGRESS, other)
+            DIRECTION_EGRESS
         };
         if other == IDENTITY_HOST && host::is_host_exempt(how, port.into()) != 0 {
             return true;

@@ -10,6 +10,7 @@ use clustermesh_ebpf_abi::{
     TrafficPath, VERDICT_DROPPED, VERDICT_FORWARDED, WireTraffic,
 };
 
+use crate::lookup::receiver_identity;
 use crate::maps::{CONFIG, DESTINATIONS, DROPS, FLOWS, NODE_SENT, TRAFFIC};
 use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP};
 use crate::scratch::{Scratch, Seen};
@@ -275,20 +276,19 @@ fn record(
     if is_forwarded && is_brief && fingerprint.is_recorded() {
         return false;
     }
-    let is_written = flow_write(hook, is_forwarded.into(), path_or_reason, flow_receiver()) != 0;
+    let is_written = flow_write(
+        hook,
+        is_forwarded.into(),
+        path_or_reason,
+        receiver_identity(),
+    ) != 0;
     if is_written && is_forwarded {
         fingerprint.note();
     }
     is_written
 }
 
-/// This and [`flow_write`] are stages, or the verifier would walk the whole record once for each way to the receiver's identity.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn flow_receiver() -> u32 {
-    Scratch::here().map_or(0, |all| all.keys.identity_of(&all.seen.packet.destination))
-}
-
+/// A stage, or the verifier would walk the whole record once for each way to it.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn flow_write(hook: u32, is_forwarded: u32, path_or_reason: u32, receiver: u32) -> u32 {

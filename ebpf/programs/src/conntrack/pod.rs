@@ -26,7 +26,7 @@ use crate::packet::parse::{
 use crate::packet::transport::{
     TCP_ACK, TCP_FIN, TCP_FLAGS_OFFSET, TCP_RST, TCP_SYN, tcp_in_place,
 };
-pub use tc::find;
+pub use tc::{find, find_tcp};
 
 const ICMP_ECHO_REPLY: u8 = 0;
 const ICMP_ECHO: u8 = 8;

@@ -13,7 +13,7 @@ use clustermesh_ebpf_abi::{
 
 use super::{IS_EGRESS, host};
 use crate::conntrack::pod::{self, Standing};
-use crate::lookup::is_own_host;
+use crate::lookup::{is_own_host, receiver_identity};
 use crate::maps::CONFIG;
 use crate::packet::frame::Frame;
 use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP, Words};
@@ -100,10 +100,10 @@ extern "C" fn redirect_dns(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(super) extern "C" fn has_egress_entry(own: u32, how: u32, what: u32) -> u32 {
+    let other = receiver_identity();
     let Some(Scratch { seen, keys, .. }) = Scratch::here() else {
         return 0;
     };
-    let other = keys.identity_of(&seen.packet.destination);
     keys.policy.prefix_len_bits = POLICY_PORT_BITS;
     keys.policy.own = own;
     keys.name(&seen.packet, other, how, what).into()

@@ -25,7 +25,7 @@ use clustermesh_ebpf_abi::{
 };
 
 use super::{enforce_policy, machine, policed};
-use crate::conntrack::pod::{Connection, Known, Place, Standing};
+use crate::conntrack::pod::{self, Connection, Known, Place, Standing};
 use crate::forward::deliver::to_proxy;
 use crate::lookup::endpoint;
 use crate::maps::PROXY;
@@ -216,9 +216,9 @@ pub fn reply(frame: Frame, flags: u32) -> Action {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn proxy_egress(skb: *mut __sk_buff) -> u32 {
-    with_tcp(Action::PASS, |seen, connection| {
+    with_tcp(Action::PASS, |_, connection| {
         let frame = Frame { skb };
-        let place = connection.find_tcp(frame, &seen.packet, true)?;
+        let place = pod::find_tcp(frame, true)?;
         connection.set_upstream();
         let known = connection.known(true);
         if place.is_first || !known.is_there() || known.flags & CONNECTION_FROM_POD != 0 {
@@ -263,7 +263,7 @@ extern "C" fn proxy_downstream(skb: *mut __sk_buff) -> u32 {
             return Ok(Action::TO_STACK);
         }
         seen.identity = own;
-        let place = connection.find_tcp(Frame { skb }, &seen.packet, true)?;
+        let place = pod::find_tcp(Frame { skb }, true)?;
         let known = connection.known(true);
         if place.is_first || known.flags & SIDE != CONNECTION_PROXIED {
             return Ok(Action::TO_STACK);
@@ -283,7 +283,7 @@ extern "C" fn proxy_to_pod(skb: *mut __sk_buff) -> u32 {
         if own == 0 {
             return Ok(Action::IGNORE);
         }
-        let place = connection.find_tcp(frame, &seen.packet, false)?;
+        let place = pod::find_tcp(frame, false)?;
         let mut known = connection.known(true);
         let (mut standing, mut more) = (Standing::Reply, CONNECTION_PROXIED);
         if place.is_first || known.flags & SIDE != SIDE {

@@ -1,12 +1,10 @@
 //! Conntrack operations for the redirection to the proxy.
 
 use super::{Connection, IS_MTLS, IS_UPSTREAM, Known, Place, UNKNOWN, stored};
-use clustermesh_ebpf_abi::DropReason;
 
 use crate::maps::{CONNECTIONS, OVERFLOW};
-use crate::packet::bytes::Bytes;
-use crate::packet::parse::{PROTOCOL_TCP, Packet};
-use crate::packet::transport::{TCP_ACK, TCP_FLAGS_OFFSET, TCP_RST, TCP_SYN};
+use crate::packet::parse::PROTOCOL_TCP;
+use crate::packet::transport::{TCP_ACK, TCP_RST, TCP_SYN};
 
 impl Known {
     /// Whether the connection has an entry that is not too old.
@@ -17,27 +15,6 @@ impl Known {
 }
 
 impl Connection {
-    /// As [`super::find`] for TCP alone, which spares the verifier the other protocols.
-    ///
-    /// # Errors
-    /// `Malformed` if the header is cut off.
-    #[inline(always)]
-    pub fn find_tcp(
-        &mut self,
-        frame: impl Bytes,
-        packet: &Packet,
-        is_egress: bool,
-    ) -> Result<Place, DropReason> {
-        self.begin(packet, is_egress);
-        self.load::<1>(frame, packet.transport_offset)?;
-        frame.load(
-            packet.transport_offset + TCP_FLAGS_OFFSET,
-            &mut self.tcp_flags,
-        )?;
-        self.set_ports(self.read[0], is_egress);
-        Ok(self.tcp_place())
-    }
-
     /// The place of the TCP packet that was found last.
     #[inline(always)]
     pub const fn tcp_place(&self) -> Place {

@@ -29,6 +29,18 @@ pub fn find(frame: Frame, is_egress: bool) -> Result<Place, DropReason> {
     })
 }
 
+/// As [`find`] for a TCP packet, which spares the verifier the paths of ICMP errors.
+///
+/// # Errors
+/// `Malformed` if the header is cut off.
+#[inline(always)]
+pub fn find_tcp(frame: Frame, is_egress: bool) -> Result<Place, DropReason> {
+    Ok(Place {
+        is_error: false,
+        ..find(frame, is_egress)?
+    })
+}
+
 /// A stage, because the verifier would otherwise walk the rest of each caller once for every protocol.
 #[unsafe(no_mangle)]
 #[inline(never)]

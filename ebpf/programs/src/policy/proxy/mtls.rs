@@ -21,11 +21,11 @@ use clustermesh_ebpf_abi::{
     mtls_tunnel_mark, proxy_mark,
 };
 
-use super::outgoing::{proxy_receiver, socket_mark};
+use super::outgoing::socket_mark;
 use super::{device, with_tcp, workload_at};
 use crate::conntrack::pod::{self, Connection};
 use crate::forward::deliver::to_proxy;
-use crate::lookup::endpoint;
+use crate::lookup::{endpoint, receiver_identity};
 use crate::packet::frame::Frame;
 use crate::packet::parse::PROTOCOL_TCP;
 use crate::policy::{IS_EGRESS, has_entry};
@@ -54,10 +54,10 @@ pub fn leave(frame: Frame, own: u32, flags: u32) -> Action {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn mtls_leave(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
-    with_tcp(Action::PASS, |seen, connection| {
+    with_tcp(Action::PASS, |_, connection| {
         let frame = Frame { skb };
-        let place = connection.find_tcp(frame, &seen.packet, true)?;
-        let other = proxy_receiver();
+        let place = pod::find_tcp(frame, true)?;
+        let other = receiver_identity();
         if other == IDENTITY_HOST || frame.is_for_resolver() {
             return Ok(Action::PASS);
         }
@@ -111,9 +111,9 @@ pub fn of_resolver(frame: Frame, own: u32, flags: u32) -> Action {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn mtls_resolver(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
-    with_tcp(Action::PASS, |seen, connection| {
-        connection.find_tcp(Frame { skb }, &seen.packet, true)?;
-        if mtls_is_due(own, proxy_receiver(), how) == 0 {
+    with_tcp(Action::PASS, |_, _| {
+        pod::find_tcp(Frame { skb }, true)?;
+        if mtls_is_due(own, receiver_identity(), how) == 0 {
             Ok(Action::PASS)
         } else {
             Err(DropReason::MtlsRequired)
@@ -154,7 +154,7 @@ extern "C" fn mtls_enter(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
         if other == IDENTITY_HOST {
             return Ok(Action::PASS);
         }
-        let place = connection.find_tcp(frame, &seen.packet, false)?;
+        let place = pod::find_tcp(frame, false)?;
         if place.is_first && place.port != MTLS_PORT.to_be() {
             if refuses_clear_text(connection, own, other, how)
                 || mtls_was_due(mtls_sender(), how) != 0
@@ -212,12 +212,12 @@ pub fn from_proxy(frame: Frame, config: &NodeConfig) -> Action {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn mtls_tunnel(skb: *mut __sk_buff) -> u32 {
-    with_tcp(Action::IGNORE, |seen, connection| {
+    with_tcp(Action::IGNORE, |seen, _| {
         let own = workload_at(&seen.packet.source);
         if own == 0 {
             return Ok(Action::TO_STACK);
         }
-        let place = connection.find_tcp(Frame { skb }, &seen.packet, true)?;
+        let place = pod::find_tcp(Frame { skb }, true)?;
         let mark = socket_mark(skb);
         let names_pod = mark & PROXY_MTLS_EGRESS_MARK == PROXY_MTLS_EGRESS_MARK;
         let is_tunnel = if place.is_first {
@@ -246,13 +246,13 @@ extern "C" fn mtls_tunnel(skb: *mut __sk_buff) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn mtls_inner(skb: *mut __sk_buff) -> u32 {
-    with_tcp(Action::IGNORE, |seen, connection| {
+    with_tcp(Action::IGNORE, |seen, _| {
         let frame = Frame { skb };
         let own = workload_at(&seen.packet.destination);
         if own == 0 {
             return Ok(Action::TO_STACK);
         }
-        let is_first = connection.find_tcp(frame, &seen.packet, false)?.is_first;
+        let is_first = pod::find_tcp(frame, false)?.is_first;
         let mark = socket_mark(skb);
         if is_first && mark & PROXY_MTLS_EGRESS_MARK != PROXY_MTLS_MARK_BIT {
             mtls_forget();
@@ -278,12 +278,8 @@ extern "C" fn mtls_inner(skb: *mut __sk_buff) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn mtls_settle(skb: *mut __sk_buff) -> u32 {
-    with_tcp(Action::PASS, |seen, connection| {
-        if seen.proxy_ifindex != 0
-            && connection
-                .find_tcp(Frame { skb }, &seen.packet, true)?
-                .is_first
-        {
+    with_tcp(Action::PASS, |seen, _| {
+        if seen.proxy_ifindex != 0 && pod::find_tcp(Frame { skb }, true)?.is_first {
             mtls_forget();
         }
         Ok(Action::PASS)

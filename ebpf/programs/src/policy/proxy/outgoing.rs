@@ -18,8 +18,9 @@ use clustermesh_ebpf_abi::{
 
 use super::observed::proxy_observes;
 use super::{HAS_PASSED, IS_PODS, device, redirect, under_rules, with_tcp, workload_at};
-use crate::conntrack::pod::Standing;
+use crate::conntrack::pod::{self, Standing};
 use crate::forward::deliver::to_proxy;
+use crate::lookup::receiver_identity;
 use crate::packet::frame::Frame;
 use crate::packet::parse::PROTOCOL_TCP;
 use crate::policy::dns::has_egress_entry;
@@ -57,7 +58,7 @@ extern "C" fn proxy_leave(skb: *mut __sk_buff, how: u32) -> u32 {
     };
     with_tcp(plain, |seen, connection| {
         let frame = Frame { skb };
-        let place = connection.find_tcp(frame, &seen.packet, true)?;
+        let place = pod::find_tcp(frame, true)?;
         if has_passed {
             if how & POLICED_OBSERVED != 0 && proxy_observe_egress(skb, seen.identity) != 0 {
                 return Ok(Action::REDIRECTED);
@@ -84,7 +85,7 @@ extern "C" fn proxy_leave(skb: *mut __sk_buff, how: u32) -> u32 {
         connection.admit(place)?;
         let known = under_rules(connection, place).ok_or(DropReason::PolicyDenied)?;
         connection.note_with(place, true, Standing::Request, known, CONNECTION_PROXIED);
-        frame.set_mark(proxy_mark(proxy_receiver()) | PROXY_EGRESS_MARK_BIT);
+        frame.set_mark(proxy_mark(receiver_identity()) | PROXY_EGRESS_MARK_BIT);
         to_proxy(frame, ifindex);
         // Counters and flows get the proxy's connection.
         Ok(Action::REDIRECTED)
@@ -105,22 +106,13 @@ extern "C" fn proxy_observe_egress(skb: *mut __sk_buff, own: u32) -> u32 {
     };
     // The proxy reads only the mark of the SYN.
     let is_first = connection.tcp_place().is_first;
-    let other = if is_first { proxy_receiver() } else { 0 };
+    let other = if is_first { receiver_identity() } else { 0 };
     if proxy_observes(own, other, DIRECTION_EGRESS.into(), CONNECTION_FROM_POD) == 0 {
         return 0;
     }
     frame.set_mark(proxy_mark(other) | PROXY_EGRESS_MARK_BIT | PROXY_OBSERVED_MARK_BIT);
     to_proxy(frame, device());
     1
-}
-
-/// The identity at the destination of the packet in [`Scratch`].
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub(super) extern "C" fn proxy_receiver() -> u32 {
-    Scratch::here().map_or(0, |Scratch { seen, keys, .. }| {
-        keys.identity_of(&seen.packet.destination)
-    })
 }
 
 /// Lets the proxy send for a pod. [`Action::TO_STACK`] stands for all its other packets.
@@ -133,7 +125,7 @@ pub(super) extern "C" fn proxy_request(skb: *mut __sk_buff) -> u32 {
             return Ok(Action::TO_STACK);
         }
         seen.identity = own;
-        let place = connection.find_tcp(Frame { skb }, &seen.packet, true)?;
+        let place = pod::find_tcp(Frame { skb }, true)?;
         connection.set_upstream();
         if place.is_first {
             if socket_mark(skb) != PROXY_EGRESS_MARK_BIT {
@@ -185,7 +177,7 @@ pub(super) extern "C" fn proxy_answer(skb: *mut __sk_buff) -> u32 {
     if seen.packet.protocol != PROTOCOL_TCP || seen.packet.later_fragment {
         return IS_PODS;
     }
-    let Ok(place) = connection.find_tcp(frame, &seen.packet, false) else {
+    let Ok(place) = pod::find_tcp(frame, false) else {
         return IS_PODS;
     };
     connection.set_upstream();

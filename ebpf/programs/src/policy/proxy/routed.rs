@@ -16,7 +16,7 @@ use clustermesh_ebpf_abi::{
 
 use super::outgoing::socket_mark;
 use super::{SIDE, device, with_tcp};
-use crate::conntrack::pod::Standing;
+use crate::conntrack::pod::{self, Standing};
 use crate::forward::deliver::to_proxy;
 use crate::lb::routed::Key;
 use crate::packet::frame::Frame;
@@ -44,7 +44,7 @@ extern "C" fn proxy_route(skb: *mut __sk_buff) -> u32 {
         let Some(pods) = key.find() else {
             return Ok(Action::PASS);
         };
-        let place = connection.find_tcp(frame, packet, true)?;
+        let place = pod::find_tcp(frame, true)?;
         let known = connection.known(true);
         let was_routed = known.flags & SIDE == SIDE;
         key.ifindex = frame.ifindex();
