@@ -295,7 +295,12 @@ impl Connection {
     /// Notes who began a connection of a pod without policies.
     #[inline(always)]
     pub fn note_begin(&mut self, is_egress: bool) {
-        self.value.flags = if is_egress { CONNECTION_FROM_POD } else { 0 };
+        let flags = if is_egress { CONNECTION_FROM_POD } else { 0 };
+        // Busy clients reuse their ports. An update would take two locks, and move two entries between the LRU lists.
+        if let Some(value) = BEGUN.get_ptr_mut(self.as_key()) {
+            return self.refresh(value, flags, 0);
+        }
+        self.value.flags = flags;
         self.value.seen_seconds = self.now_seconds;
         self.value.set_egress_path(0);
         // Without memory a first policy has to guess who began the connection.

@@ -299,6 +299,22 @@ fn a_first_policy_knows_who_began_the_open_connections() {
 }
 
 #[test]
+fn a_first_policy_goes_by_the_latest_connection_with_the_same_ports() {
+    let datapath = datapath();
+    let inward = |port, flags| comes_in(&datapath, &segment((OTHER[0], port), (V4, 80), flags));
+    let outward = |port, flags| goes_out(&datapath, &segment((V4, 80), (OTHER[0], port), flags));
+    assert!(outward(1000, SYN) && inward(1000, SYN));
+    assert!(inward(2000, SYN) && outward(2000, SYN));
+    datapath.set_config(&NodeConfig {
+        flags: CONFIG_POLICY,
+        ..config()
+    });
+    datapath.set_policed(POD, POLICED_INGRESS);
+    assert!(!inward(1000, ACK));
+    assert!(inward(2000, ACK));
+}
+
+#[test]
 fn what_the_host_hands_on_is_marked_and_what_it_sends_itself_is_not() {
     let datapath = datapath();
     let frame = ethernet(&segment(("10.1.0.1", 1000), (V4, 80), SYN));
