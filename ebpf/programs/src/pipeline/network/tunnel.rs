@@ -28,9 +28,6 @@ use crate::policy::identity;
 use crate::scratch::{Seen, stage};
 use crate::verdict::Action;
 
-/// Longest IP header of the outside without options, UDP and all inside up to the inner IP header.
-const TUNNEL_FRAME_BYTES: usize = ETHERNET_BYTES + IPV6_BYTES + TUNNEL_BYTES + IPV6_BYTES;
-
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn ingress_tunnel(skb: *mut __sk_buff, wire: u32) -> u32 {
@@ -56,7 +53,6 @@ fn tunnel(
     wire: Wire,
     seen: &mut Seen,
 ) -> Result<Action, DropReason> {
-    frame.make_linear(TUNNEL_FRAME_BYTES);
     let Some(node_index) = NODE_ADDRESSES
         .get_ptr(seen.outer.source.as_key())
         // SAFETY: one number, read at once.
@@ -133,6 +129,8 @@ fn open(
     seen: &mut Seen,
     udp_offset: usize,
 ) -> Result<Opened, DropReason> {
+    // No more than the shortest headers of TCP over IPv4. The payload lies in pages, from which a pull would have to copy.
+    frame.make_linear(udp_offset + TUNNEL_BYTES + IPV6_BYTES);
     let header = frame
         .at::<[u32; 4]>(udp_offset)
         .ok_or(DropReason::TunnelMalformed)?;
