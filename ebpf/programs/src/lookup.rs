@@ -10,7 +10,6 @@ use clustermesh_ebpf_abi::{
 
 use crate::maps::{BLOCKS, CONFIG, ENDPOINTS, IPCACHE, IpcacheData, NODE_ADDRESSES};
 use crate::packet::parse::{Family, Words, in_network};
-use crate::scratch::Scratch;
 
 /// An `IpcacheKey` for one address, aligned so that it is written by words.
 #[repr(C, align(8))]
@@ -134,20 +133,6 @@ impl LastAnswer {
         }
         (self.state == Answer::Found).then_some(&self.value)
     }
-}
-
-/// As [`ipcache`], for the destination of the packet in [`Scratch`].
-#[inline(always)]
-pub fn destination() -> Option<&'static IpcacheValue> {
-    let all = Scratch::here()?;
-    all.keys.ipcache.of(&all.seen.packet.destination)
-}
-
-/// [`Keys::identity_of`] the destination of the packet in [`Scratch`]. It is a stage, because it has many paths and many callers.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn receiver_identity() -> u32 {
-    Scratch::here().map_or(0, |all| all.keys.identity_of(&all.seen.packet.destination))
 }
 
 /// Keys of lookups.

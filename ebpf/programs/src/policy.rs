@@ -22,12 +22,12 @@ use clustermesh_ebpf_abi::{
 
 use crate::conntrack::pod::{self, Standing};
 use crate::egress::Entry;
-use crate::lookup::{Keys, PolicyWords, endpoint, ipcache, is_own_host, receiver_identity};
+use crate::lookup::{Keys, PolicyWords, endpoint, ipcache, is_own_host};
 use crate::maps::{BLOCKS, CONFIG, INTERFACES, POLICED, POLICIES};
 use crate::nat64;
 use crate::packet::frame::Frame;
 use crate::packet::parse::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
-use crate::scratch::{Scratch, Seen};
+use crate::scratch::{Scratch, Seen, receiver_identity};
 use crate::verdict::Action;
 
 /// Beside `POLICED_*` bits: the pod is the sender.

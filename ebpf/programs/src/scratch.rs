@@ -11,7 +11,7 @@ use core::marker::PhantomPinned;
 
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::PerCpuArray;
-use clustermesh_ebpf_abi::{CONFIG_FLOWS, DropReason, EndpointValue, NodeConfig};
+use clustermesh_ebpf_abi::{CONFIG_FLOWS, DropReason, EndpointValue, IpcacheValue, NodeConfig};
 
 use crate::conntrack::pod::Connection;
 use crate::lookup::Keys;
@@ -45,6 +45,20 @@ impl Scratch {
         // SAFETY: tc programs run with softirqs disabled, so none interrupts another. For stages, see `Seen::shared`.
         SCRATCH.get_ptr_mut(0).map(|all| unsafe { &mut *all })
     }
+}
+
+/// As [`crate::lookup::ipcache`], for the destination of the packet in [`Scratch`].
+#[inline(always)]
+pub fn receiver_entry() -> Option<&'static IpcacheValue> {
+    let all = Scratch::here()?;
+    all.keys.ipcache.of(&all.seen.packet.destination)
+}
+
+/// [`Keys::identity_of`] the destination of the packet in [`Scratch`]. It is a stage, because it has many paths and many callers.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn receiver_identity() -> u32 {
+    Scratch::here().map_or(0, |all| all.keys.identity_of(&all.seen.packet.destination))
 }
 
 /// Contents of the outer headers.

@@ -10,10 +10,9 @@ use clustermesh_ebpf_abi::{
     TrafficPath, VERDICT_DROPPED, VERDICT_FORWARDED, WireTraffic,
 };
 
-use crate::lookup::receiver_identity;
 use crate::maps::{CONFIG, DESTINATIONS, DROPS, FLOWS, NODE_SENT, TRAFFIC};
 use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP};
-use crate::scratch::{Scratch, Seen};
+use crate::scratch::{Scratch, Seen, receiver_identity};
 use crate::verdict::repeats::Fingerprint;
 
 /// A program's decision, as a plain number. An enum with contents has undefined bytes where a variant has none, and the

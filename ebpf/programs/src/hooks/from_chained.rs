@@ -13,7 +13,7 @@ use clustermesh_ebpf_abi::{
 
 use crate::answer::{self, Why};
 use crate::forward::deliver::{back_to_pod, for_this_host, to_host, to_node};
-use crate::lookup::{self, endpoint, in_pod_cidr, is_node, mesh};
+use crate::lookup::{endpoint, in_pod_cidr, is_node, mesh};
 use crate::maps::NODES;
 use crate::nat64::Origin;
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
@@ -23,7 +23,7 @@ use crate::pipeline::chained::{is_native, is_of_link};
 use crate::pipeline::outbound;
 use crate::pipeline::route::{Next, forward};
 use crate::policy::cleartext::must_encrypt;
-use crate::scratch::{Seen, Sender, stage};
+use crate::scratch::{Seen, Sender, receiver_entry, stage};
 use crate::verdict::{Action, conclude_chained, config};
 
 /// Entry point.
@@ -84,7 +84,7 @@ fn route(frame: Frame, config: &NodeConfig, seen: &mut Seen) -> Result<Action, D
             _ => Action::pass_on(TrafficPath::ToHost),
         });
     }
-    let node_index = lookup::destination().map_or(NODE_INDEX_LOCAL, |value| value.node_index);
+    let node_index = receiver_entry().map_or(NODE_INDEX_LOCAL, |value| value.node_index);
     if node_index == NODE_INDEX_LOCAL {
         // Pods of a VPC are in no pod CIDR. A redirect would skip kube-proxy's reverse NAT.
         if endpoint(destination).is_some() {

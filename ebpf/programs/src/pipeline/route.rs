@@ -10,10 +10,10 @@ use super::inbound;
 use crate::egress::{Entry, gateway};
 use crate::forward::deliver::to_node;
 use crate::lb;
-use crate::lookup::{self, endpoint, in_pod_cidr, is_own_host, mesh};
+use crate::lookup::{endpoint, in_pod_cidr, is_own_host, mesh};
 use crate::packet::frame::Frame;
 use crate::policy::host;
-use crate::scratch::{Seen, Sender};
+use crate::scratch::{Seen, Sender, receiver_entry};
 use crate::verdict::Action;
 
 /// The decision where a packet goes. Its details stand in [`Seen`], not here. The compiler would copy the contents of
@@ -44,7 +44,7 @@ pub fn forward(frame: Frame, config: &NodeConfig, seen: &mut Seen, sender: Sende
     let packet = &seen.packet;
     let own_cidr = in_pod_cidr(config, packet.family, &packet.destination);
     let (mut node_index, mut to_gateway, mut tunnelled) = (NODE_INDEX_LOCAL, false, false);
-    if !own_cidr && let Some(value) = lookup::destination() {
+    if !own_cidr && let Some(value) = receiver_entry() {
         if sender == Sender::Pod
             && value.identity == IDENTITY_REMOTE_NODE
             && lb::is_reply_to_node(frame, config)

@@ -13,11 +13,11 @@ use clustermesh_ebpf_abi::{
 
 use super::{IS_EGRESS, host};
 use crate::conntrack::pod::{self, Standing};
-use crate::lookup::{is_own_host, receiver_identity};
+use crate::lookup::is_own_host;
 use crate::maps::CONFIG;
 use crate::packet::frame::Frame;
 use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP, Words};
-use crate::scratch::Scratch;
+use crate::scratch::{Scratch, receiver_identity};
 
 /// Results of [`redirect_dns`].
 const DROPS: u32 = 0;

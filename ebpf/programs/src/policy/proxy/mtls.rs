@@ -25,11 +25,11 @@ use super::outgoing::socket_mark;
 use super::{device, with_tcp, workload_at};
 use crate::conntrack::pod::{self, Connection};
 use crate::forward::deliver::to_proxy;
-use crate::lookup::{endpoint, receiver_identity};
+use crate::lookup::endpoint;
 use crate::packet::frame::Frame;
 use crate::packet::parse::PROTOCOL_TCP;
 use crate::policy::{IS_EGRESS, has_entry};
-use crate::scratch::Scratch;
+use crate::scratch::{Scratch, receiver_identity};
 use crate::verdict::Action;
 
 /// Results of [`mtls_kind`].

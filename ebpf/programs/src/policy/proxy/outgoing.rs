@@ -20,12 +20,11 @@ use super::observed::proxy_observes;
 use super::{HAS_PASSED, IS_PODS, device, redirect, under_rules, with_tcp, workload_at};
 use crate::conntrack::pod::{self, Standing};
 use crate::forward::deliver::to_proxy;
-use crate::lookup::receiver_identity;
 use crate::packet::frame::Frame;
 use crate::packet::parse::PROTOCOL_TCP;
 use crate::policy::dns::has_egress_entry;
 use crate::policy::{IS_EGRESS, policed};
-use crate::scratch::Scratch;
+use crate::scratch::{Scratch, receiver_identity};
 use crate::verdict::{Action, config};
 
 /// Decides about a pod's packet after the `plain` verdict. `flags` are the pod's `POLICED_*` bits.
