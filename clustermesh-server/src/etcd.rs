@@ -11,6 +11,8 @@ mod own_urls;
 mod recipe;
 mod watch;
 
+pub(crate) use kv::KvService;
+pub(crate) use kv::unary::Unary;
 pub use own_urls::OwnUrls;
 
 use std::time::Duration;

@@ -177,7 +177,13 @@ impl Server {
             config.listen_entry,
             ClientPortParts {
                 tls,
-                services: Services::new(routes.routes(), store.clone(), reading_peers, statuses),
+                services: Services::new(
+                    routes.routes(),
+                    store.clone(),
+                    budget.clone(),
+                    reading_peers,
+                    statuses,
+                ),
                 gateway: Gateway::new(budget, config.limits.request_timeout())?,
                 pages: Pages::new(store.clone(), pages),
                 cluster: config.cluster.as_ref().map(|cluster| cluster.name.clone()),

@@ -23,8 +23,10 @@ use tonic::service::Routes;
 use tower::ServiceExt;
 
 use crate::auth::{Caller, ReadingPeers, SharedCa};
+use crate::etcd::{KvService, Unary};
 use crate::mesh::peering::PeerStatuses;
 use crate::mesh::reader::StateReader;
+use crate::response_budget::ResponseBudget;
 use crate::store::Store;
 
 /// Interval at which the conditions of open calls are checked.
@@ -34,6 +36,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub struct Services {
     routes: Routes,
+    kv: Arc<KvService>,
     store: Store,
     peers: ReadingPeers,
     statuses: PeerStatuses,
@@ -41,11 +44,18 @@ pub struct Services {
 }
 
 impl Services {
-    /// Answers calls of `routes` from `store`.
+    /// Answers calls of `routes` from `store`. Answers count against `budget` until clients have read them.
     #[must_use]
-    pub fn new(routes: Routes, store: Store, peers: ReadingPeers, statuses: PeerStatuses) -> Self {
+    pub fn new(
+        routes: Routes,
+        store: Store,
+        budget: ResponseBudget,
+        peers: ReadingPeers,
+        statuses: PeerStatuses,
+    ) -> Self {
         Self {
             routes: routes.prepare(),
+            kv: Arc::new(KvService::new(store.clone(), budget)),
             open: OpenCalls::default(),
             store,
             peers,
@@ -93,16 +103,21 @@ impl Services {
         // This replica may be behind, and the machine new or just revoked.
         if let Err(ClaimError::UnknownMachine(_) | ClaimError::NameOfMachine(_)) =
             conditions.check_node(&self.store)
-            && let Err(status) = self.store.linearize().await
+            && let Err(status) = Box::pin(self.store.linearize()).await
         {
             return status.into_http();
         }
         if let Err(status) = conditions.check(&self.store) {
             return status.into_http();
         }
-        let response = match self.routes.clone().oneshot(request.map(Body::new)).await {
-            Ok(response) => response,
-            Err(never) => match never {},
+        let request = request.map(Body::new);
+        let unary = Unary::of(request.uri().path());
+        let response = match unary {
+            Some(unary) => unary.answer(&self.kv, request).await,
+            None => match self.routes.clone().oneshot(request).await {
+                Ok(response) => response,
+                Err(never) => match never {},
+            },
         };
         if conditions.can_end() {
             response.map(|body| {

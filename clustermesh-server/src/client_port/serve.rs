@@ -400,21 +400,24 @@ async fn answer(
     mut request: Request<Incoming>,
 ) -> Response<Body> {
     let caller = shared.services.admitted(caller);
-    if let Some(response) = shared.pages.respond(&caller, &request).await {
-        return response.map(Body::new);
-    }
-    if gateway::takes(request.uri().path()) {
-        let response = shared.gateway.answer(&shared.services, caller, request);
-        return hold_until_sent(response.await);
-    }
-    if !is_grpc(request.headers()) {
-        return no_such_page();
-    }
-    let call = shared.call_metrics.counted(request.uri().path());
-    if call.is_none()
-        && let Some(unknown) = shared.call_metrics.unknown(request.uri().path())
-    {
-        return unknown.into_http();
+    let is_grpc = is_grpc(request.headers());
+    let path = request.uri().path();
+    let call = is_grpc.then(|| shared.call_metrics.counted(path)).flatten();
+    if call.is_none() {
+        // Boxed, because each gRPC call would allocate and copy these futures, too.
+        if let Some(response) = Box::pin(shared.pages.respond(&caller, &request)).await {
+            return response.map(Body::new);
+        }
+        if gateway::takes(path) {
+            let response = shared.gateway.answer(&shared.services, caller, request);
+            return hold_until_sent(Box::pin(response).await);
+        }
+        if !is_grpc {
+            return no_such_page();
+        }
+        if let Some(unknown) = shared.call_metrics.unknown(path) {
+            return unknown.into_http();
+        }
     }
     request.extensions_mut().insert(caller);
     let one_message = call.as_ref().is_some_and(Call::takes_one_message);

@@ -1,6 +1,7 @@
 //! `etcdserverpb.KV`.
 
 mod range_stream;
+pub(super) mod unary;
 
 use clustermesh_api::etcd::rpc::kv_server::Kv;
 use clustermesh_api::etcd::rpc::{

@@ -25,6 +25,7 @@ pub(super) struct CallMetrics {
 #[derive(Debug)]
 struct Method {
     descriptor: MethodDescriptor,
+    takes_one_message: bool,
     counters: HandledCounters,
     /// By code, so that a call costs no search for its labels.
     found: [OnceLock<Counter>; CODES],
@@ -43,6 +44,7 @@ impl CallMetrics {
             .map(|descriptor| {
                 let service = descriptor.parent_service().full_name().to_owned();
                 let method = Method {
+                    takes_one_message: !descriptor.is_client_streaming(),
                     counters: counters.clone(),
                     found: Default::default(),
                     descriptor,
@@ -121,7 +123,7 @@ impl Call {
     pub(super) fn takes_one_message(&self) -> bool {
         self.0
             .as_ref()
-            .is_some_and(|method| !method.descriptor.is_client_streaming())
+            .is_some_and(|method| method.takes_one_message)
     }
 
     fn end(&mut self, code: Code) {
