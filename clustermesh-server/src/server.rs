@@ -330,6 +330,10 @@ pub async fn force_new_cluster(config: &Config) -> anyhow::Result<()> {
         .with_context(|| format!("data_dir {}", config.data_dir.display()))
 }
 
+fn yield_now() -> BoxFuture<'static, ()> {
+    Box::pin(tokio::task::yield_now())
+}
+
 /// Starts the replica, and before it the port that the others of its group reach.
 async fn start_replica(
     config: &Config,
@@ -343,6 +347,7 @@ async fn start_replica(
     let mut replica = ReplicaConfig::new(Data::Folder(config.data_dir.clone()), name);
     replica.node = own_node(config);
     replica.on_apply = history.map(History::on_apply);
+    replica.yield_now = Some(yield_now);
     replica.auto_compaction = config
         .compaction
         .policy()

@@ -8,7 +8,7 @@ use openraft::async_runtime::{AsyncRuntime, Mpsc, MpscReceiver, MpscSender, Sele
 use crate::{
     config::{
         MAX_BATCH_BYTES, MAX_BATCH_PROPOSALS, MAX_ENTRIES_IN_FLIGHT, MAX_FORWARDS_IN_FLIGHT,
-        MAX_WAITING_PROPOSALS,
+        MAX_WAITING_PROPOSALS, YieldNow,
     },
     error::ProposeError,
     forward::Router,
@@ -28,7 +28,12 @@ impl<R: AsyncRuntime> Batcher<R> {
         (Proposer::new(sender, metrics, timeout), Self { queue })
     }
 
-    pub(crate) async fn run(mut self, router: Arc<Router<R>>, stop: Stop<R>) {
+    pub(crate) async fn run(
+        mut self,
+        router: Arc<Router<R>>,
+        yield_now: Option<YieldNow>,
+        stop: Stop<R>,
+    ) {
         let (done, mut answered) = R::Mpsc::channel::<()>(MAX_FORWARDS_IN_FLIGHT);
         let mut in_flight = 0;
         let mut left_over = None;
@@ -37,6 +42,13 @@ impl<R: AsyncRuntime> Batcher<R> {
             let Some(Some(first)) = stop.or(turn).await else {
                 break;
             };
+            // A proposal wakes this task at once, ahead of the requests that arrived with it. It would take a round, or a
+            // call to the leader, for itself. A single client finds nothing in flight, and does not wait.
+            if in_flight > 0
+                && let Some(yield_now) = yield_now
+            {
+                yield_now().await;
+            }
             let batch = self.collect(first, &mut left_over);
             in_flight += 1;
             let (done, router, stop) = (done.clone(), router.clone(), stop.clone());

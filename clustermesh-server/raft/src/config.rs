@@ -8,6 +8,7 @@ use std::{
 
 use clustermesh_core::{Applied, State, limits::FEATURE_LEVEL, pb::Batch};
 use clustermesh_durable::{DiskFaults, Identity, MemoryLog, Node, ReplicaId, SnapshotStore};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::error::StartError;
@@ -238,7 +239,12 @@ pub struct ReplicaConfig {
     pub wall_clock_unix_ms: Arc<dyn Fn() -> i64 + Send + Sync>,
     /// Sees each applied batch, also those that a start applies again.
     pub on_apply: Option<OnApply>,
+    /// Makes batches larger under load. openraft's runtime has no such function.
+    pub yield_now: Option<YieldNow>,
 }
+
+/// Resolves once the runtime's other ready tasks have run.
+pub type YieldNow = fn() -> BoxFuture<'static, ()>;
 
 /// Gets a batch, its effects and the state after it. It runs under the state's lock, so it must not block.
 pub type OnApply = Arc<dyn Fn(&Batch, &Applied, &State) + Send + Sync>;
@@ -263,6 +269,7 @@ impl ReplicaConfig {
             feature_level: FEATURE_LEVEL,
             wall_clock_unix_ms: Arc::new(wall_clock),
             on_apply: None,
+            yield_now: None,
         }
     }
 

@@ -59,7 +59,7 @@ pub use check_data::{CheckReport, Finding, Severity, SnapshotFound, check_data};
 pub use clustermesh_durable::{DiskFault, DiskFaults, DurableError, Node, ReplicaId, SnapshotFile};
 pub use config::{
     AutoCompaction, DEFAULT_QUOTA_BYTES, DEFAULT_SNAPSHOT_LOG_BYTES, Data, InitialMember,
-    MemoryData, OnApply, ReplicaConfig, Start, wall_clock,
+    MemoryData, OnApply, ReplicaConfig, Start, YieldNow, wall_clock,
 };
 pub use disk_room::DiskRoom;
 pub use error::{ProposeError, ReadError, StartError, WatchEnd};

@@ -309,7 +309,10 @@ impl<R: AsyncRuntime> Replica<R> {
             ending: AtomicBool::new(false),
         });
         handler.bind(&bound);
-        tasks.spawn("raft-proposals", batcher.run(router.clone(), stop.clone()));
+        tasks.spawn(
+            "raft-proposals",
+            batcher.run(router.clone(), config.yield_now, stop.clone()),
+        );
         tasks.spawn(
             "raft-reads",
             indexer.run(router.clone(), timeout, stop.clone()),

@@ -69,6 +69,37 @@ async fn many_proposals_share_entries_and_each_gets_its_own_revision() {
     replica.shutdown().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_batch_waits_for_other_tasks_only_while_another_is_in_flight() {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::future::{BoxFuture, join_all};
+    use tokio::time::sleep;
+
+    static YIELDS: AtomicUsize = AtomicUsize::new(0);
+    fn yield_now() -> BoxFuture<'static, ()> {
+        YIELDS.fetch_add(1, Ordering::Relaxed);
+        Box::pin(sleep(Duration::from_millis(5)))
+    }
+    let data = MemoryData::on_disk(|| Duration::from_millis(10));
+    let mut config = crate::ReplicaConfig::new(Data::Memory(data), "test");
+    config.yield_now = Some(yield_now);
+    let replica = &Replica::<R>::start(config).await.unwrap();
+    // The replica's own first proposals end meanwhile.
+    sleep(Duration::from_secs(2)).await;
+    YIELDS.store(0, Ordering::Relaxed);
+    let write = |after_ms: u64| async move {
+        sleep(Duration::from_millis(after_ms)).await;
+        replica.propose(put("k", "v", 0)).await.unwrap().index
+    };
+    write(0).await;
+    let last = write(0).await;
+    assert_eq!(YIELDS.load(Ordering::Relaxed), 0);
+    let indexes = join_all([0, 2, 4].map(write)).await;
+    assert_eq!(indexes, [last + 1, last + 2, last + 2]);
+    replica.shutdown().await;
+}
+
 #[tokio::test]
 async fn a_restart_recovers_everything_that_was_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
