@@ -4,6 +4,7 @@
 mod divergence;
 mod listing;
 mod network;
+mod reads;
 mod releases;
 mod removal;
 mod snapshots;

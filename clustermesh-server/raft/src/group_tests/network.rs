@@ -27,6 +27,8 @@ struct Inner {
     cut: BTreeSet<String>,
     /// Time that the answer to entries takes.
     answer_time: Duration,
+    /// Leaders and followers between which answers to entries stay on their way.
+    held: BTreeSet<(String, String)>,
     /// Most requests of one stream of entries that were on their way at once.
     most_unanswered: usize,
     /// Parts of a snapshot that one stream carries.
@@ -52,6 +54,25 @@ impl MemoryNetwork {
     /// Sets the time that each answer to entries takes.
     pub(super) fn slow_answers(&self, answer_time: Duration) {
         self.0.lock().answer_time = answer_time;
+    }
+
+    /// Keeps the follower's next answer to entries on its way. A later cut does not lose it.
+    pub(super) fn hold_answer(&self, leader: &str, follower: &str) {
+        self.0
+            .lock()
+            .held
+            .insert((leader.to_owned(), follower.to_owned()));
+    }
+
+    pub(super) fn release_answer(&self, leader: &str, follower: &str) {
+        self.0
+            .lock()
+            .held
+            .remove(&(leader.to_owned(), follower.to_owned()));
+    }
+
+    fn is_held(&self, link: &(String, String)) -> bool {
+        self.0.lock().held.contains(link)
     }
 
     /// Most requests of one stream of entries that were on their way at once.
@@ -152,7 +173,8 @@ impl Transport for MemoryTransport {
                     })
                     .boxed()
             };
-            let network = this.network.clone();
+            let (network, holder) = (this.network.clone(), this.network.clone());
+            let link = (this.from.clone(), url.clone());
             let responses = handler
                 .append(requests)
                 .then(move |response| {
@@ -165,6 +187,15 @@ impl Transport for MemoryTransport {
                 .map(move |response| {
                     unanswered.fetch_sub(1, Ordering::Relaxed);
                     this.deliver(&url, response)
+                })
+                .then(move |response| {
+                    let (holder, link) = (holder.clone(), link.clone());
+                    async move {
+                        while holder.is_held(&link) {
+                            tokio::time::sleep(Duration::from_millis(1)).await;
+                        }
+                        response
+                    }
                 });
             Ok(responses.boxed())
         })
