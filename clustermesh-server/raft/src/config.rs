@@ -52,7 +52,7 @@ pub(crate) const MAX_LEARNERS: usize = 3;
 pub(crate) const CAUGHT_UP_ENTRIES: u64 = 128;
 /// Longest wait for an answer to entries before the stream ends.
 pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait of a follower for a read index. Then it looks for the leader again.
+/// Longest wait for a read index or for its confirmation. Then the replica looks for the leader again.
 pub(crate) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before looking for a leader again.
 pub(crate) const ROUTE_RETRY_PAUSE: Duration = Duration::from_millis(20);

@@ -19,6 +19,7 @@ mod batcher;
 mod check_data;
 mod compaction;
 mod config;
+mod confirmations;
 mod contact;
 mod disk_room;
 mod divergence;

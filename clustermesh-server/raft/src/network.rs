@@ -1,10 +1,11 @@
 //! openraft's network over a [`Transport`](crate::Transport).
 
 use std::{
+    collections::VecDeque,
     future::Future,
     sync::{
         Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -27,10 +28,12 @@ use openraft::{
     },
     type_config::alias::SnapshotOf,
 };
+use parking_lot::Mutex;
 
 use crate::{
     Types,
     config::{APPEND_TIMEOUT, REOPEN_PAUSE, SNAPSHOT_BYTES_PER_SECOND_MIN, SNAPSHOT_IDLE_TIMEOUT},
+    confirmations::Stamp,
     transport::{
         CallError, Links, Target, TransportError, append_result_from_wire, append_to_wire,
         snapshot_to_wire, target, vote_answer_from_wire, vote_to_wire,
@@ -119,13 +122,14 @@ impl<R: AsyncRuntime> RemoteReplica<R> {
     where
         S: Stream<Item = AppendEntriesRequest<Types<R>>> + OptionalSend + Unpin + 'static,
     {
-        let unanswered = Arc::new(AtomicUsize::new(0));
+        let unanswered = Arc::new(Mutex::new(VecDeque::<Stamp>::new()));
         let reached = target.clone();
         let requests = {
             let (links, unanswered) = (links.clone(), unanswered.clone());
             let to = target.id;
             input.map(move |request| {
-                unanswered.fetch_add(1, Ordering::Relaxed);
+                let sent = links.confirmations.stamp(&request.vote);
+                unanswered.lock().push_back(sent);
                 AppendRequest {
                     header: Some(links.header(to)),
                     append: Some(append_to_wire(&request)),
@@ -164,36 +168,44 @@ struct Answers<R: AsyncRuntime> {
     responses: BoxStream<'static, Result<AppendResponse, TransportError>>,
     links: Arc<Links<R>>,
     target: Target,
-    unanswered: Arc<AtomicUsize>,
+    /// Stamps of the requests that have no answer yet, oldest first.
+    unanswered: Arc<Mutex<VecDeque<Stamp>>>,
     /// Whether answers have arrived. An open stream alone does not show that the other replica takes entries.
     answered: bool,
 }
 
 impl<R: AsyncRuntime> Answers<R> {
+    fn is_owed(&self) -> bool {
+        !self.unanswered.lock().is_empty()
+    }
+
     async fn next_result(
         &mut self,
     ) -> Option<Result<StreamAppendResult<Types<R>>, RPCError<Types<R>>>> {
         Some(match self.next_answer().await? {
-            Ok(answer) => {
+            Ok((answer, sent)) => {
                 if !std::mem::replace(&mut self.answered, true) {
                     self.links.note_reached(&self.target, Ok(()));
                 }
-                append_result_from_wire(answer)
-                    .map_err(|error| RPCError::Network(NetworkError::from_string(error)))
+                let result = append_result_from_wire::<R>(answer);
+                if let (Ok(result), Some(sent)) = (&result, sent) {
+                    self.links.confirmations.note(self.target.id, sent, result);
+                }
+                result.map_err(|error| RPCError::Network(NetworkError::from_string(error)))
             }
             Err(error) => Err(rpc_error(&error)),
         })
     }
 
-    /// The next answer. An answer that takes too long is an error. `None` means that the stream ended and no answer is
-    /// missing.
-    async fn next_answer(&mut self) -> Option<Result<AppendAnswer, CallError>> {
+    /// The next answer and its request's stamp. An answer that takes too long is an error. `None` means that the stream
+    /// ended and no answer is missing.
+    async fn next_answer(&mut self) -> Option<Result<(AppendAnswer, Option<Stamp>), CallError>> {
         let response = loop {
-            let owed = self.unanswered.load(Ordering::Relaxed) > 0;
+            let owed = self.is_owed();
             match R::timeout(APPEND_TIMEOUT, self.responses.next()).await {
                 Ok(Some(response)) => break response.map_err(CallError::from),
                 // If answers are missing, the connection broke. openraft must know that, or it keeps the log for ever.
-                Ok(None) if self.unanswered.load(Ordering::Relaxed) > 0 => {
+                Ok(None) if self.is_owed() => {
                     break Err(CallError::Ended);
                 }
                 Ok(None) => return None,
@@ -209,14 +221,12 @@ impl<R: AsyncRuntime> Answers<R> {
             }
             None => Err(CallError::Mismatch),
         });
+        let sent = self.unanswered.lock().pop_front();
         // If nothing was sent on the stream, its end is not an error.
-        if self.unanswered.load(Ordering::Relaxed) > 0 {
-            self.unanswered.fetch_sub(1, Ordering::Relaxed);
-            if let Err(error) = &answer {
-                self.links.note_reached(&self.target, Err(error));
-            }
+        if let (Err(error), Some(_)) = (&answer, sent) {
+            self.links.note_reached(&self.target, Err(error));
         }
-        Some(answer)
+        Some(answer.map(|answer| (answer, sent)))
     }
 }
 
@@ -228,12 +238,14 @@ impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for RemoteReplica<R> {
         request: AppendEntriesRequest<Types<R>>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types<R>>, RPCError<Types<R>>> {
+        let sent = self.links.confirmations.stamp(&request.vote);
         let call = Call::Append(append_to_wire(&request));
         let Answer::Append(answer) = self.call(call, option.hard_ttl()).await? else {
             return Err(rpc_error(&CallError::Mismatch));
         };
         let result = append_result_from_wire::<R>(answer)
             .map_err(|error| RPCError::Network(NetworkError::from_string(error)))?;
+        self.links.confirmations.note(self.target.id, sent, &result);
         Ok(match result {
             Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
             Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
