@@ -1,6 +1,7 @@
 //! HTTP/1.1 and HTTP/2 on both sides of the proxy.
 
 mod dial;
+mod gather;
 mod idle;
 mod lease;
 mod linger;

@@ -11,6 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 
+use super::gather;
 use crate::telemetry::Fault;
 
 /// A connection ends after one to two such periods without a byte. Long polls and WebSockets may be silent for long.
@@ -97,7 +98,7 @@ impl AsyncWrite for Watched {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let poll = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        let poll = gather::poll_write(&mut self.stream, context, slices);
         self.watch(context, poll)
     }
 

@@ -16,8 +16,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use super::HalfOpen;
 use super::tcp_info::TcpInfo;
+use super::{HalfOpen, gather};
 use crate::liveness;
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -185,7 +185,7 @@ impl AsyncWrite for Witnessed {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let mut line = lock(&self.0);
-        let written = ready!(Pin::new(&mut line.socket).poll_write_vectored(context, slices))?;
+        let written = ready!(gather::poll_write(&mut line.socket, context, slices))?;
         if std::mem::take(&mut line.is_half_open) {
             // After a delayed ACK, this write makes the kernel delay the next one too. A server that uses Nagle's algorithm
             // would then hold the body of its first response back for 40 ms.
