@@ -20,7 +20,7 @@ use std::io;
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 
@@ -53,6 +53,17 @@ pub fn answer(status: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
     let plain = HeaderValue::from_static("text/plain");
     response.headers_mut().insert(CONTENT_TYPE, plain);
     response
+}
+
+/// The head of a request with another body.
+pub(crate) fn with_head_of<B>(request: &Request<Body>, body: B) -> Request<B> {
+    let mut copy = Request::new(body);
+    *copy.method_mut() = request.method().clone();
+    *copy.uri_mut() = request.uri().clone();
+    *copy.version_mut() = request.version();
+    *copy.headers_mut() = request.headers().clone();
+    *copy.extensions_mut() = request.extensions().clone();
+    copy
 }
 
 fn streamed(body: hyper::body::Incoming) -> Body {

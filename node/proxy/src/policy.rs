@@ -395,12 +395,13 @@ async fn connection(
 }
 
 impl Client {
-    async fn respond(
+    /// An `async fn` would keep room for two copies of its arguments.
+    fn respond(
         self: Arc<Self>,
         mut request: Request<Body>,
         refusal: Option<Response<Body>>,
         is_audited: bool,
-    ) -> Response<Body> {
+    ) -> impl Future<Output = Response<Body>> {
         let connection = &self.connection;
         let mut pending =
             Pending::begin(&request, "http", connection.source, connection.destination);
@@ -411,16 +412,21 @@ impl Client {
         pending.exchange.is_egress = connection.is_egress;
         pending.exchange.denied = refusal.is_some();
         pending.exchange.audited = is_audited;
-        let upstream = &self.upstreams[usize::from(request.version() == Version::HTTP_2)];
-        let response = match refusal {
-            Some(refusal) => refusal,
-            None => {
-                let send = || forward_redirected(request, upstream);
-                let client = connection.source.ip();
-                self.limits.request(client, &self.workload, send).await
-            }
-        };
-        self.events.finish(pending, response.status());
-        response
+        async move {
+            let upstream = &self.upstreams[usize::from(request.version() == Version::HTTP_2)];
+            let response = match refusal {
+                Some(refusal) => refusal,
+                None => {
+                    let (client, request) = (self.connection.source.ip(), &mut request);
+                    self.limits
+                        .request(client, &self.workload, move || {
+                            forward_redirected(request, upstream)
+                        })
+                        .await
+                }
+            };
+            self.events.finish(pending, response.status());
+            response
+        }
     }
 }

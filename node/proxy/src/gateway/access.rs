@@ -143,7 +143,7 @@ impl Forwarder {
     pub(super) async fn guard(
         &self,
         client: IpAddr,
-        mut request: Request<Body>,
+        request: &mut Request<Body>,
         (rule, access): (&Rule, &Access),
         plan: &Plan,
         destination: &mut SocketAddr,
@@ -152,14 +152,14 @@ impl Forwarder {
         let admitted = async {
             access.screen(client, request.body().size_hint().exact())?;
             let counted = self.count(access, client, &mut quota)?;
-            let cookies = self.authenticate(access, client, &mut request).await?;
-            let is_too_large = limit_body(&mut request, access.body_bytes_max);
+            let cookies = self.authenticate(access, client, request).await?;
+            let is_too_large = limit_body(request, access.body_bytes_max);
             let is_buffered = request
                 .extensions_mut()
                 .remove::<buffer::Wanted>()
                 .is_some();
             let mut response =
-                if is_buffered && Box::pin(buffer::read(&mut request, client)).await.is_err() {
+                if is_buffered && Box::pin(buffer::read(request, client)).await.is_err() {
                     answer(
                         StatusCode::BAD_REQUEST,
                         "the request's body is incomplete\n",
@@ -269,12 +269,12 @@ impl Forwarder {
         headers: &mut HeaderMap,
     ) -> Result<Vec<HeaderValue>, Refusal> {
         let question = external.request(original, headers).ok_or(Denial::Failed)?;
-        let question = question.map(|()| Body::default());
+        let mut question = question.map(|()| Body::default());
         let (rule, plan) = (&external.rule, &external.plan);
         // Flows name the backend of the client's request, and not the service.
         let mut unreported = SocketAddr::new(client, 0);
         let response = self
-            .deliver(client, question, rule, plan, &mut unreported)
+            .deliver(client, &mut question, rule, plan, &mut unreported)
             .await;
         if external.relays(response.status()) {
             return Err(Refusal::Relayed(Box::new(response)));

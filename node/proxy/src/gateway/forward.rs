@@ -87,17 +87,18 @@ impl Connection {
                 let can_buffer = plan.destination.protocol == BackendProtocol::Http1
                     && !is_grpc
                     && !request.body().is_end_stream();
-                let mut response =
-                    if can_buffer && rule.buffers_requests.unwrap_or(settings.buffer_requests) {
-                        request.extensions_mut().insert(buffer::Wanted);
-                        let access = rule.access.as_deref().unwrap_or(&OPEN);
-                        Box::pin(forwarder.guard(client, request, (&*rule, access), &plan, chosen))
-                            .await
-                    } else {
-                        forwarder
-                            .respond(client, request, &rule, &plan, chosen)
-                            .await
-                    };
+                let mut response = if can_buffer
+                    && rule.buffers_requests.unwrap_or(settings.buffer_requests)
+                {
+                    request.extensions_mut().insert(buffer::Wanted);
+                    let access = rule.access.as_deref().unwrap_or(&OPEN);
+                    Box::pin(forwarder.guard(client, &mut request, (&*rule, access), &plan, chosen))
+                        .await
+                } else {
+                    forwarder
+                        .respond(client, &mut request, &rule, &plan, chosen)
+                        .await
+                };
                 rule.add_success_headers(&mut response);
                 response
             }

@@ -227,12 +227,12 @@ async fn lease(
 
 /// Sends a request whose body comes from `replay`. If the backend has not processed it, it becomes the first of a new connection.
 pub(super) async fn send(
-    request: Request<Body>,
+    request: &mut Request<Body>,
     replay: &Replay,
     upstream: &Upstream,
     awaited: &Awaited,
 ) -> Result<Response<Body>, ForwardError> {
-    let (mut head, mut body) = request.into_parts();
+    let (mut head, mut body) = std::mem::take(request).into_parts();
     let own = head.extensions.remove::<Leases>();
     let has_body = !body.is_end_stream();
     for earlier in 0..TRIES_MAX {

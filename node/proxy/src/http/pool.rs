@@ -16,7 +16,9 @@ use tokio::time::Instant;
 
 use super::silence::{Awaited, Witness, Witnessed};
 use super::wire::Wire;
-use super::{Body, ForwardError, HEAD_BYTES_MAX, HalfOpen, Upstream, dial, lease, streamed};
+use super::{
+    Body, ForwardError, HEAD_BYTES_MAX, HalfOpen, Upstream, dial, lease, streamed, with_head_of,
+};
 use crate::health;
 use crate::telemetry::Fault;
 
@@ -177,7 +179,7 @@ pub(super) fn put<T: Pooled>(upstream: &Upstream, connection: T) {
 
 /// Only a request that is safe to repeat takes a connection that the backend may be closing.
 pub(super) async fn send_http1(
-    mut request: Request<Body>,
+    request: &mut Request<Body>,
     upstream: &Upstream,
     awaited: &Awaited,
 ) -> Result<Response<Body>, ForwardError> {
@@ -186,9 +188,8 @@ pub(super) async fn send_http1(
         let epoch = health::epoch();
         let unused = take(upstream, |of: &Http1| may_repeat || !of.may_be_closing());
         let is_reused = unused.is_some();
-        let (head, body) = request.into_parts();
         let is_at_risk = may_repeat && unused.as_ref().is_some_and(Http1::may_be_closing);
-        let copy = is_at_risk.then(|| head.clone());
+        let copy = is_at_risk.then(|| Box::new(with_head_of(request, Body::default())));
         let (mut sender, witness) = match unused {
             Some(connection) => {
                 awaited.set(&connection.witness);
@@ -197,9 +198,7 @@ pub(super) async fn send_http1(
             // Boxed, because this rare step would make the future of every request large.
             None => Box::pin(open_http1(upstream, awaited)).await?,
         };
-        let sent = sender
-            .try_send_request(Request::from_parts(head, body))
-            .await;
+        let sent = sender.try_send_request(std::mem::take(request)).await;
         let mut failure = match sent {
             Ok(response) => {
                 let connection = Http1 {
@@ -215,13 +214,13 @@ pub(super) async fn send_http1(
             Err(failure) => failure,
         };
         let (unsent, error) = (failure.take_message(), failure.into_error());
-        request = match (unsent, copy) {
+        *request = match (unsent, copy) {
             // The backend had closed a pooled connection before anything was written. Each turn uses one of them up.
             (Some(unsent), _) if is_reused => unsent,
-            (_, Some(head)) if is_closed(&error) => {
+            (_, Some(copy)) if is_closed(&error) => {
                 Fault::Retried.count();
                 may_repeat = false;
-                Request::from_parts(head, Body::default())
+                *copy
             }
             _ => return Err(error.into()),
         };

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use clustermesh_process::{DrainPhase, Tasks};
 use clustermesh_proxy_core::head::{self, Malformed};
+use futures_util::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::header::{CONNECTION, TRANSFER_ENCODING};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
@@ -20,7 +21,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
@@ -131,25 +132,22 @@ pub(crate) async fn serve_cased<I, F>(
         if is_http2 {
             request.extensions_mut().insert(leases.clone());
         }
-        let stalled = stall::watch(&mut request);
-        let handled = match client.refusal(&mut request) {
+        // Combinators, because an `async` block would keep room for two copies of the handler's future.
+        let response = match client.refusal(&mut request) {
+            Some(refusal) => std::future::ready(refusal).left_future(),
             None => {
                 let mut handle = handle.lock().unwrap_or_else(PoisonError::into_inner);
-                // The future has kilobytes, which hyper and tokio would copy several times.
-                Ok(Box::pin(handle(request)))
+                match stall::watch(&mut request) {
+                    None => handle(request).left_future(),
+                    Some(stalled) => {
+                        Box::pin(unless_stalled(handle(request), stalled)).right_future()
+                    }
+                }
+                .right_future()
             }
-            Some(refusal) => Err(refusal),
         };
         let mut unanswered = Unanswered(Some(Arc::clone(&client)));
-        async move {
-            let mut response = match handled {
-                Err(refusal) => refusal,
-                Ok(response) => tokio::select! {
-                    biased;
-                    () = stalled => refuse(StatusCode::REQUEST_TIMEOUT, "the rest of the body has not come"),
-                    response = response => response,
-                },
-            };
+        response.map(move |mut response: Response<Body>| {
             if let Some(client) = unanswered.0.take().filter(|_| !is_http2) {
                 client.finish_http1(&mut response, is_connect);
             }
@@ -158,7 +156,7 @@ pub(crate) async fn serve_cased<I, F>(
                 *response.body_mut() = Body::default();
             }
             Ok::<_, Infallible>(response)
-        }
+        })
     });
     let mut builder = Builder::new(TokioExecutor::new());
     builder
@@ -250,6 +248,17 @@ impl Client {
         } else if self.tasks.phase() != DrainPhase::Running {
             close_after(response);
         }
+    }
+}
+
+async fn unless_stalled(
+    response: impl Future<Output = Response<Body>>,
+    stalled: oneshot::Receiver<()>,
+) -> Response<Body> {
+    tokio::select! {
+        biased;
+        Ok(()) = stalled => refuse(StatusCode::REQUEST_TIMEOUT, "the rest of the body has not come"),
+        response = response => response,
     }
 }
 

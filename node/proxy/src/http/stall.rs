@@ -17,10 +17,10 @@ use crate::telemetry::Fault;
 
 const NEXT_BYTE_WITHIN: Duration = Duration::from_secs(60);
 
-/// The returned future ends if the body stalls. The body then fails.
-pub(super) fn watch(request: &mut Request<Body>) -> impl Future<Output = ()> + use<> {
+/// The receiver hears if the body stalls. The body then fails. `None` if there is nothing to watch.
+pub(super) fn watch(request: &mut Request<Body>) -> Option<oneshot::Receiver<()>> {
     let length = request.body().size_hint().exact();
-    let stalled = length.is_some_and(|length| length > 0).then(|| {
+    length.is_some_and(|length| length > 0).then(|| {
         let (notify, stalled) = oneshot::channel();
         let watched = Stalling {
             body: std::mem::take(request.body_mut()),
@@ -29,15 +29,7 @@ pub(super) fn watch(request: &mut Request<Body>) -> impl Future<Output = ()> + u
         };
         *request.body_mut() = watched.boxed_unsync();
         stalled
-    });
-    async move {
-        if let Some(stalled) = stalled
-            && stalled.await.is_ok()
-        {
-            return;
-        }
-        std::future::pending::<()>().await;
-    }
+    })
 }
 
 struct Stalling {

@@ -149,10 +149,12 @@ impl ForwardError {
 /// Sends a [canonical](head::canonicalise) request on a pooled connection, and returns when the response's head is there.
 /// Bodies and trailers stream. After an accepted upgrade or `CONNECT`, a task relays the bytes.
 ///
+/// It uses the request up. The caller only lends it, because each `async fn` on the way would otherwise keep room for two copies.
+///
 /// # Errors
 /// There is no response.
 pub async fn forward(
-    mut request: Request<Body>,
+    request: &mut Request<Body>,
     upstream: &Upstream,
 ) -> Result<Response<Body>, ForwardError> {
     let replay = Replay::new(
@@ -165,7 +167,7 @@ pub async fn forward(
 
 /// As [`forward`], for a redirected client. If its server is gone, an HTTP/1 connection ends, so that the next one can fail over.
 pub(crate) async fn forward_redirected(
-    request: Request<Body>,
+    request: &mut Request<Body>,
     upstream: &Upstream,
 ) -> Response<Body> {
     let mut response = forward(request, upstream).await.unwrap_or_else(|error| {
@@ -209,22 +211,22 @@ pub(crate) fn is_server_lost(response: &Response<Body>) -> bool {
 
 /// As [`forward`], for a request whose body comes from `replay`.
 pub(crate) async fn forward_kept(
-    mut request: Request<Body>,
+    request: &mut Request<Body>,
     replay: &Replay,
     upstream: &Upstream,
     awaited: &Awaited,
 ) -> Result<Response<Body>, ForwardError> {
     let is_connect = request.method() == Method::CONNECT;
     let may_switch = is_connect || request.headers().contains_key(UPGRADE);
-    let client = may_switch.then(|| hyper::upgrade::on(&mut request));
+    let client = may_switch.then(|| hyper::upgrade::on(&mut *request));
     let exchange = async move {
         match upstream.protocol {
             Protocol::Http1 | Protocol::Http1Cased => {
-                as_http1(&mut request);
+                as_http1(request);
                 pool::send_http1(request, upstream, awaited).await
             }
             Protocol::H2c => {
-                as_http2(&mut request, upstream).ok_or(ForwardError::Protocol)?;
+                as_http2(request, upstream).ok_or(ForwardError::Protocol)?;
                 lease::send(request, replay, upstream, awaited).await
             }
         }

@@ -57,10 +57,10 @@ impl Forwarder {
         });
     }
 
-    async fn send_copy(&self, copy: Request<Body>, to: &Destination) -> Option<()> {
+    async fn send_copy(&self, mut copy: Request<Body>, to: &Destination) -> Option<()> {
         let mut attempt = self.begin(to, &[], &[])?;
         let upstream = self.upstream(to, attempt.address).ok()?;
-        let sent = forward(copy, &upstream).await;
+        let sent = forward(&mut copy, &upstream).await;
         attempt.outcome = match &sent {
             Ok(response) => Outcome::of(response),
             Err(error) if error.is_unsent() => Outcome::Failed,

@@ -18,7 +18,7 @@ use crate::health;
 use crate::http::silence::Awaited;
 use crate::http::{
     Body, ForwardError, Protocol, Replay, Tls, Upstream, answer, forward_kept, is_server_gone,
-    is_server_lost,
+    is_server_lost, with_head_of,
 };
 use crate::limits::Limits;
 use crate::namespace::Namespace;
@@ -147,7 +147,7 @@ impl Forwarder {
     pub(in crate::gateway) async fn respond(
         &self,
         client: IpAddr,
-        request: Request<Body>,
+        request: &mut Request<Body>,
         rule: &Rule,
         plan: &Plan,
         destination: &mut SocketAddr,
@@ -165,7 +165,7 @@ impl Forwarder {
     pub(in crate::gateway) async fn deliver(
         &self,
         client: IpAddr,
-        mut request: Request<Body>,
+        request: &mut Request<Body>,
         rule: &Rule,
         plan: &Plan,
         destination: &mut SocketAddr,
@@ -174,7 +174,7 @@ impl Forwarder {
         let last = &mut chosen;
         let send = move || async move {
             for mirror in &plan.mirrors {
-                self.mirror(&mut request, mirror);
+                self.mirror(request, mirror);
             }
             let sent = self.send(request, rule, plan, last).await;
             sent.unwrap_or_else(Failure::into_response)
@@ -191,15 +191,15 @@ impl Forwarder {
 
     async fn send(
         &self,
-        request: Request<Body>,
+        request: &mut Request<Body>,
         rule: &Rule,
         plan: &Plan,
         chosen: &mut Option<SocketAddr>,
     ) -> Result<Response<Body>, Failure> {
         let deadline = now().saturating_add(rule.timeout.unwrap_or(Duration::MAX));
         let left = move || deadline.saturating_sub(now());
-        let (head, body) = request.into_parts();
-        let mut retries = rule.retries(&head.method, body.is_end_stream());
+        let body = std::mem::take(request.body_mut());
+        let mut retries = rule.retries(request.method(), body.is_end_stream());
         let kept_bytes_max = protocol(&plan.destination).kept_bytes_max();
         let replay = Replay::new(body, retries.replay_bytes_max().max(kept_bytes_max));
         let (mut tried, mut unreachable, mut moves) = (Vec::new(), Vec::new(), 0);
@@ -230,7 +230,7 @@ impl Forwarder {
             upstream.connect_within = rule.connect_timeout;
             let total = rule.backend_timeout.unwrap_or(Duration::MAX).min(left());
             let idle = rule.idle_timeout.unwrap_or(Duration::MAX);
-            let request = Request::from_parts(head.clone(), body);
+            let mut copy = with_head_of(request, body);
             let (dialled, awaited) = (Instant::now(), Awaited::default());
             let overdue = async {
                 while awaited.is_connecting() {
@@ -249,7 +249,7 @@ impl Forwarder {
             };
             let sent = tokio::select! {
                 biased;
-                sent = forward_kept(request, &replay, &upstream, &awaited) => sent.map_err(Failure::Forward),
+                sent = forward_kept(&mut copy, &replay, &upstream, &awaited) => sent.map_err(Failure::Forward),
                 () = replay.timed_out(total, idle) => Err(Failure::TimedOut),
                 true = overdue, if moves < MOVES_MAX => {
                     // It may only be slow, so it does not count as unreachable.
@@ -263,7 +263,7 @@ impl Forwarder {
             };
             // A backend may only have passed that answer on, so this is a retry like any other.
             let moves_on = sent.as_ref().is_ok_and(is_server_gone)
-                && head.method.is_idempotent()
+                && request.method().is_idempotent()
                 && replay.is_whole()
                 && balancer.with(|all| all.take_retry(now()));
             let sent = if moves_on {

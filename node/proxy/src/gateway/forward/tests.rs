@@ -521,6 +521,6 @@ async fn a_request_reaches_its_backend_although_the_route_has_just_left_that_ser
     let (client, mut chosen) = (connection.client.ip(), connection.local);
     let response = connection
         .forwarder
-        .respond(client, request, &rule, &plan, &mut chosen);
+        .respond(client, &mut request, &rule, &plan, &mut chosen);
     assert_eq!(response.await.status(), 200);
 }

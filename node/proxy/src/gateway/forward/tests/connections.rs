@@ -219,9 +219,9 @@ async fn a_connection_that_breaks_behind_http_rules_is_retried_as_without_them()
             server.accept().await.unwrap().0.read_u8().await.unwrap();
             answer_once(server.accept().await.unwrap().0, "").await;
         });
-        let rules = move |request: Request<Body>| {
+        let rules = move |mut request: Request<Body>| {
             let upstream = upstream.clone();
-            async move { crate::http::forward_redirected(request, &upstream).await }
+            async move { crate::http::forward_redirected(&mut request, &upstream).await }
         };
         let gateway = Gateway::new();
         gateway.service("web", &[gateway.backend(None, rules).await]);
