@@ -112,15 +112,25 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
     // One pass over the names is cheaper than a lookup for each of these, and most messages have none or one.
     static ALL: [HeaderName; 5] = [CONNECTION, UPGRADE, KEEP_ALIVE, PROXY_CONNECTION, TE];
     let mut present = [false; 5];
-    for place in headers
-        .keys()
-        .filter_map(|name| ALL.iter().position(|of| of == name))
-    {
+    for name in headers.keys() {
+        let place = match name.as_str() {
+            "connection" => 0,
+            "upgrade" => 1,
+            "keep-alive" => 2,
+            "proxy-connection" => 3,
+            "te" => 4,
+            _ => continue,
+        };
         present[place] = true;
     }
     let [has_connection, .., has_te] = present;
-    if has_connection {
-        let named = tokens(headers, &CONNECTION).filter(|name| *name != "keep-alive");
+    if has_connection
+        && headers
+            .get_all(CONNECTION)
+            .iter()
+            .any(|of| of != "keep-alive")
+    {
+        let named = tokens(headers, &CONNECTION);
         let named = named.filter_map(|name| name.parse().ok());
         let named: Vec<HeaderName> = named.collect();
         for name in named {
@@ -210,6 +220,20 @@ mod tests {
         let connection = ("connection", "X-Token, host");
         let request = canonical("/", &[("host", "a"), ("x-token", "1"), connection]).unwrap();
         assert_eq!(request.headers().keys().collect::<Vec<_>>(), [&HOST]);
+    }
+
+    #[test]
+    fn each_hop_by_hop_header_is_removed() {
+        for name in [
+            "connection",
+            "upgrade",
+            "keep-alive",
+            "proxy-connection",
+            "te",
+        ] {
+            let request = canonical("/", &[("host", "a"), (name, "keep-alive")]).unwrap();
+            assert_eq!(request.headers().keys().collect::<Vec<_>>(), [&HOST]);
+        }
     }
 
     #[test]

@@ -45,10 +45,15 @@ pub fn normalise_leniently(path: &str) -> Result<Cow<'_, str>, PathError> {
 /// Whether every backend reads the path as it is.
 #[must_use]
 pub fn is_plain(path: &str) -> bool {
-    path.is_ascii()
-        && !path.contains(['%', '\\', ';'])
-        && !path.contains("//")
-        && !path.contains("/.")
+    let mut follows_slash = false;
+    path.bytes().all(|byte| {
+        let begins_segment = std::mem::replace(&mut follows_slash, byte == b'/');
+        match byte {
+            b'%' | b'\\' | b';' => false,
+            b'/' | b'.' => !begins_segment,
+            _ => byte.is_ascii(),
+        }
+    })
 }
 
 /// The normal form for a backend that decodes and merges slashes. `None` if the path has neither `%2F` nor `//`, or is ambiguous in other ways.
@@ -216,6 +221,12 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn a_plain_path_is_ascii_without_escapes_parameters_or_odd_segments(path in r"[/.aaa%;\\ä]{0,5}") {
+            let is_odd = ["%", "\\", ";", "//", "/."].iter().any(|of| path.contains(of));
+            prop_assert_eq!(is_plain(&path), path.is_ascii() && !is_odd);
+        }
+
         #[test]
         fn the_normal_form_is_final_and_has_no_dot_segments(path in "/([/.a;]|%2e|%2E|%25|%61|%2|%){0,12}") {
             if let Ok(normal) = normalise(&path) {

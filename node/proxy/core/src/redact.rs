@@ -33,13 +33,19 @@ const SECRET_WORDS: [&str; 15] = [
 /// Joins the parts of a URL. The values of the query and of path parameters become `*`, since any may be a credential.
 #[must_use]
 pub fn url(scheme: &str, host: &str, target: &str) -> String {
+    // Most URLs have nothing to hide, and one pass finds that out.
+    let parts = [scheme, "://", host, target];
+    let may_hide = |part: &str| part.bytes().any(|byte| matches!(byte, b'@' | b';' | b'?'));
+    let length = parts.iter().map(|part| part.len()).sum::<usize>();
+    if length <= URL_BYTES_MAX && !may_hide(host) && !may_hide(target) {
+        return parts.concat();
+    }
     let (path, query) = match target.split_once('?') {
         Some((path, query)) => (path, Some(query)),
         None => (target, None),
     };
     let host = host.rsplit('@').next().unwrap_or_default();
-    let mut url =
-        String::with_capacity(URL_BYTES_MAX.min(scheme.len() + 3 + host.len() + target.len()));
+    let mut url = String::with_capacity(URL_BYTES_MAX.min(length));
     url.extend([scheme, "://", host]);
     for segment in path.split_inclusive('/') {
         match segment.split_once(';') {
@@ -142,6 +148,9 @@ mod tests {
             ),
             "http://api/a;*/b?token=*&*&*"
         );
+        assert_eq!(url("http", "me:secret@api", "/a"), "http://api/a");
+        assert_eq!(url("http", "api", "/a;secret"), "http://api/a;*");
+        assert_eq!(url("http", "api", "/a?secret"), "http://api/a?*");
         assert!(url("http", "a", &"/ä".repeat(URL_BYTES_MAX)).len() <= URL_BYTES_MAX);
     }
 }
