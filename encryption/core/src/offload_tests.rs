@@ -588,8 +588,7 @@ proptest! {
         if let Ok(plan) = Split::plan(header, &bytes, bytes.len()) {
             prop_assert!(plan.count() <= PACKET_BYTES_MAX);
             for index in 0..plan.count() {
-                let mut segment = vec![0; plan.segment_len(index)];
-                let _ = plan.copy(index, &bytes, &mut segment);
+                let _ = plan.cut(index, &mut bytes);
             }
         }
     }

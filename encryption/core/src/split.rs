@@ -240,13 +240,6 @@ impl Split {
         self.count
     }
 
-    /// Bytes of headers before each payload; 0 of a packet that is not cut.
-    #[must_use]
-    #[inline]
-    pub const fn header_len(&self) -> usize {
-        self.header_len
-    }
-
     /// Length of segment `index`, bytes.
     #[must_use]
     #[inline]
@@ -255,38 +248,30 @@ impl Split {
     }
 
     /// Position of segment `index`'s payload in the super-packet.
-    #[must_use]
     #[inline]
-    pub fn payload_range(&self, index: usize) -> std::ops::Range<usize> {
+    fn payload_range(&self, index: usize) -> std::ops::Range<usize> {
         let from = (self.header_len + index * self.segment_payload).min(self.total_len);
         from..(from + self.segment_payload).min(self.total_len)
     }
 
-    /// Copies segment `index`'s payload from the super-packet and completes the segment.
+    /// Makes segment `index` within the super-packet, without copying its payload. Its headers overwrite the end of earlier
+    /// segments, so cut in order, and use each segment before cutting the next.
     ///
     /// # Errors
-    /// When `segment` or `packet` is too short.
-    pub fn copy(&self, index: usize, packet: &[u8], segment: &mut [u8]) -> Result<(), SplitError> {
-        let payload = packet
-            .get(self.payload_range(index))
+    /// When `packet` is too short.
+    #[inline]
+    pub fn cut<'a>(&self, index: usize, packet: &'a mut [u8]) -> Result<&'a [u8], SplitError> {
+        let payload = self.payload_range(index);
+        let segment = packet
+            .get_mut(payload.start - self.header_len..payload.end)
             .ok_or(SplitError::Malformed)?;
-        segment
-            .get_mut(self.header_len..)
-            .filter(|room| room.len() == payload.len())
-            .ok_or(SplitError::Malformed)?
-            .copy_from_slice(payload);
-        self.complete(index, segment)
+        self.complete(index, segment)?;
+        Ok(segment)
     }
 
-    /// Completes segment `index`, whose payload is already in place: writes headers and checksums.
-    ///
-    /// # Errors
-    /// When `segment` is not of the segment's length.
+    /// Writes headers and checksums of segment `index`.
     #[inline]
-    pub fn complete(&self, index: usize, segment: &mut [u8]) -> Result<(), SplitError> {
-        if segment.len() != self.segment_len(index) {
-            return Err(SplitError::Malformed);
-        }
+    fn complete(&self, index: usize, segment: &mut [u8]) -> Result<(), SplitError> {
         match self.kind {
             Kind::Whole { checksum: None } => Ok(()),
             Kind::Whole {

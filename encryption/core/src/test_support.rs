@@ -11,11 +11,8 @@ const GAP_BYTES: usize = 7;
 #[must_use]
 pub fn split(vnet: VnetHeader, packet: &[u8], most: usize) -> Option<Vec<Vec<u8>>> {
     let plan = Split::plan(vnet, packet, packet.len()).ok()?;
-    let segment = |index| {
-        let mut segment = vec![0; plan.segment_len(index)];
-        plan.copy(index, packet, &mut segment).ok()?;
-        Some(segment)
-    };
+    let mut packet = packet.to_vec();
+    let segment = |index| plan.cut(index, &mut packet).ok().map(<[u8]>::to_vec);
     (0..plan.count().min(most)).map(segment).collect()
 }
 

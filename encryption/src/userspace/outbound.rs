@@ -110,8 +110,8 @@ impl Outbound {
         self.mtu = self.shared.mtu.load(Ordering::Relaxed);
     }
 
-    /// Takes one packet from the device, header first. It is sent with [`Self::flush`] at the latest.
-    pub fn push(&mut self, table: &Table, sockets: &Sockets, packet: &[u8]) {
+    /// Takes one packet from the device, header first. It is sent with [`Self::flush`] at the latest. Cutting overwrites it.
+    pub fn push(&mut self, table: &Table, sockets: &Sockets, packet: &mut [u8]) {
         let Some((_, bytes)) = packet.split_first_chunk::<VNET_HEADER_BYTES>() else {
             return count(&self.shared.counters.malformed_packets);
         };
@@ -213,8 +213,8 @@ impl Outbound {
     ) {
         // Keep the lock to the end, so that no other thread sends to this peer in between.
         let mut staged = peer.staged.lock();
-        while let Some(packet) = staged.pop() {
-            if !self.seal(peer, tunnel, to, sockets, &packet) {
+        while let Some(mut packet) = staged.pop() {
+            if !self.seal(peer, tunnel, to, sockets, &mut packet) {
                 count(&self.shared.counters.staged_dropped);
                 count(&peer.errors);
             }
@@ -258,20 +258,21 @@ impl Outbound {
         }
     }
 
-    /// Seals a packet into the batch. Returns false if the session has ended.
+    /// Seals a packet into the batch. Returns false, and leaves the packet as it is, if the session has ended.
     fn seal(
         &mut self,
         peer: &Arc<Peer>,
         tunnel: &Mutex<Tunnel>,
         to: Endpoint,
         sockets: &Sockets,
-        packet: &[u8],
+        packet: &mut [u8],
     ) -> bool {
         let plan = packet
-            .split_first_chunk::<VNET_HEADER_BYTES>()
+            .split_first_chunk_mut::<VNET_HEADER_BYTES>()
             .and_then(|(header, packet)| {
                 let vnet = VnetHeader::from_bytes(header);
-                Some((packet, Split::plan(vnet, packet, packet.len()).ok()?))
+                let plan = Split::plan(vnet, packet, packet.len()).ok()?;
+                Some((packet, plan))
             });
         let Some((packet, plan)) = plan else {
             count(&self.shared.counters.malformed_packets);
@@ -300,15 +301,11 @@ impl Outbound {
             if !self.batch.takes(datagram) {
                 self.flush(sockets);
             }
-            let rooms = self
-                .scratch
-                .get_mut(..padded)
-                .zip(self.batch.grow(datagram));
-            let sealed = rooms.is_some_and(|(padded, room)| {
-                let (segment, padding) = padded.split_at_mut(length);
-                padding.fill(0);
-                plan.copy(index, packet, segment).is_ok() && tunnel.seal(padded, room)
-            });
+            let segment = plan.cut(index, packet).ok();
+            let sealed = segment
+                .and_then(|segment| pad(segment, padded, &mut self.scratch))
+                .zip(self.batch.grow(datagram))
+                .is_some_and(|(padded, room)| tunnel.seal(padded, room));
             if !sealed {
                 self.batch.clear();
                 count(&self.shared.counters.malformed_packets);
@@ -350,6 +347,18 @@ impl Outbound {
         }
         self.batch.clear();
     }
+}
+
+/// The segment with zeros up to `length` bytes. One of the MTU's size needs none, and is not copied.
+fn pad<'a>(segment: &'a [u8], length: usize, scratch: &'a mut [u8]) -> Option<&'a [u8]> {
+    if segment.len() == length {
+        return Some(segment);
+    }
+    let padded = scratch.get_mut(..length)?;
+    let (copy, padding) = padded.split_at_mut_checked(segment.len())?;
+    copy.copy_from_slice(segment);
+    padding.fill(0);
+    Some(padded)
 }
 
 /// Sends a run. The machine may have lost the local address that the peer knows.

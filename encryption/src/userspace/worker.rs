@@ -122,7 +122,7 @@ fn send(
         if length == 0 {
             break;
         }
-        outbound.push(table, sockets, room.get(..length).unwrap_or_default());
+        outbound.push(table, sockets, room.get_mut(..length).unwrap_or_default());
     }
     outbound.flush(sockets);
     Ok(())
