@@ -17,8 +17,7 @@ use clustermesh_encryption_core::control_client::{read_description, set_request}
 use clustermesh_encryption_core::difference::difference;
 use clustermesh_encryption_core::key::PrivateKey;
 use clustermesh_encryption_core::message::{
-    COOKIE_REPLY_BYTES, Message, TRANSPORT_HEADER_BYTES, TRANSPORT_OVERHEAD_BYTES,
-    parse as parse_message,
+    COOKIE_REPLY_BYTES, Message, TRANSPORT_OVERHEAD_BYTES, parse as parse_message,
 };
 use clustermesh_encryption_core::packet;
 use clustermesh_encryption_core::secret_text::SecretText;
@@ -78,11 +77,10 @@ impl Device {
 
     fn open(&self, datagram: &[u8]) -> Result<Vec<u8>, Unopened> {
         let tunnel = self.peer.read(|state| state.tunnel.clone());
-        let (tunnel, mut datagram) = (tunnel.ok_or(Unopened::UnknownSession)?, datagram.to_vec());
-        let length = tunnel
-            .lock()
-            .open(&mut datagram, &mut vec![0; SCRATCH_BYTES])?;
-        Ok(datagram[TRANSPORT_HEADER_BYTES..][..length].to_vec())
+        let tunnel = tunnel.ok_or(Unopened::UnknownSession)?;
+        let mut room = vec![0; SCRATCH_BYTES];
+        let length = tunnel.lock().open(datagram, &mut room)?;
+        Ok(room[..length].to_vec())
     }
 }
 

@@ -1,9 +1,9 @@
 //! Joins consecutive packets of a flow into super-packets for the TUN device, by the rules of the kernel's own receive
 //! offload (net/ipv4/tcp_offload.c, udp_offload.c). All other packets pass unchanged.
 //!
-//! Nothing is copied: a super-packet is the header of its first packet and a list of parts of the buffer that contains the
-//! packets. Packets of one flow keep their order. Checksums are not verified. Like the kernel's WireGuard, we trust a packet
-//! with a valid tag to be as it was sent.
+//! A super-packet is its first packet and the payloads of the others. The merger copies these next to each other, because the
+//! kernel reads one long piece a third faster than a piece for each packet. Packets of one flow keep their order. Checksums are
+//! not verified. Like the kernel's WireGuard, we trust a packet with a valid tag to be as it was sent.
 
 use std::ops::Range;
 
@@ -17,6 +17,8 @@ use crate::vnet::{
 
 /// Packets that one batch can hold.
 pub const BATCH_PACKETS_MAX: usize = 2_048;
+/// Bytes after which a batch is written, while it is in the processor's cache.
+const BATCH_BYTES: usize = 65_536;
 /// Packets in one super-packet. The device accepts no more parts at once.
 pub const PIECES_MAX: usize = 256;
 /// Datagrams in one super-packet. The kernel refuses more (`UDP_MAX_SEGMENTS`, 64 before Linux 6.9).
@@ -73,7 +75,7 @@ struct Group {
     joinable: Option<Joinable>,
     segment_payload: usize,
     total_len: usize,
-    pieces: usize,
+    packets: usize,
     first_piece: u32,
     last_piece: u32,
     next_sequence: u32,
@@ -84,6 +86,7 @@ struct Group {
     is_open: bool,
 }
 
+/// Payloads of one group that are adjacent in the buffer.
 #[derive(Clone, Debug)]
 struct Piece {
     range: Range<usize>,
@@ -93,6 +96,7 @@ struct Piece {
 /// Collects one batch. Keeps its memory for the next.
 #[derive(Debug, Default)]
 pub struct Merger {
+    buffer: Vec<u8>,
     groups: Vec<Group>,
     pieces: Vec<Piece>,
     open: Vec<usize>,
@@ -106,6 +110,8 @@ impl Merger {
     #[must_use]
     pub fn new(joins: Joins) -> Self {
         Self {
+            // The caller asks whether the batch is full only after a whole run of datagrams.
+            buffer: Vec::with_capacity(BATCH_BYTES + PACKET_BYTES_MAX),
             groups: Vec::with_capacity(BATCH_PACKETS_MAX),
             pieces: Vec::with_capacity(BATCH_PACKETS_MAX),
             open: Vec::with_capacity(OPEN_FLOWS_MAX),
@@ -116,7 +122,7 @@ impl Merger {
 
     /// The device refused super-packet `index`. Returns true if [`Self::complete`] gives it another header from now on.
     pub fn try_another_header(&mut self, index: usize) -> bool {
-        let group = self.groups.get(index).filter(|group| group.pieces > 1);
+        let group = self.groups.get(index).filter(|group| group.packets > 1);
         let shape = group.and_then(|group| group.joinable);
         shape.is_some_and(|shape| shape.outer.is_some())
             && !std::mem::replace(&mut self.is_exact, true)
@@ -125,7 +131,7 @@ impl Merger {
     /// The device refused super-packet `index`. If it was a tunnel's or a UDP one, that kind is not joined any more, because
     /// kernels differ there.
     pub fn leave_kind_of(&mut self, index: usize) {
-        let group = self.groups.get(index).filter(|group| group.pieces > 1);
+        let group = self.groups.get(index).filter(|group| group.packets > 1);
         match group.and_then(|group| group.joinable) {
             Some(shape) if shape.outer.is_some() => self.joins.tunnels = false,
             Some(shape) if !shape.is_tcp => self.joins.udp = false,
@@ -148,30 +154,30 @@ impl Merger {
     /// Whether the batch must be written before more is added.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.groups.len() >= BATCH_PACKETS_MAX || self.pieces.len() >= BATCH_PACKETS_MAX
+        self.buffer.len() >= BATCH_BYTES
+            || self.groups.len() >= BATCH_PACKETS_MAX
+            || self.pieces.len() >= BATCH_PACKETS_MAX
     }
 
     /// Forgets everything.
     pub fn clear(&mut self) {
+        self.buffer.clear();
         self.groups.clear();
         self.pieces.clear();
         self.open.clear();
     }
 
-    /// Adds the packet at `range` of `buffer`. Its length is the one in its IP header.
-    pub fn push(&mut self, buffer: &[u8], range: Range<usize>) {
-        let Some(packet) = buffer.get(range.clone()) else {
-            return;
-        };
+    /// Adds a packet. Its length is the one in its IP header.
+    pub fn push(&mut self, packet: &[u8]) {
         let Some((shape, is_data)) = shape_of(packet, self.joins) else {
             // This may be a fragment of a flow that waits.
             self.close_all();
-            self.begin(packet, range, None);
+            self.begin(packet, None);
             return;
         };
-        if let Some(at) = self.open_flow(buffer, packet, shape) {
+        if let Some(at) = self.open_flow(packet, shape) {
             let place = self.open[at];
-            if is_data && self.join(place, packet, &range, shape, buffer) {
+            if is_data && self.join(place, packet, shape) {
                 if !self.groups[place].is_open {
                     self.open.remove(at);
                 }
@@ -181,7 +187,7 @@ impl Merger {
             self.groups[place].is_open = false;
             self.open.remove(at);
         }
-        self.begin(packet, range, is_data.then_some(shape));
+        self.begin(packet, is_data.then_some(shape));
     }
 
     fn close_all(&mut self) {
@@ -191,10 +197,10 @@ impl Merger {
     }
 
     /// Position of the flow among those that grow.
-    fn open_flow(&self, buffer: &[u8], packet: &[u8], shape: Joinable) -> Option<usize> {
+    fn open_flow(&self, packet: &[u8], shape: Joinable) -> Option<usize> {
         self.open.iter().position(|place| {
             let group = &self.groups[*place];
-            let first = buffer.get(group.first.clone()).unwrap_or_default();
+            let first = self.buffer.get(group.first.clone()).unwrap_or_default();
             group.joinable.is_some_and(|other| {
                 other.is_v6 == shape.is_v6
                     && other.is_tcp == shape.is_tcp
@@ -204,13 +210,15 @@ impl Merger {
         })
     }
 
-    fn begin(&mut self, packet: &[u8], range: Range<usize>, joinable: Option<Joinable>) {
+    fn begin(&mut self, packet: &[u8], joinable: Option<Joinable>) {
+        let from = self.buffer.len();
+        self.buffer.extend_from_slice(packet);
         let mut group = Group {
-            first: range,
+            first: from..self.buffer.len(),
             joinable,
             segment_payload: 0,
             total_len: packet.len(),
-            pieces: 1,
+            packets: 1,
             first_piece: NONE,
             last_piece: NONE,
             next_sequence: 0,
@@ -243,17 +251,10 @@ impl Merger {
     }
 
     /// Appends a packet to its flow's group. Returns false if the rules forbid it.
-    fn join(
-        &mut self,
-        place: usize,
-        packet: &[u8],
-        range: &Range<usize>,
-        shape: Joinable,
-        buffer: &[u8],
-    ) -> bool {
+    fn join(&mut self, place: usize, packet: &[u8], shape: Joinable) -> bool {
         let group = &mut self.groups[place];
-        let first = buffer.get(group.first.clone()).unwrap_or_default();
-        let pieces_max = if shape.is_tcp {
+        let first = self.buffer.get(group.first.clone()).unwrap_or_default();
+        let packets_max = if shape.is_tcp {
             PIECES_MAX
         } else {
             DATAGRAMS_MAX
@@ -261,7 +262,7 @@ impl Merger {
         if group.joinable.map(|shape| shape.header_len) != Some(shape.header_len)
             || shape.payload_len > group.segment_payload
             || group.total_len + shape.payload_len > PACKET_BYTES_MAX
-            || group.pieces >= pieces_max
+            || group.packets >= packets_max
             || !is_same_ip(first, packet, shape)
         {
             return false;
@@ -304,24 +305,27 @@ impl Merger {
         group.last_id = id;
         group.ids_go_up = ids_go_up;
         group.total_len += shape.payload_len;
-        group.pieces += 1;
+        group.packets += 1;
         group.is_open = !is_last;
+        let from = self.buffer.len();
+        self.buffer.extend_from_slice(&packet[shape.header_len..]);
+        let range = from..self.buffer.len();
         let piece = length32(self.pieces.len());
-        if group.last_piece == NONE {
-            group.first_piece = piece;
-        } else if let Some(last) = self.pieces.get_mut(group.last_piece as usize) {
-            last.next = piece;
+        match self.pieces.get_mut(group.last_piece as usize) {
+            Some(last) if last.range.end == from => {
+                last.range.end = range.end;
+                return true;
+            }
+            Some(last) => last.next = piece,
+            None => group.first_piece = piece,
         }
         group.last_piece = piece;
-        self.pieces.push(Piece {
-            range: range.start + shape.header_len..range.end,
-            next: NONE,
-        });
+        self.pieces.push(Piece { range, next: NONE });
         true
     }
 
-    /// Completes the headers of super-packet `index` in `buffer`. Returns the header for the device.
-    pub fn complete(&self, index: usize, buffer: &mut [u8]) -> VnetHeader {
+    /// Completes the headers of super-packet `index`. Returns the header for the device.
+    pub fn complete(&mut self, index: usize) -> VnetHeader {
         let valid = VnetHeader {
             flags: DATA_VALID,
             ..VnetHeader::default()
@@ -329,11 +333,12 @@ impl Merger {
         let Some(group) = self.groups.get(index) else {
             return valid;
         };
-        let (Some(shape), Some(packet)) = (group.joinable, buffer.get_mut(group.first.clone()))
+        let (Some(shape), Some(packet)) =
+            (group.joinable, self.buffer.get_mut(group.first.clone()))
         else {
             return valid;
         };
-        if group.pieces == 1 {
+        if group.packets == 1 {
             return valid;
         }
         let mut gso_type = match (shape.is_tcp, shape.is_v6) {
@@ -387,7 +392,7 @@ impl Merger {
     }
 
     /// The parts of super-packet `index` in order: the whole first packet, then the payloads of the others.
-    pub fn pieces(&self, index: usize) -> impl Iterator<Item = Range<usize>> + '_ {
+    pub fn pieces(&self, index: usize) -> impl Iterator<Item = &[u8]> {
         let group = self.groups.get(index);
         let mut next = group.map_or(NONE, |group| group.first_piece);
         let others = std::iter::from_fn(move || {
@@ -399,6 +404,7 @@ impl Merger {
             .map(|group| group.first.clone())
             .into_iter()
             .chain(others)
+            .filter_map(|range| self.buffer.get(range))
     }
 }
 

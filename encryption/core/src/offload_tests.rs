@@ -420,16 +420,13 @@ fn what_the_device_refuses_is_not_joined_again() {
     // Every kernel accepts joined TCP, so a refusal does not switch that off.
     for (shape, again) in [(shape, 3), (tcp, 1), (tunnel, 3)] {
         let packets = split(&super_packet(shape));
-        let buffer = packets.concat();
         let mut merger = Merger::new(Joins {
             udp: true,
             tunnels: true,
         });
         for expected in [1, again] {
-            let mut at = 0;
             for packet in &packets {
-                merger.push(&buffer, at..at + packet.len());
-                at += packet.len();
+                merger.push(packet);
             }
             assert_eq!(merger.len(), expected, "{shape:?}");
             merger.leave_kind_of(0);
@@ -458,24 +455,54 @@ fn a_tunnels_packet_that_is_refused_gets_the_true_place_of_its_outer_header_once
             id: 1,
             port: 1,
         }));
-        let mut buffer = packets.concat();
         let mut merger = Merger::new(Joins {
             udp: true,
             tunnels: true,
         });
-        let mut at = 0;
         for packet in &packets {
-            merger.push(&buffer, at..at + packet.len());
-            at += packet.len();
+            merger.push(packet);
         }
-        let first = merger.complete(0, &mut buffer);
-        let completed = buffer.clone();
+        let first = merger.complete(0);
+        let completed = merger.pieces(0).collect::<Vec<_>>().concat();
         assert_eq!(merger.try_another_header(0), outer.is_some());
-        let second = merger.complete(0, &mut buffer);
+        let second = merger.complete(0);
         assert_eq!([first.outer_transport, second.outer_transport], expected);
-        assert_eq!(buffer, completed);
+        assert_eq!(merger.pieces(0).collect::<Vec<_>>().concat(), completed);
         assert!(!merger.try_another_header(0));
     }
+}
+
+#[test]
+fn payloads_are_one_piece_until_another_flow_comes_between() {
+    let [one, other] = [1, 2].map(|port| {
+        split(&super_packet(Shape {
+            outer: None,
+            is_v6: false,
+            is_tcp: true,
+            options: 0,
+            payload: 40_000,
+            size: 1_000,
+            flags: 0x10,
+            class: 0,
+            sequence: 1,
+            id: 1,
+            port,
+        }))
+    });
+    let mut merger = Merger::new(Joins::default());
+    for packet in one[..30].iter().chain(&other[..20]).chain(&one[30..]) {
+        merger.push(packet);
+    }
+    let lengths = |index| merger.pieces(index).map(<[u8]>::len).collect::<Vec<_>>();
+    assert_eq!(lengths(0), [1_040, 29_000, 10_000]);
+    assert_eq!(lengths(1), [1_040, 19_000]);
+    assert!(!merger.is_full());
+    for packet in &other[20..] {
+        merger.push(packet);
+    }
+    assert!(merger.is_full());
+    merger.clear();
+    assert!(!merger.is_full());
 }
 
 #[test]

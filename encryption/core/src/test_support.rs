@@ -4,9 +4,6 @@ use crate::merge::{Joins, Merger};
 use crate::split::Split;
 use crate::vnet::VnetHeader;
 
-/// Bytes between two packets in a buffer, because real packets are not adjacent either.
-const GAP_BYTES: usize = 7;
-
 /// The first segments of a super-packet, at most `most`; `None` if it is invalid.
 #[must_use]
 pub fn split(vnet: VnetHeader, packet: &[u8], most: usize) -> Option<Vec<Vec<u8>>> {
@@ -19,24 +16,17 @@ pub fn split(vnet: VnetHeader, packet: &[u8], most: usize) -> Option<Vec<Vec<u8>
 /// Joins the packets of one batch, for a device that accepts all kinds of super-packets.
 #[must_use]
 pub fn merge(packets: &[Vec<u8>]) -> Vec<(VnetHeader, Vec<u8>)> {
-    let mut buffer = Vec::new();
     let mut merger = Merger::new(Joins {
         udp: true,
         tunnels: true,
     });
     for packet in packets {
-        let from = buffer.len();
-        buffer.extend_from_slice(packet);
-        buffer.extend_from_slice(&[0xee; GAP_BYTES]);
-        merger.push(&buffer, from..from + packet.len());
+        merger.push(packet);
     }
     (0..merger.len())
         .map(|index| {
-            let vnet = merger.complete(index, &mut buffer);
-            let pieces = merger
-                .pieces(index)
-                .flat_map(|range| buffer.get(range).unwrap_or_default().to_vec());
-            (vnet, pieces.collect())
+            let vnet = merger.complete(index);
+            (vnet, merger.pieces(index).collect::<Vec<_>>().concat())
         })
         .collect()
 }

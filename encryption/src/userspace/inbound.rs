@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use clustermesh_encryption_core::endpoint::Endpoint;
 use clustermesh_encryption_core::merge::{Joins, Merger, PIECES_MAX};
-use clustermesh_encryption_core::message::{Message, TRANSPORT_HEADER_BYTES, parse};
+use clustermesh_encryption_core::message::{Message, parse};
 use clustermesh_encryption_core::packet;
 use nix::errno::Errno;
 use parking_lot::Mutex;
@@ -23,8 +23,6 @@ use super::udp::{MESSAGES_MAX, Received, Receiver, Socket};
 /// A message with this many bytes is a run, and more of them are likely. Runs are processed one by one, while they are in
 /// the processor's cache.
 const RUN_BYTES: usize = 16_384;
-/// Bytes after which super-packets are written, for the same reason.
-const WRITE_BYTES: usize = 65_536;
 
 /// The session that opened the last messages.
 #[derive(Debug)]
@@ -59,7 +57,6 @@ pub struct Inbound {
     open: Option<Open>,
     last_source: Option<(IpAddr, Slot)>,
     most: usize,
-    pending_bytes: usize,
     held: Vec<Held>,
     scratch: Vec<u8>,
 }
@@ -87,7 +84,6 @@ impl Inbound {
             open: None,
             last_source: None,
             most: MESSAGES_MAX,
-            pending_bytes: 0,
             held: Vec::new(),
             scratch: vec![0; SCRATCH_BYTES],
         }
@@ -120,13 +116,12 @@ impl Inbound {
                 continue;
             };
             is_run |= message.range.len() >= RUN_BYTES;
-            self.pending_bytes += message.range.len();
             self.take(table, &message);
-            if self.pending_bytes >= WRITE_BYTES || self.merger.is_full() {
-                self.write(queue, None)?;
+            if self.merger.is_full() {
+                self.write(queue)?;
             }
         }
-        self.write(queue, None)?;
+        self.write(queue)?;
         if received > 0 {
             self.most = if is_run { 1 } else { MESSAGES_MAX };
         }
@@ -221,7 +216,7 @@ impl Inbound {
         let was_renewed = tunnel.is_renewed;
         while at < message.range.end {
             let end = (at + message.segment).min(message.range.end);
-            let Some(datagram) = self.receiver.buffer().get_mut(at..end) else {
+            let Some(datagram) = self.receiver.buffer().get(at..end) else {
                 break;
             };
             let Ok(Message::Transport { receiver, .. }) = parse(datagram) else {
@@ -234,10 +229,9 @@ impl Inbound {
                 Ok(length) => {
                     opened.is_authentic = true;
                     opened.bytes += end - at;
-                    let from = at + TRANSPORT_HEADER_BYTES;
                     if length > 0 {
                         opened.has_data = true;
-                        self.take_packet(table, from..from + length, message.tos, open);
+                        self.take_packet(table, length, message.tos, open);
                     }
                 }
                 Err(error) => {
@@ -256,18 +250,14 @@ impl Inbound {
         (at, opened)
     }
 
-    /// Accepts a decrypted packet if its peer may use the source address.
-    fn take_packet(&mut self, table: &Table, range: Range<usize>, tos: u8, open: &Open) {
+    /// Accepts the decrypted packet in `scratch` if its peer may use the source address.
+    fn take_packet(&mut self, table: &Table, length: usize, tos: u8, open: &Open) {
         let peer = &open.peer;
         let refused = |counter| {
             count(counter);
             count(&peer.errors);
         };
-        let packet = self
-            .receiver
-            .buffer()
-            .get_mut(range.clone())
-            .unwrap_or_default();
+        let packet = self.scratch.get_mut(..length).unwrap_or_default();
         let Some((length, source)) = packet::stated_len(packet).zip(packet::source(packet)) else {
             return refused(&self.shared.counters.malformed_messages);
         };
@@ -280,18 +270,18 @@ impl Inbound {
         if !packet::take_over_ecn(packet, tos) {
             return refused(&self.shared.counters.congestion_dropped);
         }
-        let range = range.start..range.start + length;
         if open.is_held {
-            return self.hold(peer, range);
+            return self.hold(peer, length);
         }
-        self.merger.push(self.receiver.buffer(), range);
+        self.merger.push(&packet[..length]);
     }
 
     /// Keeps a packet that may have to be held. The caller then calls [`Self::let_go`] before it processes anything else of
     /// that peer.
-    fn hold(&mut self, peer: &Arc<Peer>, range: Range<usize>) {
+    fn hold(&mut self, peer: &Arc<Peer>, length: usize) {
+        let packet = self.scratch.get(..length).unwrap_or_default();
         let Some(handover) = &self.shared.handover else {
-            return self.merger.push(self.receiver.buffer(), range);
+            return self.merger.push(packet);
         };
         let is_held = self.shared.holds(peer, Way::Inward);
         let place = self
@@ -307,7 +297,6 @@ impl Inbound {
             });
             self.held.len() - 1
         });
-        let packet = self.receiver.buffer().get(range).unwrap_or_default();
         let Some(held) = self.held.get_mut(place) else {
             return;
         };
@@ -331,17 +320,16 @@ impl Inbound {
                 place += 1;
                 continue;
             }
-            let mut held = self.held.swap_remove(place);
+            let held = self.held.swap_remove(place);
             // `open` says that there are such packets.
             self.open = None;
             for range in held.packets {
-                self.pending_bytes += range.len();
-                self.merger.push(&held.buffer, range);
-                if self.pending_bytes >= WRITE_BYTES || self.merger.is_full() {
-                    self.write(queue, Some(&mut held.buffer))?;
+                self.merger.push(&held.buffer[range]);
+                if self.merger.is_full() {
+                    self.write(queue)?;
                 }
             }
-            self.write(queue, Some(&mut held.buffer))?;
+            self.write(queue)?;
         }
         Ok(())
     }
@@ -360,22 +348,17 @@ impl Inbound {
         }
     }
 
-    /// Writes joined packets from the receive buffer, or from another one.
-    fn write(&mut self, queue: &Queue, other: Option<&mut Vec<u8>>) -> std::io::Result<()> {
-        let buffer = match other {
-            Some(other) => other.as_mut_slice(),
-            None => self.receiver.buffer(),
-        };
+    /// Writes joined packets.
+    fn write(&mut self, queue: &Queue) -> std::io::Result<()> {
         for index in 0..self.merger.len() {
-            let mut write = |merger: &Merger| {
-                let header = merger.complete(index, buffer).to_bytes();
-                self.writer
-                    .write(queue, &header, buffer, merger.pieces(index))
+            let mut write = |merger: &mut Merger| {
+                let header = merger.complete(index).to_bytes();
+                self.writer.write(queue, &header, merger.pieces(index))
             };
-            let mut written = write(&self.merger);
+            let mut written = write(&mut self.merger);
             let is_refused = |error: &std::io::Error| error.raw_os_error() == Some(libc::EINVAL);
             if written.as_ref().is_err_and(is_refused) && self.merger.try_another_header(index) {
-                written = write(&self.merger);
+                written = write(&mut self.merger);
             }
             if let Err(error) = written {
                 match error.raw_os_error().map(Errno::from_raw) {
@@ -389,7 +372,6 @@ impl Inbound {
             }
         }
         self.merger.clear();
-        self.pending_bytes = 0;
         Ok(())
     }
 }

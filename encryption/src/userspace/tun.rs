@@ -7,7 +7,6 @@
 use std::ffi::{c_int, c_uint};
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt;
 
@@ -236,7 +235,7 @@ impl Queue {
     }
 }
 
-/// Writes packets whose parts lie in one buffer. Keeps its vector between calls.
+/// Writes packets that consist of several parts. Keeps its vector between calls.
 #[derive(Debug, Default)]
 pub struct Writer {
     vector: Vec<libc::iovec>,
@@ -251,17 +250,16 @@ impl Writer {
         }
     }
 
-    /// Writes one packet: the header, then these parts of `buffer`.
+    /// Writes one packet: the header, then these parts.
     ///
     /// # Errors
     /// When the device does not take it: it is down, or gone.
     #[inline]
-    pub fn write(
+    pub fn write<'a>(
         &mut self,
         queue: &Queue,
         header: &[u8; VNET_HEADER_BYTES],
-        buffer: &[u8],
-        pieces: impl Iterator<Item = Range<usize>>,
+        pieces: impl Iterator<Item = &'a [u8]>,
     ) -> io::Result<()> {
         let iovec = |bytes: &[u8]| libc::iovec {
             iov_base: bytes.as_ptr().cast_mut().cast(),
@@ -269,9 +267,7 @@ impl Writer {
         };
         self.vector.clear();
         self.vector.push(iovec(header));
-        for piece in pieces {
-            self.vector.extend(buffer.get(piece).map(iovec));
-        }
+        self.vector.extend(pieces.map(iovec));
         let count = c_int::try_from(self.vector.len()).map_err(io::Error::other)?;
         // SAFETY: every entry points to bytes that are borrowed until the call returns; writev only reads them.
         let result = unsafe { libc::writev(queue.file.as_raw_fd(), self.vector.as_ptr(), count) };

@@ -9,8 +9,7 @@ use std::fmt;
 use boringtun::noise::errors::WireGuardError;
 use boringtun::noise::{Tunn, TunnResult};
 use clustermesh_encryption_core::message::{
-    INITIATION_BYTES, Message, RESPONSE_BYTES, TRANSPORT_HEADER_BYTES, TRANSPORT_OVERHEAD_BYTES,
-    parse, word,
+    INITIATION_BYTES, Message, RESPONSE_BYTES, TRANSPORT_OVERHEAD_BYTES, parse, word,
 };
 
 /// Room for any packet. boringtun works only from one buffer into another.
@@ -91,24 +90,23 @@ impl Tunnel {
             )
     }
 
-    /// Opens a transport message. The packet then starts at [`TRANSPORT_HEADER_BYTES`] and has the returned length; a keepalive has 0.
+    /// Opens a transport message into `room`, which must be as long. Returns the packet's length; a keepalive has 0.
     ///
     /// # Errors
     /// When the message is dropped.
     #[inline]
-    pub fn open(&mut self, datagram: &mut [u8], scratch: &mut [u8]) -> Result<usize, Unopened> {
+    pub fn open(&mut self, datagram: &[u8], room: &mut [u8]) -> Result<usize, Unopened> {
         let index = match parse(datagram) {
             Ok(Message::Transport { receiver, counter })
-                if counter < REJECT_AFTER_MESSAGES && datagram.len() <= scratch.len() =>
+                if counter < REJECT_AFTER_MESSAGES && datagram.len() <= room.len() =>
             {
                 receiver
             }
             _ => return Err(Unopened::Malformed),
         };
-        let length = match self.tunn.decapsulate(None, datagram, scratch) {
+        let length = match self.tunn.decapsulate(None, datagram, room) {
             TunnResult::Done => 0,
             TunnResult::WriteToTunnelV4(packet, _) | TunnResult::WriteToTunnelV6(packet, _) => {
-                datagram[TRANSPORT_HEADER_BYTES..][..packet.len()].copy_from_slice(packet);
                 packet.len()
             }
             TunnResult::Err(WireGuardError::NoCurrentSession | WireGuardError::WrongIndex) => {

@@ -428,8 +428,8 @@ impl Receiver {
 
     /// The buffer with the messages.
     #[must_use]
-    pub fn buffer(&mut self) -> &mut [u8] {
-        &mut self.buffer
+    pub fn buffer(&self) -> &[u8] {
+        &self.buffer
     }
 }
 

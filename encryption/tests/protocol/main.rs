@@ -371,7 +371,7 @@ fn padding_is_removed_and_lengths_that_boringtun_panics_at_are_refused() {
     let mut sealed = a.seal(&[&PACKET[..], &[0; 12]].concat()).unwrap();
     let tunnel = b.peer.read(|state| state.sealing()).unwrap();
     assert!(!tunnel.lock().seal(&PACKET, &mut [0; 51]));
-    let short = tunnel.lock().open(&mut sealed, &mut [0; 32]);
+    let short = tunnel.lock().open(&sealed, &mut [0; 32]);
     assert_eq!(short, Err(Unopened::Malformed));
     assert_eq!(b.open(&sealed), Ok(PACKET.to_vec()));
     sealed[8..16].fill(0xff);

@@ -14,7 +14,7 @@ use clustermesh_encryption_core::config::PeerConfig;
 use clustermesh_encryption_core::endpoint::Endpoint;
 use clustermesh_encryption_core::key::PrivateKey;
 use clustermesh_encryption_core::message::{
-    INITIATION_BYTES, Message, TRANSPORT_HEADER_BYTES, TRANSPORT_OVERHEAD_BYTES, parse,
+    INITIATION_BYTES, Message, TRANSPORT_OVERHEAD_BYTES, parse,
 };
 
 use crate::clock;
@@ -97,9 +97,9 @@ impl Device {
 
     pub fn open(&mut self, datagram: &[u8]) -> Result<Vec<u8>, Unopened> {
         let tunnel = self.peer.read(|state| state.tunnel.clone());
-        let (tunnel, mut datagram) = (tunnel.ok_or(Unopened::UnknownSession)?, datagram.to_vec());
-        let length = tunnel.lock().open(&mut datagram, &mut self.scratch)?;
-        Ok(datagram[TRANSPORT_HEADER_BYTES..][..length].to_vec())
+        let tunnel = tunnel.ok_or(Unopened::UnknownSession)?;
+        let length = tunnel.lock().open(datagram, &mut self.scratch)?;
+        Ok(self.scratch[..length].to_vec())
     }
 
     /// Sends one packet, or lets it wait for a session.
