@@ -44,6 +44,7 @@ pub mod tunnel;
 pub mod tunnels;
 pub mod turn;
 pub mod udp;
+mod window;
 mod worker;
 
 use std::io;

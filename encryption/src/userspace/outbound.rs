@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use clustermesh_encryption_core::endpoint::Endpoint;
 use clustermesh_encryption_core::message::{TRANSPORT_OVERHEAD_BYTES, padded_len};
@@ -11,7 +12,7 @@ use clustermesh_encryption_core::packet;
 use clustermesh_encryption_core::split::Split;
 use clustermesh_encryption_core::vnet::{VNET_HEADER_BYTES, VnetHeader};
 use nix::errno::Errno;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::events::{Event, Events};
 use super::peer::{Peer, Route, Slot};
@@ -19,11 +20,14 @@ use super::shared::{Shared, Sockets, Table, count};
 use super::tunnel::{SCRATCH_BYTES, Tunnel};
 use super::turn::Way;
 use super::udp::{SEGMENTS_MAX, SEND_BYTES_MAX, Socket};
+use super::window::Unsent;
 
 /// Space for one packet from the device with its header, bytes.
 pub const PACKET_ROOM_BYTES: usize = VNET_HEADER_BYTES + 65_536;
 /// Space for one batch: the content of one call and one more segment.
 const BATCH_ROOM_BYTES: usize = 2 * 65_536;
+/// Pause in which a thread that has fallen behind can send its batch.
+const CATCH_UP: Duration = Duration::from_micros(100);
 
 /// Datagrams of one size for one peer, sealed next to each other.
 #[derive(Debug)]
@@ -36,6 +40,8 @@ struct Batch {
     is_closed: bool,
     tos: u8,
     to: Option<(Arc<Peer>, Endpoint)>,
+    /// Other threads may wait for it while they have a peer's `staged` locked. So send the batch before locking that.
+    unsent: Option<Unsent>,
 }
 
 impl Batch {
@@ -65,6 +71,7 @@ impl Batch {
         self.segment = 0;
         self.count = 0;
         self.is_closed = false;
+        self.unsent = None;
     }
 }
 
@@ -95,6 +102,7 @@ impl Outbound {
                 is_closed: false,
                 tos: 0,
                 to: None,
+                unsent: None,
             },
             routes: BTreeMap::new(),
             last: None,
@@ -123,10 +131,10 @@ impl Outbound {
         };
         let Some((tunnel, to)) = route.tunnel.clone().zip(route.endpoint) else {
             let peer = Arc::clone(&route.peer);
-            return self.stage(&peer, packet);
+            return self.stage(&peer, sockets, packet);
         };
         let (peer, is_held) = (Arc::clone(&route.peer), route.is_held);
-        if is_held && self.hold(&peer, packet) {
+        if is_held && self.hold(&peer, sockets, packet) {
             return;
         }
         if peer.has_staged.load(Ordering::Acquire) {
@@ -134,13 +142,14 @@ impl Outbound {
             self.send_staged(&peer, &tunnel, to, sockets);
         }
         if !self.seal(&peer, &tunnel, to, sockets, packet) {
-            self.stage(&peer, packet);
+            self.stage(&peer, sockets, packet);
         }
     }
 
     /// Keeps a packet that must wait. Returns false if it may go, or if there is no more room; then held packets go before
     /// it.
-    fn hold(&self, peer: &Arc<Peer>, packet: &[u8]) -> bool {
+    fn hold(&mut self, peer: &Arc<Peer>, sockets: &Sockets, packet: &[u8]) -> bool {
+        self.flush(sockets);
         // Keep the lock to the end, so that the releasing thread does not miss this packet.
         let mut staged = peer.staged.lock();
         let Some(handover) = &self.shared.handover else {
@@ -185,7 +194,8 @@ impl Outbound {
     }
 
     /// Keeps a packet until there is a session, and requests one.
-    fn stage(&mut self, peer: &Arc<Peer>, packet: &[u8]) {
+    fn stage(&mut self, peer: &Arc<Peer>, sockets: &Sockets, packet: &[u8]) {
+        self.flush(sockets);
         let dropped = {
             let mut staged = peer.staged.lock();
             let dropped = staged.push(packet);
@@ -211,6 +221,7 @@ impl Outbound {
         to: Endpoint,
         sockets: &Sockets,
     ) {
+        self.flush(sockets);
         // Keep the lock to the end, so that no other thread sends to this peer in between.
         let mut staged = peer.staged.lock();
         while let Some(mut packet) = staged.pop() {
@@ -291,6 +302,16 @@ impl Outbound {
         }
         let segments = plan.count();
         let mut tunnel = tunnel.lock();
+        let unsent = loop {
+            if let Some(unsent) = tunnel.window.admit(segments) {
+                break unsent;
+            }
+            MutexGuard::unlocked(&mut tunnel, || {
+                // The late batch may be this thread's own.
+                self.flush(sockets);
+                std::thread::park_timeout(CATCH_UP);
+            });
+        };
         if !tunnel.can_seal() {
             return false;
         }
@@ -313,6 +334,7 @@ impl Outbound {
             }
         }
         drop(tunnel);
+        self.batch.unsent.get_or_insert(unsent);
         if segments > 1 {
             self.flush(sockets);
         }

@@ -12,6 +12,8 @@ use clustermesh_encryption_core::message::{
     INITIATION_BYTES, Message, RESPONSE_BYTES, TRANSPORT_OVERHEAD_BYTES, parse, word,
 };
 
+use super::window::Window;
+
 /// Room for any packet. boringtun works only from one buffer into another.
 pub const SCRATCH_BYTES: usize = 65 << 10;
 /// Places in the ring of a `Tunn`. A session's place is its index modulo this.
@@ -41,6 +43,7 @@ pub struct Tunnel {
     unconfirmed: [Option<u32>; SESSIONS],
     /// A handshake has finished since the control thread last looked.
     pub(super) is_renewed: bool,
+    pub(super) window: Window,
 }
 
 impl fmt::Debug for Tunnel {
@@ -61,12 +64,13 @@ fn to_network(result: TunnResult<'_>) -> Option<Vec<u8>> {
 }
 
 impl Tunnel {
-    pub(super) const fn new(tunn: Tunn) -> Self {
+    pub(super) fn new(tunn: Tunn) -> Self {
         Self {
             tunn,
             confirmed: None,
             unconfirmed: [None; SESSIONS],
             is_renewed: false,
+            window: Window::default(),
         }
     }
 
