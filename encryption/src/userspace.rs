@@ -16,7 +16,8 @@
 //!
 //! **Per packet** there is no allocation. Workers hold the routing table and each peer's [`tunnel`] by reference, and compare
 //! one atomic number per batch to see that they still hold. The tunnel's lock covers a super-packet or a run of received
-//! datagrams, so one thread at a time seals or opens for a peer. Workers send after they have released it.
+//! datagrams, so one thread at a time seals or opens for a peer. Workers send after they have released it. One that
+//! gets too far ahead of another's unsent messages waits, so that the peer does not drop those as replays.
 //!
 //! **Super-packets have 45 segments at most** (`gso_max_segs`). The kernel's usual 64 KiB do not fit one call once they
 //! are sealed; the limit is worth 19 %. Redirected packets do not heed the device's limit, so pods and the host's

@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 /// Messages after which a round ends. Two rounds, each with one more super-packet, fit the replay window.
 const ROUND_MESSAGES: usize = 384;
+/// Refusals after which late messages are given up. A thread that waits serves no other peer, and may be the one with the timers.
+const REFUSALS_MAX: usize = 4_000;
 
 /// Stands for sealed messages. Drop it once they are sent.
 #[derive(Clone, Debug, Default)]
@@ -17,17 +19,25 @@ pub struct Unsent(Arc<()>);
 #[derive(Debug, Default)]
 pub struct Window {
     messages: usize,
+    refusals: usize,
     current: Unsent,
     previous: Unsent,
 }
 
 impl Window {
-    /// Allows so many messages to be sealed. Returns `None` while they could push an unsent one out of the window.
+    /// Allows so many messages to be sealed. Returns `None` while they could push an unsent one out of the window, but
+    /// [`REFUSALS_MAX`] times in a row at most.
     pub fn admit(&mut self, messages: usize) -> Option<Unsent> {
         if self.messages >= ROUND_MESSAGES {
-            Arc::get_mut(&mut self.previous.0)?;
+            if Arc::get_mut(&mut self.previous.0).is_none() {
+                if self.refusals < REFUSALS_MAX {
+                    self.refusals += 1;
+                    return None;
+                }
+                self.previous = Unsent::default();
+            }
             std::mem::swap(&mut self.current, &mut self.previous);
-            self.messages = 0;
+            (self.messages, self.refusals) = (0, 0);
         }
         self.messages += messages;
         Some(self.current.clone())
@@ -53,5 +63,17 @@ mod tests {
                 assert!(window.admit(size).is_some());
             }
         }
+    }
+
+    #[test]
+    fn a_thread_that_never_sends_delays_the_others_once_and_for_a_limited_time() {
+        let mut window = Window::default();
+        let mut late = Vec::new();
+        for _ in 0..2 {
+            late.push(window.admit(1).unwrap());
+            let refused = (0..3 * REFUSALS_MAX).filter(|_| window.admit(1).is_none());
+            assert_eq!(refused.count(), REFUSALS_MAX);
+        }
+        drop(late);
     }
 }
