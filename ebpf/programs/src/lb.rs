@@ -46,7 +46,6 @@ use clustermesh_ebpf_abi::{
     ENDPOINT_HOST, NodeConfig,
 };
 
-use crate::conntrack::entry::lookup;
 use crate::conntrack::seconds;
 use crate::egress::snat::fragments::{snat_first_fragment, snat_later_fragment};
 use crate::egress::snat::{icmp, read};
@@ -56,6 +55,7 @@ use crate::lb::moved::{external, refusal};
 use crate::lb::select::Selection;
 use crate::lookup::endpoint;
 use crate::maps::CONFIG;
+use crate::nat::session::nat_lookup;
 use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch, WHOLE};
 use crate::packet::frame::Frame;
 use crate::packet::ip::IP_OFFSET;
@@ -282,7 +282,7 @@ extern "C" fn lb_find_reply() -> u32 {
     let Some(scratch) = NatScratch::here() else {
         return 0;
     };
-    if !lookup(&scratch.packet, &mut scratch.to) {
+    if nat_lookup() == 0 {
         return 0;
     }
     scratch.note_reply(seconds());
@@ -327,9 +327,7 @@ extern "C" fn lb_is_reply(skb: *mut __sk_buff) -> u32 {
         0 => 0,
         ERROR => icmp::find(skb, CONNECTION_OF_BACKEND, true).into(),
         LATER_FRAGMENT => snat_later_fragment(),
-        _ => {
-            NatScratch::here().map_or(0, |scratch| lookup(&scratch.packet, &mut scratch.to).into())
-        }
+        _ => nat_lookup(),
     }
 }
 

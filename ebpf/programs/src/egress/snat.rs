@@ -34,10 +34,11 @@ use clustermesh_ebpf_abi::{
     DropReason, EGRESS_MARK_BIT, NOTICE_ENDED, connection_idle_seconds, with_reset,
 };
 
-use crate::conntrack::entry::{Value, forget, note};
+use crate::conntrack::entry::{Value, forget};
 use crate::conntrack::{nanoseconds, quiet_seconds, seconds};
 use crate::forward::fib::{AF_INET, AF_INET6};
 use crate::maps::CONFIG;
+use crate::nat::session::nat_note;
 use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch, WHOLE};
 use crate::packet::frame::Frame;
 use crate::packet::transport::TCP_RST;
@@ -124,7 +125,7 @@ extern "C" fn snat_find(skb: *mut __sk_buff) -> u32 {
             }
         } else if !scratch.has_expired(&scratch.to, now) {
             if scratch.to.seen_seconds != now {
-                note(&scratch.packet, &mut scratch.to, now, CONNECTION_STACKS);
+                nat_note(now, CONNECTION_STACKS);
             }
             return 0;
         }

@@ -2,10 +2,11 @@
 
 use clustermesh_ebpf_abi::CONNECTION_STACKS;
 
-use crate::conntrack::entry::{Value, lookup, write};
+use crate::conntrack::entry::{Value, write};
 use crate::lb::host_snat::first_of_pods;
 use crate::maps::CONFIG;
 use crate::nat::NatScratch;
+use crate::nat::session::nat_lookup;
 use crate::packet::transport::{TCP_RST, TCP_SYN};
 
 impl NatScratch {
@@ -25,7 +26,7 @@ impl NatScratch {
         if !self.is_tcp() || self.begins() {
             return false;
         }
-        if lookup(&self.packet, &mut self.to) {
+        if nat_lookup() != 0 {
             return self.to.flags & CONNECTION_STACKS != 0;
         }
         if self.tcp_flags & (TCP_SYN | TCP_RST) == 0 {

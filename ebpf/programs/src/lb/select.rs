@@ -7,7 +7,6 @@ use clustermesh_ebpf_abi::{
     OUTSIDE_FOREIGN, OUTSIDE_LOCAL, OUTSIDE_RESTRICTED, affinity_seconds, frontend_tag,
 };
 
-use crate::conntrack::entry::lookup;
 use crate::conntrack::{self, seconds};
 use crate::lb::affinity::{KEPT, REPLACED, UNKNOWN, lb_recall, lb_remember};
 use crate::lb::dsr::select::{dsr_is_external, dsr_named};
@@ -18,7 +17,7 @@ use crate::lb::source_ranges::lb_admits;
 use crate::lookup::{endpoint, ipcache_in, is_node, is_own_host};
 use crate::maps::{BACKENDS, CONFIG, FRONTENDS, OUTSIDE};
 use crate::nat::NatScratch;
-use crate::nat::session::PORT_TRIES_MAX;
+use crate::nat::session::{PORT_TRIES_MAX, nat_lookup};
 use crate::nat64;
 use crate::packet::parse::Words;
 
@@ -68,7 +67,7 @@ impl NatScratch {
     /// Whether the packet is of a known TCP connection. That outlives the service's last backend, which may still be draining.
     #[inline(always)]
     fn is_open(&mut self) -> bool {
-        self.is_tcp() && !self.begins() && lookup(&self.packet, &mut self.to)
+        self.is_tcp() && !self.begins() && nat_lookup() != 0
     }
 
     /// Finds the backend of the packet's connection, or chooses one, and updates conntrack. Replies leave by `came_in_on`.
@@ -81,7 +80,7 @@ impl NatScratch {
         if self.begins() && conntrack::is_full(now) {
             return Selection::TableFull;
         }
-        let is_known = lookup(&self.packet, &mut self.to);
+        let is_known = nat_lookup() != 0;
         if !is_known || !self.is_settled(config, came_in_on, now) {
             if self.frontend_flags & OUTSIDE_RESTRICTED != 0 && lb_admits() == 0 {
                 return Selection::Excluded;

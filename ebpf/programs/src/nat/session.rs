@@ -77,8 +77,8 @@ impl NatScratch {
         if flags == 0 && self.is_tcp() {
             flags = CONNECTION_KEPT;
         }
-        note(&self.reply_key, &mut self.back, now, flags);
-        note(&self.packet, &mut self.to, now, flags);
+        nat_note_other(now, flags);
+        nat_note(now, flags);
     }
 
     /// Notes a reply, whose entry is in `to`.
@@ -94,11 +94,11 @@ impl NatScratch {
             flags &= !CONNECTION_KEPT;
             // After a reset the client sends nothing more.
             if self.lookup_other_side() {
-                note(&self.reply_key, &mut self.back, now, flags);
+                nat_note_other(now, flags);
             }
         }
         if (now, flags) != (self.to.seen_seconds, before) {
-            note(&self.packet, &mut self.to, now, flags);
+            nat_note(now, flags);
         }
     }
 
@@ -106,7 +106,7 @@ impl NatScratch {
     #[inline(always)]
     pub fn lookup_other_side(&mut self) -> bool {
         self.make_reply_key();
-        lookup(&self.reply_key, &mut self.back) && self.is_own_reply()
+        nat_lookup_other() != 0 && self.is_own_reply()
     }
 
     /// Makes the key that replies have after NAT.
@@ -132,7 +132,7 @@ impl NatScratch {
     #[inline(always)]
     pub fn forget_earlier(&mut self, now: u32) {
         if self.to.flags & CONNECTION_KEPT != 0 && self.lookup_other_side() {
-            note(&self.reply_key, &mut self.back, now, CONNECTION_ENDED);
+            nat_note_other(now, CONNECTION_ENDED);
         }
         forget(&self.packet, &self.to);
     }
@@ -157,7 +157,7 @@ impl NatScratch {
     pub fn take_port(&mut self, port: u32, ifindex: u32, now: u32) -> bool {
         self.to.ports = (self.to.ports & 0xffff_0000) | port;
         self.make_reply_key();
-        if lookup(&self.reply_key, &mut self.back) {
+        if nat_lookup_other() != 0 {
             if !self.is_own_reply() && !self.is_over(now) {
                 return false;
             }
@@ -194,6 +194,44 @@ impl NatScratch {
             || conntrack::quiet_seconds(self.back.seen_seconds, now)
                 > connection_idle_seconds(protocol as u8, (protocol >> 8) as u8, flags)
     }
+}
+
+/// Copies the entry of [`NatScratch::packet`] into [`NatScratch::to`]; 0 = there is none.
+///
+/// This and the next three are stages, because each has many paths and many callers.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn nat_lookup() -> u32 {
+    NatScratch::here().map_or(0, |scratch| lookup(&scratch.packet, &mut scratch.to).into())
+}
+
+/// The same for [`NatScratch::reply_key`] and [`NatScratch::back`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn nat_lookup_other() -> u32 {
+    NatScratch::here().map_or(0, |scratch| {
+        lookup(&scratch.reply_key, &mut scratch.back).into()
+    })
+}
+
+/// Applies [`note`] to the entry in [`NatScratch::to`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn nat_note(now: u32, flags: u32) -> u32 {
+    if let Some(scratch) = NatScratch::here() {
+        note(&scratch.packet, &mut scratch.to, now, flags);
+    }
+    0
+}
+
+/// The same for that in [`NatScratch::back`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn nat_note_other(now: u32, flags: u32) -> u32 {
+    if let Some(scratch) = NatScratch::here() {
+        note(&scratch.reply_key, &mut scratch.back, now, flags);
+    }
+    0
 }
 
 /// A number below `count` for a hash.

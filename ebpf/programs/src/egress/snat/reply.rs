@@ -11,11 +11,11 @@ use clustermesh_ebpf_abi::{
 };
 
 use super::{KNOWN, discard, fragments, icmp, is_on, read};
-use crate::conntrack::entry::note;
 use crate::conntrack::seconds;
 use crate::forward::deliver::PACKET_HOST;
 use crate::lookup::ipcache_in;
 use crate::maps::NODES;
+use crate::nat::session::nat_note;
 use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch, WHOLE};
 use crate::nat64;
 use crate::packet::encap::UDP_BYTES;
@@ -77,7 +77,7 @@ extern "C" fn snat_reply_find(skb: *mut __sk_buff) -> u32 {
     let flags = scratch.to.flags;
     if flags & CONNECTION_STACKS != 0 || !scratch.is_tcp() {
         if scratch.to.seen_seconds != now {
-            note(&scratch.packet, &mut scratch.to, now, flags);
+            nat_note(now, flags);
         }
         return if flags & CONNECTION_STACKS == 0 {
             KNOWN
