@@ -46,7 +46,6 @@ use clustermesh_ebpf_abi::{
     ENDPOINT_HOST, NodeConfig,
 };
 
-use crate::conntrack::seconds;
 use crate::egress::snat::fragments::{snat_first_fragment, snat_later_fragment};
 use crate::egress::snat::{icmp, read};
 use crate::forward::deliver::PACKET_HOST;
@@ -285,7 +284,8 @@ extern "C" fn lb_find_reply() -> u32 {
     if nat_lookup() == 0 {
         return 0;
     }
-    scratch.note_reply(seconds());
+    let now = scratch.recent_seconds();
+    scratch.note_reply(now);
     FOUND
 }
 

@@ -8,11 +8,13 @@ pub mod session;
 use core::marker::PhantomPinned;
 
 use aya_ebpf::bindings::{bpf_fib_lookup, bpf_redir_neigh};
+use aya_ebpf::helpers::generated::bpf_jiffies64;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::PerCpuArray;
 use clustermesh_ebpf_abi::{BackendKey, frontend_tag, mixed};
 
 use crate::conntrack::entry::{Key, Value};
+use crate::conntrack::seconds;
 use crate::lookup::AddressKey;
 use crate::packet::parse::PROTOCOL_TCP;
 
@@ -76,6 +78,9 @@ pub struct NatScratch {
     /// Its route on the host.
     pub route: bpf_fib_lookup,
     pub next_hop: bpf_redir_neigh,
+    /// See [`Self::recent_seconds`]. The kernel's count of ticks is never 0.
+    clock_tick: u64,
+    clock_seconds: u32,
     /// As in [`crate::scratch::Seen`].
     shared: PhantomPinned,
 }
@@ -88,6 +93,17 @@ impl NatScratch {
         NAT_SCRATCH
             .get_ptr_mut(0)
             .map(|scratch| unsafe { &mut *scratch })
+    }
+
+    /// As [`seconds`], up to one tick of the kernel (10 ms) behind. The clock is slow to read.
+    #[inline(always)]
+    pub fn recent_seconds(&mut self) -> u32 {
+        // SAFETY: takes nothing.
+        let tick = unsafe { bpf_jiffies64() };
+        if tick != self.clock_tick {
+            (self.clock_tick, self.clock_seconds) = (tick, seconds());
+        }
+        self.clock_seconds
     }
 
     #[inline(always)]

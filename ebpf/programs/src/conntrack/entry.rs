@@ -3,7 +3,7 @@
 use core::sync::atomic::{Ordering, compiler_fence};
 
 use clustermesh_ebpf_abi::{
-    CONNECTION_KEPT, ConnectionKey, ConnectionValue, QUOTA_SLOT_NAT, connection_tag,
+    CONNECTION_DSR, CONNECTION_KEPT, ConnectionKey, ConnectionValue, QUOTA_SLOT_NAT, connection_tag,
 };
 
 use crate::conntrack;
@@ -91,7 +91,10 @@ pub fn lookup(key: &Key, into: &mut Value) -> bool {
 /// As [`lookup`], and gives the entry itself.
 #[inline(always)]
 pub fn lookup_entry(key: &Key, into: &mut Value) -> Option<*mut Value> {
-    let value = conntrack::entry(key.as_key(), key.protocol as u8 == PROTOCOL_TCP)?.cast::<Value>();
+    // Entries of direct server return never move among the established ones.
+    let may_be_kept =
+        key.protocol as u8 == PROTOCOL_TCP && (key.protocol >> 8) as u8 != CONNECTION_DSR;
+    let value = conntrack::entry(key.as_key(), may_be_kept)?.cast::<Value>();
     // SAFETY: the entry is there; same size and layout. `into` lies outside the conntrack table.
     unsafe {
         // An assignment allows for overlap, so it would pass most words through the stack.

@@ -28,8 +28,13 @@ impl NatScratch {
         self.fragment = WHOLE;
         match protocol {
             PROTOCOL_TCP => {
-                let offset = self.transport_offset + TCP_FLAGS_OFFSET;
-                if frame.load(offset, &mut self.tcp_flags).is_err() {
+                let flags = &mut self.tcp_flags;
+                let is_read = if self.is_v6 == 0 {
+                    copy(frame, V4_TRANSPORT_OFFSET + TCP_FLAGS_OFFSET, flags)
+                } else {
+                    copy(frame, V6_TRANSPORT_OFFSET + TCP_FLAGS_OFFSET, flags)
+                };
+                if !is_read {
                     return false;
                 }
             }
@@ -45,7 +50,7 @@ impl NatScratch {
     fn read_v4(&mut self, frame: impl Bytes) -> u8 {
         // SAFETY: the field is longer.
         let header = unsafe { &mut *self.header.as_mut_ptr().cast::<[u32; 6]>() };
-        if frame.load(IP_OFFSET, header).is_err() {
+        if !copy(frame, IP_OFFSET, header) {
             return 0;
         }
         let [first, fragment, protocol, source, destination, ports] = *header;
@@ -63,7 +68,7 @@ impl NatScratch {
     /// As [`Self::read_v4`].
     #[inline(always)]
     fn read_v6(&mut self, frame: impl Bytes) -> u8 {
-        if frame.load(IP_OFFSET, &mut self.header).is_err() {
+        if !copy(frame, IP_OFFSET, &mut self.header) {
             return 0;
         }
         let [_, protocol, a, b, c, d, e, f, g, h, ports] = self.header;
@@ -74,4 +79,15 @@ impl NatScratch {
         self.is_v6 = 1;
         (protocol >> 16) as u8
     }
+}
+
+/// Copies `T` from a constant offset; false if the frame ends before. It calls a helper only beyond the linear part.
+#[inline(always)]
+fn copy<T: Copy>(frame: impl Bytes, offset: u32, into: &mut T) -> bool {
+    let Some(from) = frame.at::<T>(offset as usize) else {
+        return frame.load(offset, into).is_ok();
+    };
+    // SAFETY: `at` has checked the bounds, and `into` lies outside the frame.
+    unsafe { core::ptr::copy_nonoverlapping(from, into, 1) };
+    true
 }

@@ -8,7 +8,6 @@ use clustermesh_ebpf_abi::{
 
 use super::{DISPATCHED, IN_TUNNEL};
 use crate::conntrack::entry::{forget, lookup, lookup_entry, write};
-use crate::conntrack::seconds;
 use crate::lb::host_snat::first_of_pods;
 use crate::lb::moved::direct::{direct_note, direct_suspect};
 use crate::lb::select::lb_choose;
@@ -38,7 +37,7 @@ pub extern "C" fn dsr_select(is_quoted: u32) -> u32 {
     {
         return 0;
     }
-    let now = seconds();
+    let now = scratch.recent_seconds();
     if dsr_recall(now) != 0 {
         return 1;
     }
