@@ -7,6 +7,8 @@
 //! pod ─▶ from_pod or from_network ─▶ cm_host, ingress: from_pods, reverse NAT ─▶ client, by the device of its packets
 //! ```
 //!
+//! Most external packets skip `cm_host` on their way in: see [`shortcut`].
+//!
 //! Both addresses change. SNAT gives the client an address of this node, so that replies come back here. Nothing else
 //! of the node sends from it, so its ports are free. If only backends of this node are wanted, the client keeps its
 //! address, because their replies come by here in any case.
@@ -34,6 +36,7 @@ pub mod maglev;
 pub mod moved;
 pub mod routed;
 pub mod select;
+pub mod shortcut;
 pub mod sidecar;
 pub mod socket;
 pub mod socket_address;
@@ -77,18 +80,26 @@ pub fn from_external(frame: Frame) -> Action {
             return action;
         }
     }
-    if config.flags & CONFIG_BALANCE != 0 && redirect(frame, config, false) {
-        Action::REDIRECTED
-    } else {
-        Action::PASS
+    if config.flags & CONFIG_BALANCE == 0 {
+        return Action::PASS;
     }
+    let kind = read(frame.skb, CONNECTION_OF_CLIENT);
+    if kind != WHOLE {
+        return redirect(frame, config, kind, false);
+    }
+    let action = shortcut::take(frame);
+    if action == Action::REDIRECTED {
+        to_cm_host(config);
+    } else if action == Action::PASS {
+        host_backend::lb_direct();
+    }
+    action
 }
 
-/// Sends a packet for a service out of `cm_host`, where [`to_backend`] finds it; false if it is for none. Without a backend the
-/// host's stack refuses it where it is for the host. `is_inside`: it comes by `cm_host`.
+/// Sends a packet for a service out of `cm_host`, where [`to_backend`] finds it. Without a backend the host's stack refuses it where it
+/// is for the host. `kind` is the result of [`read`]. `is_inside`: it comes by `cm_host`.
 #[inline(always)]
-fn redirect(frame: Frame, config: &NodeConfig, is_inside: bool) -> bool {
-    let kind = read(frame.skb, CONNECTION_OF_CLIENT);
+fn redirect(frame: Frame, config: &NodeConfig, kind: u8, is_inside: bool) -> Action {
     let found = match kind {
         0 => 0,
         ERROR => icmp::find(frame.skb, CONNECTION_OF_CLIENT, is_inside).into(),
@@ -96,20 +107,27 @@ fn redirect(frame: Frame, config: &NodeConfig, is_inside: bool) -> bool {
         _ => lb_is_for_service(is_inside.into()),
     };
     if found != 0 {
-        // SAFETY: takes two numbers.
-        unsafe { bpf_redirect(config.host_ifindex, 0) };
-    } else if kind == FIRST_FRAGMENT {
-        snat_first_fragment(0);
-    } else if kind == WHOLE && !is_inside {
-        host_backend::lb_direct();
+        to_cm_host(config);
+        return Action::REDIRECTED;
     }
-    found != 0
+    if kind == FIRST_FRAGMENT {
+        snat_first_fragment(0);
+    }
+    Action::PASS
+}
+
+#[inline(always)]
+fn to_cm_host(config: &NodeConfig) {
+    // SAFETY: takes two numbers.
+    unsafe { bpf_redirect(config.host_ifindex, 0) };
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn lb_is_for_service(is_inside: u32) -> u32 {
-    NatScratch::here().map_or(0, |scratch| scratch.is_for_service(is_inside != 0).into())
+    NatScratch::here().map_or(0, |scratch| {
+        (scratch.find_service(is_inside != 0) && scratch.is_balanced()).into()
+    })
 }
 
 /// Results of the stages, beside 0 for a packet that is none of theirs.
@@ -225,8 +243,8 @@ pub fn from_pods(frame: Frame) -> Action {
     match to_client(frame, true) {
         FOUND => Action::REDIRECTED,
         BROKEN => Action::IGNORE,
-        _ if !host_backend::is_marked(frame) && redirect(frame, config, true) => Action::REDIRECTED,
-        _ => Action::PASS,
+        _ if host_backend::is_marked(frame) => Action::PASS,
+        _ => redirect(frame, config, read(frame.skb, CONNECTION_OF_CLIENT), true),
     }
 }
 

@@ -17,8 +17,8 @@ use crate::nat64::{self, Origin};
 use crate::packet::frame::{ETHERNET_BYTES, Frame};
 use crate::packet::own_device::{self, Inside};
 use crate::packet::parse;
-use crate::pipeline::outbound;
 use crate::pipeline::route::{Next, forward};
+use crate::pipeline::{inbound, outbound};
 use crate::policy::{dns, host};
 use crate::scratch::{Seen, Sender, stage};
 use crate::verdict::{Action, conclude, config};
@@ -39,6 +39,14 @@ pub fn from_host(context: TcContext) -> i32 {
     conclude(hook, action)
 }
 
+/// Ends another program as this one would for a packet after [`lb::shortcut`], for which the other stages do nothing.
+#[inline(always)]
+pub(super) fn handed_on(frame: Frame) -> i32 {
+    let found = Action::of_stage(host_identify(frame.skb))
+        .then(|| Action::of_stage(host_route_handed_on(frame.skb)));
+    conclude(HOOK_FROM_HOST, inbound::run(frame, found, || Action::PASS))
+}
+
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn host_identify(skb: *mut __sk_buff) -> u32 {
@@ -48,7 +56,18 @@ extern "C" fn host_identify(skb: *mut __sk_buff) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn host_route(skb: *mut __sk_buff) -> u32 {
-    stage(|config, seen| route(Frame { skb }, config, seen))
+    stage(|config, seen| {
+        let frame = Frame { skb };
+        let sender = sender(frame, seen);
+        route(frame, config, seen, sender)
+    })
+}
+
+/// As [`host_route`], without the verifier steps of other senders.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn host_route_handed_on(skb: *mut __sk_buff) -> u32 {
+    stage(|config, seen| route(Frame { skb }, config, seen, Sender::HandedOn))
 }
 
 #[inline(always)]
@@ -77,8 +96,8 @@ fn identify(frame: Frame) -> Result<Action, DropReason> {
 }
 
 #[inline(always)]
-fn route(frame: Frame, config: &NodeConfig, seen: &mut Seen) -> Result<Action, DropReason> {
-    let sender = match seen.sender {
+fn sender(frame: Frame, seen: &mut Seen) -> Sender {
+    match seen.sender {
         Sender::Host
             if frame.mark() & MARK_MASK == INGRESS_MARK
                 && seen.identity <= RESERVED_IDENTITY_MAX =>
@@ -88,7 +107,16 @@ fn route(frame: Frame, config: &NodeConfig, seen: &mut Seen) -> Result<Action, D
         }
         sender @ (Sender::Host | Sender::OtherIdentity) => sender,
         _ => Sender::HandedOn,
-    };
+    }
+}
+
+#[inline(always)]
+fn route(
+    frame: Frame,
+    config: &NodeConfig,
+    seen: &mut Seen,
+    sender: Sender,
+) -> Result<Action, DropReason> {
     let (why, reason) = match forward(frame, config, seen, sender) {
         Next::Done => return Ok(seen.action),
         Next::Host | Next::EgressSnat => return to_host(frame, config, seen.packet.family),

@@ -5,6 +5,7 @@ use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::{DropReason, HOOK_FROM_NETWORK};
 
+use super::from_host::handed_on;
 use crate::egress::snat;
 use crate::forward::classify::{Kind, class, kind};
 use crate::lb;
@@ -21,6 +22,9 @@ pub fn from_network(context: TcContext) -> i32 {
     let mut action = network::dispatch(frame, Wire::Clear, classify_network(frame.skb));
     if action == Action::PASS {
         action = external(frame);
+        if action == lb::shortcut::HANDED_ON {
+            return handed_on(frame);
+        }
     } else if action.is_sent() {
         // Egress SNAT replaces the redirect to `cm_host`, where `from_pods` would do the same after a queue.
         snat::leave(frame);

@@ -7,6 +7,7 @@ use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use clustermesh_ebpf_abi::HOOK_FROM_NETWORK;
 
+use super::from_host::handed_on;
 use super::from_network::classify_network;
 use crate::egress::snat::reply;
 use crate::forward::classify::Kind;
@@ -21,7 +22,10 @@ pub fn from_world(context: TcContext) -> i32 {
     let frame = Frame::of(&context);
     let action = reply::reverse(frame);
     if action == Action::PASS && classify_network(frame.skb) == Kind::Other as u32 {
-        return conclude(HOOK_FROM_NETWORK, lb::from_external(frame));
+        return match lb::from_external(frame) {
+            lb::shortcut::HANDED_ON => handed_on(frame),
+            action => conclude(HOOK_FROM_NETWORK, action),
+        };
     }
     uncounted(action)
 }

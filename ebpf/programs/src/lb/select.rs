@@ -54,12 +54,11 @@ pub enum Selection {
 }
 
 impl NatScratch {
-    /// Whether the packet is to be balanced. If a service at an address of the host has no backend, the host's stack
-    /// refuses the connection. `is_inside`: the packet comes by `cm_host`.
+    /// Whether a packet whose service was found is to be balanced. If a service at an address of the host has no backend, the host's
+    /// stack refuses the connection.
     #[inline(always)]
-    pub fn is_for_service(&mut self, is_inside: bool) -> bool {
-        self.find_service(is_inside)
-            && !self.has_backend()
+    pub fn is_balanced(&mut self) -> bool {
+        !self.has_backend()
             && !self.is_stacks()
             && (self.frontend_flags & OUTSIDE_FOREIGN != 0 || self.list().1 != 0 || self.is_open())
     }

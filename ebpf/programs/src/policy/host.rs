@@ -73,6 +73,12 @@ pub fn is_ambient_probe(source: &Words) -> bool {
     source.equals(&V4) || source.equals(&V6)
 }
 
+/// Whether the host is a workload, in the family of `address`.
+#[inline(always)]
+pub fn is_workload(config: &NodeConfig, address: &Words) -> bool {
+    endpoint(&router(config, address)).is_some_and(|of| of.identity > RESERVED_IDENTITY_MAX)
+}
+
 /// The host's router address in the family of `address`.
 #[inline(always)]
 pub(super) fn router(config: &NodeConfig, address: &Words) -> Words {

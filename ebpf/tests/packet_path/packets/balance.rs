@@ -3,6 +3,7 @@
 mod clients;
 mod dsr;
 mod moves;
+mod shortcut;
 
 use std::net::IpAddr;
 
@@ -111,11 +112,14 @@ fn translated(datapath: &Datapath, packet: &[u8], came_in_on: u32) -> (IpAddr, I
     } else {
         "from_network"
     };
-    assert_eq!(datapath.run(program, &frame).verdict, REDIRECT);
     let context = Context {
         came_in_on,
         ..Context::default()
     };
+    assert_eq!(
+        datapath.run_with(program, &frame, context).verdict,
+        REDIRECT
+    );
     let outcome = datapath.run_with("to_pods", &frame, context);
     assert_eq!(outcome.verdict, PASS, "{:?}", datapath.all_drops());
     let (source, destination, _, payload) = verified(&outcome.packet[14..]);
@@ -536,7 +540,13 @@ fn answers_to_connections_of_this_node_are_its_own_also_at_the_number_of_a_node_
             let frame = ethernet(&segment(&family, family.node, flags));
             datapath.run("from_network", &frame).verdict
         };
-        assert_eq!(verdict(ACK), REDIRECT, "a client that came by another node");
+        // From another port, because it opens a session.
+        let moved = edited(segment(&family, family.node, ACK), family.header, &[9]);
+        let outcome = datapath.run("from_network", &ethernet(&moved));
+        assert_eq!(
+            outcome.verdict, REDIRECT,
+            "a client that came by another node"
+        );
         assert_eq!(verdict(SYN | ACK), PASS);
         assert_eq!(verdict(ACK), PASS);
         assert_eq!(verdict(SYN), REDIRECT, "a client");
