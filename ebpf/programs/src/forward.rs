@@ -3,4 +3,5 @@
 pub mod classify;
 pub mod deliver;
 pub mod fib;
+pub mod next_hop;
 pub mod srv6;

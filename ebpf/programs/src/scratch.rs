@@ -110,6 +110,8 @@ pub struct Seen {
     pub mapped_bits: u32,
     /// Identity of the destination, once [`crate::pipeline::route::forward`] has found it on another node.
     pub receiver: u32,
+    /// Index of the node to which [`crate::forward::deliver::to_node`] has sent it.
+    pub node_index: u32,
     pub sender: Sender,
     /// The `INTERFACE_*` bits of the pod that has sent it.
     pub interface_flags: u32,

@@ -186,6 +186,7 @@ pub(super) extern "C" fn forward_to_node(
     tunnelled: u32,
 ) -> u32 {
     stage(|config, seen| {
+        seen.node_index = node_index;
         // No network routes the prefix of translated packets.
         let tunnelled = tunnelled | seen.translated != 0;
         check_and_send(Frame { skb }, config, seen, node_index, tunnelled)

@@ -13,6 +13,7 @@ use clustermesh_ebpf_abi::{
     NodeConfig, NodeValue, TRAFFIC_XDP_SLOT, TrafficPath, WireTraffic, mixed,
 };
 
+use crate::forward::next_hop::NextHop;
 use crate::lb::dsr::inner_offset;
 use crate::lb::dsr::select::dsr_select;
 use crate::maps::NODES;
@@ -93,7 +94,10 @@ fn send<const OVER_V4: bool>(
     scratch.reply_key.source = own;
     scratch.reply_key.destination = Words::from_value(&node.endpoint);
     scratch.is_v6 = (!OVER_V4).into();
-    if !leaves_by_same_device(buffer, scratch, bytes + added_bytes)
+    let Some(hop) = NextHop::slot(scratch.to.ifindex) else {
+        return XDP_PASS;
+    };
+    if !leaves_by_same_device(buffer, scratch, hop, bytes + added_bytes)
         // SAFETY: the context is valid.
         || unsafe { bpf_xdp_adjust_head(buffer.0, -added_bytes.cast_signed()) } != 0
     {
@@ -106,15 +110,14 @@ fn send<const OVER_V4: bool>(
     );
     let (Ok(()), Some(outer), Some(named)) = (
         write_outer(buffer, config, &packet, node, to, IDENTITY_WORLD, port),
-        buffer.at::<[[u8; 6]; 2]>(0),
+        buffer.at::<[u32; 3]>(0),
         buffer.at::<[u32; 3]>(added_bytes as usize),
     ) else {
         return XDP_ABORTED;
     };
     // SAFETY: `at` has checked the bounds.
     unsafe {
-        (*outer)[0] = scratch.route.dmac;
-        (*outer)[1] = scratch.route.smac;
+        *outer = hop.addresses;
         *named = scratch.dispatch;
     }
     count_traffic(TRAFFIC_XDP_SLOT, bytes);
@@ -147,22 +150,35 @@ fn inner(scratch: &NatScratch) -> Packet {
     }
 }
 
-/// Finds the route between the addresses in `reply_key`. The frame must be for the device's own MAC address, because switches
-/// flood those of other machines.
+/// Puts the route between the addresses in `reply_key` into `hop`, unless it is there. The frame must be for the device's own MAC
+/// address, because switches flood those of other machines.
 #[inline(always)]
-fn leaves_by_same_device(buffer: Buffer, scratch: &mut NatScratch, bytes: u32) -> bool {
-    (scratch.route.l4_protocol, scratch.route.dport) = (0, 0);
-    let ends = (&raw const scratch.reply_key.source).cast();
-    scratch.find_route(buffer.0.cast(), ends, buffer.ifindex(), bytes) == BPF_FIB_LKUP_RET_SUCCESS
-        && scratch.route.ifindex == buffer.ifindex()
-        && buffer.at::<[u16; 3]>(0).is_some_and(|receiver| {
-            // SAFETY: `at` has checked the bounds, and the route's address starts at an even offset.
-            let ([a, b, c], [d, e, f]) = unsafe {
-                (
-                    *receiver,
-                    *(&raw const scratch.route.smac).cast::<[u16; 3]>(),
-                )
-            };
-            (a ^ d) | (b ^ e) | (c ^ f) == 0
-        })
+fn leaves_by_same_device(
+    buffer: Buffer,
+    scratch: &mut NatScratch,
+    hop: &mut NextHop,
+    bytes: u32,
+) -> bool {
+    let device = buffer.ifindex();
+    if !hop.is_fresh() || !hop.leads_to(&scratch.reply_key.destination, device, bytes) {
+        (scratch.route.l4_protocol, scratch.route.dport) = (0, 0);
+        let ends = (&raw const scratch.reply_key.source).cast();
+        if scratch.find_route(buffer.0.cast(), ends, device, bytes) != BPF_FIB_LKUP_RET_SUCCESS
+            || scratch.route.ifindex != device
+        {
+            return false;
+        }
+        hop.note(
+            &scratch.reply_key.destination,
+            device,
+            bytes,
+            &scratch.route,
+        );
+    }
+    buffer.at::<[u16; 3]>(0).is_some_and(|receiver| {
+        // SAFETY: `at` has checked the bounds, and both arrays of addresses have the same size.
+        let ([a, b, c], [_, _, _, d, e, f]) =
+            unsafe { (*receiver, *(&raw const hop.addresses).cast::<[u16; 6]>()) };
+        (a ^ d) | (b ^ e) | (c ^ f) == 0
+    })
 }

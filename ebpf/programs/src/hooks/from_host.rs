@@ -10,6 +10,7 @@ use clustermesh_ebpf_abi::{
 
 use crate::answer::{self, Why};
 use crate::forward::deliver::{redirect_to_host, to_host};
+use crate::forward::next_hop;
 use crate::lb;
 use crate::lb::host_snat::is_clients;
 use crate::lookup::is_underlay;
@@ -44,6 +45,7 @@ pub fn from_host(context: TcContext) -> i32 {
 pub(super) fn handed_on(frame: Frame) -> i32 {
     let found = Action::of_stage(host_identify(frame.skb))
         .then(|| Action::of_stage(host_route_handed_on(frame.skb)));
+    next_hop::apply(frame, found);
     conclude(HOOK_FROM_HOST, inbound::run(frame, found, || Action::PASS))
 }
 

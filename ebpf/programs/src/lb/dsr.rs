@@ -27,6 +27,7 @@ use crate::answer::{self, Why};
 use crate::egress::snat::fragments::{snat_first_fragment, snat_later_fragment};
 use crate::egress::snat::{discard, icmp, read};
 use crate::forward::deliver::{back_to_pod, to_node};
+use crate::forward::next_hop;
 use crate::lb::may_fragment;
 use crate::lookup::{in_pod_cidr, mesh};
 use crate::nat::{ERROR, FIRST_FRAGMENT, LATER_FRAGMENT, NatScratch, WHOLE};
@@ -157,6 +158,7 @@ pub fn send(frame: Frame) -> Action {
     if action.is_sent() && frame.store(offset, &scratch.dispatch).is_err() {
         return Action::refuse(DropReason::EncapsulationFailed);
     }
+    next_hop::apply(frame, action);
     action
 }
 

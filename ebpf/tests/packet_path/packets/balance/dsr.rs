@@ -3,7 +3,7 @@
 use clustermesh_ebpf::Features;
 use clustermesh_ebpf_abi::{
     CONFIG_DSR, DSR_MAC_PREFIX, IDENTITY_WORLD, NODE_CLEAR_REFUSED, NODE_ENCRYPTED, NODE_MACHINE,
-    NODE_PRESENT, NODE_WITHHELD, OUTSIDE_DSR, OUTSIDE_RESTRICTED,
+    NODE_PRESENT, NODE_WITHHELD, NodeValue, OUTSIDE_DSR, OUTSIDE_RESTRICTED,
 };
 
 use super::{V4, V6, *};
@@ -236,13 +236,8 @@ fn the_backends_node_checks_sender_client_backend_and_policies() {
     );
 }
 
-#[test]
-fn xdp_sends_the_same_packets_as_tc_and_passes_the_rest() {
-    if !Features::probe().closed_vxlan {
-        eprintln!("NOT TESTED: older kernels run XDP programs only for the loopback device");
-        return;
-    }
-    let mut namespaces = Namespaces::new();
+/// A namespace whose `eth0` leads to the other node.
+fn with_routes(namespaces: &mut Namespaces) -> String {
     let netns = namespaces.add("xdp");
     for line in [
         "link add eth0 up type veth peer name far",
@@ -261,6 +256,17 @@ fn xdp_sends_the_same_packets_as_tc_and_passes_the_rest() {
             "-n {netns} neighbour add {other} lladdr 2:2:2:2:2:2 dev eth0"
         ));
     }
+    netns
+}
+
+#[test]
+fn xdp_sends_the_same_packets_as_tc_and_passes_the_rest() {
+    if !Features::probe().closed_vxlan {
+        eprintln!("NOT TESTED: older kernels run XDP programs only for the loopback device");
+        return;
+    }
+    let mut namespaces = Namespaces::new();
+    let netns = with_routes(&mut namespaces);
     let (ifindex, mac) = net::device(&netns, "eth0");
     for family in [V4, V6] {
         let datapath = serving(&family, 1);
@@ -312,6 +318,48 @@ fn xdp_sends_the_same_packets_as_tc_and_passes_the_rest() {
         for flags in [NODE_ENCRYPTED, NODE_WITHHELD] {
             datapath.set_node(2, &node(OTHER, 1, NODE_PRESENT | flags));
             assert_eq!(run(&syn, mac), None);
+        }
+    }
+}
+
+#[test]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the programs forget a next hop with the kernel's next tick"
+)]
+fn tc_and_xdp_follow_a_changed_neighbour_after_one_tick() {
+    let mut namespaces = Namespaces::new();
+    let netns = with_routes(&mut namespaces);
+    let (ifindex, mac) = net::device(&netns, "eth0");
+    let datapath = serving(&V4, 1);
+    let other = NodeValue {
+        egress_ifindex: ifindex,
+        ..node(OTHER, 1, NODE_PRESENT)
+    };
+    datapath.set_node(2, &other);
+    let frame = ethernet(&segment(&V4, V4.service, ACK));
+    let for_device = edited(frame.clone(), 0, &mac);
+    // The loopback device, on which tc runs here, has no address. XDP needs a newer kernel.
+    for is_xdp in [false, Features::probe().closed_vxlan] {
+        for last in [4, 6] {
+            net::ip(&format!(
+                "-n {netns} neighbour replace {OTHER} lladdr 2:2:2:2:2:{last} dev eth0"
+            ));
+            std::thread::sleep(std::time::Duration::from_millis(30));
+            let send = || {
+                if is_xdp {
+                    datapath.run_xdp(&for_device, ifindex)
+                } else {
+                    datapath.run("from_network", &frame)
+                }
+            };
+            // tc leaves the first packet of each tick to the kernel.
+            let addressed = net::inside(&netns, || {
+                let mut sent = (0..1_000).map(|_| send().packet);
+                sent.find(|packet| packet[..6] != frame[..6])
+            });
+            let addressed = addressed.expect("a packet with its next hop");
+            assert_eq!(addressed[..12], [[2, 2, 2, 2, 2, last], mac].concat());
         }
     }
 }
