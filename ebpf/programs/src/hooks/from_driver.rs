@@ -38,12 +38,19 @@ pub fn from_driver(context: XdpContext) -> u32 {
 #[inline(never)]
 extern "C" fn xdp_read(context: *mut xdp_md) -> u32 {
     NatScratch::here().map_or(0, |scratch| {
-        let is_read = scratch.read(Buffer(context), CONNECTION_DSR);
+        let is_read = scratch.read(Buffer(context), CONNECTION_DSR) && !is_for_tunnel(scratch);
         if is_read && scratch.begins() {
             scratch.read_syn(Buffer(context));
         }
         is_read.into()
     })
+}
+
+/// Spares the pods' traffic the balancer's lookups. tc still serves a frontend that has the tunnel's port.
+#[inline(always)]
+fn is_for_tunnel(scratch: &NatScratch) -> bool {
+    let port = (scratch.packet.ports >> 16) as u16;
+    !scratch.is_tcp() && config().is_ok_and(|of| port == u16::from_ne_bytes(of.tunnel_port_be))
 }
 
 #[unsafe(no_mangle)]

@@ -27,6 +27,15 @@ pub extern "C" fn dsr_select(is_quoted: u32) -> u32 {
     let Some(scratch) = NatScratch::here() else {
         return 0;
     };
+    let now = scratch.recent_seconds();
+    // Frontend and backend are checked once a second. With many services, the frontend's lookup would miss the cache too.
+    if is_quoted == 0
+        && !scratch.begins()
+        && lookup(&scratch.packet, &mut scratch.to)
+        && scratch.is_unchanged(now)
+    {
+        return 1;
+    }
     if !scratch.find_service(false)
         || scratch.frontend_flags & OUTSIDE_DSR == 0
         || (is_quoted != 0
@@ -37,7 +46,6 @@ pub extern "C" fn dsr_select(is_quoted: u32) -> u32 {
     {
         return 0;
     }
-    let now = scratch.recent_seconds();
     if dsr_recall(now) != 0 {
         return 1;
     }
@@ -60,7 +68,7 @@ pub extern "C" fn dsr_select(is_quoted: u32) -> u32 {
     is_dispatched.into()
 }
 
-/// Not 0: the flow keeps the backend that it was dispatched to. That is checked once a second.
+/// Not 0: the flow keeps the backend that it was dispatched to.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn dsr_recall(now: u32) -> u32 {
@@ -70,9 +78,6 @@ extern "C" fn dsr_recall(now: u32) -> u32 {
     let Some(entry) = lookup_entry(&scratch.packet, &mut scratch.to) else {
         return 0;
     };
-    if !scratch.begins() && scratch.is_unchanged(now) {
-        return 1;
-    }
     if !scratch.goes_on(now) || dsr_locate() == 0 {
         forget(&scratch.packet, &scratch.to);
         return 0;

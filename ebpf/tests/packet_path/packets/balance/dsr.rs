@@ -2,8 +2,8 @@
 
 use clustermesh_ebpf::Features;
 use clustermesh_ebpf_abi::{
-    CONFIG_DSR, DSR_MAC_PREFIX, IDENTITY_WORLD, NODE_CLEAR_REFUSED, NODE_ENCRYPTED, NODE_MACHINE,
-    NODE_PRESENT, NODE_WITHHELD, NodeValue, OUTSIDE_DSR, OUTSIDE_RESTRICTED,
+    CONFIG_DSR, CONNECTION_DSR, DSR_MAC_PREFIX, IDENTITY_WORLD, NODE_CLEAR_REFUSED, NODE_ENCRYPTED,
+    NODE_MACHINE, NODE_PRESENT, NODE_WITHHELD, NodeValue, OUTSIDE_DSR, OUTSIDE_RESTRICTED,
 };
 
 use super::{V4, V6, *};
@@ -136,6 +136,23 @@ fn a_node_that_has_not_seen_a_flow_dispatches_its_errors_segments_and_fragments(
         open(&datapath, &family, &[remote], DSR);
         assert!(!is_dispatched(&datapath, &ack, remote));
     }
+}
+
+#[test]
+fn a_flow_notices_in_its_next_second_that_its_frontend_has_changed() {
+    let (datapath, remote) = (serving(&V4, 1), V4.backends[1]);
+    let ack = segment(&V4, V4.node, ACK);
+    assert!(is_dispatched(&datapath, &ack, remote));
+    open(&datapath, &V4, &[remote], OUTSIDE_FOREIGN);
+    let [of_client, _] = keys(&V4, (ip(V4.router), 0));
+    let key = ConnectionKey {
+        kind: CONNECTION_DSR,
+        ..of_client
+    };
+    let mut entry = datapath.connection("CONNECTIONS", &key).expect("an entry");
+    entry.seen_seconds -= 2;
+    datapath.set_connection("CONNECTIONS", &key, &entry);
+    assert!(!is_dispatched(&datapath, &ack, remote));
 }
 
 #[test]
