@@ -10,7 +10,7 @@
 //! underlay ─▶ from_network: known node? does the source live there? does the identity? ─▶ decapsulate ─▶ redirect_peer
 //! WireGuard ─▶ from_wireguard: the same questions. from_network drops what such a node sends in clear
 //! host ─▶ to_network ─▶ network: traffic for encrypted nodes goes into WireGuard; strict mode lets no clear text out
-//! network ─▶ from_network or from_world ─▶ to_pods, and back by from_pods: single packets for services (`lb`)
+//! network ─▶ from_network or from_world ─▶ `lb::shortcut` or to_pods, and back by from_pods: single packets for services (`lb`)
 //! underlay ─▶ from_driver (XDP) or from_network ─▶ tunnel: direct server return (`lb::dsr`)
 //! from_network or from_pods ─▶ external hosts, and back by from_network or from_world: egress SNAT (`egress::snat`)
 //! pod of another CNI plugin ─▶ from_chained: policies; tunnel to other clusters, else the stack ─▶ to_chained: policies ─▶ pod

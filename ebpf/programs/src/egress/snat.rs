@@ -20,7 +20,7 @@ mod begin;
 mod events;
 pub mod fragments;
 pub mod icmp;
-mod ipsec;
+pub mod ipsec;
 pub mod reply;
 
 use core::ffi::c_void;

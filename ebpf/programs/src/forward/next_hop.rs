@@ -1,7 +1,7 @@
 //! The link addresses of the balancer's tunnel packets, which each CPU remembers until the kernel's next tick (1 to 10 ms).
 //!
 //! A busy CPU so asks the host's routes and neighbours once per tick and node. No answer outlasts its tick, so nothing has to be
-//! invalidated.
+//! invalidated. Routing rules that select by mark or protocol are not heeded.
 
 use aya_ebpf::bindings::{
     __sk_buff, BPF_FIB_LKUP_RET_SUCCESS, BPF_FIB_LOOKUP_OUTPUT, bpf_fib_lookup,
@@ -109,7 +109,11 @@ extern "C" fn next_hop_apply(skb: *mut __sk_buff) -> u32 {
             };
             let flags = BPF_FIB_LOOKUP_OUTPUT;
             let (status, route) = fib::lookup(frame, device, family, Some(&own), &endpoint, flags);
-            let is_found = status == i64::from(BPF_FIB_LKUP_RET_SUCCESS) && route.ifindex == device;
+            // Older kernels report success for a neighbour that is not resolved yet.
+            let [a, b, c, d, e, f] = route.dmac;
+            let is_found = status == i64::from(BPF_FIB_LKUP_RET_SUCCESS)
+                && route.ifindex == device
+                && a | b | c | d | e | f != 0;
             // The size was checked against the node's path MTU, so only 0 matters.
             hop.note(&endpoint, device | OF_TC, is_found.into(), &route);
         } else if hop.leads_to(&endpoint, device | OF_TC, 1)

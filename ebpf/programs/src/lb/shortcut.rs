@@ -1,12 +1,14 @@
 //! An external client's packets get SNAT in the program that receives them, which then runs the stages of `from_host`. That spares them
 //! two programs, a device and a queue.
 //!
-//! SYNs, fragments and ICMP errors still go by `cm_host`. The path of other packets depends only on their session, so they stay in order.
+//! SYNs, fragments and ICMP errors still go by `cm_host`, and can be overtaken. The path of other packets depends only on their session, so
+//! they stay in order.
 
 use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{FORWARDED_MARK_BIT, OUTSIDE_DSR, OUTSIDE_FOREIGN, OUTSIDE_LOCAL};
 
 use super::{FOUND, lb_rewrite, lb_select};
+use crate::egress::snat::ipsec::snat_has_ipsec;
 use crate::maps::CONFIG;
 use crate::nat::NatScratch;
 use crate::nat::session::nat_lookup;
@@ -70,7 +72,7 @@ extern "C" fn lb_classify() -> u32 {
     }
 }
 
-/// Not 0: neither NAT64, strict mode nor the policies of a VM concern the session in [`NatScratch::to`]. It marks the packet as `to_pods`
+/// Not 0: neither NAT64, IPsec, strict mode nor the policies of a VM concern the session in [`NatScratch::to`]. It marks the packet as `to_pods`
 /// does.
 #[unsafe(no_mangle)]
 #[inline(never)]
@@ -82,6 +84,8 @@ extern "C" fn lb_may_hand_on(skb: *mut __sk_buff) -> u32 {
     if !own.equals(&Words(scratch.to.source))
         || host::is_workload(config, &own)
         || nat64::is_translated(&Words(scratch.to.destination))
+        // `cm_host` clears the IPsec state of a decrypted packet, for which a pod would drop it.
+        || (scratch.has_local_pod() && snat_has_ipsec(skb) != 0)
     {
         return 0;
     }

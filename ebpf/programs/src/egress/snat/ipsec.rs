@@ -20,7 +20,7 @@ static IPSEC_COUNT_OFFSET: Global<u32> = Global::new(0);
 /// Not 0: the host has policies for outgoing packets.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn snat_has_ipsec(skb: *mut __sk_buff) -> u32 {
+pub extern "C" fn snat_has_ipsec(skb: *mut __sk_buff) -> u32 {
     let device_offset = DEVICE_OFFSET.load();
     if device_offset == 0 {
         return 0;
