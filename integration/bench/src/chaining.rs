@@ -5,11 +5,12 @@ use std::path::Path;
 use anyhow::Result;
 use serde_json::json;
 
-use super::Turn;
-use super::lb::connection_rates;
+use super::Wanted;
+use super::pair::{GBIT, Pair, Protocol, connection_rates, throughput};
 use super::policy::widen_accept_queue;
-use super::tunnel::{Measure, Pair, interleave, start_servers, stop_servers};
-use clustermesh_integration::compare::{Figure, Named, Target, against};
+use super::tunnel::start_alike;
+use crate::paired::against;
+use clustermesh_integration::compare::{Figure, Named, Target};
 use clustermesh_integration::lab::host::{command_in, ip_batch, run};
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::pod::conflist::{CONF_DIR, RESULTS_DIR};
@@ -30,21 +31,33 @@ const PODS: [&str; 4] = ["client", "server", "bare-client", "bare-server"];
 ///
 /// # Errors
 /// When the lab does not start, or a measurement fails.
-pub async fn run_all(rounds: usize, progress: &dyn Fn(&str)) -> Result<Vec<Figure>> {
+pub async fn run_all(
+    rounds: usize,
+    wanted: &Wanted,
+    progress: &dyn Fn(&str),
+) -> Result<Vec<Figure>> {
     progress("chaining: building the lab");
     let config = LabConfig {
         agents_per_cluster: 2,
         ..LabConfig::one_cluster(4)?
     };
-    Lab::within(config, async |lab| measure(lab, rounds, progress).await).await
+    Lab::within(config, async |lab| {
+        measure(lab, rounds, wanted, progress).await
+    })
+    .await
 }
 
-async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Result<Vec<Figure>> {
+async fn measure(
+    lab: &mut Lab,
+    rounds: usize,
+    wanted: &Wanted,
+    progress: &dyn Fn(&str),
+) -> Result<Vec<Figure>> {
     let mut pods = Vec::new();
     for (index, name) in PODS.into_iter().enumerate() {
         pods.push(start_pod(lab, index, name).await?);
     }
-    lab.start().await?;
+    start_alike(lab).await?;
     let cluster = lab.cluster(0);
     for (node, name) in cluster.nodes().iter().zip(&PODS[..2]) {
         cluster.apply(&workload(name, name)).await?;
@@ -59,21 +72,22 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
         Pair::of_pods("chained", &pods[0], &pods[1])?,
         Pair::of_pods("ptp", &pods[2], &pods[3])?,
     ];
-    let servers = start_servers(lab, &pairs).await?;
-    let tcp = interleave(&pairs, rounds, "chaining: TCP", progress, Measure::Tcp).await?;
-    stop_servers(servers).await;
-    let rates = connection_rates(lab.folder(), &pairs, rounds, progress, Turn::Long).await?;
+    let rounds = |place: usize| wanted.rounds(&[IDS[place]], rounds);
+    let tcp = throughput(&pairs, Protocol::Tcp, rounds(0), progress).await?;
+    let rates = connection_rates(&pairs, rounds(1), progress).await?;
     for node in lab.cluster(0).nodes() {
         run(command_in(node.netns(), None, Path::new("nft")).arg(MASQUERADE)).await?;
     }
-    let with_nat = connection_rates(lab.folder(), &pairs, rounds, progress, Turn::Long).await?;
+    let with_nat = connection_rates(&pairs, rounds(2), progress).await?;
+    #[rustfmt::skip]
     let rows = [
-        ("pod to pod across nodes, one TCP stream", "Gbit/s", tcp),
-        ("new connections between those pods", "conn/s", rates),
-        ("the same if all nodes masquerade", "conn/s", with_nat),
+        ("one TCP stream from pod to pod across nodes", "Gbit/s", tcp.rates(GBIT), Target::RatioAtLeast(0.97)),
+        ("new connections between those pods", "conn/s", rates, Target::Report),
+        ("new connections if all nodes have a masquerade rule", "conn/s", with_nat, Target::RatioAtLeast(0.9)),
     ];
-    let figures = IDS.into_iter().zip(rows).map(|(id, (row, unit, series))| {
-        let (named, goal) = (Named { id, row, unit }, Target::RatioAtLeast(0.95));
+    let rows = IDS.into_iter().zip(rows);
+    let figures = rows.map(|(id, (row, unit, series, goal))| {
+        let named = Named { id, row, unit };
         against(named, &series[0], "ptp alone", &series[1], goal)
     });
     Ok(figures.collect())

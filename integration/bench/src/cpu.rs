@@ -3,23 +3,28 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use nix::sched::{CpuSet, sched_setaffinity};
+use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
 
-/// CPU time of all threads of a process so far, without threads that have ended.
+/// The CPUs of the two ends of measured traffic.
+pub(super) const CLIENT_CPU: usize = 0;
+pub(super) const SERVER_CPU: usize = 1;
+
+/// Keeps the calling thread on one CPU.
+pub(super) fn pin(cpu: usize) -> Result<()> {
+    let mut set = CpuSet::new();
+    set.set(cpu)?;
+    sched_setaffinity(Pid::from_raw(0), &set).with_context(|| format!("CPU {cpu}"))
+}
+
+/// CPU time of all threads of a process so far, to the nanosecond.
 ///
 /// # Errors
 /// When the process is gone.
 pub(super) fn time(process: Pid) -> Result<Duration> {
-    let folder = format!("/proc/{process}/task");
-    let mut total = Duration::ZERO;
-    for thread in std::fs::read_dir(&folder).with_context(|| folder.clone())? {
-        let path = thread?.path().join("schedstat");
-        // A thread may end before its file is read.
-        if let Ok(text) = std::fs::read_to_string(&path) {
-            total += on_cpu(&text).with_context(|| format!("{}: {text:?}", path.display()))?;
-        }
-    }
-    Ok(total)
+    let time = clock_getcpuclockid(process).and_then(|clock| clock.now());
+    Ok(time.with_context(|| format!("process {process}"))?.into())
 }
 
 /// CPU time of the whole machine so far. Packets are handled in softirqs, which belong to no process.
@@ -62,24 +67,9 @@ pub(super) fn status_mib(process: Pid, name: &str) -> Result<f64> {
     Ok(f64::from(kib) / 1024.0)
 }
 
-/// The first number of `schedstat`: time on a CPU, ns (Documentation/scheduler/sched-stats.rst).
-fn on_cpu(schedstat: &str) -> Option<Duration> {
-    let first = schedstat.split_whitespace().next()?;
-    Some(Duration::from_nanos(first.parse().ok()?))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_first_number_is_the_time_on_a_cpu() {
-        assert_eq!(
-            on_cpu("1500000 200 7\n"),
-            Some(Duration::from_micros(1_500))
-        );
-        assert_eq!(on_cpu("\n"), None);
-    }
 
     #[test]
     fn idle_and_stolen_time_are_not_the_machines_work() {

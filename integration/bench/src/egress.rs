@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use super::Turn;
 use super::Wanted;
-use super::lb::connection_rates;
-use super::tunnel::{self, Measure, Pair};
-use clustermesh_integration::compare::{Figure, Named, Series, Target, against, alone};
+use super::pair::{GBIT, Pair, Protocol, connection_rates, throughput};
+use super::paired::{against, few};
+use super::tunnel;
+use clustermesh_integration::compare::{Figure, Named, Series, Target, alone};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::{command_in, run, sh};
 use clustermesh_integration::lab::pod::Pod;
@@ -69,18 +69,12 @@ async fn measure(
     until_used(&pod, home, 1).await?;
     let mut figures = Vec::new();
     if wanted.has("egress-tcp") || wanted.has("egress-rate") {
-        let ours = Pair {
-            name: "ours",
-            client: pod.netns().to_owned(),
-            server: home.router_netns().to_owned(),
-            address: ADDRESSES[0].to_owned(),
-            cgroup: None,
-        };
+        let ours = Pair::new("ours", pod.netns(), home.router_netns(), ADDRESSES[0]);
         let kernel = masqueraded(lab, &ours).await?;
         figures.extend(through(lab, &[ours, kernel], rounds, progress).await?);
     }
     if wanted.has("egress-killed") {
-        let mut gaps = Series::new();
+        let (mut gaps, rounds) = (Series::new(), few(rounds));
         for round in 0..rounds {
             progress(&format!("egress: death {} of {rounds}", round + 1));
             gaps.push(gap_ms(home, &pod).await?);
@@ -164,12 +158,9 @@ async fn through(
     progress: &dyn Fn(&str),
 ) -> Result<Vec<Figure>> {
     forget_closed(lab.cluster(0)).await?;
-    // Both talk to the same one.
-    let servers = tunnel::start_servers(lab, &pairs[..1]).await?;
-    let tcp = tunnel::interleave(pairs, rounds, "egress TCP", progress, Measure::Tcp).await;
-    tunnel::stop_servers(servers).await;
-    let tcp = tcp?;
-    let rates = connection_rates(lab.folder(), pairs, rounds, progress, Turn::Long).await?;
+    let tcp = throughput(pairs, Protocol::Tcp, rounds, progress).await?;
+    let tcp = tcp.rates(GBIT);
+    let rates = connection_rates(pairs, rounds, progress).await?;
     let kernel = "kernel VXLAN and masquerading";
     let named = |id, row, unit| Named { id, row, unit };
     Ok(vec![

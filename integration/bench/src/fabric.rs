@@ -9,6 +9,8 @@ mod packets;
 use anyhow::{Result, ensure};
 use clustermesh_integration::compare::Figure;
 
+use crate::paired::few;
+
 /// Measures the rows in `only` with the others of their groups, or all rows.
 ///
 /// # Errors
@@ -36,13 +38,13 @@ pub async fn run_all(
     let wanted = |ids: &[&str]| only.is_empty() || only.iter().any(|id| ids.contains(&id.as_str()));
     let mut figures = Vec::new();
     if wanted(&bgp::IDS) {
-        figures.extend(bgp::run(rounds, progress).await?);
+        figures.extend(bgp::run(few(rounds), progress).await?);
     }
     if wanted(&cloud::IDS) {
-        figures.extend(cloud::run(rounds, progress).await?);
+        figures.extend(cloud::run(few(rounds), progress).await?);
     }
     if wanted(&l2::IDS) {
-        figures.extend(l2::run(rounds, progress).await?);
+        figures.extend(l2::run(few(rounds), progress).await?);
     }
     if wanted(&packets::IDS) {
         figures.extend(packets::run(rounds, progress).await?);

@@ -13,14 +13,14 @@ use clustermesh_api::hubble::observer::observer_client::ObserverClient;
 use nix::sys::signal::Signal;
 use tonic::transport::{Channel, Endpoint};
 
-use super::tunnel::{Measure, Pair, interleave, start_servers, stop_servers};
+use super::pair::{DATAGRAM_BYTES, GBIT, Pair, Protocol, throughput};
+use super::paired::{against, few};
+use super::policy::pods;
 use super::{Wanted, cpu};
-use clustermesh_integration::compare::{Figure, Named, Series, Target, against, alone};
-use clustermesh_integration::lab::cluster::Cluster;
+use clustermesh_integration::compare::{Figure, Named, Series, Target, alone};
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::{Lab, LabConfig};
-use clustermesh_integration::scenario::{NAMESPACE, workload};
 
 /// Rows of this suite. The last one needs Cilium's programs (`integration/hubble/build.sh`), in the folder that the variable
 /// `HUBBLE_PROGRAMS` names.
@@ -72,7 +72,7 @@ pub async fn run_all(
     if MANY_NODES.iter().any(|id| wanted.has(id)) {
         progress("flows: starting a server and 100 played nodes");
         let measured = Lab::within(LabConfig::one_cluster(0)?, async |lab| {
-            first_answers(lab, rounds, wanted, progress).await
+            first_answers(lab, few(rounds), wanted, progress).await
         });
         figures.extend(measured.await?);
     }
@@ -95,40 +95,22 @@ async fn traffic(
     let (without, without_pods) = pods(lab.cluster(1), "without").await?;
     let mut figures = Vec::new();
     if wanted.has("flows-tcp") || wanted.has("flows-pps") {
-        figures.extend(packets(lab, &[with, without], rounds, progress).await?);
+        figures.extend(packets(&[with, without], rounds, progress).await?);
     }
     if ["flows-cpu", "flows-lost", "flows-bytes"]
         .iter()
         .any(|id| wanted.has(id))
     {
-        figures.extend(agent(lab, &with_pods, rounds, progress).await?);
+        figures.extend(agent(lab, &with_pods, few(rounds), progress).await?);
     }
     drop((with_pods, without_pods));
     Ok(figures)
 }
 
-/// A client and a server on the two nodes of a cluster.
-async fn pods(cluster: &Cluster, name: &'static str) -> Result<(Pair, [Pod; 2])> {
-    let names = ["client", "server"];
-    let manifests: String = names.iter().map(|name| workload(name, name)).collect();
-    cluster.apply(&manifests).await?;
-    let client = cluster.node(0).add_pod(NAMESPACE, names[0]).await?;
-    let server = cluster.node(1).add_pod(NAMESPACE, names[1]).await?;
-    cluster.wait_converged().await?;
-    let pair = Pair::of_pods(name, &client, &server)?;
-    Ok((pair, [client, server]))
-}
-
-async fn packets(
-    lab: &Lab,
-    pairs: &[Pair],
-    rounds: usize,
-    progress: &dyn Fn(&str),
-) -> Result<Vec<Figure>> {
-    let servers = start_servers(lab, pairs).await?;
-    let tcp = interleave(pairs, rounds, "flows: TCP", progress, Measure::Tcp).await?;
-    let pps = interleave(pairs, rounds, "flows: UDP", progress, Measure::Udp64).await?;
-    stop_servers(servers).await;
+async fn packets(pairs: &[Pair], rounds: usize, progress: &dyn Fn(&str)) -> Result<Vec<Figure>> {
+    let tcp = throughput(pairs, Protocol::Tcp, rounds, progress).await?;
+    let udp = throughput(pairs, Protocol::Udp, rounds, progress).await?;
+    let (tcp, pps) = (tcp.rates(GBIT), udp.rates(1e-3 / DATAGRAM_BYTES as f64));
     let rows = [
         (
             "flows-tcp",

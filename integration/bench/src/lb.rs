@@ -13,26 +13,22 @@ use nix::sys::signal::Signal;
 use serde::Deserialize;
 use tokio::process::Command;
 
+use super::cpu::{CLIENT_CPU, SERVER_CPU};
 use super::kube_proxy;
-use super::paired::{against, require_optimised, turns};
+use super::paired::{against, turns};
 use super::services::{BACKEND_PORT, PORT, SERVICES, Services, VIRTUAL_CIDR, client};
 use super::site::{Site, at};
-use super::tunnel::Pair;
-use super::{Turn, Wanted, real_time};
+use super::{Wanted, real_time};
 use clustermesh_integration::compare::{Figure, Named, Series, Target};
+use clustermesh_integration::lab::binaries_folder;
 use clustermesh_integration::lab::host::{command_in, run};
 use clustermesh_integration::lab::process::Process;
 
 /// Rows of this suite.
 pub const IDS: [&str; 5] = ["lb-rate", "lb-p99", "lb-flat", "lb-iptables", "lb-nft"];
 
-/// Lengths of a turn.
-const LONG_MILLIS: &str = "500";
-const SHORT_MILLIS: &str = "150";
-/// CPU of the client.
-const CLIENT_CPU: &str = "0";
-/// CPU of the server.
-const SERVER_CPU: &str = "1";
+/// The length of a turn. Only a client that ends reports its latencies, so each turn starts one.
+const TURN_MILLIS: &str = "150";
 /// Longest that a set of rules may take to load: nft needs half a minute for 60,000 chains.
 const LOAD_SECONDS_MAX: u64 = 300;
 
@@ -46,10 +42,24 @@ pub(super) struct Contender {
 
 impl Contender {
     /// Connects for a while; `folder` is for the server's log.
-    pub(super) async fn connect(&self, folder: &Path, turn: Turn) -> Result<Rate> {
-        let client = (self.netns.as_str(), Some(self.cgroup.as_path()));
-        let rate = connect_for(folder, client.0, client, &self.targets, turn).await;
-        rate.with_context(|| format!("measuring {}", self.name))
+    pub(super) async fn connect(&self, folder: &Path) -> Result<Rate> {
+        let traffic = binaries_folder()?.join("clustermesh-lab-traffic");
+        let mut serve = real_time(&self.netns, None, &traffic);
+        serve.args(["spin-serve", "--cpu", &SERVER_CPU.to_string(), "--listen"]);
+        serve.arg(at(std::net::Ipv4Addr::UNSPECIFIED, BACKEND_PORT));
+        let log = folder.join("server.log");
+        let server = Process::start_ready("the spinning server", &mut serve, &log).await?;
+        let mut connect = real_time(&self.netns, Some(&self.cgroup), &traffic);
+        connect.args(["spin-connect", "--cpu", &CLIENT_CPU.to_string()]);
+        connect.args(["--millis", TURN_MILLIS]);
+        connect.args(
+            self.targets
+                .iter()
+                .flat_map(|target| ["--to", target.as_str()]),
+        );
+        let output = run(&mut connect).await.context(self.name);
+        server.stop(Signal::SIGTERM).await?;
+        serde_json::from_slice(&output?.stdout).context("report of the client")
     }
 }
 
@@ -80,7 +90,6 @@ pub async fn run_all(
     if cpus < 2 {
         bail!("client and server need a CPU each; this machine has {cpus}");
     }
-    require_optimised(&traffic_program()?)?;
     let site = Site::new()?;
     let result = measure(&site, rounds, wanted, progress).await;
     let removed = site.remove().await;
@@ -112,7 +121,7 @@ async fn measure(
         let (contender, rounds_of) = (&contenders[place], &mut taken[place]);
         let name = contender.name;
         progress(&format!("lb: round {} of {rounds}, {name}", round + 1));
-        let rate = contender.connect(site.folder(), Turn::Short).await?;
+        let rate = contender.connect(site.folder()).await?;
         rounds_of.rate.push(rate.per_second);
         rounds_of.p99.push(rate.p99_us);
     }
@@ -277,62 +286,4 @@ async fn load(command: &mut Command) -> Result<()> {
         bail!("{shown} failed ({}): {error}", output.status);
     }
     Ok(())
-}
-
-/// New connections per second of each pair, in interleaved rounds.
-pub(super) async fn connection_rates(
-    folder: &Path,
-    pairs: &[Pair],
-    rounds: usize,
-    progress: &dyn Fn(&str),
-    turn: Turn,
-) -> Result<Vec<Series>> {
-    require_optimised(&traffic_program()?)?;
-    let mut rates = vec![Series::new(); pairs.len()];
-    for (round, place) in turns(rounds, pairs.len()) {
-        let pair = &pairs[place];
-        let client = (pair.client.as_str(), pair.cgroup.as_deref());
-        let target = at(pair.address.parse()?, BACKEND_PORT);
-        let rate = connect_for(folder, &pair.server, client, &[target], turn).await;
-        let rate = rate.context(pair.name)?.per_second;
-        progress(&format!(
-            "connections: round {} of {rounds}, {}: {rate:.0}/s",
-            round + 1,
-            pair.name
-        ));
-        rates[place].push(rate);
-    }
-    Ok(rates)
-}
-
-fn traffic_program() -> Result<PathBuf> {
-    Ok(clustermesh_integration::lab::binaries_folder()?.join("clustermesh-lab-traffic"))
-}
-
-/// Connects from a client, which is a namespace and a cgroup, to a server in another one, by the `targets` in turn.
-pub(super) async fn connect_for(
-    folder: &Path,
-    server: &str,
-    (client, cgroup): (&str, Option<&Path>),
-    targets: &[String],
-    turn: Turn,
-) -> Result<Rate> {
-    let traffic = traffic_program()?;
-    let log = folder.join("server.log");
-    let listen = at(std::net::Ipv4Addr::UNSPECIFIED, BACKEND_PORT);
-    let mut serve = real_time(server, None, &traffic);
-    serve.args(["spin-serve", "--listen", &listen, "--cpu", SERVER_CPU]);
-    let server = Process::start_ready("the spinning server", &mut serve, &log).await?;
-    let mut connect = real_time(client, cgroup, &traffic);
-    connect.args(["spin-connect", "--cpu", CLIENT_CPU]);
-    connect.arg("--millis").arg(match turn {
-        Turn::Long => LONG_MILLIS,
-        Turn::Short => SHORT_MILLIS,
-    });
-    for target in targets {
-        connect.args(["--to", target]);
-    }
-    let output = run(&mut connect).await;
-    server.stop(Signal::SIGTERM).await?;
-    serde_json::from_slice(&output?.stdout).context("report of the client")
 }

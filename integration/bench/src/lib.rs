@@ -10,6 +10,7 @@ pub mod kube;
 mod kube_proxy;
 pub mod lb;
 pub mod mesh;
+mod pair;
 pub mod paired;
 pub mod policy;
 pub mod preload;
@@ -106,30 +107,14 @@ impl Suite {
         }
     }
 
-    /// Its rounds, unless the caller asks for another number.
-    #[must_use]
-    pub const fn rounds(self) -> u16 {
-        match self {
-            Self::Lb | Self::Tunnel | Self::Release => paired::ROUNDS,
-            _ => 7,
-        }
-    }
-
     /// Programs that it needs beside those of the lab, with the package that has each.
     #[must_use]
     pub const fn tools(self) -> &'static [(&'static str, &'static str)] {
         match self {
-            Self::Program | Self::Propagate => &[],
+            Self::Program | Self::Propagate | Self::Tunnel | Self::Policy | Self::Release => &[],
             Self::Lb => &[("iptables-legacy-restore", "iptables"), ("nft", "nftables")],
-            Self::Egress | Self::Chaining => &[
-                ("iperf3", "iperf3"),
-                ("ss", "iproute2"),
-                ("nft", "nftables"),
-            ],
-            Self::Tunnel | Self::Policy | Self::Release => {
-                &[("iperf3", "iperf3"), ("ss", "iproute2")]
-            }
-            Self::Flows => &[("iperf3", "iperf3"), ("ss", "iproute2"), ("curl", "curl")],
+            Self::Egress | Self::Chaining => &[("nft", "nftables")],
+            Self::Flows => &[("curl", "curl")],
         }
     }
 
@@ -145,32 +130,23 @@ impl Suite {
     ) -> Result<Vec<Figure>> {
         let measured = async {
             match self {
-                Self::Program => program::run_all(rounds, progress).await,
+                Self::Program => program::run_all(paired::few(rounds), progress).await,
                 Self::Lb => lb::run_all(rounds, wanted, progress).await,
                 Self::Tunnel => tunnel::run_all(rounds, wanted, progress).await,
-                Self::Propagate => propagate::run_all(rounds, progress).await,
-                Self::Policy => policy::run_all(rounds, progress).await,
+                Self::Propagate => propagate::run_all(paired::few(rounds), progress).await,
+                Self::Policy => policy::run_all(rounds, wanted, progress).await,
                 Self::Egress => egress::run_all(rounds, wanted, progress).await,
                 Self::Flows => flows::run_all(rounds, wanted, progress).await,
                 Self::Release => release::run_all(rounds, wanted, progress).await,
-                Self::Chaining => chaining::run_all(rounds, progress).await,
+                Self::Chaining => chaining::run_all(rounds, wanted, progress).await,
             }
         };
-        let figures = paired::marked_if_busy(measured).await?;
+        let figures = paired::checked(measured).await?;
         Ok(figures
             .into_iter()
             .filter(|figure| wanted.has(&figure.id))
             .collect())
     }
-}
-
-/// The length of one contender's turn.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Turn {
-    /// For a few rounds.
-    Long,
-    /// For [`paired`] rounds. Client and server are pinned to a processor each.
-    Short,
 }
 
 /// A command with real-time priority. Otherwise other work of the machine would be measured, too.
@@ -266,7 +242,7 @@ pub async fn measure(
     figures: impl Future<Output = Result<Vec<Figure>>>,
 ) -> Result<()> {
     let measured = tokio::select! {
-        measured = figures => measured,
+        measured = paired::checked(figures) => measured,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
     };
     // An interrupted run may have left something behind.

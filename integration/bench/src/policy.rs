@@ -12,11 +12,12 @@ use clustermesh_ebpf::Maps;
 use clustermesh_ebpf_abi::{DIRECTION_INGRESS, IDENTITY_ANY, POLICY_PORT_BITS, PolicyKey};
 use serde_json::json;
 
-use super::Turn;
+use super::pair::{GBIT, Pair, Protocol, connection_rates, throughput};
+use super::paired::{against, few};
 use super::propagate::percentile_ms;
-use super::tunnel::{Measure, Pair, interleave, start_servers, stop_servers};
-use super::{cpu, lb};
-use clustermesh_integration::compare::{Figure, Named, Series, Target, against, alone};
+use super::tunnel::start_alike;
+use super::{Wanted, cpu};
+use clustermesh_integration::compare::{Figure, Named, Series, Target, alone};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::{Lab, LabConfig};
@@ -54,16 +55,25 @@ const CHANGE_MS_MAX: f64 = 100.0;
 ///
 /// # Errors
 /// When the lab does not start, a measurement fails, or a change does not arrive.
-pub async fn run_all(rounds: usize, progress: &dyn Fn(&str)) -> Result<Vec<Figure>> {
+pub async fn run_all(
+    rounds: usize,
+    wanted: &Wanted,
+    progress: &dyn Fn(&str),
+) -> Result<Vec<Figure>> {
     Lab::within(LabConfig::two_by_two()?, async |lab| {
-        measure(lab, rounds, progress).await
+        measure(lab, rounds, wanted, progress).await
     })
     .await
 }
 
-async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Result<Vec<Figure>> {
+async fn measure(
+    lab: &mut Lab,
+    rounds: usize,
+    wanted: &Wanted,
+    progress: &dyn Fn(&str),
+) -> Result<Vec<Figure>> {
     progress("policy: starting two clusters of two nodes");
-    lab.start().await?;
+    start_alike(lab).await?;
     let (with, with_pods) = pods(lab.cluster(0), "with policies").await?;
     let (without, without_pods) = pods(lab.cluster(1), "without policies").await?;
     progress("policy: writing 10,000 workloads and 1,000 policies");
@@ -73,10 +83,11 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
     }
 
     let pairs = [with, without];
-    let servers = start_servers(lab, &pairs).await?;
-    let tcp = interleave(&pairs, rounds, "policy: TCP", progress, Measure::Tcp).await?;
-    stop_servers(servers).await;
-    let rate = lb::connection_rates(lab.folder(), &pairs, rounds, progress, Turn::Long).await?;
+    let rounds_of = |ids: &[&str]| wanted.rounds(ids, rounds);
+    let tcp = throughput(&pairs, Protocol::Tcp, rounds_of(&IDS[..1]), progress).await?;
+    let tcp = tcp.rates(GBIT);
+    let rate = connection_rates(&pairs, rounds_of(&IDS[1..2]), progress).await?;
+    let rounds = few(rounds_of(&IDS[2..]));
     let [mut change, mut selected, mut free, mut rss] = [(); 4].map(|()| Series::new());
     for round in 1..=rounds {
         progress(&format!("policy: round {round} of {rounds}, changes"));
@@ -94,13 +105,13 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
         against(
             named(
                 "policy-tcp",
-                "pod to pod over the tunnel, TCP, one stream, 1,000 policies for both pods",
+                "one TCP stream between two nodes, 1,000 policies for its pods",
                 "Gbit/s",
             ),
             &tcp[0],
             "no policies",
             &tcp[1],
-            Target::RatioAtLeast(0.97),
+            Target::RatioAtLeast(0.98),
         ),
         against(
             named(
@@ -111,7 +122,7 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
             &rate[0],
             "no policies",
             &rate[1],
-            Target::RatioAtLeast(0.97),
+            Target::RatioAtLeast(0.98),
         ),
         alone(
             named(
@@ -155,6 +166,7 @@ pub(super) async fn pods(cluster: &Cluster, name: &'static str) -> Result<(Pair,
     for pod in [&client, &server] {
         widen_accept_queue(pod).await?;
     }
+    cluster.wait_converged().await?;
     let pair = Pair::of_pods(name, &client, &server)?;
     Ok((pair, [client, server]))
 }
@@ -200,7 +212,7 @@ async fn load(cluster: &Cluster) -> Result<()> {
 }
 
 /// A policy for what enters the server, or leaves the client. `SIDE` in its rule is the field for the other side.
-fn policy(name: &str, is_for_server: bool, rule: &str) -> String {
+pub(super) fn policy(name: &str, is_for_server: bool, rule: &str) -> String {
     let (app, kind, list, side) = if is_for_server {
         ("server", "Ingress", "ingress", "from")
     } else {

@@ -22,7 +22,8 @@ use clustermesh_node_core::{EncryptionSettings, IPCACHE_WANTED_MAX, Model, Setti
 
 use super::services::{BACKEND_PORT, BACKENDS, Entries, PORT, SERVICES, Services};
 use super::site::Site;
-use clustermesh_integration::compare::{Figure, Named, Target, against, alone};
+use crate::paired::against;
+use clustermesh_integration::compare::{Figure, Named, Target, alone};
 use clustermesh_integration::traffic::percentile;
 
 /// Rows of this suite.

@@ -7,17 +7,18 @@ mod references;
 mod scene;
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use clustermesh_integration::compare::{self, Figure, Named, Series, Target, alone};
+use clustermesh_integration::compare::{Figure, Named, Series, Target, alone};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use nix::sys::signal::Signal;
+use nix::unistd::Pid;
 
 use super::cpu;
-use super::paired::{LIKE_ITSELF, against, marked_if_busy, require_optimised, turns};
-use load::{Load, Protocol, ROUND_SECONDS};
+use super::paired::{LIKE_ITSELF, Rounds, Sample, against, require_optimised};
+use load::{Load, Protocol};
 use references::Reference;
 use scene::{FOUR_BACKENDS_PORT, Scene, Side, UNPROXIED_PORT, start_proxy};
 
@@ -39,8 +40,12 @@ const IDS: [&str; 15] = [
     "release-connect",
     mtls::ID,
 ];
+/// The turns of each contender in a round.
+const PASSES: usize = 8;
 const ROUTES: usize = 5_000;
 const OUTLIER_SECONDS: u64 = 10;
+/// The time in which an agent shows what it takes without requests.
+const IDLE_TIME: Duration = Duration::from_secs(3);
 
 /// The programs that take part, beside those of the lab.
 #[derive(Debug, clap::Args)]
@@ -83,13 +88,12 @@ struct Contender<'a> {
 }
 
 /// A contender's values, one a round.
-#[derive(Clone, Default)]
 struct Samples {
     request_micros: Series,
     resident_mib: Series,
     per_second: Series,
     agent_micros: Series,
-    lost_percent: Series,
+    lost_percent: f64,
 }
 
 /// Measures the rows that are named, or all.
@@ -118,7 +122,7 @@ pub async fn run_all(
         only,
         progress,
     };
-    marked_if_busy(measure(&run, programs)).await
+    measure(&run, programs).await
 }
 
 async fn measure(run: &Run<'_>, programs: &Programs) -> Result<Vec<Figure>> {
@@ -213,15 +217,18 @@ impl Run<'_> {
         let samples = self.interleave(scene, &contenders).await?;
         let (ours, mut figures) = (&samples[0], Vec::new());
         for ((reference, running), theirs) in started.into_iter().zip(&samples[1..]) {
-            let goal = match (reference, protocol) {
-                (Reference::Haproxy, Protocol::Http1) => 1.3,
-                (Reference::Haproxy, Protocol::H2c) => 1.5,
-                (Reference::Haproxy, Protocol::Tls) => 1.0,
-                (Reference::Traefik | Reference::Envoy, _) => 0.4,
+            let goal = match reference {
+                Reference::Haproxy => 0.95,
+                Reference::Traefik | Reference::Envoy => 0.4,
+            };
+            let row = match protocol {
+                Protocol::Http1 => "processor time for an HTTP/1.1 request under an HTTP rule",
+                Protocol::H2c => "processor time for an HTTP/2 request under an HTTP rule",
+                Protocol::Tls => "processor time for an HTTPS request to a gateway",
             };
             let id = speed_id(protocol, reference);
             figures.push(against(
-                named(&id, "the proxy's processor time for a request", "µs"),
+                named(&id, row, "µs"),
                 &ours.request_micros,
                 reference.name(),
                 &theirs.request_micros,
@@ -277,7 +284,7 @@ impl Run<'_> {
         let ours = percent(Load::orders(Protocol::Http1, &side.gateway)).await?;
         haproxy.stop().await?;
         let row = "errors with one backend of four that answers with status 500";
-        Ok(Some(compare::against(
+        Ok(Some(against(
             named("routes-outlier", row, "%"),
             &ours,
             "HAProxy's round robin",
@@ -382,18 +389,74 @@ impl Run<'_> {
         scene: &Scene<'_>,
         contenders: &[Contender<'_>],
     ) -> Result<Vec<Samples>> {
+        let (mut reported, mut loads, mut meters) = (Vec::new(), Vec::new(), Vec::new());
         for contender in contenders {
             let ready = contender.load.warm_up(contender.side).await;
             ready.map_err(|error| error.context(contender.process.log_tail()))?;
-            scene.reported(contender.side).await?;
         }
-        let mut samples = vec![Samples::default(); contenders.len()];
-        for (round, place) in turns(self.rounds, contenders.len()) {
-            let (contender, rounds) = (&contenders[place], self.rounds);
-            let (name, protocol) = (contender.name, contender.load.protocol);
-            let number = round + 1;
-            (self.progress)(&format!("{protocol:?}: round {number} of {rounds}, {name}"));
-            contender.measure(scene, &mut samples[place]).await?;
+        for contender in contenders {
+            reported.push(scene.reported(contender.side).await?);
+        }
+        let agent = scene.node(contenders[0].side).agent()?.pid();
+        let before = cpu::time(agent)?;
+        tokio::time::sleep(IDLE_TIME).await;
+        let idle = (cpu::time(agent)? - before).div_duration_f64(IDLE_TIME);
+        let mut answered = Vec::new();
+        for contender in contenders {
+            let load = contender.load.begin(contender.side)?;
+            // The program needs some turns to start and to connect.
+            let mut work = 0.0_f64;
+            for _ in 0..PASSES {
+                work += load.turn(contender.side).await?.work;
+            }
+            answered.push(work);
+            loads.push(load);
+            meters.push([
+                Meter::new(contender.process.pid(), 0.0)?,
+                Meter::new(agent, idle)?,
+            ]);
+        }
+        let mut taken = Rounds::new(contenders.len());
+        let mut resident = vec![Series::new(); contenders.len()];
+        for round in 1..=self.rounds {
+            let (protocol, rounds) = (contenders[0].load.protocol, self.rounds);
+            (self.progress)(&format!("{protocol:?}: round {round} of {rounds}"));
+            let turn = async |place: usize| {
+                let sample = loads[place].turn(contenders[place].side).await?;
+                answered[place] += sample.work;
+                Ok(Sample {
+                    processor: meters[place][0].take()?,
+                    agent: meters[place][1].take()?,
+                    ..sample
+                })
+            };
+            taken.add(PASSES, turn).await?;
+            for (series, contender) in resident.iter_mut().zip(contenders) {
+                series.push(cpu::resident_mib(contender.process.pid())?);
+            }
+        }
+        let mut samples = Vec::new();
+        for (place, contender) in contenders.iter().enumerate() {
+            let (before, now) = (&reported[place], scene.reported(contender.side).await?);
+            let counted = (now.requests - before.requests) / answered[place];
+            let lost = (now.lost_flows - before.lost_flows) / 2.0 / answered[place];
+            // An agent that misses requests must not look faster for it.
+            let agent = |sum: &Sample| 1e6 * sum.agent / sum.work / counted.min(1.0);
+            samples.push(Samples {
+                request_micros: taken.costs(1e6).swap_remove(place),
+                resident_mib: resident[place].clone(),
+                per_second: taken.rates(1.0).swap_remove(place),
+                agent_micros: taken.series(agent).swap_remove(place),
+                lost_percent: 100.0 * (1.0 - counted + lost).max(0.0),
+            });
+        }
+        for (contender, load) in contenders.iter().zip(loads) {
+            // h2load reports nothing when it is interrupted, so a new run looks for failures.
+            let counts = match contender.load.protocol {
+                Protocol::H2c => contender.load.run(contender.side, 1).await?,
+                Protocol::Http1 | Protocol::Tls => load.finish().await?,
+            };
+            ensure!(counts.failed == 0.0, "{}: {counts:?}", contender.name);
         }
         Ok(samples)
     }
@@ -416,41 +479,38 @@ fn overhead(ours: &Samples, haproxy: &Samples) -> [Figure; 3] {
             &ours.agent_micros,
             "the proxy's own",
             &ours.request_micros,
-            Target::Report,
+            Target::RatioAtMost(0.1),
         ),
         alone(
             named("proxy-lost", lost, "%"),
-            &ours.lost_percent,
+            &[ours.lost_percent],
             Target::Report,
         ),
     ]
 }
 
-impl Contender<'_> {
-    async fn measure(&self, scene: &Scene<'_>, samples: &mut Samples) -> Result<()> {
-        let (pid, agent) = (self.process.pid(), scene.node(self.side).agent()?.pid());
-        let reported_before = scene.counters(self.side).await?;
-        let before = (cpu::time(pid)?, cpu::time(agent)?);
-        let resident = async {
-            tokio::time::sleep(Duration::from_secs(ROUND_SECONDS) / 2).await;
-            cpu::resident_mib(pid)
-        };
-        let (counts, resident) =
-            tokio::try_join!(self.load.run(self.side, ROUND_SECONDS), resident)?;
-        ensure!(counts.failed == 0.0, "{}: {counts:?}", self.name);
-        let reported = scene.reported(self.side).await?;
-        let micros =
-            |pid, before: Duration| anyhow::Ok((cpu::time(pid)? - before).as_secs_f64() * 1e6);
-        let counted = reported.requests - reported_before.requests;
-        let recorded = counted - (reported.lost_flows - reported_before.lost_flows) / 2.0;
-        let lost = (1.0 - recorded / counts.answered).max(0.0);
-        let request_micros = micros(pid, before.0)? / counts.answered;
-        let agent_micros = micros(agent, before.1)? / counted.max(1.0);
-        samples.request_micros.push(request_micros);
-        samples.agent_micros.push(agent_micros);
-        samples.lost_percent.push(100.0 * lost);
-        samples.resident_mib.push(resident);
-        samples.per_second.push(counts.per_second);
-        Ok(())
+/// The processor time of a process from the end of one of its turns to the end of the next, so that deferred work counts.
+struct Meter {
+    process: Pid,
+    /// The share of a processor that does not count, because the process takes it without load too.
+    idle: f64,
+    last: (Instant, Duration),
+}
+
+impl Meter {
+    fn new(process: Pid, idle: f64) -> Result<Self> {
+        let last = (Instant::now(), cpu::time(process)?);
+        Ok(Self {
+            process,
+            idle,
+            last,
+        })
+    }
+
+    /// Returns the seconds since the last call.
+    fn take(&mut self) -> Result<f64> {
+        let now = (Instant::now(), cpu::time(self.process)?);
+        let (then, used) = std::mem::replace(&mut self.last, now);
+        Ok((now.1 - used).as_secs_f64() - self.idle * (now.0 - then).as_secs_f64())
     }
 }

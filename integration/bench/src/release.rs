@@ -1,15 +1,14 @@
 //! Compares healthy connections with those of the last release. Each build has a cluster with default settings.
 //!
-//! The release's agents are a debug build. Its eBPF programs are optimised, and the measured programs have real-time priority.
+//! The release's agents are a debug build. Its eBPF programs are optimised, and its agents record no flows.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
-use super::lb::connection_rates;
+use super::Wanted;
+use super::pair::{DATAGRAM_BYTES, GBIT, Pair, Protocol, connection_rates, throughput};
 use super::paired::{LIKE_ITSELF, against};
 use super::policy::pods;
 use super::services::BACKEND_PORT;
-use super::tunnel::{Measure, Pair, start_servers, stop_servers, with_costs};
-use super::{Turn, Wanted};
 use clustermesh_integration::compare::{Figure, Named, Target};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::pod::Pod;
@@ -43,33 +42,38 @@ pub async fn run_all(
     progress: &dyn Fn(&str),
 ) -> Result<Vec<Figure>> {
     progress("release: building the labs");
-    let programs = tempfile::tempdir()?;
-    older::lab_programs(older::RELEASES[0], programs.path()).await?;
-    let released = LabConfig {
-        binaries: programs.path().to_owned(),
-        ..LabConfig::one_cluster(2)?
+    let (programs, ours) = (tempfile::tempdir()?, LabConfig::one_cluster(2)?);
+    let mut configs = vec![ours.clone(), ours.clone()];
+    if IDS[..IDS.len() / 2].iter().any(|id| wanted.has(id)) {
+        older::lab_programs(older::RELEASES[0], programs.path()).await?;
+        let binaries = programs.path().to_owned();
+        configs.push(LabConfig { binaries, ..ours });
+    }
+    let mut labs = Vec::new();
+    let measured = async {
+        for config in configs {
+            labs.push(Lab::build(config).await?);
+        }
+        measure(&mut labs, rounds, wanted, progress).await
     };
-    Lab::within(LabConfig::one_cluster(2)?, async |ours| {
-        Lab::within(released, async |released| {
-            Lab::within(LabConfig::one_cluster(2)?, async |twin| {
-                measure([ours, released, twin], rounds, wanted, progress).await
-            })
-            .await
-        })
-        .await
-    })
-    .await
+    let (measured, mut failures) = (measured.await, Vec::new());
+    for lab in labs {
+        failures.extend(lab.remove().await);
+    }
+    let figures = measured?;
+    ensure!(failures.is_empty(), "clean-up: {}", failures.join("; "));
+    Ok(figures)
 }
 
 async fn measure(
-    mut labs: [&mut Lab; 3],
+    labs: &mut [Lab],
     rounds: usize,
     wanted: &Wanted,
     progress: &dyn Fn(&str),
 ) -> Result<Vec<Figure>> {
     let [mut direct, mut local, mut remote] = [(); 3].map(|()| Vec::new());
     let mut checked = Vec::new();
-    for (lab, name) in labs.iter_mut().zip(["ours", "release", "twin"]) {
+    for (lab, name) in labs.iter_mut().zip(["ours", "twin", "release"]) {
         lab.start().await?;
         let (pair, [client, server]) = pods(lab.cluster(0), name).await?;
         direct.push(pair);
@@ -77,25 +81,21 @@ async fn measure(
             let (address, process) = serve(lab.cluster(0), &client, backend).await?;
             pairs.push(Pair {
                 address,
-                cgroup: Some(client.cgroup().to_owned()),
                 ..Pair::of_pods(name, &client, backend)?
             });
             checked.push(process);
         }
     }
-    let servers = start_servers(labs[0], &direct).await?;
     let rounds = |place| wanted.rounds(&ids(place), rounds);
-    let turn = Turn::Short;
-    let (tcp, _) = with_costs(&direct, rounds(0), "TCP", progress, Measure::Tcp, turn).await?;
-    let (_, udp) = with_costs(&direct, rounds(1), "UDP", progress, Measure::Udp64, turn).await?;
-    stop_servers(servers).await;
-    let local = connection_rates(labs[0].folder(), &local, rounds(2), progress, turn).await?;
-    let remote = connection_rates(labs[0].folder(), &remote, rounds(3), progress, turn).await?;
-    stop_servers(checked).await;
+    let tcp = throughput(&direct, Protocol::Tcp, rounds(0), progress).await?;
+    let udp = throughput(&direct, Protocol::Udp, rounds(1), progress).await?;
+    let (tcp, udp) = (tcp.rates(GBIT), udp.costs(1e9 * DATAGRAM_BYTES as f64));
+    let local = connection_rates(&local, rounds(2), progress).await?;
+    let remote = connection_rates(&remote, rounds(3), progress).await?;
     let no_slower = Target::RatioAtLeast(0.98);
     let rows = [
         (
-            "pod to pod over the tunnel, TCP, one stream",
+            "one TCP stream through the tunnel",
             "Gbit/s",
             tcp,
             no_slower,
@@ -113,7 +113,7 @@ async fn measure(
             no_slower,
         ),
         (
-            "the same with a backend on another node",
+            "connections to a VIP whose backend is on another node",
             "conn/s",
             remote,
             no_slower,
@@ -122,16 +122,10 @@ async fn measure(
     let mut figures = Vec::new();
     for (place, (row, unit, series, target)) in rows.into_iter().enumerate() {
         let [released, itself] = ids(place).map(|id| Named { id, row, unit });
-        figures.extend([
-            against(released, &series[0], older::RELEASES[0], &series[1], target),
-            against(
-                itself,
-                &series[0],
-                "the same build",
-                &series[2],
-                LIKE_ITSELF,
-            ),
-        ]);
+        let (ours, twin) = (&series[0], &series[1]);
+        figures.push(against(itself, ours, "the same build", twin, LIKE_ITSELF));
+        let older = |theirs| against(released, ours, older::RELEASES[0], theirs, target);
+        figures.extend(series.get(2).map(Vec::as_slice).map(older));
     }
     Ok(figures)
 }

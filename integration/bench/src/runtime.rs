@@ -10,7 +10,7 @@ use clustermesh_api::runtime::{EncodedEvent, FindClientsRequest};
 use clustermesh_api::tetragon::fine_guidance_sensors_client::FineGuidanceSensorsClient;
 use clustermesh_api::tetragon::{GetEventsRequest, ListTracingPoliciesRequest};
 use clustermesh_client::local;
-use clustermesh_integration::compare::{Figure, Named, Series, Target, against, alone};
+use clustermesh_integration::compare::{Figure, Named, Series, Target, alone};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
@@ -22,6 +22,7 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use crate::cpu;
+use crate::paired::against;
 
 /// Execs of one measurement. Their records fit into the ring buffer.
 const EXECS: u32 = 1_000;

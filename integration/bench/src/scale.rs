@@ -14,7 +14,7 @@ use anyhow::{Context, Result, ensure};
 use clustermesh_api::etcd::rpc::{PutRequest, RequestOp, TxnRequest, request_op::Request};
 use clustermesh_ebpf::Maps;
 use clustermesh_ebpf_abi::BackendKey;
-use clustermesh_integration::compare::{Figure, Named, Target, against, alone};
+use clustermesh_integration::compare::{Figure, Named, Target, alone};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::{ip_batch, netns_path, sh};
 use clustermesh_integration::lab::pod::Pod;
@@ -32,6 +32,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::cpu;
+use crate::paired::against;
 use nodes::{Record, Synthetic};
 
 const PEERS: u32 = 29;

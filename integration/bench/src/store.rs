@@ -1,7 +1,7 @@
 //! The store against etcd: the same load on a group of each in turn, both behind mutual TLS, both durable.
 //!
 //! The load generator shares the machine with the servers. Every round starts a fresh group of each contender, the one
-//! after the other, in an order that changes from round to round.
+//! after the other, in an order that changes from round to round. For the rows of puts they run at once, and take short turns.
 
 mod gap;
 mod history;
@@ -9,6 +9,7 @@ mod lease;
 pub(crate) mod load;
 mod loaded;
 mod million;
+mod puts;
 mod rows;
 mod stall;
 pub(crate) mod usage;
@@ -21,7 +22,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
 
-use clustermesh_integration::compare::{Figure, Named, Series, against, median};
+use crate::paired::{against, checked};
+use clustermesh_integration::compare::{Figure, Named, Series, median};
 use clustermesh_integration::judges::group::{Group, Kind, Settings};
 use clustermesh_integration::judges::programs::{ETCD_VERSION, Programs};
 use load::Load;
@@ -78,6 +80,29 @@ struct Contender {
     programs: Programs,
 }
 
+impl Contender {
+    /// An empty folder for its data.
+    fn folder(&self, part: Part, options: &Options) -> Result<PathBuf> {
+        let folder = match part {
+            Part::GapsInMemory => &options.folder_in_memory,
+            _ => &options.folder,
+        };
+        let folder = folder.join(self.name.replace(' ', "-"));
+        remove(&folder)?;
+        Ok(folder)
+    }
+
+    async fn start(&self, part: Part, options: &Options) -> Result<Group> {
+        let settings = Settings {
+            replicas: options.replicas,
+            durable: true,
+            snapshot_log_bytes: None,
+        };
+        let folder = self.folder(part, options)?;
+        Group::start(self.kind, settings, &self.programs, &folder).await
+    }
+}
+
 /// All contenders, ours first.
 fn contenders(programs: &Programs, ours_alone: bool) -> Result<Vec<Contender>> {
     let mut contenders = vec![Contender {
@@ -113,6 +138,14 @@ pub async fn run_all(
     programs: &Programs,
     progress: &dyn Fn(&str),
 ) -> Result<Vec<Figure>> {
+    checked(measure_all(options, programs, progress)).await
+}
+
+async fn measure_all(
+    options: &Options,
+    programs: &Programs,
+    progress: &dyn Fn(&str),
+) -> Result<Vec<Figure>> {
     for id in &options.only {
         anyhow::ensure!(ROWS.iter().any(|row| row.id == id), "no row is named {id}");
     }
@@ -123,6 +156,18 @@ pub async fn run_all(
             .into_iter()
             .filter(|part| options.wants_part(*part))
         {
+            if let Part::Put(clients) = part {
+                progress(&format!("round {}, puts of {clients} clients", round + 1));
+                let mut groups = Vec::new();
+                for contender in &contenders {
+                    groups.push(contender.start(part, options).await?);
+                }
+                puts::measure(&groups, clients, options.time, &mut measured).await?;
+                for group in &mut groups {
+                    group.kill().await?;
+                }
+                continue;
+            }
             for turn in 0..contenders.len() {
                 let place = (turn + round) % contenders.len();
                 let contender = &contenders[place];
@@ -193,23 +238,12 @@ async fn measure(
     part: Part,
     options: &Options,
 ) -> Result<Vec<(&'static str, f64)>> {
-    let folder = match part {
-        Part::GapsInMemory => &options.folder_in_memory,
-        _ => &options.folder,
-    };
-    let folder = folder.join(contender.name.replace(' ', "-"));
-    remove(&folder)?;
-    let settings = Settings {
-        replicas: options.replicas,
-        durable: true,
-        snapshot_log_bytes: None,
-    };
-    let programs = &contender.programs;
+    let (programs, folder) = (&contender.programs, contender.folder(part, options)?);
     let values = match part {
         Part::HistoryCost => history::cost(options, programs, &folder).await?,
         Part::HistoryMillion => history::million(options, programs, &folder).await?,
         _ => {
-            let mut group = Group::start(contender.kind, settings, programs, &folder).await?;
+            let mut group = contender.start(part, options).await?;
             let values = measure_part(&mut group, part, options, programs).await?;
             for member in 0..group.members().len() {
                 group.stop(member, Signal::SIGTERM).await?;
@@ -229,21 +263,6 @@ async fn measure_part(
 ) -> Result<Vec<(&'static str, f64)>> {
     let time = options.time;
     match part {
-        Part::Put(clients) => {
-            let before = usage::cpu_seconds(group)?;
-            let load = load::puts(group, clients, time).await?;
-            let cpu = usage::cpu_seconds(group)? - before;
-            let (rate, latency) = match clients {
-                1 => ("put-1", "put-1-p99"),
-                64 => ("put-64", "put-64-p99"),
-                _ => ("put-256", "put-256-p99"),
-            };
-            let mut rows = rows_of(rate, latency, &load);
-            if clients == 64 {
-                rows.push(("put-64-cpu", cpu_per_thousand(cpu, &load)));
-            }
-            Ok(rows)
-        }
         Part::Get { serializable } => {
             load::fill(group, KEYS).await?;
             let before = usage::cpu_seconds(group)?;
@@ -261,7 +280,9 @@ async fn measure_part(
         Part::Lease => lease::measure(group).await,
         Part::Gaps => gap::measure(group, &options.folder).await,
         Part::GapsInMemory => gap::measure_in_memory(group).await,
-        Part::HistoryCost | Part::HistoryMillion => anyhow::bail!("{part:?} starts its own groups"),
+        Part::Put(_) | Part::HistoryCost | Part::HistoryMillion => {
+            anyhow::bail!("{part:?} starts its own groups")
+        }
         Part::Million => million::measure(group, options.many_keys).await,
         Part::Loaded => loaded::measure(group, options.many_keys, time).await,
     }

@@ -1,17 +1,16 @@
 //! Pod to pod across nodes: our tunnel and direct routing against the kernel's VXLAN and plain routing.
 
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::path::Path;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use super::paired::{against, turns};
-use super::{Turn, Wanted, cpu, real_time};
-use clustermesh_integration::compare::{Figure, Named, Series, Target};
+use super::Wanted;
+use super::pair::{DATAGRAM_BYTES, GBIT, Pair, Protocol, throughput};
+use super::paired::against;
+use super::policy::pods;
+use clustermesh_integration::compare::{Figure, Named, Target};
 use clustermesh_integration::lab::host::{command_in, ip_batch, run, sh};
-use clustermesh_integration::lab::pod::Pod;
-use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig, RoutingMode};
 
 /// Rows of this suite.
@@ -25,40 +24,19 @@ pub const IDS: [&str; 7] = [
     "direct-tcp",
 ];
 
-/// Seconds of a long turn.
-const LONG_SECONDS: &str = "3";
-/// iperf3 counts only whole seconds, so a short turn has a size: bytes of TCP, or packets of UDP.
-const SHORT_BYTES: &str = "384M";
-const SHORT_PACKETS: &str = "20000";
 /// Entries that the ipcache holds beside the two pods.
 const IPCACHE_ENTRIES: u32 = 200_000;
 /// Largest packet of every contender's pods, so that all carry the same segments.
 const POD_MTU: u32 = 1_450;
-/// Port of the measuring server.
-const PORT: &str = "5201";
+/// The payload of such a segment, after the headers of IPv4 and of TCP with timestamps.
+const SEGMENT_BYTES: f64 = 1_398.0;
 
-/// Two namespaces that one contender connects.
-pub(super) struct Pair {
-    pub(super) name: &'static str,
-    pub(super) client: String,
-    pub(super) server: String,
-    /// Of the server.
-    pub(super) address: String,
-    /// Of a client that connects to a VIP.
-    pub(super) cgroup: Option<PathBuf>,
-}
-
-impl Pair {
-    /// Two pods of ours.
-    pub(super) fn of_pods(name: &'static str, client: &Pod, server: &Pod) -> Result<Self> {
-        Ok(Self {
-            name,
-            client: client.netns().to_owned(),
-            server: server.netns().to_owned(),
-            address: server.address(false)?.to_owned(),
-            cgroup: None,
-        })
-    }
+/// A machine that the kernel alone connects to another one.
+pub(super) struct End {
+    pub netns: String,
+    /// Its address on the device that leads to the other one.
+    pub address: String,
+    pub device: String,
 }
 
 /// Measures every row of the tunnel.
@@ -74,17 +52,13 @@ pub async fn run_all(
     let (direct, tunnel): (Vec<&str>, Vec<&str>) = IDS.iter().partition(|id| **id == "direct-tcp");
     if tunnel.iter().any(|id| wanted.has(id)) {
         progress("tunnel: building the lab");
-        Lab::within(config(RoutingMode::Tunnel)?, async |lab| {
-            tunnel_rows(lab, rounds, wanted, progress, &mut figures).await
-        })
-        .await?;
+        let rows = async |lab: &mut Lab| tunnel_rows(lab, rounds, wanted, progress).await;
+        figures.extend(Lab::within(config(RoutingMode::Tunnel)?, rows).await?);
     }
     if direct.iter().any(|id| wanted.has(id)) {
         progress("direct routing: building the lab");
-        Lab::within(config(RoutingMode::Direct)?, async |lab| {
-            direct_row(lab, rounds, progress, &mut figures).await
-        })
-        .await?;
+        let row = async |lab: &mut Lab| direct_row(lab, rounds, progress).await;
+        figures.push(Lab::within(config(RoutingMode::Direct)?, row).await?);
     }
     Ok(figures)
 }
@@ -97,224 +71,134 @@ fn config(routing_mode: RoutingMode) -> Result<LabConfig> {
     })
 }
 
+/// Starts a lab as on Kubernetes, where agents record flows by default.
+///
+/// The lab's nodes differ in their reverse path checks. Those cost time, so here all get the same.
+pub(super) async fn start_alike(lab: &mut Lab) -> Result<()> {
+    for cluster in 0..lab.clusters().len() {
+        for index in 0..lab.cluster(cluster).nodes().len() {
+            let node = lab.cluster_mut(cluster).node_mut(index);
+            node.edit_config(|text| format!("{text}\n[hubble]\nenabled = true\n"));
+            sysctl(node.netns(), "net.ipv4.conf.all.rp_filter=2").await?;
+        }
+    }
+    lab.start().await
+}
+
+async fn sysctl(netns: &str, setting: &str) -> Result<()> {
+    let mut command = command_in(netns, None, Path::new("sysctl"));
+    run(command.args(["-qw", setting])).await.map(drop)
+}
+
+/// Starts the lab, with two pods on the two nodes that have agents.
+async fn our_pair(lab: &mut Lab) -> Result<Pair> {
+    start_alike(lab).await?;
+    let (pair, _) = pods(lab.cluster(0), "ours").await?;
+    for node in &lab.cluster(0).nodes()[..2] {
+        super::preload::ipcache(&node.bpffs(), IPCACHE_ENTRIES)?;
+    }
+    Ok(pair)
+}
+
 async fn tunnel_rows(
     lab: &mut Lab,
     rounds: usize,
     wanted: &Wanted,
     progress: &dyn Fn(&str),
-    figures: &mut Vec<Figure>,
-) -> Result<()> {
-    lab.start().await?;
-    let (pods, ours) = our_pods(lab).await?;
-    for node in &lab.cluster(0).nodes()[..2] {
-        super::preload::ipcache(&node.bpffs(), IPCACHE_ENTRIES)?;
-    }
-    let vxlan = bare_pair(lab, "vxlan").await?;
-    let plain = bare_pair(lab, "plain").await?;
-    let pairs = [ours, vxlan, plain];
-    let servers = start_servers(lab, &pairs).await?;
-
-    let take = async |count: usize, ids: &[&str], measure: Measure| {
+) -> Result<Vec<Figure>> {
+    let pairs = [
+        our_pair(lab).await?,
+        bare_pair(lab, "vxlan").await?,
+        bare_pair(lab, "plain").await?,
+    ];
+    let take = async |count: usize, ids: &[&str], protocol| {
         let rounds = wanted.rounds(ids, rounds);
-        with_costs(
-            &pairs[..count],
-            rounds,
-            ids[0],
-            progress,
-            measure,
-            Turn::Short,
-        )
-        .await
+        throughput(&pairs[..count], protocol, rounds, progress).await
     };
     let of_tcp = ["tunnel-tcp", "tunnel-tcp-cpu", "tunnel-plain"];
-    let (tcp, tcp_cpu) = take(3, &of_tcp, Measure::Tcp).await?;
-    let (pps, pps_cpu) = take(2, &["tunnel-pps", "tunnel-pps-cpu"], Measure::Udp64).await?;
+    let tcp = take(3, &of_tcp, Protocol::Tcp).await?;
+    let udp = take(2, &["tunnel-pps", "tunnel-pps-cpu"], Protocol::Udp).await?;
     no_offload(lab).await?;
-    let (slow, _) = take(2, &["tunnel-nooffload"], Measure::Tcp).await?;
-    let named = |id, row, unit| Named { id, row, unit };
-    let kernel = "kernel VXLAN, static";
-    figures.push(against(
-        named(
-            "tunnel-tcp",
-            "pod to pod over the tunnel, TCP, one stream, 200,000 ipcache entries",
-            "Gbit/s",
-        ),
-        &tcp[0],
-        kernel,
-        &tcp[1],
-        Target::RatioAtLeast(1.2),
-    ));
-    figures.push(against(
-        named("tunnel-pps", "the same, UDP 64 B", "kpps"),
-        &pps[0],
-        kernel,
-        &pps[1],
-        Target::RatioAtLeast(1.35),
-    ));
-    figures.push(against(
-        named(
-            "tunnel-plain",
-            "the same TCP against plain routing",
-            "Gbit/s",
-        ),
-        &tcp[0],
-        "plain kernel routing",
-        &tcp[2],
-        Target::RatioAtLeast(1.0),
-    ));
-    for (id, row, costs) in [
-        (
-            "tunnel-tcp-cpu",
-            "the machine's processor time for a segment of that stream",
-            tcp_cpu,
-        ),
-        (
-            "tunnel-pps-cpu",
-            "the same for a UDP packet of 64 B",
-            pps_cpu,
-        ),
-    ] {
-        figures.push(against(
-            named(id, row, "ns"),
-            &costs[0],
-            kernel,
-            &costs[1],
-            Target::Report,
-        ));
-    }
-    figures.push(against(
-        named(
-            "tunnel-nooffload",
-            "UDP-tunnel segmentation off, receive GRO on",
-            "Gbit/s",
-        ),
-        &slow[0],
-        kernel,
-        &slow[1],
-        Target::RatioAtLeast(0.95),
-    ));
-    stop_servers(servers).await;
-    drop(pods);
-    Ok(())
+    let slow = take(2, &["tunnel-nooffload"], Protocol::Tcp).await?;
+    let (datagram, least) = (DATAGRAM_BYTES as f64, Target::RatioAtLeast);
+    #[rustfmt::skip]
+    let rows = [
+        ("one TCP stream from pod to pod through the tunnel, 200,000 ipcache entries", "Gbit/s", tcp.rates(GBIT), 1, least(1.3)),
+        ("the machine's processor time for a segment of that stream", "ns", tcp.costs(1e9 * SEGMENT_BYTES), 1, Target::Report),
+        ("UDP packets of 64 B through the tunnel", "kpps", udp.rates(1e-3 / datagram), 1, least(1.35)),
+        ("the machine's processor time for such a packet", "ns", udp.costs(1e9 * datagram), 1, Target::Report),
+        ("one TCP stream through the tunnel, against no tunnel", "Gbit/s", tcp.rates(GBIT), 2, least(1.0)),
+        ("one TCP stream, segmentation offload off, receive offload on", "Gbit/s", slow.rates(GBIT), 1, least(0.95)),
+    ];
+    let rows = IDS.into_iter().zip(rows);
+    let figures = rows.map(|(id, (row, unit, series, theirs, target))| {
+        let (named, name) = (Named { id, row, unit }, pairs[theirs].name);
+        against(named, &series[0], name, &series[theirs], target)
+    });
+    Ok(figures.collect())
 }
 
-async fn direct_row(
-    lab: &mut Lab,
-    rounds: usize,
-    progress: &dyn Fn(&str),
-    figures: &mut Vec<Figure>,
-) -> Result<()> {
-    lab.start().await?;
-    let (pods, ours) = our_pods(lab).await?;
-    for node in &lab.cluster(0).nodes()[..2] {
-        super::preload::ipcache(&node.bpffs(), IPCACHE_ENTRIES)?;
-    }
+async fn direct_row(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Result<Figure> {
+    let pairs = [our_pair(lab).await?, bare_pair(lab, "plain").await?];
     // The same segments for both: direct routing would otherwise carry larger ones.
-    for pod in &pods {
-        let mtu = POD_MTU.to_string();
-        sh(
-            "ip",
-            &["-n", pod.netns(), "link", "set", "eth0", "mtu", &mtu],
-        )
-        .await?;
+    for pod in [&pairs[0].client, &pairs[0].server] {
+        ip_batch(Some(pod), &format!("link set eth0 mtu {POD_MTU}\n")).await?;
     }
-    let plain = bare_pair(lab, "plain").await?;
-    let pairs = [ours, plain];
-    let servers = start_servers(lab, &pairs).await?;
-    let (tcp, _) = with_costs(
-        &pairs,
-        rounds,
-        "direct TCP",
-        progress,
-        Measure::Tcp,
-        Turn::Short,
-    )
-    .await?;
-    figures.push(against(
-        Named {
-            id: "direct-tcp",
-            row: "pod to pod by direct routing, TCP, one stream",
-            unit: "Gbit/s",
-        },
-        &tcp[0],
-        "plain kernel routing",
-        &tcp[1],
-        Target::RatioAtLeast(1.0),
-    ));
-    stop_servers(servers).await;
-    drop(pods);
-    Ok(())
-}
-
-/// Two pods of ours on the two nodes with agents.
-async fn our_pods(lab: &Lab) -> Result<([Pod; 2], Pair)> {
-    let cluster = lab.cluster(0);
-    let workload = |name: &str| {
-        format!(
-            "apiVersion: clustermesh.io/v1\nkind: Workload\nmetadata:\n  namespace: bench\n  name: {name}\n  labels:\n    app: bench\n---\n"
-        )
+    let tcp = throughput(&pairs, Protocol::Tcp, rounds, progress).await?;
+    let named = Named {
+        id: "direct-tcp",
+        row: "one TCP stream from pod to pod by native routing",
+        unit: "Gbit/s",
     };
-    cluster
-        .apply(&format!("{}{}", workload("client"), workload("server")))
-        .await?;
-    let client = cluster.node(0).add_pod("bench", "client").await?;
-    let server = cluster.node(1).add_pod("bench", "server").await?;
-    cluster.wait_converged().await?;
-    let pair = Pair::of_pods("ours", &client, &server)?;
-    Ok(([client, server], pair))
+    let (tcp, target) = (tcp.rates(GBIT), Target::RatioAtLeast(1.0));
+    Ok(against(named, &tcp[0], pairs[1].name, &tcp[1], target))
 }
 
-/// Two "pods" on the last two machines, which are bare, joined by the kernel: through its VXLAN device or by routes.
-pub(super) async fn bare_pair(lab: &Lab, kind: &'static str) -> Result<Pair> {
-    let nodes = lab.cluster(0).nodes();
-    let nodes = &nodes[nodes.len() - 2..];
-    let net = if kind == "vxlan" { 51 } else { 52 };
-    let mut names = Vec::new();
-    for (place, node) in nodes.iter().enumerate() {
+/// A [`kernel_pair`] on the last two machines, which have no agents.
+pub(super) async fn bare_pair(lab: &Lab, kind: &str) -> Result<Pair> {
+    let nodes = lab.cluster(0).nodes().last_chunk::<2>();
+    let ends = nodes.context("two machines")?.each_ref().map(|node| End {
+        netns: node.netns().to_owned(),
+        address: node.underlay_addresses().0,
+        device: "eth0".to_owned(),
+    });
+    kernel_pair(&ends, kind, POD_MTU).await
+}
+
+/// Two "pods" that the kernel joins: through its VXLAN device if `kind` is `vxlan`, otherwise by routes.
+pub(super) async fn kernel_pair(ends: &[End; 2], kind: &str, mtu: u32) -> Result<Pair> {
+    let (name, net) = match kind {
+        "vxlan" => ("kernel VXLAN", 51),
+        _ => ("plain routing", 52),
+    };
+    let pods = ends.each_ref().map(|end| format!("{}-{kind}", end.netns));
+    for (place, (end, pod)) in ends.iter().zip(&pods).enumerate() {
         let (own, other) = (place + 1, 2 - place);
-        let pod = format!("{}-{kind}", node.netns());
-        sh("ip", &["netns", "add", &pod]).await?;
-        let remote = nodes[1 - place].underlay_addresses().0;
+        sh("ip", &["netns", "add", pod]).await?;
+        let (local, device, remote) = (&end.address, &end.device, &ends[1 - place].address);
         let way = if kind == "vxlan" {
-            let local = node.underlay_addresses().0;
             format!(
-                "link add vx0 type vxlan id 42 local {local} remote {remote} dstport 4789 dev eth0 noudpcsum\n\
-                 addr add 10.50.0.{own}/24 dev vx0\nlink set vx0 up mtu {POD_MTU}\n\
+                "link add vx0 type vxlan id 42 local {local} remote {remote} dstport 4789 dev {device} noudpcsum\n\
+                 addr add 10.50.0.{own}/24 dev vx0\nlink set vx0 up mtu {mtu}\n\
                  route add 10.{net}.{other}.0/24 via 10.50.0.{other}\n"
             )
         } else {
             format!("route add 10.{net}.{other}.0/24 via {remote}\n")
         };
-        ip_batch(
-            Some(node.netns()),
-            &format!(
-                "link add {kind} type veth peer name eth0 netns {pod}\naddr add 10.{net}.{own}.1/24 dev {kind}\n\
-                 link set {kind} up mtu {POD_MTU}\n{way}"
-            ),
-        )
-        .await?;
-        run(command_in(node.netns(), None, Path::new("sysctl"))
-            .args(["-qw", "net.ipv4.ip_forward=1"]))
-        .await?;
-        ip_batch(
-            Some(&pod),
-            &format!(
-                "link set lo up\naddr add 10.{net}.{own}.2/24 dev eth0\nlink set eth0 up mtu {POD_MTU}\n\
-                 route add default via 10.{net}.{own}.1\n"
-            ),
-        )
-        .await?;
-        names.push(pod);
+        let of_node = format!(
+            "link add {kind} type veth peer name eth0 netns {pod}\naddr add 10.{net}.{own}.1/24 dev {kind}\n\
+             link set {kind} up mtu {mtu}\n{way}"
+        );
+        ip_batch(Some(&end.netns), &of_node).await?;
+        sysctl(&end.netns, "net.ipv4.ip_forward=1").await?;
+        let of_pod = format!(
+            "link set lo up\naddr add 10.{net}.{own}.2/24 dev eth0\nlink set eth0 up mtu {mtu}\n\
+             route add default via 10.{net}.{own}.1\n"
+        );
+        ip_batch(Some(pod), &of_pod).await?;
     }
-    let server = names.pop().context("two machines")?;
-    let client = names.pop().context("two machines")?;
-    Ok(Pair {
-        name: kind,
-        client,
-        server,
-        address: format!("10.{net}.2.2"),
-        cgroup: None,
-    })
+    let address = format!("10.{net}.2.2");
+    Ok(Pair::new(name, &pods[0], &pods[1], &address))
 }
 
 /// The underlay loses tunnel segmentation and keeps receive coalescing, as many network cards do.
@@ -341,119 +225,4 @@ async fn ethtool(netns: &str, device: &str, setting: [&str; 2]) -> Result<()> {
     run(command.args(["-K", device]).args(setting))
         .await
         .map(drop)
-}
-
-pub(super) async fn start_servers(lab: &Lab, pairs: &[Pair]) -> Result<Vec<Process>> {
-    let mut servers = Vec::new();
-    for pair in pairs {
-        let mut command = real_time(&pair.server, None, Path::new("iperf3"));
-        command.args(["-s", "-p", PORT, "--forceflush"]);
-        let log = lab.folder().join(format!("iperf3-{}.log", pair.name));
-        let server = Process::start(&format!("iperf3 of {}", pair.name), &mut command, &log)?;
-        listening(&pair.server).await?;
-        servers.push(server);
-    }
-    Ok(servers)
-}
-
-/// Waits until the namespace has a listener on [`PORT`].
-async fn listening(netns: &str) -> Result<()> {
-    for _ in 0..500 {
-        let sockets =
-            run(command_in(netns, None, Path::new("ss"))
-                .args(["-Hltn", &format!("sport = :{PORT}")]))
-            .await?;
-        if !sockets.stdout.is_empty() {
-            return Ok(());
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
-    anyhow::bail!("iperf3 in {netns} does not listen")
-}
-
-pub(super) async fn stop_servers(servers: Vec<Process>) {
-    for server in servers {
-        // The namespaces are removed next, with every process that is left in them.
-        let _ = server.stop(nix::sys::signal::Signal::SIGKILL).await;
-    }
-}
-
-#[derive(Clone, Copy)]
-pub(super) enum Measure {
-    Tcp,
-    Udp64,
-}
-
-pub(super) async fn interleave(
-    pairs: &[Pair],
-    rounds: usize,
-    what: &str,
-    progress: &dyn Fn(&str),
-    measure: Measure,
-) -> Result<Vec<Series>> {
-    Ok(
-        with_costs(pairs, rounds, what, progress, measure, Turn::Long)
-            .await?
-            .0,
-    )
-}
-
-/// The rates of each pair, and the machine's processor time for each packet that arrived, ns.
-pub(super) async fn with_costs(
-    pairs: &[Pair],
-    rounds: usize,
-    what: &str,
-    progress: &dyn Fn(&str),
-    measure: Measure,
-    turn: Turn,
-) -> Result<(Vec<Series>, Vec<Series>)> {
-    let mut rates = vec![Vec::new(); pairs.len()];
-    let mut costs = rates.clone();
-    for (round, place) in turns(rounds, pairs.len()) {
-        let pair = &pairs[place];
-        progress(&format!(
-            "{what}: round {} of {rounds}, {}",
-            round + 1,
-            pair.name
-        ));
-        let before = cpu::of_machine()?;
-        let (rate, packets) = measure_once(pair, measure, turn).await?;
-        let busy = cpu::of_machine()?.saturating_sub(before);
-        rates[place].push(rate);
-        costs[place].push(busy.as_secs_f64() * 1e9 / packets);
-    }
-    Ok((rates, costs))
-}
-
-/// The rate, and the packets that arrived. TCP's are counted as the segments that a wire would carry.
-async fn measure_once(pair: &Pair, measure: Measure, turn: Turn) -> Result<(f64, f64)> {
-    let mut command = real_time(&pair.client, None, Path::new("iperf3"));
-    command.args(["-c", &pair.address, "-p", PORT, "-J"]);
-    command.args(match (turn, measure) {
-        (Turn::Long, _) => ["-t", LONG_SECONDS],
-        (Turn::Short, Measure::Tcp) => ["-n", SHORT_BYTES],
-        (Turn::Short, Measure::Udp64) => ["-k", SHORT_PACKETS],
-    });
-    if turn == Turn::Short {
-        command.args(["--affinity", "0,1"]);
-    }
-    if matches!(measure, Measure::Udp64) {
-        command.args(["-u", "-b", "0", "-l", "64"]);
-    }
-    let output = run(command.stderr(Stdio::inherit())).await?;
-    let report: Value = serde_json::from_slice(&output.stdout)?;
-    let number = |path: &str| {
-        let found = report.pointer(path).and_then(Value::as_f64);
-        found.with_context(|| format!("iperf3's report of {} lacks {path}: {report}", pair.name))
-    };
-    Ok(match measure {
-        Measure::Tcp => (
-            number("/end/sum_received/bits_per_second")? / 1e9,
-            number("/end/sum_received/bytes")? / number("/start/tcp_mss_default")?,
-        ),
-        Measure::Udp64 => {
-            let packets = number("/end/sum/packets")? - number("/end/sum/lost_packets")?;
-            (packets / number("/end/sum/seconds")? / 1e3, packets)
-        }
-    })
 }

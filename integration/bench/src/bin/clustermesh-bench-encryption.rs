@@ -1,11 +1,11 @@
-//! `make bench-encryption`: our WireGuard device against others, as ratios of medians, printed and written as JSON.
+//! `make bench-encryption`: our WireGuard device against others, as ratios, printed and written as JSON.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Parser;
-use clustermesh_bench::{encryption, measure};
+use clustermesh_bench::{encryption, measure, paired};
 use clustermesh_integration::lab::requirements;
 
 #[derive(Parser)]
@@ -13,8 +13,8 @@ use clustermesh_integration::lab::requirements;
     about = "Our WireGuard device against others; a missed target is printed and is no failure"
 )]
 struct Arguments {
-    /// Rounds of every row
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
+    /// Rounds of every row; rows whose turns take seconds get a twelfth of them
+    #[arg(long, default_value_t = paired::ROUNDS, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// Only these rows (default: all)
     #[arg(long, value_delimiter = ',')]

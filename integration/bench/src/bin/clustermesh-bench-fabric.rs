@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Parser;
-use clustermesh_bench::{fabric, measure};
+use clustermesh_bench::{fabric, measure, paired};
 use clustermesh_integration::lab::requirements;
 
 #[derive(Parser)]
@@ -13,8 +13,8 @@ use clustermesh_integration::lab::requirements;
     about = "LoadBalancer addresses and BGP against others; a missed goal is printed and is no failure"
 )]
 struct Arguments {
-    /// Rounds of the rows that can be repeated
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
+    /// Rounds of every row; rows whose turns take seconds get a twelfth of them
+    #[arg(long, default_value_t = paired::ROUNDS, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// Only these rows (default: all)
     #[arg(long, value_delimiter = ',')]

@@ -1,4 +1,4 @@
-//! `make bench-store`: the store against etcd, as ratios of medians, printed and written as JSON.
+//! `make bench-store`: the store against etcd, as ratios, printed and written as JSON.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

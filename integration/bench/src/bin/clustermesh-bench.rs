@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Parser;
-use clustermesh_bench::{Suite, Wanted, update, write};
+use clustermesh_bench::{Suite, Wanted, paired, update, write};
 use clustermesh_integration::compare::print_table;
 use clustermesh_integration::lab::{requirements, teardown};
 use tokio::signal::unix::{SignalKind, signal};
@@ -13,9 +13,9 @@ use tokio::signal::unix::{SignalKind, signal};
 #[derive(Parser)]
 #[command(about = "Figures against other products; a missed target is printed and is no failure")]
 struct Arguments {
-    /// Rounds of every row (default: 30 short ones for lb, tunnel and release, otherwise 7)
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
-    rounds: Option<u16>,
+    /// Rounds of every row; rows whose turns take seconds get a twelfth of them
+    #[arg(long, default_value_t = paired::ROUNDS, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
     /// Only these rows or suites (default: all)
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
@@ -63,8 +63,7 @@ async fn run(arguments: &Arguments, wanted: &Wanted, suites: &[Suite]) -> Result
     let mut all = Vec::new();
     let mut failed = Vec::new();
     for suite in suites {
-        let rounds = arguments.rounds.unwrap_or(suite.rounds());
-        match suite.run(rounds.into(), wanted, &progress).await {
+        match suite.run(arguments.rounds.into(), wanted, &progress).await {
             Ok(figures) => {
                 if arguments.only.is_empty() {
                     write(&arguments.results, suite.name(), &figures)?;

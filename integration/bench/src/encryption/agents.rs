@@ -1,5 +1,4 @@
-//! Pods of real agents under full load: throughput of tunnel and WireGuard, and the disturbances by a change of keys
-//! and by an agent's death.
+//! Pods of real agents under full load: the disturbances by a change of keys and by an agent's death.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,14 +16,14 @@ use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 
 /// Rows of this module.
-pub const IDS: [&str; 4] = ["wg-pods", "wg-rotate", "wg-rotate-tcp", "wg-agent-killed"];
+pub const IDS: [&str; 3] = ["wg-rotate", "wg-rotate-tcp", "wg-agent-killed"];
 /// Shortest time that traffic is watched. A change of keys takes less.
 const WATCHED: Duration = Duration::from_secs(15);
 /// Traffic is watched for this long after a change is over.
 const AFTERWARDS: Duration = Duration::from_secs(2);
 /// Longest time that a change may take on a busy machine.
 const CHANGE_MAX: Duration = Duration::from_secs(60);
-/// Seconds of the row that measures nothing but throughput.
+/// Seconds of a stream whose throughput is measured.
 const STREAM_SECONDS: &str = "3";
 /// Seconds that the load can run. A round ends earlier.
 const LOAD_SECONDS: &str = "300";
@@ -75,14 +74,11 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
     let port = ECHO_PORT.to_string();
     let arguments = ["serve", "--name", "server", "--tcp", &port, "--udp", &port];
     let echoing = pods.server.start("serve", &arguments).await?;
-    let (mut streams, mut quiet, mut changed, mut killed) =
-        (Series::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut quiet, mut changed, mut killed) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..rounds {
         let say =
             |what: &str| progress(&format!("agents: round {} of {rounds}, {what}", round + 1));
-        say("one stream");
-        streams.push(stream(&pods, FIRST_PORT + 2 * round).await?);
-        let load = Load::begin(&pods, FIRST_PORT + 2 * round + 1).await?;
+        let load = Load::begin(&pods, FIRST_PORT + round).await?;
         say("under load, nothing changes");
         let watch = Watch::begin(&pods, &format!("quiet-{round}")).await?;
         quiet.push(watch.end(&pods).await?);
@@ -99,15 +95,10 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
         load.end().await?;
     }
     echoing.stop(Signal::SIGTERM).await?;
-    Ok(figures(&streams, &quiet, &changed, &killed))
+    Ok(figures(&quiet, &changed, &killed))
 }
 
-fn figures(
-    streams: &[f64],
-    quiet: &[Noticed],
-    changed: &[Noticed],
-    killed: &[Noticed],
-) -> Vec<Figure> {
+fn figures(quiet: &[Noticed], changed: &[Noticed], killed: &[Noticed]) -> Vec<Figure> {
     let of =
         |seen: &[Noticed], what: fn(&Noticed) -> f64| -> Series { seen.iter().map(what).collect() };
     let beside = |mut figure: Figure, reference: &[f64]| {
@@ -122,15 +113,6 @@ fn figures(
         .map(|(changed, quiet)| changed.retransmitted - quiet.retransmitted)
         .collect();
     vec![
-        alone(
-            named(
-                "wg-pods",
-                "pod to pod through VXLAN and WireGuard, one TCP stream",
-                "Gbit/s",
-            ),
-            streams,
-            Target::Report,
-        ),
         beside(
             alone(
                 named(
@@ -358,13 +340,10 @@ mod tests {
         };
         let quiet = [seen(0.0, 7.0, 3.0)];
         let met = |changed, killed| -> Vec<bool> {
-            let figures = figures(&[1.0], &quiet, &[changed], &[killed]);
+            let figures = figures(&quiet, &[changed], &[killed]);
             figures.iter().map(|figure| figure.met).collect()
         };
-        assert_eq!(met(seen(0.0, 7.0, 900.0), seen(9.0, 9.0, 400.0)), [true; 4]);
-        assert_eq!(
-            met(seen(1.0, 8.0, 1.0), seen(0.0, 0.0, 501.0)),
-            [true, false, false, false]
-        );
+        assert_eq!(met(seen(0.0, 7.0, 900.0), seen(9.0, 9.0, 400.0)), [true; 3]);
+        assert_eq!(met(seen(1.0, 8.0, 1.0), seen(0.0, 0.0, 501.0)), [false; 3]);
     }
 }

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use clustermesh_api::v1::RelayMessage;
 use clustermesh_client::relay::receive;
 use clustermesh_client::{Client, ClientConfig, TlsPaths};
-use clustermesh_integration::compare::{Figure, Named, Series, Target, against, alone};
+use clustermesh_integration::compare::{Figure, Named, Series, Target, alone};
 use clustermesh_integration::lab::host::{ip_batch, netns_path};
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::tap::in_netns;
@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 
 use super::agents::{Pods, stream};
 use crate::cpu::resident_mib;
+use crate::paired::against;
 
 /// Rows of this module.
 pub const IDS: [&str; 6] = [
@@ -96,7 +97,7 @@ pub async fn rows(
 }
 
 /// Replaces the lab's WAN by a veth pair. Its thread would limit all paths alike, and hide the relay's cost.
-async fn join_routers(lab: &Lab) -> Result<()> {
+pub(super) async fn join_routers(lab: &Lab) -> Result<()> {
     let [one, other] = [0, 1].map(|place| lab.cluster(place).router_netns());
     for router in [one, other] {
         let retire = "link set wan0 down\naddr flush dev wan0\nlink set wan0 name slow0\n";

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clustermesh_api::bgp::{Neighbor, SOCKET, SessionReports, SessionSettings, Transport};
-use clustermesh_integration::compare::{Figure, Named, Target, against};
+use clustermesh_integration::compare::{Figure, Named, Target};
 use clustermesh_integration::lab::host::command_in;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::scenario::announce::{NODE_ASN, ROUTER_ASN};
@@ -17,6 +17,7 @@ use clustermesh_process::feed::Feed;
 use tokio::net::UnixListener;
 
 use crate::cpu;
+use crate::paired::against;
 use crate::site::Site;
 
 pub const IDS: [&str; 3] = ["bgp-time", "bgp-cpu", "bgp-memory"];

@@ -3,10 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use clustermesh_integration::compare::{Figure, Named, Target, against};
+use clustermesh_integration::compare::{Figure, Named, Target};
 use clustermesh_integration::lab::Lab;
 use clustermesh_integration::scenario::cloud::{self, Delivery, Fault, Provider, Vpc};
 use clustermesh_integration::scenario::{NAMESPACE, workload};
+
+use crate::paired::against;
 
 pub const IDS: [&str; 1] = ["cloud-cni-add"];
 

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::Result;
-use clustermesh_integration::compare::{Figure, Named, Target, against};
+use clustermesh_integration::compare::{Figure, Named, Target};
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::scenario::WAIT_SECONDS_MAX;
@@ -11,6 +11,8 @@ use clustermesh_integration::scenario::announce::{
     self, backend, failover, holder, pool, until_reached, web,
 };
 use clustermesh_integration::scenario::routers::unpacked;
+
+use crate::paired::against;
 
 pub const IDS: [&str; 1] = ["l2-failover"];
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Result;
-use clustermesh_integration::compare::{Figure, Named, Target, against};
+use clustermesh_integration::compare::{Figure, Named, Target};
 use clustermesh_integration::lab::host::{command_in, ip_batch, run as execute, sh};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
@@ -11,8 +11,9 @@ use clustermesh_integration::scenario::outside::{self, ADDRESSES, NETWORKS};
 use clustermesh_integration::scenario::routers::unpacked;
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 
-use crate::real_time;
-use crate::tunnel::{self, Measure, Pair};
+use crate::pair::{GBIT, Pair, Protocol, throughput};
+use crate::paired::against;
+use crate::tunnel;
 
 pub const IDS: [&str; 2] = ["nat64-tcp", "nat64-tayga"];
 
@@ -60,22 +61,14 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
     })
     .await?;
     let (client, _tayga) = tayga(lab).await?;
-    let pair = |name, client: &str, address: &str| Pair {
-        name,
-        client: client.to_owned(),
-        server: home.router_netns().to_owned(),
-        address: address.to_owned(),
-        cgroup: None,
-    };
+    let pair = |name, client: &str, to: &str| Pair::new(name, client, home.router_netns(), to);
     let pairs = [
         pair("ours", pod.netns(), &translated),
         pair("routed", pod.netns(), ADDRESSES[0]),
         pair("tayga", &client, &format!("{TAYGA_PREFIX}{}", ADDRESSES[0])),
     ];
-    let servers = tunnel::start_servers(lab, &pairs[..1]).await?;
-    let rates = tunnel::interleave(&pairs, rounds, "NAT64", progress, Measure::Tcp).await;
-    tunnel::stop_servers(servers).await;
-    let rates = rates?;
+    let rates = throughput(&pairs, Protocol::Tcp, rounds, progress).await?;
+    let rates = rates.rates(GBIT);
     let row = |place: usize, reference, least| {
         let named = Named {
             id: IDS[place],
@@ -105,7 +98,7 @@ async fn tayga(lab: &Lab) -> Result<(String, Process)> {
         "tun-device nat64\nipv4-addr 10.64.0.1\nipv6-addr fd64::1\nprefix {TAYGA_PREFIX}/96\nmap 10.64.0.2 fd51::2\n"
     );
     std::fs::write(&config, text)?;
-    let mut command = real_time(gateway, None, &unpacked("tayga/usr/sbin/tayga")?);
+    let mut command = command_in(gateway, None, &unpacked("tayga/usr/sbin/tayga")?);
     sh(
         "ip",
         &["-n", gateway, "tuntap", "add", "nat64", "mode", "tun"],

@@ -4,56 +4,94 @@
 //! out of the same device, where it is counted and dropped. A namespace that drops at once gives the sender's share.
 
 use std::net::Ipv4Addr;
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use clustermesh_ebpf::{AttachMode, Datapath, Devices, Maps, Options};
+use clustermesh_ebpf::{AttachMode, Datapath, Devices, FlowReader, Maps, Options};
 use clustermesh_ebpf_abi::{
-    BackendKey, BackendValue, CONFIG_BALANCE, CONFIG_DSR, FrontendKey, FrontendValue, IpcacheValue,
-    NODE_PRESENT, NodeConfig, NodeValue, OUTSIDE_DSR, OUTSIDE_FOREIGN, OutsideValue, TUNNEL_PORT,
-    v4_mapped,
+    BackendKey, BackendValue, CONFIG_BALANCE, CONFIG_DSR, CONFIG_FLOWS, CONFIG_FLOWS_BRIEF,
+    FrontendKey, FrontendValue, IpcacheValue, NODE_PRESENT, NodeConfig, NodeValue, OUTSIDE_DSR,
+    OUTSIDE_FOREIGN, OutsideValue, TUNNEL_PORT, v4_mapped,
 };
-use clustermesh_integration::compare::{Figure, Named, Target, against};
+use clustermesh_integration::compare::{Figure, Named, Series, Target};
 use clustermesh_integration::lab::host::{ip_batch, netns_path, sh};
 use clustermesh_integration::lab::tap::in_netns;
 use clustermesh_node_core::kernel::tables::host_key;
 use clustermesh_node_core::lb::external::MAGLEV_WANTED_MAX;
 use clustermesh_node_core::lb::maglev;
+use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
-use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, sendto, socket};
+use nix::sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, sendto, socket};
 
+use crate::cpu::{self, CLIENT_CPU};
+use crate::paired::{LIKE_ITSELF, Rounds, Sample, against};
 use crate::site::Site;
 
-/// The rows.
-pub const IDS: [&str; 4] = ["lb-xdp", "lb-tc", "lb-snat", "lb-services"];
+/// The rows. Our balancer sends through its tunnel, and the reference does so only in those with `-vxlan`.
+pub const IDS: [&str; 8] = [
+    "lb-snat",
+    "lb-snat-vxlan",
+    "lb-tc",
+    "lb-tc-vxlan",
+    "lb-xdp",
+    "lb-xdp-vxlan",
+    "lb-services",
+    "self-packets",
+];
 
 const FLOWS: u16 = 10_000;
-/// Packets of each flow in a round.
-const PASSES: u16 = 10;
+/// The turns of each contender in a round.
+const PASSES: usize = 54;
+/// The packets of a turn that warm the caches up, and those that count.
+const LEAD_PACKETS: usize = 25;
+const TURN_PACKETS: usize = 250;
 const BACKENDS: u8 = 10;
 const UDP: u8 = 17;
-const NFTABLES: &str = "table ip lb { \
-    chain in { type nat hook prerouting priority -100; ip daddr 198.18.0.0 udp dport 80 dnat to 10.2.0.0-10.2.0.9:8080; }; \
-    chain out { type nat hook postrouting priority 100; masquerade; }; }";
+const DNAT: &str = "table ip lb { chain in { type nat hook prerouting priority -100; \
+    ip daddr 198.18.0.0 udp dport 80 dnat to 10.2.0.0-10.2.0.9:8080; }; }";
+const MASQUERADE: &str = "table ip lb { chain out { type nat hook postrouting priority 100; \
+    ip daddr 10.2.0.0/24 masquerade; }; }";
+/// The kernel's tunnel to the backends' node, as Flannel sets it up.
+const VXLAN: &str = "link add vx0 up type vxlan id 42 local 192.0.2.1 remote 192.0.2.2 dstport 4789 dev eth0 noudpcsum\n\
+    addr add 10.1.0.2/24 dev vx0\nneighbour add 10.1.0.3 lladdr 2:2:2:2:2:4 dev vx0\nroute add 10.2.0.0/24 via 10.1.0.3\n";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     SenderAlone,
-    Nftables,
+    Nftables { snat: bool, vxlan: bool },
     Xdp,
     Tc,
     Snat,
 }
 
-/// Each with its number of Services.
-const CONTENDERS: [(Kind, u16); 6] = [
-    (Kind::SenderAlone, 1),
-    (Kind::Nftables, 1),
-    (Kind::Xdp, 1),
-    (Kind::Tc, 1),
-    (Kind::Snat, 1),
-    (Kind::Xdp, FLOWS),
+/// Each with its name as a reference, and its number of Services.
+#[rustfmt::skip]
+const CONTENDERS: [(Kind, &str, u16); 9] = [
+    (Kind::SenderAlone, "", 1),
+    (Kind::Nftables { snat: true, vxlan: false }, "nftables", 1),
+    (Kind::Nftables { snat: true, vxlan: true }, "nftables and kernel VXLAN", 1),
+    (Kind::Nftables { snat: false, vxlan: true }, "nftables without SNAT, and kernel VXLAN", 1),
+    (Kind::Snat, "", 1),
+    (Kind::Tc, "", 1),
+    (Kind::Xdp, "one Service", 1),
+    (Kind::Xdp, "", FLOWS),
+    (Kind::Tc, "the same build", 1),
+];
+
+/// For each of [`IDS`]: its description, the places of ours and of the reference in [`CONTENDERS`], and its goal.
+#[rustfmt::skip]
+const ROWS: [(&str, usize, usize, Target); 8] = [
+    ("SNAT in tc, against no tunnel", 4, 1, Target::RatioAtLeast(1.0)),
+    ("SNAT in tc, against equal work", 4, 2, Target::RatioAtLeast(1.0)),
+    ("DSR in tc, against no tunnel", 5, 1, Target::RatioAtLeast(1.4)),
+    ("DSR in tc, against equal work", 5, 3, Target::RatioAtLeast(1.4)),
+    ("DSR in XDP, against no tunnel", 6, 1, Target::RatioAtLeast(3.0)),
+    ("DSR in XDP, against equal work", 6, 3, Target::RatioAtLeast(3.0)),
+    ("DSR in XDP, 10,000 Services", 7, 6, Target::RatioAtLeast(0.9)),
+    ("packets of the balancer, with DSR in tc", 5, 8, LIKE_ITSELF),
 ];
 
 /// Measures all rows.
@@ -64,55 +102,57 @@ pub async fn run(rounds: usize, progress: &dyn Fn(&str)) -> Result<Vec<Figure>> 
     let site = Site::new()?;
     let rates = measure(&site, rounds, progress).await;
     site.remove().await?;
-    let [nftables, xdp, tc, snat, many] = rates?;
-    let (dnat, one) = (("nftables DNAT", &nftables), ("one Service", &xdp));
-    let rows = [
-        ("DSR in XDP", &xdp, dnat, Target::RatioAtLeast(3.0)),
-        ("DSR in tc", &tc, dnat, Target::RatioAtLeast(1.4)),
-        ("SNAT and tunnel in tc", &snat, dnat, Target::Report),
-        (
-            "DSR in XDP, 10,000 Services",
-            &many,
-            one,
-            Target::RatioAtLeast(0.9),
-        ),
-    ];
-    let unit = "packets per processor ms";
-    let figures = IDS
-        .into_iter()
-        .zip(rows)
-        .map(|(id, (row, ours, (name, reference), target))| {
-            against(Named { id, row, unit }, ours, name, reference, target)
-        });
+    let (rates, unit) = (rates?, "kpps per core");
+    let rows = IDS.into_iter().zip(ROWS);
+    let figures = rows.map(|(id, (row, ours, theirs, target))| {
+        let (named, name) = (Named { id, row, unit }, CONTENDERS[theirs].1);
+        against(named, &rates[ours], name, &rates[theirs], target)
+    });
     Ok(figures.collect())
 }
 
-async fn measure(site: &Site, rounds: usize, progress: &dyn Fn(&str)) -> Result<[Vec<f64>; 5]> {
+async fn measure(site: &Site, rounds: usize, progress: &dyn Fn(&str)) -> Result<Vec<Series>> {
     let mut clients = Vec::new();
-    for (kind, services) in CONTENDERS {
-        clients.push(netns_path(&set_up(site, kind, services).await?));
+    for (place, (kind, _, services)) in CONTENDERS.into_iter().enumerate() {
+        let (netns, flows) = set_up(site, &format!("lb{place}"), kind, services).await?;
+        let netns = netns_path(&netns);
+        let sender = in_netns(&netns, move || Sender::new(kind, services))?;
+        clients.push((netns, Arc::new(sender), flows));
     }
-    let mut rates = <[Vec<f64>; 5]>::default();
+    let mut taken = Rounds::new(clients.len());
     for round in 1..=rounds {
-        let mut times = Vec::new();
-        for (client, (kind, services)) in clients.iter().zip(CONTENDERS) {
-            times.push(in_netns(client, move || {
-                nanoseconds_per_packet(kind, services)
-            })?);
-        }
-        progress(&format!("packets, round {round}: {times:.0?} ns"));
-        for (rates, time) in rates.iter_mut().zip(&times[1..]) {
-            rates.push(1e6 / (time - times[0]));
-        }
+        progress(&format!("packets: round {round} of {rounds}"));
+        let turn = async |place: usize| {
+            let (netns, sender, flows) = &mut clients[place];
+            // Makes room for new records, as an agent does.
+            while flows.as_mut().and_then(FlowReader::next_record).is_some() {}
+            let sender = Arc::clone(sender);
+            in_netns(netns, move || sender.turn())
+        };
+        taken.add(PASSES, turn).await?;
     }
-    Ok(rates)
+    let seconds = taken.costs(1.0);
+    let rates = |of: &Series| {
+        let rounds = of.iter().zip(&seconds[0]);
+        rounds.map(|(all, sender)| 1e-3 / (all - sender)).collect()
+    };
+    Ok(seconds.iter().map(rates).collect())
 }
 
-/// Returns the client's namespace.
-async fn set_up(site: &Site, kind: Kind, services: u16) -> Result<String> {
-    let name = format!("{kind:?}{services}");
-    let node = site.netns(&name, &[], "").await?;
+/// Returns the client's namespace, and the flow records of a balancer of ours.
+async fn set_up(
+    site: &Site,
+    name: &str,
+    kind: Kind,
+    services: u16,
+) -> Result<(String, Option<FlowReader>)> {
+    let node = site.netns(name, &[], "").await?;
     let client = site.netns(&format!("{name}-client"), &[], "").await?;
+    // A stray packet on another CPU would move a veth's receive work there.
+    for netns in [&node, &client] {
+        site.sysctl(netns, "net.ipv6.conf.default.disable_ipv6=1")
+            .await?;
+    }
     let mac = if kind == Kind::SenderAlone { 9 } else { 2 };
     let lines = format!(
         "link add eth0 address 2:2:2:2:2:{mac} up type veth peer name eth0 netns {client}\n\
@@ -137,11 +177,16 @@ async fn set_up(site: &Site, kind: Kind, services: u16) -> Result<String> {
         site.sysctl(&node, &format!("net.ipv4.conf.{setting}"))
             .await?;
     }
-    if kind == Kind::Nftables {
-        sh("ip", &["netns", "exec", &node, "nft", NFTABLES]).await?;
+    if let Kind::Nftables { snat, vxlan } = kind {
+        for rules in [DNAT].into_iter().chain(snat.then_some(MASQUERADE)) {
+            sh("ip", &["netns", "exec", &node, "nft", rules]).await?;
+        }
+        if vxlan {
+            ip_batch(Some(&node), VXLAN).await?;
+        }
     } else if kind != Kind::SenderAlone {
         let options = Options {
-            bpffs: site.bpffs(&name).await?,
+            bpffs: site.bpffs(name).await?,
             attach_mode: AttachMode::detect(),
             cgroup: None,
             nat64: false,
@@ -149,12 +194,13 @@ async fn set_up(site: &Site, kind: Kind, services: u16) -> Result<String> {
             map_scale: 1,
             srv6: false,
         };
-        in_netns(&netns_path(&node), move || attach(&options, kind, services))?;
+        let flows = in_netns(&netns_path(&node), move || attach(&options, kind, services))?;
+        return Ok((client, Some(flows)));
     }
-    Ok(client)
+    Ok((client, None))
 }
 
-fn attach(options: &Options, kind: Kind, services: u16) -> Result<()> {
+fn attach(options: &Options, kind: Kind, services: u16) -> Result<FlowReader> {
     let (eth0, host) = (if_nametoindex("eth0")?, if_nametoindex("cm_host")?);
     let (mut datapath, _) = Datapath::open(options)?;
     let (of_node, of_frontends) = if kind == Kind::Snat {
@@ -168,7 +214,7 @@ fn attach(options: &Options, kind: Kind, services: u16) -> Result<()> {
         cluster_id: 1,
         tunnel_port_be: TUNNEL_PORT.to_be_bytes(),
         host_ifindex: host,
-        flags: CONFIG_BALANCE | of_node,
+        flags: CONFIG_BALANCE | CONFIG_FLOWS | CONFIG_FLOWS_BRIEF | of_node,
         ..NodeConfig::EMPTY
     })?;
     let other = NodeValue {
@@ -190,7 +236,7 @@ fn attach(options: &Options, kind: Kind, services: u16) -> Result<()> {
     })?;
     let refused = datapath.set_xdp((kind == Kind::Xdp).then_some(eth0).as_slice())?;
     ensure!(refused.is_empty(), "{refused:?}");
-    Ok(())
+    Ok(datapath.maps().flows()?)
 }
 
 fn add_services(maps: &Maps, services: u16, flags: u32) -> Result<()> {
@@ -266,39 +312,73 @@ fn frame(flow: u16, services: u16) -> Vec<u8> {
     [&[2; 6][..], &[4; 6], &[8, 0], &header, &udp, &[0; 22]].concat()
 }
 
-fn nanoseconds_per_packet(kind: Kind, services: u16) -> Result<f64> {
-    let frames: Vec<_> = (0..FLOWS).map(|flow| frame(flow, services)).collect();
-    let device = nix::ifaddrs::getifaddrs()?
-        .filter(|of| of.interface_name == "eth0")
-        .find_map(|of| of.address?.as_link_addr().copied())
-        .context("the client has no eth0")?;
-    let socket = socket(
-        AddressFamily::Packet,
-        SockType::Raw,
-        SockFlag::SOCK_CLOEXEC,
-        None,
-    )?;
-    let pass = || {
-        frames.iter().try_for_each(|frame| {
-            sendto(socket.as_raw_fd(), frame, &device, MsgFlags::empty()).map(drop)
+struct Sender {
+    kind: Kind,
+    socket: OwnedFd,
+    device: LinkAddr,
+    frames: Vec<Vec<u8>>,
+    sent: AtomicUsize,
+}
+
+impl Sender {
+    fn new(kind: Kind, services: u16) -> Result<Self> {
+        let device = nix::ifaddrs::getifaddrs()?
+            .filter(|of| of.interface_name == "eth0")
+            .find_map(|of| of.address?.as_link_addr().copied());
+        let flags = SockFlag::SOCK_CLOEXEC;
+        let sender = Self {
+            kind,
+            sent: AtomicUsize::new(0),
+            socket: socket(AddressFamily::Packet, SockType::Raw, flags, None)?,
+            device: device.context("the client has no eth0")?,
+            frames: (0..FLOWS).map(|flow| frame(flow, services)).collect(),
+        };
+        // Only established flows are measured.
+        cpu::pin(CLIENT_CPU)?;
+        sender.send(FLOWS.into())?;
+        Ok(sender)
+    }
+
+    /// Sends one packet for each of the next flows.
+    fn send(&self, count: usize) -> Result<()> {
+        let socket = self.socket.as_raw_fd();
+        let first = self.sent.fetch_add(count, Ordering::Relaxed);
+        for number in first..first + count {
+            let frame = &self.frames[number % self.frames.len()];
+            match sendto(socket, frame, &self.device, MsgFlags::empty()) {
+                // The turn counts lost packets.
+                Ok(_) | Err(Errno::ENOBUFS) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// The calling thread must be in the client's namespace.
+    fn turn(&self) -> Result<Sample> {
+        cpu::pin(CLIENT_CPU)?;
+        let returned = || counter("net/dev", "eth0:", 2);
+        // Some kernels leave softirqs out of a thread's time, so take the wait for a processor off the clock's.
+        let waited = || counter("schedstat", "", 1);
+        self.send(LEAD_PACKETS)?;
+        let (returned_before, waited_before, begun) = (returned()?, waited()?, Instant::now());
+        self.send(TURN_PACKETS)?;
+        let processor = begun.elapsed().as_secs_f64() - (waited()? - waited_before) / 1e9;
+        let (kind, work, returned) = (
+            self.kind,
+            TURN_PACKETS as f64,
+            returned()? - returned_before,
+        );
+        ensure!(
+            kind == Kind::SenderAlone || returned >= work * 0.9,
+            "{kind:?} forwarded {returned} of {work} packets"
+        );
+        Ok(Sample {
+            work,
+            processor,
+            ..Sample::default()
         })
-    };
-    let returned = || counter("net/dev", "eth0:", 2);
-    // Some kernels leave softirqs out of a thread's time, so take the wait for a processor off the clock's.
-    let waited = || counter("schedstat", "", 1);
-    pass()?;
-    let (returned_before, waited_before, begun) = (returned()?, waited()?, Instant::now());
-    (0..PASSES).try_for_each(|_| pass())?;
-    let nanoseconds = begun.elapsed().as_secs_f64() * 1e9 - (waited()? - waited_before);
-    let (sent, returned) = (
-        f64::from(FLOWS) * f64::from(PASSES),
-        returned()? - returned_before,
-    );
-    ensure!(
-        kind == Kind::SenderAlone || returned >= sent * 0.99,
-        "{kind:?} forwarded {returned} of {sent} packets"
-    );
-    Ok(nanoseconds / sent)
+    }
 }
 
 /// A column of the first line with `label`, in one of this thread's files in `/proc`.

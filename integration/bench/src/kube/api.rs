@@ -14,7 +14,8 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::Options;
-use clustermesh_integration::compare::{Figure, Named, Series, Target, against};
+use crate::paired::against;
+use clustermesh_integration::compare::{Figure, Named, Series, Target};
 use clustermesh_integration::judges::programs::{ETCD_VERSION, Programs};
 use clustermesh_integration::kube::Tools;
 use clustermesh_integration::kube::control_plane::{

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clustermesh_integration::compare::{Figure, Named, Series, Target, against};
+use clustermesh_integration::compare::{Figure, Named, Series, Target};
 use clustermesh_integration::kube::Scene;
 use clustermesh_integration::lab::binaries_folder;
 use clustermesh_integration::lab::host::command_in;
@@ -15,6 +15,7 @@ use clustermesh_integration::traffic::percentile;
 use tokio::process::Command;
 
 use super::Options;
+use crate::paired::against;
 
 pub const IDS: [&str; 3] = ["loss-failed", "loss-over", "loss-p99"];
 const ROWS: [(&str, &str, Target); 3] = [

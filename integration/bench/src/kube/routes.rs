@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clustermesh_integration::compare::{Figure, Named, Target, against};
+use clustermesh_integration::compare::{Figure, Named, Target};
 use clustermesh_integration::kube::cluster::KubeCluster;
 use clustermesh_integration::kube::{Scene, TRAFFIC_IMAGE, gateway_crds};
 use clustermesh_integration::lab::host::{self, command_in};
@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::Options;
+use crate::paired::against;
 
 pub const IDS: [&str; 2] = ["route-applied", "routes-change"];
 /// The cost of a change is compared with that among so many routes.

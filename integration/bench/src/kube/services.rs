@@ -13,12 +13,12 @@ use tokio::time::sleep;
 
 use super::Options;
 use super::api::{ANSWER_MAX, Api, CREATE_MAX, finished};
-use crate::Turn;
 use crate::lb::{Contender, socket_contenders};
+use crate::paired::against;
 use crate::program;
 use crate::services::{BACKEND_PORT, POD_CIDR, PORT, SERVICES, Services, VIRTUAL_CIDR, client};
 use crate::site::{Site, at};
-use clustermesh_integration::compare::{Figure, Named, Series, Target, against, median};
+use clustermesh_integration::compare::{Figure, Named, Series, Target, median};
 use clustermesh_integration::kube::Tools;
 use clustermesh_integration::kube::control_plane::{
     ControlPlane, TOKEN, start_api_server, start_store,
@@ -92,7 +92,7 @@ async fn measure(
         // Each round begins with another one, so that none always runs after the same one.
         for turn in 0..contenders.len() {
             let place = (round + turn) % contenders.len();
-            let rate = contenders[place].connect(site.folder(), Turn::Long).await?;
+            let rate = contenders[place].connect(site.folder()).await?;
             rates[place].push(rate.per_second);
         }
         let figures = program::run_all(1, progress).await?;

@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_client::Client;
-use clustermesh_integration::compare::{Figure, Named, Target, against, alone};
+use clustermesh_integration::compare::{Figure, Named, Target, alone};
 use clustermesh_integration::judges::group::own_addresses;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::traffic::percentile;
@@ -25,6 +25,7 @@ use super::CONVERGED_WAIT;
 use super::records::{Cluster, OWN_ID};
 use super::site::{CLUSTER, Site, peak_mib};
 use crate::cpu;
+use crate::paired::against;
 use api::Api;
 
 const ROWS: [(&str, &str, &str, Target); 5] = [

@@ -1,7 +1,7 @@
 //! Load by wrk and h2load, from a side's client pod.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clustermesh_integration::lab::host::run;
@@ -11,15 +11,20 @@ use nix::sys::signal::Signal;
 use tokio::process::Command;
 
 use super::scene::{H2C_PORT, HTTP1_PORT, Processor, Side, TLS_PORT};
+use crate::paired::Sample;
 
 /// The least that wrk accepts.
 pub(super) const ROUND_SECONDS: u64 = 1;
 /// Traefik needs long for 5,000 routes.
 const READY_SECONDS_MAX: u64 = 120;
 /// A load in the background ends by itself after this time.
-const BACKGROUND_SECONDS_MAX: u64 = 900;
+const BACKGROUND_SECONDS_MAX: u64 = 3_600;
 /// It begins so long before the changes, and ends so long after them.
 const BACKGROUND_MARGIN: Duration = Duration::from_secs(1);
+/// Each connection needs several requests in a turn. Otherwise the cold caches at its start would weigh too much.
+const TURN: Duration = Duration::from_millis(30);
+/// The last requests of a turn have arrived when the backend gets none for so long.
+const DRAINED_AFTER: Duration = Duration::from_millis(1);
 
 /// A script for wrk. Its arguments are the number of hosts that it asks for in turn, and perhaps the header `Connection`.
 pub(super) const SCRIPT: &str = r#"
@@ -64,7 +69,6 @@ pub(super) struct Counts {
     pub answered: f64,
     /// Responses with an error's status, broken connections and timeouts.
     pub failed: f64,
-    pub per_second: f64,
 }
 
 /// A load that runs until it is finished.
@@ -76,7 +80,6 @@ impl Load {
         let (port, connections) = match protocol {
             Protocol::Http1 => (HTTP1_PORT, 64),
             Protocol::H2c => (H2C_PORT, 8),
-            // Fewer, so that handshakes are a small part of a round.
             Protocol::Tls => (TLS_PORT, 16),
         };
         Self {
@@ -147,17 +150,45 @@ impl Load {
     pub(super) async fn start(mut self, side: &Side) -> Result<Background> {
         self.connections = 4;
         self.warm_up(side).await?;
-        let log = side.script.with_extension(format!("{}.log", self.port));
+        let load = self.begin(side)?;
+        tokio::time::sleep(BACKGROUND_MARGIN).await;
+        Ok(load)
+    }
+
+    pub(super) fn begin(&self, side: &Side) -> Result<Background> {
+        let name = format!("{}-{}.log", self.address, self.port);
+        let log = side.script.with_file_name(name);
         std::fs::write(&log, "")?;
         let mut command = self.command(side, BACKGROUND_SECONDS_MAX);
-        let process = Process::start("wrk", &mut command, &log)?;
-        tokio::time::sleep(BACKGROUND_MARGIN).await;
-        Ok(Background(process))
+        Process::start("the load", &mut command, &log).map(Background)
     }
 }
 
 impl Background {
+    /// Lets the load run for one turn, and stops its process. The work is the requests that have reached the backend.
+    pub(super) async fn turn(&self, side: &Side) -> Result<Sample> {
+        let (mut last, begun) = (side.served()?, Instant::now());
+        self.0.signal(Signal::SIGCONT)?;
+        tokio::time::sleep(TURN).await;
+        self.0.signal(Signal::SIGSTOP)?;
+        let mut sample = Sample {
+            seconds: begun.elapsed().as_secs_f64(),
+            ..Sample::default()
+        };
+        loop {
+            tokio::time::sleep(DRAINED_AFTER).await;
+            let served = side.served()?;
+            if served == last + 1 {
+                return Ok(sample);
+            }
+            sample.work += f64::from(served - last - 1);
+            last = served;
+        }
+    }
+
+    /// Ends wrk, and returns its report.
     pub(super) async fn finish(mut self) -> Result<Counts> {
+        self.0.signal(Signal::SIGCONT)?;
         tokio::time::sleep(BACKGROUND_MARGIN).await;
         let log = self.0.log().to_owned();
         let has_ended = self.0.has_ended()?;
@@ -180,22 +211,17 @@ impl Counts {
             let words = line.unwrap_or_default().split([' ', ',']);
             Vec::from_iter(words.filter_map(|word| word.parse::<f64>().ok()))
         };
-        let (answered, failed, per_second) = match numbers(" succeeded, ")[..] {
-            [_, _, done, _, failed, ..] => (Some(done), failed, numbers("finished in ").pop()),
+        let (answered, failed) = match numbers(" succeeded, ")[..] {
+            [_, _, done, _, failed, ..] => (Some(done), failed),
             _ => {
                 let errors = [numbers("Socket errors:"), numbers("Non-2xx or 3xx")];
                 let failed = errors.iter().flatten().fold(0.0, |sum, count| sum + count);
-                let answered = numbers(" requests in ").pop();
-                (answered, failed, numbers("Requests/sec:").pop())
+                (numbers(" requests in ").pop(), failed)
             }
         };
-        let counts = answered.filter(|count| *count > 0.0).zip(per_second);
-        let (answered, per_second) = counts.with_context(|| format!("no response: {report}"))?;
-        Ok(Self {
-            answered,
-            failed,
-            per_second,
-        })
+        let answered = answered.filter(|count| *count > 0.0);
+        let answered = answered.with_context(|| format!("no response: {report}"))?;
+        Ok(Self { answered, failed })
     }
 }
 
@@ -214,7 +240,6 @@ requests: 900 total, 964 started, 900 done, 885 succeeded, 15 failed, 3 errored,
         let counts = Counts {
             answered: 900.0,
             failed: 15.0,
-            per_second: 300.0,
         };
         assert_eq!(Counts::read(wrk).unwrap(), counts);
         assert_eq!(Counts::read(h2load).unwrap(), counts);

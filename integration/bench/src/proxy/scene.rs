@@ -1,14 +1,18 @@
 //! Two nodes that are alike, each with a client and a backend. At first only one has a proxy, HTTP rules and a gateway.
 
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use clustermesh_integration::lab::Lab;
 use clustermesh_integration::lab::cluster::Cluster;
+use clustermesh_integration::lab::host::netns_path;
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
+use clustermesh_integration::lab::tap::in_netns;
 use clustermesh_integration::scenario::gateway::Certificate;
 use clustermesh_integration::scenario::{NAMESPACE, workload};
 use nix::sched::{CpuSet, sched_getaffinity};
@@ -26,6 +30,8 @@ pub(super) const UNPROXIED_PORT: u16 = 8002;
 /// HAProxy's frontend for [`FOUR_BACKENDS`].
 pub(super) const FOUR_BACKENDS_PORT: u16 = 8010;
 pub(super) const TLS_PORT: u16 = 8443;
+/// nginx's counters.
+const STATUS_PORT: u16 = 8006;
 /// The last one fails.
 const FOUR_BACKENDS: [u16; 4] = [8002, 8003, 8004, 8005];
 
@@ -71,7 +77,7 @@ pub(super) struct Side {
     /// The file that has [`SCRIPT`].
     pub script: PathBuf,
     pub nginx: Process,
-    _pod: Pod,
+    pod: Pod,
 }
 
 /// Counters of an agent.
@@ -173,7 +179,7 @@ impl<'a> Scene<'a> {
         }
     }
 
-    pub(super) async fn counters(&self, side: &Side) -> Result<Reported> {
+    async fn counters(&self, side: &Side) -> Result<Reported> {
         let page = self.node(side).metrics().await?;
         let sum = |name: &str| {
             let lines = page.lines().filter(|line| line.starts_with(name));
@@ -220,7 +226,20 @@ impl Side {
             gateway: node.underlay_addresses().0,
             script: file("wrk.lua"),
             nginx: Process::start("nginx", &mut command, &file("nginx.log"))?,
-            _pod: pod,
+            pod,
+        })
+    }
+
+    /// The requests that have reached the backend. Each call of this is one of them.
+    pub(super) fn served(&self) -> Result<u32> {
+        in_netns(&netns_path(self.pod.netns()), || {
+            let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, STATUS_PORT))?;
+            let mut page = String::new();
+            stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+            stream.read_to_string(&mut page)?;
+            // The numbers follow their names: "accepts handled requests".
+            let mut words = page.split_whitespace().skip_while(|of| *of != "requests");
+            Ok(words.nth(3).context("nginx's status")?.parse()?)
         })
     }
 

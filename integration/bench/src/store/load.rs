@@ -1,6 +1,7 @@
 //! Closed loops of clients that put or read, and their latencies.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -101,7 +102,17 @@ pub(super) fn value(random: &mut SmallRng) -> Bytes {
 
 /// Clients that each put, wait for the answer, and put again.
 pub async fn puts(group: &Group, clients: usize, time: Duration) -> Result<Load> {
-    closed_loop(group, clients, time, |random| {
+    let channels = connections(group, clients).await?;
+    puts_on(&channels, clients, [WARM_UP, time]).await
+}
+
+/// The same on open connections. The `times` are that of the warm-up, and the measured one.
+pub(super) async fn puts_on(
+    channels: &[Channel],
+    clients: usize,
+    times: [Duration; 2],
+) -> Result<Load> {
+    closed_loop(channels, clients, times, |random| {
         let request = PutRequest {
             key: key(random.random_range(0..KEYS)),
             value: value(random),
@@ -114,7 +125,8 @@ pub async fn puts(group: &Group, clients: usize, time: Duration) -> Result<Load>
 
 /// Clients that each read one of the keys that are there, wait for the answer, and read again.
 pub async fn gets(group: &Group, serializable: bool, time: Duration) -> Result<Load> {
-    closed_loop(group, READERS, time, move |random| {
+    let channels = connections(group, READERS).await?;
+    closed_loop(&channels, READERS, [WARM_UP, time], move |random| {
         let request = RangeRequest {
             key: key(random.random_range(0..KEYS)),
             serializable,
@@ -131,17 +143,19 @@ enum Call {
 }
 
 async fn closed_loop(
-    group: &Group,
+    channels: &[Channel],
     clients: usize,
-    time: Duration,
+    [warm_up, time]: [Duration; 2],
     next: impl Fn(&mut SmallRng) -> Call + Send + Sync + 'static,
 ) -> Result<Load> {
-    let channels = connections(group, clients).await?;
+    // Short turns with the same seeds would repeat the same few keys.
+    static SEED: AtomicU64 = AtomicU64::new(0);
     let next = Arc::new(next);
-    let begin = Instant::now() + WARM_UP;
+    let begin = Instant::now() + warm_up;
     let end = begin + time;
     let mut running = JoinSet::new();
-    for (seed, client) in (0..).zip(0..clients) {
+    for client in 0..clients {
+        let seed = SEED.fetch_add(1, Ordering::Relaxed);
         let mut kv = KvClient::new(channels[client % channels.len()].clone());
         let next = Arc::clone(&next);
         running.spawn(async move {

@@ -110,7 +110,7 @@ use Target::{RatioAtLeast, RatioAtMost, Report};
 pub(super) const ROWS: [Row; 46] = [
     row("put-1", "puts, 1 client", "puts/s", RatioAtLeast(1.0), Part::Put(1), More),
     row("put-1-p99", "latency of put-1, p99", "ms", Report, Part::Put(1), Less),
-    row("put-64", "puts, 64 clients", "puts/s", RatioAtLeast(1.8), Part::Put(64), More),
+    row("put-64", "puts of 64 clients", "puts/s", RatioAtLeast(3.0), Part::Put(64), More),
     row("put-64-p99", "latency of put-64, p99", "ms", RatioAtMost(0.5), Part::Put(64), Less),
     row("put-256", "puts, 256 clients", "puts/s", RatioAtLeast(2.0), Part::Put(256), More),
     row("put-256-p99", "latency of put-256, p99", "ms", RatioAtMost(0.5), Part::Put(256), Less),
