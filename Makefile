@@ -17,7 +17,7 @@ CARGO := $(SYNCED) cargo
 
 .PHONY: help setup setup-demo setup-test setup-fabric setup-kafka setup-package references http-clients peers older build layout-next check scenario demo-programs test-programs reference lint test test-changed test-loaded test-all \
 	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui site image release try-release cli-from-git \
-	kernels count-policies bench bench-store bench-kube bench-encryption bench-mesh bench-scale bench-vm bench-proxy bench-runtime bench-fabric soak clean
+	kernels count-policies bench bench-figures bench-docs bench-store bench-kube bench-encryption bench-mesh bench-scale bench-vm bench-proxy bench-runtime bench-fabric soak clean
 
 # Targets with a text after `##`, in the order of this file; `#!` instead puts one at the top.
 help: ## Show this list
@@ -136,7 +136,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 
 # Scripts that are older than these checks are not in the lists.
 TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
-	integration/book.py integration/websockets/echo.py
+	integration/book.py integration/figures.py integration/websockets/echo.py
 SCRIPTS := .ci/run deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/setup.sh deploy/release.sh deploy/rpm.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
 	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/count-policies
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
@@ -152,6 +152,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@integration/links.py --self-test && integration/links.py
 	@integration/imports.py --self-test && integration/imports.py
 	@ebpf/stack.py --self-test
+	@integration/figures.py --self-test
 	$(STEP) "scripts" bash -c 'mypy --strict --cache-dir=/dev/null $(TYPED) && shellcheck -x -P SCRIPTDIR $(SCRIPTS)'
 	@if [ -x $(ACTIONLINT) ]; then $(ACTIONLINT); else echo "the workflow is not checked: actionlint needs micromamba" >&2; fi
 	$(STEP) "cargo features" integration/features/check.sh "$(WORKSPACE)" "$(SHIPPED)" "$(SHIPPED) $(BENCHMARKS)"
@@ -342,9 +343,19 @@ kernels: setup-demo ## eBPF programs and WireGuard devices on other kernels, in 
 count-policies: setup ## Which TracingPolicies of a directory load (POLICIES=DIR; KERNEL=6.1: in a VM); not part of test
 	@$(SYNCED) integration/kernels/count-policies "$(abspath $(POLICIES))" $(KERNEL)
 
-bench: setup ## Figures beside other products, as ratios (ROUNDS=7, ONLY=policy,tunnel-tcp)
-	$(call optimised,clustermesh-bench)
+bench: setup ## Figures beside other products, as ratios (ROUNDS=60, ONLY=policy,tunnel-tcp)
+	$(call optimised,clustermesh-bench clustermesh-bench-connect)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
+
+bench-figures: references ## Measure exactly the rows that `make bench-docs` needs; nothing else may run
+	@$(MAKE) bench-encryption ONLY=$$(integration/figures.py --rows encryption)
+	@$(MAKE) bench ONLY=$$(integration/figures.py --rows chaining policy release tunnel)
+	@$(MAKE) bench-fabric ONLY=$$(integration/figures.py --rows fabric)
+	@$(MAKE) bench-proxy ONLY=$$(integration/figures.py --rows proxy)
+	@$(MAKE) bench-store ONLY=$$(integration/figures.py --rows store-3)
+
+bench-docs: ## Rewrite the marked tables of the docs from bench-results
+	@integration/figures.py
 
 REPLICAS ?= 3
 ROUNDS ?= 3
@@ -373,7 +384,7 @@ bench-kube: setup ## Kubernetes: networks of new pods, Services beside kube-prox
 		$(CARGO_TARGET_DIR)/release/clustermesh-bench-kube --kubernetes "$$(integration/kube/build.sh)" \
 		$${traefik:+--traefik "$$traefik/traefik"} --rounds $(ROUNDS) $(if $(ONLY),--only $(ONLY))
 
-bench-encryption: setup ## Our WireGuard device against wireguard-go and boringtun, as ratios (ROUNDS=5, ONLY=wg-go,wg-rotate)
+bench-encryption: setup ## Our WireGuard device against wireguard-go and boringtun, as ratios (ROUNDS=60, ONLY=wg-go,wg-rotate)
 	$(call optimised,clustermesh-bench-encryption)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-encryption $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
@@ -388,7 +399,7 @@ bench-runtime: setup-demo ## Runtime security on against off (ROUNDS=5, EXECS=10
 		$(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(EXECS),--execs $(EXECS))
 
 bench-proxy: TOOLS = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools
-bench-proxy: setup-demo ## The node's proxy against HAProxy, Traefik and an installed Envoy (ROUNDS=30, ONLY=http1-haproxy,routes-cpu; RELEASED=PROGRAM)
+bench-proxy: setup-demo ## The node's proxy against HAProxy, Traefik and an installed Envoy (ROUNDS=60, ONLY=http1-haproxy,routes-cpu; RELEASED=PROGRAM)
 	@deploy/setup.sh proxies
 	$(call optimised,clustermesh-bench-proxy)
 	@traefik=$$(deploy/conda.sh traefik=3.7.1) || echo "the rows of Traefik are left out: it needs micromamba" >&2; \
@@ -399,9 +410,9 @@ bench-proxy: setup-demo ## The node's proxy against HAProxy, Traefik and an inst
 		$${traefik:+--traefik "$$traefik/traefik"} $${envoy:+--envoy "$$envoy"} $(RELEASED:%=--released %) \
 		$(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
-bench-fabric: setup-demo setup-fabric ## The balancer, BGP, L2 failover and NAT64 against nftables, GoBGP, keepalived and tayga (ROUNDS=3, ONLY=bgp-time,l2-failover)
+bench-fabric: setup-demo setup-fabric ## The balancer, BGP, L2 failover and NAT64 against nftables, GoBGP, keepalived and tayga (ROUNDS=60, ONLY=bgp-time,l2-failover)
 	$(call optimised,clustermesh-bench-fabric $(KUBE_CLIENTS))
-	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-fabric --rounds $(ROUNDS) $(if $(ONLY),--only $(ONLY))
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-fabric $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 clean: ## Remove build output and whatever a killed lab left behind
 	@if [ -x $(CARGO_TARGET_DIR)/debug/clustermesh-lab ]; then $(CARGO_TARGET_DIR)/debug/clustermesh-lab clean; fi
