@@ -20,6 +20,7 @@ use super::paired::{LIKE_ITSELF, Rounds, against, few};
 use clustermesh_integration::compare::{Figure, Named, Series, Target, alone};
 use clustermesh_integration::encryption::device::{Device, Maker, Running};
 use clustermesh_integration::encryption::{Pair, Version};
+use clustermesh_integration::lab::host::sh;
 
 /// Rows of devices alone, beside those of [`STREAMS`].
 const DEVICE_IDS: [&str; 7] = [
@@ -172,7 +173,6 @@ async fn add_round(taken: &mut Rounds, pair: &Pair, contenders: [Contender; 2]) 
     let (mut tunnels, mut ways) = (Vec::new(), Vec::new());
     for contender in contenders {
         let running = |side| Running {
-            // This doubles the rate of wireguard-go, whose threads otherwise preempt each other.
             is_real_time: true,
             processor: contender.one_core.then_some(side),
         };
@@ -186,7 +186,12 @@ async fn add_round(taken: &mut Rounds, pair: &Pair, contenders: [Contender; 2]) 
         });
         tunnels.push(tunnel);
     }
-    pair::add_round(taken, &ways, Protocol::Tcp, TURNS).await?;
+    // wireguard-go reaches only half its rate unless the load has real-time priority too. The load's threads inherit it.
+    let thread = nix::unistd::gettid().to_string();
+    sh("chrt", &["--fifo", "--pid", "50", &thread]).await?;
+    let added = pair::add_round(taken, &ways, Protocol::Tcp, TURNS).await;
+    sh("chrt", &["--other", "--pid", "0", &thread]).await?;
+    added?;
     for tunnel in tunnels {
         tunnel.stop().await?;
     }
