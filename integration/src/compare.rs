@@ -1,4 +1,4 @@
-//! Interleaved rounds, medians and ratios: how every figure is taken and judged.
+//! The figures of benchmarks and demos, and their goals.
 
 use serde::Serialize;
 
@@ -103,41 +103,9 @@ pub struct Named<'a> {
     pub unit: &'a str,
 }
 
-/// Compares two series of the same rounds.
-#[must_use]
-pub fn against(
-    named: Named<'_>,
-    ours: &[f64],
-    reference_name: &str,
-    reference: &[f64],
-    target: Target,
-) -> Figure {
-    let (our_median, reference_median) = (median(ours), median(reference));
-    let ratio = (reference_median > 0.0).then(|| our_median / reference_median);
-    figure(
-        named,
-        ours,
-        Some(reference_median),
-        reference_name,
-        ratio,
-        target,
-    )
-}
-
 /// Judges a series by itself.
 #[must_use]
 pub fn alone(named: Named<'_>, ours: &[f64], target: Target) -> Figure {
-    figure(named, ours, None, "", None, target)
-}
-
-fn figure(
-    named: Named<'_>,
-    ours: &[f64],
-    reference: Option<f64>,
-    reference_name: &str,
-    ratio: Option<f64>,
-    target: Target,
-) -> Figure {
     let least = ours.iter().copied().fold(f64::INFINITY, f64::min);
     let most = ours.iter().copied().fold(f64::NEG_INFINITY, f64::max);
     Figure {
@@ -145,13 +113,13 @@ fn figure(
         row: named.row.to_owned(),
         unit: named.unit.to_owned(),
         ours: (!ours.is_empty()).then(|| median(ours)),
-        reference,
-        reference_name: reference_name.to_owned(),
-        ratio,
+        reference: None,
+        reference_name: String::new(),
+        ratio: None,
         interval: None,
         foreign_load: None,
         target: target.text(),
-        met: !ours.is_empty() && target.met(median(ours), ratio),
+        met: !ours.is_empty() && target.met(median(ours), None),
         runs: ours.len(),
         spread: (!ours.is_empty()).then_some([least, most]),
     }
@@ -221,8 +189,8 @@ mod tests {
     fn a_figure_without_values_or_below_its_goal_is_not_met() {
         assert!(!alone(NAMED, &[], Target::AtMost(1.0)).met);
         assert!(alone(NAMED, &[0.5], Target::AtMost(1.0)).met);
-        assert!(!against(NAMED, &[1.0], "p", &[1.0], Target::RatioAtLeast(1.08)).met);
-        assert!(against(NAMED, &[1.1], "p", &[1.0], Target::RatioAtLeast(1.08)).met);
-        assert!(!against(NAMED, &[1.1], "p", &[], Target::RatioAtLeast(1.0)).met);
+        let goal = Target::RatioAtLeast(1.08);
+        assert!(goal.met(1.0, Some(1.1)));
+        assert!(!goal.met(1.0, Some(1.0)) && !goal.met(1.0, None));
     }
 }
