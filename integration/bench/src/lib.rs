@@ -1,5 +1,6 @@
 //! Benchmarks: contenders in interleaved rounds on one machine, ratios, no timed tests.
 
+mod busy;
 pub mod chaining;
 mod cpu;
 pub mod egress;

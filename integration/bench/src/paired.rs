@@ -7,8 +7,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_integration::compare::{Figure, Named, Series, Target, alone, median};
-use clustermesh_integration::demo::ForeignLoad;
 use clustermesh_integration::lab::binaries_folder;
+
+use crate::busy::Watch;
 
 /// Rounds of a paired row, unless the caller asks for another number.
 pub const ROUNDS: u16 = 60;
@@ -157,9 +158,9 @@ pub(crate) async fn checked(
             require_optimised(&program)?;
         }
     }
-    let others = ForeignLoad::start();
+    let others = Watch::start();
     let mut figures = figures.await?;
-    let share = others.disturbance();
+    let share = others.finish()?;
     for figure in &mut figures {
         figure.foreign_load = share;
     }
