@@ -135,7 +135,8 @@ impl Pair {
     /// Sends on all connections for one turn, and waits until everything has arrived. The work is bytes.
     fn turn(&self, connections: &[Connection], length: Duration) -> Result<Sample> {
         let before = self.processor_time()?;
-        let turns = Vec::from_iter(connections.iter().map(|_| Turn::new(length)));
+        let window = OnceLock::new();
+        let turns = Vec::from_iter(connections.iter().map(|_| Turn::new(length, &window)));
         let (mut counted, mut all) = (0, 0);
         std::thread::scope(|scope| {
             let threads = connections.iter().zip(&turns).map(|(connection, turn)| {
@@ -164,21 +165,21 @@ fn joined<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
 }
 
 /// The state that the two ends of a connection share during a turn.
-struct Turn {
+struct Turn<'a> {
     length: Duration,
-    /// The time that counts. The first bytes that arrive set it, because a thread can be late.
-    window: OnceLock<Range<Instant>>,
+    /// The time that counts, for all connections of the pair. The first bytes that arrive set it, because a thread can be late.
+    window: &'a OnceLock<Range<Instant>>,
     /// The end of a turn in which nothing arrives.
     deadline: Instant,
     /// The bytes of the whole turn. The sender sets this before its last write wakes the receiver.
     total: AtomicUsize,
 }
 
-impl Turn {
-    fn new(length: Duration) -> Self {
+impl<'a> Turn<'a> {
+    fn new(length: Duration, window: &'a OnceLock<Range<Instant>>) -> Self {
         Self {
             length,
-            window: OnceLock::new(),
+            window,
             deadline: Instant::now() + STALL_MAX,
             total: AtomicUsize::new(usize::MAX),
         }
@@ -207,7 +208,7 @@ struct Connection {
 
 impl Connection {
     /// Returns the bytes that it has sent.
-    fn send(&self, turn: &Turn) -> Result<usize> {
+    fn send(&self, turn: &Turn<'_>) -> Result<usize> {
         cpu::pin(CLIENT_CPU)?;
         let (block, mut sent) = (vec![1; self.bytes], 0);
         while sent < turn.total.load(Ordering::SeqCst) {
@@ -222,7 +223,7 @@ impl Connection {
     }
 
     /// Returns the bytes that have arrived in the window.
-    fn receive(&self, turn: &Turn) -> Result<usize> {
+    fn receive(&self, turn: &Turn<'_>) -> Result<usize> {
         cpu::pin(SERVER_CPU)?;
         let (mut block, mut received, mut counted) = (vec![1; self.bytes], 0, 0);
         while received < turn.total.load(Ordering::SeqCst) {
@@ -315,4 +316,18 @@ async fn connect_for(client: &mut Child, length: Duration) -> Result<f64> {
     input.write_all(order.as_bytes()).await?;
     BufReader::new(output).read_line(&mut rate).await?;
     rate.trim().parse().context("the client has failed")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_stream_gets_no_time_of_its_own() {
+        let window = OnceLock::new();
+        let [early, late] = [(); 2].map(|()| Turn::new(Duration::ZERO, &window));
+        assert!(!late.is_over());
+        early.counts();
+        assert!(late.is_over());
+    }
 }
