@@ -48,6 +48,8 @@ const PASSES: usize = 54;
 /// The packets of a turn that warm the caches up, and those that count.
 const LEAD_PACKETS: usize = 25;
 const TURN_PACKETS: usize = 250;
+/// A turn that loses packets is repeated, up to so many attempts.
+const ATTEMPTS: usize = 5;
 const BACKENDS: u8 = 10;
 const UDP: u8 = 17;
 const DNAT: &str = "table ip lb { chain in { type nat hook prerouting priority -100; \
@@ -346,7 +348,7 @@ impl Sender {
         for number in first..first + count {
             let frame = &self.frames[number % self.frames.len()];
             match sendto(socket, frame, &self.device, MsgFlags::empty()) {
-                // The turn counts lost packets.
+                // A veth's ring is full while another CPU has its receive work. The turn notices the loss.
                 Ok(_) | Err(Errno::ENOBUFS) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -357,6 +359,23 @@ impl Sender {
     /// The calling thread must be in the client's namespace.
     fn turn(&self) -> Result<Sample> {
         cpu::pin(CLIENT_CPU)?;
+        let (mut sample, sent) = (self.attempt()?, TURN_PACKETS as f64);
+        for _ in 1..ATTEMPTS {
+            if sample.work >= sent {
+                break;
+            }
+            sample = self.attempt()?;
+        }
+        let (kind, work) = (self.kind, sample.work);
+        ensure!(
+            work >= sent * 0.9,
+            "{kind:?} forwarded {work} of {sent} packets"
+        );
+        Ok(sample)
+    }
+
+    /// The work is the packets that the balancer has forwarded.
+    fn attempt(&self) -> Result<Sample> {
         let returned = || counter("net/dev", "eth0:", 2);
         // Some kernels leave softirqs out of a thread's time, so take the wait for a processor off the clock's.
         let waited = || counter("schedstat", "", 1);
@@ -364,15 +383,10 @@ impl Sender {
         let (returned_before, waited_before, begun) = (returned()?, waited()?, Instant::now());
         self.send(TURN_PACKETS)?;
         let processor = begun.elapsed().as_secs_f64() - (waited()? - waited_before) / 1e9;
-        let (kind, work, returned) = (
-            self.kind,
-            TURN_PACKETS as f64,
-            returned()? - returned_before,
-        );
-        ensure!(
-            kind == Kind::SenderAlone || returned >= work * 0.9,
-            "{kind:?} forwarded {returned} of {work} packets"
-        );
+        let mut work = TURN_PACKETS as f64;
+        if self.kind != Kind::SenderAlone {
+            work = work.min(returned()? - returned_before);
+        }
         Ok(Sample {
             work,
             processor,
