@@ -59,7 +59,7 @@ async fn measure(
     wanted: &Wanted,
     progress: &dyn Fn(&str),
 ) -> Result<Vec<Figure>> {
-    lab.start().await?;
+    tunnel::start_alike(lab).await?;
     let home = lab.cluster(0);
     let host = outside::open(lab, home).await?;
     home.apply(&(workload("client", "billing") + &policy()))

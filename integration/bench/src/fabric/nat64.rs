@@ -36,7 +36,7 @@ async fn measure(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resul
         let node = lab.cluster_mut(0).node_mut(node);
         node.edit_config(|text| format!("nat64.enabled = true\n{text}"));
     }
-    lab.start().await?;
+    tunnel::start_alike(lab).await?;
     let home = lab.cluster(0);
     let _host = outside::open(lab, home).await?;
     let policy = format!(
