@@ -203,7 +203,9 @@ impl<K: Eq + Hash + Copy, V: Clone> Recent<K, V> {
 
     pub(super) fn insert(&mut self, key: K, value: V) {
         if self.young.len() >= self.half_max && !self.young.contains_key(&key) {
-            self.old = std::mem::take(&mut self.young);
+            // A new table would rehash its entries as it grows, and fault its pages in.
+            std::mem::swap(&mut self.old, &mut self.young);
+            self.young.clear();
         }
         self.young.insert(key, value);
     }
@@ -219,6 +221,16 @@ mod tests {
     use clustermesh_ebpf_abi::{HOOK_FROM_POD, VERDICT_DROPPED, v4_mapped};
 
     use super::*;
+
+    #[test]
+    fn the_table_of_forgotten_entries_is_used_again() {
+        let mut recent: Recent<u32, ()> = Recent::new(2_000);
+        for key in 0..=2_000 {
+            recent.insert(key, ());
+        }
+        assert_eq!((recent.young.len(), recent.old.len()), (1, 1_000));
+        assert!(recent.young.capacity() >= 1_000);
+    }
 
     #[test]
     fn probes_and_their_answers_are_told_from_other_packets_of_the_host() {
