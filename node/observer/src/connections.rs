@@ -1,11 +1,9 @@
 //! Memory of connections: which side began, and which of their packets were shown already.
 
 use std::collections::HashMap;
-use std::hash::Hash;
+use std::hash::{BuildHasher, Hash, Hasher as _, RandomState};
 
-use clustermesh_ebpf_abi::{
-    Address, FlowRecord, HOOK_FROM_HOST, HOOK_FROM_PROBE, VERDICT_FORWARDED,
-};
+use clustermesh_ebpf_abi::{FlowRecord, HOOK_FROM_HOST, HOOK_FROM_PROBE, VERDICT_FORWARDED};
 
 use crate::TcpFlag;
 use clustermesh_node_core::records::PROTOCOL_TCP;
@@ -20,37 +18,38 @@ const PROBES_MAX: usize = 8_192;
 /// be older.
 const UNKNOWN_NS: u64 = 2_000_000_000;
 
-/// A connection as its first packet went.
+/// A connection in one direction: 63 bits of a keyed hash of its ends and protocol, and one bit for the direction.
+///
+/// Senders do not know the key. So they cannot cause collisions, and tables of tuples may have a fast hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Tuple {
-    source: Address,
-    destination: Address,
-    source_port_be: [u8; 2],
-    destination_port_be: [u8; 2],
-    protocol: u8,
-}
+struct Tuple(u64);
 
 impl Tuple {
-    fn of(record: &FlowRecord) -> Self {
-        Self {
-            source: record.source,
-            destination: record.destination,
-            source_port_be: record.source_port_be,
-            destination_port_be: record.destination_port_be,
-            protocol: record.protocol,
-        }
+    fn of(record: &FlowRecord, key: &RandomState) -> Self {
+        let source = (u128::from_ne_bytes(record.source), record.source_port_be);
+        let destination = (
+            u128::from_ne_bytes(record.destination),
+            record.destination_port_be,
+        );
+        let is_descending = source > destination;
+        let ((low, [a, b]), (high, [c, d])) = if is_descending {
+            (destination, source)
+        } else {
+            (source, destination)
+        };
+        let mut hasher = key.build_hasher();
+        hasher.write([low.to_ne_bytes(), high.to_ne_bytes()].as_flattened());
+        hasher.write(&[a, b, c, d, record.protocol]);
+        Self((hasher.finish() << 1) | u64::from(is_descending))
     }
 
     fn reversed(self) -> Self {
-        Self {
-            source: self.destination,
-            destination: self.source,
-            source_port_be: self.destination_port_be,
-            destination_port_be: self.source_port_be,
-            protocol: self.protocol,
-        }
+        Self(self.0 ^ 1)
     }
 }
+
+/// For keys with a [`Tuple`].
+type ByTuple<K, V> = Recent<K, V, foldhash::fast::RandomState>;
 
 /// Packets that look the same to users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -66,18 +65,20 @@ struct PacketKind {
 /// Connections and packets seen so far.
 #[derive(Debug)]
 pub struct Connections {
+    key: RandomState,
     /// Whether the side that sent the first packet is known to have begun.
-    tuples: Recent<Tuple, bool>,
+    tuples: ByTuple<Tuple, bool>,
     /// When something like this was last shown, nanoseconds since the boot.
-    shown: Recent<PacketKind, u64>,
+    shown: ByTuple<PacketKind, u64>,
     /// Connections by which the agent has probed a port.
-    probes: Recent<Tuple, ()>,
+    probes: ByTuple<Tuple, ()>,
     began_ns: Option<u64>,
 }
 
 impl Default for Connections {
     fn default() -> Self {
         Self {
+            key: RandomState::new(),
             tuples: Recent::new(CONNECTIONS_MAX),
             shown: Recent::new(KINDS_MAX),
             probes: Recent::new(PROBES_MAX),
@@ -97,7 +98,7 @@ impl Connections {
         if record.protocol != PROTOCOL_TCP {
             return false;
         }
-        let tuple = Tuple::of(record);
+        let tuple = Tuple::of(record, &self.key);
         let is_probes = if is_sent {
             self.probes.insert(tuple, ());
             true
@@ -113,7 +114,7 @@ impl Connections {
 
     /// Whether the packet goes to the side that began; `None` = nobody knows.
     pub fn is_reply(&mut self, record: &FlowRecord) -> Option<bool> {
-        let tuple = Tuple::of(record);
+        let tuple = Tuple::of(record, &self.key);
         let began_ns = *self.began_ns.get_or_insert(record.time_ns);
         match record.protocol {
             // Echo requests and their answers.
@@ -156,7 +157,7 @@ impl Connections {
         }
         let marks = TcpFlag::Syn as u8 | TcpFlag::Fin as u8 | TcpFlag::Rst as u8;
         let packet = PacketKind {
-            tuple: Tuple::of(record),
+            tuple: Tuple::of(record, &self.key),
             hook: record.hook,
             verdict: record.verdict,
             path_or_reason: record.path_or_reason,
@@ -177,17 +178,17 @@ impl Connections {
 
 /// The entries that were used last, in two halves: when the young half is full, it takes the place of the old one.
 #[derive(Debug)]
-pub(super) struct Recent<K, V> {
-    young: HashMap<K, V>,
-    old: HashMap<K, V>,
+pub(super) struct Recent<K, V, S = RandomState> {
+    young: HashMap<K, V, S>,
+    old: HashMap<K, V, S>,
     half_max: usize,
 }
 
-impl<K: Eq + Hash + Copy, V: Clone> Recent<K, V> {
+impl<K: Eq + Hash + Copy, V: Clone, S: BuildHasher + Default> Recent<K, V, S> {
     pub(super) fn new(entries_max: usize) -> Self {
         Self {
-            young: HashMap::new(),
-            old: HashMap::new(),
+            young: HashMap::default(),
+            old: HashMap::default(),
             half_max: entries_max / 2,
         }
     }
@@ -281,7 +282,7 @@ mod tests {
 
     #[test]
     fn what_is_used_stays_and_the_rest_makes_room() {
-        let mut recent = Recent::new(8);
+        let mut recent: Recent<u32, u32> = Recent::new(8);
         for key in 0..100 {
             recent.insert(key, key);
             assert_eq!(recent.get(&0), Some(0), "after {key}");

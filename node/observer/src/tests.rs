@@ -411,6 +411,34 @@ fn answers_are_told_from_questions_where_somebody_saw_the_beginning() {
 }
 
 #[test]
+fn connections_differ_by_each_address_each_port_and_the_protocol() {
+    let changes: [fn(&mut FlowRecord); 8] = [
+        |_| {},
+        |record| record.source[15] ^= 0x80,
+        |record| record.destination[0] ^= 0x80,
+        |record| record.source_port_be[1] ^= 1,
+        |record| record.destination_port_be[0] ^= 1,
+        |record| record.protocol = 132,
+        |record| std::mem::swap(&mut record.source, &mut record.destination),
+        |record| record.destination = record.source,
+    ];
+    let mut connections = Connections::default();
+    for is_new in [true, false] {
+        for (place, change) in changes.iter().enumerate() {
+            for is_back in [false, true] {
+                let mut record = packet(1, 17, 0, false);
+                change(&mut record);
+                if is_back {
+                    std::mem::swap(&mut record.source, &mut record.destination);
+                    std::mem::swap(&mut record.source_port_be, &mut record.destination_port_be);
+                }
+                assert_eq!(connections.is_news(&record, 5), is_new, "{place} {is_back}");
+            }
+        }
+    }
+}
+
+#[test]
 fn a_connection_is_shown_when_it_begins_and_ends_and_now_and_then() {
     const QUIET_NS: u64 = 5;
     let flags = [TcpFlag::Syn, TcpFlag::Ack, TcpFlag::Ack, TcpFlag::Fin];
