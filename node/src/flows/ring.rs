@@ -14,9 +14,12 @@ use super::epoll;
 use crate::kernel::settings::SettingsMap;
 
 /// Limit of records that wait for one listener. Beyond it, the oldest are lost and counted.
-pub const FLOWS_WAITING_MAX: usize = 4_096;
-/// Pause after each reading of the ring, so that further records are read together. Each reading costs a wake-up.
-const RECORDS_GATHER: Duration = Duration::from_millis(5);
+pub const FLOWS_WAITING_MAX: usize = 8_192;
+/// Pause after each reading of the ring, so that further records are read together. Each reading costs two wake-ups, and the
+/// CPU that forwards packets pays for one of them.
+const RECORDS_GATHER: Duration = Duration::from_millis(10);
+// The records of one pause fit into a listener's queue, up to 800,000 a second.
+const _: () = assert!(FLOWS_WAITING_MAX as u128 >= 800 * RECORDS_GATHER.as_millis());
 /// Pause after an error of the ring.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
