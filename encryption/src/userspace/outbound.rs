@@ -306,6 +306,7 @@ impl Outbound {
             if let Some(unsent) = tunnel.window.admit(segments) {
                 break unsent;
             }
+            count(&self.shared.counters.window_waits);
             MutexGuard::unlocked(&mut tunnel, || {
                 // The late batch may be this thread's own.
                 self.flush(sockets);

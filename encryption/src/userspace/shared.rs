@@ -105,6 +105,8 @@ counters! {
     send_errors,
     /// Runs of datagrams that had to be sent one by one.
     unsegmented_sends,
+    /// Waits for a thread that has not sent its earlier messages to the same peer.
+    window_waits,
     /// Datagrams that are no messages.
     malformed_messages,
     /// Messages for unknown sessions.
