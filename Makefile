@@ -347,12 +347,16 @@ bench: setup ## Figures beside other products, as ratios (ROUNDS=60, ONLY=policy
 	$(call optimised,clustermesh-bench clustermesh-bench-connect)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
-bench-figures: references ## Measure exactly the rows that `make bench-docs` needs; nothing else may run
-	@$(MAKE) bench-encryption ONLY=$$(integration/figures.py --rows encryption)
-	@$(MAKE) bench ONLY=$$(integration/figures.py --rows chaining policy release tunnel)
-	@$(MAKE) bench-fabric ONLY=$$(integration/figures.py --rows fabric)
-	@$(MAKE) bench-proxy ONLY=$$(integration/figures.py --rows proxy)
-	@$(MAKE) bench-store ONLY=$$(integration/figures.py --rows store-3)
+bench-figures: older ## Measure all rows of docs/benchmarks.md; nothing else may run
+	@$(MAKE) bench-encryption bench bench-fabric
+	@$(MAKE) bench-proxy RELEASED="$$(integration/older/build.sh --proxy)/clustermesh-proxy"
+	@$(MAKE) bench-store ONLY=put-64,put-64-p99,get-lin,watch-1000
+	@$(MAKE) bench-store ROUNDS=1 ONLY=gap-leader,gap-follower,mem-1m,restart-1m,history-put-64,history-object
+	@$(MAKE) bench-mesh SIZE=full SECONDS=60
+	@$(MAKE) bench-scale NODES=330,33000 SECONDS=20 ONLY=agent,server
+	@$(MAKE) bench-scale NODES=33000 SECONDS=20 ONLY=agent FULL=1
+	@$(MAKE) bench-runtime EXECS=100000
+	@$(MAKE) bench-vm bench-kube ROUNDS=1
 
 bench-docs: ## Rewrite the marked tables of the docs from bench-results
 	@integration/figures.py
@@ -370,18 +374,18 @@ bench-mesh: setup-demo ## One server in a mesh of many clusters: lag, memory, pr
 
 bench-scale: setup-demo ## Large meshes of synthetic nodes (ONLY=agent,server,controller; NODES=330,3300,33000; CLEAR=1: no WireGuard; FULL=1: more features)
 	$(call optimised,clustermesh-bench-scale clustermesh-kubernetes)
-	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-scale $(if $(NODES),--nodes $(NODES)) $(if $(ONLY),--only $(ONLY)) $(if $(CLEAR),--clear) $(if $(FULL),--full)
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-scale $(if $(NODES),--nodes $(NODES)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(ONLY),--only $(ONLY)) $(if $(CLEAR),--clear) $(if $(FULL),--full)
 
 soak: setup ## Disk and memory of the store over many puts on the same keys (PUTS=10000000)
 	$(call optimised,clustermesh-soak)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-soak --puts $(or $(PUTS),10000000)
 
 bench-kube: setup ## Kubernetes: networks of new pods, Services beside kube-proxy, and its API server on our store against etcd (ROUNDS=3, ONLY=cni-add,api-list)
-	$(STEP) "building Kubernetes" integration/kube/build.sh
+	$(STEP) "getting Kubernetes" integration/kube/build.sh prebuilt
 	$(call optimised,clustermesh-bench-kube $(IMAGE) $(KUBE_CLIENTS))
 	@deploy/setup.sh kube
 	@traefik=$$(deploy/conda.sh traefik=3.7.1) || echo "the row of Traefik is left out: it needs micromamba" >&2; \
-		$(CARGO_TARGET_DIR)/release/clustermesh-bench-kube --kubernetes "$$(integration/kube/build.sh)" \
+		$(CARGO_TARGET_DIR)/release/clustermesh-bench-kube --kubernetes "$$(integration/kube/build.sh prebuilt)" \
 		$${traefik:+--traefik "$$traefik/traefik"} --rounds $(ROUNDS) $(if $(ONLY),--only $(ONLY))
 
 bench-encryption: setup ## Our WireGuard device against wireguard-go and boringtun, as ratios (ROUNDS=60, ONLY=wg-go,wg-rotate)

@@ -1,13 +1,12 @@
 #!/usr/bin/env python3
 """Rewrites the marked tables of the docs from the results of benchmarks.
 
-    integration/figures.py                 rewrites the tables from bench-results
-    integration/figures.py DIRECTORY       the same from another directory
-    integration/figures.py --rows FILE...  prints the rows that the tables need from these files of results
-    integration/figures.py --self-test     checks that unfit rows are refused
+    integration/figures.py              rewrites the tables from bench-results
+    integration/figures.py DIRECTORY    the same from another directory
+    integration/figures.py --self-test  checks that unfit rows are refused
 
-A table follows a line such as `<!-- figures: tunnel/tunnel-tcp store-3/put-64 -->`, which names each row's file and id.
-Nothing is written if a row is missing, has no confidence interval, or was measured on a busy machine.
+A table follows a line such as `<!-- figures: store-3/put-1,put-64 tunnel/tunnel-tcp -->`, which names files and their rows.
+Nothing is written if a row is missing, or was measured on a busy machine.
 Exit codes: 0 done, 1 a row was refused, 2 wrong usage.
 """
 
@@ -15,51 +14,76 @@ import json
 import re
 import sys
 from collections.abc import Mapping
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
 Row = Mapping[str, Any]
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGES = [ROOT / "docs/benchmarks.md", ROOT / "README.md"]
-TABLE = re.compile(r"^(<!-- figures: (.+) -->\n)(?:\n(?:\|.*\n)+)?", re.M)
-HEAD = "| row | what | ours | reference | ratio (95 % interval) | goal |\n|---|---|---|---|---|---|\n"
+PAGE = ROOT / "docs/benchmarks.md"
+TABLE = re.compile(r"^(<!-- figures: (.+) -->[ \t]*\n)(?:\n(?:\|.*\n)+)?", re.M)
+HEADS = ["row", "what", "ours", "reference", "ratio", "rounds", "goal"]
 
 
 def number(value: float) -> str:
     """Three significant digits."""
     rounded = float(f"{value:.3g}")
-    return f"{rounded:,.0f}" if rounded >= 100 else f"{rounded:#.3g}"
+    return f"{rounded:,.0f}" if rounded >= 100 or value == int(value) else f"{rounded:#.3g}"
 
 
-def line(name: str, results: Mapping[str, Row]) -> str:
+def factor(ratio: float) -> str:
+    return f"{ratio:.2f}" if ratio >= 0.1 else format(Decimal(f"{ratio:.2g}"), "f")
+
+
+def cells(name: str, results: Mapping[str, Row]) -> list[str]:
     row = results.get(name)
-    if row is None:
-        raise ValueError(f"{name} is missing: run `make bench-figures`")
+    if row is None or row["ours"] is None:
+        raise ValueError(f"{name} is missing: run its benchmark")
     if "foreign_load" in row:
         raise ValueError(f"{name} was measured on a busy machine: measure it again")
-    if "interval" not in row:
-        raise ValueError(f"{name} has no confidence interval: measure it with at least six rounds")
-    ratio = f"{row['ratio']:.2f}" if row["met"] else f"**{row['ratio']:.2f}**"
-    low, high = row["interval"]
-    goal = row["target"].removesuffix("x").replace(">=", "≥").replace("<=", "≤").replace("+-", "±").replace("-", "–")
-    ours, reference = f"{number(row['ours'])} {row['unit']}", f"{row['peer_name']}, {number(row['peer'])}"
-    return f"| `{row['id']}` | {row['row']} | {ours} | {reference} | {ratio} ({low:.2f} to {high:.2f}) | {goal} |\n"
+    ours, reference, ratio = f"{number(row['ours'])} {row['unit']}", "", ""
+    if row["ratio"] is not None:
+        reference, ratio = f"{row['peer_name']}, {number(row['peer'])}", factor(row["ratio"])
+    if not row["met"]:
+        ours, ratio = (ours, f"**{ratio}**") if row["target"].endswith("x") else (f"**{ours}**", ratio)
+    if "interval" in row:
+        ratio += " ({} to {})".format(*map(factor, row["interval"]))
+    goal = row["target"].replace("x", "×").replace(">=", "≥").replace("<=", "≤").replace("+-", "±").replace("-", "–")
+    return [f"`{row['id']}`", row["row"], ours, reference, ratio, str(row["runs"]), goal]
+
+
+def table(marker: str, results: Mapping[str, Row]) -> str:
+    """Leaves out the columns that no row uses."""
+    files = (part.split("/") for part in marker.split())
+    rows = [cells(f"{file}/{name}", results) for file, names in files for name in names.split(",")]
+    used = [place for place in range(len(HEADS)) if any(row[place] for row in rows)]
+    head, *body = ["| " + " | ".join(row[place] for place in used) + " |\n" for row in [HEADS, *rows]]
+    return head + "|---" * len(used) + "|\n" + "".join(body)
 
 
 def rewritten(page: str, results: Mapping[str, Row]) -> str:
-    return TABLE.sub(lambda table: f"{table[1]}\n{HEAD}" + "".join(line(name, results) for name in table[2].split()), page)
+    return TABLE.sub(lambda found: f"{found[1]}\n{table(found[2], results)}", page)
+
+
+def read(file: Path) -> dict[str, Row]:
+    try:
+        return {f"{file.stem}/{row['id']}": row for row in json.loads(file.read_text("utf-8"))}
+    except (OSError, ValueError, TypeError, KeyError) as error:
+        raise ValueError(f"{file} holds no results ({error}): run its benchmark") from error
 
 
 def self_test() -> int:
     row = {"id": "b", "row": "puts", "unit": "1/s", "ours": 6952.4, "peer": 3.5, "peer_name": "etcd", "ratio": 1.917}
-    row |= {"target": ">= 3x", "met": False}
-    fit = row | {"interval": [1.9, 1.951]}
+    row |= {"interval": [1.9, 1.951], "runs": 15, "target": ">= 3x", "met": False}
     page = "<!-- figures: a/b -->\n\n| old |\n\n| unmarked |\n"
-    wanted = page.replace("| old |\n", HEAD + "| `b` | puts | 6,950 1/s | etcd, 3.50 | **1.92** (1.90 to 1.95) | ≥ 3 |\n")
-    assert rewritten(page, {"a/b": fit}) == wanted == rewritten(wanted, {"a/b": fit})
-    assert "**" not in rewritten(page, {"a/b": fit | {"met": True}})
-    for unfit in [{"other/b": fit}, {"a/b": row}, {"a/b": fit | {"foreign_load": 0.3}}]:
+    written = rewritten(page, {"a/b": row})
+    assert written.endswith("|\n| `b` | puts | 6,950 1/s | etcd, 3.50 | **1.92** (1.90 to 1.95) | 15 | ≥ 3× |\n\n| unmarked |\n")
+    assert "old" not in written and rewritten(written, {"a/b": row}) == written
+    assert "**" not in rewritten(page, {"a/b": row | {"met": True}})
+    alone = {"id": "c", "row": "memory", "unit": "MiB", "ours": 31.0, "ratio": None, "runs": 1, "target": "<= 20", "met": False}
+    assert table("a/c", {"a/c": alone}).endswith("|---|\n| `c` | memory | **31 MiB** | 1 | ≤ 20 |\n")
+    for unfit in [{"other/b": row}, {"a/b": row | {"ours": None}}, {"a/b": row | {"foreign_load": 0.3}}]:
         try:
             rewritten(page, unfit)
         except ValueError:
@@ -72,25 +96,18 @@ def self_test() -> int:
 def main(arguments: list[str]) -> int:
     if arguments == ["--self-test"]:
         return self_test()
-    pages = {path: path.read_text("utf-8") for path in PAGES}
-    names = {name for page in pages.values() for table in TABLE.finditer(page) for name in table[2].split()}
-    rows = sorted(name.split("/") for name in names)
-    if arguments[:1] == ["--rows"]:
-        print(",".join(row for file, row in rows if file in arguments[1:]))
-        return 0
     if len(arguments) > 1 or any(argument.startswith("-") for argument in arguments):
         print(__doc__)
         return 0 if arguments in (["-h"], ["--help"]) else 2
     directory = Path(arguments[0]) if arguments else ROOT / "bench-results"
-    files = filter(Path.is_file, {directory / f"{file}.json" for file, _ in rows})
-    results = {f"{file.stem}/{row['id']}": row for file in files for row in json.loads(file.read_text("utf-8"))}
+    page = PAGE.read_text("utf-8")
+    files = {directory / f"{part.split('/')[0]}.json" for found in TABLE.finditer(page) for part in found[2].split()}
     try:
-        pages = {path: rewritten(page, results) for path, page in pages.items()}
+        page = rewritten(page, {name: row for file in sorted(files) for name, row in read(file).items()})
     except ValueError as error:
         print(error, file=sys.stderr)
         return 1
-    for path, page in pages.items():
-        path.write_text(page, "utf-8")
+    PAGE.write_text(page, "utf-8")
     return 0
 
 
