@@ -50,11 +50,14 @@ impl Requests {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the flows that find no room.
+    /// Returns the flows that find no room. The newest flow that waits tells clients their number, because no other may follow.
     fn put(&self, mut flows: Vec<Seen>) -> Vec<Seen> {
         let mut waiting = self.waiting();
         let refused = flows.split_off(flows.len().min(WAITING_MAX - waiting.len()));
         waiting.append(&mut flows.into());
+        if let Some(newest) = waiting.back_mut() {
+            newest.lost_before += refused.len() as u64;
+        }
         drop(waiting);
         self.grown.notify_one();
         refused
@@ -245,7 +248,9 @@ mod tests {
         queue.take(2, &mut taken);
         assert_eq!(taken, flows[..2]);
         queue.take(usize::MAX, &mut taken);
-        assert!(taken == flows[..WAITING_MAX]);
+        assert!(taken[..WAITING_MAX - 1] == flows[..WAITING_MAX - 1]);
+        assert_eq!(taken.len(), WAITING_MAX);
+        assert_eq!(taken[WAITING_MAX - 1].lost_before, 2);
         assert_eq!(queue.until_some().now_or_never(), None);
     }
 }
