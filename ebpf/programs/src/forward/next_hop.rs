@@ -24,6 +24,8 @@ use crate::verdict::Action;
 static NEXT_HOPS: PerCpuArray<NextHop> = PerCpuArray::with_max_entries(NEXT_HOPS_MAX, 0);
 
 const NEXT_HOPS_MAX: u32 = 256;
+/// With a packet in every tick, these take 1 to 10 s.
+const LOOKUPS_PER_PROBE: u32 = 1_024;
 /// Beside the index of a device: tc has asked. It gets the routes of the host's own packets, and XDP those of forwarded ones.
 const OF_TC: u32 = 1 << 31;
 
@@ -37,6 +39,8 @@ pub struct NextHop {
     bytes: u32,
     /// Destination and source of the frame.
     pub addresses: [u32; 3],
+    /// Lookups of XDP.
+    lookups: u32,
 }
 
 impl NextHop {
@@ -60,6 +64,14 @@ impl NextHop {
     #[inline(always)]
     pub const fn leads_to(&self, endpoint: &Words, device: u32, bytes: u32) -> bool {
         self.device == device && self.bytes >= bytes && self.endpoint.equals(endpoint)
+    }
+
+    /// Counts a lookup of XDP, and says whether to leave its packet to tc. Only a packet that the kernel sends makes it probe a
+    /// stale neighbour.
+    #[inline(always)]
+    pub const fn is_due_for_probe(&mut self) -> bool {
+        self.lookups = self.lookups.wrapping_add(1);
+        self.lookups.is_multiple_of(LOOKUPS_PER_PROBE)
     }
 
     /// Notes the answer of a lookup.

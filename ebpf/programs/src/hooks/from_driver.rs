@@ -1,7 +1,7 @@
 //! Hook: XDP of underlay devices, a shortcut for [direct server return](crate::lb::dsr).
 //!
 //! It drops nothing. `from_network` gets fragments, ICMP, and packets that are too big, must be encrypted, or leave by another device.
-//! It also resolves the next hop.
+//! It also resolves the next hop, and gets a packet now and then to keep that neighbour's entry current.
 
 use aya_ebpf::bindings::xdp_action::{XDP_ABORTED, XDP_PASS, XDP_TX};
 use aya_ebpf::bindings::{BPF_FIB_LKUP_RET_SUCCESS, xdp_md};
@@ -170,7 +170,8 @@ fn leaves_by_same_device(
     if !hop.is_fresh() || !hop.leads_to(&scratch.reply_key.destination, device, bytes) {
         (scratch.route.l4_protocol, scratch.route.dport) = (0, 0);
         let ends = (&raw const scratch.reply_key.source).cast();
-        if scratch.find_route(buffer.0.cast(), ends, device, bytes) != BPF_FIB_LKUP_RET_SUCCESS
+        if hop.is_due_for_probe()
+            || scratch.find_route(buffer.0.cast(), ends, device, bytes) != BPF_FIB_LKUP_RET_SUCCESS
             || scratch.route.ifindex != device
         {
             return false;

@@ -380,3 +380,23 @@ fn tc_and_xdp_follow_a_changed_neighbour_after_one_tick() {
         }
     }
 }
+
+#[test]
+fn xdp_leaves_a_packet_to_tc_now_and_then_so_that_a_stale_neighbour_is_probed() {
+    if !Features::probe().closed_vxlan {
+        eprintln!("NOT TESTED: older kernels run XDP programs only for the loopback device");
+        return;
+    }
+    let mut namespaces = Namespaces::new();
+    let netns = with_routes(&mut namespaces);
+    let (ifindex, mac) = net::device(&netns, "eth0");
+    let datapath = serving(&V4, 1);
+    let frame = edited(ethernet(&segment(&V4, V4.service, ACK)), 0, &mac);
+    let (sent, next) = net::inside(&netns, || {
+        let verdict = || datapath.run_xdp(&frame, ifindex).verdict;
+        let packets = (0..20_000_000).map(|_| verdict());
+        (packets.take_while(|is| *is == XDP_TX).count(), verdict())
+    });
+    assert!((1_000..20_000_000).contains(&sent), "{sent}");
+    assert_eq!(next, XDP_TX);
+}
