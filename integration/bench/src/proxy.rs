@@ -141,13 +141,9 @@ async fn measure(run: &Run<'_>, programs: &Programs) -> Result<Vec<Figure>> {
     let measured = Lab::within(config, async |lab| {
         let mut scene = Scene::set(lab, programs).await?;
         let mut figures = Vec::new();
-        for protocol in Protocol::ALL {
-            figures.extend(run.speed(&scene, protocol).await?);
-        }
+        // First, because the second node then gets a proxy.
         figures.extend(run.bypass(&scene).await?);
-        figures.extend(run.outlier(&scene).await?);
-        figures.extend(changes::run_all(run, &mut scene).await?);
-        // Last, because the second node gets a proxy.
+        // Before other rows have used, changed and replaced the first proxy.
         let itself = ("the same build", programs.proxy.as_path());
         figures.extend(
             run.beside(&scene, itself, &[("self-http1", false)], LIKE_ITSELF)
@@ -161,6 +157,11 @@ async fn measure(run: &Run<'_>, programs: &Programs) -> Result<Vec<Figure>> {
                     .await?,
             );
         }
+        for protocol in Protocol::ALL {
+            figures.extend(run.speed(&scene, protocol).await?);
+        }
+        figures.extend(run.outlier(&scene).await?);
+        figures.extend(changes::run_all(run, &mut scene).await?);
         figures.extend(run.many_routes(&scene).await?);
         Ok(figures)
     });
