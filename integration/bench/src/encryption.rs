@@ -34,6 +34,8 @@ const DEVICE_IDS: [&str; 7] = [
 ];
 /// The turns of each contender in a round, and their length. The queues of a device take some milliseconds to fill.
 const TURNS: (usize, Duration) = (4, Duration::from_millis(60));
+/// With real-time priority, wireguard-go stalls in about one round of fifty. A stall of another device ends the benchmark at once.
+const STALLS_MAX: usize = 4;
 /// Peers of the row with many.
 const PEERS: usize = 1_000;
 
@@ -117,7 +119,14 @@ async fn measure(
         let (rounds, mut taken) = (rounds.div_ceil(2), Rounds::new(2));
         for round in 1..=rounds {
             progress(&format!("{}: round {round} of {rounds}", ids[0]));
-            add_round(&mut taken, pair, contenders).await?;
+            let mut stalls = 0;
+            while let Err(error) = add_round(&mut taken, pair, contenders).await {
+                stalls += 1;
+                if error.to_string() != GO.name || stalls == STALLS_MAX {
+                    return Err(error);
+                }
+                progress(&format!("{error:#}; repeating the round"));
+            }
         }
         anyhow::Ok(taken)
     };
@@ -191,11 +200,10 @@ async fn add_round(taken: &mut Rounds, pair: &Pair, contenders: [Contender; 2]) 
     sh("chrt", &["--fifo", "--pid", "50", &thread]).await?;
     let added = pair::add_round(taken, &ways, Protocol::Tcp, TURNS).await;
     sh("chrt", &["--other", "--pid", "0", &thread]).await?;
-    added?;
     for tunnel in tunnels {
         tunnel.stop().await?;
     }
-    Ok(())
+    added
 }
 
 /// Memory for each of many peers, and the time until all are there, from nothing.
