@@ -14,11 +14,15 @@ use crate::busy::Watch;
 /// Rounds of a paired row, unless the caller asks for another number.
 pub const ROUNDS: u16 = 60;
 /// The programs of the build that can be on a measured path, beside the benchmark itself.
-const MEASURED_PROGRAMS: [&str; 5] = [
+const MEASURED_PROGRAMS: [&str; 9] = [
     "clustermesh-bench-connect",
+    "clustermesh-bgp",
+    "clustermesh-cni",
+    "clustermesh-kubernetes",
     "clustermesh-lab-traffic",
     "clustermesh-node",
     "clustermesh-server",
+    "clustermesh-vm",
     "clustermesh-wireguard",
 ];
 /// The goal of a row that compares a build with itself.

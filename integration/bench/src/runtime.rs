@@ -22,7 +22,7 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use crate::cpu;
-use crate::paired::against;
+use crate::paired::{against, require_optimised};
 
 /// Execs of one measurement. Their records fit into the ring buffer.
 const EXECS: u32 = 1_000;
@@ -50,6 +50,7 @@ struct Runtime {
 /// # Errors
 /// When something cannot be measured; a missed target is no error.
 pub async fn run_all(program: &Path, rounds: u16, execs: u32) -> Result<Vec<Figure>> {
+    require_optimised(program)?;
     let mut lab = one_cluster(1).await?;
     let scene = Scene::new(lab.cluster(0)).await?;
     let (mut off, mut on) = (BTreeMap::<_, Series>::new(), BTreeMap::<_, Series>::new());

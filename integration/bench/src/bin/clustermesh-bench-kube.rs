@@ -6,9 +6,8 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Parser;
 use clustermesh_bench::kube::{Options, run_all};
-use clustermesh_bench::update;
-use clustermesh_integration::compare::print_table;
-use clustermesh_integration::lab::{requirements, teardown};
+use clustermesh_bench::measure;
+use clustermesh_integration::lab::requirements;
 
 #[derive(Parser)]
 #[command(
@@ -56,16 +55,6 @@ async fn main() -> Result<ExitCode> {
         kubernetes: arguments.kubernetes.canonicalize()?,
     };
     let progress = |what: &str| eprintln!("bench: {what}");
-    let measured = tokio::select! {
-        measured = run_all(&options, &progress) => measured,
-        _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
-    };
-    // An interrupted run may have left something behind.
-    for failure in teardown::remove_own().await {
-        eprintln!("clean-up: {failure}");
-    }
-    let figures = measured?;
-    update(&arguments.results, "kube", &figures)?;
-    print_table(&figures);
+    measure(&arguments.results, "kube", run_all(&options, &progress)).await?;
     Ok(ExitCode::SUCCESS)
 }

@@ -4,9 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};
+use clustermesh_bench::measure;
 use clustermesh_bench::mesh::{Size, run_all};
-use clustermesh_bench::update;
-use clustermesh_integration::compare::print_table;
 use clustermesh_integration::judges::programs::cache_folder;
 use clustermesh_integration::lab::binaries_folder;
 
@@ -60,10 +59,9 @@ async fn main() -> Result<()> {
     }
     let folder = cache_folder()?.join(format!("bench-{}", std::process::id()));
     let progress = |what: &str| eprintln!("bench: {what}");
-    let measured = run_all(&size, &binaries_folder()?, &folder, &progress).await;
+    let programs = binaries_folder()?;
+    let figures = run_all(&size, &programs, &folder, &progress);
+    let measured = measure(&arguments.results, name, figures).await;
     let _ = std::fs::remove_dir_all(&folder);
-    let figures = measured?;
-    update(&arguments.results, name, &figures)?;
-    print_table(&figures);
-    Ok(())
+    measured
 }
