@@ -143,7 +143,7 @@ fn figures(contenders: &[Contender], taken: &[Rounds]) -> Result<Vec<Figure>> {
         against(
             named(
                 "lb-rate",
-                "connections by a virtual address, 10,000 services x 5 backends, reverse state on",
+                "connections to a VIP, 10,000 services x 5 backends",
                 "conn/s",
             ),
             &ours.rate,
@@ -152,7 +152,7 @@ fn figures(contenders: &[Contender], taken: &[Rounds]) -> Result<Vec<Figure>> {
             Target::RatioAtLeast(0.92),
         ),
         against(
-            named("lb-p99", "99th percentile of the same", "us"),
+            named("lb-p99", "99th percentile of the same", "µs"),
             &ours.p99,
             "connecting straight",
             &straight.p99,

@@ -36,7 +36,7 @@ const MOVED_ID: &str = "vm-moved";
 /// Machines that run an agent.
 const MACHINES: usize = 20;
 const DB_PORT: u16 = 5432;
-/// Longest time from the pasted line to the first answer.
+/// Longest time from the join command to the first answer.
 const SERVES_MAX: Duration = Duration::from_secs(60);
 /// Agents are left alone for this long before they are at rest.
 const SETTLES: Duration = Duration::from_secs(15);
@@ -223,7 +223,7 @@ async fn in_clear(lab: &mut Lab, rounds: usize, progress: &dyn Fn(&str)) -> Resu
         alone(
             row(
                 "vm-serves",
-                "from the pasted line to the first answer as a backend, p99",
+                "from the join command to the first answer as a backend, p99",
                 "s",
             ),
             &serves,

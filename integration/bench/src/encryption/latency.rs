@@ -79,7 +79,7 @@ pub async fn rows(
             let named = Named {
                 id,
                 row,
-                unit: "us",
+                unit: "µs",
             };
             let mut figure = alone(named, &series, target);
             figure.reference = Some(bare);

@@ -136,7 +136,7 @@ async fn measure(
         against(
             named(
                 IDS[2],
-                "one backend of 10,000 Services changes: from the news to the kernel",
+                "one backend of 10,000 Services changes: from the update to the eBPF map",
                 "ms",
             ),
             &ours,
