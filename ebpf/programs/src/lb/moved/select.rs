@@ -4,7 +4,7 @@ use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::bpf_get_prandom_u32;
 use aya_ebpf::helpers::generated::bpf_get_socket_cookie;
 use clustermesh_ebpf_abi::{
-    ENDPOINT_HOST, FRONTEND_STANDBY, FrontendValue, NODE_INDEX_LOCAL, frontend_tag,
+    CONFIG_BALANCE, ENDPOINT_HOST, FRONTEND_STANDBY, FrontendValue, NODE_INDEX_LOCAL, frontend_tag,
 };
 
 use crate::conntrack::entry::lookup;
@@ -42,14 +42,17 @@ pub(super) fn replace(count: u32) -> bool {
 extern "C" fn moved_list(skb: *mut __sk_buff) -> u32 {
     // SAFETY: the context is valid. An entry goes only when its socket is closed, and its copy is checked below.
     let choice = unsafe { TCP_CHOICES.get(&bpf_get_socket_cookie(skb.cast())) };
-    let (Some(choice), Some(scratch)) = (choice, NatScratch::here()) else {
+    // Replies to a VM's underlay address may miss the reverse NAT.
+    let Some(scratch) = NatScratch::here().filter(|of| endpoint(&of.packet.source).is_some())
+    else {
         return 0;
+    };
+    let Some(choice) = choice else {
+        return scratch.list_of_destination();
     };
     let backend = backend_of(choice);
     if !Words(backend.address).equals(&scratch.packet.destination)
         || u32::from(backend.port) != scratch.packet.ports >> 16
-        // Replies to a VM's underlay address may miss the reverse NAT.
-        || endpoint(&scratch.packet.source).is_none()
     {
         return 0;
     }
@@ -184,6 +187,23 @@ impl NatScratch {
             self.service = self.frontend;
         }
         self.take_list()
+    }
+
+    /// As [`Self::take_list`], for a socket that has kept its VIP because no backend was known at `connect()`. Egress policies drop such
+    /// a SYN before kube-proxy sees it. [`super::external`] selects for such packets on a node that replaces kube-proxy.
+    #[inline(always)]
+    fn list_of_destination(&mut self) -> u32 {
+        if CONFIG
+            .get(0)
+            .is_none_or(|of| of.flags & CONFIG_BALANCE != 0)
+        {
+            return 0;
+        }
+        let [a, b, c, d] = self.packet.destination.0;
+        self.service = [a, b, c, d, (self.packet.ports >> 16) | (TCP << 16)];
+        let count = self.take_list();
+        // The client's later connections would not follow this choice.
+        if self.affinity_seconds == 0 { count } else { 0 }
     }
 
     /// Puts the service's list into `backend`. Returns its length; 0 = there is none.

@@ -1,9 +1,10 @@
 //! A SYN without an answer moves to another backend. Here the backends stay ready, and only ignore one client.
 
 use clustermesh_integration::lab::LabConfig;
-use clustermesh_integration::scenario::until;
+use clustermesh_integration::lab::host::run;
+use clustermesh_integration::scenario::{NAMESPACE, until};
 
-use super::world::{Client, World, service};
+use super::world::{Client, World, serve, service};
 use super::{config, nft};
 
 /// Makes a backend drop the packets that `matching` describes. Its agent's probes come from a router address, and pass.
@@ -95,5 +96,39 @@ async fn an_unanswered_syn_reaches_another_backend_and_a_late_answer_breaks_noth
     }
     assert_eq!(moves(&world).await.unwrap(), before);
     drop(client);
+    world.remove().await;
+}
+
+/// The agent leaves a ClusterIP of Kubernetes to kube-proxy while it knows no backend. To a policy, that address is the world.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unanswered_syn_to_a_cluster_ip_reaches_the_first_backend_that_comes() {
+    let world = World::new(config(), "none", &[]).await;
+    let a = world.lab.cluster(0);
+    let service = service("none", "  clusterIPs: [10.96.0.9]\n").replace("name: web", "name: late");
+    let policy = format!(
+        "---\napiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{namespace: {NAMESPACE}, name: client}}\nspec:\n  \
+         podSelector: {{matchLabels: {{app: client}}}}\n  policyTypes: [Egress]\n  egress: [{{to: [{{podSelector: {{}}}}]}}]\n"
+    );
+    a.apply(&(service + &policy)).await.unwrap();
+    a.wait_converged().await.unwrap();
+    let client = a.node(0).add_pod(NAMESPACE, "client").await.unwrap();
+    let probe =
+        Vec::from_iter("probe --to 10.96.0.9:80 --attempts 1 --timeout-ms 50000".split(' '));
+    let backend = async {
+        until("the client waits for the ClusterIP", || async {
+            let mut ss = client.command("ss".as_ref());
+            let waiting = run(ss.args(["-Htn", "state", "syn-sent", "dst", "10.96.0.9"])).await?;
+            Ok((!waiting.stdout.is_empty()).then_some(()))
+        })
+        .await
+        .unwrap();
+        let mut pod = a.node(1).prepare_pod(NAMESPACE, "web-a2").await.unwrap();
+        let server = serve(&pod).await;
+        pod.attach().await.unwrap();
+        (server, pod)
+    };
+    let (seen, backend) = tokio::join!(client.traffic(&probe), backend);
+    assert_eq!(seen.unwrap()["by_name"], serde_json::json!({"web-a2": 1}));
+    drop((backend, client));
     world.remove().await;
 }
