@@ -8,7 +8,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 
-use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 
 pub use hear::Heard;
@@ -21,6 +21,7 @@ const IPV4_BYTES: usize = 20;
 const IPV6_BYTES: usize = 40;
 /// Type, code, checksum, identifier and sequence number, followed by the token.
 const HEADER_BYTES: usize = 16;
+const ID_OFFSET: u32 = 4;
 // linux/icmp.h and linux/icmpv6.h
 const ICMP_FILTER: libc::c_int = 1;
 const ICMPV6_FILTER: libc::c_int = 1;
@@ -107,6 +108,20 @@ impl EchoSocket {
         }
         let socket = UdpSocket::from_std(fd.into())?;
         Ok(Self { socket, v6 })
+    }
+
+    /// Lets the kernel drop what does not answer `asker`. It shows each raw socket all replies, also those to our other probes.
+    pub fn hear_only(&self, asker: Asker) -> io::Result<()> {
+        // An IPv4 packet begins with its IP header: `ldxb 4*([0]&0xf)`. An IPv6 packet comes without: `ldx #0`.
+        let find_icmp = if self.v6 { 0x01 } else { 0xb1 };
+        let (ldh_x, jeq, ret) = (0x48, 0x15, 0x06);
+        SockRef::from(&self.socket).attach_filter(&[
+            SockFilter::new(find_icmp, 0, 0, 0),
+            SockFilter::new(ldh_x, 0, 0, ID_OFFSET),
+            SockFilter::new(jeq, 0, 1, asker.id.into()),
+            SockFilter::new(ret, 0, 0, u32::MAX),
+            SockFilter::new(ret, 0, 0, 0),
+        ])
     }
 
     /// Makes all further requests leave by one device, whatever the routes say. Answers may come by any.
@@ -213,6 +228,28 @@ mod tests {
             let message = request(true, size, ASKER, 7);
             assert_eq!(message.len() + IPV6_BYTES, usize::from(size));
         }
+    }
+
+    #[test]
+    fn the_kernel_keeps_replies_to_others_from_a_socket() {
+        crate::netlink::test_support::in_own_namespace(async {
+            let mut ip = std::process::Command::new("ip");
+            assert!(
+                ip.args(["link", "set", "lo", "up"])
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+            for to in ["127.0.0.1", "::1"].map(|ip| ip.parse::<IpAddr>().unwrap()) {
+                let socket = EchoSocket::open(to.is_ipv6(), 0).unwrap();
+                socket.hear_only(ASKER).unwrap();
+                socket.send(to, 128, Asker { id: 1, ..ASKER }, 1).unwrap();
+                socket.send(to, 128, ASKER, 2).unwrap();
+                let mut first = [0; 128];
+                socket.socket.recv_from(&mut first).await.unwrap();
+                assert_eq!(answered(to.is_ipv6(), &first, ASKER), Some(2));
+            }
+        });
     }
 
     #[test]

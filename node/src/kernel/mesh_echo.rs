@@ -40,14 +40,16 @@ struct Routed {
 impl MeshEcho {
     /// Opens the sockets. Calls `on_refusal` for each that the kernel refuses, with `true` for IPv6.
     pub fn open(on_refusal: impl Fn(bool, &io::Error)) -> Self {
+        let closed = Self::closed();
         let open = |v6| {
             let socket = EchoSocket::open(v6, PROBE_MARK);
+            let socket = socket.and_then(|new| new.hear_only(closed.asker).map(|()| new));
             socket.inspect_err(|error| on_refusal(v6, error)).ok()
         };
         Self {
             v4: open(false),
             v6: open(true),
-            ..Self::closed()
+            ..closed
         }
     }
 
