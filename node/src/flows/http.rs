@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -43,6 +44,8 @@ pub struct Answered<'a> {
 pub(super) struct Requests {
     waiting: Mutex<VecDeque<Seen>>,
     grown: Notify,
+    /// Flows that the proxy has lost, until a flow tells clients of them.
+    lost_by_proxy: AtomicU64,
 }
 
 impl Requests {
@@ -77,6 +80,9 @@ impl Requests {
         let mut waiting = self.waiting();
         let count = count.min(waiting.len());
         taken.extend(waiting.drain(..count));
+        if let Some(newest) = taken.last_mut() {
+            newest.lost_before += self.lost_by_proxy.swap(0, Ordering::Relaxed);
+        }
         if waiting.is_empty() {
             waiting.shrink_to(ROOM_KEPT);
         }
@@ -121,6 +127,15 @@ impl FlowsFeature {
             identities: FastMap::default(),
             flows: Vec::new(),
         })
+    }
+
+    /// Counts events that the proxy could not report as requests, with two flows each. Clients hear of them with the next flow.
+    pub fn record_lost(&self, events: u64) {
+        if self.outside.is_some() {
+            let (flows, lost) = (events.saturating_mul(2), &self.requests.lost_by_proxy);
+            self.metrics.lost_flows.inc_by(flows);
+            lost.fetch_add(flows, Ordering::Relaxed);
+        }
     }
 
     /// Adds a refused TLS server name to the flows, or counts it as lost. It never waits.
@@ -252,5 +267,14 @@ mod tests {
         assert_eq!(taken.len(), WAITING_MAX);
         assert_eq!(taken[WAITING_MAX - 1].lost_before, 2);
         assert_eq!(queue.until_some().now_or_never(), None);
+
+        // The proxy's losses wait for a flow, which may be one of a packet, and are told once.
+        queue.lost_by_proxy.store(5, Ordering::Relaxed);
+        queue.take(1, &mut Vec::new());
+        for expected in [5, 0] {
+            let mut taken = flows[..1].to_vec();
+            queue.take(1, &mut taken);
+            assert_eq!(taken[0].lost_before, expected);
+        }
     }
 }

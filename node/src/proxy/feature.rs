@@ -22,6 +22,8 @@ use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup};
 use crate::flows::FlowsFeature;
 
+/// The fault of a proxy whose queue to the agent is full.
+const EVENT_LOST: &str = "event_lost";
 const MISSING: &str = "L7 rules, mTLS, routes or gateways need this node's proxy, and none accepts connections: their connections are dropped. \
      Set the Helm value proxy.enabled=true, or run `systemctl enable --now clustermesh-proxy`";
 const MISSING_ON_MACHINE: &str = "L7 rules, mTLS or gateways need this machine's proxy, and none accepts connections: their connections are \
@@ -172,6 +174,9 @@ impl ProxyFeature {
                 flows.record_kafka(*exchange);
             }
             Event::Faults { reason, count } => {
+                if reason == EVENT_LOST {
+                    flows.record_lost(count);
+                }
                 self.metrics
                     .faults
                     .get_or_create(&label("reason", &reason))
