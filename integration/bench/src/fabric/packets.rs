@@ -43,6 +43,7 @@ pub const IDS: [&str; 8] = [
 ];
 
 const FLOWS: u16 = 10_000;
+const FRAME_BYTES: usize = 64;
 /// The turns of each contender in a round.
 const PASSES: usize = 54;
 /// The packets of a turn that warm the caches up, and those that count.
@@ -301,7 +302,7 @@ const fn vip(number: u16) -> [u8; 4] {
     [198, 18, high, low]
 }
 
-/// 64 bytes, with a UDP datagram that has no checksum.
+/// [`FRAME_BYTES`], with a UDP datagram that has no checksum.
 fn frame(flow: u16, services: u16) -> Vec<u8> {
     let mut header = vec![0x45, 0, 0, 50, 0, 0, 0x40, 0, 64, UDP, 0, 0, 203, 0, 113, 9];
     header.extend(vip(flow % services));
@@ -318,7 +319,8 @@ struct Sender {
     kind: Kind,
     socket: OwnedFd,
     device: LinkAddr,
-    frames: Vec<Vec<u8>>,
+    /// In one piece: scattered frames would cost each sender other cache misses.
+    frames: Vec<u8>,
     sent: AtomicUsize,
 }
 
@@ -333,7 +335,7 @@ impl Sender {
             sent: AtomicUsize::new(0),
             socket: socket(AddressFamily::Packet, SockType::Raw, flags, None)?,
             device: device.context("the client has no eth0")?,
-            frames: (0..FLOWS).map(|flow| frame(flow, services)).collect(),
+            frames: (0..FLOWS).flat_map(|flow| frame(flow, services)).collect(),
         };
         // Only established flows are measured.
         cpu::pin(CLIENT_CPU)?;
@@ -346,7 +348,7 @@ impl Sender {
         let socket = self.socket.as_raw_fd();
         let first = self.sent.fetch_add(count, Ordering::Relaxed);
         for number in first..first + count {
-            let frame = &self.frames[number % self.frames.len()];
+            let frame = &self.frames[number % usize::from(FLOWS) * FRAME_BYTES..][..FRAME_BYTES];
             match sendto(socket, frame, &self.device, MsgFlags::empty()) {
                 // A veth's ring is full while another CPU has its receive work. The turn notices the loss.
                 Ok(_) | Err(Errno::ENOBUFS) => {}
