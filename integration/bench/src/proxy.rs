@@ -40,6 +40,8 @@ const IDS: [&str; 15] = [
     "release-connect",
     mtls::ID,
 ];
+/// The rows that compare two proxies of ours.
+const OF_TWO_PROXIES: [&str; 3] = ["self-http1", "release-http1", "release-connect"];
 /// The turns of each contender in a round.
 const PASSES: usize = 8;
 const ROUTES: usize = 5_000;
@@ -126,47 +128,41 @@ pub async fn run_all(
 }
 
 async fn measure(run: &Run<'_>, programs: &Programs) -> Result<Vec<Figure>> {
-    let mut of_mtls = Vec::new();
+    let mut figures = Vec::new();
     if run.wants(mtls::ID) {
-        of_mtls.push(mtls::measure(run, programs).await?);
+        figures.push(mtls::measure(run, programs).await?);
     }
-    if run.only == [mtls::ID] {
-        return Ok(of_mtls);
-    }
-    let config = LabConfig {
-        agents_per_cluster: 0,
-        ..LabConfig::one_cluster(2)?
+    let config = || -> Result<LabConfig> {
+        (run.progress)("building a cluster of two nodes");
+        Ok(LabConfig {
+            agents_per_cluster: 0,
+            ..LabConfig::one_cluster(2)?
+        })
     };
-    (run.progress)("building a cluster of two nodes");
-    let measured = Lab::within(config, async |lab| {
-        let mut scene = Scene::set(lab, programs).await?;
-        let mut figures = Vec::new();
-        // First, because the second node then gets a proxy.
-        figures.extend(run.bypass(&scene).await?);
-        // Before other rows have used, changed and replaced the first proxy.
-        let itself = ("the same build", programs.proxy.as_path());
-        figures.extend(
-            run.beside(&scene, itself, &[("self-http1", false)], LIKE_ITSELF)
-                .await?,
-        );
-        if let Some(program) = &programs.released {
-            let released = ("the last release", program.as_path());
-            let rows = [("release-http1", false), ("release-connect", true)];
-            figures.extend(
-                run.beside(&scene, released, &rows, Target::RatioAtMost(1.05))
-                    .await?,
-            );
-        }
-        for protocol in Protocol::ALL {
-            figures.extend(run.speed(&scene, protocol).await?);
-        }
-        figures.extend(run.outlier(&scene).await?);
-        figures.extend(changes::run_all(run, &mut scene).await?);
-        figures.extend(run.many_routes(&scene).await?);
-        Ok(figures)
-    });
-    let mut figures = measured.await?;
-    figures.extend(of_mtls);
+    // These have a lab of their own, because a proxy that has served other rows differs from a new one.
+    if OF_TWO_PROXIES.iter().any(|id| run.wants(id)) {
+        let measured = Lab::within(config()?, async |lab| {
+            run.two_proxies(&Scene::set(lab, programs).await?).await
+        });
+        figures.extend(measured.await?);
+    }
+    let is_other = |id: &String| id != mtls::ID && !OF_TWO_PROXIES.contains(&id.as_str());
+    if run.only.is_empty() || run.only.iter().any(is_other) {
+        let measured = Lab::within(config()?, async |lab| {
+            let mut scene = Scene::set(lab, programs).await?;
+            let mut figures = Vec::new();
+            for protocol in Protocol::ALL {
+                figures.extend(run.speed(&scene, protocol).await?);
+            }
+            figures.extend(run.bypass(&scene).await?);
+            figures.extend(run.outlier(&scene).await?);
+            figures.extend(changes::run_all(run, &mut scene).await?);
+            // Last, because the second node gets a proxy.
+            figures.extend(run.many_routes(&scene).await?);
+            Ok(figures)
+        });
+        figures.extend(measured.await?);
+    }
     figures.retain(|figure| run.wants(&figure.id));
     Ok(figures)
 }
@@ -292,6 +288,19 @@ impl Run<'_> {
             &theirs,
             Target::RatioAtMost(0.05),
         )))
+    }
+
+    async fn two_proxies(&self, scene: &Scene<'_>) -> Result<Vec<Figure>> {
+        let [of_itself, kept, closed] = OF_TWO_PROXIES;
+        let itself = ("the same build", scene.programs.proxy.as_path());
+        let rows = [(of_itself, false)];
+        let mut figures = self.beside(scene, itself, &rows, LIKE_ITSELF).await?;
+        if let Some(program) = &scene.programs.released {
+            let released = ("the last release", program.as_path());
+            let (rows, target) = ([(kept, false), (closed, true)], Target::RatioAtMost(1.05));
+            figures.extend(self.beside(scene, released, &rows, target).await?);
+        }
+        Ok(figures)
     }
 
     /// Compares our proxy with `program`, which serves the second node meanwhile. A row is its id, and whether the client closes.
