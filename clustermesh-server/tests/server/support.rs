@@ -15,7 +15,7 @@ use rcgen::{
 };
 use tempfile::TempDir;
 
-use crate::group::Group;
+use crate::group::{Group, free_port};
 
 /// Longest wait for anything that a test expects.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -155,7 +155,7 @@ impl Cluster {
             name: format!("c{id}"),
             id,
             dir: tempfile::tempdir().unwrap(),
-            port: 0,
+            port: free_port(),
             peers: peers
                 .iter()
                 .map(|peer| (peer.name.clone(), vec![peer.port]))
@@ -218,19 +218,8 @@ impl Cluster {
     /// Starts the server, with the data and the port that it had.
     pub async fn restart(&mut self, pki: &Pki) {
         let config = Config::load(&self.configure(pki)).unwrap();
-        let server = soon("the server's start", async {
-            loop {
-                match Server::start(&config).await {
-                    Ok(server) => return server,
-                    // An outgoing connection of another test uses our port for a short time.
-                    Err(error) if self.port != 0 && format!("{error:#}").contains("in use") => {
-                        tokio::time::sleep(Duration::from_millis(100)).await;
-                    }
-                    Err(error) => panic!("{error:#}"),
-                }
-            }
-        })
-        .await;
+        let started = soon("the server's start", Server::start(&config)).await;
+        let server = started.unwrap_or_else(|error| panic!("{error:#}"));
         if self.settle_seconds == 0 {
             // The server writes the canaries while it starts. Tests that count revisions must begin
             // after that.
@@ -246,7 +235,6 @@ impl Cluster {
             })
             .await;
         }
-        self.port = server.client_address().port();
         self.server = Some(server);
     }
 
