@@ -160,8 +160,10 @@ impl Way<'_> {
         command.arg(format!("http://{}:{HTTP1_PORT}/", self.to.address(false)?));
         let before = used()?;
         let output = output_of(&mut command).await?;
-        let counts = Counts::read(&String::from_utf8_lossy(&output.stdout))?;
-        ensure!(counts.failed == 0.0, "{}: {counts:?}", self.name);
+        let report = String::from_utf8_lossy(&output.stdout);
+        let counts = Counts::read(&report)?;
+        let logs = || self.relays.each_ref().map(Process::log_tail).join("\n");
+        ensure!(counts.failed == 0.0, "{}: {report}\n{}", self.name, logs());
         Ok((used()? - before).as_secs_f64() * 1e6 / counts.answered)
     }
 }
