@@ -208,9 +208,10 @@ area-kube: MORE = $(MAKE) --no-print-directory demo-kube CONFORMANCE=1 && $(MAKE
 	$(foreach row,cloud connectors git nat released srv6 via,$(MAKE) --no-print-directory demo-kube ONLY=$(row) &&) $(MAKE) --no-print-directory demo-kube ONLY=nat64 IPV6=b
 area-store: MORE = $(MAKE) --no-print-directory -j2 judged-1 judged-3 WHOSE=ours && \
 	$(CARGO) test --quiet $(WORKSPACE) --features clustermesh-sim/mutants --test mutants
+# With IN_TURN=1, as in CI, only those scenarios run that the gate leaves out, untimed.
 $(AREAS:%=area-%): area-%: setup-test build
-	$(STEP) "tests of $*" $(NEXTEST) $(WORKSPACE) --profile $*
-	@$(MORE)
+	$(STEP) "tests of $*" $(if $(IN_TURN),$(RUN_GATE) --ignore-default-filter -E 'binary(scenarios) & test(/^$*::/) - default()',$(NEXTEST) $(WORKSPACE) --profile $*)
+	@$(if $(IN_TURN),,$(MORE))
 
 test-changed: ## The areas whose inputs have changed since their last pass
 	@integration/areas.sh stale | sed 's/^/test-/' | xargs -r $(MAKE) --no-print-directory -k

@@ -2,6 +2,7 @@
 # Keeps track of which areas of tests have passed with today's sources. areas.passed has each area's hash at its last pass.
 # Usage: areas.sh stale             prints the areas whose inputs have changed since
 #        areas.sh run AREA COMMAND  runs the area's tests, and records a pass
+#        areas.sh turn [DATE]       prints the area whose turn it is today, of those that have ever passed
 set -euo pipefail
 cd "$(dirname "$0")/.."
 passed=integration/areas.passed
@@ -63,8 +64,14 @@ case ${1:-} in
         lines=$({ grep -v "^$2 " "$passed" || true; printf '%s\n' "$line"; } | sort)
         printf '%s\n' "$lines" >"$passed"
         ;;
+    turn)
+        mapfile -t lines <"$passed"
+        # By the date, so that another commit cannot dodge a failure.
+        day=$(($(date --utc --date "${2:-now}" +%s) / 86400))
+        [ ${#lines[@]} = 0 ] || printf '%s\n' "${lines[day % ${#lines[@]}]% *}"
+        ;;
     *)
-        sed -n '2,4s/^# //p' "$0" >&2
+        sed -n '2,5s/^# //p' "$0" >&2
         exit 2
         ;;
 esac

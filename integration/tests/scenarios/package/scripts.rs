@@ -84,6 +84,22 @@ fn an_area_is_stale_after_a_change_of_anything_that_its_scenarios_use() {
 }
 
 #[test]
+fn areas_that_have_passed_take_turns_by_the_date_also_when_they_are_stale() {
+    let repository = Repository::with(&[AREAS]);
+    let turns = format!("for day in 1 2 3; do {AREAS} turn 2030-01-0$day; done | xargs echo -n");
+    assert_eq!(repository.run(&turns), "");
+    repository.run(&format!("{AREAS} run store true; {AREAS} run egress true"));
+    assert!(
+        !repository
+            .output(&format!("{AREAS} run kube false"))
+            .status
+            .success()
+    );
+    repository.write("Makefile", "changed");
+    assert_eq!(repository.run(&turns), "store egress store");
+}
+
+#[test]
 fn a_build_warns_about_an_untested_ebpf_linker_and_a_release_refuses_it() {
     let repository = Repository::with(&[
         "ebpf/build.rs",
