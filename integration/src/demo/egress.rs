@@ -120,7 +120,7 @@ async fn measure(scene: &Scene) -> Result<Measured> {
         .find(|o| o.answer.as_ref().is_ok_and(is_stray));
     ensure!(stray.is_none(), "left by another way: {stray:?}");
     // A connection that was under way through the gateway may fail.
-    let later = patient.since(dead_ms + 1);
+    let later = patient.since(dead_ms);
     let refused = later.failed().find(|outcome| !outcome.has_timed_out());
     ensure!(refused.is_none(), "{refused:?}");
     let what = "the next egress gateway serves";

@@ -70,7 +70,7 @@ impl Load {
         let (failed, all) = (Vec::from_iter(after.failed()), &after.outcomes);
         ensure!(
             failed.is_empty() && !all.is_empty(),
-            "of {} connections, these failed: {failed:?}",
+            "of {} connections after {event_ms}, these failed: {failed:?}",
             all.len()
         );
         let is_hit =

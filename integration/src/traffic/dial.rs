@@ -53,10 +53,10 @@ pub fn now_ms() -> u64 {
 }
 
 impl Outcomes {
-    /// Connections that were started at this time or later.
+    /// Connections that were started after the event. Times are rounded down, so one of the same millisecond may be older.
     #[must_use]
     pub fn since(&self, event_ms: u64) -> Self {
-        let later = self.outcomes.iter().filter(|o| o.begun_ms >= event_ms);
+        let later = self.outcomes.iter().filter(|o| o.begun_ms > event_ms);
         Self {
             outcomes: later.cloned().collect(),
         }
@@ -152,7 +152,8 @@ mod tests {
         let outcomes = Outcomes {
             outcomes: vec![
                 outcome(50, Err("before")),
-                outcome(100, Ok("a")),
+                outcome(100, Err("under way")),
+                outcome(101, Ok("a")),
                 outcome(900, Err("timed out")),
                 outcome(950, Ok("b")),
             ],
