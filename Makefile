@@ -339,6 +339,7 @@ moto: setup-demo ## The AWS driver against moto's EC2
 
 KERNELS ?= 5.10 6.1 6.12
 kernels: setup-demo ## eBPF programs and WireGuard devices on other kernels, in VMs (KERNELS="6.1 6.12" ONLY=conformance; DIST=1: the objects of dist/); not part of test
+	@deploy/setup.sh kernels
 	@$(if $(ONLY),ONLY=$(ONLY)) $(if $(filter 1,$(DIST)),TARBALL="$$(echo $(abspath dist)/*.tar.gz)") $(SYNCED) integration/kernels/check $(KERNELS)
 
 count-policies: setup ## Which TracingPolicies of a directory load (POLICIES=DIR; KERNEL=6.1: in a VM); not part of test

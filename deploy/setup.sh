@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs what a fresh Debian or Ubuntu with rustup lacks, for the purposes that are named. Does nothing where all is there.
-# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, rpm, roots, release, arm64, browser, site, websockets, moto, proxies, fabric)
+# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, rpm, roots, release, arm64, kernels, browser, site, websockets, moto, proxies, fabric)
 set -euo pipefail
 
 tested() { sed -n "s/^$1 //p" "$(dirname "$0")/../ebpf/compiler"; }
@@ -295,6 +295,10 @@ for_arm64() {
     rm -rf "$target"
     mv -T "$work/root" "$target"
     rm -rf "$work"
+}
+
+for_kernels() {
+    packages qemu-system-x86 busybox-static cpio kmod xz-utils debian-archive-keyring
 }
 
 for_browser() {
