@@ -28,8 +28,11 @@ cp "$here/../LICENSE" "$root/usr/share/doc/clustermesh-vm/copyright"
 
 # The C library of the machine that built the programs may be newer than some others.
 libc=$(objdump -T "$root"/usr/bin/* | grep -o 'GLIBC_[0-9.]*' | sort -uV | tail -1)
+kib=$(du -sk --apparent-size "$root" | cut -f1)
 cp -r "$here/debian" "$root/DEBIAN"
-sed -i "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/; s/@LIBC@/${libc#GLIBC_}/" "$root/DEBIAN/control"
+# For `dpkg --verify`.
+(cd "$root" && find usr -type f -exec md5sum {} + | sort -k2 >DEBIAN/md5sums)
+sed -i "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/; s/@KIB@/$kib/; s/@LIBC@/${libc#GLIBC_}/" "$root/DEBIAN/control"
 [ -z "${CLUSTERMESH_COMMIT:-}" ] || printf ' .\n Built from commit %s.\n' "$CLUSTERMESH_COMMIT" >>"$root/DEBIAN/control"
 chmod 755 "$root"/DEBIAN/{postinst,prerm,postrm}
 package=$out/clustermesh-vm_${version}_$architecture.deb
