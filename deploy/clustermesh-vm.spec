@@ -10,7 +10,7 @@ Name: clustermesh-vm
 Version: %{deb_version}
 Release: 1
 Summary: Makes this machine a workload of a Clustermesh cluster
-License: Apache-2.0
+License: Apache-2.0 AND LGPL-2.1-or-later
 
 %description
 %include %{_topdir}/description

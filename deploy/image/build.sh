@@ -34,7 +34,7 @@ cat >config.json <<END
     "Env": ["PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"],
     "Labels": {
       "org.opencontainers.image.title": "clustermesh",
-      "org.opencontainers.image.licenses": "Apache-2.0",
+      "org.opencontainers.image.licenses": "Apache-2.0 AND LGPL-2.1-or-later",
       "org.opencontainers.image.version": "$version",
       "org.opencontainers.image.revision": "${CLUSTERMESH_COMMIT:-}"
     }
