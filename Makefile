@@ -193,7 +193,7 @@ test-loaded: test-programs ## The gate beside busy loops, where it must pass, to
 	$(STEP) "running the tests beside busy loops" integration/busy.sh $(or $(LOOPS),8) $(RUN_GATE)
 
 $(AREAS:%=test-%): test-%:
-	@integration/areas.sh run $* $(MAKE) --no-print-directory area-$*
+	@integration/areas.sh run $* $(MAKE) --no-print-directory area-$* IN_TURN=
 
 # Each area builds only what it needs.
 area-encryption area-machines area-network area-policy area-store: references
