@@ -10,6 +10,7 @@ pub mod kernel;
 pub mod launcher;
 pub mod link;
 pub mod process;
+pub mod program;
 mod socket_client;
 pub mod userspace;
 

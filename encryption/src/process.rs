@@ -1,6 +1,7 @@
 //! The user-space device as a process of its own. It is started or found running, and controlled over its control socket.
 
 use std::io::{self, Read};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -22,6 +23,8 @@ use crate::socket_client::{ask, connect_now, socket_of, time_left};
 
 /// Name of the program.
 pub const PROGRAM: &str = "clustermesh-wireguard";
+/// The file of the running program, even after an upgrade has replaced it.
+pub const OWN_FILE: &str = "/proc/self/exe";
 /// The launcher's socket, beside those of the devices. With the ending `.sock`, `wg` would take it for one.
 pub const LAUNCHER_SOCKET: &str = "launcher";
 /// If set, a device in the background keeps writing its log to its caller's output. Otherwise it closes that output.
@@ -152,6 +155,7 @@ fn by_launcher(socket_dir: &Path, request: &str) -> bool {
 pub(crate) fn start_here(name: &str, options: &ProcessOptions) -> Result<(), DeviceError> {
     let follows = options.follows.iter().flat_map(|old| ["--follows", old]);
     let status = Command::new(&options.program)
+        .arg0(PROGRAM)
         .arg(name)
         .arg("--socket-dir")
         .arg(&options.socket_dir)

@@ -19,6 +19,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use clustermesh_client::{Client, enrolment};
+use clustermesh_encryption::program as device;
 use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::{command, servers};
@@ -94,6 +95,9 @@ Example, before this machine is switched off:
 /// Runs the program with the arguments of this process.
 #[must_use]
 pub fn main() -> ExitCode {
+    if device::is_called() {
+        return device::main();
+    }
     let arguments = Arguments::parse();
     if let Command::Forwarder(arguments) = arguments.command {
         let ended = agent::program::forward(arguments);

@@ -52,8 +52,7 @@ exec chroot . sleep infinity
 "#;
 
 /// Settings for [`Cluster::set_agent_settings`]: machines encrypt everything, and accept nothing in clear.
-pub const ENCRYPTED: &str =
-    "[encryption]\nmode = \"all\"\nstrict = true\nprogram = \"/lab/clustermesh-wireguard\"\n";
+pub const ENCRYPTED: &str = "[encryption]\nmode = \"all\"\nstrict = true\n";
 
 /// Starts the agent as at boot, on a machine without systemd.
 pub const START: &str = "setsid sh -c 'echo $$ > /run/clustermesh-vm.pid; exec clustermesh-vm run' \

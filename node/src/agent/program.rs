@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use clustermesh_client::Client;
+use clustermesh_encryption::program as device;
 use clustermesh_process::{LogFormat, inspect, install_crypto_provider, logging};
 
 use crate::base::config::{Config, DEFAULT_CONFIG};
@@ -75,6 +76,9 @@ Example, before this machine is switched off:
 /// Runs the program with the arguments of this process.
 #[must_use]
 pub fn main() -> ExitCode {
+    if device::is_called() {
+        return device::main();
+    }
     let arguments = Arguments::parse();
     let command = match arguments.command {
         Some(Command::Resolver {

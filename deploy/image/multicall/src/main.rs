@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 type Main = fn() -> ExitCode;
 
-const PROGRAMS: [(&str, Main); 8] = [
+const PROGRAMS: [(&str, Main); 9] = [
     ("clustermesh", clustermesh_cli::main),
     ("clustermesh-bgp", clustermesh_bgp::main),
     (
@@ -17,6 +17,11 @@ const PROGRAMS: [(&str, Main); 8] = [
     ("clustermesh-runtime", clustermesh_runtime::main),
     ("clustermesh-server", clustermesh_server::program::main),
     ("clustermesh-vm", clustermesh_vm_agent::main),
+    // For a VM that has downloaded this file. Nodes have the small program, which takes less memory.
+    (
+        "clustermesh-wireguard",
+        clustermesh_encryption::program::main,
+    ),
 ];
 
 fn main() -> ExitCode {

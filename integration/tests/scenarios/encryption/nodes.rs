@@ -590,8 +590,7 @@ async fn a_device_that_starts_with_an_earlier_clock_is_reached_within_seconds() 
     kill_device(node).await.unwrap();
     until("the new device's first line half an hour ago", || async {
         let log = node.agent()?.log_tail();
-        let of_device =
-            |line: &&str| line.contains("clustermesh_wireguard: WireGuard device is ready");
+        let of_device = |line: &&str| line.contains("::program: WireGuard device is ready");
         let last = log.lines().rev().find(of_device).and_then(ahead_by_log);
         // The line was written some time ago, so the difference may be larger.
         Ok(last.filter(|ahead| (-1_900..=-1_800).contains(ahead)))

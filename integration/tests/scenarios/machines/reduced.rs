@@ -32,8 +32,7 @@ async fn joins_serves_and_leaves(encryption: &'static str) {
     let mut lab = Lab::running(config).await.unwrap();
     lab.cluster_mut(0).open_enrolment().await.unwrap();
     let is_encrypted = !encryption.is_empty();
-    let program = "/lab/clustermesh-wireguard";
-    let settings = format!("[encryption]\n{encryption}\nprogram = \"{program}\"\n");
+    let settings = format!("[encryption]\n{encryption}\n");
     if is_encrypted {
         // The mode cannot drop clear text, so this is refused below.
         let strict = format!("{settings}strict = true\n");

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, ensure};
-use clustermesh_integration::lab::machine::{ENCRYPTED, Machine, TOOLS};
+use clustermesh_integration::lab::machine::{ENCRYPTED, Machine};
 use clustermesh_integration::lab::nat::{Nat, Ports};
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::{LabConfig, binaries_folder};
@@ -51,7 +51,7 @@ async fn vms_behind_nat_and_their_relay_work_at_each_step() -> Result<()> {
     node.start_agent().await?;
     a.open_enrolment().await?;
     a.serve_machines_on_443().await?;
-    let settings = ENCRYPTED.replace(TOOLS, "/usr/local/bin") + &relays;
+    let settings = format!("{ENCRYPTED}{relays}");
     a.set_agent_settings(&settings).await?;
     a.apply(&workload("web", "web")).await?;
     let web = a.node(0).add_pod(NAMESPACE, "web").await?;

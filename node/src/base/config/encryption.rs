@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::records::WIREGUARD_PORT_DEFAULT;
 use clustermesh_ebpf::abi::CONTROL_PORTS_MAX;
-use clustermesh_encryption::process::PROGRAM;
+use clustermesh_encryption::process::{OWN_FILE, PROGRAM};
 use clustermesh_encryption::userspace::control_socket::SOCKET_DIR;
 use clustermesh_node_core::{EncryptionMode, EncryptionSettings};
 use ipnetwork::IpNetwork;
@@ -204,6 +204,11 @@ impl Encryption {
             return self.program.clone();
         }
         let own = std::env::current_exe().unwrap_or_default();
-        own.parent().unwrap_or(Path::new("")).join(PROGRAM)
+        let beside = own.parent().unwrap_or(Path::new("")).join(PROGRAM);
+        if beside.exists() {
+            beside
+        } else {
+            OWN_FILE.into()
+        }
     }
 }

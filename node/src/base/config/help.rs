@@ -72,7 +72,7 @@ Settings that may stand above [server], with their defaults:
   public_address = ""          # this node's address with 1:1 NAT, for peers with `relay`; "" = discover it
   start_forwarder = true       # false: something else runs `clustermesh-node forwarder`; see docs/guides/paths.md
   rotate_hours = 24            # age at which keys are rotated; 0 = never
-  program = ""                 # path of clustermesh-wireguard; "" = beside the agent
+  program = ""                 # path of clustermesh-wireguard; "" = beside the agent, or else its built-in copy
   socket_dir = "/var/run/wireguard" # directory of its control socket, for `wg`
   control_ports = [2379, 2380] # ports of servers, which nodes reach outside WireGuard
   strict_cidrs = []            # ranges with nothing but pods and nodes of the mesh, including unknown ones
