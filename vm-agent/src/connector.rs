@@ -15,6 +15,7 @@ use clustermesh_client::JoinToken;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol_over, new_key};
 use clustermesh_node::agent::{self, FEATURES};
 use clustermesh_node::base::config::Config;
+use clustermesh_node::base::config::encryption::BackendChoice;
 use clustermesh_node::control::{command, uninstall};
 use clustermesh_node::kernel::reduced;
 use clustermesh_process::files::install;
@@ -80,8 +81,7 @@ pub async fn run(args: &ConnectorArgs, config_path: &Path) -> anyhow::Result<()>
 
 /// `install` cannot see whether the nodes' kernel has WireGuard, so it shows this line when the pod fails.
 fn with_remedy(error: anyhow::Error) -> anyhow::Error {
-    let ways = ["/sys/module/wireguard", "/dev/net/tun"];
-    if ways.iter().any(|path| Path::new(path).exists()) {
+    if crate::doctor::can_encrypt(BackendChoice::Auto) {
         return error;
     }
     error.context("if this node's kernel lacks WireGuard, set the chart's value connector.tun=true")

@@ -11,6 +11,7 @@ use clustermesh_api::v1::AgentStatusResponse;
 use clustermesh_client::enrolment::validity;
 use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
+use clustermesh_node::base::config::encryption::BackendChoice;
 use clustermesh_node::base::privileges;
 use clustermesh_node::control::command::{self, Output};
 use clustermesh_node::netlink;
@@ -72,6 +73,7 @@ async fn look(config_path: &Path) -> Facts {
         now_unix_s: clock::now_unix_s(),
         log: service::log_hint(),
         membership,
+        can_encrypt: None,
         certificate: None,
         agent: None,
         names: None,
@@ -79,6 +81,10 @@ async fn look(config_path: &Path) -> Facts {
     let Ok(config) = loaded else {
         return facts;
     };
+    facts.can_encrypt = config
+        .encryption
+        .is_on()
+        .then(|| can_encrypt(config.encryption.backend));
     let certificate = validity(&settings::tls_files().cert);
     facts.certificate = Some(certificate.map_err(|error| error.to_string()));
     let agent = settled_status(&config).await;
@@ -91,6 +97,12 @@ async fn look(config_path: &Path) -> Facts {
         facts.names = Some(Names::observe(address).await);
     }
     facts
+}
+
+/// Whether this machine has what that WireGuard device needs.
+pub fn can_encrypt(backend: BackendChoice) -> bool {
+    (backend != BackendChoice::Userspace && Path::new("/sys/module/wireguard").exists())
+        || (backend != BackendChoice::Kernel && Path::new("/dev/net/tun").exists())
 }
 
 /// The agent's status. An agent that has just started gets time to hear from the other nodes.

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
+use std::process::Child;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -178,8 +179,8 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
         remove_tunnel_address(&netlink::connect()?, &before).await?;
     }
     write(config_path, &text)?;
-    service::start(config_path).await?;
-    let status = wait_until_member(&config).await?;
+    let agent = service::start(config_path).await?;
+    let status = wait_until_member(&config, agent).await?;
     println!("{}", greeting(&member, &status));
     if let Some(text) = reduced_mode(&status) {
         println!("{text}");
@@ -254,7 +255,10 @@ fn is_member(status: &AgentStatusResponse) -> bool {
         && status.endpoints.iter().any(|endpoint| endpoint.registered)
 }
 
-async fn wait_until_member(config: &Config) -> anyhow::Result<AgentStatusResponse> {
+async fn wait_until_member(
+    config: &Config,
+    mut agent: Option<Child>,
+) -> anyhow::Result<AgentStatusResponse> {
     let begun = Instant::now();
     loop {
         let seen = command::ask_status(config).await;
@@ -262,6 +266,13 @@ async fn wait_until_member(config: &Config) -> anyhow::Result<AgentStatusRespons
             && is_member(status)
         {
             return seen;
+        }
+        if let Some(Ok(Some(ended))) = agent.as_mut().map(Child::try_wait) {
+            bail!(
+                "the agent has ended ({ended}); see {}\n{}",
+                service::log_hint(),
+                service::last_words()
+            );
         }
         if begun.elapsed() > MEMBER_WAIT {
             let seconds = MEMBER_WAIT.as_secs();

@@ -3,7 +3,7 @@
 use std::fs::OpenOptions;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -26,17 +26,19 @@ const START: &str = "echo $$ > \"$0\" && exec \"$@\"";
 pub const LOG_FILE: &str = "/var/log/clustermesh-vm.log";
 /// Process id of the agent on a machine without systemd.
 const PID_FILE: &str = "/run/clustermesh-vm.pid";
+/// Lines of the log that are searched for the reason of its end.
+const LAST_LINES: usize = 10;
 /// Longest wait for the agent to end.
 const STOP_WAIT: Duration = Duration::from_secs(15);
 
-/// Starts the agent with this configuration.
+/// Starts the agent with this configuration. Returns its process, unless systemd watches that.
 ///
 /// # Errors
 /// The unit cannot be written or started, or the program cannot.
-pub async fn start(config: &Path) -> anyhow::Result<()> {
+pub async fn start(config: &Path) -> anyhow::Result<Option<Child>> {
     let program = std::env::current_exe().context("cannot find the path of this program")?;
     if Path::new(SYSTEMD).is_dir() {
-        return start_unit(&program, config);
+        return start_unit(&program, config).map(|()| None);
     }
     // A machine that joins again may still run its earlier agent.
     end_process().await?;
@@ -58,8 +60,18 @@ pub async fn start(config: &Path) -> anyhow::Result<()> {
         // A signal that ends the shell must not end the agent.
         .process_group(0)
         .spawn()
-        .with_context(|| format!("cannot start {}", program.display()))?;
-    Ok(())
+        .map(Some)
+        .with_context(|| format!("cannot start {}", program.display()))
+}
+
+/// The errors at the end of the agent's log, on a machine without systemd: its own, and those of programs that it started.
+pub fn last_words() -> String {
+    let log = std::fs::read(LOG_FILE).unwrap_or_default();
+    let log = String::from_utf8_lossy(&log);
+    let last = log.lines().rev().take(LAST_LINES);
+    let mut errors = Vec::from_iter(last.filter(|line| line.starts_with("clustermesh-")));
+    errors.reverse();
+    errors.join("\n")
 }
 
 /// Whether `join` has started an agent that no `leave` has ended.

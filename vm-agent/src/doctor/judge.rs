@@ -51,6 +51,8 @@ pub struct Facts {
     /// File with the agent's log, or the command that shows it.
     pub log: String,
     pub membership: Membership,
+    /// `None` if encryption is off.
+    pub can_encrypt: Option<bool>,
     /// First and last second of the certificate.
     pub certificate: Option<Result<(i64, i64), String>>,
     /// The agent's status, or why there is none.
@@ -130,7 +132,7 @@ pub fn judge(facts: &Facts) -> Vec<Check> {
         )),
         Some(Ok(status)) => {
             // These only predict whether the agent can run. Its own mounts may differ, and old kernels have backports.
-            let predictions = ["kernel", "cgroups", "bpffs"];
+            let predictions = ["kernel", "cgroups", "bpffs", "wireguard"];
             for check in checks
                 .iter_mut()
                 .filter(|of| !of.ok && predictions.contains(&of.check))
@@ -184,6 +186,13 @@ fn machine(facts: &Facts) -> Vec<Check> {
         }
         Err(reason) => wrong("nft", reason, ""),
     });
+    if facts.can_encrypt == Some(false) {
+        checks.push(wrong(
+            "wireguard",
+            "encryption is on, and its backend lacks kernel WireGuard or /dev/net/tun",
+            "run `modprobe wireguard` or `modprobe tun`; give a container the device /dev/net/tun",
+        ));
+    }
     for (folder, free) in &facts.free_bytes {
         let found = format!("{} MiB free in {}", free >> 20, folder.display());
         checks.push(if *free < FREE_BYTES_MIN {
@@ -375,6 +384,7 @@ mod tests {
             now_unix_s: NOW,
             log: "the log".to_owned(),
             membership: Membership::Member,
+            can_encrypt: Some(true),
             certificate: Some(Ok((NOW - 10, NOW + 10))),
             agent: Some(Ok(AgentStatusResponse {
                 server_connected: true,
@@ -429,6 +439,7 @@ mod tests {
             kernel: "4.19.0".to_owned(),
             mounts: "tmpfs / tmpfs rw 0 0\n".to_owned(),
             has_nftables: Ok(false),
+            can_encrypt: Some(false),
             free_bytes: BTreeMap::from([("/var/lib".into(), 1 << 20)]),
             membership: Membership::HalfWay,
             certificate: None,
@@ -442,6 +453,7 @@ mod tests {
             "cgroups",
             "bpffs",
             "nft",
+            "wireguard",
             "disk",
             "membership",
         ];

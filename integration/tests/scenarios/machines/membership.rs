@@ -337,7 +337,8 @@ async fn policies_hold_on_a_machine_and_a_revoked_one_is_cut_off() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_machine_encrypts_as_the_nodes_of_its_cluster_do() {
     let mut lab = lab_with(&["a"], 1, "mode = \"all\"\nstrict = true").await;
-    let set = lab.cluster_mut(0).set_agent_settings(ENCRYPTED);
+    let settings = format!("{ENCRYPTED}backend = \"userspace\"\n");
+    let set = lab.cluster_mut(0).set_agent_settings(&settings);
     set.await.unwrap();
     let a = lab.cluster(0);
     a.apply(&workload("web", "web")).await.unwrap();
@@ -348,7 +349,21 @@ async fn a_machine_encrypts_as_the_nodes_of_its_cluster_do() {
         .unwrap();
     let taps = Capture::everywhere(&lab, PODS_IN_CLEAR).await.unwrap();
     let machine = Machine::boot(a.node(1), "db-1").await.unwrap();
-    machine.paste(&line(&lab, 0, &[]).await).await.unwrap();
+    let join = line(&lab, 0, &[]).await;
+    machine.paste("mount -t tmpfs none /dev/net").await.unwrap();
+    let said = machine.paste_in_vain(&join).await.unwrap();
+    assert!(
+        said.contains("has ended") && said.contains("modprobe tun"),
+        "{said}"
+    );
+    machine.paste("umount /dev/net").await.unwrap();
+    machine.paste(&join).await.unwrap();
+    // The one downloaded file runs the device, under the name by which the agent knows a hung one.
+    let names = machine.state().await.unwrap();
+    assert!(
+        names.lines().any(|name| name == "clustermesh-wir"),
+        "{names}"
+    );
     let _server = machine.serve(DB_PORT).unwrap();
     let listed = a.machines().await.unwrap();
     for own in listed[0]["addresses"].as_array().unwrap() {
