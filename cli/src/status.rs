@@ -9,6 +9,8 @@ use clustermesh_api::v1::{
     MeshStatusResponse, NodeStatus, PeerStatus, WaitProgress, node_status, peer_status,
 };
 use clustermesh_client::{Client, ClientError, Messages};
+use clustermesh_kubernetes::access::{Installation, wait_until_ready};
+use clustermesh_kubernetes::install::agents_wanted;
 use clustermesh_process::release;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
@@ -28,6 +30,8 @@ use crate::{
 
 /// The server ends the wait itself. This long after the limit, the command no longer waits for that.
 const WAIT_GRACE: Duration = Duration::from_secs(5);
+/// The time that agents get to report if they have connected only at the limit.
+const WAIT_MIN: Duration = Duration::from_secs(1);
 /// Printed above a replica's answers if there is no quorum.
 const NO_QUORUM: &str =
     "NO QUORUM: nothing can be changed, and this is what the replica that answered knew last.\n\n";
@@ -36,10 +40,10 @@ const MAX_LAGGARDS_SHOWN: usize = 10;
 
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// Wait until every node of this cluster has applied the revision that each source cluster has now. Fail if anything stays refused, retained or not enforced
+    /// Wait until every node of this cluster has applied the revision that each source cluster has now. Fail if anything stays refused, retained or not enforced. On Kubernetes, first wait until as many agents have connected as their DaemonSet wants
     #[arg(long)]
     pub wait: bool,
-    /// Let --wait succeed once the revisions have arrived, whatever is refused
+    /// Let --wait succeed once the revisions have arrived, whatever is refused and however many agents are missing
     #[arg(long, env = "CLUSTERMESH_REVISIONS_ONLY")]
     pub revisions_only: bool,
     /// Longest wait: a number with ms, s or m
@@ -49,11 +53,14 @@ pub struct StatusArgs {
 
 pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
     let way = Way::within(global, args.wait.then_some(args.timeout)).await?;
+    let deadline = Instant::now() + args.timeout;
+    if let Some(access) = way.access.as_ref().filter(|_| args.wait) {
+        wait_until_started(&way.client()?, access.installation(), args).await?;
+    }
     let client = connect(global).await?;
     let mut failure = None;
     if args.wait {
-        let deadline = Instant::now() + args.timeout;
-        wait(&client, args.timeout).await?;
+        wait(&client, deadline, args.timeout).await?;
         if !args.revisions_only {
             failure = wait_in_force(&client, deadline).await?;
         }
@@ -127,6 +134,36 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
     Ok(())
 }
 
+/// Just after an installation, the server gives certificates before it serves, and it knows no node to wait for.
+async fn wait_until_started(
+    client: &Client,
+    cluster: &Installation,
+    args: &StatusArgs,
+) -> Result<()> {
+    let check = || async {
+        let status = match client.mesh_status().await {
+            Err(error) if error.is_transient() => {
+                return Err(cluster.pending("the server", &error.to_string()).into());
+            }
+            status => status?,
+        };
+        if args.revisions_only {
+            return Ok(());
+        }
+        let (known, wanted) = (status.nodes.len(), agents_wanted(cluster).await?);
+        if known >= wanted
+            || old_defaults::keeps(client, &status.cluster, ChangedDefault::StrictWait).await
+        {
+            return Ok(());
+        }
+        let reason = format!("{known} of {wanted} agents have connected");
+        Err(cluster
+            .pending("the DaemonSet clustermesh-node", &reason)
+            .into())
+    };
+    wait_until_ready(args.timeout, output::note, check).await
+}
+
 /// Returns why the command must fail after it has printed the status.
 async fn wait_in_force(client: &Client, deadline: Instant) -> Result<Option<String>> {
     let found = problems::wait(client, Instant::now()).await?;
@@ -187,10 +224,13 @@ impl Overview {
     }
 }
 
-async fn wait(client: &Client, limit: Duration) -> Result<()> {
-    let mut messages = client.wait(limit).await?;
+/// `limit` is the whole wait, which ends at `deadline`.
+async fn wait(client: &Client, deadline: Instant, limit: Duration) -> Result<()> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    let left = left.max(WAIT_MIN).min(limit);
+    let mut messages = client.wait(left).await?;
     let mut last = None;
-    let ended = timeout(limit + WAIT_GRACE, follow(&mut messages, &mut last)).await;
+    let ended = timeout(left + WAIT_GRACE, follow(&mut messages, &mut last)).await;
     let done = match ended {
         Ok(ended) => ended.context("the wait was cut off")?,
         Err(_) => false,

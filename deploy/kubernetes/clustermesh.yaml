@@ -363,6 +363,10 @@ rules:
     resources: [pods/portforward]
     resourceNames: [clustermesh-server-0, clustermesh-server-1, clustermesh-server-2, clustermesh-server-3, clustermesh-server-4]
     verbs: [create, get]
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: [clustermesh-node]
+    verbs: [get]
 ---
 # Also commands that change the mesh, such as apply, evacuate and vm token create. The chart binds it to nobody.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -386,6 +390,10 @@ rules:
     resources: [pods/portforward]
     resourceNames: [clustermesh-server-0, clustermesh-server-1, clustermesh-server-2, clustermesh-server-3, clustermesh-server-4]
     verbs: [create, get]
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: [clustermesh-node]
+    verbs: [get]
 ---
 apiVersion: v1
 kind: ConfigMap

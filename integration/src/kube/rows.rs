@@ -128,6 +128,13 @@ pub async fn install(scene: &mut Scene) -> Result<Measured> {
             page::name_server(cluster).await?;
         }
     }
+    try_join_all(
+        scene
+            .clusters
+            .iter()
+            .map(|cluster| status_waits_for_all_agents(&scene.tools, cluster)),
+    )
+    .await?;
     for cluster in &scene.clusters {
         cluster
             .wait("wait --for=condition=Ready nodes --all")
@@ -149,6 +156,22 @@ pub async fn install(scene: &mut Scene) -> Result<Measured> {
         ensure!(!etcd.has_ended()?, "etcd has ended: {log}");
     }
     Ok(seconds(begun, "s until all is ready"))
+}
+
+/// The chart's notes advise this command, at a time when no agent has connected.
+async fn status_waits_for_all_agents(tools: &Tools, cluster: &KubeCluster) -> Result<()> {
+    let mut status = cluster.outside_command(&tools.binaries.join("clustermesh"));
+    status.args(["status", "--wait", "--timeout=5m", "-o", "json"]);
+    let said = status.kill_on_drop(true).output().await?;
+    ensure!(
+        said.status.success(),
+        "{}",
+        String::from_utf8_lossy(&said.stderr)
+    );
+    let status: Value = serde_json::from_slice(&said.stdout)?;
+    let nodes = status["nodes"].as_array().map(Vec::len);
+    ensure!(nodes == Some(cluster.nodes().count()), "{status}");
+    Ok(())
 }
 
 async fn install_by_manifest(

@@ -8,7 +8,7 @@ use kube::{Api, ResourceExt as _};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::access::{ApiError, Installation};
+use crate::access::{ApiError, Installation, NotReady};
 use crate::cluster::{NODE, SERVER};
 use crate::multicluster::api::MANAGER;
 
@@ -24,7 +24,7 @@ const PODS_LOOKED_AT: u32 = 100;
 /// Checks that all pods of the chart are up to date and ready.
 ///
 /// # Errors
-/// [`NotReady`](crate::access::NotReady) if they are not, or the API server refuses.
+/// [`NotReady`] if they are not, or the API server refuses.
 pub async fn check_rollout(cluster: &Installation) -> Result<()> {
     pending(cluster, "the rollout", unfinished(cluster).await)
 }
@@ -57,6 +57,23 @@ async fn missing_crds(cluster: &Installation) -> Result<Vec<String>, ApiError> {
     Ok(Vec::from_iter(is_missing.then(|| {
         format!("{name} has not created the CRDs of Cilium's kinds; its log says why")
     })))
+}
+
+/// The number of nodes that should have an agent; 0 without that DaemonSet, or if the user may not read it.
+///
+/// # Errors
+/// [`NotReady`] if the API server does not answer.
+pub async fn agents_wanted(cluster: &Installation) -> Result<usize, NotReady> {
+    let sets = cluster.api::<DaemonSet>();
+    let agents = cluster.call("get daemonsets", NODE, None, sets.get_opt(NODE));
+    match agents.await {
+        Ok(agents) => Ok(agents
+            .and_then(|set| set.status?.desired_number_scheduled.try_into().ok())
+            .unwrap_or(0)),
+        // The roles of earlier charts lack the permission.
+        Err(error) if error.is_refusal() => Ok(0),
+        Err(error) => Err(cluster.pending("the API server", &error.to_string())),
+    }
 }
 
 /// A note on the agents that a finished rollout has left as they were.

@@ -36,6 +36,10 @@ rules:
     resources: [pods/portforward]
     resourceNames: [clustermesh-server-0, clustermesh-server-1, clustermesh-server-2, clustermesh-server-3, clustermesh-server-4]
     verbs: [create, get]
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: [clustermesh-node]
+    verbs: [get]
 ---
 # Also commands that change the mesh, such as apply, evacuate and vm token create. The chart binds it to nobody.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -59,3 +63,7 @@ rules:
     resources: [pods/portforward]
     resourceNames: [clustermesh-server-0, clustermesh-server-1, clustermesh-server-2, clustermesh-server-3, clustermesh-server-4]
     verbs: [create, get]
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: [clustermesh-node]
+    verbs: [get]
