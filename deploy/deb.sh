@@ -25,6 +25,7 @@ sed 's,/usr/local/bin/,/usr/bin/,' "$here/systemd/clustermesh-vm.service" \
     >"$root/usr/lib/systemd/system/clustermesh-vm.service"
 cp "$here"/systemd/clustermesh-{proxy,runtime}.service "$root/usr/lib/systemd/system/"
 cp "$here/../LICENSE" "$root/usr/share/doc/clustermesh-vm/copyright"
+"$here/sbom.py" --notices >"$root/usr/share/doc/clustermesh-vm/THIRD-PARTY-NOTICES"
 
 # The C library of the machine that built the programs may be newer than some others.
 libc=$(objdump -T "$root"/usr/bin/* | grep -o 'GLIBC_[0-9.]*' | sort -uV | tail -1)

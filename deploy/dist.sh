@@ -18,6 +18,7 @@ for program in "${programs[@]}"; do
     chmod 755 "$made/$name/bin/$program"
 done
 cp -r "$here/systemd" "$here/config" "$here/INSTALL.md" "$here/../LICENSE" "$made/$name/"
+"$here/sbom.py" --notices >"$made/$name/THIRD-PARTY-NOTICES"
 tar -C "$made" --owner=0 --group=0 -czf "$out/.$name.tar.gz" "$name"
 mv "$out/.$name.tar.gz" "$out/$name.tar.gz"
 (cd "$out" && sha256sum "$name.tar.gz" >"$name.tar.gz.sha256")

@@ -50,6 +50,9 @@ pack() {
     strip -o "$files/clustermesh-linux-$(uname -m)" "$programs/clustermesh"
     chart "$image" "$files/clustermesh-$version.tgz"
     ARCH='' "$here/image/build.sh" "$programs" "$files/clustermesh-image.tar" "$image" >/dev/null
+    "$here/sbom.py" "$version" "$files/clustermesh-image.tar" >"$files/clustermesh-$version-linux-$(uname -m).cdx.json"
+    # For the CLI, which is downloaded alone.
+    "$here/sbom.py" --notices >"$files/clustermesh-third-party-notices.txt"
     [ -z "${CROSS_PROGRAMS:-}" ] || "$here/image/build.sh" "$CROSS_PROGRAMS" "$files/clustermesh-image-$ARCH.tar" "$image" >/dev/null
     [ $# = 0 ] || cp -- "$@" "$files/"
     (cd "$files" && sha256sum -- * >../SHA256SUMS && mv ../SHA256SUMS .)

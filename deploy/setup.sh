@@ -231,7 +231,7 @@ for_conformance() {
 }
 
 for_image() {
-    packages ca-certificates iproute2
+    packages ca-certificates iproute2 python3
 }
 
 for_rpm() {

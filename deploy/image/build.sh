@@ -23,6 +23,7 @@ mapfile -t contents <contents
 # Some pods run as another user than root.
 umask 022
 ./root.sh "$work/root" "$programs" "${contents[@]}"
+./notices.sh "$work/root"
 cd "$work"
 tar=(tar --create --sort=name --mtime=@0 --owner=0 --group=0 --numeric-owner)
 "${tar[@]}" --file layer.tar --directory root .

@@ -21,6 +21,8 @@ use tokio::process::Command;
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Programs of a debug build have hundreds of megabytes. Beside other tests, packing them takes minutes.
 const PACKING_MAX: Duration = Duration::from_secs(600);
+/// The chart's default, on a kernel without WireGuard.
+const AS_BY_THE_CHART: &str = "[encryption]\nmode = \"inter-cluster\"\nbackend = \"userspace\"\n";
 /// This program makes traffic in the lab and is not part of the product.
 const TRAFFIC: &str = "clustermesh-lab-traffic";
 
@@ -86,6 +88,7 @@ async fn the_files_of_a_release_connect_two_clusters_and_join_vms() -> Result<()
     let package = unpack(files).await?;
     let commit = all_name_one_version_and_commit(files).await?;
     the_sbom_lists_what_is_linked_and_no_tool_of_tests(&package);
+    all_carry_the_licences_of_others(files).await?;
     the_sample_is_taken_with_certificates_made_as_it_says(&package).await;
 
     let config = LabConfig {
@@ -122,6 +125,7 @@ async fn all_name_one_version_and_commit(files: &Path) -> Result<String> {
         grep -Fx '  org.opencontainers.image.revision: \"{commit}\"' clustermesh/Chart.yaml
         dpkg-deb --field clustermesh-vm_{VERSION}_*.deb Description | grep {commit}
         rpm --dbpath $PWD/rpm -qp --qf %{{description}} clustermesh-vm-{VERSION}-1.*.rpm | grep {commit}
+        grep -F '\"uid\": \"{commit}\"' clustermesh-*.cdx.json
         # VMs download this program, and glibc before 2.36 cannot load packed relocations.
         [[ $(readelf -d image/usr/local/bin/clustermesh-vm) != *RELR* ]]
         for program in $(ls image/usr/local/bin | grep -vx {TRAFFIC}); do
@@ -130,6 +134,19 @@ async fn all_name_one_version_and_commit(files: &Path) -> Result<String> {
     );
     shell(files, &script).await?;
     Ok(commit.to_owned())
+}
+
+async fn all_carry_the_licences_of_others(files: &Path) -> Result<()> {
+    let script = "set -x
+        notices=clustermesh-third-party-notices.txt
+        grep '^wireguard-control .*LGPL' $notices
+        grep '^For .*rustls ' $notices
+        grep -A1 '^boringtun ' $notices | grep Copyright
+        cmp $notices clustermesh-*/THIRD-PARTY-NOTICES
+        cmp $notices image/usr/share/doc/clustermesh/THIRD-PARTY-NOTICES
+        dpkg-deb --fsys-tarfile clustermesh-vm_*.deb | tar -xO ./usr/share/doc/clustermesh-vm/THIRD-PARTY-NOTICES | cmp $notices
+        ls image/usr/share/doc/{iproute2,libc6}/copyright";
+    shell(files, script).await.map(drop)
 }
 
 /// Checks what a development build lacks: the stamp and the static CLI.
@@ -156,7 +173,9 @@ async fn mesh(lab: &mut Lab, files: &Path) -> Result<()> {
     lab.cluster_mut(1).set_programs(&of_image);
     lab.start().await?;
     for index in 0..2 {
-        lab.cluster_mut(index).open_enrolment().await?;
+        let cluster = lab.cluster_mut(index);
+        cluster.open_enrolment().await?;
+        cluster.set_agent_settings(AS_BY_THE_CHART).await?;
     }
     let (a, b) = (lab.cluster(0), lab.cluster(1));
     let (pod_a, _a_serves) = web(a).await?;
@@ -173,6 +192,7 @@ async fn mesh(lab: &mut Lab, files: &Path) -> Result<()> {
     let machine = Machine::boot(b.node(1), "db-1").await?;
     machine.paste(&join_line(b).await?).await?;
     until_reaches(&machine, &web_b).await?;
+    until_reaches(&machine, &web_a).await?;
 
     let mut failures = Vec::new();
     for (node, release) in [(1, 12), (2, 13)] {
@@ -215,7 +235,15 @@ fn the_sbom_lists_what_is_linked_and_no_tool_of_tests(package: &Path) {
     let sbom: Value = serde_json::from_slice(&sbom).unwrap();
     let components = sbom["components"].as_array().unwrap();
     let has = |name: &str| components.iter().any(|found| found["name"] == name);
-    for name in ["aya-ebpf", "boringtun", "kube", "openraft", "rustls"] {
+    for name in [
+        "aya-ebpf",
+        "boringtun",
+        "kube",
+        "openraft",
+        "rustls",
+        "iproute2",
+        "libc6",
+    ] {
         assert!(has(name), "{name}");
     }
     assert!(!has("proptest"));

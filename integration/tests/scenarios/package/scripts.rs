@@ -180,6 +180,7 @@ fn an_image_has_the_version_as_its_tag_unless_it_is_given_a_name() {
     let chart = "deploy/kubernetes/chart/Chart.yaml";
     let repository = Repository::with(&[chart, "deploy/image/build.sh", "deploy/image/contents"]);
     repository.write("deploy/image/root.sh", "#!/bin/sh\nmkdir \"$1\"\n");
+    repository.write("deploy/image/notices.sh", "#!/bin/sh\n");
     for (name, tagged) in [
         ("", concat!("clustermesh:", env!("CARGO_PKG_VERSION"))),
         ("team/mesh:1", "team/mesh:1"),
