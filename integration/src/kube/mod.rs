@@ -325,6 +325,10 @@ impl Scene {
         };
         if let Some(clusters) = modes::clusters_for(only) {
             config.clusters.resize(clusters, "c".to_owned());
+            // Six nodes whose probes cross unoptimised relays fill two slow cores, and then take each other for dead.
+            if clusters > 2 {
+                config.agents_per_cluster = 1;
+            }
         }
         Self::build_as(config, tools).await
     }
