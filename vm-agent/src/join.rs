@@ -3,7 +3,6 @@
 use std::fs;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::process::Child;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -257,7 +256,7 @@ fn is_member(status: &AgentStatusResponse) -> bool {
 
 async fn wait_until_member(
     config: &Config,
-    mut agent: Option<Child>,
+    mut agent: Option<service::Started>,
 ) -> anyhow::Result<AgentStatusResponse> {
     let begun = Instant::now();
     loop {
@@ -267,11 +266,10 @@ async fn wait_until_member(
         {
             return seen;
         }
-        if let Some(Ok(Some(ended))) = agent.as_mut().map(Child::try_wait) {
+        if let Some((ended, errors)) = agent.as_mut().and_then(service::Started::last_words) {
             bail!(
-                "the agent has ended ({ended}); see {}\n{}",
-                service::log_hint(),
-                service::last_words()
+                "the agent has ended ({ended}); see {}\n{errors}",
+                service::log_hint()
             );
         }
         if begun.elapsed() > MEMBER_WAIT {

@@ -3,7 +3,7 @@
 use std::fs::OpenOptions;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -31,11 +31,32 @@ const LAST_LINES: usize = 10;
 /// Longest wait for the agent to end.
 const STOP_WAIT: Duration = Duration::from_secs(15);
 
+/// An agent that is a child of this program.
+pub struct Started {
+    child: Child,
+    /// Length of the log before its start. Earlier agents wrote that.
+    earlier_bytes: usize,
+}
+
+impl Started {
+    /// Its exit status and the errors at the end of its log, if it has ended.
+    pub fn last_words(&mut self) -> Option<(ExitStatus, String)> {
+        let ended = self.child.try_wait().ok()??;
+        let log = std::fs::read(LOG_FILE).unwrap_or_default();
+        let log = String::from_utf8_lossy(log.get(self.earlier_bytes..).unwrap_or(&log));
+        let last = log.lines().rev().take(LAST_LINES);
+        // The programs that it has started write there too.
+        let mut errors = Vec::from_iter(last.filter(|line| line.starts_with("clustermesh-")));
+        errors.reverse();
+        Some((ended, errors.join("\n")))
+    }
+}
+
 /// Starts the agent with this configuration. Returns its process, unless systemd watches that.
 ///
 /// # Errors
 /// The unit cannot be written or started, or the program cannot.
-pub async fn start(config: &Path) -> anyhow::Result<Option<Child>> {
+pub async fn start(config: &Path) -> anyhow::Result<Option<Started>> {
     let program = std::env::current_exe().context("cannot find the path of this program")?;
     if Path::new(SYSTEMD).is_dir() {
         return start_unit(&program, config).map(|()| None);
@@ -47,6 +68,7 @@ pub async fn start(config: &Path) -> anyhow::Result<Option<Child>> {
         .append(true)
         .open(LOG_FILE)
         .with_context(|| format!("cannot open {LOG_FILE}"))?;
+    let earlier_bytes = usize::try_from(log.metadata()?.len())?;
     Command::new("sh")
         .args(["-c", START, PID_FILE])
         .arg(&program)
@@ -60,18 +82,13 @@ pub async fn start(config: &Path) -> anyhow::Result<Option<Child>> {
         // A signal that ends the shell must not end the agent.
         .process_group(0)
         .spawn()
-        .map(Some)
+        .map(|child| {
+            Some(Started {
+                child,
+                earlier_bytes,
+            })
+        })
         .with_context(|| format!("cannot start {}", program.display()))
-}
-
-/// The errors at the end of the agent's log, on a machine without systemd: its own, and those of programs that it started.
-pub fn last_words() -> String {
-    let log = std::fs::read(LOG_FILE).unwrap_or_default();
-    let log = String::from_utf8_lossy(&log);
-    let last = log.lines().rev().take(LAST_LINES);
-    let mut errors = Vec::from_iter(last.filter(|line| line.starts_with("clustermesh-")));
-    errors.reverse();
-    errors.join("\n")
 }
 
 /// Whether `join` has started an agent that no `leave` has ended.

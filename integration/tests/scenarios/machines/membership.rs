@@ -356,6 +356,9 @@ async fn a_machine_encrypts_as_the_nodes_of_its_cluster_do() {
         said.contains("has ended") && said.contains("modprobe tun"),
         "{said}"
     );
+    let again = machine.paste_in_vain(&join).await.unwrap();
+    let errors = |text: &str| text.matches("modprobe tun").count();
+    assert_eq!(errors(&again), errors(&said), "{again}");
     machine.paste("umount /dev/net").await.unwrap();
     machine.paste(&join).await.unwrap();
     // The one downloaded file runs the device, under the name by which the agent knows a hung one.
