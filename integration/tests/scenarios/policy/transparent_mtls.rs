@@ -60,10 +60,10 @@ async fn diagnosis(lab: &Lab) -> String {
     let mut text = String::new();
     for cluster in lab.clusters() {
         for node in &cluster.nodes()[..lab.config().agents_per_cluster] {
-            let (status, page) = (
-                node.agent_status().await.unwrap(),
-                node.metrics().await.unwrap(),
-            );
+            // A scenario may have stopped the agent.
+            let Ok((status, page)) = tokio::try_join!(node.agent_status(), node.metrics()) else {
+                continue;
+            };
             let lines = page
                 .lines()
                 .filter(|line| line.starts_with("clustermesh_node_mtls"));
