@@ -152,7 +152,7 @@ extern "C" fn moved_transmission(skb: *mut __sk_buff) -> u32 {
     if found == FIRST {
         syn.note(cookie, handshakes::now_us());
     } else {
-        syn.forget();
+        syn.stop_timing(cookie);
     }
     if found == SECOND {
         handshakes::handshake_count(cookie, 0, 0);

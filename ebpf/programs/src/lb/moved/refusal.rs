@@ -3,7 +3,8 @@
 //! The RST gets an acknowledgement number that is off by one. The client must ignore it then (RFC 9293, 3.10.7.3). Linux 5.6 and later
 //! also retransmit within two timer ticks, if they have not retransmitted yet. Other stacks wait for their timeout.
 //!
-//! Only the refusal of a first SYN is treated so. If all backends refuse, the client therefore gets the second RST.
+//! Only the first refusal is treated so, even if it comes after the SYN has moved. If all backends refuse, the client therefore gets
+//! the second RST.
 //!
 //! An RST has no socket, so [`FIRST_SYNS`] tells whose it is. A SYN that loses its slot there is refused as it would be without this.
 
@@ -14,7 +15,7 @@ use aya_ebpf::maps::Array;
 use clustermesh_ebpf_abi::{CONNECTION_MOVED_REPLY, FRONTEND_RETRIES, mixed};
 
 use super::{SYN_BYTES_MAX, handshakes};
-use crate::lb::socket::{TCP, frontend_key, vip_of};
+use crate::lb::socket::{TCP, backend_of, frontend_key, vip_of};
 use crate::lb::socket_address::SocketAddress;
 use crate::maps::{SUSPECTS, TCP_CHOICES};
 use crate::nat::NatScratch;
@@ -46,7 +47,7 @@ pub struct FirstSyn {
     /// Of its socket; 0 for a client that gets its backend by packets. [`super::direct`] has further values.
     pub cookie: u64,
     fingerprint: u32,
-    /// See [`handshakes::now_us`].
+    /// See [`handshakes::now_us`]. Also 0 once the socket has retransmitted.
     pub sent_us: u32,
 }
 
@@ -83,6 +84,14 @@ impl Fingerprint {
                     sent_us,
                 }
             };
+        }
+    }
+
+    /// An answer to a retransmitted SYN gives no time (RFC 6298, 3).
+    #[inline(always)]
+    pub fn stop_timing(self, cookie: u64) {
+        if self.find().is_some_and(|first| first.cookie == cookie) {
+            self.note(cookie, 0);
         }
     }
 
@@ -151,7 +160,13 @@ extern "C" fn refusal_of_socket(skb: *mut __sk_buff, transport_offset: u32) -> u
         return 0;
     };
     let count = scratch.list_at(&vip_of(choice));
-    (count != 0 && scratch.list_flags & u32::from(FRONTEND_RETRIES) != 0).into()
+    if count == 0 {
+        return 0;
+    }
+    // The backend may have left while the SYN was under way. Then a list of one is enough.
+    (scratch.list_flags & u32::from(FRONTEND_RETRIES) != 0
+        || scratch.has_left(count, &backend_of(choice)))
+    .into()
 }
 
 /// If the refusal in [`NatScratch::packet`] is of a first SYN, makes its client retransmit. The agent then probes the backend.

@@ -78,16 +78,11 @@ extern "C" fn moved_sticks(count: u32) -> u32 {
     let Some(scratch) = NatScratch::here().filter(|scratch| scratch.affinity_seconds != 0) else {
         return 0;
     };
-    let list = FrontendValue {
-        list_id: scratch.backend.list_id,
-        backend_count: count as u16,
-        flags: 0,
-    };
     let backend = SocketAddress {
         address: scratch.packet.destination.0,
         port: (scratch.packet.ports >> 16) as u16,
     };
-    (contains(&list, &backend, frontend_tag(scratch.service)) != Some(false)).into()
+    (!scratch.has_left(count, &backend)).into()
 }
 
 /// Puts the slot of the best backend into [`NatScratch::backend`]; 0 = there is no other one.
@@ -212,6 +207,17 @@ impl NatScratch {
         let (list_id, count) = self.list();
         self.backend.list_id = list_id;
         count
+    }
+
+    /// Whether the list in `backend` is known to lack that one.
+    #[inline(always)]
+    pub(super) fn has_left(&self, count: u32, backend: &SocketAddress) -> bool {
+        let list = FrontendValue {
+            list_id: self.backend.list_id,
+            backend_count: count as u16,
+            flags: 0,
+        };
+        contains(&list, backend, frontend_tag(self.service)) == Some(false)
     }
 
     #[inline(always)]

@@ -2,10 +2,25 @@
 
 use clustermesh_integration::lab::LabConfig;
 use clustermesh_integration::lab::host::run;
-use clustermesh_integration::scenario::{NAMESPACE, until};
+use clustermesh_integration::lab::process::Process;
+use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use nix::sys::signal::Signal;
 
 use super::world::{Client, World, serve, service};
 use super::{config, nft};
+
+/// Waits for SIGUSR1, and then refuses the first SYN that has come from the given address.
+const REFUSE_LATE: &str = "import os, signal, struct, sys
+from socket import *
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+tap, client = socket(AF_PACKET, SOCK_DGRAM, htons(0x800)), inet_aton(sys.argv[1])
+socket(AF_UNIX, SOCK_DGRAM).sendto(b'READY=1', os.environ['NOTIFY_SOCKET'])
+syn = next(of for of in iter(lambda: tap.recv(100), b'') if of[12:16] == client and of[33] == 2)
+signal.sigwait([signal.SIGUSR1])
+source, port, sequence = struct.unpack('!HHI', syn[20:28])
+rst = struct.pack('!HHIIBBH', port, source, 0, (sequence + 1) % 2**32, 0x50, 0x14, 0)
+checksum = -(int.from_bytes(syn[12:20] + rst, 'big') + IPPROTO_TCP + 20) % 0xffff
+socket(AF_INET, SOCK_RAW, IPPROTO_TCP).sendto(rst + struct.pack('!HH', checksum, 0), (sys.argv[1], 0))";
 
 /// Makes a backend drop the packets that `matching` describes. Its agent's probes come from a router address, and pass.
 pub async fn drop_at(world: &World, client: &Client, backend: &str, hook: &str, matching: &str) {
@@ -130,5 +145,50 @@ async fn an_unanswered_syn_to_a_cluster_ip_reaches_the_first_backend_that_comes(
     let (seen, backend) = tokio::join!(client.traffic(&probe), backend);
     assert_eq!(seen.unwrap()["by_name"], serde_json::json!({"web-a2": 1}));
     drop((backend, client));
+    world.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refusal_is_hidden_that_comes_after_the_syn_has_moved_and_its_backend_has_left() {
+    let config = LabConfig::one_cluster(2).unwrap();
+    let mut world = World::new(config, "none", &[(0, 0), (0, 1)]).await;
+    let (near, far) = ("web-a1", "web-a2");
+    let nearest = service("none", "  trafficDistribution: PreferSameNode\n");
+    world.lab.cluster(0).apply(&nearest).await.unwrap();
+    let Client { pod, services, .. } = world.client(0, &[near]).await;
+    let address = pod.address(false).unwrap();
+    for backend in [near, far] {
+        let rules = format!(
+            "add table inet lab\nadd chain inet lab input {{ type filter hook input priority 0; }}\n\
+             add rule inet lab input ip saddr {address} drop\n"
+        );
+        nft(world.server(backend).1.netns(), &rules).await;
+    }
+    let (server, backend) = world.server(near);
+    let mut python = backend.command("python3".as_ref());
+    python.args(["-c", REFUSE_LATE, address]);
+    let log = server.log().with_file_name("refuse.log");
+    let refuser = Process::start_ready("refuser", &mut python, &log).await;
+
+    let before = moves(&world).await.unwrap();
+    let to = format!("--to={}", services[0]);
+    let probe = ["probe", &to, "--attempts=1", "--timeout-ms=50000"];
+    let refuse = async {
+        until("the SYN has moved", || async {
+            Ok((moves(&world).await? > before).then_some(()))
+        })
+        .await
+        .unwrap();
+        let a = world.lab.cluster(0);
+        a.apply(&workload(near, "other")).await.unwrap();
+        a.wait_converged().await.unwrap();
+        let ended = refuser.unwrap().stop(Signal::SIGUSR1).await.unwrap();
+        assert!(ended.success(), "{ended}");
+        nft(world.server(far).1.netns(), "delete table inet lab\n").await;
+    };
+    let (seen, ()) = tokio::join!(pod.traffic(&probe), refuse);
+    let seen = seen.unwrap();
+    assert_eq!(seen["by_name"], serde_json::json!({far: 1}), "{seen}");
+    drop(pod);
     world.remove().await;
 }
