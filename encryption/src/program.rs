@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
-use clustermesh_process::inspect;
 use clustermesh_process::logging::{self, LogFormat};
 use clustermesh_process::notify::NOTIFY_SOCKET_VARIABLE;
+use clustermesh_process::{inspect, said_once};
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal};
 
@@ -85,7 +85,7 @@ pub fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("clustermesh-wireguard: {error:#}");
+            eprintln!("clustermesh-wireguard: {}", said_once(error.as_ref()));
             ExitCode::FAILURE
         }
     }

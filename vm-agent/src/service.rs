@@ -1,15 +1,18 @@
 //! Starts the agent so that it outlives the shell: as a unit of systemd, or as a process of its own where there is none.
 
+use std::fmt::Display;
 use std::fs::OpenOptions;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::{Instant, sleep};
+
+use crate::clock;
 
 /// This folder exists only while systemd manages the machine (systemd(1)).
 const SYSTEMD: &str = "/run/systemd/system";
@@ -44,12 +47,31 @@ impl Started {
         let ended = self.child.try_wait().ok()??;
         let log = std::fs::read(LOG_FILE).unwrap_or_default();
         let log = String::from_utf8_lossy(log.get(self.earlier_bytes..).unwrap_or(&log));
-        let last = log.lines().rev().take(LAST_LINES);
-        // The programs that it has started write there too.
-        let mut errors = Vec::from_iter(last.filter(|line| line.starts_with("clustermesh-")));
-        errors.reverse();
-        Some((ended, errors.join("\n")))
+        Some((ended, last_errors(&log)))
     }
+}
+
+/// The errors at the end of the agent's log: its own, and those of programs that it has started.
+fn last_errors(log: &str) -> String {
+    let mut errors = Vec::new();
+    for line in log.lines().rev().take(LAST_LINES) {
+        // systemd may have started it more than once.
+        if line.starts_with("clustermesh-") && !errors.contains(&line) {
+            errors.insert(0, line);
+        }
+    }
+    errors.join("\n")
+}
+
+/// The output of the unit's programs since that time; empty if the journal cannot be read.
+fn journal(since_unix_s: impl Display) -> String {
+    // journald may not have stored the last lines yet.
+    let _ = Command::new("journalctl").arg("--sync").output();
+    let read = Command::new("journalctl")
+        .args(["--unit", UNIT, "--output=cat", "_TRANSPORT=stdout"])
+        .arg(format!("--since=@{since_unix_s}"))
+        .output();
+    String::from_utf8_lossy(&read.map(|of| of.stdout).unwrap_or_default()).into_owned()
 }
 
 /// Starts the agent with this configuration. Returns its process, unless systemd watches that.
@@ -169,7 +191,9 @@ fn start_unit(program: &Path, config: &Path) -> anyhow::Result<()> {
         systemctl(&["daemon-reload"])?;
     }
     systemctl(&["enable", UNIT])?;
+    let begun_unix_s = clock::now_unix_s();
     systemctl(&["restart", UNIT])
+        .map_err(|error| anyhow!("{error:#}\n{}", last_errors(&journal(begun_unix_s))))
 }
 
 fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
