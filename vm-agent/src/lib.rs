@@ -24,7 +24,7 @@ use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::{command, servers};
 use clustermesh_node::egress::CONTROL_MARK;
-use clustermesh_process::{dial, drain, install_crypto_provider, logging};
+use clustermesh_process::{dial, drain, install_crypto_provider, logging, notify};
 
 use settings::CONFIG_FILE;
 
@@ -98,6 +98,7 @@ pub fn main() -> ExitCode {
     if device::is_called() {
         return device::main();
     }
+    notify::store::claim();
     let arguments = Arguments::parse();
     if let Command::Forwarder(arguments) = arguments.command {
         let ended = agent::program::forward(arguments);

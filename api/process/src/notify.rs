@@ -1,5 +1,7 @@
 //! Service manager notification: the protocol of `sd_notify(3)`.
 
+pub mod store;
+
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
@@ -12,10 +14,7 @@ pub const NOTIFY_SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 /// # Errors
 /// When the socket that the environment names cannot be reached.
 pub fn notify_ready() -> std::io::Result<()> {
-    match std::env::var(NOTIFY_SOCKET_VARIABLE) {
-        Ok(socket) if !socket.is_empty() => send(&socket, b"READY=1\n"),
-        _ => Ok(()),
-    }
+    tell("READY=1\n")
 }
 
 /// Asks the service manager for `more` time to start; without a manager it does nothing.
@@ -23,13 +22,7 @@ pub fn notify_ready() -> std::io::Result<()> {
 /// # Errors
 /// When the socket that the environment names cannot be reached.
 pub fn notify_starting(more: Duration) -> std::io::Result<()> {
-    match std::env::var(NOTIFY_SOCKET_VARIABLE) {
-        Ok(socket) if !socket.is_empty() => {
-            let message = format!("EXTEND_TIMEOUT_USEC={}\n", more.as_micros());
-            send(&socket, message.as_bytes())
-        }
-        _ => Ok(()),
-    }
+    tell(&format!("EXTEND_TIMEOUT_USEC={}\n", more.as_micros()))
 }
 
 /// Tells the service manager that the process is ending; without a manager it does nothing.
@@ -37,10 +30,7 @@ pub fn notify_starting(more: Duration) -> std::io::Result<()> {
 /// # Errors
 /// When the socket that the environment names cannot be reached.
 pub fn notify_stopping() -> std::io::Result<()> {
-    match std::env::var(NOTIFY_SOCKET_VARIABLE) {
-        Ok(socket) if !socket.is_empty() => send(&socket, b"STOPPING=1\n"),
-        _ => Ok(()),
-    }
+    tell("STOPPING=1\n")
 }
 
 /// Tells the service manager that another process now is the service's main one; without a manager it does nothing.
@@ -48,19 +38,30 @@ pub fn notify_stopping() -> std::io::Result<()> {
 /// # Errors
 /// When the socket that the environment names cannot be reached.
 pub fn notify_main_process(pid: u32) -> std::io::Result<()> {
-    match std::env::var(NOTIFY_SOCKET_VARIABLE) {
-        Ok(socket) if !socket.is_empty() => send(&socket, format!("MAINPID={pid}\n").as_bytes()),
-        _ => Ok(()),
-    }
+    tell(&format!("MAINPID={pid}\n"))
+}
+
+fn manager() -> Option<String> {
+    let socket = std::env::var(NOTIFY_SOCKET_VARIABLE).ok();
+    socket.filter(|socket| !socket.is_empty())
+}
+
+fn tell(message: &str) -> std::io::Result<()> {
+    manager().map_or(Ok(()), |socket| send(&socket, message.as_bytes()))
 }
 
 fn send(socket: &str, message: &[u8]) -> std::io::Result<()> {
+    connect(socket)?.send(message).map(drop)
+}
+
+fn connect(socket: &str) -> std::io::Result<UnixDatagram> {
     let address = match socket.strip_prefix('@') {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(socket)?,
     };
-    UnixDatagram::unbound()?.send_to_addr(message, &address)?;
-    Ok(())
+    let connected = UnixDatagram::unbound()?;
+    connected.connect_addr(&address)?;
+    Ok(connected)
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ pub(super) fn machine_address(node: &Node) -> Option<IpAddr> {
 /// Compose starts containers right after it has made their bridge.
 pub(super) async fn run(
     node: Node,
-    containers: watch::Sender<Vec<IpNetwork>>,
+    containers: watch::Sender<Option<Vec<IpNetwork>>>,
     handle: Handle,
     mut changes: watch::Receiver<()>,
     drain: Drain,
@@ -45,7 +45,7 @@ pub(super) async fn run(
         match networks(&handle, &underlay).await {
             Ok(found) => {
                 fault.clear();
-                containers.send_replace(found);
+                containers.send_replace(Some(found));
             }
             Err(error) if fault.raise(&error) => {
                 warn!(%error, "containers on new bridges resolve no names of the mesh; retrying");

@@ -13,6 +13,7 @@ use clustermesh_process::Drain;
 use tracing::debug;
 
 use super::config::Dns;
+use super::listen::Listeners;
 use super::port::PORT_FILE;
 use super::resolver::{self, AgentResolver, DnsMetrics};
 use super::standby::{STANDBY_FILE, STANDBY_HEARD_FILE};
@@ -45,6 +46,9 @@ impl Lifecycle for DnsFeature {
         let held = setup.node.maps.config()?.filter(|_| settings.enabled);
         let flags = held.map_or(0, |held| held.flags) & (CONFIG_DNS | CONFIG_DNS_STANDBY);
         setup.node.settings.set_flag(flags, true)?;
+        if !settings.enabled {
+            drop(Listeners::inherit());
+        }
         let resolver = settings
             .enabled
             .then(|| AgentResolver::new(setup.node.clone(), metrics));

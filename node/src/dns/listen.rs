@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd as _;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_node_core::dns::{QUERY_BYTES_MAX, failure, refused};
 use clustermesh_process::Listener;
+use clustermesh_process::notify::store;
 use clustermesh_process::permits::Permit;
 use futures_util::StreamExt as _;
 use futures_util::stream;
@@ -116,16 +118,37 @@ pub(super) trait Resolver: Send + Sync + 'static {
 
 /// The sockets for each address. Those whose port is taken are missing.
 #[derive(Default)]
-pub(super) struct Listeners(BTreeMap<SocketAddr, Sockets>);
+pub(super) struct Listeners {
+    open: BTreeMap<SocketAddr, Sockets>,
+    /// UDP sockets of the predecessor, with the queries that have come since its end.
+    pub inherited: BTreeMap<SocketAddr, Socket>,
+}
 
 /// A UDP and a TCP socket, which close when this is dropped.
 struct Sockets {
     /// Not supervised: a task that ends has lost its socket, which is then opened again.
     tasks: JoinSet<()>,
+    udp: Arc<UdpSocket>,
     tcp: Socket,
 }
 
 impl Listeners {
+    /// Has the sockets that the predecessor has [left](Self::bequeath).
+    pub fn inherit() -> Self {
+        let sockets = store::take().into_iter().map(Socket::from);
+        let bound = |socket: Socket| Some((socket.local_addr().ok()?.as_socket()?, socket));
+        Self {
+            open: BTreeMap::new(),
+            inherited: sockets.filter_map(bound).collect(),
+        }
+    }
+
+    /// Lets systemd hold the UDP sockets, so that queries wait for the successor of a restart.
+    pub fn bequeath(&self) -> io::Result<()> {
+        let mut sockets = self.open.values();
+        sockets.try_for_each(|sockets| store::keep(sockets.udp.as_fd()))
+    }
+
     /// Listens on these addresses and closes the sockets of all others. Tries again where that has failed, and where a socket has
     /// broken. Returns why it does not listen on all.
     pub fn reconcile(
@@ -134,14 +157,14 @@ impl Listeners {
         addresses: &[IpAddr],
         port: u16,
     ) -> Option<String> {
-        self.0.retain(|at, Sockets { tasks, tcp }| {
+        self.open.retain(|at, Sockets { tasks, tcp, .. }| {
             let works = tasks.try_join_next().is_none() && tcp.is_listener().unwrap_or(true);
             works && at.port() == port && addresses.contains(&at.ip())
         });
         let mut fault = None;
         for address in addresses {
-            if let Entry::Vacant(entry) = self.0.entry(SocketAddr::new(*address, port)) {
-                match start(resolver, *entry.key()) {
+            if let Entry::Vacant(entry) = self.open.entry(SocketAddr::new(*address, port)) {
+                match start(resolver, *entry.key(), self.inherited.remove(entry.key())) {
                     Ok(sockets) => _ = entry.insert(sockets),
                     Err(error) => fault = Some(format!("{address} port {port}: {error}")),
                 }
@@ -152,19 +175,23 @@ impl Listeners {
 
     /// The addresses that have their sockets.
     pub fn served(&self) -> Vec<IpAddr> {
-        self.0.keys().map(SocketAddr::ip).collect()
+        self.open.keys().map(SocketAddr::ip).collect()
     }
 
     /// Lets the sockets answer until the process ends.
     pub fn detach(self) {
-        for mut sockets in self.0.into_values() {
+        for mut sockets in self.open.into_values() {
             sockets.tasks.detach_all();
         }
     }
 }
 
-fn start<R: Resolver>(resolver: &Arc<R>, address: SocketAddr) -> io::Result<Sockets> {
-    let udp = bind(address, Type::DGRAM, R::SHARES_PORT)?;
+fn start<R: Resolver>(
+    resolver: &Arc<R>,
+    address: SocketAddr,
+    inherited: Option<Socket>,
+) -> io::Result<Sockets> {
+    let udp = inherited.map_or_else(|| bind(address, Type::DGRAM, R::SHARES_PORT), Ok)?;
     // Without CAP_NET_ADMIN, net.core.rmem_max limits the size.
     if setsockopt(&udp, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES).is_err() {
         udp.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
@@ -174,13 +201,13 @@ fn start<R: Resolver>(resolver: &Arc<R>, address: SocketAddr) -> io::Result<Sock
         udp.bind_device(Some(device.as_bytes()))?;
         tcp.bind_device(Some(device.as_bytes()))?;
     }
-    let udp = UdpSocket::from_std(udp.into())?;
+    let udp = Arc::new(UdpSocket::from_std(udp.into())?);
     tcp.listen(BACKLOG)?;
     let listener = TcpListener::from_std(tcp.try_clone()?.into())?;
     let mut tasks = JoinSet::new();
-    tasks.spawn(serve_udp(Arc::new(udp), address, Arc::clone(resolver)));
+    tasks.spawn(serve_udp(Arc::clone(&udp), address, Arc::clone(resolver)));
     tasks.spawn(serve_tcp(listener, Arc::clone(resolver)));
-    Ok(Sockets { tasks, tcp })
+    Ok(Sockets { tasks, udp, tcp })
 }
 
 pub(super) fn bind(address: SocketAddr, kind: Type, is_shared: bool) -> io::Result<Socket> {
@@ -404,7 +431,7 @@ mod tests {
                 write_message(&mut stream, b"query").await.unwrap();
                 assert_eq!(read_message(&mut stream, 8).await.unwrap(), b"query");
                 // As `ss --kill` does.
-                listeners.0[&at]
+                listeners.open[&at]
                     .tcp
                     .shutdown(std::net::Shutdown::Both)
                     .unwrap();

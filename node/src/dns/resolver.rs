@@ -18,6 +18,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 use super::config::Dns;
@@ -40,6 +41,9 @@ use crate::kernel::host::HOST_DEVICE;
 use crate::nat64::Nat64;
 use crate::netlink::Originals;
 use crate::policy::PolicyFeature;
+
+/// Inherited sockets wait this long for the node's addresses. By then their clients have given up.
+const INHERITED_FOR_MS: u64 = 5_000;
 
 metrics! {
     /// Metrics of the DNS resolver.
@@ -64,8 +68,8 @@ pub struct AgentResolver {
     pub resolvers: watch::Sender<Option<Vec<IpAddr>>>,
     /// Why it does not listen on all addresses, with the remedy.
     pub warning: watch::Sender<Option<String>>,
-    /// Networks of this VM's containers.
-    pub containers: watch::Sender<Vec<IpNetwork>>,
+    /// Networks of this VM's containers; `None` until they have been read.
+    pub containers: watch::Sender<Option<Vec<IpNetwork>>>,
     /// Gets the answers; `None` while Hubble is off.
     flows: Option<Arc<FlowsFeature>>,
     names: RwLock<Option<Arc<Names>>>,
@@ -97,11 +101,16 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
         .read_or_default(PORT_FILE)
         .unwrap_or_default();
     let mut listening = Listening {
-        listeners: Listeners::default(),
+        listeners: Listeners::inherit(),
         guard: PortGuard::new(&stored),
         clock: Stopwatch::start(),
         stored,
     };
+    if !listening.listeners.inherited.is_empty() {
+        // Otherwise the queries of containers that wait there would be refused.
+        let mut containers = resolver.containers.subscribe();
+        let _ = timeout(CHECK_EVERY, containers.wait_for(Option::is_some)).await;
+    }
     let mut unhealthy = LastFault::default();
     let mut checks = ticks::every(CHECK_EVERY);
     let mut is_stored = true;
@@ -135,6 +144,12 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
             }
             () = drain.draining() => break,
         }
+    }
+    // A VM's own queries cannot go to other nodes meanwhile. Those of pods do, but only while no socket is here.
+    if machine_address(&resolver.node).is_some()
+        && let Err(error) = listening.listeners.bequeath()
+    {
+        warn!(%error, "cannot leave the DNS sockets to systemd; names of services do not resolve until the next start");
     }
     // Pods get answers until the process ends.
     listening.listeners.detach();
@@ -188,7 +203,7 @@ impl AgentResolver {
             metrics,
             resolvers: watch::Sender::new(None),
             warning: watch::Sender::new(None),
-            containers: watch::Sender::new(Vec::new()),
+            containers: watch::Sender::new(None),
             names: RwLock::new(names),
             permits: Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX),
             pending: Queries::default(),
@@ -218,7 +233,9 @@ impl AgentResolver {
         let (mut free, mut found) = (Vec::new(), None);
         for &address in &addresses {
             let at = SocketAddr::new(address, port);
-            let holder = (!listeners.served().contains(&address)).then(|| Holder::of(at));
+            let is_own =
+                listeners.served().contains(&address) || listeners.inherited.contains_key(&at);
+            let holder = (!is_own).then(|| Holder::of(at));
             if holder.is_none_or(|holder| guard.may_take(at, holder, clock.now_ms())) {
                 free.push(address);
             } else if found.is_none() {
@@ -231,6 +248,9 @@ impl AgentResolver {
             }
         }
         let found = found.or(listeners.reconcile(self, &free, port));
+        if !addresses.is_empty() || clock.now_ms() > INHERITED_FOR_MS {
+            listeners.inherited.clear();
+        }
         if addresses.is_empty() {
             return;
         }
@@ -266,6 +286,7 @@ impl AgentResolver {
                 .containers
                 .borrow()
                 .iter()
+                .flatten()
                 .any(|network| network.contains(client))
     }
 
