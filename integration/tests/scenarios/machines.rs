@@ -8,3 +8,4 @@ mod membership;
 mod nat;
 mod reduced;
 mod spiffe;
+mod systemd;

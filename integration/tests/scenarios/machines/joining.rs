@@ -27,7 +27,7 @@ const REBOOT: &str = "set -e; pid=$(cat /run/clustermesh-vm.pid); kill -KILL $pi
                       rm -r /run/clustermesh /run/clustermesh-vm.pid";
 
 /// One cluster with bare machines beside a node.
-async fn lab(machines: usize) -> Lab {
+pub async fn lab(machines: usize) -> Lab {
     let config = LabConfig {
         agents_per_cluster: 1,
         ..LabConfig::one_cluster(1 + machines).unwrap()
@@ -38,7 +38,7 @@ async fn lab(machines: usize) -> Lab {
 }
 
 /// Creates a token. Returns the line that an operator pastes.
-async fn line(cluster: &Cluster, more: &[&str]) -> String {
+pub async fn line(cluster: &Cluster, more: &[&str]) -> String {
     let mut arguments = vec![
         "vm", "token", "create", "-n", NAMESPACE, "--labels", "app=db",
     ];
@@ -418,7 +418,7 @@ async fn a_machine_that_has_rebooted_is_a_member_again_without_a_token() {
 }
 
 /// Packs today's programs.
-async fn package(folder: &Path) -> PathBuf {
+pub async fn package(folder: &Path) -> PathBuf {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/deb.sh");
     let packed = run(Command::new(script)
         .arg(binaries_folder().unwrap())
