@@ -1,18 +1,26 @@
 //! `install`, `upgrade` and `uninstall`: the Helm chart, with values that fit the cluster.
 
+use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, stdin};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use clustermesh_kubernetes::access::Target;
+use clustermesh_api::v1::{EncryptionReport, Machine, NodeStatus};
+use clustermesh_kubernetes::access::{Installation, Target};
 use clustermesh_kubernetes::install::{self, Applied, Removal, Request};
+use clustermesh_process::release::VERSION;
 use clustermesh_process::shutdown_signal;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
+use crate::connect::connect;
 use crate::global::{GlobalArgs, Output, parse_duration};
 use crate::{cloud, output};
+
+/// Longest wait for the servers before an upgrade.
+const ASK_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub struct InstallArgs {
@@ -164,8 +172,48 @@ pub async fn install(global: &GlobalArgs, args: &InstallArgs) -> Result<()> {
 
 pub async fn upgrade(global: &GlobalArgs, args: &ChartArgs) -> Result<()> {
     let request = args.request(global, &[]);
-    let applied = interruptible(install::upgrade(&request, output::note)).await?;
-    args.report(global, &applied, "upgraded")
+    let upgrade = async {
+        // An upgrade may be the remedy for servers that do not answer.
+        let pause = timeout(ASK_WITHIN, encryption_pause(global, args)).await;
+        let pause = pause.ok().and_then(Result::ok).flatten();
+        if let Some(note) = &pause {
+            output::note(&format!("note: {note}"));
+        }
+        let mut applied = install::upgrade(&request, output::note).await?;
+        applied.notes.extend(pause);
+        Ok(applied)
+    };
+    args.report(global, &interruptible(upgrade).await?, "upgraded")
+}
+
+/// A note if the upgrade may replace pods in which WireGuard devices run.
+async fn encryption_pause(global: &GlobalArgs, args: &ChartArgs) -> Result<Option<String>> {
+    let cluster = Installation::find(&target(global, args.namespace.as_ref())).await?;
+    let keeps_image = cluster.setting("version") == Some(VERSION)
+        && (args.image.is_none() || args.image.as_deref() == cluster.setting("image"));
+    if keeps_image && install::has_wireguard_pods(&cluster).await? {
+        return Ok(None);
+    }
+    let mut global = global.of_context(cluster.context_name());
+    global.chart_namespace = Some(cluster.namespace().to_owned());
+    let client = connect(&global).await?;
+    let (status, machines) = tokio::try_join!(client.mesh_status(), client.machines())?;
+    Ok(pause_note(&status.nodes, &machines))
+}
+
+fn pause_note(nodes: &[NodeStatus], machines: &[Machine]) -> Option<String> {
+    let machines = BTreeSet::from_iter(machines.iter().map(|machine| &machine.name));
+    let is_affected = |node: &&NodeStatus| {
+        let is_in_use = |of: &EncryptionReport| of.backend == "userspace" && of.encrypted > 0;
+        node.encryption.as_ref().is_some_and(is_in_use) && !machines.contains(&node.node)
+    };
+    let mut affected = nodes.iter().filter(is_affected);
+    let first = &affected.next()?.node;
+    Some(format!(
+        "nodes with user-space WireGuard: {}, such as {first}. The encrypted traffic of each pauses while the device's pod is \
+         replaced. Kernel WireGuard never pauses; with encryption.backend=userspace, only a new image replaces that pod",
+        affected.count() + 1
+    ))
 }
 
 pub async fn uninstall(global: &GlobalArgs, args: &UninstallArgs) -> Result<()> {
@@ -206,6 +254,33 @@ pub async fn uninstall(global: &GlobalArgs, args: &UninstallArgs) -> Result<()> 
 mod tests {
     use super::*;
     use crate::global::parse;
+
+    #[test]
+    fn only_nodes_that_encrypt_in_user_space_pause_in_an_upgrade() {
+        let node = |(name, backend, encrypted): (&str, &str, u32)| NodeStatus {
+            node: name.to_owned(),
+            encryption: Some(EncryptionReport {
+                backend: backend.to_owned(),
+                encrypted,
+                ..EncryptionReport::default()
+            }),
+            ..NodeStatus::default()
+        };
+        let nodes = [
+            ("vm", "userspace", 1),
+            ("w1", "kernel", 1),
+            ("w2", "userspace", 0),
+            ("w3", "userspace", 1),
+        ]
+        .map(node);
+        let machines = [Machine {
+            name: "vm".to_owned(),
+            ..Machine::default()
+        }];
+        assert_eq!(pause_note(&nodes[..3], &machines), None);
+        let note = pause_note(&nodes, &machines).unwrap();
+        assert!(note.contains(": 1, such as w3."), "{note}");
+    }
 
     #[test]
     fn own_flags_reach_helm_whole_and_the_users_values_unchanged() {

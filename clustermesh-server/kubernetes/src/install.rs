@@ -31,7 +31,7 @@ pub use choose::Choice;
 pub use foreign::{unread_policies, unread_warning};
 use helm::Helm;
 pub use remove::Removal;
-pub use rollout::{agents_wanted, check_rollout};
+pub use rollout::{agents_wanted, check_rollout, has_wireguard_pods};
 
 /// Name of the Helm release that `install` makes.
 const RELEASE: &str = "clustermesh";

@@ -96,6 +96,12 @@ impl Installation {
         }
     }
 
+    /// The name of its context in the kubeconfig.
+    #[must_use]
+    pub fn context_name(&self) -> &str {
+        &self.context.name
+    }
+
     pub(crate) fn context(&self) -> &Context {
         &self.context
     }

@@ -76,6 +76,16 @@ pub async fn agents_wanted(cluster: &Installation) -> Result<usize, NotReady> {
     }
 }
 
+/// Whether the user-space WireGuard device has a pod of its own.
+///
+/// # Errors
+/// The API server does not tell.
+pub async fn has_wireguard_pods(cluster: &Installation) -> Result<bool> {
+    let (sets, name) = (cluster.api::<DaemonSet>(), "clustermesh-wireguard");
+    let found = cluster.call("get daemonsets", name, None, sets.get_opt(name));
+    Ok(found.await?.is_some())
+}
+
 /// A note on the agents that a finished rollout has left as they were.
 pub(super) async fn outdated_agents(cluster: &Installation) -> Result<Option<String>, ApiError> {
     let sets = cluster.api::<DaemonSet>();
