@@ -10,6 +10,9 @@ use crate::output;
 
 /// Replicas or nodes that one remedy names.
 const NAMED_MAX: usize = 10;
+const HOW: &str =
+    "  On Kubernetes, `clustermesh upgrade` replaces the servers and the agents of nodes.
+  On VMs and other hosts, install the new package or program. See docs/install/upgrade.md.\n";
 
 /// The JSON field names are an interface.
 #[derive(Debug, Serialize)]
@@ -90,7 +93,7 @@ pub fn to_text(skew: &Skew<'_>) -> String {
     for (number, remedy) in (1..).zip(&skew.remedies) {
         text += &format!("  {number}. {}\n", output::printable(remedy));
     }
-    text + "  On Kubernetes, `clustermesh upgrade` replaces servers and agents. See docs/install/upgrade.md.\n"
+    text + HOW
 }
 
 #[cfg(test)]
@@ -138,7 +141,8 @@ Version skew: client 0.9.0, servers 0.10.0 (1), servers 0.9.0 (2), agents 0.10.0
   1. install the command of 0.10.0
   2. upgrade these servers to 0.10.0: r1, r2
   3. upgrade these agents to 0.10.0: w0
-  On Kubernetes, `clustermesh upgrade` replaces servers and agents. See docs/install/upgrade.md.
+  On Kubernetes, `clustermesh upgrade` replaces the servers and the agents of nodes.
+  On VMs and other hosts, install the new package or program. See docs/install/upgrade.md.
 "
         );
         assert_eq!(json!(skew)["servers"]["0.9.0"], json!(["r1", "r2"]));
