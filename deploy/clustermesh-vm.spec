@@ -34,4 +34,6 @@ if [ "$1" = 1 ]; then set -- configure; else set -- configure upgrade; fi
 %files
 /usr/bin/*
 /usr/lib/systemd/system/*
-/usr/share/doc/clustermesh-vm
+%dir /usr/share/doc/clustermesh-vm
+# So marked, they are installed with --nodocs, too.
+%license /usr/share/doc/clustermesh-vm/*

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Packs the agent for machines outside Kubernetes as a Debian package.
 # Usage: deb.sh PROGRAMS-FOLDER OUTPUT-FOLDER [COMPRESSION]    prints the path of the package
+# DEBFULLNAME is the maintainer's name. DEBEMAIL is the address, with or without a name.
 set -euo pipefail
 built=$1
 out=$2
@@ -35,6 +36,9 @@ cp -r "$here/debian" "$root/DEBIAN"
 (cd "$root" && find usr -type f -exec md5sum {} + | sort -k2 >DEBIAN/md5sums)
 sed -i "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/; s/@KIB@/$kib/; s/@LIBC@/${libc#GLIBC_}/" "$root/DEBIAN/control"
 [ -z "${CLUSTERMESH_COMMIT:-}" ] || printf ' .\n Built from commit %s.\n' "$CLUSTERMESH_COMMIT" >>"$root/DEBIAN/control"
+maintainer=${DEBEMAIL:-root@localhost}
+[[ $maintainer = *'<'* ]] || maintainer="${DEBFULLNAME:-Clustermesh developers} <$maintainer>"
+printf 'Maintainer: %s\n' "$maintainer" >>"$root/DEBIAN/control"
 chmod 755 "$root"/DEBIAN/{postinst,prerm,postrm}
 package=$out/clustermesh-vm_${version}_$architecture.deb
 dpkg-deb "-Z$compression" --root-owner-group --build "$root" "$made/package.deb" >/dev/null

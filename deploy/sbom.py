@@ -21,6 +21,8 @@ ROOT = Path(__file__).resolve().parent.parent
 # The first one links all the large programs.
 PACKAGES = ["multicall", "cni", "encryption", "ebpf-programs", "ebpf-runtime"]
 LICENCE_FILES = ("license", "licence", "copying", "copyright", "notice", "unlicense")
+# The agents link `wireguard-control`. The image and the RPM name the same licences.
+LICENCE = "Apache-2.0 AND LGPL-2.1-or-later"
 LGPL = Path("/usr/share/common-licenses/LGPL-2.1")
 NOTICES_HEAD = """\
 Clustermesh's programs contain the crates below, and Rust's standard library (MIT OR Apache-2.0).
@@ -81,7 +83,7 @@ def debian_components(image: str) -> list[dict[str, object]]:
 
 
 def sbom(version: str, image: str | None = None) -> str:
-    product: dict[str, object] = {"type": "application", "name": "clustermesh", "version": version, "licenses": [{"expression": "Apache-2.0"}]}
+    product: dict[str, object] = {"type": "application", "name": "clustermesh", "version": version, "licenses": [{"expression": LICENCE}]}
     if commit := os.environ.get("CLUSTERMESH_COMMIT"):
         product["pedigree"] = {"commits": [{"uid": commit}]}
     components = [*map(component, crates()), *(debian_components(image) if image else [])]

@@ -1,6 +1,7 @@
 # Publishes the files of `make release` for a tag such as v0.2.0. These settings of the repository are optional:
 #   variable IMAGE_REPOSITORY                      the image's name with its registry, without a tag; the image is pushed there
 #   secrets REGISTRY_USER and REGISTRY_PASSWORD    for that registry
+#   variable DEBEMAIL                              the maintainer's address in the Debian package
 #   secret SIGNING_KEY                             a private SSH key without a passphrase
 name: Release
 
@@ -13,6 +14,7 @@ permissions:
 
 env:
   IMAGE_REPOSITORY: ${{ vars.IMAGE_REPOSITORY }}
+  DEBEMAIL: ${{ vars.DEBEMAIL }}
 
 jobs:
   macos:

@@ -43,12 +43,14 @@ async fn pack(folder: &Path) -> Result<()> {
     pack.env("SIGNING_KEY", folder.join("key"))
         .env("CLUSTERMESH_COMMIT", "0123abcd")
         .env("CLUSTERMESH_IMAGE_REPOSITORY", "example.com/mesh")
+        .env("DEBEMAIL", "mesh@example.com")
         .env("GZIP", "-1")
         .kill_on_drop(true);
     let packed = tokio::time::timeout(PACKING_MAX, pack.output()).await??;
     ensure!(packed.status.success(), "{packed:?}");
     let verify = "echo clustermesh $(cat key.pub) >signers
         ssh-keygen -Y verify -f signers -I clustermesh -n file -s SHA256SUMS.sig <SHA256SUMS
+        dpkg-deb --field *.deb Maintainer | grep -F '<mesh@example.com>'
         tar -xOf clustermesh-image.tar manifest.json | grep -F '\"example.com/mesh:'";
     shell(folder, verify).await.map(drop)
 }
@@ -145,6 +147,7 @@ async fn all_carry_the_licences_of_others(files: &Path) -> Result<()> {
         cmp $notices clustermesh-*/THIRD-PARTY-NOTICES
         cmp $notices image/usr/share/doc/clustermesh/THIRD-PARTY-NOTICES
         dpkg-deb --fsys-tarfile clustermesh-vm_*.deb | tar -xO ./usr/share/doc/clustermesh-vm/THIRD-PARTY-NOTICES | cmp $notices
+        rpm --dbpath $PWD/rpm -qp --licensefiles *.rpm | grep THIRD-PARTY-NOTICES
         ls image/usr/share/doc/{iproute2,libc6}/copyright";
     shell(files, script).await.map(drop)
 }
@@ -247,6 +250,8 @@ fn the_sbom_lists_what_is_linked_and_no_tool_of_tests(package: &Path) {
         assert!(has(name), "{name}");
     }
     assert!(!has("proptest"));
+    let licence = &sbom["metadata"]["component"]["licenses"][0]["expression"];
+    assert_eq!(licence, "Apache-2.0 AND LGPL-2.1-or-later");
 }
 
 async fn the_sample_is_taken_with_certificates_made_as_it_says(package: &Path) {

@@ -61,7 +61,20 @@ async fn install_upgrade_and_remove(cluster: &Cluster, machine: &Machine, web: &
     machine.paste("rpm -i --nodeps /tmp/new.rpm").await?;
     join(cluster, machine).await?;
     runs(VERSION).await.context("the RPM")?;
-    remove(machine, "rpm -e clustermesh-vm").await
+    remove(machine, "rpm -e clustermesh-vm").await?;
+    a_newer_downloaded_agent_stays(machine).await
+}
+
+/// A script stands in for the agent of a later release.
+async fn a_newer_downloaded_agent_stays(machine: &Machine) -> Result<()> {
+    let script = r"set -e
+        agent=/usr/local/bin/clustermesh-vm unit=/etc/systemd/system/clustermesh-vm.service
+        printf '#!/bin/sh\necho clustermesh-vm 99.0.0\n' >$agent
+        chmod +x $agent
+        printf '[Service]\nExecStart=%s --config /etc/clustermesh/vm.toml run\n' $agent >$unit
+        apt-get install -y /tmp/new.deb
+        ls $agent $unit";
+    machine.paste(script).await.map(drop)
 }
 
 async fn join(cluster: &Cluster, machine: &Machine) -> Result<()> {
