@@ -123,7 +123,7 @@ async fn on_a_vm(routing_mode: RoutingMode, encryption: &'static str, of_vm: &st
         .root()
         .join("etc/systemd/system/clustermesh-proxy.service");
     std::fs::write(unit, UNIT).unwrap();
-    let start = "ln -s /lab/clustermesh-proxy /usr/bin/ && systemctl daemon-reload && \
+    let start = "ln -sf /lab/clustermesh-proxy /usr/bin/ && systemctl daemon-reload && \
                  systemctl enable --now clustermesh-proxy";
     vm.paste(start).await.unwrap();
     until_status("this machine's proxy", false).await;
