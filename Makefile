@@ -138,7 +138,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
 	integration/book.py integration/figures.py integration/websockets/echo.py
 SCRIPTS := .ci/run deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/image/notices.sh deploy/setup.sh deploy/release.sh deploy/rpm.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
-	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/count-policies
+	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/check integration/kernels/count-policies
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 CLIPPY := $(SYNCED) integration/clippy.sh
 lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
@@ -338,7 +338,7 @@ moto: setup-demo ## The AWS driver against moto's EC2
 		$(CARGO) test $(WORKSPACE) --test drivers moto -- --ignored
 
 KERNELS ?= 5.10 6.1 6.12
-kernels: setup-demo ## eBPF programs and WireGuard devices on other kernels, in VMs (KERNELS="6.1 6.12" ONLY=conformance; DIST=1: the objects of dist/); not part of test
+kernels: setup-demo ## eBPF programs and WireGuard devices on other kernels, in VMs (KERNELS="6.1 6.12" ONLY=conformance, or DIST=1: a short test of the objects in dist/); not part of test
 	@deploy/setup.sh kernels
 	@$(if $(ONLY),ONLY=$(ONLY)) $(if $(filter 1,$(DIST)),TARBALL="$$(echo $(abspath dist)/*.tar.gz)") $(SYNCED) integration/kernels/check $(KERNELS)
 
