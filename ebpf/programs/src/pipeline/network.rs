@@ -245,7 +245,8 @@ fn to_stack_in_clear(
         seen.packet.source = outer.source;
         cleartext::received(frame, config, outer.family, seen)?;
     }
-    if is_translated(frame) {
+    // In the mark of a packet for the proxy, that bit is part of the sender's identity.
+    if seen.proxy_ifindex == 0 && is_translated(frame) {
         // A redirect would separate the packet from its conntrack entry, and netfilter would take it for a new one.
         frame.set_mark(frame.mark() & !TRANSLATED_MARK_BIT);
         return Ok(Action::PASS);

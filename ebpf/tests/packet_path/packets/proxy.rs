@@ -1,14 +1,16 @@
 //! The redirection to the proxy. A redirected packet shows by its mark.
 
 use clustermesh_ebpf_abi::{
-    DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_INGRESS, DIRECTION_PROXIED, DropReason,
-    IDENTITY_ANY, POLICED_DENIES, POLICED_EGRESS, POLICED_INGRESS, POLICED_PROXIED,
-    PROXY_EGRESS_MARK_BIT, proxy_mark,
+    CONFIG_DIRECT, CONFIG_POLICY, DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_INGRESS,
+    DIRECTION_PROXIED, DropReason, IDENTITY_ANY, NodeConfig, POLICED_DENIES, POLICED_EGRESS,
+    POLICED_INGRESS, POLICED_PROXIED, PROXY_EGRESS_MARK_BIT, proxy_mark,
 };
 
+use crate::support::bpf::addr;
 use crate::support::packet::{ICMP, TCP, UDP, ethernet, packet, tcp, tunnelled, udp};
 
 use super::fixture::*;
+use super::hosts::machine;
 use super::policy::{comes_in, policed, port, segment};
 
 const CLIENT: &str = "10.2.0.9";
@@ -140,4 +142,24 @@ fn a_pods_connection_goes_to_the_proxy_which_may_answer_it() {
         "that connection is not the proxy's"
     );
     assert_eq!(syn(80).verdict, DROP, "its socket lacks the mark");
+}
+
+/// Other features use the same bits of the mark.
+#[test]
+fn a_vms_proxy_gets_every_bit_of_a_directly_routed_clients_identity() {
+    let datapath = machine(POLICED_INGRESS | POLICED_PROXIED);
+    datapath.set_config(&NodeConfig {
+        flags: CONFIG_POLICY | CONFIG_DIRECT,
+        ..config()
+    });
+    datapath.allow(&port(PROXIED, IDENTITY_ANY, TCP, 80));
+    datapath.set_proxy(PROXY_IFINDEX);
+    let (client, identity) = ("10.5.0.9", REMOTE | 0xffff);
+    datapath.set_ipcache(addr(client), 128, identity, 5);
+    let syn = segment((client, 40_000), ("192.168.1.1", 80), SYN);
+    let outcome = datapath.run("from_network", &ethernet(&syn));
+    assert_eq!(
+        (outcome.verdict, outcome.mark),
+        (REDIRECT, proxy_mark(identity))
+    );
 }
