@@ -197,8 +197,9 @@ async fn encryption_pause(global: &GlobalArgs, args: &ChartArgs) -> Result<Optio
     let mut global = global.of_context(cluster.context_name());
     global.chart_namespace = Some(cluster.namespace().to_owned());
     let client = connect(&global).await?;
-    let (status, machines) = tokio::try_join!(client.mesh_status(), client.machines())?;
-    Ok(pause_note(&status.nodes, &machines))
+    let (status, machines) = tokio::join!(client.mesh_status(), client.machines());
+    // A server without enrolment has no list of machines.
+    Ok(pause_note(&status?.nodes, &machines.unwrap_or_default()))
 }
 
 fn pause_note(nodes: &[NodeStatus], machines: &[Machine]) -> Option<String> {
