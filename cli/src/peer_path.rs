@@ -148,7 +148,8 @@ impl PeerPath {
             plain.to_owned()
         };
         format!(
-            "between the nodes of both clusters, {step}. Or use an entry point: docs/guides/entry-point.md"
+            "between the nodes of both clusters, {step}. Check that they use the same `routing`. \
+             Or use an entry point: docs/guides/entry-point.md"
         )
     }
 }
@@ -235,6 +236,7 @@ mod tests {
         let plain = path("north", 2, "off");
         assert!(plain.finding().contains("n1 (192.0.2.1)"), "{plain:?}");
         assert!(plain.remedy().contains("8472") && !plain.remedy().contains("51871"));
+        assert!(plain.remedy().contains("same `routing`"));
         assert!(path("north", 2, "inter-cluster").remedy().contains("51871"));
     }
 }

@@ -7,6 +7,7 @@ mod mesh;
 mod page;
 pub mod probe;
 mod server_config;
+mod settings;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};

@@ -9,6 +9,7 @@ use clustermesh_api::v1::{
 use clustermesh_process::release::numbers;
 
 use super::judge::Check;
+use super::settings;
 use crate::peer_path::PeerPath;
 use crate::problems;
 
@@ -67,6 +68,7 @@ pub fn judge(status: &MeshStatusResponse, peer: Option<&str>) -> Vec<Check> {
         ));
     }
     checks.extend(wireguard_devices(&place, status));
+    checks.extend(settings::judge(&place, status).filter(|_| peer.is_none()));
     checks.extend(dead_nodes(&place, status).filter(|_| peer.is_none()));
     let is_wanted = |known: &&PeerStatus| peer.is_none_or(|peer| known.cluster == peer);
     for known in status.peers.iter().filter(is_wanted) {

@@ -205,8 +205,8 @@ fn problem(node: &ProvableNode, asked: Option<Asked>, grown: Option<Counted>) ->
     match answer {
         Some(_) if enough(grown.sent) && enough(grown.received) => None,
         Some(_) => Some(format!(
-            "{address} answered past WireGuard: packets to or from it travel in clear. Look for routes of others to \
-             {address} on both nodes (`ip route get {address}`)"
+            "{address} answered past WireGuard: packets to or from it travel in clear. Give both nodes the same \
+             `encryption.mode`, and look for routes of others to {address} on both (`ip route get {address}`)"
         )),
         None if !grown.has_handshake => Some(format!(
             "no handshake with it: let UDP {ports} pass between this node and {endpoint}, both ways, and check whether `clustermesh \

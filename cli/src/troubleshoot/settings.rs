@@ -1,0 +1,141 @@
+//! Finds nodes of one cluster whose settings do not fit together. Pure.
+
+use std::collections::BTreeSet;
+
+use clustermesh_api::v1::{
+    EncryptionReport, MeshStatusResponse, NodeStatus, SendingReport, node_status,
+};
+
+use super::judge::Check;
+
+/// A change of the chart's values does not reach VMs, so they are the usual cause.
+const ON_VMS: &str = "VMs keep the settings of their join: edit /etc/clustermesh/vm.toml there, and restart the agent. \
+                      New ones get the chart's `node.config`, or `enrolment.agent_settings`";
+
+pub fn judge(place: &str, status: &MeshStatusResponse) -> impl Iterator<Item = Check> {
+    [routing(place, status), encryption(place, status)]
+        .into_iter()
+        .flatten()
+}
+
+fn nodes(
+    status: &MeshStatusResponse,
+    is_meant: impl Fn(&SendingReport) -> bool,
+) -> impl Iterator<Item = &NodeStatus> {
+    status.nodes.iter().filter(move |node| {
+        node.state() == node_status::State::Connected
+            && node.sending.as_ref().is_some_and(&is_meant)
+    })
+}
+
+/// Only failed probes make a mixture a fault, since some kinds of nodes are reached in a way of their own.
+fn routing(place: &str, status: &MeshStatusResponse) -> Option<Check> {
+    let direct = BTreeSet::from_iter(nodes(status, |of| of.routing == "direct").map(|of| &of.node));
+    let (tunnel, direct) = nodes(status, |of| of.routing == "tunnel").find_map(|node| {
+        let dead = node.reachability.iter().flat_map(|of| &of.dead);
+        let own = dead.filter(|of| of.cluster == status.cluster);
+        let silent = own.flat_map(|of| &of.nodes).find(|of| direct.contains(of));
+        Some((&node.node, silent?))
+    })?;
+    let found = format!(
+        "{tunnel} has `routing = \"tunnel\"`, and gets no answers from {direct}, which has \"direct\""
+    );
+    let remedy = format!("give all nodes the same `routing`. {ON_VMS}");
+    Some(Check::wrong(place, "routing", found, remedy))
+}
+
+/// The sender decides, so the nodes that encrypt report nothing wrong.
+fn encryption(place: &str, status: &MeshStatusResponse) -> Option<Check> {
+    let all = nodes(status, |of| of.encryption == "all").next()?;
+    let others = nodes(status, |_| true).count() - 1;
+    // Behind a NAT, a VM encrypts in any mode. `clear` alone does not tell, since it counts the nodes of peers too.
+    let leaves_some_out = |report: &EncryptionReport| {
+        let of_peers: usize = report.paths.iter().map(|of| of.nodes as usize).sum();
+        report.clear > 0 && (report.encrypted as usize) < of_peers + others
+    };
+    let mut clear = nodes(status, |of| of.encryption != "all")
+        .filter(|node| node.encryption.as_ref().is_none_or(leaves_some_out));
+    let first = clear.next()?;
+    let found = format!(
+        "{} has `mode = \"all\"`, but {} of its nodes lack it and send clear text, such as {}",
+        all.node,
+        clear.count() + 1,
+        first.node
+    );
+    let remedy = format!("give all nodes the same `encryption.mode`. {ON_VMS}");
+    Some(Check::wrong(place, "encryption", found, remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_api::v1::{DeadNodes, PathReport};
+
+    use super::*;
+
+    fn cluster(nodes: [(&str, &str); 2]) -> MeshStatusResponse {
+        let node = |(name, (routing, encryption)): (&str, (&str, &str))| NodeStatus {
+            node: name.to_owned(),
+            sending: Some(SendingReport {
+                routing: routing.to_owned(),
+                encryption: encryption.to_owned(),
+                ..SendingReport::default()
+            }),
+            ..NodeStatus::default()
+        };
+        MeshStatusResponse {
+            cluster: "east".to_owned(),
+            nodes: ["w1", "db-1"].into_iter().zip(nodes).map(node).collect(),
+            ..MeshStatusResponse::default()
+        }
+    }
+
+    fn found(status: &MeshStatusResponse) -> String {
+        judge("", status).map(|check| check.found).collect()
+    }
+
+    #[test]
+    fn mixed_routing_is_named_once_probes_fail_in_the_cluster() {
+        for (routing, dead_in, dead, is_named) in [
+            ("direct", "east", "w1", true),
+            ("direct", "east", "switched-off", false),
+            ("direct", "west", "w1", false),
+            ("tunnel", "east", "w1", false),
+            ("srv6", "east", "w1", false),
+        ] {
+            let mut status = cluster([(routing, "off"), ("tunnel", "off")]);
+            assert_eq!(found(&status), "");
+            let report = status.nodes[1].reachability.get_or_insert_default();
+            report.dead.push(DeadNodes {
+                cluster: dead_in.to_owned(),
+                nodes: vec![dead.to_owned()],
+                ..DeadNodes::default()
+            });
+            assert_eq!(found(&status).contains("db-1 has"), is_named, "{routing}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_sends_clear_text_is_named_if_others_encrypt_all() {
+        for mode in ["off", "inter-cluster", "all"] {
+            assert_eq!(found(&cluster([("tunnel", mode); 2])), "");
+        }
+        let mut status = cluster([("tunnel", "all"), ("tunnel", "inter-cluster")]);
+        assert!(found(&status).ends_with("such as db-1"));
+        // Two nodes of peers are encrypted to, and one is not. The third encrypted node is w1.
+        for (encrypted, is_named) in [(3, false), (2, true)] {
+            let of_peers = PathReport {
+                nodes: 2,
+                ..PathReport::default()
+            };
+            status.nodes[1].encryption = Some(EncryptionReport {
+                encrypted,
+                clear: 4 - encrypted,
+                paths: vec![of_peers],
+                ..EncryptionReport::default()
+            });
+            assert_eq!(found(&status).ends_with("such as db-1"), is_named);
+        }
+        status.nodes[1].set_state(node_status::State::Stale);
+        assert_eq!(found(&status), "");
+    }
+}
