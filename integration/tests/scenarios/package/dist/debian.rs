@@ -72,7 +72,8 @@ async fn a_newer_downloaded_agent_stays(machine: &Machine) -> Result<()> {
         printf '#!/bin/sh\necho clustermesh-vm 99.0.0\n' >$agent
         chmod +x $agent
         printf '[Service]\nExecStart=%s --config /etc/clustermesh/vm.toml run\n' $agent >$unit
-        apt-get install -y /tmp/new.deb
+        apt-get install -y /tmp/new.deb >/tmp/said 2>&1
+        grep 'hides the program of the package' /tmp/said
         ls $agent $unit";
     machine.paste(script).await.map(drop)
 }
