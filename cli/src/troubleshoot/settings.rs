@@ -57,7 +57,7 @@ fn encryption(place: &str, status: &MeshStatusResponse) -> Option<Check> {
         .filter(|node| node.encryption.as_ref().is_none_or(leaves_some_out));
     let first = clear.next()?;
     let found = format!(
-        "{} has `mode = \"all\"`, but {} of its nodes lack it and send clear text, such as {}",
+        "{} has `mode = \"all\"`, but {} of the cluster's nodes lack it and send clear text, such as {}",
         all.node,
         clear.count() + 1,
         first.node
