@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Builds the programs of the released commits, once, into the cache directory. Upgrades are tested from them.
-# Usage: build.sh [COMMIT]    prints the folder of its programs, with documents in `tree`; without a commit builds all
-#        build.sh --proxy     builds an optimised proxy of the last release, for benchmarks, and prints its folder
+# Builds the programs of the releases, once, into the cache directory. Upgrades are tested from them.
+# Usage: build.sh [VERSION...]  prints the folder of each one's programs, with documents in `tree`; without a version builds all
+#        build.sh --proxy       builds an optimised proxy of the last release, for benchmarks, and prints its folder
 set -euo pipefail
 cd "$(dirname "$0")"
 
-# Commit and programs.
+# Version, commit and programs.
 pinned=(
-    "4bbeef8198f4119ca80f0a0708818b9974fd6d5b clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard"
-    "b9aafbc694278218c46bf4911511bc074a391d85 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm"
-    "9cff2ab1a096542e356102ea4764585eb0908b64 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh-proxy clustermesh-bgp clustermesh-runtime clustermesh-kubernetes"
+    "0.1.0 4bbeef8198f4119ca80f0a0708818b9974fd6d5b clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard"
+    "0.1.1 b9aafbc694278218c46bf4911511bc074a391d85 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm"
+    "0.1.2 9cff2ab1a096542e356102ea4764585eb0908b64 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh-proxy clustermesh-bgp clustermesh-runtime clustermesh-kubernetes"
 )
 cache=${CLUSTERMESH_OLDER:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/older}
 target=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/target}
@@ -77,11 +77,21 @@ if [ "${1:-}" = --proxy ]; then
     # The shipped packages give the libraries today's features, so both proxies have the very same ones.
     profile=release output=release suffix=-optimised
     packages=(--package=clustermesh-{bgp,cli,cni,encryption,kubernetes,multicall,node,proxy,runtime,server,vm-agent})
-    build "${pinned[-1]%% *}" clustermesh-proxy
+    read -r _ commit _ <<<"${pinned[-1]}"
+    build "$commit" clustermesh-proxy
     exit
 fi
-for line in "${pinned[@]}"; do
-    read -r commit programs <<<"$line"
-    # shellcheck disable=SC2086
-    [[ $commit != ${1:-}* ]] || build "$commit" $programs
+versions=("${pinned[@]%% *}")
+[ $# -gt 0 ] || set -- "${versions[@]}"
+for asked in "$@"; do
+    for line in "${pinned[@]}"; do
+        read -r version commit programs <<<"$line"
+        if [ "$version" = "$asked" ]; then
+            # shellcheck disable=SC2086
+            build "$commit" $programs
+            continue 2
+        fi
+    done
+    say "there is no release '$asked'. The releases are: ${versions[*]}"
+    exit 2
 done

@@ -1,4 +1,4 @@
-//! Programs of the released commits, for tests of upgrades.
+//! Programs of the releases, for tests of upgrades.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -10,13 +10,13 @@ use tokio::process::Command;
 use crate::lab::binaries_folder;
 
 /// The release with feature level 3 and map layout 4.
-pub const LAYOUT_4: &str = "4bbeef8198f4";
+pub const V0_1_0: &str = "0.1.0";
 /// The release with map layout 6. It has policies, egress gateways and VMs.
-pub const LAYOUT_6: &str = "b9aafbc69427";
+pub const V0_1_1: &str = "0.1.1";
 /// The release that added the proxy, BGP and runtime security. Its map layout is 6, too.
-pub const DAEMONS: &str = "9cff2ab1a096";
+pub const V0_1_2: &str = "0.1.2";
 /// Everything that worked in one of these must work in every later release, and their data must open.
-pub const RELEASES: [&str; 3] = [DAEMONS, LAYOUT_6, LAYOUT_4];
+pub const RELEASES: [&str; 3] = [V0_1_2, V0_1_1, V0_1_0];
 
 /// Time limit for a build from nothing, on a shared machine.
 const BUILD_SECONDS_MAX: u64 = 1_800;
@@ -25,21 +25,21 @@ const TRAFFIC: &str = "clustermesh-lab-traffic";
 
 /// Directory of what was recorded from a release's programs. Tests that read it need not build them.
 #[must_use]
-pub fn recorded(commit: &str) -> PathBuf {
+pub fn recorded(version: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("older")
-        .join(commit)
+        .join(version)
 }
 
-/// Folder with the programs of a commit that `integration/older/build.sh` lists, and its documents in `tree`. `make
-/// setup` has built them.
+/// Folder with the programs of a release that `integration/older/build.sh` lists, and its documents in `tree`. `make
+/// older` has built them.
 ///
 /// # Errors
 /// When they are missing and cannot be built.
-pub async fn programs(commit: &str) -> Result<PathBuf> {
+pub async fn programs(version: &str) -> Result<PathBuf> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("older/build.sh");
     let building = Command::new(&script)
-        .arg(commit)
+        .arg(version)
         .kill_on_drop(true)
         .output();
     let output = tokio::time::timeout(Duration::from_secs(BUILD_SECONDS_MAX), building)
@@ -47,21 +47,15 @@ pub async fn programs(commit: &str) -> Result<PathBuf> {
         .with_context(|| format!("{} takes too long", script.display()))??;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{}: {said}", script.display());
-    let folder = PathBuf::from(String::from_utf8(output.stdout)?.trim());
-    ensure!(
-        folder.is_dir(),
-        "{} does not list commit {commit}",
-        script.display()
-    );
-    Ok(folder)
+    Ok(PathBuf::from(String::from_utf8(output.stdout)?.trim()))
 }
 
-/// Fills `folder` with the programs that a lab needs: those of the commit, and today's program that makes traffic.
+/// Fills `folder` with the programs that a lab needs: those of the release, and today's program that makes traffic.
 ///
 /// # Errors
 /// As [`programs`]; when a link cannot be made.
-pub async fn lab_programs(commit: &str, folder: &Path) -> Result<()> {
-    let earlier = programs(commit).await?;
+pub async fn lab_programs(version: &str, folder: &Path) -> Result<()> {
+    let earlier = programs(version).await?;
     for entry in std::fs::read_dir(&earlier)? {
         let entry = entry?;
         if entry.file_type()?.is_file() {

@@ -285,7 +285,7 @@ const ROWS: &[(&str, &str)] = &[
     ),
     (
         "released",
-        "two clusters with the chart of 9cff2ab1 are upgraded one after the other, under load",
+        "two clusters with the chart of 0.1.2 are upgraded one after the other, under load",
     ),
     (
         "srv6",

@@ -1,4 +1,4 @@
-//! The command, chart and image of 9cff2ab1 set two clusters up. Today's command upgrades them one after the other.
+//! The command, chart and image of 0.1.2 set two clusters up. Today's command upgrades them one after the other.
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -28,7 +28,7 @@ const PROGRAMS: [&str; 8] = [
 
 pub async fn released(scene: &mut Scene) -> Result<Measured> {
     let release = Tools {
-        binaries: older::programs(older::DAEMONS).await?,
+        binaries: older::programs(older::V0_1_2).await?,
         ..scene.tools.clone()
     };
     modes::up(scene).await?;

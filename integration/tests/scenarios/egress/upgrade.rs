@@ -1,4 +1,4 @@
-//! Agents of the last release are replaced by today's while a connection passes a gateway.
+//! Agents of 0.1.1 are replaced by today's while a connection passes a gateway.
 
 use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
 use clustermesh_integration::older;
@@ -11,7 +11,7 @@ use super::{World, policy, until_arrives_as};
 /// `was_fast`: the earlier programs translate the connection, and not netfilter.
 async fn under_traffic(was_fast: bool) {
     let earlier = tempfile::tempdir().unwrap();
-    older::lab_programs(older::LAYOUT_6, earlier.path())
+    older::lab_programs(older::V0_1_1, earlier.path())
         .await
         .unwrap();
     let config = LabConfig {

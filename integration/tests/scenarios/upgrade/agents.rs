@@ -21,16 +21,12 @@ use tokio::process::Command;
 use super::reports::Reports;
 
 /// The releases, and the layouts of their maps.
-const LAYOUTS: [(&str, u32); 3] = [
-    (older::DAEMONS, 6),
-    (older::LAYOUT_6, 6),
-    (older::LAYOUT_4, 4),
-];
+const LAYOUTS: [(&str, u32); 3] = [(older::V0_1_2, 6), (older::V0_1_1, 6), (older::V0_1_0, 4)];
 /// Maps that must stay the same, because pods and sockets use them while programs are replaced.
 const MAPS_KEPT: [&str; 3] = ["endpoints", "interfaces", "tcp_choices"];
 /// Fields of a pod in the agent's status that must not change.
 const POD_KEPT: [&str; 4] = ["name", "identity", "addresses", "interface"];
-/// Sections of an agent's configuration that the agent of 4bbeef8 knows.
+/// Sections of an agent's configuration that the agent of 0.1.0 knows.
 const EARLIER_SECTIONS: [&str; 2] = ["server", "encryption"];
 /// Prefixes of nodes, addresses, identities, services and manifests.
 const PREFIXES: [&str; 3] = [
@@ -107,9 +103,9 @@ async fn made(cluster: &Cluster) -> Made {
 }
 
 /// Starts a lab with the programs of a release. They lie in the folder.
-pub async fn earlier_lab(commit: &str, config: LabConfig) -> (tempfile::TempDir, Lab) {
+pub async fn earlier_lab(version: &str, config: LabConfig) -> (tempfile::TempDir, Lab) {
     let earlier = tempfile::tempdir().unwrap();
-    older::lab_programs(commit, earlier.path()).await.unwrap();
+    older::lab_programs(version, earlier.path()).await.unwrap();
     let config = LabConfig {
         binaries: earlier.path().to_owned(),
         ..config
@@ -118,7 +114,7 @@ pub async fn earlier_lab(commit: &str, config: LabConfig) -> (tempfile::TempDir,
     for cluster in 0..lab.clusters().len() {
         for node in 0..lab.config().nodes_per_cluster {
             let node = lab.cluster_mut(cluster).node_mut(node);
-            if commit == older::LAYOUT_4 {
+            if version == older::V0_1_0 {
                 node.edit_config(of_that_time);
             }
         }
@@ -134,13 +130,13 @@ pub async fn upgrade_server(cluster: &mut Cluster, today: &Path) {
     cluster.restart_server().await.unwrap();
 }
 
-async fn under_traffic((commit, layout): (&str, u32), encryption: &'static str) {
+async fn under_traffic((version, layout): (&str, u32), encryption: &'static str) {
     let today = binaries_folder().unwrap();
     let config = LabConfig {
         encryption,
         ..LabConfig::one_cluster(2).unwrap()
     };
-    let (_earlier, mut lab) = earlier_lab(commit, config).await;
+    let (_earlier, mut lab) = earlier_lab(version, config).await;
     let (pods, servers) = pods(&lab).await.unwrap();
     all_backends_answer(&lab, &pods).await.unwrap();
     let cluster = lab.cluster(0);

@@ -1,4 +1,4 @@
-//! 9cff2ab1 has adopted the pods of `ptp` and `bridge`. Today's programs take them over, and then leave the nodes.
+//! 0.1.2 has adopted the pods of `ptp` and `bridge`. Today's programs take them over, and then leave the nodes.
 
 use anyhow::{Result, ensure};
 use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
@@ -62,7 +62,7 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn adopted_pods_keep_their_connections_service_and_policy() -> Result<()> {
     let earlier = tempfile::tempdir()?;
-    older::lab_programs(older::DAEMONS, earlier.path()).await?;
+    older::lab_programs(older::V0_1_2, earlier.path()).await?;
     let config = LabConfig {
         encryption: "mode = \"inter-cluster\"\nstrict = true",
         binaries: earlier.path().to_owned(),

@@ -1,4 +1,4 @@
-//! Upgrade from 9cff2ab1 under traffic, with the proxy, mTLS, BGP and a runtime policy. Then the nodes go back.
+//! Upgrade from 0.1.2 under traffic, with the proxy, mTLS, BGP and a runtime policy. Then the nodes go back.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -35,7 +35,7 @@ spec: {parents: [{gateway: {name: edge}}], rules: [{backends: [{service: {name: 
 ---
 ";
 
-/// Kinds that 9cff2ab1 has added. The runtime policy kills `forbidden` in pods with `app=web`.
+/// Kinds that 0.1.2 has added. The runtime policy kills `forbidden` in pods with `app=web`.
 pub fn manifests(forbidden: &str) -> String {
     [
         &announce::pool("routed", &format!("addresses: [{VIP}], l2: false")),
@@ -91,7 +91,7 @@ async fn until_established(router: &Bird) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_with_all_daemons_go_forward_and_back_without_a_failed_connection() -> Result<()> {
     let today = binaries_folder()?;
-    let (earlier, mut lab) = earlier_lab(older::DAEMONS, LabConfig::one_cluster(2)?).await;
+    let (earlier, mut lab) = earlier_lab(older::V0_1_2, LabConfig::one_cluster(2)?).await;
     issue_svids(lab.cluster_mut(0), "").await?;
     let (mut daemons, mut neighbors) = (Vec::new(), Vec::new());
     for index in [0, 1] {

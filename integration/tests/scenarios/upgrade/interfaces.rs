@@ -28,8 +28,8 @@ pub fn missing(earlier: &BTreeSet<String>, today: &BTreeSet<String>) -> Vec<Stri
 }
 
 /// The lines of a release's recording.
-fn recorded(commit: &str, file: &str) -> BTreeSet<String> {
-    let text = read_to_string(older::recorded(commit).join(file)).unwrap();
+fn recorded(version: &str, file: &str) -> BTreeSet<String> {
+    let text = read_to_string(older::recorded(version).join(file)).unwrap();
     text.lines().map(str::to_owned).collect()
 }
 
@@ -94,13 +94,13 @@ async fn commands(programs: &Path) -> BTreeSet<String> {
 #[tokio::test]
 async fn every_command_and_flag_is_still_there() {
     let today = commands(&binaries_folder().unwrap()).await;
-    for commit in older::RELEASES {
-        let before = recorded(commit, "commands.txt");
+    for version in older::RELEASES {
+        let before = recorded(version, "commands.txt");
         assert!(
             before.contains("clustermesh dev-ca issue --san"),
-            "{commit}"
+            "{version}"
         );
-        assert_eq!(missing(&before, &today), Vec::<String>::new(), "{commit}");
+        assert_eq!(missing(&before, &today), Vec::<String>::new(), "{version}");
     }
 }
 
@@ -157,9 +157,9 @@ fn messages(tree: &Path) -> BTreeSet<String> {
 #[test]
 fn every_call_and_stored_field_is_still_there() {
     let today = messages(top());
-    for commit in older::RELEASES {
+    for version in older::RELEASES {
         // The release refused this filter, and declared it with an empty message. Any message has the same encoding.
-        let before = recorded(commit, "messages.txt").into_iter();
+        let before = recorded(version, "messages.txt").into_iter();
         let before = BTreeSet::from_iter(
             before.map(|line| line.replace("Unread http_header", "HTTPHeader http_header")),
         );
@@ -167,9 +167,9 @@ fn every_call_and_stored_field_is_still_there() {
             "etcdserverpb / service KV: rpc Range(RangeRequest) returns (RangeResponse)",
             "clustermesh.v1 / message Hello: string node = 1",
         ] {
-            assert!(before.contains(known), "{commit}: {known}");
+            assert!(before.contains(known), "{version}: {known}");
         }
-        assert_eq!(missing(&before, &today), Vec::<String>::new(), "{commit}");
+        assert_eq!(missing(&before, &today), Vec::<String>::new(), "{version}");
     }
 }
 
@@ -202,7 +202,7 @@ fn reference(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// A page of a release's docs. Before 9cff2ab1 they had no subdirectories.
+/// A page of a release's docs. Before 0.1.2 they had no subdirectories.
 fn page(release: &Path, directory: &str, name: &str) -> String {
     let docs = release.join("tree/docs");
     let nested = read_to_string(docs.join(directory).join(name));
@@ -226,7 +226,7 @@ fn defaults(page: &str) -> String {
     lines.collect()
 }
 
-/// The agent's configurations before 9cff2ab1, which has a reference page for them.
+/// The agent's configurations before 0.1.2, which has a reference page for them.
 async fn shown_by_help(release: &Path) -> Vec<String> {
     let help = help(&release.join("clustermesh-node"), &[]).await;
     let (_, shown) = help.split_once("A small configuration:\n").unwrap();
@@ -248,14 +248,14 @@ async fn shown_by_help(release: &Path) -> Vec<String> {
 }
 
 /// The configurations that a release's docs and help showed, by file name. It begins with the program's name.
-async fn configurations(commit: &str, release: &Path) -> BTreeMap<String, String> {
+async fn configurations(version: &str, release: &Path) -> BTreeMap<String, String> {
     let store = page(release, "operations", "store.md");
     let blocks = toml_blocks(&store);
     assert_eq!(blocks.len(), 4, "{blocks:#?}");
     let mut server = vec![blocks[0].to_owned()];
     server.extend(blocks[1..].iter().map(|more| joined(blocks[0], more)));
 
-    let node = if commit == older::DAEMONS {
+    let node = if version == older::V0_1_2 {
         let keys = page(release, "reference", "agent.md");
         let dns = page(release, "guides", "dns.md");
         let least = toml_blocks(&keys)[0];
@@ -289,10 +289,10 @@ async fn configurations_that_the_documents_showed_are_taken() {
         run(command.current_dir(folder)).await.unwrap();
     }
     let keys = reference(&read_to_string(top().join("docs/reference/server.md")).unwrap());
-    for commit in older::RELEASES {
-        let files = std::fs::read_dir(older::recorded(commit).join("configurations"));
+    for version in older::RELEASES {
+        let files = std::fs::read_dir(older::recorded(version).join("configurations"));
         let files: Vec<_> = files.unwrap().map(Result::unwrap).collect();
-        assert_eq!(files.len(), 7, "{commit}");
+        assert_eq!(files.len(), 7, "{version}");
         for file in files {
             let name = file.file_name().into_string().unwrap();
             // Paths in it are relative to the file.
@@ -300,15 +300,15 @@ async fn configurations_that_the_documents_showed_are_taken() {
             let mut command = Command::new(today.join(name.split('.').next().unwrap()));
             command.arg("--config").arg(folder.join(&name));
             let checked = run(command.arg("--check-config").current_dir(folder)).await;
-            checked.unwrap_or_else(|error| panic!("{commit}: {error:#}"));
+            checked.unwrap_or_else(|error| panic!("{version}: {error:#}"));
         }
-        let before = recorded(commit, "server-keys.txt");
+        let before = recorded(version, "server-keys.txt");
         assert!(before.len() > 40, "{before:#?}");
         let missing = missing(&before, &keys);
         assert_eq!(
             missing,
             Vec::<String>::new(),
-            "keys or defaults of {commit}"
+            "keys or defaults of {version}"
         );
     }
 }
@@ -316,8 +316,8 @@ async fn configurations_that_the_documents_showed_are_taken() {
 /// `UPDATE=1` writes the recordings.
 #[tokio::test]
 async fn the_recordings_are_what_the_released_programs_show() {
-    for commit in older::RELEASES {
-        let release = older::programs(commit).await.unwrap();
+    for version in older::RELEASES {
+        let release = older::programs(version).await.unwrap();
         let keys = page(&release, "reference", "server.md");
         let lists = [
             ("commands.txt", commands(&release).await),
@@ -326,11 +326,11 @@ async fn the_recordings_are_what_the_released_programs_show() {
         ];
         let text = |lines: BTreeSet<String>| lines.into_iter().map(|line| line + "\n").collect();
         let lists = lists.map(|(name, lines)| (name.to_owned(), text(lines)));
-        let configurations = configurations(commit, &release).await.into_iter();
+        let configurations = configurations(version, &release).await.into_iter();
         let configurations =
             configurations.map(|(name, text)| (format!("configurations/{name}"), text));
         for (name, text) in configurations.chain(lists) {
-            let path = older::recorded(commit).join(name);
+            let path = older::recorded(version).join(name);
             if std::env::var_os("UPDATE").is_some() {
                 std::fs::create_dir_all(path.parent().unwrap()).unwrap();
                 std::fs::write(&path, &text).unwrap();

@@ -1,4 +1,4 @@
-//! Two VMs behind NAT have joined with 9cff2ab1. The first dials out by UDP, and the second has only a relay.
+//! Two VMs behind NAT have joined with 0.1.2. The first dials out by UDP, and the second has only a relay.
 
 use std::net::SocketAddr;
 
@@ -41,7 +41,7 @@ async fn vms_behind_nat_and_their_relay_work_at_each_step() -> Result<()> {
         encryption: "mode = \"all\"\nstrict = true",
         ..LabConfig::one_cluster(3)?
     };
-    let (earlier, mut lab) = earlier_lab(older::DAEMONS, config).await;
+    let (earlier, mut lab) = earlier_lab(older::V0_1_2, config).await;
     let a = lab.cluster_mut(0);
     let node = a.node_mut(0);
     let (address, _) = node.underlay_addresses();

@@ -15,7 +15,7 @@ const NODE_PORT: u16 = 30_080;
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_to_a_node_port_outlive_an_upgrade() {
     let (earlier, today) = (tempfile::tempdir().unwrap(), binaries_folder().unwrap());
-    older::lab_programs(older::LAYOUT_6, earlier.path())
+    older::lab_programs(older::V0_1_1, earlier.path())
         .await
         .unwrap();
     let config = LabConfig {

@@ -45,12 +45,12 @@ async fn publish(a: &Cluster, b: &Cluster, mode: EndpointSlicesExportMode) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peers_backends_stay_while_it_publishes_them_differently_and_programs_are_replaced() {
-    for commit in older::RELEASES {
-        backends_stay(commit).await;
+    for version in older::RELEASES {
+        backends_stay(version).await;
     }
 }
 
-async fn backends_stay(commit: &str) {
+async fn backends_stay(version: &str) {
     use EndpointSlicesExportMode::{ServicesAndEndpointSlices, ServicesOnly};
     let today = binaries_folder().unwrap();
     let config = LabConfig {
@@ -58,7 +58,7 @@ async fn backends_stay(commit: &str) {
         agents_per_cluster: 1,
         ..LabConfig::two_by_two().unwrap()
     };
-    let (_earlier, mut lab) = earlier_lab(commit, config).await;
+    let (_earlier, mut lab) = earlier_lab(version, config).await;
     let (a, b) = (lab.cluster(0), lab.cluster(1));
     a.apply(&workload("web-1", "web")).await.unwrap();
     b.apply(&workload("client", "client")).await.unwrap();

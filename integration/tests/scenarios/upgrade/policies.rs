@@ -1,4 +1,4 @@
-//! A NetworkPolicy and masqueraded connections of 9cff2ab1 hold while server and agents are upgraded.
+//! A NetworkPolicy and masqueraded connections of 0.1.2 hold while server and agents are upgraded.
 
 use anyhow::{Result, ensure};
 use clustermesh_integration::lab::pod::Pod;
@@ -35,7 +35,7 @@ async fn until_answer(from: &Pod, to: &str, answer: &str) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_network_policy_and_masquerading_hold_at_each_step() -> Result<()> {
     let today = binaries_folder()?;
-    let (_earlier, mut lab) = earlier_lab(older::DAEMONS, LabConfig::one_cluster(2)?).await;
+    let (_earlier, mut lab) = earlier_lab(older::V0_1_2, LabConfig::one_cluster(2)?).await;
     let cluster = lab.cluster(0);
     let workloads = ["db", "web", "other"].map(|name| workload(name, name));
     cluster.apply(&workloads.concat()).await?;

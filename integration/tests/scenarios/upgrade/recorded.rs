@@ -1,6 +1,6 @@
 //! Today's server and agent start on data that a release has stored: Raft log, snapshot, backup and state files.
 //!
-//! The data is recorded in `integration/older/COMMIT/data.tar.gz`, so this builds no old program. The records in it are
+//! The data is recorded in `integration/older/VERSION/data.tar.gz`, so this builds no old program. The records in it are
 //! also what servers send to agents and peers. Whether the old programs accept ours, only the live tests show.
 
 use std::path::Path;
@@ -19,7 +19,7 @@ use super::stores::{
     until_known,
 };
 
-/// Kinds that b9aafbc6 has added.
+/// Kinds that 0.1.1 has added.
 const LATER_MANIFESTS: &str = "apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: web, namespace: shop}
@@ -77,8 +77,8 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-async fn opens(commit: &str) {
-    let recorded = older::recorded(commit);
+async fn opens(version: &str) {
+    let recorded = older::recorded(version);
     let expected = std::fs::read(recorded.join("data.json")).unwrap();
     let expected: Value = serde_json::from_slice(&expected).unwrap();
     let mut lab = Lab::build(config()).await.unwrap();
@@ -117,29 +117,29 @@ async fn opens(commit: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_of_4bbeef8_opens_whole() {
-    opens(older::LAYOUT_4).await;
+async fn data_of_0_1_0_opens_whole() {
+    opens(older::V0_1_0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_of_b9aafbc6_opens_whole() {
-    opens(older::LAYOUT_6).await;
+async fn data_of_0_1_1_opens_whole() {
+    opens(older::V0_1_1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_of_9cff2ab1_opens_whole() {
-    opens(older::DAEMONS).await;
+async fn data_of_0_1_2_opens_whole() {
+    opens(older::V0_1_2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "writes the recording of each release that has none"]
 async fn record() {
-    for commit in older::RELEASES {
-        let recorded = older::recorded(commit);
+    for version in older::RELEASES {
+        let recorded = older::recorded(version);
         if recorded.join("data.json").exists() {
             continue;
         }
-        let (release, mut lab) = earlier_lab(commit, config()).await;
+        let (release, mut lab) = earlier_lab(version, config()).await;
         // See `opens_and_shares` for the order.
         for place in [0, 1] {
             let cluster = lab.cluster_mut(place);
@@ -155,10 +155,10 @@ async fn record() {
         }
         let a = lab.cluster(0);
         fill(a).await;
-        if commit != older::LAYOUT_4 {
+        if version != older::V0_1_0 {
             a.apply(LATER_MANIFESTS).await.unwrap();
         }
-        if commit == older::DAEMONS {
+        if version == older::V0_1_2 {
             let manifests = super::daemons::manifests("/opt/forbidden");
             a.apply(&manifests).await.unwrap();
         }

@@ -1,4 +1,4 @@
-//! Global services that 9cff2ab1 has set up, while two clusters and a VM are upgraded step by step. All clients use names.
+//! Global services that 0.1.2 has set up, while two clusters and a VM are upgraded step by step. All clients use names.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -159,7 +159,7 @@ async fn upgrade(same_pod_range: bool) -> Result<()> {
         same_pod_range,
         ..LabConfig::two_by_two()?
     };
-    let (earlier, mut lab) = earlier_lab(older::DAEMONS, config).await;
+    let (earlier, mut lab) = earlier_lab(older::V0_1_2, config).await;
     let a = lab.cluster_mut(0);
     a.open_enrolment().await?;
     // The VM mounts this directory. It downloads the release's agent from the server all the same.

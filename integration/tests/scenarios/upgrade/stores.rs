@@ -201,19 +201,19 @@ fn service(name: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_of_the_earlier_release_opens_whole_and_shares_with_one_that_still_runs_it() {
-    for commit in older::RELEASES {
-        opens_and_shares(commit).await;
+    for version in older::RELEASES {
+        opens_and_shares(version).await;
     }
 }
 
-async fn opens_and_shares(commit: &str) {
+async fn opens_and_shares(version: &str) {
     let today = binaries_folder().unwrap();
     let config = LabConfig {
         nodes_per_cluster: 0,
         agents_per_cluster: 0,
         ..LabConfig::two_by_two().unwrap()
     };
-    let (earlier, mut lab) = earlier_lab(commit, config).await;
+    let (earlier, mut lab) = earlier_lab(version, config).await;
     // Both servers stop before one starts again. A server of that release may wait for ever if its peer stops while it
     // opens a stream there.
     for place in [0, 1] {

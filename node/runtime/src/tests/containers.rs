@@ -330,7 +330,7 @@ fn running_containers_are_covered_after_the_first_start_and_an_upgrade() {
         let children = cases.map(|(cgroup, line, _)| waiting(&pod, cgroup, line));
         if is_upgrade {
             pod.stop();
-            // Release 9cff2ab1 has the same layout without these maps.
+            // Release 0.1.2 has the same layout without these maps.
             assert_eq!(
                 pod.outside("cd pins/v3 && rm MARKS SANDBOXES TRACED_SINCE LINEAGES CALLERS CONTAINERS STRAYS STRAY_NAMES HOLD HELD"),
                 0

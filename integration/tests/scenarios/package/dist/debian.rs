@@ -31,7 +31,7 @@ pub(super) async fn packages_work(
             old/deploy/deb.sh {old} old none
         fi
         cp old/*.deb {tmp}/old.deb && cp *.deb {tmp}/new.deb && cp *.rpm {tmp}/new.rpm",
-        old = older::programs(older::DAEMONS).await?.display(),
+        old = older::programs(older::V0_1_2).await?.display(),
         tmp = machine.root().join("tmp").display(),
     );
     shell(files, &copy).await?;

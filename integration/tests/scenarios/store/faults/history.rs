@@ -205,7 +205,7 @@ async fn a_full_disk_under_the_history_is_a_gap_and_stops_no_write() -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_upgrade_and_rollback_keep_the_history() -> Result<()> {
-    let older = older::programs(older::DAEMONS)
+    let older = older::programs(older::V0_1_2)
         .await?
         .join("clustermesh-server");
     in_lab(scenario_config()?, async |lab| {

@@ -65,18 +65,18 @@ async fn rolling_restart_hands_over_and_loses_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_from_9cff2ab1_loses_nothing() -> Result<()> {
-    rolling_upgrade(older::DAEMONS).await
+async fn rolling_upgrade_from_0_1_2_loses_nothing() -> Result<()> {
+    rolling_upgrade(older::V0_1_2).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_from_b9aafbc6_loses_nothing() -> Result<()> {
-    rolling_upgrade(older::LAYOUT_6).await
+async fn rolling_upgrade_from_0_1_1_loses_nothing() -> Result<()> {
+    rolling_upgrade(older::V0_1_1).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_from_4bbeef8_loses_nothing() -> Result<()> {
-    rolling_upgrade(older::LAYOUT_4).await
+async fn rolling_upgrade_from_0_1_0_loses_nothing() -> Result<()> {
+    rolling_upgrade(older::V0_1_0).await
 }
 
 /// Waits until `status` names so many replicas of the release.
@@ -91,8 +91,8 @@ async fn until_skew_names(cluster: &Cluster, count: usize) -> Result<()> {
     .await
 }
 
-async fn rolling_upgrade(commit: &str) -> Result<()> {
-    let older = older::programs(commit).await?.join("clustermesh-server");
+async fn rolling_upgrade(version: &str) -> Result<()> {
+    let older = older::programs(version).await?.join("clustermesh-server");
     in_lab(scenario_config()?, async |lab| {
         let newer = lab.config().binaries.join("clustermesh-server");
         let cluster = lab.cluster_mut(0);
@@ -113,7 +113,7 @@ async fn rolling_upgrade(commit: &str) -> Result<()> {
             ))?;
             ensure!(runs == newer, "{} runs", runs.display());
             load.goes_on_everywhere().await?;
-            if commit == older::DAEMONS {
+            if version == older::V0_1_2 {
                 until_skew_names(cluster, ALL.len() - 1 - index).await?;
             }
             load.run_for(BETWEEN).await;
