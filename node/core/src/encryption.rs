@@ -1,6 +1,7 @@
-//! Decides about key rotation, relays, and the prefixes that strict mode guards.
+//! Decides about key rotation, relays, the kill switch, and the prefixes that strict mode guards.
 
 pub mod census;
+pub mod kill_switch;
 pub mod mesh_prefixes;
 pub mod relay;
 pub mod rotation;

@@ -18,6 +18,7 @@ mod exclusions;
 mod focus;
 mod foreign_hosts;
 mod gate;
+mod kill_switch;
 mod liveness;
 mod local_networks;
 mod mapped;

@@ -3,6 +3,7 @@
 
 mod checks;
 mod devices;
+mod kill_switch;
 mod reduced;
 mod repair;
 mod routes;
@@ -42,7 +43,7 @@ use crate::control::relabel;
 use crate::control::stream::Follower;
 use crate::endpoints::{Vanished, work_off_queue};
 use crate::flows::config::Hubble;
-use crate::kernel::host::{self, HostPair, TunnelTables, Underlay, Warnings};
+use crate::kernel::host::{self, HostPair, KillSwitch, TunnelTables, Underlay, Warnings};
 use crate::kernel::maps::read_tables;
 use crate::nat64::Nat64Feature;
 use crate::netlink::{self, Table, Tunnel};
@@ -115,6 +116,7 @@ pub(super) struct MainLoop {
     route_writer: (rtnetlink::Handle, u32),
     /// Rules for the tunnel as they were last written, where the kernel takes no programs.
     tunnel_tables: TunnelTables,
+    kill_switch: KillSwitch,
 }
 
 impl MainLoop {
@@ -164,6 +166,7 @@ impl MainLoop {
             route_writer: netlink::connect_with_port()?,
             remote_cidrs: host::RemoteCidrs::default(),
             tunnel_tables: TunnelTables::default(),
+            kill_switch: KillSwitch::default(),
         };
         this.guard_ways_out().await?;
         if this.handles.layout_changed {

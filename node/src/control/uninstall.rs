@@ -58,6 +58,7 @@ pub async fn uninstall(config: &Config, features: &[Entry]) -> anyhow::Result<()
     host::remove(&handle).await?;
     host::remove_tunnel_address(&handle, config).await?;
     host::remove_tunnel_guard().await?;
+    host::remove_kill_switch().await?;
     remove(false).await?;
     println!("eBPF programs, maps and {} removed", host::HOST_DEVICE);
     Ok(())

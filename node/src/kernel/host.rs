@@ -1,5 +1,6 @@
 //! The machine's own network: its underlay, the pair `cm_host` and `cm_net` between host and pods, and routes to pods.
 
+mod kill_switch;
 mod last_session;
 mod own_addresses;
 mod pair;
@@ -13,6 +14,7 @@ mod underlay;
 mod uplinks;
 mod warnings;
 
+pub(crate) use kill_switch::{KillSwitch, remove_kill_switch};
 pub use last_session::{last_session, remember_session};
 pub use own_addresses::{HostAddresses, device_with, host_addresses, is_behind_nat, own_addresses};
 pub(crate) use pair::{

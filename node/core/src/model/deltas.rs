@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
+use clustermesh_ebpf_abi::{NODE_INDEX_LOCAL, NodeValue};
 use ipnetwork::IpNetwork;
 
 use super::Model;
@@ -112,6 +112,17 @@ impl Model {
     /// The changes of [`Self::remote_pod_cidrs`]; `None` if the caller must read all.
     #[must_use]
     pub fn remote_pod_cidrs_since(&self, before: &Self) -> Option<Delta<IpNetwork, u16>> {
+        let cidrs = self.touched_pod_cidrs(before)?;
+        let sizes = cidrs.into_iter().map(|cidr| (cidr, self.routed_mtu(cidr)));
+        Some(
+            sizes
+                .filter(|(cidr, bytes)| before.routed_mtu(*cidr) != *bytes)
+                .collect(),
+        )
+    }
+
+    /// The pod CIDRs whose node or path may differ from `before`; `None` if all may.
+    pub(super) fn touched_pod_cidrs(&self, before: &Self) -> Option<BTreeSet<IpNetwork>> {
         let both = [self, before];
         let names = self.changed_nodes(before)?;
         let nodes = names
@@ -138,26 +149,27 @@ impl Model {
                     .map(IpNetwork::from),
             );
         }
-        let sizes = cidrs.into_iter().map(|cidr| (cidr, self.routed_mtu(cidr)));
-        Some(
-            sizes
-                .filter(|(cidr, bytes)| before.routed_mtu(*cidr) != *bytes)
-                .collect(),
-        )
+        Some(cidrs)
     }
 
     /// The size that [`Self::remote_pod_cidrs`] has for a routable CIDR.
     fn routed_mtu(&self, cidr: IpNetwork) -> Option<u16> {
+        self.nodes_behind(cidr)
+            .map(|node| node.path_mtu_bytes)
+            .min()
+    }
+
+    /// The nodes for which the host routes a CIDR into the mesh.
+    pub(super) fn nodes_behind(&self, cidr: IpNetwork) -> impl Iterator<Item = &NodeValue> {
         let key = ipcache_key(cidr);
         let mut indexes = self.addresses.claiming_nodes(&key);
         indexes.extend(self.wanted.ipcache.get(&key).map(|of| of.node_index));
-        let sizes = indexes.into_iter().filter_map(|index| {
+        indexes.into_iter().filter_map(move |index| {
             let node = self.remote_node_at(index)?;
             let pods = self.single_pods(node).map(IpNetwork::from);
             let is_routed =
                 self.is_routed(node) && node.record.routed().chain(pods).any(|of| of == cidr);
-            is_routed.then_some(self.wanted.nodes.get(&index)?.path_mtu_bytes)
-        });
-        sizes.min()
+            self.wanted.nodes.get(&index).filter(|_| is_routed)
+        })
     }
 }

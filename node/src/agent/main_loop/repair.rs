@@ -9,7 +9,7 @@ use crate::kernel::host::{self, HOST_DEVICE, Topic};
 use crate::netlink;
 
 impl MainLoop {
-    /// Restores sysctls and the tables of reduced mode. Returns true if a whole check is due, which also reports their errors.
+    /// Restores sysctls, the kill switch and the tables of reduced mode. Returns true if a whole check is due, which also reports their errors.
     pub(super) async fn poll_host(&mut self) -> bool {
         let config = &self.node.config;
         drop(host::ensure_forwarding(config.forwards()).await);
@@ -23,6 +23,7 @@ impl MainLoop {
         if self.is_reduced() {
             drop(self.tunnel_tables.restore().await);
         }
+        drop(self.kill_switch.restore().await);
         self.report_repairs();
         // A repair that has failed has its own timer.
         let is_attached = self.facts.is_some() && !self.layout_changed;

@@ -61,6 +61,7 @@ impl MainLoop {
             .reconciler
             .snapshot()
             .filter(|_| !self.is_reduced());
+        self.arm_kill_switch(now.as_ref()).await;
         if let (Some(before), Some(now), Some(facts)) = (self.routed.take(), now, &self.facts)
             && before.is_settled()
             && now.is_settled()
@@ -106,14 +107,15 @@ impl MainLoop {
     }
 
     pub(super) async fn ensure_routes(&mut self) -> anyhow::Result<()> {
-        let Some(facts) = &self.facts else {
-            return Ok(());
-        };
         let now = self
             .node
             .reconciler
             .read(Snapshot::clone)
             .or(self.routed.take());
+        self.arm_kill_switch(now.as_ref()).await;
+        let Some(facts) = &self.facts else {
+            return Ok(());
+        };
         match &now {
             Some(now) => {
                 (self.remote_cidrs.cidrs, self.remote_cidrs.complete) =

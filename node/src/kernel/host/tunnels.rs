@@ -123,7 +123,6 @@ pub async fn seal(
         }
         netlink::put_route(handle, *device, &Route::on_link(Table::Sealed, *end)).await?;
     }
-    // The routes come first. Without one, a packet would leave in clear.
     netlink::set_sealed_table(handle, Some(port)).await?;
     for (end, device) in held.into_iter().filter(|_| complete) {
         netlink::delete_route(handle, device, Table::Sealed, end).await?;

@@ -23,6 +23,8 @@ pub enum Topic {
     Repairs,
     /// Routes of other software that misdirect the mesh's packets.
     Routes,
+    /// The kernel refuses the kill switch.
+    KillSwitch,
 }
 
 /// The present warnings.

@@ -109,6 +109,29 @@ proptest! {
     }
 
     #[test]
+    fn the_deltas_of_the_kill_switch_add_up(steps in prop::collection::vec((254..258_u16, prop::option::of(254..258_u16), any::<bool>()), 40)) {
+        let mut settings = settings();
+        settings.encryption.mode = EncryptionMode::All;
+        let nodes = (0..270).map(|number| west(number, Some(number)));
+        let mut model = list(Model::new(settings, Tables::default()), two_clusters().into_iter().chain(nodes).collect());
+        settle(&mut model);
+        let mut guarded = model.encrypted_pod_cidrs();
+        assert_eq!(guarded.len(), 256, "the others have no key");
+        for (number, place, loses_key) in steps {
+            let (before, mut change) = (model.snapshot(), west(number, place));
+            if loses_key && let Change::Node { node: Some(node), .. } = &mut change {
+                node.keys.clear();
+            }
+            model.apply(change);
+            settle(&mut model);
+            for (cidr, is_added) in model.encrypted_pod_cidrs_since(&before).unwrap() {
+                assert!(if is_added { guarded.insert(cidr) } else { guarded.remove(&cidr) });
+            }
+            assert!(guarded == model.encrypted_pod_cidrs());
+        }
+    }
+
+    #[test]
     fn routes_to_single_pods_change_one_by_one(steps in prop::collection::vec((0..8_u8, 0..2_u16, 0..3_u8), 60)) {
         let in_vpc = |number: u16| {
             let mut change = west(number, Some(number));

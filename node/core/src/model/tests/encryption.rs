@@ -91,6 +91,24 @@ const AWAITED: (u16, u32, u16) = (NODE_WITHHELD, 3, 1450);
 const WITHHELD: (u16, u32, u16) = (NODE_WITHHELD | NODE_CLEAR_REFUSED, 3, 1450);
 
 #[test]
+fn the_kill_switch_guards_a_covered_node_with_a_key_even_before_the_device_knows_it() {
+    let settings = encrypting(EncryptionMode::InterCluster, false);
+    let mut records = world();
+    // In place of w1, whose pod CIDR is also e2's.
+    records[3] = node_with("west", "w333", &["192.0.2.23"], &[key(23, 0)]);
+    let mut model = list(Model::new(settings, Tables::default()), records);
+    for peers in [&[][..], &[(23, DEVICE, true)]] {
+        model.set_wireguard(knows(peers));
+        settle(&mut model);
+        assert_eq!(
+            model.encrypted_pod_cidrs(),
+            ["10.4.0.0/24".parse().unwrap()].into()
+        );
+        assert_eq!(model.encrypted_endpoints(), [parse("192.0.2.23")].into());
+    }
+}
+
+#[test]
 fn a_node_is_sent_to_encrypted_once_the_device_knows_its_key() {
     let settings = encrypting(EncryptionMode::All, false);
     let mut model = list(Model::new(settings, Tables::default()), world());

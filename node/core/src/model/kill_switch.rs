@@ -1,0 +1,48 @@
+//! The destinations that the [kill switch](crate::encryption::kill_switch) guards.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use clustermesh_ebpf_abi::{NODE_ENCRYPTED, NODE_WITHHELD, NodeValue};
+use ipnetwork::IpNetwork;
+
+use super::Model;
+use super::nodes::routable;
+use crate::kernel::tables::ip;
+
+const fn must_encrypt(node: &NodeValue) -> bool {
+    node.flags & (NODE_ENCRYPTED | NODE_WITHHELD) != 0
+}
+
+impl Model {
+    /// Those of [`Self::remote_pod_cidrs`] whose node must not be sent plaintext.
+    #[must_use]
+    pub fn encrypted_pod_cidrs(&self) -> BTreeSet<IpNetwork> {
+        let mut cidrs = BTreeSet::new();
+        for node in self.remote_nodes().filter(|node| self.is_routed(*node)) {
+            if self.wanted.nodes.get(&node.index).is_some_and(must_encrypt) {
+                cidrs.extend(node.record.routed().filter(routable));
+                cidrs.extend(self.single_pods(node).map(IpNetwork::from));
+            }
+        }
+        cidrs
+    }
+
+    /// The changes of [`Self::encrypted_pod_cidrs`], with true for those that have come; `None` if the caller must read all.
+    #[must_use]
+    pub fn encrypted_pod_cidrs_since(&self, before: &Self) -> Option<Vec<(IpNetwork, bool)>> {
+        let touched = self.touched_pod_cidrs(before)?.into_iter();
+        let changes = touched.filter_map(|cidr| {
+            let [is, was] = [self, before].map(|model| model.nodes_behind(cidr).any(must_encrypt));
+            (is != was).then_some((cidr, is))
+        });
+        Some(changes.collect())
+    }
+
+    /// The tunnel endpoints of the nodes that must not be sent plaintext.
+    #[must_use]
+    pub fn encrypted_endpoints(&self) -> BTreeSet<IpAddr> {
+        let encrypted = self.wanted.nodes.values().filter(|node| must_encrypt(node));
+        encrypted.map(|node| ip(&node.endpoint)).collect()
+    }
+}
