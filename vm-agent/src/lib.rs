@@ -193,7 +193,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
             servers::follow(&of_servers, &client, None).await
         });
         tasks.spawn("resolved", async move {
-            resolver::resolved::keep_told(&of_resolver).await
+            resolver::upkeep::run(&of_resolver).await
         });
     }
     tokio::select! {

@@ -3,6 +3,7 @@
 
 pub mod effect;
 pub mod resolved;
+pub mod upkeep;
 
 use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Write as _};
@@ -147,6 +148,15 @@ fn write(path: &Path, agent: IpAddr) -> std::io::Result<bool> {
     Ok(true)
 }
 
+/// Gives our line the agent's present address. Returns false if it has that already, or if the file lacks the line.
+fn readdress(path: &Path, agent: IpAddr) -> std::io::Result<bool> {
+    let text = read(path)?;
+    let ours = text
+        .split_once(MARK)
+        .and_then(|(_, rest)| first_server(rest.lines().next()?));
+    Ok(ours.is_some_and(|address| address != agent) && write(path, agent)?)
+}
+
 /// Writes in place, because in containers the file is a mount. The old text stays until there is space for the new one,
 /// so that a full disk never leaves the machine without a resolver.
 fn overwrite(path: &Path, old: &str, new: &str) -> std::io::Result<()> {
@@ -243,6 +253,22 @@ mod tests {
         assert_eq!(text.matches("10.1.3.1").count(), 1, "{text}");
         restore(&path).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), before);
+    }
+
+    #[test]
+    fn only_our_line_follows_the_agents_address() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("resolv.conf");
+        let (before, next) = ("nameserver 192.0.2.53\n", IpAddr::from([10, 1, 2, 1]));
+        fs::write(&path, before).unwrap();
+        assert!(!readdress(&path, AGENT).unwrap());
+        write(&path, AGENT).unwrap();
+        assert!(readdress(&path, next).unwrap());
+        assert!(!readdress(&path, next).unwrap());
+        assert_eq!(fs::read_to_string(&path).unwrap(), with(before, next));
+        // Somebody has deleted our line, and left its comment.
+        fs::write(&path, format!("{MARK}search example.net\n{before}")).unwrap();
+        assert!(!readdress(&path, AGENT).unwrap());
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 mod identity;
 mod pod_cidr;
+mod preemption;
 pub(crate) mod reserved;
 mod restart;
 mod virtual_address;
@@ -22,10 +23,11 @@ use crate::txn::Txn;
 
 pub(crate) use identity::unlink;
 pub use identity::{IDENTITIES_PER_RELEASE, Released, identity, plan_identity, plan_release};
-pub(crate) use pod_cidr::reserve_pod_cidr;
 pub use pod_cidr::{
-    NodePodCidrs, assign_pod_cidrs, plan_pod_cidrs, pod_cidr_usage, pod_cidrs, release_pod_cidrs,
+    NodePodCidrs, assign_pod_cidrs, is_preempted, plan_pod_cidrs, pod_cidr_usage, pod_cidrs,
+    release_pod_cidrs,
 };
+pub(crate) use pod_cidr::{preempt_pod_cidrs, reserve_pod_cidr};
 pub use reserved::{
     Lost, RESERVATION_BINDS_MS, RESERVATION_LASTS_MS, RESERVATIONS_MAX, Reservations,
     lost_allocations, plan_reserve,

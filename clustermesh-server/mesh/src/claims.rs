@@ -19,7 +19,6 @@ use crate::cloud::CloudError;
 
 pub use crate::sessions::{is_connected, is_stale};
 pub use endpoint::{plan_delete_endpoint, plan_readiness, plan_upsert};
-pub(crate) use node::clear_endpoints;
 pub use node::{
     MAX_UNDERLAY_ADDRESSES, NodeMemo, plan_hello, plan_hello_from, plan_remove_node, plan_session,
     remove_node,
@@ -203,7 +202,7 @@ pub enum ClaimError {
     UnknownMachine(String),
     /// A node has the name of a machine that joined before it.
     #[error(
-        "node {0}: a machine has joined under this name; free it with `clustermesh vm revoke {0}`, or rename the node"
+        "node {0}: a machine has joined under this name; the node's first session frees it, as does `clustermesh vm revoke {0}`"
     )]
     NameOfMachine(String),
     /// A node claims a machine's Workload for a pod.

@@ -33,7 +33,9 @@ use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
 
 pub use crate::members::{MachineRecord, machine};
-pub use ending::{machines_to_forget, plan_forget, plan_leave, plan_revoke_machine};
+pub use ending::{
+    machines_to_forget, plan_forget, plan_leave, plan_revoke_machine, plan_take_name,
+};
 pub use error::EnrolmentError;
 pub use ownership::{NodeCertificate, check_certificate};
 pub use repair::plan_repair;

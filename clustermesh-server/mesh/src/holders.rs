@@ -6,10 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use clustermesh_api::keys::ALLOC_PREFIX;
+use clustermesh_api::keys::{ALLOC_PREFIX, READINESS_PREFIX};
+use clustermesh_api::records::IpIdentityPair;
 use serde::{Deserialize, Serialize};
 
 use crate::draft::Draft;
+use crate::keys;
 use crate::reader::Reader;
 
 /// Addresses of one Workload, by node. More than one node has some while a Workload moves.
@@ -63,5 +65,37 @@ impl Holders {
 
     pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
         self.0.values().flatten().copied()
+    }
+}
+
+/// Deletes endpoints of a node, with their readiness, until the plan writes `writes_max` keys.
+pub(crate) fn clear_endpoints(draft: &mut Draft<'_>, node: &str, writes_max: usize) {
+    for address in draft.addresses_of(node) {
+        if draft.writes() >= writes_max {
+            return;
+        }
+        let key = keys::address(address);
+        let Some(pair) = draft
+            .get(&key)
+            .and_then(|kv| IpIdentityPair::decode(&kv.value).ok())
+            .filter(|pair| pair.node() == Some(node))
+        else {
+            continue;
+        };
+        draft.guard(key.clone());
+        draft.delete(key);
+        Holders::remove(
+            draft,
+            &pair.k8s_namespace,
+            &pair.k8s_pod_name,
+            node,
+            pair.ip,
+        );
+    }
+    for kv in draft.list(format!("{READINESS_PREFIX}{node}/").as_bytes()) {
+        if draft.writes() >= writes_max {
+            return;
+        }
+        draft.delete(kv.key);
     }
 }

@@ -18,10 +18,10 @@ use crate::allocate::{
     AllocateError, Plan, VirtualAddressRequest, identity, release_virtual_addresses, reserved,
     virtual_addresses,
 };
-use crate::claims::{ClaimError, clear_endpoints, remove_node};
+use crate::claims::{ClaimError, remove_node};
 use crate::draft::{Draft, store};
 use crate::egress::EgressError;
-use crate::holders::Holders;
+use crate::holders::{Holders, clear_endpoints};
 use crate::keys;
 use crate::members::{is_displaced, is_of_pod, is_reserved};
 use crate::reader::Reader;

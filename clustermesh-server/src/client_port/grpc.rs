@@ -29,6 +29,7 @@ use crate::mesh::reader::StateReader;
 use crate::response_budget::ResponseBudget;
 use crate::store::Store;
 
+const OPEN_SESSION: &str = "/clustermesh.v1.NodeSession/Open";
 /// Interval at which the conditions of open calls are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -93,7 +94,7 @@ impl Services {
             by = caller.map(|of| of.describe(None)),
             "received a call"
         );
-        let conditions = Conditions {
+        let mut conditions = Conditions {
             needs_leader: needs_leader(request.headers()),
             node: caller.cloned().filter(|caller| caller.node().is_some()),
             peer: caller
@@ -106,6 +107,12 @@ impl Services {
             && let Err(status) = Box::pin(self.store.linearize()).await
         {
             return status.into_http();
+        }
+        // That session takes the name from the machine. It checks the certificate itself, with each message.
+        if request.uri().path() == OPEN_SESSION
+            && let Err(ClaimError::NameOfMachine(_)) = conditions.check_node(&self.store)
+        {
+            conditions.node = None;
         }
         if let Err(status) = conditions.check(&self.store) {
             return status.into_http();

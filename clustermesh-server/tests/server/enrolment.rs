@@ -178,8 +178,7 @@ async fn a_host_that_was_a_machine_becomes_a_node_under_its_name() {
     let error = node.agent_watch(0, 0).await.map(drop).unwrap_err();
     assert!(error.to_string().contains("vm revoke w3"), "{error}");
 
-    // The machine keeps its side of the session open and goes on sending.
-    operator.revoke_machine("w3".to_owned()).await.unwrap();
+    // The node's Hello revokes the machine, which keeps its side of the session open and goes on sending.
     soon("the node's session", async {
         while !matches!(hello(&node, "w3").await, Some(Answer::Welcome(_))) {
             let _ = session
@@ -193,6 +192,39 @@ async fn a_host_that_was_a_machine_becomes_a_node_under_its_name() {
     let error = machine.agent_watch(0, 0).await.map(drop).unwrap_err();
     assert!(error.to_string().contains("was revoked"), "{error}");
     assert_eq!(operator.machines().await.unwrap()[0].addresses, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_machine_whose_block_a_node_takes_loses_its_session_and_gets_another_block() {
+    let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
+    let cluster = cluster(&pki, 1).await;
+    let own = files(&folder, "db");
+    let made = token(&cluster.operator(&pki), 1).await;
+    enrol(&asking(&made, "db"), &own).await.unwrap();
+    let block = |answer: Option<Answer>| match answer {
+        Some(Answer::Welcome(welcome)) => welcome.pod_cidr_v4,
+        other => panic!("{other:?}"),
+    };
+    let machine = cluster.client(own);
+    let mut session = machine.node_session(greeting("db", "test")).await.unwrap();
+    let first = soon("an answer", session.responses.next()).await.unwrap();
+    let taken = block(first.unwrap().message);
+    let chained = Hello {
+        underlay_addresses: vec!["192.0.2.1".to_owned()],
+        pod_cidrs_held: vec![taken.clone()],
+        chained: true,
+        ..greeting("n1", "test")
+    };
+    assert_eq!(
+        block(first_answer(&cluster.node(&pki, "n1"), chained).await),
+        taken
+    );
+
+    let beat = Asked::Heartbeat(Heartbeat::default());
+    session.sender.send(beat).await.unwrap();
+    let error = soon("the end", session.responses.next()).await.unwrap_err();
+    assert!(error.to_string().contains("a node has taken"), "{error}");
+    assert_ne!(block(hello(&machine, "db").await), taken);
 }
 
 #[tokio::test(flavor = "multi_thread")]

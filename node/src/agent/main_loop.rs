@@ -320,6 +320,10 @@ impl MainLoop {
         self.facts = Some(facts.clone());
         self.routes_written.clear();
         self.ensure_routes().await?;
+        // The routes have their new source address first, or the kernel would delete them with the old one.
+        if self.node.config.machine.is_some() {
+            host::drop_earlier_addresses(&self.handles.netlink, self.pair, &facts).await?;
+        }
         self.put_back().await;
         // This comes before the programs, and before the settings that ask for them.
         self.handles.encryption.write_prefixes(&facts)?;

@@ -22,8 +22,8 @@ pub(crate) use pair::{
     recreate_pair, remove,
 };
 pub(crate) use routes::{
-    RemoteCidrs, change_routes, ensure_addresses_and_routes, health_addresses, hide_router,
-    ipam_of, pair_addresses, put_back,
+    RemoteCidrs, change_routes, drop_earlier_addresses, ensure_addresses_and_routes,
+    health_addresses, hide_router, ipam_of, pair_addresses, put_back,
 };
 pub(crate) use tunnel_address::ensure_tunnel_address;
 pub use tunnel_address::remove_tunnel_address;

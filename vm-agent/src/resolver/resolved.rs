@@ -5,19 +5,12 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use clustermesh_node::base::config::Config;
-use clustermesh_node::control::command;
 use clustermesh_node::kernel::host::HOST_DEVICE;
-use clustermesh_process::LastFault;
 use nix::net::if_::if_nametoindex;
-use tokio::time::sleep;
-use tracing::{info, warn};
 
 use crate::resolver;
-use clustermesh_node::dns::config::Dns;
 
 /// Folder of systemd-resolved. `resolv.conf` is a link into it.
 const FOLDER: &str = "/run/systemd/resolve";
@@ -25,8 +18,6 @@ const FOLDER: &str = "/run/systemd/resolve";
 const STUB: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 53));
 /// `~` means that names below it go to the agent, and that short names are not completed with it.
 const DOMAIN: &str = "~clusterset.local";
-/// Pause between two checks whether systemd-resolved still knows the agent. It forgets the agent at a boot.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Whether systemd-resolved manages the machine's DNS. Programs may still bypass it: see [`names_stub`].
 pub fn is_in_charge() -> bool {
@@ -72,39 +63,6 @@ pub fn tell(agent: IpAddr) -> anyhow::Result<()> {
         );
     }
     Ok(())
-}
-
-/// Tells systemd-resolved at the start, and again when it has forgotten the agent. Does not end.
-pub async fn keep_told(config: &Config) {
-    let mut last = LastFault::default();
-    // `knows_agent` is true after the first command of `tell`, even if the others have failed.
-    let mut is_told = false;
-    loop {
-        if config.section::<Dns>().enabled
-            && is_in_charge()
-            && !(is_told && knows_agent())
-            // A machine that is no member yet has no address.
-            && let Some(agent) = own_address(config).await
-        {
-            let told = tell(agent);
-            is_told = told.is_ok();
-            match told {
-                Ok(()) if knows_agent() => info!("systemd-resolved asks this agent for services"),
-                Ok(()) => {}
-                Err(error) if last.raise(&error) => warn!(
-                    error = last.current(),
-                    "cannot register with systemd-resolved; services cannot be reached by name here; retrying"
-                ),
-                Err(_) => {}
-            }
-        }
-        sleep(LOOK_INTERVAL).await;
-    }
-}
-
-async fn own_address(config: &Config) -> Option<IpAddr> {
-    let status = command::ask_status(config).await.ok()?;
-    resolver::agent_address(&status)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use clustermesh_api::records::Node;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use super::{AllocateError, Plan, join, keys, plan, read_json, reserved, write_json};
+use super::{AllocateError, Plan, join, keys, plan, preemption, read_json, reserved, write_json};
 use crate::address::{
     FAMILIES, Family, bounds, canonical, covers, family_bits, from_number, overlaps,
 };
@@ -134,7 +134,7 @@ pub fn pod_cidrs(reader: &dyn Reader, node: &str) -> Result<NodePodCidrs, Alloca
 
 /// Gives the node one block of each family that the cluster has. It keeps the block that it has. Otherwise it gets
 /// one that it held before (`held`) if that is free, else the first free one. Machines that joined by a token get the last
-/// free one, because Kubernetes gives its nodes blocks from the first on.
+/// free one, because Kubernetes gives its nodes blocks from the first on. If none is free, a node takes a machine's.
 ///
 /// # Errors
 /// No block is free, or the cluster has no pod CIDR.
@@ -161,6 +161,28 @@ pub fn assign_pod_cidrs(
         }
     }
     Ok(own)
+}
+
+/// Takes the blocks that a node cannot do without from the machines that hold them. The caller drops the plan unless the node gets them.
+pub(crate) fn preempt_pod_cidrs(
+    draft: &mut Draft<'_>,
+    settings: &ClusterSettings,
+    node: &str,
+    needed: &[IpNetwork],
+) -> Result<(), AllocateError> {
+    if member(draft, node).is_none() && recorded(draft, settings, node).is_none() {
+        let given = blocks(draft)?;
+        for cidr in needed {
+            preemption::vacate(draft, settings, *cidr, &given);
+        }
+    }
+    Ok(())
+}
+
+/// Whether a machine has lost a block or its record since its Hello, so that it needs a new session.
+#[must_use]
+pub fn is_preempted(reader: &dyn Reader, settings: &ClusterSettings, node: &str) -> bool {
+    member(reader, node).is_some() && recorded(reader, settings, node).is_none()
 }
 
 /// Gives the node an IPv4 block that the cloud can deliver to its machine. After the loss of the store, that is the one of
@@ -281,6 +303,15 @@ fn block(
                     taken.push((cidr, String::new()));
                 }
             })
+        })
+        .or_else(|| {
+            // A free block may be reserved after a restore. That ends by itself.
+            if is_machine || next_free(settings, family, given).is_some() {
+                return None;
+            }
+            let cidr = preemption::choose(draft, settings, family, given)?;
+            preemption::vacate(draft, settings, cidr, given);
+            Some(cidr)
         })
         .ok_or_else(|| AllocateError::PodCidrsExhausted {
             node: node.to_owned(),

@@ -4,27 +4,29 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use clustermesh_api::address::{Cidr, parse_address, parse_cidr};
-use clustermesh_api::keys::{Kind, READINESS_PREFIX};
+use clustermesh_api::keys::Kind;
 use clustermesh_api::limits::{
     MAX_EGRESS_FAULT_CHARACTERS, MAX_EGRESS_FAULTS, MAX_L2_GAPS, MAX_LABELS_PER_OBJECT,
     MAX_OTHER_ADDRESSES_PER_NODE,
 };
 use clustermesh_api::names::check_dns_subdomain;
 use clustermesh_api::records::{
-    AddressType, IpIdentityPair, NextWireguardKey, Node, NodeAddress, NodeEgress, NodeExtension,
-    NodeL2Gaps, NodeWireguard, Session, SessionState, WIREGUARD_ENCRYPTION_KEY,
+    AddressType, NextWireguardKey, Node, NodeAddress, NodeEgress, NodeExtension, NodeL2Gaps,
+    NodeWireguard, Session, SessionState, WIREGUARD_ENCRYPTION_KEY,
 };
 use clustermesh_api::v1::{EgressReport, Hello, WireguardKey};
 use ipnetwork::IpNetwork;
 
-use super::underlay::{accepted, is_for_tunnels_only, is_unusable, others, predecessors};
+use super::underlay::{
+    accepted, is_for_tunnels_only, is_unusable, others, predecessors, take_from_machines,
+};
 use super::wireguard::check_keys;
 use super::{ClaimError, HEALTH_INDEX, ROUTER_INDEX, parse_all};
 use crate::address::{Family, nth};
-use crate::allocate::{NodePodCidrs, Plan, assign_pod_cidrs, release_pod_cidrs};
+use crate::allocate::{NodePodCidrs, Plan, assign_pod_cidrs, preempt_pod_cidrs, release_pod_cidrs};
 use crate::cloud;
 use crate::draft::Draft;
-use crate::holders::Holders;
+use crate::holders::clear_endpoints;
 use crate::keys;
 use crate::members::{guard_machine, mark_as_machine, member};
 use crate::reader::{Kv, Reader};
@@ -80,6 +82,7 @@ pub fn plan_hello_from(
     for gone in predecessors(reader, settings, node, &underlay, seen) {
         remove_node(&mut draft, settings, &gone)?;
     }
+    let underlay = take_from_machines(&mut draft, settings, node, underlay, seen);
     let underlay = accepted(&draft, settings, hello, underlay, seen)?;
     check_texts(&object, hello)?;
     let wireguard = wireguard(&object, hello)?;
@@ -95,8 +98,11 @@ pub fn plan_hello_from(
         })
         .collect::<Result<Vec<_>, _>>()?;
 
-    let cidrs = assign_pod_cidrs(&mut draft, settings, node, &held)?;
     // A chained node cannot use any other block.
+    if hello.chained {
+        preempt_pod_cidrs(&mut draft, settings, node, &held)?;
+    }
+    let cidrs = assign_pod_cidrs(&mut draft, settings, node, &held)?;
     let is_granted = |cidr: &IpNetwork| cidrs.iter().any(|granted| granted == *cidr);
     if hello.chained
         && let Some(cidr) = held.iter().find(|cidr| !is_granted(cidr))
@@ -414,38 +420,6 @@ pub fn remove_node(
     let key = keys::node(&settings.name, node);
     draft.guard(key.clone());
     Ok(draft.delete(key))
-}
-
-/// Deletes endpoints of a node, with their readiness, until the plan writes `writes_max` keys.
-pub(crate) fn clear_endpoints(draft: &mut Draft<'_>, node: &str, writes_max: usize) {
-    for address in draft.addresses_of(node) {
-        if draft.writes() >= writes_max {
-            return;
-        }
-        let key = keys::address(address);
-        let Some(pair) = draft
-            .get(&key)
-            .and_then(|kv| IpIdentityPair::decode(&kv.value).ok())
-            .filter(|pair| pair.node() == Some(node))
-        else {
-            continue;
-        };
-        draft.guard(key.clone());
-        draft.delete(key);
-        Holders::remove(
-            draft,
-            &pair.k8s_namespace,
-            &pair.k8s_pod_name,
-            node,
-            pair.ip,
-        );
-    }
-    for kv in draft.list(format!("{READINESS_PREFIX}{node}/").as_bytes()) {
-        if draft.writes() >= writes_max {
-            return;
-        }
-        draft.delete(kv.key);
-    }
 }
 
 /// [`remove_node`] as a plan of its own.

@@ -10,10 +10,12 @@ use clustermesh_api::records::{AddressType, Node};
 use clustermesh_api::v1::Hello;
 
 use super::ClaimError;
+use crate::draft::Draft;
+use crate::holders::clear_endpoints;
 use crate::keys;
-use crate::members::member;
+use crate::members::{guard_machine, member};
 use crate::reader::Reader;
-use crate::sessions::is_stale;
+use crate::sessions::{is_connected, is_stale};
 use crate::settings::ClusterSettings;
 
 /// Whether no other machine can be there.
@@ -100,6 +102,42 @@ pub(super) fn predecessors(
     let mut found = seen.map_or_else(Vec::new, |seen| holders(reader, settings, seen));
     found.retain(|of| of != node && member(reader, of).is_none() && is_stale(reader, of));
     found
+}
+
+/// Takes the addresses that a node names from machines, and returns those for its record. Such a machine stays a member and keeps its
+/// pod CIDRs, so it can return at another address.
+///
+/// A connected machine yields only if the server sees the node at its address. Else one node could cut off every machine. The node then
+/// does without that address, if it has another one.
+pub(super) fn take_from_machines(
+    draft: &mut Draft<'_>,
+    settings: &ClusterSettings,
+    node: &str,
+    named: Vec<IpAddr>,
+    seen: Option<IpAddr>,
+) -> Vec<IpAddr> {
+    if member(draft, node).is_some() {
+        return named;
+    }
+    let seen = seen.map(|seen| seen.to_canonical());
+    for &address in &named {
+        for holder in holders(draft, settings, address) {
+            if member(draft, &holder).is_some()
+                && (seen == Some(address) || !is_connected(draft, &holder))
+            {
+                guard_machine(draft, &holder);
+                draft.guard(keys::session(&holder));
+                clear_endpoints(draft, &holder, usize::MAX);
+                draft.delete(keys::node(&settings.name, &holder));
+            }
+        }
+    }
+    let mut left = named.clone();
+    left.retain(|address| {
+        let holders = holders(draft, settings, *address);
+        holders.is_empty() || holders.iter().any(|holder| member(draft, holder).is_none())
+    });
+    if left.is_empty() { named } else { left }
 }
 
 /// The nodes whose records have an underlay address. Only writes that bypass the sessions make them several.

@@ -1,11 +1,14 @@
-//! The end of a machine: its operator revokes it, it leaves, or it has been gone for too long.
+//! The end of a machine: its operator revokes it, it leaves, a node needs its name, or it has been gone for too long.
 
 use clustermesh_api::records::{Session, SessionState};
 
+use super::ownership::{NodeCertificate, check_certificate};
 use super::{EnrolmentError, JOINING_KEPT_SECONDS, machines, write};
 use crate::allocate::{Plan, release_pod_cidrs};
-use crate::claims::clear_endpoints;
+use crate::claims::ClaimError;
+use crate::cloud;
 use crate::draft::Draft;
+use crate::holders::clear_endpoints;
 use crate::keys;
 use crate::members::{MachineRecord, is_displaced, machine, machine_key};
 use crate::reader::Reader;
@@ -109,6 +112,22 @@ pub fn plan_leave(
     plan_revoke_if(is_own, reader, settings, node)
 }
 
+/// Plans the end of the machine whose name a node's certificate has. The result is false if there is none.
+///
+/// An operator or Kubernetes has vouched for the node's name, whereas most machines choose their own.
+///
+/// # Errors
+/// As [`plan_revoke_machine`].
+pub fn plan_take_name(
+    reader: &dyn Reader,
+    settings: &ClusterSettings,
+    certificate: NodeCertificate<'_>,
+) -> Result<Plan<bool>, EnrolmentError> {
+    let checked = check_certificate(reader, certificate);
+    let is_taken = matches!(checked, Err(ClaimError::NameOfMachine(_)));
+    plan_revoke_if(is_taken, reader, settings, certificate.node)
+}
+
 fn plan_revoke_if(
     is_wanted: bool,
     reader: &dyn Reader,
@@ -160,7 +179,11 @@ pub(super) fn clear_records(
     namespace: &str,
 ) -> Result<(), EnrolmentError> {
     clear_endpoints(draft, node, usize::MAX);
-    release_pod_cidrs(draft, node).map_err(|error| EnrolmentError::Invalid(error.to_string()))?;
+    // The cloud may already deliver the block to a node of this name.
+    if !cloud::exists(draft, node) {
+        release_pod_cidrs(draft, node)
+            .map_err(|error| EnrolmentError::Invalid(error.to_string()))?;
+    }
     let workload = keys::workload(namespace, node);
     draft.guard(workload.clone());
     if !is_displaced(draft, namespace, node) {

@@ -1,7 +1,7 @@
 //! The owners of names. A machine shares the space of node names with nodes, and the space of Workload names with pods.
 //!
-//! The first owner keeps a name. A machine holds both of its names until it is revoked; after that its record only blocks its
-//! own certificates.
+//! A machine holds both of its names until it is revoked; after that its record only blocks its own certificates. A node's
+//! session [revokes](super::plan_take_name) the machine that has its name.
 
 use crate::claims::ClaimError;
 use crate::members::machine;

@@ -5,9 +5,9 @@ use clustermesh_api::records::Node;
 
 use super::machines;
 use crate::allocate::Plan;
-use crate::claims::{clear_endpoints, rivals};
+use crate::claims::rivals;
 use crate::draft::Draft;
-use crate::holders::Holders;
+use crate::holders::{Holders, clear_endpoints};
 use crate::keys;
 use crate::members::{
     MachineRecord, guard_machine, is_of_pod, mark_as_machine, member, stored_workload,

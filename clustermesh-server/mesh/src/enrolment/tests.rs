@@ -7,6 +7,7 @@ use crate::claims::plan_session;
 use crate::test_support::{Lab, commit, is_cut_off, workload as pod};
 
 mod ownership;
+mod precedence;
 mod selectors;
 mod wireguard;
 

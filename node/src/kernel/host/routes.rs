@@ -58,6 +58,26 @@ pub async fn pair_addresses(
     Ok(present)
 }
 
+/// Removes a machine's addresses of an earlier pod CIDR, which may be a node's by now. A node keeps its own for the pods that still run.
+pub async fn drop_earlier_addresses(
+    handle: &Handle,
+    pair: HostPair,
+    facts: &NodeFacts,
+) -> anyhow::Result<()> {
+    let wanted = [ipam_of(facts).routers(), health_addresses(facts)].concat();
+    for ip in netlink::addresses(handle, pair.host_ifindex).await? {
+        if !wanted.contains(&ip)
+            && facts
+                .cluster_pod_cidrs
+                .iter()
+                .any(|range| range.contains(ip))
+        {
+            netlink::drop_address(handle, ip).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Makes a chained node's IPv4 router address its own by a local route, so that no device lists it.
 ///
 /// At each start, Calico by default takes the newest device with a global address for the node's. Ours would cut off the node's pods.

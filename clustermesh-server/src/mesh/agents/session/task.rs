@@ -16,12 +16,12 @@ use clustermesh_api::v1::session_request::Message as Asked;
 use clustermesh_api::v1::session_response::Message as Answer;
 use clustermesh_api::v1::{Ack, Hello, Refused, SessionRequest, SessionResponse, Welcome};
 use clustermesh_mesh::Reader;
-use clustermesh_mesh::allocate::Plan;
+use clustermesh_mesh::allocate::{Plan, is_preempted};
 use clustermesh_mesh::claims::{
     ClaimError, NodeMemo, SyncProgress, is_connected, plan_delete_endpoint, plan_hello_from,
     plan_readiness, plan_session, plan_sync, plan_upsert,
 };
-use clustermesh_mesh::enrolment::check_certificate;
+use clustermesh_mesh::enrolment::{check_certificate, plan_take_name};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use parking_lot::Mutex;
@@ -218,6 +218,7 @@ impl SessionTask {
                 "Hello needs an instance_id".to_owned(),
             )));
         }
+        self.take_name().await?;
         let report = Report {
             agent_version: hello.agent_version.clone(),
             map_layout_version: hello.map_layout_version,
@@ -232,6 +233,36 @@ impl SessionTask {
             Ok(session) => Ok((hello, session)),
             Err(error) => Err((Reason::Conflict, error.to_string())),
         })
+    }
+
+    /// Revokes a machine that has this node's name. Its session may keep the place in the registry until the node's next attempt.
+    async fn take_name(&self) -> Result<(), Status> {
+        let store = &self.shared.store;
+        let checked = store.read(|state| check_caller(&StateReader(state), &self.caller));
+        if !matches!(checked, Err(ClaimError::NameOfMachine(_))) {
+            return Ok(());
+        }
+        let (settings, caller) = (Arc::clone(&self.shared.settings), Arc::clone(&self.caller));
+        let plan = move |reader: &dyn Reader, _| {
+            let certificate = caller.node_certificate().ok_or("no node's certificate")?;
+            plan_take_name(reader, &settings, certificate).map_err(|error| error.to_string())
+        };
+        let done = self
+            .shared
+            .planner
+            .commit(plan)
+            .await
+            .map_err(|error| match error {
+                CommitError::Refused(reason) => Status::failed_precondition(reason),
+                CommitError::Store(status) => status,
+            })?;
+        if done.result {
+            warn!(
+                node = self.node,
+                "revoked a machine because a node has its name; let it join under another one"
+            );
+        }
+        Ok(())
     }
 
     /// Pod CIDRs, records and Welcome. The inner error is a refusal.
@@ -356,6 +387,12 @@ impl SessionTask {
         checked.map_err(|error| Status::permission_denied(error.to_string()))?;
         let settings = Arc::clone(&self.shared.settings);
         let node = self.node.clone();
+        if store.read(|state| is_preempted(&StateReader(state), &settings, &node)) {
+            count(&self.shared.metrics, Reason::Conflict);
+            return Err(Status::aborted(format!(
+                "a node has taken the pod CIDR or the underlay address of machine {node}, which connects again"
+            )));
+        }
         let planner = &self.shared.planner;
         let metrics = self.shared.metrics.clone();
         let memo = Arc::clone(&open.memo);
