@@ -147,28 +147,6 @@ fn agent_settings(path: Option<&Path>) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// Returns the URLs by which agents reach the servers: those that the replicas announce, else this server's host at its
-/// client port.
-fn server_urls(shared: &Shared) -> Vec<String> {
-    let told: Vec<String> = shared
-        .store
-        .members()
-        .into_iter()
-        .filter(|member| !member.is_learner)
-        .flat_map(|member| member.client_ur_ls)
-        .filter(|url| url.starts_with("https://"))
-        .collect();
-    if !told.is_empty() {
-        return told;
-    }
-    let url = shared.url.as_deref().unwrap_or_default();
-    let host = url.parse::<http::Uri>().ok();
-    let host = host.as_ref().and_then(http::Uri::host);
-    host.map(|host| format!("https://{host}:{}", shared.client_port))
-        .into_iter()
-        .collect()
-}
-
 /// Address of a caller without a certificate.
 #[derive(Debug, Clone, Copy)]
 struct CameFrom(SocketAddr);

@@ -106,7 +106,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     ended
 }
 
-/// Answers `clustermesh config` and `log-level`. Labels and endpoints follow the file while the agent runs.
+/// Answers `clustermesh config` and `log-level`. Labels and endpoints change while the agent runs.
 fn serve_inspection(handles: &Handles) -> Option<inspect::Socket> {
     let (config, signals) = (Arc::clone(&handles.node.config), &handles.node.signals);
     let (labels, endpoints) = (

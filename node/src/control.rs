@@ -6,6 +6,7 @@ pub mod command;
 mod ledger;
 mod record_cache;
 pub(crate) mod relabel;
+pub(crate) mod reload;
 pub(crate) mod selection;
 pub mod servers;
 pub(crate) mod session;

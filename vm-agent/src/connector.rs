@@ -120,7 +120,7 @@ async fn stay_member(args: &ConnectorArgs, config_path: &Path, config: &Config) 
         if status.is_ok_and(|status| status.server_connected) {
             continue;
         }
-        // The agent follows the servers' addresses in its file.
+        // The Service also leads to a server on a node that the agent does not know. The answer becomes the agent's seeds.
         let answer = enrol(args).await;
         match answer.and_then(|member| configure(args, member, config_path)) {
             Ok(_) => _ = last.clear(),

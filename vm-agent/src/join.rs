@@ -9,12 +9,12 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use clustermesh_api::names::check_dns_subdomain;
 use clustermesh_api::v1::enrol_request::Proof;
-use clustermesh_api::v1::{AgentStatusResponse, EnrolResponse};
+use clustermesh_api::v1::{AgentStatusResponse, EnrolResponse, Membership};
 use clustermesh_client::JoinToken;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol, key_sha256, validity};
 use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
-use clustermesh_node::control::command;
+use clustermesh_node::control::{command, servers};
 use clustermesh_node::kernel::host::remove_tunnel_address;
 use clustermesh_node::kernel::reduced;
 use clustermesh_node::netlink;
@@ -161,7 +161,6 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     };
     let member = admitted(&asking).await?;
     check_clock(&member)?;
-    settings::way_back(&member.node).remember(&member)?;
     let text = settings::text(&member, &Place::default())?;
     let config = agent::parse_config(&text).context("the server's answer")?;
     let (place, needs_encryption) = place::find(&member, &config, args.roaming).await?;
@@ -177,6 +176,12 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     if let Ok(before) = agent::load_config(config_path) {
         remove_tunnel_address(&netlink::connect()?, &before).await?;
     }
+    let record = Membership {
+        servers: member.servers.clone(),
+        enrolment_url: member.url.clone(),
+    };
+    servers::store_joined(&config, &record)
+        .with_context(|| format!("cannot write to {}", config.state_dir.display()))?;
     write(config_path, &text)?;
     let agent = service::start(config_path).await?;
     let status = wait_until_member(&config, agent).await?;

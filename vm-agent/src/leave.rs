@@ -8,7 +8,7 @@ use anyhow::{Context as _, ensure};
 use clustermesh_client::{Client, ClientError};
 use clustermesh_node::agent::FEATURES;
 use clustermesh_node::base::config::Config;
-use clustermesh_node::control::uninstall;
+use clustermesh_node::control::{servers, uninstall};
 use clustermesh_node::kernel::host::last_session;
 use clustermesh_process::files::temporary_of;
 use tokio::time::{Instant, sleep};
@@ -61,7 +61,7 @@ pub async fn remove_records(config: &Config) {
 
 /// Returns false if another machine holds the name.
 async fn revoke(config: &Config) -> Result<bool, ClientError> {
-    let client = Client::new(&config.client())?;
+    let client = Client::new(&servers::find(config).await.client)?;
     // Since a reboot, the agent may have had no session. Without any id, which older agents do not leave, every session that is open
     // now counts as another machine's.
     let instance_id = last_session(&config.last_session_file())

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use clustermesh_client::{Client, enrolment};
+use clustermesh_client::enrolment;
 use clustermesh_encryption::program as device;
 use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
@@ -181,16 +181,10 @@ fn failed(error: &anyhow::Error) -> ExitCode {
 /// The agent, and beside it the renewal of its certificate, which has a connection of its own.
 async fn serve(config: Config) -> anyhow::Result<()> {
     let (trigger, tasks) = drain();
-    let client = config.client();
-    if let Some(files) = client.tls.clone() {
-        let client = Client::new(&client)?;
-        let (renewing, way_back) = (client.clone(), settings::way_back(&config.node));
-        let (of_servers, of_resolver) = (config.clone(), config.clone());
+    if let Some(files) = config.client().tls {
+        let (member, of_resolver) = (config.clone(), config.clone());
         tasks.spawn("certificate", async move {
-            enrolment::keep_renewed(&renewing, &files, &way_back).await
-        });
-        tasks.spawn("renewal-servers", async move {
-            servers::follow(&of_servers, &client, None).await
+            enrolment::keep_renewed(&member.node, &files, || servers::find(&member)).await
         });
         tasks.spawn("resolved", async move {
             resolver::upkeep::run(&of_resolver).await

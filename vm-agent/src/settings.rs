@@ -8,7 +8,6 @@ use anyhow::Context as _;
 use clustermesh_api::stand_in::POOL_OCTETS;
 use clustermesh_api::v1::EnrolResponse;
 use clustermesh_client::TlsPaths;
-use clustermesh_client::enrolment::WayBack;
 use serde::Serialize;
 
 /// The agent's configuration.
@@ -65,14 +64,6 @@ pub fn tls_files() -> TlsPaths {
         ca: file("ca.crt"),
         cert: file("node.crt"),
         key: file("node.key"),
-    }
-}
-
-/// Lets the machine get a new certificate if it was off until the old one ended.
-pub fn way_back(node: &str) -> WayBack {
-    WayBack {
-        node: node.to_owned(),
-        url_file: Path::new(STATE_DIR).join("enrolment.url"),
     }
 }
 

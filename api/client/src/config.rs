@@ -61,7 +61,7 @@ impl ClientConfig {
             .collect()
     }
 
-    fn check_endpoint(&self, url: &str) -> Result<Endpoint, ConfigError> {
+    pub(crate) fn check_endpoint(&self, url: &str) -> Result<Endpoint, ConfigError> {
         let malformed = || ConfigError::Malformed(url.to_owned());
         let uri: Uri = url.parse().map_err(|_| malformed())?;
         let host = uri

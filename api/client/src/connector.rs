@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Time for one endpoint: resolve, connect, handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same by a [`Route`], which needs further round trips.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// First delay after a round in which no endpoint took the connection; doubled with every further one.

@@ -7,7 +7,7 @@ use std::error::Error as _;
 use std::fs::{self, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -32,7 +32,7 @@ use tonic::Code;
 use tonic::transport::Endpoint;
 use tracing::{info, warn};
 
-use crate::{Client, ClientError, ConfigError, Transport, kv::timed};
+use crate::{Client, ClientConfig, ClientError, ConfigError, Transport, kv::timed};
 
 /// Time limit for a TCP connection. After this time the server counts as unreachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,8 +60,6 @@ const WRONG_CLOCK_PAUSE: Duration = Duration::from_secs(600);
 const SPREAD_PERCENT_MAX: u64 = 10;
 /// The certificate is looked at this often. A machine that was suspended has lost time that its timers do not count.
 const LOOK_INTERVAL: Duration = Duration::from_secs(30);
-/// Longest text that is read from a file which holds a URL.
-const URL_MAX_BYTES: usize = 1_024;
 /// A file takes its space on the disk in such blocks, or in larger ones.
 const BLOCK_BYTES: u64 = 4_096;
 const KEY_MODE: u32 = 0o600;
@@ -84,6 +82,11 @@ pub enum EnrolError {
     /// The operator has not decided yet.
     #[error("the operator has not approved this machine yet: `clustermesh vm approve` does")]
     Waiting,
+    /// The certificate has expired, and no server has announced its enrolment port.
+    #[error(
+        "the certificate has expired, and the servers' enrolment.url is unknown: join again with a new token"
+    )]
+    NoUrl,
     /// No key or request could be made.
     #[error("cannot make a key: {0}")]
     Key(#[from] rcgen::Error),
@@ -260,52 +263,47 @@ async fn call(
     ended.unwrap_or_else(|_| Err(late(asking, ANSWER_TIMEOUT)))
 }
 
-/// Lets a machine get a new certificate if it was off until the old one ended.
+/// The present addresses of a member's servers.
 #[derive(Clone, Debug)]
-pub struct WayBack {
-    /// The machine's name.
-    pub node: String,
-    /// File with the URL of the server's `listen_enrolment`. It is written anew with each certificate.
-    pub url_file: PathBuf,
+pub struct Servers {
+    /// For a member with a valid certificate.
+    pub client: ClientConfig,
+    /// URLs of `listen_enrolment`, for a machine that was off until its certificate expired. They are tried in turn.
+    pub enrolment_urls: Vec<String>,
 }
 
-impl WayBack {
-    /// Stores the URL at which the server accepts returning machines. Older servers do not send it.
-    ///
-    /// # Errors
-    /// The file cannot be written.
-    pub fn remember(&self, answer: &EnrolResponse) -> Result<(), EnrolError> {
-        let is_known = fs::read_to_string(&self.url_file).is_ok_and(|known| known == answer.url);
-        if answer.url.is_empty() || is_known {
-            return Ok(());
-        }
-        write(&self.url_file, answer.url.as_bytes(), CERTIFICATE_MODE)
+impl Servers {
+    /// A new connection shows the newest certificate.
+    async fn renew(&self, files: &TlsPaths) -> Result<EnrolResponse, EnrolError> {
+        renew(&Client::new(&self.client)?, files).await
     }
 
     /// Gets a certificate by proving possession of the key that the server knows.
-    async fn take(&self, files: &TlsPaths) -> Result<EnrolResponse, EnrolError> {
-        let unreadable = |reason: String| EnrolError::File {
-            path: self.url_file.display().to_string(),
-            reason,
-        };
-        let url = fs::read_to_string(&self.url_file);
-        let url = url.map_err(|error| unreadable(error.to_string()))?;
-        if url.len() > URL_MAX_BYTES {
-            return Err(unreadable("this is no URL".to_owned()));
+    async fn enrol_again(&self, node: &str, files: &TlsPaths) -> Result<EnrolResponse, EnrolError> {
+        let mut last = EnrolError::NoUrl;
+        for url in &self.enrolment_urls {
+            let asking = Enrolling {
+                url: url.clone(),
+                authority: KnownAuthority::File(files.ca.clone()),
+                node: node.to_owned(),
+                proof: Proof::KnownKey(true),
+            };
+            match enrol(&asking, files).await {
+                Err(error) if !is_refusal(&error) => last = error,
+                answered => return answered,
+            }
         }
-        let asking = Enrolling {
-            url: url.trim().to_owned(),
-            authority: KnownAuthority::File(files.ca.clone()),
-            node: self.node.clone(),
-            proof: Proof::KnownKey(true),
-        };
-        enrol(&asking, files).await
+        Err(last)
     }
 }
 
-/// Renews the certificate in `files` whenever two thirds of its life are over. Does not end. It closes the connection of
-/// `client` after each renewal, so nothing else may use that client.
-pub async fn keep_renewed(client: &Client, files: &TlsPaths, way_back: &WayBack) {
+/// Renews the certificate of `node` in `files` whenever two thirds of its life are over. Does not end. Each attempt calls `find`,
+/// because the servers may have moved.
+pub async fn keep_renewed<F: Future<Output = Servers>>(
+    node: &str,
+    files: &TlsPaths,
+    find: impl Fn() -> F,
+) {
     let spread = RandomState::new().hash_one(()) % (SPREAD_PERCENT_MAX + 1);
     let spread_percent = i64::try_from(spread).unwrap_or_default();
     loop {
@@ -321,19 +319,18 @@ pub async fn keep_renewed(client: &Client, files: &TlsPaths, way_back: &WayBack)
             sleep(pause.min(LOOK_INTERVAL)).await;
             continue;
         }
-        let has_ended = validity(&files.cert).is_ok_and(|(_, until)| until < unix_seconds(now));
+        let servers = find().await;
+        let now = unix_seconds(SystemTime::now());
+        // A damaged certificate opens no connection either.
+        let has_ended = !validity(&files.cert).is_ok_and(|(_, until)| now <= until);
         let renewed = if has_ended {
-            way_back.take(files).await
+            servers.enrol_again(node, files).await
         } else {
-            renew(client, files).await
+            servers.renew(files).await
         };
         match renewed {
             Ok(answer) => {
                 info!(has_ended, "certificate renewed");
-                client.hang_up();
-                if let Err(error) = way_back.remember(&answer) {
-                    warn!(%error, "this machine must join anew if it is off until its certificate expires");
-                }
                 let now = unix_seconds(SystemTime::now());
                 let is_valid = |(from, until): (i64, i64)| (from..=until).contains(&now);
                 if validity(&files.cert).is_ok_and(is_valid) {

@@ -27,8 +27,9 @@ use tracing::{info, warn};
 use super::authority::key_sha256;
 use super::failures::Failures;
 use super::kubernetes::{Granted, Refusal};
-use super::{CameFrom, Shared, server_urls};
+use super::{CameFrom, Shared};
 use crate::auth::{Caller, Role};
+use crate::mesh::agents::membership::server_urls;
 use crate::mesh::planner::CommitError;
 use crate::mesh::reader::StateReader;
 use crate::metrics::ReasonLabels;
@@ -327,7 +328,7 @@ impl EnrolmentService {
             ca,
             expires_unix_ms: unix_ms(now + life),
             cluster: cluster.clone(),
-            servers: server_urls(shared),
+            servers: server_urls(&shared.store, shared.url.as_deref(), shared.client_port),
             workload: if admitted.namespace.is_empty() {
                 String::new()
             } else {

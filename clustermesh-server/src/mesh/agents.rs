@@ -11,6 +11,7 @@ mod fixture;
 pub mod ledgers;
 pub mod listing;
 mod listing_queue;
+pub mod membership;
 pub mod message;
 mod node_view;
 mod outgoing;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::limits::MAX_GRPC_RECV_BYTES;
+use clustermesh_api::v1::Membership;
 use clustermesh_api::v1::agent_tunnel_server::AgentTunnelServer;
 use clustermesh_api::v1::mesh_server::MeshServer;
 use clustermesh_api::v1::node_session_server::NodeSessionServer;
@@ -20,10 +21,10 @@ use tracing::{info, warn};
 
 use crate::config::Config;
 use crate::enrolment;
-use crate::mesh::agents::balance;
 use crate::mesh::agents::ledgers::Ledgers;
 use crate::mesh::agents::session::NodeSessionService;
 use crate::mesh::agents::stream::AgentStreamService;
+use crate::mesh::agents::{balance, membership};
 use crate::mesh::api::MeshService;
 use crate::mesh::controllers::{
     allocations, drills, egress, machines, own_records, services, sessions,
@@ -47,6 +48,7 @@ struct ClusterParts {
     planner: Planner,
     ledgers: Arc<Ledgers>,
     gossip: Gossip,
+    membership: watch::Receiver<Membership>,
     /// The configuration with the present peers. `settings` says nothing about peers.
     current: watch::Receiver<Arc<Config>>,
     peers_see_all_flows: bool,
@@ -100,6 +102,7 @@ pub(super) async fn start(
         ),
         planner,
         gossip,
+        membership: membership::publish(config, store, tasks),
         current,
         peers_see_all_flows: config.peers_see_all_flows,
         agent_port: config
@@ -298,6 +301,7 @@ fn add_services(
         Arc::clone(&parts.settings),
         parts.planner.clone(),
         parts.gossip.sessions.clone(),
+        parts.membership.clone(),
         metrics.sessions.clone(),
         drain.clone(),
     );

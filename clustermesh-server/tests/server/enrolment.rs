@@ -1,6 +1,7 @@
 //! Checks that machines get certificates with tokens, and no other access.
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -8,12 +9,13 @@ use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_api::v1::session_request::Message as Asked;
 use clustermesh_api::v1::session_response::Message as Answer;
 use clustermesh_api::v1::{CreateTokenRequest, CreateTokenResponse, Heartbeat, Hello, machine};
-use clustermesh_client::enrolment::{EnrolError, Enrolling, WayBack, enrol, keep_renewed, renew};
-use clustermesh_client::{Client, JoinToken};
+use clustermesh_client::enrolment::{EnrolError, Enrolling, Servers, enrol, keep_renewed, renew};
+use clustermesh_client::{Client, ClientConfig, JoinToken, probe_servers};
 use clustermesh_process::tls::strangers::stranger_config;
-use clustermesh_process::{KnownAuthority, TlsPaths};
+use clustermesh_process::{KnownAuthority, ServerTls, TlsPaths};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
 use tonic::Code;
 
 use crate::support::{Cluster, Pki, shake_hands, soon};
@@ -61,11 +63,24 @@ pub fn files(folder: &tempfile::TempDir, node: &str) -> TlsPaths {
     }
 }
 
-fn way_back(folder: &tempfile::TempDir, node: &str) -> WayBack {
-    WayBack {
-        node: node.to_owned(),
-        url_file: folder.path().join(format!("{node}.url")),
+fn client_config(cluster: &Cluster, files: &TlsPaths) -> ClientConfig {
+    ClientConfig {
+        endpoints: vec![format!("https://{}", cluster.address())],
+        tls: Some(files.clone()),
+        server_name: None,
     }
+}
+
+fn spawn_renewals(
+    cluster: &Cluster,
+    files: TlsPaths,
+    enrolment_urls: Vec<String>,
+) -> JoinHandle<()> {
+    let servers = Servers {
+        client: client_config(cluster, &files),
+        enrolment_urls,
+    };
+    tokio::spawn(async move { keep_renewed("db-1", &files, || ready(servers.clone())).await })
 }
 
 pub fn code(error: &EnrolError) -> Option<Code> {
@@ -258,9 +273,7 @@ async fn a_machine_outlives_its_first_certificate() {
     let made = token(&cluster.operator(&pki), 1).await;
     let db = files(&folder, "db-1");
     let first = enrol(&asking(&made, "db-1"), &db).await.unwrap();
-    let (client, renewed) = (cluster.client(db.clone()), db.clone());
-    let way_back = way_back(&folder, "db-1");
-    let renewals = tokio::spawn(async move { keep_renewed(&client, &renewed, &way_back).await });
+    let renewals = spawn_renewals(&cluster, db.clone(), Vec::new());
     let ends = Duration::from_millis(u64::try_from(first.expires_unix_ms).unwrap());
     let ends = SystemTime::UNIX_EPOCH + ends + Duration::from_secs(1);
     tokio::time::sleep(ends.duration_since(SystemTime::now()).unwrap()).await;
@@ -282,10 +295,8 @@ async fn a_machine_that_was_off_comes_back_by_its_key_and_a_revoked_one_does_not
     let operator = cluster.operator(&pki);
     let made = token(&operator, 2).await;
     let (db, gone) = (files(&folder, "db-1"), files(&folder, "db-2"));
-    let way_back = way_back(&folder, "db-1");
     let first = enrol(&asking(&made, "db-1"), &db).await.unwrap();
     assert_eq!(first.url, made.url);
-    way_back.remember(&first).unwrap();
     enrol(&asking(&made, "db-2"), &gone).await.unwrap();
     operator.revoke_machine("db-2".to_owned()).await.unwrap();
     let lasts = first.expires_unix_ms - first.now_unix_ms + 1_000;
@@ -302,8 +313,7 @@ async fn a_machine_that_was_off_comes_back_by_its_key_and_a_revoked_one_does_not
         assert_eq!(code(&error), Some(Code::PermissionDenied), "{error}");
     }
 
-    let (client, renewed) = (cluster.client(db.clone()), db.clone());
-    let renewals = tokio::spawn(async move { keep_renewed(&client, &renewed, &way_back).await });
+    let renewals = spawn_renewals(&cluster, db.clone(), vec![first.url]);
     let client = cluster.client(db);
     let is_back = async {
         while client.agent_watch(0, 0).await.is_err() {
@@ -312,6 +322,32 @@ async fn a_machine_that_was_off_comes_back_by_its_key_and_a_revoked_one_does_not
     };
     soon("the machine's return", is_back).await;
     renewals.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_probe_accepts_only_a_server_of_the_own_cluster() {
+    let (pki, foreign) = (Pki::new(), Pki::new());
+    let own = cluster(&pki, 1).await;
+    let config = client_config(&own, &pki.issue("node", &own.name, "n1"));
+    for (index, (ca, role, cluster, is_accepted)) in [
+        (&pki, "server", own.name.as_str(), true),
+        (&pki, "node", &own.name, false),
+        (&pki, "server", "other", false),
+        (&foreign, "server", &own.name, false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let tls = ServerTls::load(ca.issue(role, cluster, &format!("host-{index}"))).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let urls = [
+            format!("https://{}", listener.local_addr().unwrap()),
+            "malformed".to_owned(),
+        ];
+        let serve = async { tls.accept(listener.accept().await.unwrap().0).await };
+        let (found, _) = tokio::join!(probe_servers(&config, &own.name, &urls), serve);
+        assert_eq!(found.unwrap(), urls[..usize::from(is_accepted)], "{index}");
+    }
 }
 
 /// Copies a data folder whose server has stopped.

@@ -25,6 +25,7 @@ pub mod kernel;
 pub mod labels;
 pub mod lb;
 pub mod masquerade;
+pub mod membership;
 pub mod model;
 pub mod nat64;
 pub mod policy;

@@ -14,6 +14,7 @@ use crate::base::config::Config;
 use crate::base::state::StateFiles;
 use crate::contract::lifecycle::Setup;
 use crate::contract::node::Node;
+use crate::control::servers;
 use crate::control::workloads::Workloads;
 use crate::egress::EgressFeature;
 use crate::encryption::EncryptionFeature;
@@ -96,6 +97,7 @@ impl Handles {
         node.signals.reduced.send_replace(cause);
         let prober = Arc::new(Prober::new(node.config.probe_interval_ms));
         let client = Client::new(&node.config.client())?;
+        servers::restore(&node, &client);
         let mut setup = Setup {
             node: &node,
             endpoints: &endpoints,

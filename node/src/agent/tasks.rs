@@ -6,6 +6,7 @@ use clustermesh_api::v1::agent_server::AgentServer;
 use clustermesh_api::v1::cni_server::CniServer;
 use clustermesh_process::{Drain, Listener};
 use tokio::net::UnixListener;
+use tokio::sync::watch;
 use tonic::service::Routes;
 
 use super::handles::Handles;
@@ -13,7 +14,7 @@ use super::local_api::AgentService;
 use crate::base::root_socket::serve_grpc;
 use crate::contract::inputs::Topic;
 use crate::control::cni::CniService;
-use crate::control::{chaining, servers, session, stale_addresses};
+use crate::control::{chaining, reload, servers, session, stale_addresses};
 use crate::endpoints::readiness;
 
 /// Starts the tasks. They end with the drain.
@@ -71,10 +72,10 @@ pub(super) fn start(
         let checks = readiness::run_own_check(prober(), check, drain.clone());
         drain.spawn("machine-check", checks);
     }
-    let (followed, client) = (node.clone(), handles.client.clone());
-    drain.spawn("server-endpoints", async move {
-        servers::follow(&followed.config, &client, Some(&*followed.signals)).await
-    });
+    let (edited, seeds) = watch::channel(node.config.server.endpoints.clone());
+    drain.spawn("configuration", reload::follow(node.clone(), edited));
+    let follower = servers::Follower::new(node.clone(), handles.client.clone());
+    spawn_until_drain(drain, "server-endpoints", follower.run(seeds));
     let (endpoints, client) = (Arc::clone(&handles.endpoints), handles.client.clone());
     let sessions = session::Sessions::new(node.clone(), endpoints, prober(), client);
     drain.spawn("session", session::run(sessions, drain.clone()));

@@ -52,6 +52,8 @@ metrics! {
         observations_delayed: Counter,
         /// Reconnects to the server, by stream
         reconnects: Counters,
+        /// Searches for a server while the agent has no session, by `result`: `found` or `none`
+        server_searches: Counters,
         /// CNI calls, by command and error code (0 = success)
         cni_calls: Counters,
     }

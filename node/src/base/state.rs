@@ -36,8 +36,11 @@ const LEDGER_FILE: &str = "ledger.pb";
 const DAMAGED_FILE: &str = "damaged";
 /// The networks of this node in which peers have answered, and the hosts there with addresses of peers' nodes.
 pub const SHARED_NETWORKS_FILE: &str = "shared-networks.json";
+/// The servers' addresses, as this member has learnt them.
+pub const MEMBERSHIP_FILE: &str = "membership.json";
 /// The files that belong to no feature.
-pub const FILES: [&str; 7] = [
+pub const FILES: [&str; 8] = [
+    MEMBERSHIP_FILE,
     DAMAGED_FILE,
     LEDGER_FILE,
     NODE_FILE,

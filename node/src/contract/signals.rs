@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use clustermesh_api::v1::Membership;
 use clustermesh_node_core::endpoints::ipam::Attachment;
 use clustermesh_node_core::health::reachability::NodeName;
 use clustermesh_node_core::policy::Interest;
@@ -39,7 +40,9 @@ pub struct Signals {
     pub is_taking_over: watch::Sender<bool>,
     /// The labels of the configuration file, once they differ from those at the start.
     pub labels: watch::Sender<Option<BTreeMap<String, String>>>,
-    /// The same for `server.endpoints`.
+    /// The server's last record for members; empty before the first one. The session writes it.
+    pub membership: watch::Sender<Membership>,
+    /// The servers' URLs that the agent uses; `None`: those of the configuration.
     pub server_endpoints: watch::Sender<Option<Vec<String>>>,
     /// The peers for which the servers relay. The record stream writes them.
     pub relayed_peers: watch::Sender<Option<Vec<String>>>,
@@ -73,6 +76,7 @@ impl Signals {
             reduced: watch::Sender::new(None),
             is_taking_over: watch::Sender::new(false),
             labels: watch::Sender::new(None),
+            membership: watch::Sender::default(),
             server_endpoints: watch::Sender::new(None),
             relayed_peers: watch::Sender::new(None),
             narrow_paths: watch::Sender::default(),

@@ -1,111 +1,216 @@
-//! Follows the addresses of the cluster's servers and the node's labels in the configuration file. Servers may move or
-//! get replicas, and Kubernetes labels running nodes.
+//! Follows the cluster's servers when they move. [`Learnt`] decides; this module probes, stores and applies.
 
+mod search;
+
+use std::io;
 use std::time::Duration;
 
+use clustermesh_api::v1::Membership;
+use clustermesh_client::enrolment::Servers;
 use clustermesh_client::{Client, ClientConfig};
-use clustermesh_process::LastFault;
+use clustermesh_node_core::membership::Learnt;
+use clustermesh_process::Backoff;
+use clustermesh_process::files::{PRIVATE, install};
+use tokio::sync::watch;
+use tokio::time::sleep;
 use tracing::{info, warn};
 
+use super::{reconnect_pause, reload};
 use crate::base::config::Config;
-use crate::base::ticks;
-use crate::contract::signals::Signals;
+use crate::base::metrics::label;
+use crate::base::state::{self, MEMBERSHIP_FILE};
+use crate::contract::node::Node;
+use search::{Search, probe};
 
-/// Interval at which the configuration is read.
-const READ_EVERY: Duration = Duration::from_secs(2);
+/// Pauses before each round of a search. A server that only restarts is back before the first one.
+const SEARCH_PAUSES: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(8));
+/// VMs that joined with 0.2.0 or earlier have their enrolment URL in this state file.
+const RELEASED_URL_FILE: &str = "enrolment.url";
 
-/// Makes the client use the endpoints that the configuration file names at present, and tells `signals` of them and its labels.
-/// Never returns.
-pub async fn follow(config: &Config, client: &Client, signals: Option<&Signals>) {
-    let mut labels = config.labels.clone();
-    let mut known = config.client();
-    let mut last = LastFault::default();
-    let (mut reads, mut parsed) = (ticks::every(READ_EVERY), None);
-    loop {
-        reads.tick().await;
-        // Parsing it would be much of an idle agent's work.
-        let text = std::fs::read(&config.file).ok();
-        if text.is_some() && text == parsed && last.current().is_none() {
-            continue;
+/// Reads the stored state. A damaged file counts as a missing one, which leaves the seeds.
+fn load(config: &Config, seeds: &[String]) -> Learnt {
+    let stored = state::read::<Learnt>(&config.state_dir.join(MEMBERSHIP_FILE));
+    let mut learnt = stored.ok().flatten().unwrap_or_else(|| {
+        let url = std::fs::read_to_string(config.state_dir.join(RELEASED_URL_FILE));
+        let record = Membership {
+            enrolment_url: url.unwrap_or_default().trim().to_owned(),
+            ..Membership::default()
+        };
+        new_member(config, &record)
+    });
+    learnt.seed(&config.cluster, seeds);
+    learnt
+}
+
+fn new_member(config: &Config, record: &Membership) -> Learnt {
+    let mut learnt = Learnt::default();
+    learnt.seed(&config.cluster, &config.server.endpoints);
+    learnt.learn(record);
+    learnt
+}
+
+/// Replaces the stored state with the record that a VM gets when it joins.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn store_joined(config: &Config, record: &Membership) -> io::Result<()> {
+    let bytes = serde_json::to_vec(&new_member(config, record))?;
+    install(&config.state_dir.join(MEMBERSHIP_FILE), &bytes, PRIVATE)
+}
+
+/// Searches the servers once, for a caller that cannot rely on a running agent. If none answers, it returns the last known ones.
+pub async fn find(config: &Config) -> Servers {
+    let edited = reload::read_again(config).ok().and_then(|(_, seeds)| seeds);
+    let mut learnt = load(config, edited.as_ref().unwrap_or(&config.server.endpoints));
+    let answering = Search::default().round(config, &learnt).await;
+    learnt.choose(&answering);
+    Servers {
+        client: ClientConfig {
+            endpoints: learnt.endpoints().to_vec(),
+            ..config.client()
+        },
+        enrolment_urls: learnt.enrolment_urls(&answering),
+    }
+}
+
+/// Applies the last run's choice. The agent calls it before anything connects.
+pub(crate) fn restore(node: &Node, client: &Client) {
+    let learnt = load(&node.config, &node.config.server.endpoints);
+    use_endpoints(node, client, learnt.endpoints());
+}
+
+/// Chooses the endpoints of the agent's client and of the forwarder.
+pub(crate) struct Follower {
+    node: Node,
+    client: Client,
+    learnt: Learnt,
+    /// The state that was last stored and used.
+    applied: Learnt,
+}
+
+impl Follower {
+    pub(crate) fn new(node: Node, client: Client) -> Self {
+        let learnt = load(&node.config, &node.config.server.endpoints);
+        Self {
+            node,
+            client,
+            applied: learnt.clone(),
+            learnt,
         }
-        parsed = text;
-        let before = known.endpoints.clone();
-        let read = tokio::task::block_in_place(|| read_again(config, client, &mut known));
-        if let Some(signals) = signals.filter(|_| known.endpoints != before) {
-            signals
-                .server_endpoints
-                .send_replace(Some(known.endpoints.clone()));
-        }
-        match read {
-            Ok(new) => {
-                last.clear();
-                if let Some(signals) = signals
-                    && new.cluster == config.cluster
-                    && new.labels != labels
-                {
-                    labels = new.labels;
-                    signals.labels.send_replace(Some(labels.clone()));
-                    signals.hello_changes.send_replace(());
+    }
+
+    /// Never returns. `seeds` has the endpoints of the configuration file.
+    pub(crate) async fn run(mut self, mut seeds: watch::Receiver<Vec<String>>) {
+        let mut records = self.node.signals.membership.subscribe();
+        let mut connected = self.node.signals.connected.subscribe();
+        // The session may have been faster than this task.
+        records.mark_changed();
+        let mut has_new_record = false;
+        loop {
+            let is_connected = *connected.borrow_and_update();
+            // Each event cancels running probes, whose result would be outdated.
+            tokio::select! {
+                Ok(()) = seeds.changed() => {
+                    self.learnt.seed(&self.node.config.cluster, &seeds.borrow_and_update());
                 }
+                Ok(()) = records.changed() => {
+                    self.learnt.learn(&records.borrow_and_update());
+                    has_new_record = true;
+                }
+                // Each failed attempt of the session writes the same value again.
+                true = async { connected.wait_for(|now| *now != is_connected).await.is_ok() } => {}
+                answering = self.answering_beside_session(), if is_connected && has_new_record => {
+                    self.learnt.choose(&answering);
+                    has_new_record = false;
+                }
+                moved = self.search(), if !is_connected => self.learnt = moved,
             }
-            Err(error) if last.raise(&error) => warn!(
-                fault = last.current(),
-                "cannot reload server.endpoints and labels from the configuration; keeping the previous ones"
-            ),
-            Err(_) => {}
+            self.apply();
+        }
+    }
+
+    async fn answering_beside_session(&self) -> Vec<String> {
+        let current = self.client.endpoint();
+        let mut answering = Vec::new();
+        if !self.learnt.is_decided_by(&current) {
+            let mut others = self.learnt.candidates();
+            others.retain(|url| *url != current);
+            answering = probe(&self.node.config, &others).await;
+        }
+        answering.push(current);
+        answering
+    }
+
+    /// Returns the next state once the servers are found at other endpoints.
+    async fn search(&self) -> Learnt {
+        let node = &self.node;
+        let addresses = node.reconciler.read(|now| now.server_hosts());
+        let mut search = Search::among(addresses.unwrap_or_default());
+        let mut pauses = SEARCH_PAUSES;
+        loop {
+            sleep(reconnect_pause(node, &mut pauses)).await;
+            let answering = search.round(&node.config, &self.learnt).await;
+            let result = if answering.is_empty() {
+                "none"
+            } else {
+                "found"
+            };
+            let searches = &node.metrics.server_searches;
+            searches.get_or_create(&label("result", result)).inc();
+            let mut next = self.learnt.clone();
+            next.choose(&answering);
+            if next != self.learnt {
+                return next;
+            }
+        }
+    }
+
+    fn apply(&mut self) {
+        if self.learnt.endpoints() != self.applied.endpoints() {
+            use_endpoints(&self.node, &self.client, self.learnt.endpoints());
+        }
+        if self.learnt != self.applied {
+            self.applied = self.learnt.clone();
+            self.node
+                .files
+                .write_behind(MEMBERSHIP_FILE, self.learnt.clone());
         }
     }
 }
 
-fn read_again(
-    config: &Config,
-    client: &Client,
-    known: &mut ClientConfig,
-) -> anyhow::Result<Config> {
-    let new = config.reload()?;
-    let wanted = new.client();
-    // A change of cluster or certificates needs a restart. The new endpoints belong to that change, so they are not
-    // used before.
-    let is_same = new.cluster == config.cluster
-        && wanted.tls == known.tls
-        && wanted.server_name == known.server_name;
-    if is_same && wanted.endpoints != known.endpoints {
-        client.set_endpoints(wanted.endpoints.clone())?;
-        info!(endpoints = ?wanted.endpoints, "server.endpoints has changed; using the new servers");
-        *known = wanted;
+fn use_endpoints(node: &Node, client: &Client, endpoints: &[String]) {
+    match client.set_endpoints(endpoints.to_vec()) {
+        Ok(()) => {
+            info!(?endpoints, "using these servers");
+            node.signals
+                .server_endpoints
+                .send_replace(Some(endpoints.to_vec()));
+        }
+        Err(error) => {
+            warn!(%error, "cannot use the servers' new addresses; keeping the previous ones")
+        }
     }
-    Ok(new)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn changed_endpoints_are_used_and_those_of_another_cluster_are_not() {
+    #[test]
+    fn a_vm_of_a_release_knows_the_name_by_which_it_joined() {
         let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("node.toml");
-        let write = |cluster: &str, endpoint: &str| {
-            let text = format!(
-                "node = \"n1\"\ncluster = \"{cluster}\"\n[server]\nendpoints = [\"{endpoint}\"]\n"
-            );
-            std::fs::write(&path, text).unwrap();
-        };
-        write("a", "http://127.0.0.1:1");
-        let config = Config::load(&path, &[]).unwrap();
-        let client = Client::new(&config.client()).unwrap();
-        let mut known = config.client();
-        let mut read_again = || read_again(&config, &client, &mut known);
-        write("a", "http://127.0.0.1:2");
-        read_again().unwrap();
-        assert_eq!(client.endpoint(), "http://127.0.0.1:2");
-        write("b", "http://127.0.0.1:3");
-        read_again().unwrap();
-        // This would be clear text to another machine.
-        write("a", "http://192.0.2.1:4");
-        assert!(read_again().is_err());
-        std::fs::remove_file(&path).unwrap();
-        assert!(read_again().is_err());
-        assert_eq!(client.endpoint(), "http://127.0.0.1:2");
+        let write = |name, text: &str| std::fs::write(folder.path().join(name), text).unwrap();
+        let (seed, state) = ("https://192.0.2.1:12379", folder.path().display());
+        let text = format!(
+            "node = 'v'\ncluster = 'a'\nstate_dir = '{state}'\nserver.endpoints = ['{seed}']"
+        );
+        write("vm.toml", &text);
+        write(RELEASED_URL_FILE, "https://mesh.example.net:12381\n");
+        let config = Config::load(&folder.path().join("vm.toml"), &[]).unwrap();
+        let candidates = || load(&config, &config.server.endpoints).candidates();
+        let expected = [seed, "https://mesh.example.net:12379"];
+        assert_eq!(candidates(), expected);
+        write(MEMBERSHIP_FILE, "{damaged");
+        assert_eq!(candidates(), expected);
     }
 }

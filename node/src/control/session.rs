@@ -167,6 +167,7 @@ async fn serve(sessions: &Sessions) -> anyhow::Result<()> {
         reduced,
         chained: node.config.chaining.enabled,
         cloud_addresses: node.config.cloud_addresses,
+        follows_membership: true,
         ..of_features.clone()
     };
     let mut session = sessions.client.node_session(hello).await?;
@@ -306,6 +307,10 @@ async fn talk(
                     if let Some(at) = sent.answered(beat.number) {
                         node.signals.answered.send_replace(Some(at));
                     }
+                    continue;
+                }
+                if let Some(Response::Membership(record)) = response.message {
+                    node.signals.membership.send_replace(record);
                     continue;
                 }
                 let refusals = claims.refusals();

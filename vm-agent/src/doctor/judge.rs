@@ -317,7 +317,8 @@ fn server(status: &AgentStatusResponse) -> Check {
     } else if clock::is_about_time(problem) {
         format!("if this machine's clock is wrong, {}", clock::REMEDY)
     } else {
-        "let this machine reach the TCP ports in `server.endpoints` of vm.toml; traffic goes on meanwhile".to_owned()
+        "let this machine reach the servers' TCP ports. If they have moved to hosts that it does not know, put one into \
+         `server.endpoints` of vm.toml. Until then it learns no new backends".to_owned()
     };
     let found = if problem.is_empty() {
         "no session yet"

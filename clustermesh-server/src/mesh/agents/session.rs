@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use clustermesh_api::limits::SESSION_QUEUE_MESSAGES;
 use clustermesh_api::v1::node_session_server::NodeSession;
-use clustermesh_api::v1::{SessionRequest, SessionResponse};
+use clustermesh_api::v1::{Membership, SessionRequest, SessionResponse};
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_process::Drain;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -33,6 +33,7 @@ struct Shared {
     settings: Arc<ClusterSettings>,
     planner: Planner,
     registry: Registry,
+    membership: watch::Receiver<Membership>,
     metrics: SessionMetrics,
     drain: Drain,
     /// Nodes whose sessions have ended, until they are back or lost: one wait for each, which ends when its sender
@@ -59,6 +60,7 @@ impl NodeSessionService {
         settings: Arc<ClusterSettings>,
         planner: Planner,
         registry: Registry,
+        membership: watch::Receiver<Membership>,
         metrics: SessionMetrics,
         drain: Drain,
     ) -> Self {
@@ -68,6 +70,7 @@ impl NodeSessionService {
                 settings,
                 planner,
                 registry,
+                membership,
                 metrics,
                 drain,
                 losing: Mutex::default(),

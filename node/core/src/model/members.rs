@@ -16,6 +16,16 @@ impl Model {
         self.nodes.of(OWN).count()
     }
 
+    /// The addresses of this cluster's nodes, to which a server may move. VMs run none.
+    #[must_use]
+    pub fn server_hosts(&self) -> Vec<IpAddr> {
+        let records = self.nodes.of(OWN).map(|(_, node)| &node.record);
+        records
+            .filter(|record| record.machine_key.is_none())
+            .flat_map(|record| record.underlay.iter().copied())
+            .collect()
+    }
+
     /// Whether the holder of a certificate for `node` is a node of this cluster. `machine_key` is the key of a machine's
     /// certificate. That stays valid after a revocation, when another machine or a node may have the name.
     #[must_use]

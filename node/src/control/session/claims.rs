@@ -167,7 +167,8 @@ impl Claims {
                     self.logged.insert(object, refused.message);
                 }
             }
-            Some(Response::Welcome(_) | Response::Heartbeat(_)) | None => {}
+            Some(Response::Welcome(_) | Response::Heartbeat(_) | Response::Membership(_))
+            | None => {}
         }
     }
 

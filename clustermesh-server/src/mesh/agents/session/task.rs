@@ -62,6 +62,7 @@ pub(super) struct SessionTask {
 struct Open {
     ttl: Duration,
     session: OpenSession,
+    follows_membership: bool,
     /// The node's record as its claims are judged by it.
     memo: Arc<Mutex<NodeMemo>>,
 }
@@ -170,6 +171,7 @@ impl SessionTask {
         let mut open = Open {
             ttl,
             session,
+            follows_membership: hello.follows_membership,
             memo: Arc::default(),
         };
         let (end, last_message) = self.converse(&mut open, requests).await;
@@ -337,6 +339,8 @@ impl SessionTask {
     ) -> (End, Instant) {
         let mut pending: FuturesOrdered<Pending> = FuturesOrdered::new();
         let mut last = Instant::now();
+        let mut membership = self.shared.membership.clone();
+        membership.mark_changed();
         let end = loop {
             let deadline = last + open.ttl;
             tokio::select! {
@@ -348,14 +352,18 @@ impl SessionTask {
                     _ => End::Replaced,
                 },
                 () = self.shared.drain.draining() => break End::Stopping,
+                // It goes ahead of claims, which a removed replica never answers.
+                Ok(()) = membership.changed(), if open.follows_membership => {
+                    let record = Answer::Membership(membership.borrow_and_update().clone());
+                    if let Err(end) = self.send(record, open.ttl).await {
+                        break end;
+                    }
+                }
                 Some(outcome) = pending.next() => match outcome {
                     Ok(answers) => {
-                        // An agent that reads nothing for its whole time to live is as good as silent.
                         for message in answers {
-                            match timeout(open.ttl, self.responses.send(Ok(answer(message)))).await {
-                                Ok(Ok(())) => {}
-                                Ok(Err(_)) => return (End::Disconnected, last),
-                                Err(_) => return (End::Silent, last),
+                            if let Err(end) = self.send(message, open.ttl).await {
+                                return (end, last);
                             }
                         }
                     }
@@ -377,6 +385,13 @@ impl SessionTask {
             }
         };
         (end, last)
+    }
+
+    /// An agent that reads nothing for its whole time to live is as good as silent.
+    async fn send(&self, message: Answer, ttl: Duration) -> Result<(), End> {
+        let sent = timeout(ttl, self.responses.send(Ok(answer(message)))).await;
+        sent.map_err(|_| End::Silent)?
+            .map_err(|_| End::Disconnected)
     }
 
     /// Queues a claim; its answers come in the order of the claims.

@@ -1,0 +1,60 @@
+//! The record that members need to stay in the cluster. Their sessions carry it.
+
+use std::time::Duration;
+
+use clustermesh_api::v1::Membership;
+use clustermesh_process::TaskGroup;
+use tokio::sync::watch;
+
+use crate::config::Config;
+use crate::store::Store;
+
+/// Shorter than the time for which a removed replica still runs, so that its agents hear of its successor.
+const READ_EVERY: Duration = Duration::from_millis(250);
+
+/// Starts the task that keeps the record current.
+pub fn publish(
+    config: &Config,
+    store: &Store,
+    tasks: &mut TaskGroup,
+) -> watch::Receiver<Membership> {
+    let enrolment = config.enrolment.as_ref().zip(config.listen_enrolment);
+    let url = enrolment.and_then(|(section, listen)| section.own_url(listen));
+    let (store, client_port) = (store.clone(), config.listen_client.port());
+    let read = move || Membership {
+        servers: server_urls(&store, url.as_deref(), client_port),
+        enrolment_url: url.clone().unwrap_or_default(),
+    };
+    let (published, receiver) = watch::channel(read());
+    tasks.spawn("membership", keep_current(published, read));
+    receiver
+}
+
+async fn keep_current(published: watch::Sender<Membership>, read: impl Fn() -> Membership) {
+    loop {
+        tokio::time::sleep(READ_EVERY).await;
+        let current = read();
+        published.send_if_modified(|held| std::mem::replace(held, current) != *held);
+    }
+}
+
+/// Returns the URLs by which agents reach the servers: those that the replicas announce, else the enrolment URL's host at
+/// the client port.
+#[must_use]
+pub fn server_urls(store: &Store, enrolment_url: Option<&str>, client_port: u16) -> Vec<String> {
+    let announced: Vec<String> = store
+        .members()
+        .into_iter()
+        .filter(|member| !member.is_learner)
+        .flat_map(|member| member.client_ur_ls)
+        .filter(|url| url.starts_with("https://"))
+        .collect();
+    if !announced.is_empty() {
+        return announced;
+    }
+    let url = enrolment_url.and_then(|url| url.parse::<http::Uri>().ok());
+    let host = url.as_ref().and_then(http::Uri::host);
+    host.map(|host| format!("https://{host}:{client_port}"))
+        .into_iter()
+        .collect()
+}

@@ -1,0 +1,130 @@
+//! The server moves to a node, as after a drain on Kubernetes. No DNS name follows it, and nobody edits a member's file.
+
+use std::net::SocketAddr;
+use std::time::SystemTime;
+
+use clustermesh_client::enrolment::validity;
+use clustermesh_integration::lab::cluster::Cluster;
+use clustermesh_integration::lab::host::ip_batch;
+use clustermesh_integration::lab::machine::{Machine, START};
+use clustermesh_integration::lab::process::Process;
+use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::scenario::{NAMESPACE, until, until_both_reach, workload};
+use clustermesh_process::clock::unix_seconds;
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+const STATE: &str = "/var/lib/clustermesh/vm";
+const STOP: &str = "pid=$(cat /run/clustermesh-vm.pid); kill $pid; while [ -e /proc/$pid/exe ]; do sleep 0.05; done";
+
+async fn status(machine: &Machine) -> anyhow::Result<Value> {
+    let text = machine.paste("clustermesh-vm status -o json").await?;
+    Ok(serde_json::from_str(&text)?)
+}
+
+/// Starts the stopped server with its data on the first node.
+async fn start_on_node(cluster: &Cluster) -> anyhow::Result<Process> {
+    let (replica, node) = (cluster.replica(0), cluster.node(0));
+    let (address, _) = node.underlay_addresses();
+    let authority = cluster.authority()?.display().to_string();
+    let names = ["--force", "--san", &address];
+    cluster
+        .issue(&authority, "server", replica.certificate(), &names)
+        .await?;
+    replica.edit_config(|config| config.replace(replica.address(), &address))?;
+    let mut command = node.command(&cluster.binaries().join("clustermesh-server"));
+    command.arg("--config").arg(replica.config_path());
+    Process::start_ready(
+        "moved server",
+        &mut command,
+        &node.folder().join("server.log"),
+    )
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_and_vms_find_a_server_that_has_moved_to_another_node() {
+    let config = LabConfig {
+        clusters: vec!["a".to_owned()],
+        nodes_per_cluster: 4,
+        agents_per_cluster: 1,
+        ..LabConfig::two_by_two().unwrap()
+    };
+    let mut lab = Lab::running(config).await.unwrap();
+    let a = lab.cluster_mut(0);
+    a.open_enrolment().await.unwrap();
+    a.apply(&workload("web-0", "web")).await.unwrap();
+    let join = async |a: &Cluster, place, name| {
+        let token = [
+            "vm", "token", "create", "-n", NAMESPACE, "--labels", "app=db",
+        ];
+        let line = a.run_cli(&token).await.unwrap();
+        let machine = Machine::boot(a.node(place), name).await.unwrap();
+        machine.paste(line.trim()).await.unwrap();
+        machine
+    };
+    let (running, leaving) = tokio::join!(join(a, 1, "db-1"), join(a, 2, "db-2"));
+    leaving.paste(STOP).await.unwrap();
+    let written = running.paste("cat /etc/clustermesh/vm.toml").await.unwrap();
+
+    // The third VM has the files of release 0.2.0, and is off until its certificate has expired.
+    let short_life = "certificate_life_seconds = 15\n";
+    a.edit_server_config(|config| config + short_life).unwrap();
+    a.stop_server(Signal::SIGTERM).await.unwrap();
+    a.restart_server().await.unwrap();
+    let sleeping = join(a, 3, "db-3").await;
+    let listed = a.machines().await.unwrap();
+    let old = a.replica(0).address();
+    let as_released =
+        format!("{STOP}; cd {STATE}; rm membership.json; echo https://{old}:2381 > enrolment.url");
+    sleeping.paste(&as_released).await.unwrap();
+
+    a.stop_server(Signal::SIGTERM).await.unwrap();
+    ip_batch(Some(a.server_netns()), "link set eth0 down\n")
+        .await
+        .unwrap();
+    a.edit_server_config(|config| config.replace(short_life, ""))
+        .unwrap();
+    let _server = start_on_node(a).await.unwrap();
+
+    let said = leaving.paste("clustermesh-vm leave 2>&1").await.unwrap();
+    assert_eq!(said.trim(), "db-2 has left cluster a");
+    let certificate = sleeping.root().join(&STATE[1..]).join("tls/node.crt");
+    let (_, expiry) = validity(&certificate).unwrap();
+    until("the certificate has expired", || async {
+        Ok((unix_seconds(SystemTime::now()) > expiry).then_some(()))
+    })
+    .await
+    .unwrap();
+    sleeping.paste(START).await.unwrap();
+
+    until("the node has found the server", || async {
+        Ok((a.node(0).agent_status().await?["server_connected"] == true).then_some(()))
+    })
+    .await
+    .unwrap();
+    let web = a.node(0).add_pod(NAMESPACE, "web-0").await.unwrap();
+    let serve = ["serve", "--name", "web-0", "--tcp", "80"];
+    let _web_serves = web.start("serve", &serve).await.unwrap();
+    let announced = format!("https://{}:2381", a.node(0).underlay_addresses().0);
+    for (machine, row) in [(&running, &listed[0]), (&sleeping, &listed[2])] {
+        let found = until(
+            "the VM has a session, and has stored its record",
+            || async {
+                machine
+                    .paste(&format!("grep -F {announced} {STATE}/membership.json"))
+                    .await?;
+                Ok((status(machine).await?["server_connected"] == true).then_some(()))
+            },
+        );
+        assert!(found.await.is_ok(), "{}", machine.agent_log());
+        let _serves = machine.serve(5432).unwrap();
+        let address = row["addresses"][0].as_str().unwrap().parse().unwrap();
+        until_both_reach(&web, 80, machine, SocketAddr::new(address, 5432))
+            .await
+            .unwrap();
+    }
+    let file = running.paste("cat /etc/clustermesh/vm.toml").await.unwrap();
+    assert_eq!(file, written);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+}
