@@ -21,7 +21,9 @@ mod generated;
 
 pub mod address;
 pub mod bgp;
+pub mod connector;
 pub mod defaults;
+pub mod encryption;
 pub mod hubble_json;
 pub mod identity_split;
 pub mod keys;

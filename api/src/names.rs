@@ -113,3 +113,12 @@ pub fn check_dns_subdomain(name: &str) -> Result<(), NameError> {
         Err(NameError::DnsSubdomain(name.to_owned()))
     }
 }
+
+/// A hash of names that is the same in every process and release (FNV-1a).
+pub fn hash<'a>(names: impl IntoIterator<Item = &'a str>) -> u32 {
+    let names = names.into_iter();
+    let bytes = names.flat_map(|name| name.bytes().chain([0]));
+    bytes.fold(0x811c_9dc5, |hash, byte| {
+        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+    })
+}

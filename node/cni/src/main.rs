@@ -5,7 +5,7 @@ mod plugin;
 use std::io::{Read as _, Write as _};
 use std::process::ExitCode;
 
-use clustermesh_node_core::endpoints::cni::{CONFIG_BYTES_MAX, CniError, code};
+use clustermesh_cni_core::cni::{CONFIG_BYTES_MAX, CniError, code};
 use clustermesh_process::release;
 
 fn main() -> ExitCode {

@@ -10,14 +10,14 @@ use clustermesh_api::v1::{
     CniGcRequest, CniRequest, CniStatusRequest,
 };
 use clustermesh_client::local::connect;
-use clustermesh_netlink as netlink;
-use clustermesh_node_core::endpoints::cni::{
+use clustermesh_cni_core::cni::{
     AddResult, Call, CniError, Command, Config, Interface, IpConfig, Route, VERSIONS, code, newest,
 };
-use clustermesh_node_core::endpoints::ipam::Attachment;
-use clustermesh_node_core::endpoints::locations::{
+use clustermesh_cni_core::ipam::Attachment;
+use clustermesh_cni_core::locations::{
     DEFAULT_RUN_DIR, DEFAULT_STATE_DIR, QUEUE_NAME, SOCKET_NAME, queued_del_file,
 };
+use clustermesh_netlink as netlink;
 use clustermesh_process::files::write_durably;
 use prost::Message as _;
 use tonic::Status;

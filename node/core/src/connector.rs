@@ -5,20 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::ops::RangeInclusive;
 
+pub use clustermesh_api::connector::{CONNECTOR_LABEL, DNS_PORT, PORTS};
 use clustermesh_ebpf_abi::{BackendValue, affinity_seconds};
 
-use crate::hashes::{hash, weight};
+use crate::hashes::weight;
 use crate::kernel::tables::{Tables, frontend_key, ip};
 use crate::records::{ServiceDeclaration, ServiceName};
 
-/// The label of connectors. A Service that selects by it finds them in any namespace; the server has the same constant.
-pub const CONNECTOR_LABEL: &str = "clustermesh.io/connector";
-/// The ports for Services. They end below the kernel's ephemeral ports.
-pub const PORTS: RangeInclusive<u16> = 20_000..=29_999;
-/// The port at which a connector answers for `clusterset.local`. It needs no capability.
-pub const DNS_PORT: u16 = 10_053;
 /// Backends that one connection tries.
 const ATTEMPTS_MAX: usize = 3;
 
@@ -70,13 +64,6 @@ pub fn routes<'a>(
         }
     }
     routes
-}
-
-/// Returns a port that `is_free`. It follows from the names, so a port that one Service gives up rarely goes to the next new one,
-/// whose backends would then get the stragglers.
-pub fn choose_port(names: [&str; 3], is_free: impl Fn(&u16) -> bool) -> Option<u16> {
-    let first = usize::try_from(hash(names)).ok()? % PORTS.len();
-    PORTS.cycle().skip(first).take(PORTS.len()).find(is_free)
 }
 
 impl Route {
@@ -166,17 +153,6 @@ mod tests {
                 assert_eq!(route.frontend.to_string(), "10.96.0.7:80");
             }
         }
-    }
-
-    #[test]
-    fn a_port_follows_from_the_names_and_makes_way_for_a_taken_one() {
-        let names = ["shop", "cart", "http"];
-        let first = choose_port(names, |_| true).unwrap();
-        assert_ne!(choose_port(["shop", "db", "http"], |_| true), Some(first));
-        for only in [*PORTS.start(), *PORTS.end()] {
-            assert_eq!(choose_port(names, |port| *port == only), Some(only));
-        }
-        assert_eq!(choose_port(names, |_| false), None);
     }
 
     fn backend(cluster: u8, host: u8) -> BackendValue {

@@ -1,7 +1,5 @@
 //! The parts of the endpoint life cycle that need no kernel: CNI messages, IPAM and readiness.
 
-pub mod chain;
-pub mod cni;
-pub mod ipam;
-pub mod locations;
 pub mod readiness;
+
+pub use clustermesh_cni_core::{chain, cni, ipam, locations};

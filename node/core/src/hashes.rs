@@ -2,16 +2,9 @@
 
 use std::net::IpAddr;
 
-use crate::kernel::tables;
+pub(crate) use clustermesh_api::names::hash;
 
-/// The same after each start of the agent (FNV-1a).
-pub(crate) fn hash<'a>(names: impl IntoIterator<Item = &'a str>) -> u32 {
-    let names = names.into_iter();
-    let bytes = names.flat_map(|name| name.bytes().chain([0]));
-    bytes.fold(0x811c_9dc5, |hash, byte| {
-        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
-    })
-}
+use crate::kernel::tables;
 
 /// A node's weight for an address. Agents of different releases must agree on it.
 pub(crate) fn weight(node: &str, address: IpAddr) -> u64 {

@@ -1,6 +1,6 @@
 //! The chart with connectors in place of agents.
 
-use clustermesh_node_core::connector::DNS_PORT;
+use clustermesh_api::connector::DNS_PORT;
 use serde_json::{Value, json};
 
 use super::render;

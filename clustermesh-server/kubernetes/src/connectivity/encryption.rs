@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_node_core::{EncryptionMode, EncryptionSettings};
+use clustermesh_api::encryption::{EncryptionMode, EncryptionSettings};
 use serde::Deserialize;
 
 /// Far more than handshakes, health checks and the test's other traffic add to the counters.

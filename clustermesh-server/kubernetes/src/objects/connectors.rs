@@ -1,17 +1,17 @@
-//! A cluster whose nodes have no agent. [Connectors](clustermesh_node_core::connector) carry its exports and imports, and the mesh
+//! A cluster whose nodes have no agent. [Connectors](clustermesh_api::connector) carry its exports and imports, and the mesh
 //! has nothing else of it. Its own CNI plugin enforces its policies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use bytes::Bytes;
+use clustermesh_api::connector::{CONNECTOR_LABEL, PORTS, choose_port};
 use clustermesh_api::manifest::{
     EndpointPort, Import, InKubernetes, KIND_CILIUM_POLICY, KIND_EVACUATION, KIND_LOAD_BALANCER_IP,
     KIND_NETWORK_POLICY, KIND_NODE, KIND_PEER_VIEW, KIND_SERVICE, KIND_WORKLOAD, MTLS_LABEL,
     Manifest, MtlsMode, ServiceManifest, ServicePort, ServiceSpec, VISIBILITY_ANNOTATION,
 };
 use clustermesh_api::records::CLUSTER_LABEL;
-use clustermesh_node_core::connector::{CONNECTOR_LABEL, PORTS, choose_port};
 
 use super::{Key, Name, Objects};
 use crate::events::Note;

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clustermesh_node_core::endpoints::chain::{
+use clustermesh_cni_core::chain::{
     Addresses, CALICO, CALICO_EBPF, CALICO_EBPF_DEVICE, CONFLIST, Refusal, Running, appended,
     first_file, known_addresses,
 };
-use clustermesh_node_core::endpoints::ipam::Ipam;
+use clustermesh_cni_core::ipam::Ipam;
 use ipnetwork::IpNetwork;
 use toml::{Table, Value};
 

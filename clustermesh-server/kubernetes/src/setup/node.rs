@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::bgp::DRAIN_LABEL;
 use clustermesh_api::limits::MAX_LABELS_PER_OBJECT;
-use clustermesh_node_core::endpoints::chain::keep_followers;
+use clustermesh_cni_core::chain::keep_followers;
 use clustermesh_process::TlsPaths;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt as _};

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+pub use clustermesh_api::connector::CONNECTOR_LABEL;
 use clustermesh_api::keys::{
     ALLOC_PREFIX, Kind, LOCAL_SLICES_PREFIX, Origin, READINESS_PREFIX, RecordKey,
     STORED_SERVICES_PREFIX, Tree, WORKLOADS_PREFIX,
@@ -21,10 +22,6 @@ use crate::settings::ClusterSettings;
 /// Shortest time between two writes of a `services/v1` record, ms. Readers get the whole record, however small the
 /// change.
 pub const SERVICE_RECORD_INTERVAL_MS: i64 = 1000;
-
-/// The label of connectors, the machines that carry the Services of a cluster without agents. A Service that selects by it finds
-/// them in any namespace.
-pub const CONNECTOR_LABEL: &str = "clustermesh.io/connector";
 
 /// One key to write; `None` deletes it.
 #[derive(Clone, Debug, PartialEq, Eq)]

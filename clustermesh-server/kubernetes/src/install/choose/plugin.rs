@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clustermesh_node_core::endpoints::ipam::Ipam;
+use clustermesh_cni_core::ipam::Ipam;
 use ipnetwork::IpNetwork;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Node, Pod};

@@ -5,10 +5,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+pub use clustermesh_cni_core::host_port::HostPort;
 use clustermesh_ebpf_abi::{
     BackendValue, FRONTEND_HERE, FRONTEND_HOST, FRONTEND_POD, FrontendKey, OUTSIDE_LOCAL,
 };
-use serde::{Deserialize, Serialize};
 
 use super::{ExternalAddresses, Outside};
 use crate::kernel::tables::frontend_key;
@@ -16,44 +16,16 @@ use crate::kernel::tables::frontend_key;
 /// Stands in a pod's entry where backends of services have the number of their cluster.
 const NO_CLUSTER: u16 = u16::MAX;
 
-/// A port of this node that leads to a pod.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostPort {
-    /// IP protocol number.
-    pub protocol: u8,
-    /// Port of the node.
-    pub port: u16,
-    /// Port of the pod.
-    pub pod_port: u16,
-    /// The node's address that has the port. `None` stands for all, and an unspecified address for all of its family.
-    pub address: Option<IpAddr>,
-}
-
-impl HostPort {
-    /// Returns whether both need the same port of the same address.
-    #[must_use]
-    pub fn clashes_with(&self, other: &Self) -> bool {
-        let have_same_address = match (self.address, other.address) {
-            (Some(one), Some(other)) => {
-                let is_any = one.is_unspecified() || other.is_unspecified();
-                one == other || (is_any && one.is_ipv4() == other.is_ipv4())
-            }
-            _ => true,
-        };
-        (self.protocol, self.port) == (other.protocol, other.port) && have_same_address
-    }
-
-    /// Returns the node's addresses of a family that have the port.
-    fn addresses(&self, v4: bool, entrance: &ExternalAddresses) -> Vec<IpAddr> {
-        let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-        let mut all = match self.address.filter(|ip| !ip.is_unspecified()) {
-            Some(ip) => vec![ip],
-            None => [&entrance.addresses[..], &loopback[..]].concat(),
-        };
-        let is_wanted = self.address.is_none_or(|ip| ip.is_ipv4() == v4);
-        all.retain(|ip| is_wanted && ip.is_ipv4() == v4);
-        all
-    }
+/// Returns the node's addresses of a family that have the port.
+fn addresses_of(port: &HostPort, v4: bool, entrance: &ExternalAddresses) -> Vec<IpAddr> {
+    let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+    let mut all = match port.address.filter(|ip| !ip.is_unspecified()) {
+        Some(ip) => vec![ip],
+        None => [&entrance.addresses[..], &loopback[..]].concat(),
+    };
+    let is_wanted = port.address.is_none_or(|ip| ip.is_ipv4() == v4);
+    all.retain(|ip| is_wanted && ip.is_ipv4() == v4);
+    all
 }
 
 impl Outside {
@@ -80,7 +52,7 @@ impl Outside {
             reserved: FRONTEND_HERE | FRONTEND_POD,
             ..frontend_key(pod, port.pod_port, port.protocol)
         };
-        for ip in port.addresses(pod.is_ipv4(), entrance) {
+        for ip in addresses_of(port, pod.is_ipv4(), entrance) {
             let frontend = FrontendKey {
                 reserved: if ip.is_loopback() { FRONTEND_HOST } else { 0 },
                 ..frontend_key(ip, port.port, port.protocol)

@@ -6,8 +6,10 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::lb::external::HostPort;
-use crate::records::{PROTOCOL_TCP, PROTOCOL_UDP};
+use crate::host_port::HostPort;
+
+const PROTOCOL_TCP: u8 = 6;
+const PROTOCOL_UDP: u8 = 17;
 
 /// Versions of the specification that the plugin supports, oldest first.
 pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];

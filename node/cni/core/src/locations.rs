@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::endpoints::ipam::Attachment;
+use crate::ipam::Attachment;
 
 /// The agent's `state_dir`, unless it is configured.
 pub const DEFAULT_STATE_DIR: &str = "/var/lib/clustermesh/node";
