@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use clustermesh_kubernetes::access::{Ended, Installation, NoKubeconfig};
+use clustermesh_kubernetes_admin::access::{Ended, Installation, NoKubeconfig};
 
 use crate::global::{GlobalArgs, Output};
 use crate::output;

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use clustermesh_kubernetes::check::{Input, Verdict, check, read_cluster};
+use clustermesh_kubernetes_admin::certificates::check_pair;
+use clustermesh_kubernetes_admin::check::read_cluster;
+use clustermesh_kubernetes_core::check::{Input, Verdict, check};
 use serde_json::{Value, json};
 
 use crate::global::{GlobalArgs, Output};
@@ -93,16 +95,19 @@ pub async fn run(global: &GlobalArgs, args: &CheckArgs) -> Result<()> {
             .with_context(|| format!("--set {pair}: expected KEY=VALUE"))?;
         input.settings.insert(key.to_owned(), value.to_owned());
     }
-    let report = check(Input {
-        cluster: args.cluster_name.clone(),
-        namespace: global
-            .chart_namespace
-            .as_deref()
-            .unwrap_or("clustermesh")
-            .to_owned(),
-        config: args.config.clone(),
-        ..input
-    })?;
+    let report = check(
+        Input {
+            cluster: args.cluster_name.clone(),
+            namespace: global
+                .chart_namespace
+                .as_deref()
+                .unwrap_or("clustermesh")
+                .to_owned(),
+            config: args.config.clone(),
+            ..input
+        },
+        check_pair,
+    )?;
     let with = |verdict: Verdict| {
         report
             .findings

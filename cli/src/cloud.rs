@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::Client;
-use clustermesh_kubernetes::access::{Installation, wait_until_ready};
+use clustermesh_kubernetes_admin::access::{Installation, wait_until_ready};
 use serde_json::Value;
 use tokio::time::timeout;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Error, Result, anyhow, bail};
 use clustermesh_client::{Client, ClientConfig, ClientError, Route, TlsPaths};
-use clustermesh_kubernetes::access::{Access, Installation, NoKubeconfig, wait_until_ready};
+use clustermesh_kubernetes_admin::access::{Access, Installation, NoKubeconfig, wait_until_ready};
 use clustermesh_process::{CertificateSubject, Organisation, said_once};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;

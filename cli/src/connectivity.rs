@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum as _};
 use clustermesh_api::names::{NameError, check_dns_label};
-use clustermesh_kubernetes::access::Installation;
-use clustermesh_kubernetes::connectivity::{self, Kind, Report, Request, Verdict};
+use clustermesh_kubernetes_admin::access::Installation;
+use clustermesh_kubernetes_admin::connectivity::{self, Kind, Report, Request, Verdict};
 use serde_json::json;
 
 use crate::global::{GlobalArgs, Output, parse_duration};

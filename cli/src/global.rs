@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use clap::builder::{EnumValueParser, TypedValueParser as _};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, ValueEnum};
-use clustermesh_kubernetes::access::{Access, Target};
+use clustermesh_kubernetes_admin::access::{Access, Target};
 use tokio::sync::OnceCell;
 
 /// The way to the server, and the output format.

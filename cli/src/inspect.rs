@@ -11,7 +11,7 @@ use clap::Args;
 use clustermesh_api::v1::InspectionRequest;
 use clustermesh_api::v1::inspection_client::InspectionClient;
 use clustermesh_client::Client;
-use clustermesh_kubernetes::access::{Installation, Pods};
+use clustermesh_kubernetes_admin::access::{Installation, Pods};
 use clustermesh_node_core::endpoints::locations::DEFAULT_STATE_DIR;
 use clustermesh_process::inspect::{self, Report, Request};
 use clustermesh_process::logging::check_levels;

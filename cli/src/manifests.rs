@@ -15,7 +15,7 @@ use clustermesh_api::{
     limits::{MAX_MANIFEST_BYTES, MAX_MANIFESTS_PER_APPLY},
     manifest::{DEFAULT_NAMESPACE, Manifest},
 };
-use clustermesh_kubernetes::gateway::{Standalone, standalone};
+use clustermesh_kubernetes_core::gateway::{Standalone, standalone};
 use serde_json::Value;
 
 use crate::output;

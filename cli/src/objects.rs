@@ -9,7 +9,7 @@ use clustermesh_api::{
     names::{check_cluster_name, check_dns_label, check_dns_subdomain},
     v1::{ObjectOutcome, ObjectRef, object_outcome::Action},
 };
-use clustermesh_kubernetes::objects::own_node_note;
+use clustermesh_kubernetes_core::objects::own_node_note;
 use serde_json::{Value, json};
 
 use crate::{

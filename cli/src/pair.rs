@@ -12,12 +12,14 @@ use clap::Args;
 use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::Client;
-use clustermesh_kubernetes::access::{Access, Installation, NotReady, Target, wait_until_ready};
-use clustermesh_kubernetes::connect::{
+use clustermesh_kubernetes_admin::access::{
+    Access, Installation, NotReady, Target, wait_until_ready,
+};
+use clustermesh_kubernetes_admin::connect::{
     Connected, Declaration, Options, check_not_in_values, check_started, connect, declare, forget,
     restart_if_earlier,
 };
-use clustermesh_kubernetes::install::{check_rollout, unread_warning};
+use clustermesh_kubernetes_admin::install::{check_rollout, unread_warning};
 use ipnetwork::IpNetwork;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;

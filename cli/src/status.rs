@@ -9,8 +9,8 @@ use clustermesh_api::v1::{
     MeshStatusResponse, NodeStatus, PeerStatus, WaitProgress, node_status, peer_status,
 };
 use clustermesh_client::{Client, ClientError, Messages};
-use clustermesh_kubernetes::access::{Installation, wait_until_ready};
-use clustermesh_kubernetes::install::agents_wanted;
+use clustermesh_kubernetes_admin::access::{Installation, wait_until_ready};
+use clustermesh_kubernetes_admin::install::agents_wanted;
 use clustermesh_process::release;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};

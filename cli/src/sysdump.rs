@@ -18,7 +18,7 @@ use clustermesh_api::hubble::observer::GetFlowsResponse;
 use clustermesh_api::hubble_json;
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::Client;
-use clustermesh_kubernetes::access::Pods;
+use clustermesh_kubernetes_admin::access::Pods;
 use clustermesh_process::clock::unix_seconds;
 use clustermesh_process::inspect::Request;
 use clustermesh_process::redact;

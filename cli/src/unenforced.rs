@@ -5,8 +5,8 @@ use std::time::Duration;
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_api::v1::{NodeStatus, PolicyReport};
 use clustermesh_client::Client;
-use clustermesh_kubernetes::access::Installation;
-use clustermesh_kubernetes::install::{unread_policies, unread_warning};
+use clustermesh_kubernetes_admin::access::Installation;
+use clustermesh_kubernetes_admin::install::{unread_policies, unread_warning};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 

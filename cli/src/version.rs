@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use clap::Args;
-use clustermesh_kubernetes::access::{Installation, NoKubeconfig};
+use clustermesh_kubernetes_admin::access::{Installation, NoKubeconfig};
 use clustermesh_process::release::{self, Stamp};
 use serde::Serialize;
 

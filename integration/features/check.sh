@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Checks the cargo features of the builds that must share their compiled crates, and that releases have no test features.
+# Also checks the dependencies that some crates must not have.
 # Usage: check.sh WORKSPACE RELEASE BENCHMARKS    each is one argument with cargo's selection of packages
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -31,4 +32,19 @@ refuse "$(awk '/^clustermesh-/ && $NF != "grpc" || $NF ~ /^test/' <<<"$release")
     "release programs have test features; enable them only in dev-dependencies"
 refuse "$(comm -13 <(echo "$release") <(echo "$benchmarks"))" \
     "benchmarks would measure other programs than the released ones, because they enable these features"
+
+# Usage: independent PACKAGE PATTERN REASON
+independent() {
+    local linked
+    linked=$(cargo tree --quiet --locked --edges normal --prefix none -p "$1" | cut -d ' ' -f 1 | sort -u)
+    refuse "$(grep -xE "$2" <<<"$linked" || true)" "$1 must not depend on these crates, because $3"
+}
+
+for crate in core mesh node-core cni-core kubernetes-core; do
+    independent "clustermesh-$crate" 'tokio|kube-client' "it is pure"
+done
+for crate in server kubernetes cni; do
+    independent "clustermesh-$crate" clustermesh-node-core "each edit of the agent's model would rebuild it"
+done
+independent clustermesh-cli clustermesh-kubernetes "each edit of the controller would rebuild it"
 exit "$status"

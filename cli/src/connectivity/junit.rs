@@ -1,6 +1,6 @@
 //! The report as JUnit XML.
 
-use clustermesh_kubernetes::connectivity::{Report, Verdict};
+use clustermesh_kubernetes_admin::connectivity::{Report, Verdict};
 
 use crate::output::printable;
 

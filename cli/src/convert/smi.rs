@@ -8,7 +8,7 @@ use clustermesh_api::manifest::{
 };
 use clustermesh_api::pattern::Pattern;
 use clustermesh_api::records::{NAMESPACE_LABEL, SERVICE_ACCOUNT_LABEL};
-use clustermesh_kubernetes::gateway::{may_be_http, standalone};
+use clustermesh_kubernetes_core::gateway::{may_be_http, standalone};
 use serde_json::{Value, json};
 
 const GROUP_SUFFIX: &str = ".smi-spec.io";

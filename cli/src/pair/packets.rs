@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use clustermesh_kubernetes::access::Installation;
-use clustermesh_kubernetes::connect::Connected;
+use clustermesh_kubernetes_admin::access::Installation;
+use clustermesh_kubernetes_admin::connect::Connected;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 

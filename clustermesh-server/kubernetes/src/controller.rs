@@ -12,6 +12,15 @@ use clustermesh_api::manifest::ApiKind;
 use clustermesh_ca::{Profile, Subject};
 use clustermesh_client::TlsPaths;
 use clustermesh_cloud::{Cloud, Environment};
+use clustermesh_kubernetes_admin::certificates::{POD_RENEWED_AFTER, Pair, issue_for_pod};
+use clustermesh_kubernetes_admin::cluster::{self, BACKOFF};
+use clustermesh_kubernetes_admin::replace::replace;
+use clustermesh_kubernetes_core::custom;
+use clustermesh_kubernetes_core::fabric::FabricArgs;
+use clustermesh_kubernetes_core::gateway::{Exposure, Update};
+use clustermesh_kubernetes_core::objects::{Objects, Seen, Watched};
+use clustermesh_kubernetes_core::seen::Object;
+use clustermesh_kubernetes_core::translate::Served;
 use clustermesh_process::{
     AdminPages, AdminServer, Drain, DrainEnd, LastFault, ReadyToken, Startup, TaskGroup, Tasks,
     shutdown_signal,
@@ -25,23 +34,17 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::certificates::{POD_RENEWED_AFTER, Pair, issue_for_pod};
+use crate::cloud::CloudArgs;
+use crate::cloud::plan::Ranges;
 use crate::cloud::run::{CloudMetrics, Keeper as CloudKeeper};
-use crate::cloud::{CloudArgs, plan::Ranges};
-use crate::cluster;
 use crate::connections;
-use crate::custom;
 use crate::events;
-use crate::fabric::{self, FabricArgs};
 use crate::fronts::write_fronts;
-use crate::gateway::{self, Exposure};
+use crate::gateway;
 use crate::lease::Leadership;
-use crate::objects::{Objects, Seen, Watched};
-use crate::replace::replace;
 use crate::statuses::write_statuses;
 use crate::threads;
-use crate::translate::Served;
-use crate::watch::{Followed, Object, follow_kind};
+use crate::watch::{Followed, follow_kind};
 use crate::writer::{Change, Metrics, Store, Writer, follow_many, routing};
 
 /// Changes that wait; past it the watches wait.
@@ -263,7 +266,7 @@ async fn lead(
     } else {
         // This deletes what an earlier setting has left, private keys included.
         let updates = routing::start(store.clone(), metrics.clone(), &mut tasks);
-        let _ = updates.try_send(routing::Update::default());
+        let _ = updates.try_send(Update::default());
         // The writer goes on comparing, because a restored snapshot may bring them back.
         tasks.spawn_finite("routing-off", async move { updates.closed().await });
     }
@@ -329,7 +332,7 @@ async fn lead(
     );
     let set = |all| -> Change { Box::new(move |objects| objects.set_passwords(all)) };
     let passwords =
-        fabric::passwords::follow(client.clone(), writer.secrets(), changes.clone(), set);
+        crate::passwords::follow(client.clone(), writer.secrets(), changes.clone(), set);
     tasks.spawn("bgp-passwords", passwords);
     writer.run(queue, ready).await;
     Ok(())
@@ -352,7 +355,7 @@ async fn on_own_thread<F: Future<Output = ()>>(
 
 /// The cluster's CA, which the server's pod makes.
 async fn authority(client: &Client, namespace: &str) -> Pair {
-    let mut backoff = crate::BACKOFF;
+    let mut backoff = BACKOFF;
     loop {
         match cluster::authority(client, namespace).await {
             Ok(Some(pair)) => return pair,

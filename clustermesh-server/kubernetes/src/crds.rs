@@ -4,12 +4,11 @@ pub(crate) mod cilium;
 
 use anyhow::Result;
 use clustermesh_api::manifest::{ApiKind, Crd, InKubernetes, Scope};
+use clustermesh_kubernetes_admin::connections::{ClusterConnection, ConnectionSpec};
+use clustermesh_kubernetes_core::custom;
 use schemars::JsonSchema as _;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
-
-use crate::connections::{ClusterConnection, ConnectionSpec};
-use crate::custom;
 
 /// Those of the Multi-Cluster Services API, whose schemas are not ours to choose.
 const FOREIGN: [&str; 2] = [

@@ -4,6 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use clustermesh_kubernetes_admin::cluster::reason;
+use clustermesh_kubernetes_core::names::MANAGER;
+use clustermesh_kubernetes_core::note::Note;
 use clustermesh_process::LastFault;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -13,8 +16,6 @@ use kube::{Api, Client, Error};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
-
-use crate::cluster::{MANAGER, reason};
 
 /// Kubernetes forgets an event after an hour.
 const REPEAT_EVERY: Duration = Duration::from_secs(50 * 60);
@@ -28,25 +29,6 @@ const EVENTS_PER_LOOK_MAX: usize = 200;
 const TOO_MANY_REQUESTS: u16 = 429;
 /// Namespace for events of objects that have none.
 const DEFAULT_NAMESPACE: &str = "default";
-
-/// Something that the operator should read beside an object.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Note {
-    /// `apiVersion` of the object.
-    pub api_version: &'static str,
-    /// Its kind.
-    pub kind: &'static str,
-    /// Its namespace, if it has one.
-    pub namespace: String,
-    /// Its name.
-    pub name: String,
-    /// Its uid, without which `kubectl describe` does not find the event.
-    pub uid: Option<String>,
-    /// One word.
-    pub reason: &'static str,
-    /// For people.
-    pub message: String,
-}
 
 /// Tells of all that `notes` has, again and again, until nobody writes there any more.
 pub async fn tell(client: Client, mut notes: watch::Receiver<BTreeSet<Note>>) {

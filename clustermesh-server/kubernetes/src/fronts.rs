@@ -3,6 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use clustermesh_kubernetes_admin::cluster::reason;
+use clustermesh_kubernetes_core::multicluster::slices::SLICE_MANAGER_LABEL;
+use clustermesh_kubernetes_core::names::CONNECTOR_MANAGER;
+use clustermesh_kubernetes_core::objects::connectors::Front;
+use clustermesh_kubernetes_core::translate::SERVICE_LABEL;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{Patch, PatchParams};
@@ -11,14 +16,8 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::cluster::reason;
-use crate::multicluster::slices::SLICE_MANAGER_LABEL;
-use crate::objects::connectors::Front;
 use crate::statuses::write_each;
-use crate::translate::SERVICE_LABEL;
 
-/// Another name than that of the imports' other slices, whose manager deletes those that it does not know.
-pub(crate) const MANAGER: &str = "clustermesh-connector";
 /// Time limit for the calls of one import.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -56,7 +55,7 @@ async fn write(client: &Client, front: &Front) -> Result<(), Error> {
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {
             "name": slice_name,
-            "labels": {SERVICE_LABEL: name, SLICE_MANAGER_LABEL: MANAGER},
+            "labels": {SERVICE_LABEL: name, SLICE_MANAGER_LABEL: CONNECTOR_MANAGER},
             "ownerReferences": [{"apiVersion": "v1", "kind": "Service", "name": name, "uid": front.uid}],
         },
         "addressType": "IPv4",
@@ -64,7 +63,7 @@ async fn write(client: &Client, front: &Front) -> Result<(), Error> {
         "ports": ports(true),
     }));
     let slices = Api::<EndpointSlice>::namespaced(client.clone(), namespace);
-    let params = PatchParams::apply(MANAGER).force();
+    let params = PatchParams::apply(CONNECTOR_MANAGER).force();
     slices.patch(&slice_name, &params, &slice).await?;
     if front.has_other_ports {
         // A merge patch replaces the whole list.

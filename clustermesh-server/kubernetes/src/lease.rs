@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clustermesh_kubernetes_admin::cluster::{CONFLICT, reason};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use k8s_openapi::jiff::Timestamp;
@@ -9,8 +10,6 @@ use kube::api::PostParams;
 use kube::{Api, Client, Error};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
-
-use crate::cluster::{CONFLICT, reason};
 
 /// Name of the Lease.
 const NAME: &str = "clustermesh-controller";

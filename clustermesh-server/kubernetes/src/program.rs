@@ -6,18 +6,16 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Parser, Subcommand};
+use clustermesh_kubernetes_admin::chart;
+use clustermesh_kubernetes_admin::cluster::{NODE_METRICS_PORT, SERVER_METRICS_PORT};
+use clustermesh_kubernetes_admin::connectivity::probe;
 use clustermesh_process::{LogFormat, inspect, install_crypto_provider, logging, shutdown_signal};
 use kube::Client;
 
-use crate::connectivity::probe;
 use crate::controller::{self, ControllerArgs};
+use crate::crds;
 use crate::setup::{self, NodeArgs, RemoveArgs, ServerArgs, UiArgs};
 use crate::upkeep::{self, UpkeepArgs};
-use crate::{chart, crds};
-
-/// The loopback ports on which the chart's probes expect them, too.
-pub(crate) const SERVER_METRICS_PORT: u16 = 9962;
-pub(crate) const NODE_METRICS_PORT: u16 = 9964;
 
 /// Clustermesh on Kubernetes.
 #[derive(Debug, Parser)]
@@ -114,7 +112,7 @@ struct ManifestArgs {
 #[must_use]
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    crate::labels::configure(arguments.identity_labels.unwrap_or_default());
+    clustermesh_kubernetes_core::labels::configure(arguments.identity_labels.unwrap_or_default());
     match start(arguments.command, arguments.metrics_ip) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -3,7 +3,7 @@
 
 mod chaining;
 mod check;
-pub(crate) mod defaults;
+mod defaults;
 mod enrolment;
 mod former_cni;
 mod forwarders;
@@ -18,7 +18,6 @@ mod record;
 mod renewal;
 mod replicas;
 mod server;
-pub(crate) mod settings;
 mod snapshots;
 mod spiffe;
 mod ui;
@@ -27,36 +26,26 @@ mod uninstall;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
+use clustermesh_kubernetes_admin::replace::replace;
+use clustermesh_kubernetes_admin::settings::{section, settings};
 use tokio::time::sleep;
 use toml::{Table, Value};
 use tracing::info;
 
-pub(crate) use crate::replace::replace;
 pub use check::{CheckArgs, check, check_manifest};
 pub use enrolment::{AskingArgs, GivingArgs};
 pub use handover::hand_over;
 pub use machines::MachineArgs;
 pub use node::{NodeArgs, RemoveArgs, node, remove_cni};
 pub use renewal::{renew_node, renew_server, renew_ui};
-pub(crate) use replicas::earlier_cluster;
 pub use server::{ServerArgs, server};
-use settings::settings;
 pub use spiffe::SpiffeArgs;
 pub use ui::{UiArgs, ui};
 pub use uninstall::{CleanArgs, clean_node};
 
 /// Pause between two looks at something that another pod makes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The table below `key`, made if it is not there.
-fn section<'a>(table: &'a mut Table, key: &str) -> Result<&'a mut Table> {
-    table
-        .entry(key)
-        .or_insert_with(|| Value::Table(Table::new()))
-        .as_table_mut()
-        .with_context(|| format!("{key} is not a table"))
-}
 
 fn path_value(path: &Path) -> Value {
     Value::String(path.display().to_string())

@@ -3,30 +3,20 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use clustermesh_kubernetes_admin::cluster::{BACKOFF, CONFLICT, reason};
+use clustermesh_kubernetes_core::readable::Readable;
+use clustermesh_kubernetes_core::status::Written;
 use clustermesh_process::LastFault;
-use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
+use kube::api::{DynamicObject, Patch, PatchParams};
 use kube::{Api, Client, Error};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use crate::cluster::{CONFLICT, reason};
-use crate::watch::Readable;
-
 /// Time limit of one call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const NOT_FOUND: u16 = 404;
-
-/// The status that one version of an object must get.
-pub trait Written: Clone + Ord {
-    /// The object's kind, namespace and name.
-    fn object(&self) -> (ApiResource, &str, &str);
-    /// Its `resourceVersion`. An object that has changed since then is decided anew.
-    fn version(&self) -> Option<&str>;
-    /// A merge patch of its status.
-    fn status(&self) -> Value;
-}
 
 /// Writes each of the `wanted` statuses once, until nobody sends any more.
 pub async fn write_statuses<S: Written>(client: Client, wanted: watch::Receiver<BTreeSet<S>>) {
@@ -49,7 +39,7 @@ pub(crate) async fn write_each<S: Clone + Ord, F: Future<Output = Result<(), Str
     write: impl Fn(S) -> F,
 ) {
     let mut written = BTreeSet::new();
-    let (mut backoff, mut last) = (crate::BACKOFF, LastFault::default());
+    let (mut backoff, mut last) = (BACKOFF, LastFault::default());
     loop {
         let statuses = wanted.borrow_and_update().clone();
         written.retain(|status| statuses.contains(status));

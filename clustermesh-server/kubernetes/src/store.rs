@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use clustermesh_client::{ClientConfig, ClientError, TlsPaths};
+use clustermesh_kubernetes_admin::cluster::{self, BACKOFF};
 use kube::Client;
 use tokio::time::sleep;
 use tracing::{info, warn};
-
-use crate::cluster;
 
 /// Pause between looks for the server.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,7 +33,7 @@ impl Store {
         port: u16,
         tls: TlsPaths,
     ) -> Result<Self, ClientError> {
-        let mut backoff = crate::BACKOFF;
+        let mut backoff = BACKOFF;
         let endpoints = loop {
             match cluster::server_endpoints(&kubernetes, &cluster, port).await {
                 Ok(endpoints) if !endpoints.is_empty() => break endpoints,

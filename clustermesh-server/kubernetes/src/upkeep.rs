@@ -5,6 +5,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use clustermesh_kubernetes_admin::chart::FILES;
+use clustermesh_kubernetes_admin::cluster::{BACKOFF, Said as _, unless_absent};
+use clustermesh_kubernetes_core::fabric::FabricArgs;
 use clustermesh_process::{Drain, LastFault, Listener};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Node;
@@ -19,10 +22,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::chart::FILES;
-use crate::cluster::{Said as _, unless_absent};
 use crate::crds::cilium;
-use crate::fabric::FabricArgs;
 
 const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
 /// Time limit for applying all CRDs, and for one scrape.
@@ -75,7 +75,7 @@ pub fn start(client: &Client, args: &UpkeepArgs, fabric: &FabricArgs, drain: &Dr
 }
 
 async fn until_done<T, F: Future<Output = Result<T>>>(failed: &str, work: impl Fn() -> F) -> T {
-    let (mut backoff, mut last) = (crate::BACKOFF, LastFault::default());
+    let (mut backoff, mut last) = (BACKOFF, LastFault::default());
     loop {
         match work().await {
             Ok(done) => return done,
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn the_controller_may_update_each_crd_and_leaves_those_of_others() {
-        let chart = crate::chart::render("mesh", "", &[]).unwrap();
+        let chart = clustermesh_kubernetes_admin::chart::render("mesh", "", &[]).unwrap();
         for (name, crd) in crds().unwrap() {
             assert!(
                 chart.contains(&format!("      - {name}\n")),

@@ -2,21 +2,17 @@
 //! the API server does not answer, throttles, or no longer knows the changes. Then only a new complete listing shows
 //! what is gone.
 
-mod readable;
-
-use std::fmt::Debug;
 use std::time::Duration;
 
+use clustermesh_kubernetes_admin::cluster::reason;
+use clustermesh_kubernetes_core::readable::Readable;
+use clustermesh_kubernetes_core::seen::{Object, Seen};
 use futures_util::StreamExt as _;
 use kube::runtime::watcher::{self, Event, watcher};
-use kube::{Api, Client, Error, Resource};
-use serde::de::DeserializeOwned;
+use kube::{Api, Client, Error};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-
-use crate::cluster::reason;
-pub(crate) use readable::Readable;
 
 /// Time limit of one page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,19 +36,6 @@ const KIND_PAUSE: Duration = Duration::from_secs(30);
 /// Looks in a row that find no such kind until its objects count as gone: a load-balancer before the API server gives the same
 /// answer while it has no backend.
 pub(crate) const KIND_LOOKS: u32 = 4;
-
-/// Objects of one kind that a watch has seen.
-#[derive(Clone, Debug)]
-pub enum Seen<K> {
-    /// All that exist. Known objects that are missing here are gone.
-    All(Vec<K>),
-    /// One that is new or has changed.
-    Changed(K),
-    /// One that was deleted.
-    Gone(K),
-    /// The API server has no such kind, or does not let it be read. Objects that are already known stay.
-    Hidden,
-}
 
 /// A pause that doubles.
 #[derive(Debug)]
@@ -84,11 +67,6 @@ impl Backoff {
         pause
     }
 }
-
-/// Objects that can be watched.
-pub trait Object: Resource + Clone + DeserializeOwned + Debug + Send + 'static {}
-
-impl<K: Resource + Clone + DeserializeOwned + Debug + Send + 'static> Object for K {}
 
 /// Those whose kind is known from their type.
 pub trait Followed: Object<DynamicType = ()> {}

@@ -17,6 +17,12 @@ use clustermesh_api::manifest::{
 use clustermesh_api::records::{ClusterConfig, Node};
 use clustermesh_api::v1::ApplyRequest;
 use clustermesh_client::ClientError;
+use clustermesh_kubernetes_admin::cluster::{FIRST_PAUSE, NODE_MARK};
+use clustermesh_kubernetes_core::load_balancer::Status;
+use clustermesh_kubernetes_core::note::Note;
+use clustermesh_kubernetes_core::objects::connectors::Front;
+use clustermesh_kubernetes_core::objects::{Difference, Key, Objects, Validity};
+use clustermesh_kubernetes_core::translate::{OWNER, Served};
 use clustermesh_process::{Backoff, LastFault, ReadyToken, metrics};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -24,15 +30,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::warn;
 
-use crate::cluster::NODE_MARK;
-use crate::events::Note;
-use crate::load_balancer::Status;
-use crate::objects::connectors::Front;
-use crate::objects::{Difference, Key, Objects, Validity};
-use crate::translate::{OWNER, Served};
-
-pub use crate::objects::Change;
 pub use crate::store::Store;
+pub use clustermesh_kubernetes_core::objects::Change;
 pub use intake::follow_many;
 
 /// Manifests of one call: few enough that one refused object costs little.
@@ -166,7 +165,7 @@ impl Writer {
                 () = self.sweep.due() => {}
             }
             self.take_waiting(&mut queue);
-            let mut backoff = Backoff::new(crate::FIRST_PAUSE, RETRY_PAUSE_MAX);
+            let mut backoff = Backoff::new(FIRST_PAUSE, RETRY_PAUSE_MAX);
             let mut last = LastFault::default();
             // Pods that start wait for their Workload, so a failure is not left for the next change.
             while let Err(error) = self.write().await {

@@ -6,7 +6,7 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use clustermesh_kubernetes::certificates::create_ca;
+use clustermesh_kubernetes_admin::certificates::create_ca;
 use clustermesh_process::tasks::PANIC_VARIABLE;
 use k8s_openapi::ByteString;
 use serde_json::json;

@@ -11,6 +11,9 @@ use clustermesh_api::manifest::{
 use clustermesh_api::v1::ObjectRef;
 use clustermesh_client::ClientError;
 use clustermesh_cloud::{Assigned, Cloud, Error};
+use clustermesh_kubernetes_admin::cluster;
+use clustermesh_kubernetes_core::note::Note;
+use clustermesh_kubernetes_core::objects::Seen;
 use clustermesh_process::{LastFault, Stopwatch, metrics};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
@@ -25,9 +28,6 @@ use tracing::{info, warn};
 
 use super::plan::{Action, Answer, Call, Plan, Planner, Ranges, Write};
 use super::world::{KubeNode, World};
-use crate::cluster;
-use crate::events::Note;
-use crate::objects::Seen;
 use crate::writer::Store;
 
 /// Interval at which the server is asked for its nodes and for the holders of floating addresses.

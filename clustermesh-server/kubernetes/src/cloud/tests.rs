@@ -7,7 +7,7 @@ use super::*;
 /// The controller's pod for these values, and its environment.
 fn controller(values: &[&str]) -> (Value, Environment) {
     let values = Vec::from_iter(values.iter().map(|pair| (*pair).to_owned()));
-    let text = crate::chart::render("mesh", "", &values).unwrap();
+    let text = clustermesh_kubernetes_admin::chart::render("mesh", "", &values).unwrap();
     let mut objects = text.split("\n---\n");
     let deployment = objects.find(|one| one.contains("kind: Deployment"));
     let deployment: Value = serde_saphyr::from_str(deployment.unwrap()).unwrap();
@@ -78,5 +78,46 @@ fn a_client_id_without_a_tenant_names_a_managed_identity() {
         for name in ["AZURE_TENANT_ID", "AZURE_FEDERATED_TOKEN_FILE"] {
             assert_eq!(variables.contains_key(name), is_federated, "{name}");
         }
+    }
+}
+
+#[test]
+fn the_programs_take_the_values_of_a_cloud() {
+    let values = [
+        "cloud.provider=gcp",
+        "cloud.project=shop",
+        "cloud.workloadIdentityProvider=projects/1",
+        "cloud.credentialsSecret=key",
+        "cloud.clientID=1",
+        "cloud.serviceAccountAnnotations={a: b}",
+        "cloud.endpoints={api: 'http://127.0.0.1:1', metadata: 'http://127.0.0.1:1'}",
+    ];
+    let text = clustermesh_kubernetes_admin::chart::render("mesh", "", &values.map(str::to_owned))
+        .unwrap();
+    let objects = text
+        .split("\n---\n")
+        .map(|one| serde_saphyr::from_str(one).expect(one));
+    let objects: Vec<Value> = objects.collect();
+    let pod = &objects
+        .iter()
+        .find(|one| one["kind"] == "Deployment")
+        .unwrap()["spec"]["template"];
+    let controller = &pod["spec"]["containers"][0];
+    assert_eq!(pod["spec"]["volumes"].as_array().unwrap().len(), 3);
+    assert_eq!(controller["envFrom"][0]["secretRef"]["name"], "key");
+    let mut variables = controller["env"].as_array().unwrap().iter();
+    let json = &variables.find(|one| one["name"] == "CLOUD").unwrap()["value"];
+    let args = CloudArgs {
+        cloud: json.as_str().map(str::to_owned),
+        cloud_pod_cidr: vec!["10.244.0.0/16".parse().unwrap()],
+    };
+    clustermesh_process::install_crypto_provider();
+    assert!(args.open("main", Default::default()).unwrap().is_some());
+    for line in [
+        "cloud_addresses = true",
+        "--cloud-node-mask-size=25",
+        "--cloud-pod-cidr=10.244.0.0/16",
+    ] {
+        assert!(text.contains(line), "{line}");
     }
 }

@@ -6,14 +6,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_kubernetes_admin::certificates::{Pair, issue_by_shared_ca};
+use clustermesh_kubernetes_core::peers::{Peer, shared_ca_name};
 use clustermesh_process::files::install;
 use clustermesh_process::{ServerTls, TlsPaths};
 use k8s_openapi::ByteString;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-
-use crate::certificates::{Pair, issue_by_shared_ca};
-use crate::peers::{Peer, shared_ca_name};
 
 /// The CA, and this cluster's certificate from it.
 pub(super) struct Credentials {
@@ -93,8 +92,9 @@ impl Credentials {
 
 #[cfg(test)]
 mod tests {
+    use clustermesh_kubernetes_admin::certificates::create_ca;
+
     use super::*;
-    use crate::certificates::create_ca;
 
     fn read(entries: &[(&str, &String)], own: &Pair, known: Option<&Peer>) -> Result<Peer> {
         let entry = |(key, text): &(&str, &String)| {

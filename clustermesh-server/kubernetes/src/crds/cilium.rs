@@ -5,25 +5,18 @@
 
 use anyhow::{Context as _, Result};
 use clustermesh_api::manifest::{ApiKind, CILIUM_API_VERSION, Scope};
+use clustermesh_kubernetes_admin::cluster::{CONFLICT, CRD_MARK, Said as _, is_our_crd};
+use clustermesh_kubernetes_core::custom;
+use clustermesh_kubernetes_core::fabric::{CILIUM_ALPHA_KINDS, CILIUM_KINDS};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, Error};
 use serde_json::{Value, json};
 use tracing::info;
 
 use super::{conditions, definition};
-use crate::cluster::{CONFLICT, Said as _};
-use crate::custom;
-use crate::fabric::{CILIUM_ALPHA_KINDS, CILIUM_KINDS};
 
-/// Key and value of the label that tells ours from Cilium's. The value is also their field manager.
-const MARK: (&str, &str) = ("clustermesh.io/defined-by", "clustermesh");
 const ALPHA: &str = "cilium.io/v2alpha1";
-
-pub(crate) fn is_ours(crd: &ObjectMeta) -> bool {
-    crd.labels.iter().any(|labels| labels.contains_key(MARK.0))
-}
 
 /// The kinds of policies, and `with_fabric` those of pools, L2 announcements and BGP.
 fn all(with_fabric: bool) -> Vec<Value> {
@@ -84,7 +77,7 @@ fn crd(kind: &ApiKind, plural: &str) -> Value {
             version
         });
     let mut crd = definition(kind, plural, versions.collect());
-    crd["metadata"]["labels"][MARK.0] = MARK.1.into();
+    crd["metadata"]["labels"][CRD_MARK.0] = CRD_MARK.1.into();
     if !kind.short_names.is_empty() {
         crd["spec"]["names"]["shortNames"] = json!(kind.short_names);
     }
@@ -100,12 +93,12 @@ pub(crate) async fn install(client: &Client, with_fabric: bool) -> Result<()> {
         let name = crd["metadata"]["name"].as_str().unwrap_or_default();
         let installed = async {
             let found = api.get_metadata_opt(name).await?;
-            if found.is_some_and(|found| !is_ours(&found.metadata)) {
+            if found.is_some_and(|found| !is_our_crd(&found.metadata)) {
                 return Ok(false);
             }
             // Without force, so that this fails if Cilium has created it just now.
             match api
-                .patch(name, &PatchParams::apply(MARK.1), &Patch::Apply(&crd))
+                .patch(name, &PatchParams::apply(CRD_MARK.1), &Patch::Apply(&crd))
                 .await
             {
                 Err(Error::Api(status)) if status.code == CONFLICT => Ok(false),
@@ -129,15 +122,15 @@ mod tests {
     use std::convert::Infallible;
     use std::sync::mpsc;
 
+    use clustermesh_kubernetes_admin::chart::render;
     use http::{Method, Request, Response};
     use kube::client::Body;
 
     use super::*;
-    use crate::chart::render;
 
     #[test]
     fn each_keeps_unknown_fields_and_has_the_resource_that_the_controller_watches() {
-        let args = crate::fabric::FabricArgs {
+        let args = clustermesh_kubernetes_core::fabric::FabricArgs {
             cilium_namespace: Some(String::new()),
             ..Default::default()
         };
@@ -203,7 +196,10 @@ mod tests {
             ) {
                 (true, ..) => failure(CONFLICT, "Conflict"),
                 (_, true, _) => (200, json!({"metadata": {}})),
-                (_, _, true) => (200, json!({"metadata": {"labels": {(MARK.0): MARK.1}}})),
+                (_, _, true) => (
+                    200,
+                    json!({"metadata": {"labels": {(CRD_MARK.0): CRD_MARK.1}}}),
+                ),
                 _ => failure(404, "NotFound"),
             };
             if is_patch {

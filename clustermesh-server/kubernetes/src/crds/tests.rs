@@ -2,8 +2,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use clustermesh_kubernetes_core::multicluster::api::{ServiceExport, ServiceImport};
+
 use super::*;
-use crate::multicluster::api::{ServiceExport, ServiceImport};
 
 fn in_repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))

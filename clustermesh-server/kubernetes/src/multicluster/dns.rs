@@ -10,6 +10,12 @@ use anyhow::{Context as _, Result};
 use clustermesh_api::keys::{RecordKey, Tree};
 use clustermesh_api::manifest::IpFamily;
 use clustermesh_api::records::{AddressType, Node};
+use clustermesh_kubernetes_admin::coredns::{COREDNS_NAMESPACE, restore_coredns};
+use clustermesh_kubernetes_core::multicluster::api::MANAGER;
+use clustermesh_kubernetes_core::multicluster::corefile::{self, CUSTOM, Data, MAIN};
+use clustermesh_kubernetes_core::multicluster::slices::SLICE_MANAGER_LABEL;
+use clustermesh_kubernetes_core::note::Note;
+use clustermesh_kubernetes_core::translate::SERVICE_LABEL;
 use clustermesh_process::LastFault;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -20,13 +26,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::api::MANAGER;
-use super::corefile::{self, CUSTOM, Data, MAIN};
-use super::slices::SLICE_MANAGER_LABEL;
-use crate::cluster::Said as _;
-use crate::events::Note;
 use crate::store::Store;
-use crate::translate::SERVICE_LABEL;
 
 /// Name of the Service, of its slice, and of that slice's manager.
 const NAME: &str = "clustermesh-dns";
@@ -34,7 +34,6 @@ const NAME: &str = "clustermesh-dns";
 const AGENTS: &str = "app.kubernetes.io/name=clustermesh-node";
 /// Agents that are looked at. CoreDNS caches the answers, so a few resolvers serve any cluster.
 const AGENTS_MAX: u32 = 32;
-const COREDNS_NAMESPACE: &str = "kube-system";
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for one look with all its changes.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -210,28 +209,6 @@ impl Keeper {
         info!(%address, "updated the block for clusterset.local in ConfigMap {COREDNS_NAMESPACE}/{name}");
         Ok(())
     }
-}
-
-/// Takes the controller's block out of CoreDNS's configuration, because another Service may get the address in it.
-pub(crate) async fn restore_coredns(client: &Client) -> Result<()> {
-    let api = Api::<ConfigMap>::namespaced(client.clone(), COREDNS_NAMESPACE);
-    for name in [MAIN, CUSTOM] {
-        let map = api.get_opt(name).await.said()?.unwrap_or_default();
-        let held = map.data.unwrap_or_default();
-        let mut data = held.clone();
-        for text in data.values_mut() {
-            let (before, after) = corefile::around_own_block(text);
-            *text = format!("{before}{after}");
-        }
-        if data != held {
-            let metadata = json!({"resourceVersion": map.metadata.resource_version});
-            let patch = Patch::Merge(json!({"metadata": metadata, "data": data}));
-            api.patch(name, &PatchParams::default(), &patch)
-                .await
-                .said()?;
-        }
-    }
-    Ok(())
 }
 
 fn node_of_ready(pod: Pod) -> Option<String> {

@@ -6,12 +6,13 @@ use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::etcd::rpc::WatchCreateRequest;
 use clustermesh_api::keys::{CACHE_PREFIX, Kind, SYNCED_PREFIX, prefix_end};
 use clustermesh_client::{Client, ClientError};
+use clustermesh_kubernetes_admin::cluster::BACKOFF;
+use clustermesh_kubernetes_core::multicluster::plan::Records;
 use clustermesh_process::LastFault;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use super::plan::Records;
 use super::run::Change;
 use crate::store::Store;
 
@@ -26,7 +27,7 @@ pub async fn follow(mut store: Store, cluster: String, changes: mpsc::Sender<Cha
         format!("{CACHE_PREFIX}{}/v1/", Kind::Services),
         SYNCED_PREFIX.to_owned(),
     ];
-    let mut backoff = crate::BACKOFF;
+    let mut backoff = BACKOFF;
     let mut last = LastFault::default();
     while !changes.is_closed() {
         let begun = Instant::now();

@@ -3,6 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use clustermesh_kubernetes_admin::cluster::{CONFLICT, reason};
+use clustermesh_kubernetes_core::multicluster::api::{
+    API_VERSION, MANAGER, ServiceExport, ServiceImport,
+};
+use clustermesh_kubernetes_core::multicluster::plan::{Action, Listed, State, learn};
+use clustermesh_kubernetes_core::multicluster::slices::SLICE_MANAGER_LABEL;
+use clustermesh_kubernetes_core::objects::{self, Seen, Watched};
 use clustermesh_process::{LastFault, TaskGroup, Tasks};
 use k8s_openapi::api::core::v1::{Namespace, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -15,12 +22,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tracing::{info, warn};
 
-use super::api::{API_VERSION, MANAGER, ServiceExport, ServiceImport};
-use super::plan::{Action, Listed, State, learn};
 use super::records;
-use super::slices::SLICE_MANAGER_LABEL;
-use crate::cluster::{CONFLICT, reason};
-use crate::objects::{self, Seen, Watched};
 use crate::store::Store;
 use crate::watch::{Followed, KIND_LOOKS, follow};
 

@@ -7,6 +7,13 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Parser};
+use clustermesh_kubernetes_admin::certificates::Pair;
+use clustermesh_kubernetes_admin::cluster::{
+    CONFIG, NODE, NODE_METRICS_PORT, SERVER, SERVER_METRICS_PORT, endpoint,
+};
+use clustermesh_kubernetes_admin::connections::values;
+use clustermesh_kubernetes_admin::settings::{NODE_CONFIG, apply_defaults};
+use clustermesh_kubernetes_core::peers::{Facts, Peer};
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 use toml::Table;
@@ -17,13 +24,7 @@ use super::peers::add_peers;
 use super::record::{KEYS, Record, cidrs};
 use super::replicas::{Start, Urls};
 use super::server::{Place, complete};
-use super::settings::NODE_CONFIG;
 use super::{NodeArgs, ServerArgs, chaining, replace, settings};
-use crate::certificates::Pair;
-use crate::cluster::{CONFIG, NODE, SERVER, endpoint};
-use crate::connections::values;
-use crate::peers::{Facts, Peer};
-use crate::program::{NODE_METRICS_PORT, SERVER_METRICS_PORT};
 
 /// Address of the imaginary node (RFC 5737). Nothing connects to it.
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
@@ -203,7 +204,7 @@ fn check_agent(args: &NodeArgs, server: &ServerArgs, encrypts: bool) -> Result<(
     let node = json!({"spec": {"podCIDRs": blocks(server)}, "status": {"addresses": addresses}});
     let mut given = settings(&server.settings.with_file_name(AGENT_SETTINGS))?;
     chaining::check_networks(&given, &args.pod_networks)?;
-    defaults::apply(&mut given, encrypts)?;
+    apply_defaults(&mut given, encrypts)?;
     // This machine's hierarchy says nothing about the nodes'.
     given
         .entry("cgroup")

@@ -4,12 +4,13 @@
 
 use anyhow::Result;
 use clustermesh_api::defaults::ChangedDefault;
+use clustermesh_kubernetes_admin::cluster;
+use clustermesh_kubernetes_admin::settings::is_encryption_noted;
 use kube::Client;
 use toml::Table;
 
 use super::record::Record;
-use super::{ServerArgs, section, settings};
-use crate::cluster;
+use super::{ServerArgs, settings};
 
 pub(super) const KEY: &str = ChangedDefault::InterClusterEncryption.name();
 
@@ -31,26 +32,7 @@ fn resolve(record: &Record, server: &Table) -> bool {
     let chosen = server
         .get("cluster")
         .and_then(|of| of.get("defaults")?.get(KEY)?.as_bool());
-    chosen.unwrap_or(record.0.is_empty() || is_noted(record))
-}
-
-fn is_noted(record: &Record) -> bool {
-    record.0.get(KEY).is_some_and(|text| text == "true")
-}
-
-/// The server's decision. It is there once the CA is published.
-pub(crate) async fn encrypts(client: &Client, namespace: &str) -> Result<bool> {
-    Ok(is_noted(&Record::read(client, namespace).await?))
-}
-
-/// Completes the settings of an agent.
-pub(crate) fn apply(agent: &mut Table, encrypts: bool) -> Result<()> {
-    if encrypts {
-        section(agent, "encryption")?
-            .entry("mode")
-            .or_insert("inter-cluster".into());
-    }
-    Ok(())
+    chosen.unwrap_or(record.0.is_empty() || is_encryption_noted(&record.0))
 }
 
 #[cfg(test)]

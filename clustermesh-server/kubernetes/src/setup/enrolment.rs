@@ -7,6 +7,10 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol};
+use clustermesh_kubernetes_admin::certificates::Pair;
+use clustermesh_kubernetes_admin::cluster::{
+    self, AUDIENCE, FIRST_PAUSE, NODE, OPERATOR, PAGE, READER,
+};
 use clustermesh_process::{Backoff, KnownAuthority, LastFault, TlsPaths};
 use futures_util::future::select_ok;
 use kube::Client;
@@ -15,8 +19,6 @@ use toml::{Table, Value};
 use tracing::{info, warn};
 
 use super::{ServerArgs, path_value, replace, section};
-use crate::certificates::Pair;
-use crate::cluster::{self, AUDIENCE, NODE, OPERATOR, PAGE, READER};
 
 /// A pod gets a new certificate each day, and can do without for two more.
 pub(super) const RENEWED_AFTER: Duration = Duration::from_secs(86_400);
@@ -156,7 +158,7 @@ pub(super) struct Pod<'a> {
 impl Pod<'_> {
     /// Asks until there is a certificate, or the server says that there will be none.
     pub async fn wait_for_certificate(&self) -> Result<()> {
-        let mut backoff = Backoff::new(crate::FIRST_PAUSE, PAUSE_MAX);
+        let mut backoff = Backoff::new(FIRST_PAUSE, PAUSE_MAX);
         let mut last = LastFault::default();
         while let Err(error) = self.ask().await {
             if matches!(error.downcast_ref(), Some(EnrolError::Call(call)) if call.is_denied()) {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use clustermesh_kubernetes_admin::cluster::Said as _;
 use clustermesh_process::LastFault;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{ListParams, Patch, PatchParams};
@@ -13,7 +14,6 @@ use toml::Value;
 use tracing::warn;
 
 use super::{ServerArgs, settings};
-use crate::cluster::Said as _;
 
 const LABEL: &str = "clustermesh.io/forwarder";
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);

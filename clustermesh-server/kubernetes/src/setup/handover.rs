@@ -7,6 +7,9 @@ use std::io::{Read as _, Write as _};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_kubernetes_admin::cluster::{
+    self, SERVER_CLUSTER_ID, SERVER_LABEL, Said as _, unless_absent,
+};
 use clustermesh_process::clock::unix_seconds;
 use flate2::Compression;
 use flate2::read::GzDecoder;
@@ -20,7 +23,6 @@ use tokio::time::timeout;
 use tracing::info;
 
 use super::{ServerArgs, replace, replicas, snapshots};
-use crate::cluster::{self, SERVER_CLUSTER_ID, SERVER_LABEL, Said as _, unless_absent};
 
 const SECRET: &str = "clustermesh-handover";
 const SNAPSHOT: &str = "snapshot.gz";

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use clap::Parser as _;
+use clustermesh_kubernetes_admin::cluster::SERVER_LABEL;
 use http::{Method, Request, Response};
 use kube::client::Body;
 use kube::{Client, ResourceExt as _};
@@ -14,7 +15,6 @@ use serde_json::{Value, json};
 use super::ServerArgs;
 use super::record::{KEYS, Record};
 use super::replicas::{start, take_node};
-use crate::cluster::SERVER_LABEL;
 
 /// URL of the only replica that the cluster began with, on node `n1`.
 const FIRST: &str = "https://192.0.2.1:12380";

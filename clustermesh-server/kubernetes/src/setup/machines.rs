@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::Result;
+use clustermesh_kubernetes_admin::settings::apply_defaults;
 use toml::Table;
 
 use super::enrolment::{add_control_port, url};
@@ -45,7 +46,7 @@ pub(super) fn admit(
         return Ok(());
     }
     let mut agents = settings(&args.settings.with_file_name(AGENT_SETTINGS))?;
-    super::defaults::apply(&mut agents, encrypts)?;
+    apply_defaults(&mut agents, encrypts)?;
     let path = args.out.join(MACHINE_SETTINGS);
     replace(
         &path,
@@ -96,10 +97,10 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use clap::Parser as _;
+    use clustermesh_kubernetes_admin::certificates::Pair;
 
     use super::super::enrolment::serve;
     use super::*;
-    use crate::certificates::Pair;
 
     #[derive(clap::Parser)]
     struct Arguments {

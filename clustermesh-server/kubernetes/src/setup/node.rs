@@ -10,6 +10,10 @@ use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::bgp::DRAIN_LABEL;
 use clustermesh_api::limits::MAX_LABELS_PER_OBJECT;
 use clustermesh_cni_core::chain::keep_followers;
+use clustermesh_kubernetes_admin::cluster::{self, Said as _};
+use clustermesh_kubernetes_admin::settings::{
+    apply_defaults, encrypts_by_default, overridden, settings,
+};
 use clustermesh_process::TlsPaths;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt as _};
@@ -20,9 +24,7 @@ use toml::{Table, Value};
 use tracing::{info, warn};
 
 use super::enrolment::{AskingArgs, Pod};
-use super::settings::{overridden, settings};
-use super::{chaining, defaults, former_cni, path_value, replace, section, wait};
-use crate::cluster::{self, Said as _};
+use super::{chaining, former_cni, path_value, replace, section, wait};
 
 /// If Kubernetes does not answer for so long, the files of an earlier start are used.
 const ANSWER_WAIT: Duration = Duration::from_secs(20);
@@ -203,9 +205,9 @@ async fn configure(client: &Client, args: &NodeArgs, path: &Path, is_known: bool
         pod.wait_for_certificate().await?;
     }
     let mut table = configuration(args, settings(&args.settings)?, endpoints, &node)?;
-    defaults::apply(
+    apply_defaults(
         &mut table,
-        defaults::encrypts(client, &args.namespace).await?,
+        encrypts_by_default(client, &args.namespace).await?,
     )?;
     // Not before the server is there: until the agent has spoken to it, pods have no network.
     if was_renamed(args, &settings(path)?) {

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use clustermesh_kubernetes_admin::cluster;
+use clustermesh_kubernetes_core::peers::{Peer, server_name, shared_ca_name};
 use clustermesh_process::LastFault;
 use kube::Client;
 use tokio::time::{sleep, timeout};
@@ -12,8 +14,6 @@ use toml::{Table, Value};
 use tracing::{info, warn};
 
 use super::{ServerArgs, path_value, replace};
-use crate::cluster;
-use crate::peers::{Peer, server_name, shared_ca_name};
 
 /// Interval at which the Secret of peers is read.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,6 +11,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use clustermesh_api::names::PODS_SOCKET;
+use clustermesh_kubernetes_admin::cluster::{Said as _, unless_absent};
+use clustermesh_kubernetes_core::labels::{self, Labels, Selected};
+use clustermesh_kubernetes_core::{custom, translate};
 use clustermesh_process::{LastFault, Listener};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -23,9 +26,6 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use super::NodeArgs;
-use crate::cluster::{Said as _, unless_absent};
-use crate::labels::{self, Labels, Selected};
-use crate::{custom, translate};
 
 /// Names of a pod and its namespace are far shorter.
 const REQUEST_BYTES_MAX: u64 = 512;
@@ -142,10 +142,11 @@ async fn list_policies(client: &Client) -> Result<Selected> {
         .flat_map(custom::sources)
         .collect();
     for kind in kinds {
-        let policies = Api::<crate::watch::Readable<DynamicObject>>::all_with(
-            client.clone(),
-            &custom::resource(kind),
-        );
+        let policies =
+            Api::<clustermesh_kubernetes_core::readable::Readable<DynamicObject>>::all_with(
+                client.clone(),
+                &custom::resource(kind),
+            );
         let listed = unless_absent(policies.list(&cached)).await.said()?;
         for policy in listed.into_iter().flatten().map(|read| read.0) {
             if let Some(policy) = translate::custom(kind, &policy)

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_kubernetes_admin::cluster::{self, SERVER_LABEL, Said as _, earlier_cluster};
 use ipnetwork::IpNetwork;
-use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use k8s_openapi::api::core::v1::Node;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 
 use super::ServerArgs;
-use super::replicas::earlier_cluster;
-use crate::cluster::{self, SERVER_LABEL, Said as _};
 
 /// The chart's own ConfigMap has the first three keys, too.
 pub(super) const KEYS: [&str; 4] = ["name", "id", "podCIDRs", "serverReplicas"];
@@ -20,11 +19,7 @@ pub(super) struct Record(pub BTreeMap<String, String>);
 
 impl Record {
     pub async fn read(client: &Client, namespace: &str) -> Result<Self> {
-        let maps = Api::<ConfigMap>::namespaced(client.clone(), namespace);
-        let map = maps.get_opt(cluster::CA).await.said();
-        let map =
-            map.with_context(|| format!("cannot read ConfigMap {namespace}/{}", cluster::CA))?;
-        Ok(Self(map.and_then(|map| map.data).unwrap_or_default()))
+        cluster::published(client, namespace).await.map(Self)
     }
 
     /// `NAME-ID` of the store, if that is another cluster's.

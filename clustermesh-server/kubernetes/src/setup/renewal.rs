@@ -5,6 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use clustermesh_kubernetes_admin::certificates::POD_RENEWED_AFTER;
+use clustermesh_kubernetes_admin::cluster::{FIRST_PAUSE, SERVER_LABEL};
 use clustermesh_process::{Backoff, LastFault};
 use futures_util::StreamExt as _;
 use futures_util::stream::select;
@@ -17,8 +19,6 @@ use tracing::{info, warn};
 
 use super::enrolment::{RENEWED_AFTER, age};
 use super::{NodeArgs, ServerArgs, UiArgs, node, peers, pods, server, snapshots, spiffe, ui};
-use crate::certificates::POD_RENEWED_AFTER;
-use crate::cluster::SERVER_LABEL;
 
 /// Interval at which the certificate is checked, and the longest pause between two attempts to renew it.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
@@ -91,7 +91,7 @@ async fn keep_renewed<F>(path: &Path, after: Duration, renew: impl Fn() -> F)
 where
     F: Future<Output = Result<()>>,
 {
-    let mut backoff = Backoff::new(crate::FIRST_PAUSE, LOOK_INTERVAL);
+    let mut backoff = Backoff::new(FIRST_PAUSE, LOOK_INTERVAL);
     loop {
         let mut pause = LOOK_INTERVAL;
         if age(path).is_none_or(|age| age >= after) {

@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use clustermesh_client::{ClientConfig, TlsPaths};
+use clustermesh_kubernetes_admin::cluster::{
+    self, SERVER_CLUSTER_ID, SERVER_LABEL, Said as _, earlier_cluster, endpoint,
+};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt};
@@ -17,7 +20,6 @@ use tracing::info;
 
 use super::snapshots::{self, Shelf};
 use super::{ServerArgs, wait};
-use crate::cluster::{self, SERVER_CLUSTER_ID, SERVER_LABEL, Said as _, endpoint};
 
 /// Prefix of folders with older data. The server leaves them alone.
 const ASIDE: &str = "before-";
@@ -81,16 +83,6 @@ pub(super) async fn label(client: &Client, args: &ServerArgs, node: &str) -> Res
         .await
         .said()
         .with_context(|| format!("cannot label node {node}"))
-}
-
-/// Name and number of the cluster whose server last ran on the node, if they were others.
-pub(crate) fn earlier_cluster(node: &Node, cluster: &str, cluster_id: u64) -> Option<String> {
-    let name = node.labels().get(SERVER_LABEL)?;
-    let id = node.annotations().get(SERVER_CLUSTER_ID);
-    // Earlier releases have not noted the number.
-    let is_same = name == cluster && id.is_none_or(|id| *id == cluster_id.to_string());
-    let id = id.map_or("unknown", String::as_str);
-    (!is_same).then(|| format!("{name}-{id}"))
 }
 
 /// Moves data of an earlier name into a folder beside the new data. A move that was cut off goes on.

@@ -5,6 +5,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clustermesh_ca::{Profile, Subject};
+use clustermesh_kubernetes_admin::certificates::{Pair, create_ca, issue_for_pod};
+use clustermesh_kubernetes_admin::cluster::{self, Said as _};
+use clustermesh_kubernetes_core::peers::server_name;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
 use toml::{Table, Value};
@@ -14,9 +17,6 @@ use super::enrolment::{self, GivingArgs};
 use super::machines::{self, MachineArgs};
 use super::spiffe::SpiffeArgs;
 use super::{defaults, handover, path_value, peers, record, replace, replicas, section, settings};
-use crate::certificates::{Pair, create_ca, issue_for_pod};
-use crate::cluster::{self, Said as _};
-use crate::peers::server_name;
 
 /// Arguments of `setup server`.
 #[derive(Clone, Debug, clap::Args)]
@@ -284,9 +284,10 @@ fn configuration(args: &ServerArgs, mut table: Table, listen: &str, is_new: bool
 mod tests {
     use std::collections::BTreeMap;
 
+    use clustermesh_kubernetes_core::peers::Peer;
+
     use super::peers::add_peers;
     use super::*;
-    use crate::peers::Peer;
 
     #[test]
     fn the_configuration_has_the_operators_settings_and_the_peers() {

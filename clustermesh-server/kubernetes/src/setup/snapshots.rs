@@ -337,9 +337,9 @@ async fn run(command: &mut Command) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use anyhow::anyhow;
+    use clustermesh_kubernetes_admin::certificates::create_ca;
 
     use super::*;
-    use crate::certificates::create_ca;
 
     const DAY_S: u64 = 24 * HOUR_S;
 

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail};
 use clustermesh_ca::{Authority, JwtSigner};
+use clustermesh_kubernetes_admin::cluster::{CONFLICT, Said as _};
 use clustermesh_process::LastFault;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -17,7 +18,6 @@ use toml::Table;
 use tracing::{info, warn};
 
 use super::{ServerArgs, path_value, replace, section};
-use crate::cluster::{CONFLICT, Said as _};
 
 /// Only the server's service account may read these.
 const CA_SECRET: &str = "clustermesh-spiffe-ca";

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use clustermesh_kubernetes_core::objects::{Change, Name, Objects, Watched, name_of};
+use clustermesh_kubernetes_core::seen::Seen;
 use kube::Client;
 use tokio::sync::mpsc;
 
-use crate::objects::{Change, Name, Objects, Watched, name_of};
-use crate::watch::{self, Followed, Pages, Seen};
+use crate::watch::{self, Followed, Pages};
 
 /// Follows a kind with many large objects. Each one is passed on at once, so that a listing keeps only their names.
 pub async fn follow_many<K: Followed + Watched>(client: Client, changes: mpsc::Sender<Change>) {

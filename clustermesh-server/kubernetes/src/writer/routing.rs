@@ -5,14 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use clustermesh_api::manifest::{API_VERSION, ManifestKind};
 use clustermesh_client::ClientError;
+use clustermesh_kubernetes_admin::cluster::FIRST_PAUSE;
+use clustermesh_kubernetes_core::gateway::{INGRESS_PREFIX, Update};
+use clustermesh_kubernetes_core::note::Note;
+use clustermesh_kubernetes_core::objects::{Difference, Key};
 use clustermesh_process::{Backoff, LastFault, TaskGroup};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::warn;
 
 use super::{BATCH_MANIFESTS, COMPARE_INTERVAL, Calls, Metrics, RETRY_PAUSE_MAX, Store, batches};
-use crate::events::{self, Note};
-use crate::objects::{Difference, Key};
+use crate::events;
 
 pub(super) const KINDS: [ManifestKind; 4] = [
     ManifestKind::ProxyCertificate,
@@ -20,19 +23,8 @@ pub(super) const KINDS: [ManifestKind; 4] = [
     ManifestKind::ProxyPasswordFile,
     ManifestKind::ProxyRoute,
 ];
-/// Begins the names of the manifests that come from Ingresses. They do not wait for Gateway API's CRDs.
-pub(crate) const INGRESS_PREFIX: &str = "ingress.";
 /// Limit of updates that wait. Beyond it the translation waits.
 const QUEUE: usize = 64;
-
-/// The changes since the last update. The first one has all manifests.
-#[derive(Debug, Default)]
-pub struct Update {
-    /// `None` deletes one.
-    pub manifests: BTreeMap<Key, Option<Bytes>>,
-    /// Gateway API's objects are not all known, so the store keeps what it has of them.
-    pub is_partial: bool,
-}
 
 #[derive(Default)]
 struct Routing {
@@ -123,7 +115,7 @@ async fn run(
     let mut compare = interval(COMPARE_INTERVAL);
     compare.set_missed_tick_behavior(MissedTickBehavior::Delay);
     compare.reset();
-    let mut backoff = Backoff::new(crate::FIRST_PAUSE, RETRY_PAUSE_MAX);
+    let mut backoff = Backoff::new(FIRST_PAUSE, RETRY_PAUSE_MAX);
     let mut last = LastFault::default();
     loop {
         while let Ok(update) = queue.try_recv() {

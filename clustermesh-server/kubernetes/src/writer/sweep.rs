@@ -6,10 +6,10 @@ use bytes::Bytes;
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_client::{Client, ClientError};
+use clustermesh_kubernetes_core::objects::Objects;
 use tokio::time::{Instant, sleep_until};
 
 use super::owned;
-use crate::objects::Objects;
 
 const KIND: ManifestKind = ManifestKind::Workload;
 /// Together they allow 150,000 Workloads a minute.

@@ -1,0 +1,672 @@
+//! The Helm chart of `deploy/kubernetes/chart` without Helm, for users of kubectl. This module knows only those means
+//! of Helm that its templates use: values, a few filters, and `if`, `end` and `fail` on lines of their own.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clustermesh_process::release::{Stamp, VERSION};
+use serde_json::Value;
+
+/// All files of the chart, with their paths in it. `clustermesh install` gives them to Helm.
+pub const FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/chart.rs"));
+/// The repository in `values.yaml`. No registry serves it, so the nodes must have the image.
+pub(crate) const LOCAL_REPOSITORY: &str = "clustermesh";
+/// Values of the chart when none are given.
+const VALUES: &str = include_str!("../../../../deploy/kubernetes/chart/values.yaml");
+/// The rules by which Helm checks values.
+const SCHEMA: &str = include_str!("../../../../deploy/kubernetes/chart/values.schema.json");
+/// In the order in which they are applied. `renamed.yaml` and `check.yaml` only guard upgrades by Helm.
+const TEMPLATES: &[&str] = &[
+    include_str!("../../../../deploy/kubernetes/chart/templates/refusals.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/quota.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/rbac.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/users.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/config.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/gateway.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/server.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/spiffe-csi.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/entry-point.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/shared-ca.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/uninstall.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/controller.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/dns.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/node.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/connector.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/bgp.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/proxy.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/resolver.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/forwarder.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/wireguard.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/runtime.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/ui.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/metrics.yaml"),
+];
+
+/// The default image of a program with this stamp.
+pub(crate) fn image(stamp: Stamp) -> String {
+    let repository = stamp.image_repository.unwrap_or(LOCAL_REPOSITORY);
+    format!("{repository}:{VERSION}")
+}
+
+/// A file of the chart, with the image and the commit of a release.
+pub(crate) fn stamped(path: &str, text: &str, stamp: Stamp) -> String {
+    let line = |stamp| format!("\nimage: {}\n", image(stamp));
+    match (path, stamp.commit) {
+        ("values.yaml", _) => text.replace(&line(Stamp::default()), &line(stamp)),
+        ("Chart.yaml", Some(commit)) => {
+            format!("{text}annotations:\n  org.opencontainers.image.revision: {commit:?}\n")
+        }
+        _ => text.to_owned(),
+    }
+}
+
+/// The manifests for `namespace`, which is among them. `given` is YAML as in `values.yaml`, `set` has `KEY=VALUE`.
+///
+/// # Errors
+/// The chart has no such value, the values exclude each other, or the YAML cannot be read.
+pub fn render(namespace: &str, given: &str, set: &[String]) -> Result<String> {
+    let defaults = stamped("values.yaml", VALUES, Stamp::own());
+    let mut values: Value = serde_saphyr::from_str(&defaults).context("values.yaml")?;
+    let schema: Value = serde_json::from_str(SCHEMA)?;
+    if !given.trim().is_empty() {
+        let given: Value = serde_saphyr::from_str(given).context("the file of values")?;
+        merge(&mut values, given, &schema, "")?;
+    }
+    for pair in set {
+        let (key, value) = pair
+            .split_once('=')
+            .with_context(|| format!("--set {pair}: expected KEY=VALUE"))?;
+        let old = values
+            .pointer(&format!("/{}", key.replace('.', "/")))
+            .or(key.starts_with("gateway.config.").then_some(&Value::Null))
+            .with_context(|| format!("--set {pair}: the chart has no value {key}"))?;
+        let value = match old {
+            Value::Number(_) => value
+                .parse::<u64>()
+                .map(Value::from)
+                .with_context(|| format!("--set {pair}: a number is expected"))?,
+            Value::Bool(_) => value
+                .parse::<bool>()
+                .map(Value::from)
+                .with_context(|| format!("--set {pair}: true or false is expected"))?,
+            Value::Array(_) | Value::Object(_) => serde_saphyr::from_str(value)
+                .with_context(|| format!("--set {pair}: YAML is expected"))?,
+            _ => Value::from(value),
+        };
+        let nested = key.rsplit('.').fold(value, |value, part| {
+            Value::Object([(part.to_owned(), value)].into_iter().collect())
+        });
+        merge(&mut values, nested, &schema, "")?;
+    }
+    check(&schema, &values, "")?;
+    // The agents' pods need rights that some clusters give by this label only.
+    let mut text = format!(
+        "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {namespace}\n  labels:\n    \
+         pod-security.kubernetes.io/enforce: privileged\n"
+    );
+    for template in TEMPLATES {
+        let objects = fill(template, &values, namespace)?;
+        // A template that is switched off has none.
+        if !objects.is_empty() {
+            text.push_str("---\n");
+            text.push_str(&objects);
+        }
+    }
+    Ok(text)
+}
+
+/// Checks choices and the least numbers, so that no pod fails by them later. Texts are left to the programs that
+/// read them.
+fn check(schema: &Value, value: &Value, path: &str) -> Result<()> {
+    for (key, value) in value.as_object().into_iter().flatten() {
+        let of_key = schema.get("properties").and_then(|all| all.get(key));
+        check(
+            of_key.unwrap_or(&Value::Null),
+            value,
+            &format!("{path}.{key}"),
+        )?;
+    }
+    let path = path.trim_start_matches('.');
+    if let Some(choices) = schema.get("enum").and_then(Value::as_array) {
+        let named: Vec<String> = choices.iter().map(Value::to_string).collect();
+        ensure!(
+            choices.contains(value),
+            "{path} is {value}: the chart knows {}",
+            named.join(", ")
+        );
+    }
+    if let Some(own) = schema["propertyNames"]["not"]["const"].as_str() {
+        ensure!(
+            value.get(own).is_none(),
+            "{path} has {own}, which the chart sets itself"
+        );
+    }
+    let least = schema.get("minimum").and_then(Value::as_i64);
+    if let (Some(number), Some(least)) = (value.as_i64(), least) {
+        ensure!(
+            number >= least,
+            "{path} is {number}: it must be {least} at least"
+        );
+    }
+    Ok(())
+}
+
+/// Replaces values by those of `new`. An unknown key is an error, unless the schema leaves the keys open.
+fn merge(into: &mut Value, new: Value, schema: &Value, path: &str) -> Result<()> {
+    match (into, new) {
+        (Value::Object(into), Value::Object(new)) => {
+            let known = schema.get("properties");
+            for (key, value) in new {
+                let path = format!("{path}{key}");
+                let of_key = known.and_then(|known| known.get(&key));
+                match into.get_mut(&key) {
+                    // As in Helm, null removes a default.
+                    _ if known.is_none() && value.is_null() => _ = into.remove(&key),
+                    Some(old) => {
+                        let of_key = of_key.unwrap_or(&Value::Null);
+                        merge(old, value, of_key, &format!("{path}."))?;
+                    }
+                    None if known.is_none() => _ = into.insert(key, value),
+                    None => bail!("the chart has no value {path}"),
+                }
+            }
+        }
+        (Value::Object(_), _) => bail!("{path} has values below it"),
+        (Value::Array(_), new) if !new.is_array() => {
+            bail!("{} is a list", path.trim_end_matches('.'));
+        }
+        // Some values reach their program as JSON, where a quoted number would not do.
+        (into @ Value::Number(_), Value::String(text)) => {
+            *into = text.parse::<u64>().map_or(Value::String(text), Value::from);
+        }
+        // Kubernetes takes a percentage only as a text, and a count only as a number.
+        (into, Value::String(text)) if schema["type"][0] == "integer" => {
+            *into = text.parse::<u64>().map_or(Value::String(text), Value::from);
+        }
+        // `--set` takes a switch whose default is empty for a text.
+        (into, Value::String(text))
+            if schema["enum"]
+                .as_array()
+                .is_some_and(|all| all.iter().any(Value::is_boolean)) =>
+        {
+            *into = text
+                .parse::<bool>()
+                .map_or(Value::String(text), Value::from);
+        }
+        (into, new) => *into = new,
+    }
+    Ok(())
+}
+
+fn fill(template: &str, values: &Value, namespace: &str) -> Result<String> {
+    let mut text = String::with_capacity(template.len());
+    // The conditions around the present line.
+    let mut conditions: Vec<bool> = Vec::new();
+    for line in template.lines() {
+        let action = line
+            .trim()
+            .strip_prefix("{{- ")
+            .and_then(|rest| rest.strip_suffix(" }}"));
+        let is_shown = !conditions.contains(&false);
+        match action {
+            Some("end") => _ = conditions.pop(),
+            Some(action) if action.starts_with("if ") => {
+                conditions.push(holds(&action["if ".len()..], values, namespace)?);
+            }
+            _ if !is_shown => {}
+            Some(action) if action.starts_with("fail ") => {
+                bail!("{}", action["fail ".len()..].trim_matches('"'));
+            }
+            // `{{-` removes the white space before it, line ends included.
+            Some(action) => {
+                text.truncate(text.trim_end().len());
+                text.push_str(&value(action, values, namespace)?);
+                text.push('\n');
+            }
+            None => {
+                let mut rest = line;
+                while let Some((before, after)) = rest.split_once("{{ ") {
+                    let (action, after) = after.split_once(" }}").context("no end of {{")?;
+                    text.push_str(before);
+                    text.push_str(&value(action, values, namespace)?);
+                    rest = after;
+                }
+                text.push_str(rest);
+                text.push('\n');
+            }
+        }
+    }
+    Ok(text)
+}
+
+/// Evaluates a condition: a value, or one call of `or`, `not`, `eq` or `contains`.
+fn holds(condition: &str, values: &Value, namespace: &str) -> Result<bool> {
+    let condition = without_helper(condition);
+    let text = |word: &str| match word.strip_prefix('"') {
+        Some(literal) => Ok(literal.trim_end_matches('"').to_owned()),
+        None => value(word.trim_end_matches(')'), values, namespace),
+    };
+    let (function, words) = condition.split_once(' ').unwrap_or(("or", condition));
+    // All values are compared as text here.
+    let words = words.replace("(toString ", "");
+    let texts = words.split(' ').map(text).collect::<Result<Vec<_>>>()?;
+    let is_set = |text: &String| !["", "0", "false", "[]", "{}"].contains(&text.as_str());
+    match (function, &texts[..]) {
+        ("or", all) => Ok(all.iter().any(is_set)),
+        ("not", [one]) => Ok(!is_set(one)),
+        ("eq", [first, others @ ..]) => Ok(others.contains(first)),
+        ("contains", [part, whole]) => Ok(whole.contains(part)),
+        _ => bail!("`if {condition}` is not known"),
+    }
+}
+
+/// The helpers add only what Helm looks up in the cluster.
+fn without_helper(action: &str) -> &str {
+    match action {
+        "include \"clustermesh.replaces\" ." => ".Values.cluster.replaces",
+        _ => action.trim_start_matches("include \"clustermesh.serverTolerations\" "),
+    }
+}
+
+/// Evaluates an expression: a value, perhaps through filters.
+fn value(action: &str, values: &Value, namespace: &str) -> Result<String> {
+    let action = without_helper(action);
+    let mut parts = action.split(" | ");
+    let name = parts.next().unwrap_or_default();
+    let found = match name {
+        ".Release.Namespace" => Value::from(namespace),
+        ".Chart.AppVersion" => Value::from(VERSION),
+        _ => {
+            let path = name.strip_prefix(".Values");
+            let found = path.and_then(|path| values.pointer(&path.replace('.', "/")));
+            found
+                .with_context(|| format!("there is no {name}"))?
+                .clone()
+        }
+    };
+    let mut text = found
+        .as_str()
+        .map_or_else(|| found.to_string(), str::to_owned);
+    for filter in parts {
+        text = match filter.split_once(' ').unwrap_or((filter, "")) {
+            ("quote", _) => Value::from(text).to_string(),
+            ("toJson", _) => found.to_string(),
+            ("toYaml", _) => serde_saphyr::to_string(&found)?,
+            ("nindent", columns) => {
+                let margin = " ".repeat(columns.parse::<usize>().context("nindent")?);
+                text.lines()
+                    .map(|line| format!("\n{margin}{line}"))
+                    .collect()
+            }
+            (filter, _) => bail!("{filter} is not known"),
+        };
+    }
+    Ok(text)
+}
+
+#[cfg(test)]
+mod combination_tests;
+#[cfg(test)]
+mod git_tests;
+#[cfg(test)]
+mod probe_tests;
+#[cfg(test)]
+mod usual_tests;
+
+#[cfg(test)]
+mod connector_tests;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn set(pairs: &[&str]) -> Result<String> {
+        let pairs: Vec<_> = pairs.iter().map(|pair| (*pair).to_owned()).collect();
+        render("mesh", "", &pairs)
+    }
+
+    #[test]
+    fn the_manifest_that_is_checked_in_is_the_chart_with_its_defaults() {
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../../deploy/kubernetes/clustermesh.yaml"
+        );
+        let rendered = render("clustermesh", "", &[]).unwrap();
+        assert!(
+            std::fs::read_to_string(path).unwrap_or_default() == rendered,
+            "write it again: clustermesh-kubernetes manifest > deploy/kubernetes/clustermesh.yaml"
+        );
+    }
+
+    #[test]
+    fn every_document_is_an_object_of_the_namespace() {
+        let config = "server.config=quota_bytes = 1\n[log]\nformat = \"json\"";
+        let host = "kubernetes.host=192.0.2.1";
+        let text = set(&["cluster.id=7", host, config, "ui.enabled=true"]).unwrap();
+        let mut kinds = Vec::new();
+        for document in text.split("\n---\n") {
+            let object: Value = serde_saphyr::from_str(document).expect(document);
+            let kind = object["kind"].as_str().unwrap().to_owned();
+            let is_for_coredns = object["metadata"]["name"] == "clustermesh-coredns";
+            if !kind.starts_with("Cluster") && kind != "Namespace" && !is_for_coredns {
+                assert_eq!(object["metadata"]["namespace"], "mesh", "{document}");
+            }
+            if kind == "ConfigMap" {
+                assert_eq!(object["data"]["id"], "7");
+                let toml = object["data"]["server.toml"].as_str().unwrap();
+                let toml: toml::Table = toml.parse().unwrap();
+                assert_eq!(toml["log"]["format"].as_str(), Some("json"));
+            }
+            if kind == "DaemonSet" && object["metadata"]["name"] == "clustermesh-node" {
+                let env = &object["spec"]["template"]["spec"]["initContainers"][0]["env"];
+                assert_eq!(env[2]["value"], "192.0.2.1");
+            }
+            kinds.push(kind);
+        }
+        for kind in ["StatefulSet", "DaemonSet", "Deployment", "ConfigMap"] {
+            assert!(kinds.iter().any(|found| found == kind), "{kinds:?}");
+        }
+    }
+
+    #[test]
+    fn lines_of_a_switch_are_there_only_if_it_is_on() {
+        for (switch, expected) in [("false", 0), ("true", 3)] {
+            let text = set(&[format!("kubeProxyReplacement={switch}").as_str()]).unwrap();
+            let text = text.replace('_', "-");
+            let of_switch = ["replace-kube-proxy=true", "kube-proxy-replacement"];
+            let lines = text.lines();
+            let found = lines.filter(|line| of_switch.iter().any(|word| line.contains(word)));
+            assert_eq!(found.count(), expected, "{switch}");
+        }
+    }
+
+    #[test]
+    fn an_agent_takes_the_cni_configuration_along_only_if_it_is_told_to() {
+        for is_told in [false, true] {
+            let text = set(&[format!("node.removeCNI={is_told}").as_str()]).unwrap();
+            let mut documents = text.split("\n---\n");
+            let agents = documents.find(|document| document.contains("kind: DaemonSet"));
+            let agents: Value = serde_saphyr::from_str(agents.unwrap()).unwrap();
+            let agent = &agents["spec"]["template"]["spec"]["containers"][0];
+            let hook = &agent["lifecycle"]["preStop"]["exec"]["command"][1];
+            assert_eq!(*hook == "remove-cni", is_told);
+            let mounts = agent["volumeMounts"].as_array().unwrap();
+            let has_it = mounts.iter().any(|mount| mount["name"] == "cni-conf");
+            assert_eq!(has_it, is_told);
+        }
+    }
+
+    #[test]
+    fn the_proxy_runs_only_if_it_is_enabled() {
+        for is_on in [false, true] {
+            let text = set(&[&format!("proxy.enabled={is_on}")]).unwrap();
+            assert_eq!(text.contains("command: [clustermesh-proxy"), is_on);
+        }
+    }
+
+    #[test]
+    fn values_of_traces_reach_the_agents_beside_their_own_settings() {
+        let text = set(&[
+            "proxy.traces.otlp=http://10.96.0.9:4317",
+            "proxy.traces.ratio=0.25",
+            "proxy.flowHeaders=[x-tenant]",
+            "node.config=[hubble]\nport = 0",
+        ]);
+        let text = text.unwrap();
+        assert!(text.contains("clustermesh.io/traces: "), "agents restart");
+        let mut objects = text.split("\n---\n");
+        let map = objects.find(|of| of.contains("node.toml: |")).unwrap();
+        let map: Value = serde_saphyr::from_str(map).unwrap();
+        let settings: Value = toml::from_str(map["data"]["node.toml"].as_str().unwrap()).unwrap();
+        let proxy = serde_json::json!({"traces_otlp": "http://10.96.0.9:4317", "traces_ratio": 0.25, "flow_headers": ["x-tenant"]});
+        assert_eq!(settings["proxy"], proxy);
+    }
+
+    #[test]
+    fn snapshots_have_the_volume_that_is_given() {
+        let volume = "server.snapshots.volume=nfs:\n  server: 192.0.2.9\n  path: /backups";
+        let text = set(&[volume, "server.snapshots.kept=3"]).unwrap();
+        let mut documents = text.split("\n---\n");
+        let server = documents.find(|document| document.contains("kind: StatefulSet"));
+        let server: Value = serde_saphyr::from_str(server.unwrap()).unwrap();
+        let pod = &server["spec"]["template"]["spec"];
+        assert_eq!(pod["volumes"][3]["name"], "snapshots");
+        assert_eq!(pod["volumes"][3]["nfs"]["path"], "/backups");
+        let keeper = &pod["containers"][1];
+        let args = keeper["args"].as_array().unwrap();
+        assert!(args.contains(&"--snapshots-kept=3".into()), "{args:?}");
+        assert_eq!(keeper["volumeMounts"][1]["name"], "snapshots");
+    }
+
+    #[test]
+    fn machines_may_join_only_if_the_operator_says_so() {
+        let pod = |pairs: &[&str]| -> Value {
+            let text = set(pairs).unwrap();
+            let mut documents = text.split("\n---\n");
+            let server = documents.find(|document| document.contains("kind: StatefulSet"));
+            let server: Value = serde_saphyr::from_str(server.unwrap()).unwrap();
+            server["spec"]["template"].clone()
+        };
+        let of_machines = |container: &Value| -> Vec<String> {
+            let args = container["args"].as_array().unwrap().iter();
+            args.filter_map(Value::as_str)
+                .filter(|arg| arg.starts_with("--machines"))
+                .map(str::to_owned)
+                .collect()
+        };
+        let closed = pod(&[]);
+        assert!(of_machines(&closed["spec"]["initContainers"][0]).is_empty());
+        let open = pod(&[
+            "machines.enabled=true",
+            "machines.host=mesh.example.net",
+            "node.config=[encryption]\nmode = \"all\"",
+        ]);
+        let host = "--machines-host=mesh.example.net";
+        assert_eq!(
+            of_machines(&open["spec"]["initContainers"][0]),
+            ["--machines", host]
+        );
+        // A renewed certificate names the host, too.
+        assert_eq!(of_machines(&open["spec"]["containers"][1]), [host]);
+        // The server reads settings of machines only when it starts.
+        let noted = &open["metadata"]["annotations"]["clustermesh.io/machine-settings"];
+        assert_eq!(noted, "[encryption]\nmode = \"all\"");
+    }
+
+    #[test]
+    fn the_page_has_a_deployment_only_if_it_is_wanted_and_may_have_a_proxy() {
+        assert!(!set(&[]).unwrap().contains("clustermesh-ui"));
+        let proxy = "ui: {enabled: true, containers: '- {name: proxy, image: mine}'}";
+        let text = render("mesh", proxy, &[]).unwrap();
+        let documents = text.split("\n---\n");
+        let mut objects =
+            documents.map(|document| serde_saphyr::from_str::<Value>(document).expect(document));
+        let page = objects.find(|object| {
+            object["kind"] == "Deployment" && object["metadata"]["name"] == "clustermesh-ui"
+        });
+        let page = page.unwrap();
+        let containers = &page["spec"]["template"]["spec"]["containers"];
+        assert_eq!(containers[0]["command"][1], "ui");
+        assert_eq!(containers[2]["image"], "mine");
+    }
+
+    #[test]
+    fn the_servers_pod_may_read_an_outside_spiffe_ca_and_follows_it() {
+        let issuer = "spiffe.jwtIssuer=https://id.example.net/east";
+        let text = set(&["spiffe.enabled=true", "spiffe.caSecret=theirs", issuer]).unwrap();
+        assert!(text.contains(r#"resourceNames: ["theirs", clustermesh-spiffe-jwt]"#));
+        assert!(text.contains("- --spiffe-jwt-issuer=https://id.example.net/east\n"));
+        assert_eq!(text.matches("- --spiffe-ca-secret=theirs\n").count(), 2);
+    }
+
+    #[test]
+    fn the_spiffe_csi_driver_mounts_the_agents_directory() {
+        let values = [
+            "spiffe.csiDriverImage=a",
+            "spiffe.kubeletDir=/k",
+            "spiffe.csiRegistrarImage=b",
+        ];
+        assert!(set(&values[..2]).is_err());
+        let text = set(&values).unwrap();
+        let driver = text
+            .split("\n---\n")
+            .find(|of| of.contains("clustermesh-spiffe-csi"));
+        let driver: Value = serde_saphyr::from_str(driver.unwrap()).unwrap();
+        let volumes = &driver["spec"]["template"]["spec"]["volumes"];
+        assert_eq!(volumes[0]["hostPath"]["path"], "/run/clustermesh/spiffe");
+        assert_eq!(volumes[2]["hostPath"]["path"], "/k/pods");
+    }
+
+    #[test]
+    fn only_the_server_reads_the_spiffe_ca_and_only_if_it_is_enabled() {
+        assert!(!set(&[]).unwrap().contains("spiffe"));
+        let text = set(&["spiffe.enabled=true", "ui.enabled=true"]).unwrap();
+        let mut readers = Vec::new();
+        for document in text.split("\n---\n") {
+            let object: Value = serde_saphyr::from_str(document).expect(document);
+            let has = |list: &Value, word: &str| {
+                list.as_array()
+                    .is_some_and(|all| all.contains(&word.into()))
+            };
+            let reads = |rule: &Value| {
+                let names = &rule["resourceNames"];
+                has(&rule["resources"], "secrets")
+                    && ["get", "list", "watch"]
+                        .iter()
+                        .any(|verb| has(&rule["verbs"], verb))
+                    && (names.is_null() || has(names, "clustermesh-spiffe-ca"))
+            };
+            if object["rules"]
+                .as_array()
+                .is_some_and(|rules| rules.iter().any(reads))
+            {
+                readers.push(object["metadata"]["name"].clone());
+            }
+            let pod = &object["spec"]["template"]["spec"];
+            let is_server = object["kind"] == "StatefulSet";
+            assert_eq!(
+                has(&pod["initContainers"][0]["args"], "--spiffe"),
+                is_server
+            );
+            if object["kind"] == "DaemonSet" && object["metadata"]["name"] == "clustermesh-node" {
+                // The socket's directory is below this one, so it outlives the agent's pod.
+                assert!(document.contains("hostPath: {path: /run/clustermesh,"));
+            }
+        }
+        assert_eq!(readers, ["clustermesh-server"]);
+    }
+
+    #[test]
+    fn every_pod_gets_the_common_values() {
+        let given = "\
+imagePullSecrets: [{name: pull}]
+podAnnotations: {example.net/team: net}
+cni: {binPath: /home/kubernetes/bin}
+prometheus: {serviceMonitor: {enabled: true, labels: {release: mine}}}
+server: {nodeSelector: {pool: system}, resources: {limits: {memory: 1Gi}}}
+node: {standbyResolver: true}";
+        let parts = ["proxy", "bgp", "runtime", "ui"].map(|part| format!("{part}.enabled=true"));
+        let text = render("mesh", given, &parts).unwrap();
+        let mut pods = 0;
+        for document in text.split("\n---\n") {
+            let object: Value = serde_saphyr::from_str(document).expect(document);
+            let (pod, kind) = (&object["spec"]["template"], &object["kind"]);
+            if kind == "ServiceMonitor" {
+                assert_eq!(object["metadata"]["labels"]["release"], "mine");
+            }
+            if pod.is_null() {
+                continue;
+            }
+            pods += 1;
+            assert_eq!(pod["metadata"]["annotations"]["example.net/team"], "net");
+            let spec = &pod["spec"];
+            assert_eq!(spec["imagePullSecrets"][0]["name"], "pull", "{document}");
+            assert_eq!(spec["nodeSelector"]["kubernetes.io/os"], "linux");
+            let first = &spec["containers"][0];
+            if document.contains("hostPath") && first["securityContext"]["privileged"] != true {
+                assert_eq!(spec["securityContext"]["seLinuxOptions"]["type"], "spc_t");
+            }
+            if kind == "StatefulSet" {
+                assert_eq!(spec["nodeSelector"]["pool"], "system");
+                assert_eq!(first["resources"]["limits"]["memory"], "1Gi");
+                assert_eq!(first["resources"]["requests"]["memory"], "128Mi");
+            }
+            if kind != "DaemonSet" {
+                let mut tolerations = spec["tolerations"].as_array().unwrap().iter();
+                assert!(tolerations.all(|toleration| toleration["key"].is_string()));
+            }
+        }
+        assert!(pods >= 8, "{pods}");
+        assert!(text.contains("kind: ServiceMonitor") && text.contains("/home/kubernetes/bin"));
+        assert_eq!(text.matches("METRICS_IP").count(), 3);
+        assert!(!set(&[]).unwrap().contains("METRICS_IP"));
+    }
+
+    #[test]
+    fn helm_and_kubectl_get_the_same_templates() {
+        for (path, text) in FILES {
+            if path.starts_with("templates/") && path.ends_with(".yaml") {
+                let is_of_helm = path.ends_with("/renamed.yaml") || path.ends_with("/check.yaml");
+                assert!(is_of_helm || TEMPLATES.contains(text), "{path}");
+            }
+        }
+    }
+
+    #[test]
+    fn chart_and_image_have_the_version_of_the_programs_and_a_release_adds_its_stamp() {
+        let read = |wanted: &str, stamp| -> Value {
+            let (path, text) = FILES.iter().find(|(path, _)| *path == wanted).unwrap();
+            serde_saphyr::from_str(&stamped(path, text, stamp)).unwrap()
+        };
+        let release = Stamp {
+            commit: Some("12345678"),
+            image_repository: Some("team/mesh"),
+        };
+        for (stamp, repository) in [(Stamp::default(), "clustermesh"), (release, "team/mesh")] {
+            let chart = read("Chart.yaml", stamp);
+            assert_eq!(chart["version"], VERSION);
+            assert_eq!(chart["appVersion"], VERSION);
+            let commit = &chart["annotations"]["org.opencontainers.image.revision"];
+            assert_eq!(commit.as_str(), stamp.commit);
+            let values = read("values.yaml", stamp);
+            assert_eq!(values["image"], format!("{repository}:{VERSION}"));
+        }
+    }
+
+    #[test]
+    fn slips_in_values_are_named() {
+        for (pair, expected) in [
+            ("cluster.nam=a", "no value cluster.nam"),
+            ("cluster.id=one", "a number is expected"),
+            ("kubeProxyReplacement=yes", "true or false is expected"),
+            ("cluster", "expected KEY=VALUE"),
+            ("cluster=a", "cluster. has values below it"),
+            ("cluster.id=0", "cluster.id is 0: it must be 1 at least"),
+            (
+                "server.replicas=2",
+                "server.replicas is 2: the chart knows 1, 3, 5",
+            ),
+        ] {
+            let error = format!("{:#}", set(&[pair]).unwrap_err());
+            assert!(error.contains(expected), "{error}");
+        }
+        let error = render("mesh", "clustr: {}", &[]).unwrap_err().to_string();
+        assert!(error.contains("no value clustr"), "{error}");
+    }
+
+    #[test]
+    fn the_schema_knows_every_value() {
+        let schema: Value = serde_json::from_str(SCHEMA).unwrap();
+        let values: Value = serde_saphyr::from_str(VALUES).unwrap();
+        for (key, value) in values.as_object().unwrap() {
+            let known = &schema["properties"][key];
+            assert!(known.is_object(), "{key}");
+            for below in value.as_object().into_iter().flatten() {
+                assert!(
+                    known["properties"][below.0].is_object()
+                        || known["additionalProperties"].is_object(),
+                    "{key}.{}",
+                    below.0
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The chart with connectors in place of agents.
+
+use clustermesh_api::connector::DNS_PORT;
+use serde_json::{Value, json};
+
+use super::render;
+
+const ON: &str = "connector: {enabled: true}";
+
+#[test]
+fn connectors_replace_every_daemon_set_and_have_nothing_of_their_node() {
+    let without = render("mesh", "", &[]).unwrap();
+    assert!(!without.contains("connector"));
+    let text = render("mesh", ON, &[]).unwrap();
+    assert!(!text.contains("kind: DaemonSet") && !text.contains("network-unavailable\n"));
+    assert_eq!(text.matches("- --connectors\n").count(), 2);
+    let objects = text.split("\n---\n");
+    let objects: Vec<Value> = objects
+        .map(|one| serde_saphyr::from_str(one).expect(one))
+        .collect();
+    let spec = |kind: &str, name: &str| {
+        let is_it = |of: &&Value| of["kind"] == kind && of["metadata"]["name"] == name;
+        objects.iter().find(is_it).unwrap()["spec"].clone()
+    };
+    let connectors = spec("Deployment", "clustermesh-connector");
+    assert_eq!(connectors["replicas"], 2);
+    let pod = &connectors["template"]["spec"];
+    for word in ["hostPath", "hostNetwork", "privileged"] {
+        assert!(!pod.to_string().contains(word), "{word}");
+    }
+    let capabilities = json!({"drop": ["ALL"], "add": ["NET_ADMIN", "NET_RAW"]});
+    let container = &pod["containers"][0];
+    assert_eq!(container["securityContext"]["capabilities"], capabilities);
+    let name = format!(
+        "--server-name={}",
+        clustermesh_kubernetes_core::peers::server_name("main")
+    );
+    assert!(container["args"].as_array().unwrap().contains(&name.into()));
+    let dns = spec("Service", "clustermesh-dns");
+    assert_eq!(dns["selector"], connectors["selector"]["matchLabels"]);
+    for port in dns["ports"].as_array().unwrap() {
+        assert_eq!(port["targetPort"], DNS_PORT);
+    }
+}
+
+#[test]
+fn a_connector_reads_node_config_alone_from_its_own_pod() {
+    // The chart's own values have a key in this table, too.
+    let config = "[encryption]\nrotate_hours = 1\n";
+    let text = render("mesh", ON, &[format!("node.config={config}")]).unwrap();
+    let mut objects = text.split("\n---\n");
+    let found = objects.find(|one| one.contains("command: [clustermesh-vm, connector]"));
+    let deployment: Value = serde_saphyr::from_str(found.unwrap()).unwrap();
+    let (pod, key) = (&deployment["spec"]["template"], "clustermesh.io/settings");
+    assert_eq!(pod["metadata"]["annotations"][key], config);
+    let field = json!({"fieldPath": format!("metadata.annotations['{key}']")});
+    assert_eq!(
+        pod["spec"]["volumes"][0]["projected"]["sources"][2]["downwardAPI"]["items"],
+        json!([{"path": "node.toml", "fieldRef": field}])
+    );
+}
+
+#[test]
+fn values_that_need_agents_are_refused() {
+    let pairs = "cni.chaining=true cloud.provider=gcp kubeProxyReplacement=true machines.enabled=true proxy.enabled=true \
+                 gateway.enabled=true runtime.enabled=true spiffe.enabled=true bgp.enabled=true node.standbyResolver=true \
+                 nat46x64Gateway.enabled=true encryption.interCluster=false encryption.backend=userspace node.routing=direct \
+                 ciliumCRDs=true cluster.podCIDR=fd00::/48";
+    for pair in pairs.split_whitespace() {
+        let error = render("mesh", ON, &[pair.to_owned()]).unwrap_err();
+        let (said, key) = (error.to_string(), pair.split_once('=').unwrap().0);
+        assert!(said.contains(key) && said.contains("connector"), "{said}");
+    }
+}

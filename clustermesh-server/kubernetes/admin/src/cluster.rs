@@ -1,0 +1,442 @@
+//! Names of Clustermesh's objects in a Kubernetes cluster. The chart, the pods and `clustermesh connect` agree on them.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use clustermesh_kubernetes_core::peers::{Facts, Peer};
+use clustermesh_process::{Backoff, said_once};
+use ipnetwork::IpNetwork;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Secret};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use kube::{Api, Client, Error, ResourceExt as _};
+use serde_json::json;
+use tokio::time::timeout;
+
+use crate::certificates::Pair;
+
+/// Label of the node that has the server's data; its value is the cluster's name.
+pub const SERVER_LABEL: &str = "clustermesh.io/server";
+/// Annotation of that node: the cluster's number.
+pub const SERVER_CLUSTER_ID: &str = "clustermesh.io/server-cluster-id";
+/// Label in the mesh of nodes that Kubernetes has.
+pub const NODE_MARK: &str = "clustermesh.io/kubernetes";
+/// Secret and ConfigMap of the cluster's CA.
+pub const CA: &str = "clustermesh-ca";
+/// Secret of what `clustermesh connect` has agreed with other clusters.
+pub const PEERS: &str = "clustermesh-peers";
+/// ConfigMap with the settings.
+pub const CONFIG: &str = "clustermesh-config";
+/// The server's StatefulSet.
+pub const SERVER: &str = "clustermesh-server";
+/// The agents' ServiceAccount.
+pub const NODE: &str = "clustermesh-node";
+/// ServiceAccount of the page's pod.
+pub const PAGE: &str = "clustermesh-ui";
+/// ServiceAccount and ClusterRole of users who may only read.
+pub const READER: &str = "clustermesh-reader";
+/// ServiceAccount and ClusterRole of users who may change the mesh.
+pub const OPERATOR: &str = "clustermesh-operator";
+/// Audience of the tokens that the server exchanges for certificates. The API server takes none of them for itself.
+pub const AUDIENCE: &str = "clustermesh.io/enrolment";
+/// The loopback port of the server's metrics, on which the chart's probes expect them, too.
+pub const SERVER_METRICS_PORT: u16 = 9962;
+/// The same for the agent.
+pub const NODE_METRICS_PORT: u16 = 9964;
+/// Key and value of the label that tells our CRDs from Cilium's. The value is also their field manager.
+pub const CRD_MARK: (&str, &str) = ("clustermesh.io/defined-by", "clustermesh");
+/// Keys of a certificate and its key.
+pub const CERTIFICATE: &str = "ca.crt";
+const KEY: &str = "ca.key";
+/// Key of the replicas that the server began with.
+const REPLICAS: &str = "replicas";
+/// Time limit for listing the server's nodes. Pods wait for the list, and the connection may be dead.
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first pause after a failed call to the API server or the store.
+pub const FIRST_PAUSE: Duration = Duration::from_millis(250);
+/// The usual backoff for such calls.
+pub const BACKOFF: Backoff = Backoff::new(FIRST_PAUSE, Duration::from_secs(15));
+const PAGE_NODES: u32 = 500;
+/// HTTP status of an object that is there already, or has changed since it was read.
+pub const CONFLICT: u16 = 409;
+const NOT_FOUND: u16 = 404;
+
+/// Returns the reason that Kubernetes gives for a failed call, without the whole answer.
+#[must_use]
+pub fn reason(error: &Error) -> String {
+    match error {
+        Error::Api(status) if !status.message.is_empty() => status.message.clone(),
+        other => said_once(other),
+    }
+}
+
+/// The same in an error.
+pub trait Said<T> {
+    /// The outcome with a short error.
+    ///
+    /// # Errors
+    /// The call has failed.
+    fn said(self) -> Result<T>;
+}
+
+impl<T> Said<T> for Result<T, Error> {
+    fn said(self) -> Result<T> {
+        self.map_err(|error| anyhow!(reason(&error)))
+    }
+}
+
+/// Makes a call about an object that may not exist, or whose kind may not.
+///
+/// # Errors
+/// The call fails for another reason.
+pub async fn unless_absent<T>(
+    call: impl Future<Output = Result<T, Error>>,
+) -> Result<Option<T>, Error> {
+    match call.await {
+        Err(Error::Api(status)) if status.code == NOT_FOUND => Ok(None),
+        outcome => outcome.map(Some),
+    }
+}
+
+/// Addresses of a node on its network.
+#[must_use]
+pub fn internal_addresses(node: &Node) -> Vec<IpAddr> {
+    let status = node.status.as_ref();
+    status
+        .and_then(|status| status.addresses.as_ref())
+        .into_iter()
+        .flatten()
+        .filter(|address| address.type_ == "InternalIP")
+        .filter_map(|address| address.address.parse().ok())
+        .collect()
+}
+
+/// Ranges that Kubernetes gave the node for its pods.
+#[must_use]
+pub fn pod_cidrs(node: &Node) -> Vec<String> {
+    let spec = node.spec.as_ref();
+    spec.and_then(|spec| spec.pod_cidrs.clone())
+        .unwrap_or_default()
+}
+
+/// Returns how to reach the server of `cluster`: `https://` and an address of each node that has its data. Nodes with
+/// data of an earlier name of the cluster are left out.
+///
+/// # Errors
+/// The API server does not answer.
+pub async fn server_endpoints(client: &Client, cluster: &str, port: u16) -> Result<Vec<String>> {
+    let api = Api::<Node>::all(client.clone());
+    let params = ListParams::default().labels(&format!("{SERVER_LABEL}={cluster}"));
+    let nodes = timeout(LIST_TIMEOUT, api.list(&params))
+        .await
+        .context("the API server does not answer")?
+        .said()
+        .context("cannot list nodes")?;
+    let addresses = nodes.items.iter().flat_map(internal_addresses);
+    Ok(addresses.map(|address| endpoint(address, port)).collect())
+}
+
+/// The URL of a port there.
+#[must_use]
+pub fn endpoint(address: IpAddr, port: u16) -> String {
+    format!("https://{}", std::net::SocketAddr::new(address, port))
+}
+
+/// The cluster's CA with its key; `None`: there is none yet.
+///
+/// # Errors
+/// The API server does not answer, or the Secret is damaged.
+pub async fn authority(client: &Client, namespace: &str) -> Result<Option<Pair>> {
+    read_authority(client, namespace, CA).await
+}
+
+async fn read_authority(client: &Client, namespace: &str, name: &str) -> Result<Option<Pair>> {
+    let Some(secret) = Api::<Secret>::namespaced(client.clone(), namespace)
+        .get_opt(name)
+        .await
+        .said()
+        .with_context(|| format!("cannot read Secret {namespace}/{name}"))?
+    else {
+        return Ok(None);
+    };
+    let data = secret.data.unwrap_or_default();
+    let text = |key: &str| -> Result<String> {
+        let bytes = data
+            .get(key)
+            .with_context(|| format!("Secret {namespace}/{name} lacks {key}"))?;
+        Ok(String::from_utf8(bytes.0.clone())?)
+    };
+    Ok(Some(Pair {
+        certificate: text(CERTIFICATE)?,
+        key: text(KEY)?,
+    }))
+}
+
+/// Returns the CA in the Secret `name`. The first caller creates it.
+///
+/// # Errors
+/// The API server does not answer or forbids it.
+pub async fn shared_authority(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+    create: impl FnOnce() -> Result<Pair>,
+) -> Result<Pair> {
+    if let Some(pair) = read_authority(client, namespace, name).await? {
+        return Ok(pair);
+    }
+    store_authority(client, namespace, name, &create()?).await?;
+    tracing::info!(secret = name, "created a certificate authority");
+    // Another pod may have been faster.
+    let stored = read_authority(client, namespace, name).await?;
+    stored.with_context(|| format!("Secret {namespace}/{name} is gone again"))
+}
+
+/// Stores a new CA, unless somebody was faster.
+async fn store_authority(client: &Client, namespace: &str, name: &str, pair: &Pair) -> Result<()> {
+    let data = [(CERTIFICATE, &pair.certificate), (KEY, &pair.key)]
+        .map(|(key, text)| (key.to_owned(), ByteString(text.clone().into_bytes())));
+    let mut secret = Secret {
+        data: Some(data.into()),
+        ..Secret::default()
+    };
+    secret.metadata.name = Some(name.to_owned());
+    let api = Api::<Secret>::namespaced(client.clone(), namespace);
+    match api.create(&PostParams::default(), &secret).await {
+        Err(Error::Api(status)) if status.code == CONFLICT => Ok(()),
+        outcome => outcome
+            .map(drop)
+            .said()
+            .with_context(|| format!("cannot create Secret {namespace}/{name}")),
+    }
+}
+
+/// Publishes the CA's certificate, by which nodes know the server.
+///
+/// # Errors
+/// The API server does not answer or forbids it.
+pub async fn publish_ca(client: &Client, namespace: &str, certificate: &str) -> Result<()> {
+    let data = [(CERTIFICATE, certificate.to_owned())];
+    publish(client, namespace, "clustermesh", &data).await
+}
+
+/// The data of the CA's ConfigMap. It is empty before the server's first start.
+///
+/// # Errors
+/// The API server does not answer.
+pub async fn published(client: &Client, namespace: &str) -> Result<BTreeMap<String, String>> {
+    let map = Api::<ConfigMap>::namespaced(client.clone(), namespace)
+        .get_opt(CA)
+        .await
+        .said()
+        .with_context(|| format!("cannot read ConfigMap {namespace}/{CA}"))?;
+    Ok(map.and_then(|map| map.data).unwrap_or_default())
+}
+
+/// The published certificate; `None`: the server has not started yet.
+///
+/// # Errors
+/// The API server does not answer.
+pub async fn published_ca(client: &Client, namespace: &str) -> Result<Option<String>> {
+    Ok(published(client, namespace).await?.remove(CERTIFICATE))
+}
+
+/// The replicas that the server began with: names and URLs. `None`: it never ran.
+///
+/// # Errors
+/// The API server does not answer, or the ConfigMap is damaged.
+pub async fn first_replicas(
+    client: &Client,
+    namespace: &str,
+) -> Result<Option<BTreeMap<String, String>>> {
+    let text = published(client, namespace).await?.remove(REPLICAS);
+    text.map(|text| serde_json::from_str(&text))
+        .transpose()
+        .with_context(|| format!("{REPLICAS} in ConfigMap {namespace}/{CA}"))
+}
+
+/// Notes the first replicas for those that start later. All that begin together note the same.
+///
+/// # Errors
+/// The API server does not answer or forbids it.
+pub async fn record_first_replicas(
+    client: &Client,
+    namespace: &str,
+    replicas: &BTreeMap<String, String>,
+) -> Result<()> {
+    let data = [(REPLICAS, serde_json::to_string(replicas)?)];
+    publish(client, namespace, "clustermesh-replicas", &data).await
+}
+
+/// Forgets the first replicas: the cluster has another name or number now, and begins with a new store.
+///
+/// # Errors
+/// The API server does not answer or forbids it.
+pub async fn forget_first_replicas(client: &Client, namespace: &str) -> Result<()> {
+    publish(client, namespace, "clustermesh-replicas", &[]).await
+}
+
+/// Each manager writes its own keys.
+///
+/// # Errors
+/// The API server does not answer or forbids it.
+pub async fn publish(
+    client: &Client,
+    namespace: &str,
+    manager: &str,
+    data: &[(&str, String)],
+) -> Result<()> {
+    let data: BTreeMap<_, _> = data.iter().cloned().collect();
+    let patch = json!({
+        "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CA}, "data": data
+    });
+    Api::<ConfigMap>::namespaced(client.clone(), namespace)
+        .patch(
+            CA,
+            &PatchParams::apply(manager).force(),
+            &Patch::Apply(patch),
+        )
+        .await
+        .said()
+        .with_context(|| format!("cannot write ConfigMap {namespace}/{CA}"))?;
+    Ok(())
+}
+
+/// Returns the clusters that `clustermesh connect` has written, by name.
+///
+/// # Errors
+/// The API server does not answer, or the Secret is damaged.
+pub async fn peers(client: &Client, namespace: &str) -> Result<BTreeMap<String, Peer>> {
+    let secret = Api::<Secret>::namespaced(client.clone(), namespace)
+        .get_opt(PEERS)
+        .await
+        .said()
+        .with_context(|| format!("cannot read Secret {namespace}/{PEERS}"))?;
+    let data = secret.and_then(|secret| secret.data).unwrap_or_default();
+    data.into_iter()
+        .map(|(name, value)| {
+            let peer = serde_json::from_slice(&value.0)
+                .with_context(|| format!("{name} in Secret {namespace}/{PEERS}"))?;
+            Ok((name, peer))
+        })
+        .collect()
+}
+
+/// Returns what a cluster says of itself, by its ConfigMap and its nodes.
+///
+/// # Errors
+/// The API server does not answer, or the ConfigMap is missing or damaged.
+pub async fn facts(client: &Client, namespace: &str) -> Result<Facts> {
+    let config = Api::<ConfigMap>::namespaced(client.clone(), namespace)
+        .get_opt(CONFIG)
+        .await
+        .said()
+        .with_context(|| format!("cannot read ConfigMap {namespace}/{CONFIG}"))?
+        .with_context(|| {
+            format!("there is no ConfigMap {namespace}/{CONFIG}; install the chart first, or name its namespace with --namespace")
+        })?;
+    let data = config.data.unwrap_or_default();
+    let value = |key: &str| {
+        data.get(key)
+            .with_context(|| format!("ConfigMap {namespace}/{CONFIG} lacks {key}"))
+    };
+    let port = value("port")?.parse::<u16>().context("port")?;
+    let (api, mut nodes) = (Api::<Node>::all(client.clone()), Vec::new());
+    let mut params = ListParams::default().limit(PAGE_NODES);
+    loop {
+        let page = api
+            .list(&params)
+            .await
+            .said()
+            .context("cannot list nodes")?;
+        nodes.extend(page.items.iter().flat_map(internal_addresses));
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() {
+            break;
+        }
+    }
+    let name = value("name")?.clone();
+    let endpoints = server_endpoints(client, &name, port).await?;
+    Ok(Facts {
+        name,
+        id: value("id")?.parse::<u32>().context("id")?,
+        pod_cidrs: std::iter::once(value("podCIDRs")?)
+            .chain(data.get("podNetworks"))
+            .flat_map(|list| list.split(','))
+            .map(|cidr| {
+                cidr.trim()
+                    .parse::<IpNetwork>()
+                    .with_context(|| format!("podCIDRs {cidr:?}"))
+            })
+            .collect::<Result<_>>()?,
+        nodes,
+        endpoints,
+    })
+}
+
+/// Writes the entry of one cluster in the Secret of peers, or removes it.
+///
+/// # Errors
+/// The API server does not answer or forbids it.
+pub async fn write_peer(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+    peer: Option<&Peer>,
+) -> Result<()> {
+    let data = match peer {
+        Some(peer) => {
+            let value = ByteString(serde_json::to_vec(peer)?);
+            json!({name: value})
+        }
+        None => json!({}),
+    };
+    let patch = json!({
+        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": PEERS}, "data": data
+    });
+    // Each peer has a manager of its own, so that none takes away another's entry.
+    let manager = PatchParams::apply(&format!("clustermesh-connect-{name}")).force();
+    Api::<Secret>::namespaced(client.clone(), namespace)
+        .patch(PEERS, &manager, &Patch::Apply(patch))
+        .await
+        .said()
+        .with_context(|| format!("cannot write Secret {namespace}/{PEERS}"))?;
+    Ok(())
+}
+
+/// Whether the controller has defined this one of Cilium's kinds.
+pub fn is_our_crd(crd: &ObjectMeta) -> bool {
+    crd.labels
+        .iter()
+        .any(|labels| labels.contains_key(CRD_MARK.0))
+}
+
+/// Name and number of the cluster whose server last ran on the node, if they were others.
+pub fn earlier_cluster(node: &Node, cluster: &str, cluster_id: u64) -> Option<String> {
+    let name = node.labels().get(SERVER_LABEL)?;
+    let id = node.annotations().get(SERVER_CLUSTER_ID);
+    // Earlier releases have not noted the number.
+    let is_same = name == cluster && id.is_none_or(|id| *id == cluster_id.to_string());
+    let id = id.map_or("unknown", String::as_str);
+    (!is_same).then(|| format!("{name}-{id}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_of_either_family_are_urls() {
+        assert_eq!(
+            endpoint("192.0.2.1".parse().unwrap(), 12379),
+            "https://192.0.2.1:12379"
+        );
+        assert_eq!(
+            endpoint("fd00::1".parse().unwrap(), 12379),
+            "https://[fd00::1]:12379"
+        );
+    }
+}

@@ -1,0 +1,400 @@
+//! `clustermesh connect`: gives each of two clusters the address of the other, its CA, and a certificate to read with.
+//! `clustermesh disconnect` takes them away again.
+
+mod entry_point;
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clustermesh_api::names::check_cluster_name;
+use clustermesh_api::stand_in::StandIns;
+use clustermesh_kubernetes_core::peers::{Clash, Facts, Peer, clashes, earlier_names};
+use ipnetwork::IpNetwork;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{DeleteParams, Patch, PatchParams};
+use kube::{Api, Client};
+use serde_json::{Value, json};
+
+use crate::access::Installation;
+use crate::certificates::{Pair, connection_key, issue_for_peer};
+use crate::cluster::{self, PEERS, SERVER, Said as _, facts, unless_absent, write_peer};
+use crate::connections::{ClusterConnection, declaration, values};
+
+/// How two clusters are connected.
+#[derive(Clone, Copy, Debug)]
+pub struct Options<'a> {
+    /// Their pod CIDRs are mapped if need be. Only earlier releases need to be told so.
+    pub allow_overlap: bool,
+    /// Their entry points are not used.
+    pub is_direct: bool,
+    /// They meet at this common peer.
+    pub via: Option<&'a str>,
+}
+
+/// Outcome of [`connect`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Connected {
+    /// Names of the clusters.
+    pub clusters: [String; 2],
+    /// Whether anything had to be written.
+    pub is_changed: bool,
+    /// The URLs at which each cluster is dialled; none if it only dials out.
+    pub endpoints: [Vec<String>; 2],
+    /// Those are entry points.
+    pub relay: bool,
+    /// Their servers map the ids and pod CIDRs that are taken.
+    pub allow_overlap: bool,
+}
+
+/// A cluster that can be reached.
+struct Side {
+    client: Client,
+    namespace: String,
+    facts: Facts,
+    ca: Pair,
+    peers: BTreeMap<String, Peer>,
+    /// Its release can map any id and range.
+    has_aliases: bool,
+    /// The part of `facts.pod_cidrs` that earlier releases cannot map.
+    pod_networks: Vec<IpNetwork>,
+    /// The clusters meet at an entry point, and `facts.endpoints` has only that.
+    relay: bool,
+    via: Option<String>,
+}
+
+/// Connects two clusters in both directions. Nothing is written before all is checked.
+///
+/// # Errors
+/// A cluster cannot be reached, has no server yet, or clashes with the other or one of its peers.
+pub async fn connect(
+    a: &Installation,
+    b: &Installation,
+    options: Options<'_>,
+    is_dry_run: bool,
+) -> Result<Connected> {
+    let (a, b) = Side::open_both(a, b, options).await?;
+    let allow_overlap = options.allow_overlap || a.needs_aliases(&b) || b.needs_aliases(&a);
+    if allow_overlap && !(a.has_aliases && b.has_aliases) {
+        a.check_fixed(&b)?;
+    }
+    let mut found = a.clashes(&b, allow_overlap);
+    if found.is_empty() {
+        found = b.clashes(&a, allow_overlap);
+    }
+    if !found.is_empty() {
+        let networks = [&a.pod_networks[..], &b.pod_networks].concat();
+        let line = |clash: &Clash| format!("\n  {}", clash.explain(&networks));
+        let lines: Vec<_> = found.iter().map(line).collect();
+        bail!(
+            "the clusters cannot be connected; nothing was changed:{}",
+            lines.concat()
+        );
+    }
+    let is_changed = !(a.knows(&b, allow_overlap) && b.knows(&a, allow_overlap));
+    if is_changed && !is_dry_run {
+        // Each side can be done again: what is there already is replaced.
+        a.learn(&b, allow_overlap).await?;
+        b.learn(&a, allow_overlap).await?;
+    }
+    Ok(Connected {
+        clusters: [a.facts.name, b.facts.name],
+        is_changed,
+        endpoints: [a.facts.endpoints, b.facts.endpoints],
+        relay: a.relay,
+        allow_overlap,
+    })
+}
+
+/// An object that connects a cluster when it is applied there.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Declaration {
+    /// The cluster to apply it in.
+    pub cluster: String,
+    /// The cluster that it then reads.
+    pub other: String,
+    /// `ClusterConnection`.
+    pub object: Value,
+}
+
+/// Returns what [`connect`] would write, as an object for each of the two clusters. Changes neither.
+///
+/// # Errors
+/// As [`connect`].
+pub async fn declare(
+    a: &Installation,
+    b: &Installation,
+    options: Options<'_>,
+) -> Result<[Declaration; 2]> {
+    let allow_overlap = connect(a, b, options, true).await?.allow_overlap;
+    let (a, b) = Side::open_both(a, b, options).await?;
+    let declare = |side: &Side, other: &Side| {
+        let name = &other.facts.name;
+        let key = connection_key(&side.ca)?;
+        let peer = side.view_of(other, allow_overlap, Some(&key))?;
+        anyhow::Ok(Declaration {
+            cluster: side.facts.name.clone(),
+            other: name.clone(),
+            object: declaration(&side.namespace, name, &peer),
+        })
+    };
+    Ok([declare(&a, &b)?, declare(&b, &a)?])
+}
+
+/// Checks that the server has started far enough to be connected: it has its CA, and all replicas have their nodes.
+///
+/// # Errors
+/// [`NotReady`](crate::access::NotReady) if it has not, or the API server refuses.
+pub async fn check_started(cluster: &Installation) -> Result<()> {
+    let (client, namespace) = (cluster.client(), cluster.namespace());
+    let sets: Api<StatefulSet> = Api::namespaced(client.clone(), namespace);
+    let set = sets.get_opt(SERVER).await.said();
+    let set =
+        set.with_context(|| format!("{cluster}: cannot read StatefulSet {namespace}/{SERVER}"))?;
+    let ready = set.and_then(|set| set.status?.ready_replicas);
+    // A server that has run once may be down now. `connect` may be what repairs it.
+    if ready.unwrap_or(0) > 0 || cluster::first_replicas(client, namespace).await?.is_some() {
+        return Ok(());
+    }
+    Err(cluster.not_started().await.into())
+}
+
+/// Refuses a change that the controller would undo.
+///
+/// # Errors
+/// The Helm values of `cluster` list `peer`.
+pub fn check_not_in_values(cluster: &Installation, peer: &str) -> Result<()> {
+    ensure!(
+        !values::lists(cluster.setting(values::KEY), peer),
+        "{cluster} has {peer} in its Helm value `peers`; change or remove it there. Nothing was changed"
+    );
+    Ok(())
+}
+
+impl Side {
+    async fn open_both(
+        a: &Installation,
+        b: &Installation,
+        options: Options<'_>,
+    ) -> Result<(Self, Self)> {
+        let (mut one, mut other) = (Self::open(a).await?, Self::open(b).await?);
+        check_not_in_values(a, &other.facts.name)?;
+        check_not_in_values(b, &one.facts.name)?;
+        if options.is_direct {
+            return Ok((one, other));
+        }
+        let found = if let Some(via) = options.via {
+            one.meet_at(via)?;
+            other.meet_at(via)?;
+            [Vec::new(), Vec::new()]
+        } else {
+            [
+                entry_point::endpoints(a).await?,
+                entry_point::endpoints(b).await?,
+            ]
+        };
+        if options.via.is_some() || !found.iter().all(Vec::is_empty) {
+            entry_point::check_usable(a, &other.facts.name).await?;
+            entry_point::check_usable(b, &one.facts.name).await?;
+            [one.facts.endpoints, other.facts.endpoints] = found;
+            (one.relay, other.relay) = (true, true);
+        }
+        Ok((one, other))
+    }
+
+    fn meet_at(&mut self, via: &str) -> Result<()> {
+        let third = self.peers.get(via);
+        if third.is_none_or(|third| !third.relay || third.endpoints.is_empty()) {
+            bail!(
+                "{} is not connected to an entry point of {via}; connect these two first",
+                self.facts.name
+            );
+        }
+        self.via = Some(via.to_owned());
+        Ok(())
+    }
+
+    async fn open(target: &Installation) -> Result<Self> {
+        Self::read(target)
+            .await
+            .with_context(|| format!("cluster of {target}"))
+    }
+
+    async fn read(target: &Installation) -> Result<Self> {
+        let client = target.client().clone();
+        let namespace = target.namespace().to_owned();
+        let facts = facts(&client, &namespace).await?;
+        let ca = cluster::authority(&client, &namespace).await?;
+        let (Some(ca), false) = (ca, facts.endpoints.is_empty()) else {
+            return Err(target.not_started().await.into());
+        };
+        let peers = cluster::peers(&client, &namespace).await?;
+        let networks = target.setting("podNetworks").unwrap_or_default().split(',');
+        Ok(Self {
+            client,
+            namespace,
+            facts,
+            ca,
+            peers,
+            has_aliases: entry_point::is_known_to(target),
+            pod_networks: networks
+                .filter_map(|cidr| cidr.trim().parse().ok())
+                .collect(),
+            relay: false,
+            via: None,
+        })
+    }
+
+    /// Clusters that this one knows already must not clash with the new one either.
+    fn clashes(&self, new: &Self, allow_overlap: bool) -> Vec<Clash> {
+        let earlier = earlier_names(&self.peers, &new.facts, &new.ca.certificate);
+        let mut others = self.peers.clone();
+        others.retain(|name, _| !earlier.contains(&name));
+        let mut found = clashes(&self.facts, &others, &new.facts, allow_overlap, self.relay);
+        if allow_overlap && !(self.has_aliases && new.has_aliases) {
+            let unmapped = clashes(&self.facts, &others, &new.facts, false, self.relay);
+            found.extend(unmapped.into_iter().filter(|clash| {
+                match clash {
+                    Clash::Id { .. } => true,
+                    Clash::PodCidrs { a_cidr, b_cidr, .. } => new
+                        .pod_networks
+                        .iter()
+                        .any(|of| of == a_cidr || of == b_cidr),
+                    Clash::Name(_) | Clash::Node { .. } => false,
+                }
+            }));
+        }
+        found
+    }
+
+    fn needs_aliases(&self, new: &Self) -> bool {
+        let is_mapped = match self.peers.get(&new.facts.name) {
+            Some(known) => known.allow_overlap,
+            // Only the server knows the aliases of other peers, and the new one may have such an id.
+            // Any host of our network may have an address of another network's pods.
+            None => self.relay || self.peers.values().any(|peer| peer.allow_overlap),
+        };
+        self.has_aliases && new.has_aliases && (is_mapped || !self.clashes(new, false).is_empty())
+    }
+
+    /// Checks the conditions under which earlier releases map.
+    fn check_fixed(&self, other: &Self) -> Result<()> {
+        for (one, other) in [(&self.facts, &other.facts), (&other.facts, &self.facts)] {
+            StandIns::fixed(one.pod_cidrs.iter().copied(), one.id, other.id)
+                .with_context(|| format!("--allow-overlap is not possible for {}", one.name))?;
+        }
+        Ok(())
+    }
+
+    fn knows(&self, other: &Self, allow_overlap: bool) -> bool {
+        self.peers.get(&other.facts.name).is_some_and(|peer| {
+            peer.id == other.facts.id
+                && peer.allow_overlap == allow_overlap
+                && peer.relay == self.relay
+                && peer.via == self.via
+                && peer.pod_cidrs == other.facts.pod_cidrs
+                && peer.endpoints == other.facts.endpoints
+                && peer.ca == other.ca.certificate
+                && earlier_names(&self.peers, &other.facts, &peer.ca).is_empty()
+        })
+    }
+
+    /// Returns how to read the other cluster, with a certificate by that cluster's CA for `key`, or for a new one. No CA
+    /// has to trust another one.
+    fn view_of(&self, other: &Self, allow_overlap: bool, key: Option<&str>) -> Result<Peer> {
+        let Pair { certificate, key } = issue_for_peer(&other.ca, key, &self.facts.name)?;
+        Ok(Peer {
+            id: other.facts.id,
+            pod_cidrs: other.facts.pod_cidrs.clone(),
+            endpoints: other.facts.endpoints.clone(),
+            ca: other.ca.certificate.clone(),
+            certificate,
+            key,
+            declared: false,
+            shared_ca: false,
+            relay: self.relay,
+            via: self.via.clone(),
+            allow_overlap,
+        })
+    }
+
+    async fn learn(&self, other: &Self, allow_overlap: bool) -> Result<()> {
+        let peer = self.view_of(other, allow_overlap, None)?;
+        let (client, namespace) = (&self.client, &self.namespace);
+        write_peer(client, namespace, &other.facts.name, Some(&peer)).await?;
+        for earlier in earlier_names(&self.peers, &other.facts, &other.ca.certificate) {
+            write_peer(client, namespace, earlier, None).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Restarts the server of an earlier release, which reads its peers only at its start. It restarts once for each change of them.
+///
+/// # Errors
+/// The API server does not answer or refuses.
+pub async fn restart_if_earlier(cluster: &Installation) -> Result<()> {
+    if cluster.setting("version").is_some() {
+        return Ok(());
+    }
+    let (secrets, sets) = (cluster.api::<Secret>(), cluster.api::<StatefulSet>());
+    let peers = cluster
+        .call("get secrets", PEERS, None, secrets.get_opt(PEERS))
+        .await?;
+    let annotations = json!({"clustermesh.io/peers-version": peers.and_then(|peers| peers.metadata.resource_version)});
+    let patch =
+        Patch::Merge(json!({"spec": {"template": {"metadata": {"annotations": annotations}}}}));
+    let params = PatchParams::default();
+    cluster
+        .call(
+            "patch statefulsets",
+            SERVER,
+            None,
+            sets.patch(SERVER, &params, &patch),
+        )
+        .await?;
+    Ok(())
+}
+
+/// Outcome of [`forget`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Forgotten {
+    /// The cluster was a peer.
+    pub was_connected: bool,
+    /// A ClusterConnection was deleted, which a GitOps tool may apply again.
+    pub was_declared: bool,
+}
+
+/// Makes `cluster` forget `peer`, which can then read nothing there.
+///
+/// # Errors
+/// The API server does not answer or refuses.
+pub async fn forget(cluster: &Installation, peer: &str) -> Result<Forgotten> {
+    check_cluster_name(peer)?;
+    let connections = cluster.api::<ClusterConnection>();
+    let params = DeleteParams::default();
+    let deleted = connections.delete(peer, &params);
+    let deleted = cluster.call(
+        "delete clusterconnections",
+        peer,
+        None,
+        unless_absent(deleted),
+    );
+    let was_declared = deleted.await?.is_some();
+    let secrets = cluster.api::<Secret>();
+    let known = cluster.call("get secrets", PEERS, None, secrets.get_opt(PEERS));
+    let known = known.await?.and_then(|secret| secret.data);
+    let is_known = known.is_some_and(|peers| peers.contains_key(peer));
+    if is_known {
+        let (params, patch) = (
+            PatchParams::default(),
+            Patch::Merge(json!({"data": {peer: null}})),
+        );
+        let removed = secrets.patch(PEERS, &params, &patch);
+        cluster.call("patch secrets", PEERS, None, removed).await?;
+    }
+    Ok(Forgotten {
+        was_connected: is_known || was_declared,
+        was_declared,
+    })
+}

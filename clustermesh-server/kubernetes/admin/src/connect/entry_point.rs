@@ -1,0 +1,244 @@
+//! Finds the TCP address at which clusters of other networks reach a cluster's servers.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use k8s_openapi::api::core::v1::{Node, Service};
+use kube::Api;
+use kube::api::ListParams;
+
+use crate::access::Installation;
+use crate::cluster::Said as _;
+use crate::settings::{apply_defaults, encrypts_by_default, parse};
+
+const SERVICE: &str = "clustermesh-entry-point";
+/// Keys of the chart's ConfigMap. Earlier releases lack them.
+const TYPE: &str = "entryPointType";
+const ADDRESS: &str = "entryPointAddress";
+/// A server tries them in turn, each for three seconds.
+const ENDPOINTS_MAX: usize = 8;
+
+/// Returns the URLs of the cluster's entry point; none if it has none.
+pub(super) async fn endpoints(cluster: &Installation) -> Result<Vec<String>> {
+    let setting = |key: &str| cluster.setting(key).filter(|text| !text.is_empty());
+    if let Some(address) = setting(ADDRESS) {
+        let url = given(address).with_context(|| {
+            format!("entryPoint.address of {cluster} is {address:?}; expected HOST:PORT")
+        })?;
+        return Ok(vec![url]);
+    }
+    let Some(kind) = setting(TYPE) else {
+        return Ok(Vec::new());
+    };
+    let services = cluster.api::<Service>();
+    let service = cluster.call("get services", SERVICE, None, services.get(SERVICE));
+    let service = service.await?;
+    if kind == "LoadBalancer" {
+        let reason = format!(
+            "Service {SERVICE} has no address yet. Without a load balancer, set entryPoint.type=NodePort or entryPoint.address"
+        );
+        return of_load_balancer(&service)
+            .ok_or_else(|| cluster.pending("the entry point", &reason).into());
+    }
+    let api = Api::<Node>::all(cluster.client().clone());
+    let nodes = api.list(&ListParams::default()).await.said();
+    of_node_port(&service, &nodes.context("cannot list nodes")?.items).with_context(|| {
+        format!(
+            "no node of {cluster} has an ExternalIP. Set entryPoint.address to a HOST:PORT that leads to the node port of {SERVICE}"
+        )
+    })
+}
+
+/// A server would not start with a malformed endpoint.
+fn given(address: &str) -> Option<String> {
+    let (host, port) = address.rsplit_once(':')?;
+    let host = host.trim_matches(['[', ']']);
+    rustls::pki_types::ServerName::try_from(host).ok()?;
+    let port = port.parse::<u16>().ok().filter(|port| *port != 0)?;
+    Some(url(host, port.into()))
+}
+
+fn of_load_balancer(service: &Service) -> Option<Vec<String>> {
+    let port = service.spec.as_ref()?.ports.as_ref()?.first()?.port;
+    let status = service.status.as_ref()?.load_balancer.as_ref()?;
+    let ingresses = status.ingress.iter().flatten();
+    urls(
+        ingresses.flat_map(|of| of.hostname.iter().chain(&of.ip)),
+        port,
+    )
+}
+
+fn of_node_port(service: &Service, nodes: &[Node]) -> Option<Vec<String>> {
+    let port = service.spec.as_ref()?.ports.as_ref()?.first()?.node_port?;
+    let addresses = nodes
+        .iter()
+        .filter_map(|node| node.status.as_ref()?.addresses.as_ref());
+    let external = addresses.flatten().filter(|of| of.type_ == "ExternalIP");
+    urls(external.map(|of| &of.address), port)
+}
+
+fn urls<'a>(hosts: impl Iterator<Item = &'a String>, port: i32) -> Option<Vec<String>> {
+    let urls: Vec<String> = hosts
+        .take(ENDPOINTS_MAX)
+        .map(|host| url(host, port))
+        .collect();
+    (!urls.is_empty()).then_some(urls)
+}
+
+fn url(host: &str, port: i32) -> String {
+    if host.contains(':') {
+        format!("https://[{host}]:{port}")
+    } else {
+        format!("https://{host}:{port}")
+    }
+}
+
+/// False for the releases that have neither entry points nor aliases.
+pub(super) fn is_known_to(cluster: &Installation) -> bool {
+    cluster.setting(TYPE).is_some()
+}
+
+/// Checks that `cluster` can meet `peer` at an entry point.
+pub(super) async fn check_usable(cluster: &Installation, peer: &str) -> Result<()> {
+    const OR: &str = "If the nodes of both clusters reach each other, use --direct";
+    ensure!(
+        is_known_to(cluster),
+        "{cluster} has an earlier release, which cannot use an entry point: upgrade it. {OR}"
+    );
+    let by_default = encrypts_by_default(cluster.client(), cluster.namespace()).await?;
+    ensure!(
+        encrypts(
+            cluster.setting("node.toml").unwrap_or_default(),
+            peer,
+            by_default
+        )?,
+        "an entry point carries only encrypted traffic, and {cluster} does not encrypt to {peer}. Run `clustermesh upgrade {} --set \
+         encryption.interCluster=true`, and remove any \"off\" from its node.config. {OR}",
+        cluster.flags()
+    );
+    Ok(())
+}
+
+fn encrypts(settings: &str, peer: &str, by_default: bool) -> Result<bool> {
+    let (mut table, _) = parse(settings, Path::new("node.toml"))?;
+    apply_defaults(&mut table, by_default)?;
+    let section = table.get("encryption");
+    let exception = section.and_then(|of| of.get("clusters")?.get(peer));
+    let mode = exception.or_else(|| section?.get("mode"));
+    Ok(mode.is_some_and(|mode| mode.as_str() != Some("off")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    /// The chart's object with this name.
+    fn rendered(name: &str, values: &str) -> Option<Value> {
+        let chart = crate::chart::render("mesh", values, &[]).unwrap();
+        let mut objects = chart
+            .split("\n---\n")
+            .map(|of| serde_saphyr::from_str::<Value>(of).unwrap());
+        objects.find(|object| object["metadata"]["name"] == name)
+    }
+
+    #[test]
+    fn a_load_balancer_is_dialled_by_all_its_names_and_addresses() {
+        assert_eq!(rendered(SERVICE, ""), None);
+        let mut service = rendered(SERVICE, "entryPoint: {type: LoadBalancer}").unwrap();
+        assert_eq!(
+            service["spec"]["ports"][0],
+            json!({"name": "tls", "port": 443, "targetPort": 12382})
+        );
+        assert_eq!(
+            of_load_balancer(&from_value(service.clone()).unwrap()),
+            None
+        );
+        service["status"] =
+            json!({"loadBalancer": {"ingress": [{"hostname": "lb.example", "ip": "2001:db8::1"}]}});
+        assert_eq!(
+            of_load_balancer(&from_value(service).unwrap()).unwrap(),
+            ["https://lb.example:443", "https://[2001:db8::1]:443"]
+        );
+    }
+
+    #[test]
+    fn a_node_port_is_dialled_only_at_external_addresses() {
+        let service = rendered(SERVICE, "entryPoint: {type: NodePort, nodePort: 30443}");
+        let service: Service = from_value(service.unwrap()).unwrap();
+        let found = |kind: &str| {
+            let node = json!({"status": {"addresses": [{"type": kind, "address": "192.0.2.1"}]}});
+            of_node_port(&service, &[from_value(node).unwrap()])
+        };
+        assert_eq!(found("InternalIP"), None);
+        assert_eq!(found("ExternalIP").unwrap(), ["https://192.0.2.1:30443"]);
+    }
+
+    #[test]
+    fn udp_has_the_same_ports_as_tcp() {
+        let service = rendered(
+            SERVICE,
+            "entryPoint: {type: NodePort, nodePort: 30443, udp: true}",
+        );
+        assert_eq!(
+            service.unwrap()["spec"]["ports"][1],
+            json!({"name": "udp", "protocol": "UDP", "port": 443, "targetPort": 12382, "nodePort": 30443})
+        );
+    }
+
+    #[test]
+    fn a_given_address_has_a_host_and_a_port() {
+        for good in ["mesh.example:443", "192.0.2.1:1", "[2001:db8::1]:443"] {
+            assert_eq!(given(good), Some(format!("https://{good}")));
+        }
+        for wrong in [
+            "mesh.example",
+            ":443",
+            "a:0",
+            "a:70000",
+            "https://a:1",
+            "a b:1",
+        ] {
+            assert_eq!(given(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn encryption_follows_the_value_the_mode_and_its_exceptions() {
+        for (is_on, config, expected) in [
+            (false, "", false),
+            (true, "", true),
+            (true, "encryption.mode = 'off'", false),
+            (true, "encryption.clusters.west = 'off'", false),
+            (false, "encryption.clusters.west = 'on'", true),
+            (false, "encryption.mode = 'all'", true),
+        ] {
+            let values = json!({"encryption": {"interCluster": is_on}, "node": {"config": config}});
+            let map = rendered(crate::cluster::CONFIG, &values.to_string()).unwrap();
+            let settings = map["data"]["node.toml"].as_str().unwrap();
+            for by_default in [false, true] {
+                assert_eq!(
+                    encrypts(settings, "west", by_default).unwrap(),
+                    expected,
+                    "{values}"
+                );
+            }
+        }
+        let map = rendered(crate::cluster::CONFIG, "").unwrap();
+        let settings = map["data"]["node.toml"].as_str().unwrap();
+        for by_default in [false, true] {
+            assert_eq!(encrypts(settings, "west", by_default).unwrap(), by_default);
+        }
+    }
+
+    #[test]
+    fn only_a_load_balancer_gets_a_class_and_an_address() {
+        for (kind, has_them) in [("LoadBalancer", true), ("NodePort", false)] {
+            let values = json!({"entryPoint": {"type": kind, "loadBalancerClass": "a/b", "loadBalancerIP": "192.0.2.1"}});
+            let service = rendered(SERVICE, &values.to_string()).unwrap();
+            assert_eq!(service["spec"]["loadBalancerClass"] == "a/b", has_them);
+            assert_eq!(service["spec"]["loadBalancerIP"] == "192.0.2.1", has_them);
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Reads the TOML settings of the chart's programs.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use clustermesh_api::defaults::ChangedDefault;
+use kube::Client;
+use toml::{Table, Value};
+
+use crate::cluster::published;
+
+/// In the agents' settings, the keys of the chart's own values stand before this line, and `node.config` after it. Both may have
+/// the same key or table, which one TOML document must not. They share a file because images of earlier releases read only that.
+pub const NODE_CONFIG: &str = "# Settings of the chart's node.config\n";
+
+/// Settings that an operator wrote beside ours; a file that is not there has none.
+///
+/// # Errors
+/// The file cannot be read, or is not TOML.
+pub fn settings(path: &Path) -> Result<Table> {
+    Ok(read(path)?.0)
+}
+
+/// The keys of `node.config` that another value of the chart sets differently. That value holds.
+///
+/// # Errors
+/// The file cannot be read, or is not TOML.
+pub fn overridden(path: &Path) -> Result<Vec<String>> {
+    Ok(read(path)?.1)
+}
+
+fn read(path: &Path) -> Result<(Table, Vec<String>)> {
+    let text = match std::fs::read_to_string(path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+        Err(error) => return Err(error).with_context(|| path.display().to_string()),
+    };
+    parse(&text, path)
+}
+
+/// Returns the settings in `text`, which is from `path`, and the overridden keys.
+pub(crate) fn parse(text: &str, path: &Path) -> Result<(Table, Vec<String>)> {
+    let (values, config) = text.split_once(NODE_CONFIG).unwrap_or((text, ""));
+    let values = values.parse::<Table>();
+    let mut values: Table = values.with_context(|| format!("{} is not TOML", path.display()))?;
+    let mut table: Table = config
+        .parse()
+        .context("the chart's value node.config is not TOML")?;
+    // The chart's value must not weaken the operator's mode.
+    if table
+        .get("encryption")
+        .is_some_and(|of| of.get("mode").is_some())
+        && let Some(Value::Table(of_chart)) = values.get_mut("encryption")
+    {
+        of_chart.remove("mode");
+    }
+    let overridden = merge(&mut table, values);
+    Ok((table, overridden))
+}
+
+/// Returns the dotted keys whose values it has changed.
+fn merge(into: &mut Table, new: Table) -> Vec<String> {
+    let mut changed = Vec::new();
+    for (key, value) in new {
+        match (into.get_mut(&key), value) {
+            (Some(Value::Table(held)), Value::Table(new)) => {
+                let below = merge(held, new).into_iter();
+                changed.extend(below.map(|below| format!("{key}.{below}")));
+            }
+            (held, value) => {
+                if held.is_some_and(|held| *held != value) {
+                    changed.push(key.clone());
+                }
+                into.insert(key, value);
+            }
+        }
+    }
+    changed
+}
+
+/// The table below `key`, made if it is not there.
+///
+/// # Errors
+/// The key has another value than a table.
+pub fn section<'a>(table: &'a mut Table, key: &str) -> Result<&'a mut Table> {
+    table
+        .entry(key)
+        .or_insert_with(|| Value::Table(Table::new()))
+        .as_table_mut()
+        .with_context(|| format!("{key} is not a table"))
+}
+
+/// Whether the data of the CA's ConfigMap says that the cluster has [`ChangedDefault::InterClusterEncryption`].
+pub fn is_encryption_noted(published: &BTreeMap<String, String>) -> bool {
+    let noted = published.get(ChangedDefault::InterClusterEncryption.name());
+    noted.is_some_and(|text| text == "true")
+}
+
+/// The server's decision on that default. It is there once the CA is published.
+///
+/// # Errors
+/// The API server does not answer.
+pub async fn encrypts_by_default(client: &Client, namespace: &str) -> Result<bool> {
+    Ok(is_encryption_noted(&published(client, namespace).await?))
+}
+
+/// Completes the settings of an agent.
+///
+/// # Errors
+/// `encryption` is not a table.
+pub fn apply_defaults(agent: &mut Table, encrypts: bool) -> Result<()> {
+    if encrypts {
+        section(agent, "encryption")?
+            .entry("mode")
+            .or_insert("inter-cluster".into());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_operators_encryption_mode_takes_precedence() {
+        for (config, expected) in [("strict = true", "inter-cluster"), ("mode = 'all'", "all")] {
+            let text = format!(
+                "encryption.mode = 'inter-cluster'\nencryption.start_forwarder = false\n{NODE_CONFIG}[encryption]\n{config}"
+            );
+            let (table, overridden) = parse(&text, Path::new("x")).unwrap();
+            assert_eq!(table["encryption"]["mode"].as_str(), Some(expected));
+            assert_eq!(
+                table["encryption"]["start_forwarder"].as_bool(),
+                Some(false)
+            );
+            assert!(overridden.is_empty());
+        }
+    }
+
+    #[test]
+    fn settings_may_be_missing_but_not_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x.toml");
+        assert!(settings(&path).unwrap().is_empty());
+        for (text, expected) in [
+            ("a = ".to_owned(), "x.toml is not TOML"),
+            (format!("{NODE_CONFIG}a = "), "node.config is not TOML"),
+        ] {
+            std::fs::write(&path, text).unwrap();
+            let error = format!("{:#}", settings(&path).unwrap_err());
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn node_config_may_have_the_keys_and_tables_of_other_values() {
+        let given = r#"
+kubeProxyReplacement: true
+loadBalancer: {mode: dsr}
+nat46x64Gateway: {enabled: true}
+node:
+  routing: direct
+  config: |
+    routing = "tunnel"
+    kube_proxy_replacement = true
+    load_balancer = {mode = "snat"}
+    [nat64]
+    dns64 = true
+"#;
+        let chart = crate::chart::render("mesh", given, &[]).unwrap();
+        let map = chart
+            .split("\n---\n")
+            .find(|of| of.contains("node.toml: |"));
+        let map: serde_json::Value = serde_saphyr::from_str(map.unwrap()).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, map["data"]["node.toml"].as_str().unwrap()).unwrap();
+        let expected = "routing = 'direct'\nkube_proxy_replacement = true\nload_balancer.mode = 'dsr'\n\
+                        nat64 = {enabled = true, dns64 = true}\nencryption.start_forwarder = false";
+        assert_eq!(settings(file.path()).unwrap(), expected.parse().unwrap());
+        assert_eq!(
+            overridden(file.path()).unwrap(),
+            ["load_balancer.mode", "routing"]
+        );
+    }
+}
