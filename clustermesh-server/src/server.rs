@@ -116,6 +116,7 @@ impl Server {
             let store = store.clone();
             Arc::new(move || store.health())
         };
+        await_vote(&store, &startup, &mut tasks);
         let pages = AdminPages::new(Arc::new(registry), startup.clone(), health);
         let admin = AdminServer::bind(config.listen_admin, pages.clone())
             .await
@@ -382,4 +383,18 @@ async fn start_replica(
     Replica::start_with(replica, transport, &handler)
         .await
         .with_context(context)
+}
+
+/// A joining replica is ready only once it votes. Readiness lets a drain stop the next replica, and the quorum then needs this one.
+fn await_vote(store: &Store, startup: &Startup, tasks: &mut TaskGroup) {
+    const POLL: Duration = Duration::from_millis(50);
+    if store.awaits_vote() {
+        let (store, token) = (store.clone(), startup.token("vote"));
+        tasks.spawn_finite("await-vote", async move {
+            while store.awaits_vote() {
+                tokio::time::sleep(POLL).await;
+            }
+            drop(token);
+        });
+    }
 }

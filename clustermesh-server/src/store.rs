@@ -169,6 +169,16 @@ impl Store {
         is_learner(&self.replica.status())
     }
 
+    /// Whether this replica has joined as a voter, and the leader has yet to promote it.
+    #[must_use]
+    pub fn awaits_vote(&self) -> bool {
+        let status = self.replica.status();
+        let mut members = status.members.iter();
+        members.any(|member| {
+            member.id == status.replica_id && member.node.join_as_voter && !member.voter
+        })
+    }
+
     /// Health as etcd's `/health` judges it.
     ///
     /// # Errors

@@ -20,6 +20,7 @@ mod replicas;
 mod server;
 mod snapshots;
 mod spiffe;
+mod succession;
 mod ui;
 mod uninstall;
 

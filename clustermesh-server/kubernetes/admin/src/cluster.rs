@@ -244,7 +244,7 @@ pub async fn published_ca(client: &Client, namespace: &str) -> Result<Option<Str
     Ok(published(client, namespace).await?.remove(CERTIFICATE))
 }
 
-/// The replicas that the server began with: names and URLs. `None`: it never ran.
+/// The replicas that the server began with: names and URLs. `None`: it never ran. The list is empty once a replica of a group has moved.
 ///
 /// # Errors
 /// The API server does not answer, or the ConfigMap is damaged.

@@ -16,6 +16,7 @@ pub mod names;
 pub mod note;
 pub mod objects;
 pub mod peers;
+pub mod placement;
 pub mod readable;
 pub mod seen;
 pub mod status;

@@ -7,18 +7,16 @@ use std::io::{Read as _, Write as _};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
-use clustermesh_kubernetes_admin::cluster::{
-    self, SERVER_CLUSTER_ID, SERVER_LABEL, Said as _, unless_absent,
-};
+use clustermesh_kubernetes_admin::cluster::{self, Said as _, unless_absent};
+use clustermesh_kubernetes_core::placement::is_leaving;
 use clustermesh_process::clock::unix_seconds;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Node, Pod, Secret};
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use kube::api::{DeleteParams, PostParams};
 use kube::{Api, Client, ResourceExt as _};
-use serde_json::json;
 use tokio::time::timeout;
 use tracing::info;
 
@@ -35,20 +33,6 @@ const SECRET_BYTES_MAX: usize = 1 << 20;
 const HISTORY_BYTES: [usize; 3] = [4 << 20, 256 << 10, 0];
 /// Time limit for the decision. Every stop of the server waits for it.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Taints by which the cluster autoscaler and Karpenter announce a node's removal.
-const LEAVING_TAINTS: [&str; 3] = [
-    "ToBeDeletedByClusterAutoscaler",
-    "karpenter.sh/disrupted",
-    "karpenter.sh/disruption",
-];
-
-fn is_leaving(node: &Node) -> bool {
-    let spec = node.spec.clone().unwrap_or_default();
-    let mut taints = spec.taints.iter().flatten();
-    spec.unschedulable == Some(true)
-        || node.metadata.deletion_timestamp.is_some()
-        || taints.any(|taint| LEAVING_TAINTS.contains(&taint.key.as_str()))
-}
 
 fn cluster_mark(args: &ServerArgs) -> String {
     format!("{}-{}", args.cluster, args.cluster_id)
@@ -126,12 +110,7 @@ pub(super) async fn take(client: &Client, args: &ServerArgs) -> Result<()> {
         let first = replicas::urls(&[here], args.peer_port);
         cluster::record_first_replicas(client, &args.namespace, &first).await?;
         if *from != args.node {
-            let patch = json!({"metadata": {"labels": {SERVER_LABEL: null}, "annotations": {SERVER_CLUSTER_ID: null}}});
-            let (nodes, params) = (Api::<Node>::all(client.clone()), PatchParams::default());
-            let unlabelled = unless_absent(nodes.patch(from, &params, &Patch::Merge(patch))).await;
-            unlabelled
-                .said()
-                .with_context(|| format!("cannot remove the label of node {from}"))?;
+            replicas::unlabel(client, from).await?;
         }
         info!(from, "the server has moved to this node with its data");
     }
@@ -152,22 +131,4 @@ async fn restore(args: &ServerArgs, secret: &Secret) -> Result<()> {
     replicas::put_aside(&args.data_dir, &format!("handover-{now}"))?;
     snapshots::restore(args, &path).await?;
     Ok(std::fs::remove_file(&path)?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_node_leaves_by_a_cordon_or_an_autoscalers_taint() {
-        let leaves = |spec| is_leaving(&serde_json::from_value(json!({"spec": spec})).unwrap());
-        let tainted = |key: &str| json!({"taints": [{"key": key, "effect": "NoSchedule"}]});
-        assert!(leaves(json!({"unschedulable": true})));
-        assert!(!leaves(json!({})) && !leaves(tainted("node.kubernetes.io/not-ready")));
-        let helper = include_str!("../../../../deploy/kubernetes/chart/templates/_helpers.tpl");
-        for key in LEAVING_TAINTS {
-            assert!(leaves(tainted(key)));
-            assert!(helper.contains(key), "the server would tolerate {key}");
-        }
-    }
 }

@@ -1,15 +1,16 @@
 //! The server's replicas: one on each node with [`SERVER_LABEL`], where its data lies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clustermesh_client::{ClientConfig, TlsPaths};
 use clustermesh_kubernetes_admin::cluster::{
-    self, SERVER_CLUSTER_ID, SERVER_LABEL, Said as _, earlier_cluster, endpoint,
+    self, SERVER_CLUSTER_ID, SERVER_LABEL, Said as _, earlier_cluster, endpoint, unless_absent,
 };
+use clustermesh_kubernetes_core::placement::is_leaving;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt};
@@ -42,12 +43,18 @@ pub(super) enum Start {
     Join(Vec<String>),
 }
 
+pub(super) async fn own_node(client: &Client, args: &ServerArgs) -> Result<Node> {
+    let node = Api::<Node>::all(client.clone())
+        .get(&args.node)
+        .await
+        .said();
+    node.with_context(|| format!("cannot read node {}", args.node))
+}
+
 /// The data lies in a folder of the node. The node gets a label, by which the pod returns to it and agents find it.
 pub(super) async fn take_node(client: &Client, args: &ServerArgs) -> Result<Node> {
     snapshots::clear_unfinished(&args.data_dir)?;
-    let nodes = Api::<Node>::all(client.clone());
-    let here = nodes.get(&args.node).await.said();
-    let here = here.with_context(|| format!("cannot read node {}", args.node))?;
+    let here = own_node(client, args).await?;
     if let Some(before) = earlier_cluster(&here, &args.cluster, args.cluster_id.into()) {
         let allowed = super::record::check_replaces(args, &before);
         allowed.with_context(|| format!("node {} has the label {SERVER_LABEL}", args.node))?;
@@ -61,13 +68,24 @@ pub(super) async fn take_node(client: &Client, args: &ServerArgs) -> Result<Node
     }
     let names: Vec<_> = taken.iter().map(ResourceExt::name_any).collect();
     if !names.contains(&args.node) && names.len() >= args.replicas {
-        if let Some(home) = taken.iter().find(|node| is_ready(node)) {
+        let occupied = occupied(client, args).await?;
+        taken.retain(|node| !occupied.contains(&node.name_any()));
+        ensure!(
+            !taken.is_empty(),
+            "all {} replicas run on other nodes. Scale the StatefulSet only by the Helm value server.replicas",
+            args.replicas
+        );
+        if let Some(home) = taken
+            .iter()
+            .find(|node| is_ready(node) && !is_leaving(node))
+        {
             return Err(move_to(client, args, &home.name_any()).await);
         }
+        let names = Vec::from_iter(taken.iter().map(ResourceExt::name_any));
         let (here, others) = (&args.node, names.join(" and "));
         bail!(
-            "{others} already has the server's data, and this pod is on {here}. Bring {others} back: this pod then starts \
-             there. If its machine is gone for good, delete it with `kubectl delete node`"
+            "the server's data is on {others}, and no quorum of other replicas can copy it to {here}. Uncordon {others} or bring it \
+             back: this pod then starts there. If its machine is gone for good, delete it with `kubectl delete node`"
         );
     }
     label(client, args, &args.node).await
@@ -83,6 +101,29 @@ pub(super) async fn label(client: &Client, args: &ServerArgs, node: &str) -> Res
         .await
         .said()
         .with_context(|| format!("cannot label node {node}"))
+}
+
+pub(super) async fn unlabel(client: &Client, node: &str) -> Result<()> {
+    let patch = json!({"metadata": {"labels": {SERVER_LABEL: null}, "annotations": {SERVER_CLUSTER_ID: null}}});
+    let (nodes, params) = (Api::<Node>::all(client.clone()), PatchParams::default());
+    let unlabelled = unless_absent(nodes.patch(node, &params, &Patch::Merge(patch))).await;
+    unlabelled
+        .said()
+        .map(drop)
+        .with_context(|| format!("cannot remove the label of node {node}"))
+}
+
+/// The nodes that have a pod of the server, in any state.
+pub(super) async fn occupied(client: &Client, args: &ServerArgs) -> Result<BTreeSet<String>> {
+    let pods = Api::<Pod>::namespaced(client.clone(), &args.namespace);
+    let mut nodes = BTreeSet::new();
+    for number in 0..args.replicas {
+        let name = format!("{}-{number}", cluster::SERVER);
+        let pod = pods.get_opt(&name).await.said();
+        let pod = pod.with_context(|| format!("cannot read pod {name}"))?;
+        nodes.extend(pod.and_then(|pod| pod.spec?.node_name));
+    }
+    Ok(nodes)
 }
 
 /// Moves data of an earlier name into a folder beside the new data. A move that was cut off goes on.
@@ -177,7 +218,7 @@ async fn move_to(client: &Client, args: &ServerArgs, home: &str) -> anyhow::Erro
     }
 }
 
-async fn labelled(client: &Client, args: &ServerArgs) -> Result<Vec<Node>> {
+pub(super) async fn labelled(client: &Client, args: &ServerArgs) -> Result<Vec<Node>> {
     let params = ListParams::default().labels(&format!("{SERVER_LABEL}={}", args.cluster));
     let nodes = Api::<Node>::all(client.clone()).list(&params).await;
     Ok(nodes.said().context("cannot list nodes")?.items)
@@ -285,15 +326,7 @@ async fn join(client: &Client, args: &ServerArgs, address: IpAddr) -> Result<()>
     let all = urls(&nodes, args.peer_port);
     let mut endpoints = cluster::server_endpoints(client, &args.cluster, args.port).await?;
     endpoints.retain(|url| *url != endpoint(address, args.port));
-    let store = clustermesh_client::Client::new(&ClientConfig {
-        endpoints,
-        tls: Some(TlsPaths {
-            ca: args.out.join("ca.crt"),
-            cert: args.out.join("operator.crt"),
-            key: args.out.join("operator.key"),
-        }),
-        server_name: None,
-    })?;
+    let store = store_at(args, endpoints)?;
     let is_gone = |url: &String| *url == own || !all.values().any(|known| known == url);
     for member in store.members().await? {
         if member.peer_ur_ls.iter().all(is_gone) {
@@ -306,6 +339,21 @@ async fn join(client: &Client, args: &ServerArgs, address: IpAddr) -> Result<()>
     }
     store.add_member(own.clone(), false).await?;
     Ok(())
+}
+
+pub(super) fn store_at(
+    args: &ServerArgs,
+    endpoints: Vec<String>,
+) -> Result<clustermesh_client::Client> {
+    Ok(clustermesh_client::Client::new(&ClientConfig {
+        endpoints,
+        tls: Some(TlsPaths {
+            ca: args.out.join("ca.crt"),
+            cert: args.out.join("operator.crt"),
+            key: args.out.join("operator.key"),
+        }),
+        server_name: None,
+    })?)
 }
 
 /// `[replica]` of this node's server.

@@ -6,17 +6,18 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 use clustermesh_ca::{Profile, Subject};
 use clustermesh_kubernetes_admin::certificates::{Pair, create_ca, issue_for_pod};
-use clustermesh_kubernetes_admin::cluster::{self, Said as _};
+use clustermesh_kubernetes_admin::cluster;
 use clustermesh_kubernetes_core::peers::server_name;
-use k8s_openapi::api::core::v1::Node;
-use kube::{Api, Client};
+use kube::Client;
 use toml::{Table, Value};
 use tracing::info;
 
 use super::enrolment::{self, GivingArgs};
 use super::machines::{self, MachineArgs};
 use super::spiffe::SpiffeArgs;
-use super::{defaults, handover, path_value, peers, record, replace, replicas, section, settings};
+use super::{
+    defaults, handover, path_value, peers, record, replace, replicas, section, settings, succession,
+};
 
 /// Arguments of `setup server`.
 #[derive(Clone, Debug, clap::Args)]
@@ -108,13 +109,15 @@ pub struct ServerArgs {
 pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     record::check_name(client, args).await?;
     let encrypts = defaults::decide(client, args).await?;
-    handover::take(client, args).await?;
-    let node = replicas::take_node(client, args).await?;
+    let node = replicas::own_node(client, args).await?;
     let create = || create_ca(&args.cluster);
     let pair = cluster::shared_authority(client, &args.namespace, cluster::CA, create).await?;
     cluster::publish_ca(client, &args.namespace, &pair.certificate).await?;
     let addresses = cluster::internal_addresses(&node);
     write_certificates(args, &pair, &addresses)?;
+    handover::take(client, args).await?;
+    succession::make_room(client, args, &node).await?;
+    let node = replicas::take_node(client, args).await?;
     let address = addresses.first().context("this node has no InternalIP")?;
     let known = cluster::first_replicas(client, &args.namespace).await?;
     let is_new = known.is_none();
@@ -203,10 +206,7 @@ pub(super) fn certificate_path(args: &ServerArgs) -> PathBuf {
 /// Issues the certificates of the server's pod anew.
 pub(super) async fn renew(client: &Client, args: &ServerArgs) -> Result<()> {
     let pair = cluster::authority(client, &args.namespace).await?;
-    let node = Api::<Node>::all(client.clone())
-        .get(&args.node)
-        .await
-        .said()?;
+    let node = replicas::own_node(client, args).await?;
     write_certificates(
         args,
         &pair.context("the Secret of the CA is gone")?,

@@ -1,9 +1,9 @@
 //! The chart's servers on machines of their own. All start at once from nothing, and come back after a power cut. Another
-//! machine takes the place of one that is gone for good. Their set-up asks an API server that the test plays.
+//! machine takes the place of one that is drained, or gone for good. Their set-up asks an API server that the test plays.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use anyhow::Result;
@@ -21,6 +21,7 @@ use tokio::process::Command;
 /// Label of nodes with the server's data.
 const LABEL: &str = "clustermesh.io/server";
 const NODES: &str = "/api/v1/nodes";
+const MESH: &str = "/api/v1/namespaces/mesh";
 /// An object that the store must keep.
 const POLICY: &str = "\
 apiVersion: networking.k8s.io/v1
@@ -58,6 +59,17 @@ impl Objects {
     fn delete_node(&self, node: &Node) {
         let path = format!("{NODES}/{}", node.name());
         self.0.lock().unwrap().remove(&path).unwrap();
+    }
+
+    fn cordon(&self, node: &Node, is_cordoned: bool) {
+        let path = format!("{NODES}/{}", node.name());
+        self.0.lock().unwrap().get_mut(&path).unwrap()["spec"] =
+            json!({"unschedulable": is_cordoned});
+    }
+
+    fn schedule(&self, replica: usize, node: &Node) {
+        let pod = json!({"metadata": {}, "spec": {"nodeName": node.name(), "containers": []}});
+        self.put(&format!("{MESH}/pods/clustermesh-server-{replica}"), pod);
     }
 
     fn list_nodes(&self, with_data: bool) -> Value {
@@ -223,15 +235,7 @@ async fn three_servers_start_at_once_and_another_machine_replaces_a_lost_one() {
     let lab = Lab::build(LabConfig::one_cluster(4).unwrap())
         .await
         .unwrap();
-    let cluster = lab.cluster(0);
-    let address: SocketAddr = "172.30.1.1:8001".parse().unwrap();
-    let objects = Arc::new(Objects::of(cluster.nodes()));
-    serve(cluster.router_netns(), address, Arc::clone(&objects)).unwrap();
-    let machines = cluster.nodes().iter();
-    let flags = "--cluster a --cluster-id 1 --pod-cidr 10.1.0.0/16 --replicas 3";
-    let machines: Vec<_> = machines
-        .map(|node| Machine::new(node, address, flags))
-        .collect();
+    let (objects, machines) = kubernetes(&lab, 3);
     let [first, second, third, fourth] = machines.as_slice() else {
         panic!("{} machines", machines.len());
     };
@@ -259,4 +263,78 @@ async fn three_servers_start_at_once_and_another_machine_replaces_a_lost_one() {
     }
     drop(servers);
     assert_eq!(lab.remove().await, Vec::<String>::new());
+}
+
+/// Plays the API server of the lab's cluster, and returns its machines.
+fn kubernetes(lab: &Lab, replicas: usize) -> (Arc<Objects>, Vec<Machine<'_>>) {
+    let cluster = lab.cluster(0);
+    let address: SocketAddr = "172.30.1.1:8001".parse().unwrap();
+    let objects = Arc::new(Objects::of(cluster.nodes()));
+    serve(cluster.router_netns(), address, Arc::clone(&objects)).unwrap();
+    let machines = cluster.nodes().iter();
+    let flags = format!("--cluster a --cluster-id 1 --pod-cidr 10.1.0.0/16 --replicas {replicas}");
+    let machines: Vec<_> = machines
+        .map(|node| Machine::new(node, address, &flags))
+        .collect();
+    (objects, machines)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_leave_drained_nodes_whose_objects_stay_and_can_return_to_them() -> Result<()> {
+    let lab = Lab::build(LabConfig::one_cluster(4)?).await?;
+    let (objects, machines) = kubernetes(&lab, 3);
+    // The machine of each pod, and the one without a pod.
+    let (mut homes, mut free) = (Vec::from_iter(&machines[..3]), &machines[3]);
+    for (replica, home) in homes.iter().enumerate() {
+        objects.schedule(replica, home.node);
+        objects.cordon(home.node, true);
+    }
+    let mut servers = start(&homes).await;
+    let manifest = lab.folder().join("kept.yaml");
+    std::fs::write(&manifest, POLICY)?;
+    homes[0]
+        .cli(&["apply", "-f", manifest.to_str().unwrap()])
+        .await?;
+
+    // From the second drain on, the free machine has the data of a removed replica.
+    for replica in [1, 2, 0] {
+        servers.remove(replica).stop(Signal::SIGTERM).await?;
+        objects.cordon(free.node, false);
+        objects.schedule(replica, free.node);
+        servers.insert(replica, free.start().await);
+        // The disruption budget waits for nothing else.
+        until("the new replica is ready", || async {
+            let mut curl = command_in(free.node.netns(), None, Path::new("curl"));
+            curl.args(["--fail", "--noproxy", "*", "http://127.0.0.1:9962/readyz"]);
+            run(&mut curl).await.map(Some)
+        })
+        .await?;
+        std::mem::swap(&mut homes[replica], &mut free);
+    }
+    let others = Vec::from_iter(&machines[1..]);
+    homes[0].until_voters(&others).await;
+    let labelled = objects.list_nodes(true);
+    assert_eq!(labelled["items"].as_array().unwrap().len(), 3);
+
+    // Without a quorum no replica loses its place.
+    for server in servers.drain(1..) {
+        server.stop(Signal::SIGKILL).await?;
+    }
+    objects.schedule(1, free.node);
+    let error = run(&mut free.of_pod("setup")).await.unwrap_err();
+    let remedy = format!("Uncordon {} or", homes[1].node.name());
+    assert!(format!("{error:#}").contains(&remedy), "{error:#}");
+    assert_eq!(objects.list_nodes(true), labelled);
+    objects.schedule(1, homes[1].node);
+    servers.extend(start(&homes[1..]).await);
+    homes[1].until_voters(&others).await;
+    assert!(
+        homes[1]
+            .cli(&["get", "networkpolicies"])
+            .await?
+            .contains("kept")
+    );
+    drop(servers);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
 }
