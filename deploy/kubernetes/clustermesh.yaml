@@ -194,7 +194,7 @@ rules:
     verbs: [create, get, patch]
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [clustermesh-config]
+    resourceNames: [clustermesh-ca, clustermesh-config]
     verbs: [get]
   - apiGroups: [clustermesh.io]
     resources: [clusterconnections]

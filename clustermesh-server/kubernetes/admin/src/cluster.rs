@@ -51,6 +51,8 @@ pub const CRD_MARK: (&str, &str) = ("clustermesh.io/defined-by", "clustermesh");
 /// Keys of a certificate and its key.
 pub const CERTIFICATE: &str = "ca.crt";
 const KEY: &str = "ca.key";
+/// Key of the [`peer_names`] in the CA's ConfigMap.
+pub const PEER_NAMES: &str = "peerNames";
 /// Key of the replicas that the server began with.
 const REPLICAS: &str = "replicas";
 /// Time limit for listing the server's nodes. Pods wait for the list, and the connection may be dead.
@@ -145,28 +147,74 @@ pub fn endpoint(address: IpAddr, port: u16) -> String {
     format!("https://{}", std::net::SocketAddr::new(address, port))
 }
 
+/// A Secret is missing although the CA's ConfigMap shows that the cluster has had it.
+#[derive(Debug, thiserror::Error)]
+#[error("Secret {namespace}/{name} was deleted. Restore it from a backup. {}", self.without_backup())]
+pub struct LostSecret {
+    namespace: String,
+    name: &'static str,
+    /// The public part of its content: the CA's certificate, or the [`peer_names`].
+    pub published: String,
+}
+
+impl LostSecret {
+    fn without_backup(&self) -> String {
+        let kubectl = format!("kubectl -n {}", self.namespace);
+        match self.name {
+            CA => format!(
+                r#"A new CA cuts off all agents, VMs and peers; to create one, run `{kubectl} patch configmap {CA} -p '{{"data":{{"{CERTIFICATE}":null}}}}'`. See docs/operations/certificates.md#deleted-secrets"#
+            ),
+            _ => format!(
+                "Or run `{kubectl} create secret generic {PEERS}`, and connect these peers again: {}",
+                self.published
+            ),
+        }
+    }
+}
+
+type SecretData = BTreeMap<String, ByteString>;
+
+/// `None`: the cluster has never had the Secret. The key `witness` of the CA's ConfigMap is set once it has.
+async fn read_secret(
+    client: &Client,
+    namespace: &str,
+    name: &'static str,
+    witness: &str,
+) -> Result<Option<SecretData>> {
+    let secrets = Api::<Secret>::namespaced(client.clone(), namespace);
+    let read = || async {
+        let secret = secrets.get_opt(name).await.said();
+        let secret = secret.with_context(|| format!("cannot read Secret {namespace}/{name}"))?;
+        anyhow::Ok(secret.map(|secret| secret.data.unwrap_or_default()))
+    };
+    if let Some(data) = read().await? {
+        return Ok(Some(data));
+    }
+    let noted = published(client, namespace).await?.remove(witness);
+    let Some(published) = noted.filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    // Another replica may have created both since the first read.
+    let data = read().await?.ok_or_else(|| LostSecret {
+        namespace: namespace.to_owned(),
+        name,
+        published,
+    })?;
+    Ok(Some(data))
+}
+
 /// The cluster's CA with its key; `None`: there is none yet.
 ///
 /// # Errors
-/// The API server does not answer, or the Secret is damaged.
+/// The API server does not answer, or the Secret is damaged or [lost](LostSecret).
 pub async fn authority(client: &Client, namespace: &str) -> Result<Option<Pair>> {
-    read_authority(client, namespace, CA).await
-}
-
-async fn read_authority(client: &Client, namespace: &str, name: &str) -> Result<Option<Pair>> {
-    let Some(secret) = Api::<Secret>::namespaced(client.clone(), namespace)
-        .get_opt(name)
-        .await
-        .said()
-        .with_context(|| format!("cannot read Secret {namespace}/{name}"))?
-    else {
+    let Some(data) = read_secret(client, namespace, CA, CERTIFICATE).await? else {
         return Ok(None);
     };
-    let data = secret.data.unwrap_or_default();
     let text = |key: &str| -> Result<String> {
         let bytes = data
             .get(key)
-            .with_context(|| format!("Secret {namespace}/{name} lacks {key}"))?;
+            .with_context(|| format!("Secret {namespace}/{CA} lacks {key}"))?;
         Ok(String::from_utf8(bytes.0.clone())?)
     };
     Ok(Some(Pair {
@@ -175,32 +223,40 @@ async fn read_authority(client: &Client, namespace: &str, name: &str) -> Result<
     }))
 }
 
-/// Returns the CA in the Secret `name`. The first caller creates it.
+/// Stores the CA, unless its Secret exists.
 ///
 /// # Errors
 /// The API server does not answer or forbids it.
-pub async fn shared_authority(
+pub async fn store_authority(client: &Client, namespace: &str, pair: &Pair) -> Result<()> {
+    let data = [(CERTIFICATE, &pair.certificate), (KEY, &pair.key)]
+        .map(|(key, text)| (key.to_owned(), ByteString(text.clone().into_bytes())));
+    create_secret(client, namespace, CA, data.into()).await
+}
+
+/// Stores all peers, unless their Secret exists.
+///
+/// # Errors
+/// The API server does not answer or forbids it.
+pub async fn store_peers(
+    client: &Client,
+    namespace: &str,
+    peers: &BTreeMap<String, Peer>,
+) -> Result<()> {
+    let mut data = SecretData::new();
+    for (name, peer) in peers {
+        data.insert(name.clone(), ByteString(serde_json::to_vec(peer)?));
+    }
+    create_secret(client, namespace, PEERS, data).await
+}
+
+async fn create_secret(
     client: &Client,
     namespace: &str,
     name: &str,
-    create: impl FnOnce() -> Result<Pair>,
-) -> Result<Pair> {
-    if let Some(pair) = read_authority(client, namespace, name).await? {
-        return Ok(pair);
-    }
-    store_authority(client, namespace, name, &create()?).await?;
-    tracing::info!(secret = name, "created a certificate authority");
-    // Another pod may have been faster.
-    let stored = read_authority(client, namespace, name).await?;
-    stored.with_context(|| format!("Secret {namespace}/{name} is gone again"))
-}
-
-/// Stores a new CA, unless somebody was faster.
-async fn store_authority(client: &Client, namespace: &str, name: &str, pair: &Pair) -> Result<()> {
-    let data = [(CERTIFICATE, &pair.certificate), (KEY, &pair.key)]
-        .map(|(key, text)| (key.to_owned(), ByteString(text.clone().into_bytes())));
+    data: SecretData,
+) -> Result<()> {
     let mut secret = Secret {
-        data: Some(data.into()),
+        data: Some(data),
         ..Secret::default()
     };
     secret.metadata.name = Some(name.to_owned());
@@ -308,21 +364,22 @@ pub async fn publish(
 /// Returns the clusters that `clustermesh connect` has written, by name.
 ///
 /// # Errors
-/// The API server does not answer, or the Secret is damaged.
+/// The API server does not answer, or the Secret is damaged or [lost](LostSecret).
 pub async fn peers(client: &Client, namespace: &str) -> Result<BTreeMap<String, Peer>> {
-    let secret = Api::<Secret>::namespaced(client.clone(), namespace)
-        .get_opt(PEERS)
-        .await
-        .said()
-        .with_context(|| format!("cannot read Secret {namespace}/{PEERS}"))?;
-    let data = secret.and_then(|secret| secret.data).unwrap_or_default();
-    data.into_iter()
+    let data = read_secret(client, namespace, PEERS, PEER_NAMES).await?;
+    data.unwrap_or_default()
+        .into_iter()
         .map(|(name, value)| {
             let peer = serde_json::from_slice(&value.0)
                 .with_context(|| format!("{name} in Secret {namespace}/{PEERS}"))?;
             Ok((name, peer))
         })
         .collect()
+}
+
+/// The names of the peers, separated by commas.
+pub fn peer_names(peers: &BTreeMap<String, Peer>) -> String {
+    Vec::from_iter(peers.keys().map(String::as_str)).join(",")
 }
 
 /// Returns what a cluster says of itself, by its ConfigMap and its nodes.
@@ -387,20 +444,22 @@ pub async fn write_peer(
     name: &str,
     peer: Option<&Peer>,
 ) -> Result<()> {
-    let data = match peer {
+    let (params, patch) = match peer {
         Some(peer) => {
-            let value = ByteString(serde_json::to_vec(peer)?);
-            json!({name: value})
+            let data = json!({name: ByteString(serde_json::to_vec(peer)?)});
+            let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": PEERS}, "data": data});
+            // Each peer has a manager of its own, so that none takes away another's entry.
+            let manager = PatchParams::apply(&format!("clustermesh-connect-{name}")).force();
+            (manager, Patch::Apply(secret))
         }
-        None => json!({}),
+        // In a restored Secret the entry has another manager, so applying none would leave it.
+        None => (
+            PatchParams::default(),
+            Patch::Merge(json!({"data": {name: null}})),
+        ),
     };
-    let patch = json!({
-        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": PEERS}, "data": data
-    });
-    // Each peer has a manager of its own, so that none takes away another's entry.
-    let manager = PatchParams::apply(&format!("clustermesh-connect-{name}")).force();
     Api::<Secret>::namespaced(client.clone(), namespace)
-        .patch(PEERS, &manager, &Patch::Apply(patch))
+        .patch(PEERS, &params, &patch)
         .await
         .said()
         .with_context(|| format!("cannot write Secret {namespace}/{PEERS}"))?;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use clustermesh_kubernetes_admin::cluster;
+use clustermesh_kubernetes_admin::cluster::{self, LostSecret, PEER_NAMES, PEERS, peer_names};
 use clustermesh_kubernetes_core::peers::{Peer, server_name, shared_ca_name};
 use clustermesh_process::LastFault;
 use kube::Client;
@@ -104,21 +104,12 @@ pub(super) fn add_peers(
     Ok(())
 }
 
-/// Writes the configuration again whenever the Secret changes. Does not end.
+/// Writes the configuration again whenever the Secret changes, and restores a deleted Secret. Does not end.
 pub(super) async fn follow(client: &Client, args: &ServerArgs) {
     let (mut written, mut last) = (None, LastFault::default());
     loop {
-        let read = timeout(LOOK_TIMEOUT, cluster::peers(client, &args.namespace)).await;
-        let read = read.context("the API server does not answer").flatten();
-        let followed = read.and_then(|peers| {
-            if written.as_ref() != Some(&peers) {
-                write(args, &peers)?;
-                info!(peers = ?Vec::from_iter(peers.keys()), "wrote the server's peers");
-                written = Some(peers);
-            }
-            Ok(())
-        });
-        match followed {
+        let looked = timeout(LOOK_TIMEOUT, look(client, args, &mut written)).await;
+        match looked.context("the API server does not answer").flatten() {
             Ok(()) => _ = last.clear(),
             Err(error) if last.raise(&error) => warn!(
                 error = last.current(),
@@ -128,6 +119,37 @@ pub(super) async fn follow(client: &Client, args: &ServerArgs) {
         }
         sleep(LOOK_INTERVAL).await;
     }
+}
+
+async fn look(
+    client: &Client,
+    args: &ServerArgs,
+    written: &mut Option<BTreeMap<String, Peer>>,
+) -> Result<()> {
+    let namespace = &args.namespace;
+    match cluster::peers(client, namespace).await {
+        Ok(peers) if written.as_ref() == Some(&peers) => {}
+        Ok(peers) => {
+            write(args, &peers)?;
+            // If the next call fails, the earlier peers must count neither as written nor as worth restoring.
+            *written = None;
+            let names = [(PEER_NAMES, peer_names(&peers))];
+            cluster::publish(client, namespace, "clustermesh-peers", &names).await?;
+            info!(peers = ?Vec::from_iter(peers.keys()), "wrote the server's peers");
+            *written = Some(peers);
+        }
+        Err(error) => match (error.downcast_ref::<LostSecret>(), written) {
+            // A pod that was cut off may hold a peer that has been disconnected since.
+            (Some(lost), Some(peers)) if lost.published == peer_names(peers) => {
+                cluster::store_peers(client, namespace, peers).await?;
+                warn!(
+                    "Secret {namespace}/{PEERS} was deleted; restored it. To remove a peer, run `clustermesh disconnect`"
+                );
+            }
+            _ => return Err(error),
+        },
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -153,7 +175,9 @@ mod tests {
         let peer = serde_json::to_vec(&Peer::default()).unwrap();
         let secret = json!({"metadata": {}, "data": {"west": ByteString(peer)}});
         let service = tower::service_fn(move |request: Request<Body>| {
-            assert_eq!(request.method(), Method::GET);
+            assert!(
+                request.method() == Method::GET || request.uri().path().contains("/configmaps/")
+            );
             let body = Body::from(secret.to_string().into_bytes());
             async move { Ok::<_, Infallible>(Response::new(body)) }
         });

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clustermesh_kubernetes_admin::certificates::POD_RENEWED_AFTER;
-use clustermesh_kubernetes_admin::cluster::{FIRST_PAUSE, SERVER_LABEL};
+use clustermesh_kubernetes_admin::cluster::{BACKOFF, FIRST_PAUSE, SERVER_LABEL, published_ca};
 use clustermesh_process::{Backoff, LastFault};
 use futures_util::StreamExt as _;
 use futures_util::stream::select;
@@ -31,7 +31,11 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// that the server does not tell it of. Does not end.
 pub async fn renew_node(client: &Client, args: &NodeArgs) {
     let pod = node::pod(client, args);
-    let renewals = keep_renewed(&pod.files.cert, RENEWED_AFTER, || pod.ask());
+    let renewals = async {
+        let published = || published_ca(client, &args.namespace);
+        adopt_ca(&pod.files.ca, published, || pod.ask()).await;
+        keep_renewed(&pod.files.cert, RENEWED_AFTER, || pod.ask()).await;
+    };
     tokio::join!(
         renewals,
         follow_nodes(client, args),
@@ -74,6 +78,7 @@ pub async fn renew_server(client: &Client, args: &ServerArgs) {
     let renewals = keep_renewed(&path, POD_RENEWED_AFTER, || server::renew(client, args));
     tokio::join!(
         renewals,
+        super::authority::keep(client, &args.namespace),
         snapshots::keep(args),
         peers::follow(client, args),
         super::forwarders::follow(client, args),
@@ -85,6 +90,37 @@ pub async fn renew_server(client: &Client, args: &ServerArgs) {
 pub async fn renew_ui(client: &Client, args: &UiArgs) {
     let pod = ui::pod(client, args);
     keep_renewed(&pod.files.cert, RENEWED_AFTER, || pod.ask()).await;
+}
+
+/// An agent starts with its last certificate if no server answers. That is useless if the cluster has got another CA meanwhile.
+async fn adopt_ca<P, F>(held: &Path, published: impl Fn() -> P, renew: impl Fn() -> F)
+where
+    P: Future<Output = Result<Option<String>>>,
+    F: Future<Output = Result<()>>,
+{
+    let attempt = || async {
+        let ca = published()
+            .await?
+            .context("the server has not published its CA yet")?;
+        if std::fs::read_to_string(held).is_ok_and(|held| held == ca) {
+            return Ok(());
+        }
+        renew().await
+    };
+    let (mut backoff, mut last) = (BACKOFF, LastFault::default());
+    while let Err(error) = timeout(RENEWAL_TIMEOUT, attempt())
+        .await
+        .context("no answer")
+        .flatten()
+    {
+        if last.raise(&error) {
+            warn!(
+                error = last.current(),
+                "the agent's certificate may be from an earlier CA; trying again"
+            );
+        }
+        sleep(backoff.pause()).await;
+    }
 }
 
 async fn keep_renewed<F>(path: &Path, after: Duration, renew: impl Fn() -> F)
@@ -172,6 +208,27 @@ mod tests {
             "{text}"
         );
         assert_eq!(reads.load(Relaxed), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_agent_with_an_earlier_ca_asks_until_it_has_a_certificate() {
+        let held = tempfile::NamedTempFile::new().unwrap();
+        for (ca, expected) in [("present", 0), ("earlier", 3)] {
+            std::fs::write(&held, ca).unwrap();
+            let attempts = Cell::new(0);
+            let renew = || async {
+                attempts.set(attempts.get() + 1);
+                anyhow::ensure!(attempts.get() == 3, "no server yet");
+                Ok(())
+            };
+            adopt_ca(
+                held.path(),
+                || async { Ok(Some("present".to_owned())) },
+                renew,
+            )
+            .await;
+            assert_eq!(attempts.get(), expected, "{ca}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

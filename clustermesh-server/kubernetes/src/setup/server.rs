@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clustermesh_ca::{Profile, Subject};
-use clustermesh_kubernetes_admin::certificates::{Pair, create_ca, issue_for_pod};
+use clustermesh_kubernetes_admin::certificates::{Pair, issue_for_pod};
 use clustermesh_kubernetes_admin::cluster;
 use clustermesh_kubernetes_core::peers::server_name;
 use kube::Client;
@@ -16,7 +16,8 @@ use super::enrolment::{self, GivingArgs};
 use super::machines::{self, MachineArgs};
 use super::spiffe::SpiffeArgs;
 use super::{
-    defaults, handover, path_value, peers, record, replace, replicas, section, settings, succession,
+    authority, defaults, handover, path_value, peers, record, replace, replicas, section, settings,
+    succession,
 };
 
 /// Arguments of `setup server`.
@@ -110,9 +111,7 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     record::check_name(client, args).await?;
     let encrypts = defaults::decide(client, args).await?;
     let node = replicas::own_node(client, args).await?;
-    let create = || create_ca(&args.cluster);
-    let pair = cluster::shared_authority(client, &args.namespace, cluster::CA, create).await?;
-    cluster::publish_ca(client, &args.namespace, &pair.certificate).await?;
+    let pair = authority::open(client, args).await?;
     let addresses = cluster::internal_addresses(&node);
     write_certificates(args, &pair, &addresses)?;
     handover::take(client, args).await?;

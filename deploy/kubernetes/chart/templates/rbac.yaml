@@ -224,7 +224,7 @@ rules:
   {{- end }}
   - apiGroups: [""]
     resources: [configmaps]
-    resourceNames: [clustermesh-config]
+    resourceNames: [clustermesh-ca, clustermesh-config]
     verbs: [get]
   - apiGroups: [clustermesh.io]
     resources: [clusterconnections]

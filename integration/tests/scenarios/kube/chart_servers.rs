@@ -56,9 +56,8 @@ impl Objects {
         found.map(|(_, object)| object.clone()).collect()
     }
 
-    fn delete_node(&self, node: &Node) {
-        let path = format!("{NODES}/{}", node.name());
-        self.0.lock().unwrap().remove(&path).unwrap();
+    fn delete(&self, path: &str) -> Value {
+        self.0.lock().unwrap().remove(path).unwrap()
     }
 
     fn cordon(&self, node: &Node, is_cordoned: bool) {
@@ -111,12 +110,6 @@ impl ApiServer for Objects {
         }
         // No two managers write the same key here.
         let object = objects.entry(path.to_owned()).or_default();
-        // The manager of a peer owns its entry, and removes it by applying none.
-        if let Some((_, peer)) = query.split_once("fieldManager=clustermesh-connect-")
-            && let Some(data) = object.get_mut("data").and_then(Value::as_object_mut)
-        {
-            data.remove(peer.split('&').next()?);
-        }
         merge(object, given);
         Some((200, object.clone()))
     }
@@ -249,7 +242,7 @@ async fn three_servers_start_at_once_and_another_machine_replaces_a_lost_one() {
 
     let lost = servers.pop().unwrap();
     lost.stop(Signal::SIGKILL).await.unwrap();
-    objects.delete_node(third.node);
+    objects.delete(&format!("{NODES}/{}", third.node.name()));
     servers.extend(start(&[fourth]).await);
     fourth.until_voters(&[first, second, fourth]).await;
 
@@ -335,6 +328,77 @@ async fn replicas_leave_drained_nodes_whose_objects_stay_and_can_return_to_them(
             .contains("kept")
     );
     drop(servers);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_secret_is_restored_or_stops_the_next_pod_but_is_never_made_anew() -> Result<()> {
+    let lab = Lab::build(LabConfig::one_cluster(1)?).await?;
+    let (objects, machines) = kubernetes(&lab, 1);
+    let machine = &machines[0];
+    let set_up = || async { run(&mut machine.of_pod("setup")).await };
+    set_up().await?;
+    let sidecar = Process::start(
+        "sidecar",
+        &mut machine.of_pod("renew"),
+        &machine.folder.join("sidecar.log"),
+    )?;
+    let map = format!("{MESH}/configmaps/clustermesh-ca");
+    let published = |key: &str| objects.below(&map)[0]["data"][key].clone();
+    let first_ca = published("ca.crt");
+    until("the sidecar runs", || async {
+        Ok((published("peerNames") == "").then_some(()))
+    })
+    .await?;
+
+    let [ca, peers] = ["ca", "peers"].map(|name| format!("{MESH}/secrets/clustermesh-{name}"));
+    let west =
+        json!({"id": 2, "podCidrs": [], "endpoints": [], "ca": "", "certificate": "", "key": ""});
+    let plain = machine.folder.join("west.json");
+    std::fs::write(&plain, west.to_string())?;
+    let encoded = run(Command::new("base64").arg("--wrap=0").arg(plain)).await?;
+    objects.put(
+        &peers,
+        json!({"metadata": {}, "data": {"west": String::from_utf8(encoded.stdout)?}}),
+    );
+    until("the peer is noted", || async {
+        Ok((published("peerNames") == "west").then_some(()))
+    })
+    .await?;
+    for path in [&peers, &ca] {
+        objects.delete(path);
+        until("the Secret is back", || async {
+            Ok(objects.below(path).pop())
+        })
+        .await?;
+    }
+    sidecar.stop(Signal::SIGTERM).await?;
+
+    for (path, remedy) in [
+        (&ca, "patch configmap"),
+        (&peers, "connect these peers again: west"),
+    ] {
+        let backup = objects.delete(path);
+        let error = format!("{:#}", set_up().await.unwrap_err());
+        assert!(
+            error.contains("was deleted") && error.contains(remedy),
+            "{error}"
+        );
+        assert!(objects.below(path).is_empty());
+        objects.put(path, backup);
+        set_up().await?;
+    }
+    assert_eq!(published("ca.crt"), first_ca);
+    assert!(std::fs::read_to_string(machine.folder.join("out/server.toml"))?.contains("peer-west"));
+
+    // The operator asks for a new CA.
+    objects.delete(&ca);
+    objects
+        .answer("PATCH", &map, br#"{"data":{"ca.crt":null}}"#)
+        .await;
+    set_up().await?;
+    assert!(published("ca.crt").is_string() && published("ca.crt") != first_ca);
     assert_eq!(lab.remove().await, Vec::<String>::new());
     Ok(())
 }
