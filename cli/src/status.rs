@@ -87,9 +87,13 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
     let status = seen.status.as_ref();
     let skew = status.and_then(|status| skew::find(release::VERSION, &servers, status));
     let unread = unenforced::of_first_plugin(way.access.as_ref().map(|of| of.installation())).await;
+    let unready = unready_servers(&way).await;
     match global.output {
         Output::Json => {
             let mut value = seen.to_json();
+            if let (Some(value), Some(pods)) = (value.as_object_mut(), unready) {
+                value.insert("unreadyServerPods".to_owned(), pods.into());
+            }
             if let (Some(value), Some(policies)) = (value.as_object_mut(), unread) {
                 value.insert("unreadPolicies".to_owned(), policies.into());
             }
@@ -114,6 +118,7 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
             cluster += &cloud::to_text(&cloud.unwrap_or_default());
             cluster += &old_defaults::to_text(&old_defaults.unwrap_or_default());
             cluster += &skew.as_ref().map_or_else(String::new, skew::to_text);
+            cluster += &unready_text(&unready.unwrap_or_default());
             let replicas = indent(&replicas::table(&seen.replicas).render());
             let gap = if cluster.is_empty() { "" } else { "\n" };
             let remark = if seen.quorum { "" } else { NO_QUORUM };
@@ -132,6 +137,27 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
         bail!(failure);
     }
     Ok(())
+}
+
+/// `None` without a kubeconfig, or if the API server does not answer.
+async fn unready_servers(way: &Way) -> Option<Vec<String>> {
+    way.access
+        .as_ref()?
+        .installation()
+        .unready_servers()
+        .await
+        .ok()
+}
+
+fn unready_text(reasons: &[String]) -> String {
+    if reasons.is_empty() {
+        return String::new();
+    }
+    let lines = Vec::from_iter(reasons.iter().map(|reason| output::printable(reason)));
+    format!(
+        "\nServer pods that are not ready; a drain of another server's node waits for them\n  {}\n",
+        lines.join("\n  ")
+    )
 }
 
 /// Just after an installation, the server gives certificates before it serves, and it knows no node to wait for.

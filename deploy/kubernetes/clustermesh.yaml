@@ -468,6 +468,8 @@ spec:
           image: "clustermesh:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-kubernetes, setup, server]
+          # `clustermesh status` shows the last line.
+          terminationMessagePolicy: FallbackToLogsOnError
           resources: {}
           args:
             - --cluster=main

@@ -61,6 +61,8 @@ spec:
           image: {{ .Values.image | quote }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           command: [clustermesh-kubernetes, setup, server]
+          # `clustermesh status` shows the last line.
+          terminationMessagePolicy: FallbackToLogsOnError
           resources: {{ .Values.initResources | toJson }}
           args:
             - --cluster={{ .Values.cluster.name }}

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use futures_util::future::try_join_all;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
 use super::Installation;
 use super::kubeconfig::ApiError;
@@ -70,6 +70,11 @@ impl From<Pod> for ServerPod {
         let waiting = all
             .filter_map(|one| one.state.as_ref()?.waiting.as_ref()?.reason.clone())
             .next();
+        let failure = status
+            .init_container_statuses
+            .iter()
+            .flatten()
+            .find_map(last_error);
         let addresses = status.pod_ips.into_iter().flatten();
         Self {
             name: pod.metadata.name.unwrap_or_default(),
@@ -84,12 +89,22 @@ impl From<Pod> for ServerPod {
                     .any(|one| one.type_ == "ContainersReady" && one.status == "True"),
             state: match unmet("PodScheduled").and_then(|one| one.message.as_ref()) {
                 Some(reason) => format!("Pending ({reason})"),
-                None => waiting
+                None => failure
+                    .map(|error| format!("failing in its set-up ({error})"))
+                    .or(waiting)
                     .or(status.phase)
                     .unwrap_or_else(|| "Pending".to_owned()),
             },
         }
     }
+}
+
+/// The last log line of an init container whose latest run has failed.
+fn last_error(container: &ContainerStatus) -> Option<String> {
+    let mut states = container.state.iter().chain(&container.last_state);
+    let ended = states.find_map(|state| state.terminated.as_ref())?;
+    let line = ended.message.as_ref()?.lines().next_back()?;
+    (ended.exit_code != 0).then(|| line.to_owned())
 }
 
 pub(super) fn describe(pods: &[ServerPod]) -> String {
@@ -101,6 +116,23 @@ pub(super) fn describe(pods: &[ServerPod]) -> String {
 }
 
 impl Installation {
+    /// Says of each pod of the server that is not ready why. The disruption budget lets no drain evict another one meanwhile.
+    ///
+    /// # Errors
+    /// The API server does not answer or refuses.
+    pub async fn unready_servers(&self) -> anyhow::Result<Vec<String>> {
+        let pods = self.server_pods().await?;
+        let unready = pods.iter().filter(|pod| !pod.is_ready);
+        let reasons = unready.map(|pod| match (&pod.node, pod.is_running) {
+            (_, true) => pod.explain("it runs, but is not ready; see its log"),
+            (Some(_), false) => pod.explain(&pod.state),
+            (None, false) => format!(
+                "{pod}. Each replica needs a schedulable node of its own: add or uncordon one"
+            ),
+        });
+        Ok(reasons.collect())
+    }
+
     /// Asks for each pod by name, because RBAC can limit that to these pods.
     pub(super) async fn server_pods(&self) -> Result<Vec<ServerPod>, ApiError> {
         let pods = self.api::<Pod>();

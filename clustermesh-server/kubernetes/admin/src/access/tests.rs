@@ -349,3 +349,38 @@ async fn the_first_plugins_policies_are_named_once_and_missing_kinds_are_no_erro
         .await
         .unwrap_err();
 }
+
+#[tokio::test]
+async fn a_server_that_holds_up_a_drain_comes_with_its_reason() {
+    let unscheduled = json!({"conditions": [{"type": "PodScheduled", "status": "False", "message": "0/4 nodes are available"}]});
+    let set_up = |state: Value| {
+        json!({"initContainerStatuses": [{"name": "setup", "image": "", "imageID": "", "restartCount": 1, "ready": false,
+            "state": state, "lastState": {"terminated": {"exitCode": 1, "message": "starting\nUncordon n2\n"}}}]})
+    };
+    for (node, status, expected) in [
+        (
+            None,
+            unscheduled,
+            "(0/4 nodes are available). Each replica needs a schedulable node",
+        ),
+        (
+            Some("n4"),
+            set_up(json!({"waiting": {"reason": "CrashLoopBackOff"}})),
+            "n4: failing in its set-up (Uncordon n2)",
+        ),
+        (
+            Some("n4"),
+            set_up(json!({"terminated": {"exitCode": 0}})),
+            "n4: Pending",
+        ),
+    ] {
+        let pod =
+            json!({"metadata": {}, "spec": {"nodeName": node, "containers": []}, "status": status});
+        let cluster = installed(vec![("/pods/clustermesh-server-1", 200, pod)]).await;
+        let reasons = cluster.unready_servers().await.unwrap();
+        assert!(
+            reasons.len() == 1 && reasons[0].contains(expected),
+            "{reasons:?}"
+        );
+    }
+}
