@@ -6,9 +6,8 @@
 //! The model (`clustermesh_node_core::model`) learns what the device is ready for. It writes one flag and one device
 //! number per node. A peer is added to the device first, and then the kernel sends to it. Removal runs in reverse.
 //!
-//! One device can assign an address to one key only. So keys are counted by epochs, in step over the whole mesh. While
-//! keys change, every node has two devices, and each pair of nodes changes on its own. A node whose state is uncertain
-//! keeps the old key.
+//! One device can assign an address to one key only. So while keys change, every node has two devices, and each pair of
+//! nodes changes on its own. A node whose state is uncertain keeps the old key.
 
 mod change;
 mod datapath;

@@ -245,7 +245,7 @@ pub const WIREGUARD_ENCRYPTION_KEY: u8 = 255;
 pub struct NodeWireguard {
     /// UDP port of the device that has `WireguardPubKey`; 0 = [`WIREGUARD_PORT_DEFAULT`].
     pub port: u16,
-    /// Number of the key, counted in step with all other nodes. Keys of the same epoch are used together.
+    /// Number of the key. Two nodes pair their keys by these numbers.
     pub epoch: u32,
     /// The next key, while keys are being changed.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -4,6 +4,7 @@ mod another_network;
 mod behind_nat;
 mod devices;
 mod direct;
+mod epochs;
 mod kill_switch;
 mod large_mesh;
 mod nodes;

@@ -3,5 +3,6 @@
 pub mod census;
 pub mod kill_switch;
 pub mod mesh_prefixes;
+pub mod pairing;
 pub mod relay;
 pub mod rotation;

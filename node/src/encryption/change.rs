@@ -12,9 +12,10 @@ use clustermesh_ebpf::abi::NODE_ENCRYPTED;
 use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::encryption::census::SPREAD_MS;
+use clustermesh_node_core::encryption::pairing::partner;
 use clustermesh_node_core::encryption::rotation::{
-    CHANGE_MS_MIN, Decision, EndStep, OwnKeys, PeerKeys, Remains, decide, end_step, is_data,
-    is_unreached,
+    CHANGE_MS_MIN, Decision, EndStep, OVERDUE_MS, OwnKeys, PeerKeys, Remains, decide, end_step,
+    holds_old_key, is_data, is_unreached,
 };
 use clustermesh_node_core::records::NodeKey;
 use clustermesh_process::clock::millis;
@@ -25,6 +26,10 @@ use super::devices::{Encryption, Leaving, OpenDevice, name_of};
 use super::keys::{self, NEXT_KEY_FILE};
 use crate::contract::node::Node;
 use crate::netlink;
+
+/// Of a longer gap between two readings, only this much counts as silence. The host may have been paused, and have
+/// received nothing for that reason.
+const READING_GAP_MAX: Duration = Duration::from_secs(60);
 
 /// Times of the change of keys that neither files nor devices record.
 #[derive(Debug)]
@@ -39,6 +44,8 @@ struct Turn {
     heard: HashMap<PublicKey, Heard>,
     /// The number of nodes without a next key, and since when it is the same.
     behind: (Option<u32>, Instant),
+    /// At the last decision, some other node had only later epochs than this one.
+    was_behind: bool,
 }
 
 /// Traffic from one peer.
@@ -74,6 +81,9 @@ impl Heard {
                 None => true,
             },
         };
+        self.data_at += now
+            .duration_since(self.looked)
+            .saturating_sub(READING_GAP_MAX);
         if has_data {
             self.data_at = now;
             self.has_spoken = true;
@@ -91,6 +101,7 @@ impl Turn {
             key_since: Instant::now(),
             heard: HashMap::new(),
             behind: (None, Instant::now()),
+            was_behind: false,
         }
     }
 
@@ -142,6 +153,7 @@ pub(super) struct KeyChange {
     has_changed: bool,
     /// Nodes for which the change waits because the next key's device does not reach them.
     unreached: Vec<String>,
+    overdue: Vec<String>,
 }
 
 impl KeyChange {
@@ -154,12 +166,25 @@ impl KeyChange {
             turn: Turn::new(),
             has_changed: false,
             unreached: Vec::new(),
+            overdue: Vec::new(),
         }
     }
 
     /// Returns the nodes that cannot be reached under the next key, sorted.
     pub(super) fn unreached(&self) -> &[String] {
         &self.unreached
+    }
+
+    /// Returns the clusters and nodes that have kept the old key in use for too long.
+    pub(super) fn overdue(&self) -> &[String] {
+        &self.overdue
+    }
+
+    /// Returns the age of the present key.
+    pub(super) fn key_age_ms(&self) -> Result<u64, keys::KeyFileError> {
+        Ok(self
+            .turn
+            .key_age_ms(keys::age(&self.node.config.state_dir)?))
     }
 
     /// Returns true once after devices were added or another one became the present one. They need their peers then.
@@ -175,6 +200,7 @@ impl KeyChange {
         is_large: bool,
     ) -> anyhow::Result<()> {
         self.unreached.clear();
+        self.overdue.clear();
         // Programs of an earlier build know only the earlier devices, and their maps say to which of them they send.
         if *self.node.signals.is_taking_over.borrow() {
             self.turn.since = Some(Instant::now());
@@ -198,37 +224,51 @@ impl KeyChange {
             return Ok(());
         }
         let state_dir = self.node.config.state_dir.clone();
-        let (epochs, slot) = {
+        let epochs = self.encryption.epochs();
+        let (census, slot) = {
             let inner = self.encryption.lock();
-            let epochs: Vec<u32> = inner.devices.iter().map(|d| d.key.epoch).collect();
-            (epochs, inner.devices.first().map_or(0, |d| d.key.slot))
+            let slot = inner.devices.first().map_or(0, |open| open.key.slot);
+            (inner.report.census.clone(), slot)
         };
         let Some(current) = epochs.first().copied() else {
             return Ok(());
         };
         let next = epochs.get(1).copied();
+        let awaited_clusters = next.map_or_else(Vec::new, |next| {
+            census.clusters_at(&[current, next.saturating_sub(1)])
+        });
         let own = OwnKeys {
             current,
-            age_ms: self.turn.key_age_ms(keys::age(&state_dir)?),
+            age_ms: self.key_age_ms()?,
             next,
             since_ms: self.turn.since_ms(next.is_some()),
             is_settled,
+            awaits_cluster: !awaited_clusters.is_empty(),
+            was_behind: self.turn.was_behind,
         };
-        let (names, mut others): (Vec<String>, Vec<PeerKeys>) =
-            self.peer_keys(current, next).into_iter().unzip();
-        let with_names = names.into_iter().zip(&others);
-        self.unreached = with_names
-            .filter_map(|(name, peer)| is_unreached(&own, peer).then_some(name))
-            .collect();
-        self.unreached.sort_unstable();
+        let named = self.peer_keys(&epochs);
+        let names_of = |matches: fn(&OwnKeys, &PeerKeys) -> bool| {
+            let found = named.iter().filter(|(_, peer)| matches(&own, peer));
+            let mut names: Vec<String> = found.map(|(name, _)| name.clone()).collect();
+            names.sort_unstable();
+            names
+        };
+        self.unreached = names_of(is_unreached);
+        if next.is_some() && own.since_ms >= OVERDUE_MS {
+            let clusters = awaited_clusters
+                .iter()
+                .map(|name| format!("cluster {name}"));
+            self.overdue = clusters.chain(names_of(holds_old_key)).collect();
+        }
+        let mut others: Vec<PeerKeys> = named.into_iter().map(|(_, peer)| peer).collect();
         if is_large {
-            let census = self.encryption.lock().report.census.clone();
             let behind = next.map(|epoch| census.behind(epoch));
             if self.turn.behind.0 != behind {
                 self.turn.behind = (behind, Instant::now());
             }
             others = census.peer_keys(&own, others, millis(self.turn.behind.1.elapsed()));
         }
+        self.turn.was_behind = others.iter().any(|peer| own.is_behind(peer));
         let every_ms = u64::from(self.node.config.encryption.rotate_hours) * 60 * 60 * 1_000;
         let is_asked = self.encryption.is_change_asked.load(Ordering::Relaxed);
         match decide(own, &others, every_ms, is_asked) {
@@ -242,7 +282,7 @@ impl KeyChange {
     }
 
     /// Returns how far each other node has come, with its cluster and name, by the last reading of the devices.
-    fn peer_keys(&mut self, current: u32, next: Option<u32>) -> Vec<(String, PeerKeys)> {
+    fn peer_keys(&mut self, epochs: &[u32]) -> Vec<(String, PeerKeys)> {
         let report = self.encryption.report();
         let now = Instant::now();
         let heard = &mut self.turn.heard;
@@ -266,6 +306,9 @@ impl KeyChange {
             .filter_map(|((cluster, node), keys)| {
                 let (oldest, newest) = PeerKeys::epochs_of(keys)?;
                 let of = |epoch: u32| keys.iter().find(|key| key.epoch == epoch);
+                let next = epochs
+                    .get(1)
+                    .and_then(|next| partner(*next, epochs, &[oldest, newest]));
                 let has_answered = next.and_then(of).is_some_and(|key| {
                     let state = report.state.peers.get(&key.key);
                     state.is_some_and(|state| state.has_answered)
@@ -274,7 +317,7 @@ impl KeyChange {
                     .and_then(of)
                     .and_then(|key| report.awaited(&PublicKey(key.key), now));
                 // A node whose key the old device does not know cannot send to it.
-                let heard = of(current).and_then(|key| heard.get(&PublicKey(key.key)));
+                let heard = keys.iter().find_map(|key| heard.get(&PublicKey(key.key)));
                 let silent_ms =
                     heard.map_or(u64::MAX, |heard| millis(now.duration_since(heard.data_at)));
                 let keys = PeerKeys {
@@ -337,8 +380,8 @@ impl KeyChange {
         if left_behind > 0 {
             warn!(
                 nodes = left_behind,
-                "key rotation ends without some nodes: they were silent for ten minutes or, in other clusters, did \
-                 not switch within a day. Encrypted packets do not reach them until their agents run again"
+                "key rotation ends without some nodes, because they were silent. They reach this node again as soon \
+                 as they have its record"
             );
         }
         let mut inner = self.encryption.lock();

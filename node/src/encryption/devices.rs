@@ -19,7 +19,7 @@ use clustermesh_encryption_core::config::{Change, DeviceConfig, PeerChange, Peer
 use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::control_client::AnswerError;
 use clustermesh_encryption_core::key::PublicKey;
-use clustermesh_node_core::encryption::rotation::EPOCH_ANY;
+use clustermesh_node_core::encryption::pairing::peers_of_device;
 use clustermesh_node_core::shared::SharedMap;
 use clustermesh_node_core::{PeerState, WireguardPeer, WireguardState};
 use clustermesh_process::clock::since_epoch;
@@ -60,14 +60,6 @@ impl OpenDevice {
             backend: self.device.backend(),
             epoch: self.key.epoch,
             status,
-        }
-    }
-
-    /// Whether the peer belongs into this device. `is_present`: it has the present key.
-    const fn takes(&self, peer: &WireguardPeer, is_present: bool) -> bool {
-        match peer.key.epoch {
-            EPOCH_ANY => is_present,
-            epoch => epoch == self.key.epoch,
         }
     }
 }
@@ -177,6 +169,12 @@ impl Encryption {
 
     pub(super) fn devices(&self) -> Vec<Arc<OpenDevice>> {
         self.lock().devices.clone()
+    }
+
+    /// Returns the epochs of the devices' keys, the present one first.
+    pub(super) fn epochs(&self) -> Vec<u32> {
+        let inner = self.lock();
+        inner.devices.iter().map(|open| open.key.epoch).collect()
     }
 
     /// Like [`Self::open`], but waits up to [`SILENT_MAX`] for a device that gives no answer, and then replaces it.
@@ -414,9 +412,9 @@ impl Encryption {
         let mut steps = 0;
         // A map that grew in the loop would lie between its garbage, and keep those pages.
         let mut given_now = Vec::new();
+        let epochs = self.epochs();
         for (place, open) in devices.iter().enumerate() {
             let is_present = place == 0;
-            let of_epoch = wanted.iter().filter(|peer| open.takes(peer, is_present));
             // Under a new key, one side has to begin. A large mesh leaves that to `greet_next`.
             let chosen_seconds = if is_present || is_large {
                 self.settings.keepalive_seconds
@@ -427,7 +425,7 @@ impl Encryption {
             let mut actual = described.config;
             let held = actual.peers.iter().map(|peer| peer.public_key);
             let known: HashMap<PublicKey, PeerStatus> = held.zip(described.peers).collect();
-            let peers: Vec<PeerConfig> = of_epoch
+            let peers: Vec<PeerConfig> = peers_of_device(open.key.epoch, &epochs, wanted)
                 .map(|peer| {
                     let keepalive_seconds = peers::keepalive_seconds(peer, chosen_seconds);
                     if peer.dials_in {
@@ -454,6 +452,17 @@ impl Encryption {
                 open.device
                     .configure_from(&actual, &greeting, Others::Kept)?;
                 actual = open.device.describe()?.config;
+            }
+            if !is_settled {
+                // A missing peer may only be late, but a recorded key must not stay in a device that it has left.
+                let paired: HashSet<PublicKey> = peers.iter().map(|peer| peer.public_key).collect();
+                let recorded = wanted.iter().map(|peer| PublicKey(peer.key.key));
+                let moved = recorded.filter(|key| known.contains_key(key) && !paired.contains(key));
+                let removals: Vec<Change> = moved.map(Change::RemovePeer).collect();
+                if !removals.is_empty() {
+                    open.device.apply(&removals)?;
+                    actual = open.device.describe()?.config;
+                }
             }
             let wanted = device_config(&open.key, open.port, peers);
             steps += open.device.configure_from(&actual, &wanted, others)?;

@@ -24,7 +24,7 @@ const FILE_BYTES_MAX: u64 = 256;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredKey {
     pub private: PrivateKey,
-    /// Number of the key. All nodes count in step.
+    /// Number of the key, by which it is paired with the keys of other nodes.
     pub epoch: u32,
     /// Number of the device that has the key, 0 or 1.
     pub slot: usize,

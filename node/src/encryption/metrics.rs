@@ -17,6 +17,8 @@ metrics! {
 metrics! {
     /// Metrics of the WireGuard devices.
     pub struct DeviceMetrics in "clustermesh_node_wireguard" {
+        /// Age of the key in use; it exceeds `rotate_hours` while a rotation waits
+        key_age_seconds: Gauge,
         /// Bytes from a peer, since its device knows it
         peer_received_bytes: Gauges,
         /// Bytes to a peer, since its device knows it

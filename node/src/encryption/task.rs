@@ -134,6 +134,7 @@ impl Task {
         let mut found = vec![
             (Kind::Unanswered, warnings::unanswered(&unanswered, ports)),
             (Kind::Unreached, unreached),
+            (Kind::Overdue, warnings::overdue(self.change.overdue())),
             (Kind::Unguarded, unguarded),
         ];
         self.feature.node.reconciler.read(|model| {
@@ -201,6 +202,10 @@ impl Task {
         }
         if !checks {
             return Ok(());
+        }
+        if let Ok(age_ms) = self.change.key_age_ms() {
+            let metric = &self.feature.device_metrics.key_age_seconds;
+            metric.set(i64::try_from(age_ms / 1_000).unwrap_or(i64::MAX));
         }
         let is_settled = self.configured.as_ref().map(|(_, is_settled)| *is_settled);
         let ended = self.change.step(is_settled, self.is_large).await;

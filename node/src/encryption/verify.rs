@@ -181,14 +181,14 @@ fn problem(node: &ProvableNode, asked: Option<Asked>, grown: Option<Counted>) ->
         ));
     }
     let Some(grown) = grown else {
-        return Some(format!(
+        return Some(String::from(
             "no device of this node has its key: see the fault in `clustermesh encryption status`, and whether another \
-             node has the same key (refused records in `clustermesh-node status`); {name} may be at another epoch still"
+             node has the same key (refused records in `clustermesh-node status`)",
         ));
     };
     if node.protection == Protection::Withheld {
         return Some(format!(
-            "its key of this epoch has not arrived, so nothing is sent to it: check that the agent of {name} runs \
+            "its key has not arrived, so nothing is sent to it: check that the agent of {name} runs \
              and has a session with its server"
         ));
     }

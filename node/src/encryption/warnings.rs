@@ -19,6 +19,8 @@ pub enum Kind {
     Unanswered,
     /// Nodes do not answer under the next key.
     Unreached,
+    /// Clusters or nodes keep the old key in use.
+    Overdue,
     /// A device lacks a program of strict mode.
     Unguarded,
 }
@@ -99,6 +101,15 @@ pub fn unreached(nodes: &[String], ports: [u16; 2]) -> Option<String> {
         "keys cannot change yet: no answer under the next key from {}, though packets come under the old one. Let UDP {first} \
          and {second} pass both ways between this node and them",
         named(nodes)?
+    ))
+}
+
+/// Warns of clusters and nodes for which a key rotation has waited for too long.
+pub fn overdue(members: &[String]) -> Option<String> {
+    Some(format!(
+        "the key rotation waits for {}, so the old key stays in use. Check that their agents and servers run and are \
+         connected, or remove them from the mesh",
+        named(members)?
     ))
 }
 

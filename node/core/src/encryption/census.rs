@@ -4,6 +4,8 @@
 //! so a firewall or a peer that lacks the records still holds the rotation up. For all others it is enough that their record has the
 //! next key. They may still send a first packet to the old device, which therefore outlasts its key's place in the record.
 
+use std::collections::BTreeMap;
+
 use super::rotation::{OwnKeys, PeerKeys, SILENCE_MS_MAX};
 use crate::shared::SharedMap;
 use crate::{Protection, WireguardNodes};
@@ -24,6 +26,8 @@ pub struct Census {
     pub encrypted: u32,
     /// By whether they are of this cluster, and by their oldest and newest epoch.
     epochs: SharedMap<(bool, u32, u32), u32>,
+    /// Those of other clusters, by cluster and newest epoch.
+    clusters: SharedMap<(Box<str>, u32), u32>,
 }
 
 impl Census {
@@ -35,8 +39,12 @@ impl Census {
             if let Some((oldest, newest)) =
                 PeerKeys::epochs_of(&Vec::from_iter(keys.iter().map(|of| of.key)))
             {
-                self.epochs
-                    .count((*keys[0].cluster == *own_cluster, oldest, newest), is_added);
+                let cluster = &keys[0].cluster;
+                let is_own = **cluster == *own_cluster;
+                self.epochs.count((is_own, oldest, newest), is_added);
+                if !is_own {
+                    self.clusters.count((cluster.clone(), newest), is_added);
+                }
             }
         }
         for protection in traffic {
@@ -57,6 +65,16 @@ impl Census {
             .filter(|(of, _)| of.2 < epoch)
             .map(|(_, count)| count)
             .sum()
+    }
+
+    /// Returns the other clusters whose most advanced node is at one of these epochs.
+    #[must_use]
+    pub fn clusters_at(&self, epochs: &[u32]) -> Vec<String> {
+        // The keys are sorted, so each cluster's newest epoch replaces its earlier ones.
+        let mut newest = BTreeMap::new();
+        newest.extend(self.clusters.keys().cloned());
+        newest.retain(|_, newest| epochs.contains(newest));
+        newest.into_keys().map(String::from).collect()
     }
 
     /// Returns the peers by which a large mesh decides. `talking` are those with recent traffic. `calm_ms` is the time since the
@@ -100,6 +118,15 @@ mod tests {
     use crate::encryption::rotation::{Decision, decide};
 
     #[test]
+    fn a_cluster_is_as_far_as_its_most_advanced_node() {
+        let mut census = Census::default();
+        for (cluster, epoch) in [("b", 5), ("b", 4), ("c", 4), ("c", 1), ("d", 3)] {
+            census.clusters.count((cluster.into(), epoch), true);
+        }
+        assert_eq!(census.clusters_at(&[4]), ["c"]);
+    }
+
+    #[test]
     fn idle_nodes_need_only_a_record_and_talking_ones_a_handshake() {
         let decided = |next, behind: u32, asked_ms, (since_ms, calm_ms)| {
             let epochs = [((true, 4, 5), 900), ((false, 4, 4), behind)].into();
@@ -109,6 +136,8 @@ mod tests {
                 next,
                 since_ms,
                 is_settled: true,
+                awaits_cluster: false,
+                was_behind: false,
             };
             let talking = PeerKeys {
                 is_own: true,

@@ -1,9 +1,11 @@
 //! When this node's WireGuard key gives way to the next one.
 //!
-//! Keys are counted by epochs, in step over the whole mesh: a device uses keys of its own epoch only. A node
-//! that begins an epoch runs a second device with the next key beside the first one. Others see that in its record and
-//! follow. From then on both devices of every node take packets. A node sends to another one through the new device
-//! once the two have shaken hands there. The old device goes when nobody uses it any more.
+//! Keys are counted by epochs. A node that begins an epoch runs a second device with the next key beside the first one.
+//! Others see that in its record and follow. From then on both devices of every node take packets. A node sends to
+//! another one through the new device once the two have shaken hands there. The old device goes when nobody uses it any more.
+//!
+//! No timer retires a key that carries traffic: its users may be cut off from the records, and know no other. So a
+//! rotation can wait for days, while other nodes reach later epochs. [`super::pairing`] lets them talk all the same.
 
 use crate::records::NodeKey;
 
@@ -11,9 +13,10 @@ use crate::records::NodeKey;
 pub const EPOCH_ANY: u32 = u32::MAX;
 /// A peer that is silent for so long after a change began is not waited for.
 pub const SILENCE_MS_MAX: u64 = 10 * 60 * 1_000;
-/// A node of another cluster is not waited for longer than this, whatever it sends: none may keep our old keys in use
-/// for ever.
-pub const FOREIGN_WAIT_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
+/// Agents up to release 0.2.0 wait so long for a node of another cluster.
+const RELEASED_WAIT_MS: u64 = 24 * 60 * 60 * 1_000;
+/// A rotation that takes longer is reported. Silent nodes and the young keys of other clusters delay it for less.
+pub const OVERDUE_MS: u64 = 15 * 60 * 1_000;
 /// Least time from the beginning of a change to its end, and to the beginning of the next.
 pub const CHANGE_MS_MIN: u64 = 5_000;
 /// A peer that has sent nothing to the old device for so long does not use it any more.
@@ -43,6 +46,23 @@ pub struct OwnKeys {
     pub since_ms: u64,
     /// All other nodes are known: a missing one is not only late.
     pub is_settled: bool,
+    /// Another cluster was in step with this node, and none of its nodes has followed to the next epoch.
+    pub awaits_cluster: bool,
+    /// It was [behind](Self::is_behind) a peer at the last decision already, so applications may use that pair by now.
+    pub was_behind: bool,
+}
+
+impl OwnKeys {
+    /// Whether all keys of the peer have later epochs than all of ours.
+    #[must_use]
+    pub fn is_behind(&self, peer: &PeerKeys) -> bool {
+        peer.oldest > self.next.unwrap_or(self.current)
+    }
+
+    /// Whether the peer has begun a rotation from our present epoch.
+    const fn has_rival(&self, peer: &PeerKeys) -> bool {
+        peer.oldest == self.current && peer.newest > self.current
+    }
 }
 
 /// Another node that has a key.
@@ -94,25 +114,39 @@ pub enum Decision {
 /// Decides; `every_ms` is the age at which a key is changed (0 = never), `is_asked`: somebody wants it now.
 #[must_use]
 pub fn decide(own: OwnKeys, peers: &[PeerKeys], every_ms: u64, is_asked: bool) -> Decision {
-    if own.since_ms < CHANGE_MS_MIN {
+    let is_behind = peers.iter().any(|peer| own.is_behind(peer));
+    // A node that is new, or was away, catches up at once: before applications use the pairs that this replaces.
+    let catches_up = is_behind && own.next.is_none() && followed(own, peers).is_some();
+    if own.since_ms < CHANGE_MS_MIN && !catches_up {
         return Decision::Wait;
     }
     if let Some(next) = own.next {
-        // It has finished this change and a later one: no key is left that it and this node have.
-        let has_passed = |peer: &PeerKeys| peer.oldest > next;
-        // So did the mesh, while this node was down. A peer that is still down was left behind by all.
-        let is_over = peers.iter().any(|peer| peer.is_own && has_passed(peer));
+        // The mesh has finished this rotation and a later one. A peer that is still down was left behind by all.
+        let is_over = peers.iter().any(|peer| peer.is_own && own.is_behind(peer));
         let is_through = |peer: &PeerKeys| {
-            has_passed(peer) || (peer.has_answered && peer.silent_ms >= UNUSED_MS_MIN)
+            // It will never have a key of this epoch, so a wait would not end.
+            let has_skipped = peer.newest > next && peer.oldest != next;
+            // Of two rival rotations the lower one ends, except in agents up to release 0.2.0.
+            let is_stuck =
+                own.has_rival(peer) && peer.newest < next && own.since_ms >= SILENCE_MS_MAX;
+            has_skipped || is_stuck || (peer.has_answered && peer.silent_ms >= UNUSED_MS_MIN)
         };
         let missing = peers.iter().filter(|peer| !is_through(peer));
+        // Up to release 0.2.0, an agent goes on after a day, and talks only to keys of its own epochs. Then a wait for a
+        // third cluster would cut this node off from a healthy one.
+        let is_refused = own.since_ms >= RELEASED_WAIT_MS
+            && peers
+                .iter()
+                .any(|peer| own.is_behind(peer) && peer.asked_ms >= ANSWER_MS_MAX);
         // A peer that still sends is not silent, only cut off from the records: traffic goes on without them.
         let is_lost = |peer: &PeerKeys| {
             own.since_ms.min(peer.silent_ms) >= SILENCE_MS_MAX
-                || (!peer.is_own && own.since_ms >= FOREIGN_WAIT_MS_MAX)
+                || (is_refused && !peer.is_own)
                 || (is_over && !peer.has_spoken && own.since_ms >= ANSWER_MS_MAX)
         };
-        return if own.is_settled && missing.clone().all(is_lost) {
+        // The silent nodes of such a cluster may only be idle, and without their server.
+        let awaits_cluster = own.awaits_cluster && !is_refused && !is_over;
+        return if own.is_settled && !awaits_cluster && missing.clone().all(is_lost) {
             Decision::Finish {
                 left_behind: missing.count(),
             }
@@ -143,6 +177,12 @@ pub fn is_unreached(own: &OwnKeys, peer: &PeerKeys) -> bool {
         && peer.silent_ms < SPEAKS_MS_MAX
 }
 
+/// Whether a peer holds the rotation up because it still sends under the old key, although nothing blocks the next one.
+#[must_use]
+pub fn holds_old_key(own: &OwnKeys, peer: &PeerKeys) -> bool {
+    peer.has_spoken && peer.silent_ms < SILENCE_MS_MAX && !is_unreached(own, peer)
+}
+
 /// The epoch to which this node follows others.
 ///
 /// Nodes of the own cluster are believed at once. Other clusters only make claims. This node follows these, because a
@@ -157,13 +197,19 @@ fn followed(own: OwnKeys, peers: &[PeerKeys]) -> Option<u32> {
     let step = (home / EPOCHS_PER_STEP + 1).saturating_mul(EPOCHS_PER_STEP);
     let most = step.min(EPOCH_ANY - 1);
     let heeds_others = home == 0 || own.age_ms >= FOREIGN_KEY_MS_MIN;
-    peers
+    let newest = peers
         .iter()
         .filter(|peer| peer.is_own || heeds_others)
         .map(|peer| peer.newest)
         .filter(|epoch| *epoch > own.current && *epoch != EPOCH_ANY)
-        .map(|epoch| epoch.min(most))
-        .max()
+        .max()?;
+    // A key with a peer's present epoch replaces the pair in use, and packets are lost until the peer has our record.
+    // With one epoch more, the peer rotates too, and the pair stays until the new one works.
+    let breaks_pair = own.was_behind && peers.iter().any(|peer| peer.oldest == newest);
+    let is_begun = peers
+        .iter()
+        .any(|peer| own.has_rival(peer) && peer.newest == newest);
+    Some((newest + u32::from(breaks_pair && !is_begun)).min(most))
 }
 
 /// The epoch that half of the own cluster's nodes have come to: a few cannot lead a new one astray.

@@ -51,7 +51,7 @@ pub enum Protection {
     },
 }
 
-/// A peer that one of this node's WireGuard devices should have: the one of the key's epoch.
+/// A key of another node. [`crate::encryption::pairing`] decides which of this node's WireGuard devices gets it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WireguardPeer {
     /// Cluster of the node.

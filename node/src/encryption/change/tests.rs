@@ -51,6 +51,15 @@ fn keepalives_do_not_keep_the_old_device() {
 }
 
 #[test]
+fn a_pause_of_this_host_is_no_silence_of_the_peer() {
+    let (began, status) = (Instant::now(), PeerStatus::default());
+    let mut heard = Heard::new(&status, began);
+    let resumed = began + Duration::from_secs(24 * 60 * 60);
+    heard.look(&status, resumed);
+    assert_eq!(resumed.duration_since(heard.data_at), READING_GAP_MAX);
+}
+
+#[test]
 fn a_clock_that_was_set_back_does_not_keep_a_key_young() {
     let dir = tempfile::tempdir().unwrap();
     keys::read_or_make(dir.path()).unwrap();

@@ -9,6 +9,7 @@ use clustermesh_encryption_core::config::{Change, DeviceConfig, PeerChange};
 use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::difference::difference;
 use clustermesh_encryption_core::key::PublicKey;
+use clustermesh_node_core::encryption::pairing::peers_of_device;
 use clustermesh_node_core::{PeerState, WireguardPeer};
 use clustermesh_process::clock::since_epoch;
 
@@ -24,14 +25,14 @@ impl Encryption {
         new: &[WireguardPeer],
         is_settled: bool,
     ) -> anyhow::Result<()> {
+        let epochs = self.epochs();
+        let recorded: HashSet<PublicKey> = new.iter().map(|peer| PublicKey(peer.key.key)).collect();
         for (place, open) in self.devices().iter().enumerate() {
             let [old, new] = [old, new].map(|all| {
                 let config = |peer: &WireguardPeer| {
                     peers::config(peer, !peer.dials_in, self.keepalive_seconds(peer))
                 };
-                let peers = all
-                    .iter()
-                    .filter(|peer| open.takes(peer, place == 0))
+                let peers = peers_of_device(open.key.epoch, &epochs, all)
                     .map(config)
                     .collect();
                 DeviceConfig {
@@ -40,7 +41,10 @@ impl Encryption {
                 }
             });
             let mut changes = difference(&old, &new)?;
-            changes.retain(|change| is_settled || !matches!(change, Change::RemovePeer(_)));
+            changes.retain(|change| match change {
+                Change::RemovePeer(key) => is_settled || recorded.contains(key),
+                _ => true,
+            });
             if !changes.is_empty() {
                 open.device.apply(&changes)?;
             }

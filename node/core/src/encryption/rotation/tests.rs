@@ -1,6 +1,6 @@
-//! Changes of keys, step by step and by chance.
+//! Single decisions of a key rotation.
 
-use proptest::prelude::*;
+mod mesh;
 
 use super::*;
 
@@ -13,6 +13,8 @@ fn own(current: u32, age_ms: u64) -> OwnKeys {
         next: None,
         since_ms: CHANGE_MS_MIN,
         is_settled: true,
+        awaits_cluster: false,
+        was_behind: false,
     }
 }
 
@@ -346,34 +348,78 @@ fn a_change_ends_when_all_have_come_over_or_were_silent_for_long() {
 }
 
 #[test]
-fn a_node_of_another_cluster_that_goes_on_with_its_old_key_is_waited_for_a_day() {
+fn no_time_retires_a_key_that_another_cluster_uses_or_may_use() {
+    let changing = OwnKeys {
+        next: Some(5),
+        since_ms: 400 * DAY_MS,
+        ..own(4, 400 * DAY_MS)
+    };
     let sending = PeerKeys {
         silent_ms: 0,
         ..foreign(4)
     };
-    let come_over = PeerKeys {
-        has_answered: true,
-        ..sending
+    assert_eq!(decide(changing, &[sending], DAY_MS, true), Decision::Wait);
+    assert!(holds_old_key(&changing, &sending));
+    let idle = foreign(4);
+    assert!(!holds_old_key(&changing, &idle));
+    let over = Decision::Finish { left_behind: 1 };
+    assert_eq!(decide(changing, &[idle], DAY_MS, false), over);
+    let unheard = OwnKeys {
+        awaits_cluster: true,
+        ..changing
     };
-    let changing = |since_ms| OwnKeys {
-        next: Some(5),
-        since_ms,
-        ..own(4, DAY_MS)
+    assert_eq!(decide(unheard, &[idle], DAY_MS, false), Decision::Wait);
+    // A peer that has gone on ends the wait only if it refuses our key, as those of release 0.2.0 do.
+    let refusing = PeerKeys {
+        asked_ms: ANSWER_MS_MAX,
+        ..foreign(6)
     };
-    for peer in [sending, come_over] {
-        let early = changing(FOREIGN_WAIT_MS_MAX - 1);
-        assert_eq!(decide(early, &[peer], DAY_MS, false), Decision::Wait);
-        let over = Decision::Finish { left_behind: 1 };
-        let late = changing(FOREIGN_WAIT_MS_MAX);
-        assert_eq!(decide(late, &[peer], DAY_MS, false), over);
-        // Our own nodes are only cut off.
-        let own_node = PeerKeys {
-            is_own: true,
-            ..peer
-        };
-        let decision = decide(late, &[peer, own_node], DAY_MS, false);
-        assert_eq!(decision, Decision::Wait);
+    for awaited in [idle, sending] {
+        assert_eq!(
+            decide(unheard, &[awaited, foreign(6)], 0, false),
+            Decision::Wait
+        );
+        assert_eq!(decide(unheard, &[awaited, refusing], 0, false), over);
     }
+}
+
+#[test]
+fn a_released_agents_rotation_is_joined_and_a_rival_one_ends() {
+    let released = PeerKeys {
+        oldest: 3,
+        silent_ms: 0,
+        ..peer(40)
+    };
+    let behind = OwnKeys {
+        was_behind: true,
+        ..own(3, DAY_MS)
+    };
+    assert_eq!(decide(behind, &[foreign(40)], 0, false), begin(41));
+    assert_eq!(
+        decide(behind, &[foreign(40), released], 0, false),
+        begin(40)
+    );
+    let rival = |since_ms| OwnKeys {
+        next: Some(41),
+        since_ms,
+        ..behind
+    };
+    assert_eq!(
+        decide(rival(CHANGE_MS_MIN), &[released], 0, false),
+        Decision::Wait
+    );
+    let done = Decision::Finish { left_behind: 0 };
+    assert_eq!(decide(rival(SILENCE_MS_MAX), &[released], 0, false), done);
+}
+
+#[test]
+fn a_returning_node_catches_up_at_once_and_makes_nobody_else_rotate() {
+    let returned = OwnKeys {
+        since_ms: 0,
+        ..own(4, 3 * DAY_MS)
+    };
+    assert_eq!(decide(returned, &[peer(7)], DAY_MS, false), begin(7));
+    assert_eq!(decide(returned, &[peer(4)], DAY_MS, false), Decision::Wait);
 }
 
 #[test]
@@ -405,102 +451,5 @@ fn a_node_that_missed_the_end_of_a_change_and_a_later_one_goes_on_at_once() {
     assert_eq!(decide(later, &[passed, away], 0, false), over);
     for waited_for in [[passed, peer(6)], [foreign(7), away]] {
         assert_eq!(decide(later, &waited_for, 0, false), Decision::Wait);
-    }
-}
-
-/// A node of a mesh in which records travel when chance wants it.
-#[derive(Clone)]
-struct Node {
-    current: u32,
-    next: Option<u32>,
-    since_ms: u64,
-    /// Epochs of every other node, as this one has heard of them last.
-    known: Vec<Vec<u32>>,
-    /// Others that have answered, by epoch.
-    answered: Vec<Vec<u32>>,
-}
-
-impl Node {
-    fn epochs(&self) -> Vec<u32> {
-        [self.current].into_iter().chain(self.next).collect()
-    }
-
-    /// Epoch of the device through which this node sends to another; as the model does.
-    fn sends_to(&self, other: usize) -> Option<u32> {
-        let usable = self
-            .epochs()
-            .into_iter()
-            .filter(|e| self.known[other].contains(e));
-        let usable: Vec<u32> = usable.collect();
-        let answered = usable
-            .iter()
-            .rev()
-            .find(|e| self.answered[other].contains(e));
-        answered.or(usable.first()).copied()
-    }
-}
-
-proptest! {
-    #[test]
-    fn no_packet_is_lost_while_a_mesh_changes_its_keys(
-        steps in prop::collection::vec((0usize..4, 0usize..4, 0u8..4), 1..400),
-    ) {
-        let fresh = Node {
-            current: 0,
-            next: None,
-            since_ms: CHANGE_MS_MIN,
-            known: vec![vec![0]; 4],
-            answered: vec![vec![0]; 4],
-        };
-        let mut nodes = vec![fresh; 4];
-        for (actor, other, what) in steps {
-            match what {
-                // A record arrives.
-                0 => {
-                    let epochs = nodes[other].epochs();
-                    nodes[actor].known[other] = epochs;
-                }
-                // Devices shake hands that know each other.
-                1 if actor != other => {
-                    for epoch in nodes[actor].epochs() {
-                        let knows = |a: usize, b: usize| nodes[a].known[b].contains(&epoch);
-                        if nodes[other].epochs().contains(&epoch) && knows(actor, other) && knows(other, actor) {
-                            nodes[actor].answered[other].push(epoch);
-                            nodes[other].answered[actor].push(epoch);
-                        }
-                    }
-                }
-                _ => {
-                    let node = &nodes[actor];
-                    let keys = OwnKeys { current: node.current, age_ms: FOREIGN_KEY_MS_MIN, next: node.next, since_ms: node.since_ms, is_settled: true };
-                    let peers: Vec<PeerKeys> = (0..4).filter(|other| *other != actor).map(|other| PeerKeys {
-                        is_own: other % 2 == actor % 2,
-                        oldest: node.known[other].iter().copied().min().unwrap_or(0),
-                        newest: node.known[other].iter().copied().max().unwrap_or(0),
-                        has_answered: node.next.is_some_and(|next| node.answered[other].contains(&next)),
-                        has_spoken: true, asked_ms: 0, silent_ms: if nodes[other].sends_to(actor) == Some(node.current) { 0 } else { SILENCE_MS_MAX },
-                    }).collect();
-                    match decide(keys, &peers, 0, actor == 0) {
-                        Decision::Begin { epoch } => nodes[actor].next = Some(epoch),
-                        Decision::Finish { left_behind } => {
-                            prop_assert_eq!(left_behind, 0);
-                            let node = &mut nodes[actor];
-                            node.current = node.next.take().unwrap();
-                        }
-                        Decision::Wait => {}
-                    }
-                }
-            }
-            for a in 0..4 {
-                for b in (0..4).filter(|b| *b != a) {
-                    let epoch = nodes[a].sends_to(b);
-                    prop_assert!(epoch.is_some(), "{} has no way to {}", a, b);
-                    let epoch = epoch.unwrap();
-                    let is_taken = nodes[b].epochs().contains(&epoch) && nodes[b].known[a].contains(&epoch);
-                    // A key under which nobody has answered is the old one, which both still have.
-                    prop_assert!(is_taken, "{} sends to {} with epoch {}", a, b, epoch);
-                }
-            }
-        }
     }
 }
