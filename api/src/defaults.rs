@@ -26,6 +26,8 @@ pub enum ChangedDefault {
     HostPolicyExemptions,
     /// The proxy serves the pods of another CNI plugin.
     ChainedProxy,
+    /// Connections to a silent node are reset, also if their Service does not ask for it.
+    ConnectionResets,
 }
 
 impl ChangedDefault {
@@ -40,6 +42,7 @@ impl ChangedDefault {
         Self::NginxRouting,
         Self::HostPolicyExemptions,
         Self::ChainedProxy,
+        Self::ConnectionResets,
     ];
 
     /// Its key in the server's `[cluster.defaults]`, and its name in the store.
@@ -55,6 +58,7 @@ impl ChangedDefault {
             Self::NginxRouting => "nginx_routing",
             Self::HostPolicyExemptions => "host_policy_exemptions",
             Self::ChainedProxy => "chained_proxy",
+            Self::ConnectionResets => "connection_resets",
         }
     }
 
@@ -81,6 +85,9 @@ impl ChangedDefault {
             }
             Self::ChainedProxy => {
                 "with CNI chaining, L7 rules and mTLS close their ports, and routes between Services and L7 visibility do nothing"
+            }
+            Self::ConnectionResets => {
+                "established connections to a dead node hang until their clients give up, unless their Service asks for resets"
             }
             Self::NginxRouting => {
                 "routes normalise paths and refuse %2F, wildcard hosts serve other hosts' missing paths, and ssl-client-* headers pass"

@@ -83,6 +83,12 @@ pub async fn ask(client: &Client, status: &MeshStatusResponse) -> Option<Vec<Old
     Some(found)
 }
 
+async fn services(client: &Client) -> Result<impl Iterator<Item = StoredService>> {
+    let listed = client.list_prefix(ManifestKind::Service.prefix());
+    let kvs = listed.collect(SERVICES_MAX).await?.kvs.into_iter();
+    Ok(kvs.filter_map(|kv| StoredService::decode(&kv.value).ok()))
+}
+
 /// The objects whose effect may change with the new default.
 async fn dependents(
     client: &Client,
@@ -97,12 +103,13 @@ async fn dependents(
             .map(|peer| format!("peer {}", peer.cluster))
             .collect()),
         ChangedDefault::StrictWait => Ok(vec!["scripts that call it".to_owned()]),
+        ChangedDefault::ConnectionResets => Ok(services(client).await?
+            .filter(|service| !service.object.spec.failover.has_reset_setting())
+            .map(|service| service.object.metadata)
+            .map(|service| format!("Service {}/{}", service.namespace, service.name))
+            .collect()),
         ChangedDefault::LocalExports => {
-            let listed = client.list_prefix(ManifestKind::Service.prefix());
-            let listed = listed.collect(SERVICES_MAX).await?;
-            let kvs = listed.kvs.iter();
-            let services = kvs.filter_map(|kv| StoredService::decode(&kv.value).ok());
-            Ok(services
+            Ok(services(client).await?
                 .map(|service| service.object.metadata)
                 .filter(|of| of.annotations.contains_key(EXPORT_ANNOTATION))
                 .map(|of| format!("ServiceExport {}/{}", of.namespace, of.name))

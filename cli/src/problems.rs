@@ -60,12 +60,28 @@ pub fn exclusions(nodes: &[NodeStatus]) -> String {
             .flat_map(|of| of.exclusions.clone())
             .collect()
     });
-    let mut text = String::from(if lines.is_empty() {
-        ""
-    } else {
-        "\nFeatures that exclude each other\n"
-    });
-    for line in &lines {
+    section("Features that exclude each other", &lines)
+}
+
+/// Lines for the connections of one service, or of all, that remain on a cluster which gets no new ones. Nobody waits for these.
+pub fn displaced(nodes: &[NodeStatus], service: Option<&str>) -> Vec<String> {
+    grouped(nodes, |node| {
+        let all = node
+            .reachability
+            .iter()
+            .flat_map(|report| &report.displaced);
+        let meant = all.filter(|found| service.is_none_or(|name| name == found.service));
+        meant.map(ToString::to_string).collect()
+    })
+}
+
+/// The lines below a heading; nothing if there are none.
+pub fn section(heading: &str, lines: &[String]) -> String {
+    if lines.is_empty() {
+        return String::new();
+    }
+    let mut text = format!("\n{heading}\n");
+    for line in lines {
         text += &format!("  {}\n", output::printable(line));
     }
     text

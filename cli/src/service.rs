@@ -64,7 +64,8 @@ pub async fn status(global: &GlobalArgs, args: &ServiceStatusArgs) -> Result<()>
                 .hint()
                 .map_or_else(String::new, |hint| format!("\n{hint}\n"));
             let table = backends::to_text(&found.own, &found.service, &found.rows);
-            output::print(&(table + &hint + &problems::to_text(&found.problems)))
+            let warnings = problems::section("Warnings", &found.warnings);
+            output::print(&(table + &hint + &problems::to_text(&found.problems) + &warnings))
         }
     }
 }
@@ -90,6 +91,7 @@ pub struct Found {
     selected: Option<Selected>,
     /// The nodes that refuse it, with their reasons.
     problems: Vec<String>,
+    warnings: Vec<String>,
 }
 
 impl Found {
@@ -154,6 +156,7 @@ impl Found {
         };
         Ok(Self {
             problems: problems::of_nodes(&mesh.nodes, |of| of.object == object),
+            warnings: problems::displaced(&mesh.nodes, Some(&format!("{namespace}/{name}"))),
             own: own.to_owned(),
             service,
             rows,
@@ -165,6 +168,7 @@ impl Found {
         let mut value = backends::to_json(&self.service, &self.rows);
         if let Some(value) = value.as_object_mut() {
             value.insert("problems".to_owned(), self.problems.clone().into());
+            value.insert("warnings".to_owned(), self.warnings.clone().into());
         }
         value
     }

@@ -419,6 +419,7 @@ fn to_text(status: &MeshStatusResponse) -> String {
     }
     text += &problems::to_text(&problems::of_nodes(&status.nodes, |_| true));
     text += &problems::exclusions(&status.nodes);
+    text += &problems::section("Warnings", &problems::displaced(&status.nodes, None));
     text.push_str(&old_agents(&status.nodes));
     text.push_str(&unenforced::node_faults(&status.nodes));
     text
@@ -619,6 +620,10 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
             "podCIDRs": node.pod_cidrs,
             "underlayAddresses": node.underlay_addresses,
             "refusedRecords": node.refused_records,
+            "displacedConnections": Vec::from_iter(node.reachability.iter().flat_map(|report| &report.displaced).map(|found| json!({
+                "service": found.service,
+                "cluster": found.cluster,
+            }))),
             "problems": Vec::from_iter(node.problems.iter().map(|problem| json!({
                 "reason": problem.reason,
                 "object": problem.object,

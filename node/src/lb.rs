@@ -1,16 +1,19 @@
 //! Load balancing beyond the backend lists: external traffic, outlier detection, and connections whose backend is gone.
 
 mod config;
+mod connections;
 pub(crate) mod dsr;
 mod ejection;
 mod external;
 mod feature;
 mod outliers;
 mod resets;
+mod survey;
 mod udp_sockets;
 
 use std::net::SocketAddr;
 
+use clustermesh_api::v1::DisplacedConnections;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{broadcast, watch};
@@ -47,6 +50,8 @@ pub struct LbFeature {
     without_xdp: watch::Sender<Vec<String>>,
     /// The services for whose external frontends those maps have no room.
     incomplete: watch::Sender<Vec<String>>,
+    /// Connections that remain on a cluster which their service no longer prefers.
+    displaced: watch::Sender<Vec<DisplacedConnections>>,
     /// Reports of the proxy. Each repeats with the next refusal, so some may be lost.
     refusals: broadcast::Sender<(SocketAddr, bool)>,
     metrics: LbMetrics,

@@ -54,6 +54,9 @@ impl Capability {
     pub(super) const PODS_ONLY: Self = Self::new("service-pods-only", "podsOnly of Services");
     /// Other agents cannot read such a Service.
     pub(super) const SAME_NODE: Self = Self::new("service-same-node", "PreferSameNode of Services");
+    /// Other agents would reset connections at once, or never.
+    pub(super) const RESET_DELAY: Self =
+        Self::new("service-reset-delay", "resetAfterSeconds of Services");
     pub(super) const SERVICE_ROUTES: Self = Self::new("service-routes", "routes between Services");
     /// Other agents would compare source ranges with a load balancer's address, and accept both versions of TLS.
     pub(super) const GATEWAY_SETTINGS: Self = Self::new(

@@ -4,17 +4,24 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::preference::read_annotation;
+use crate::v1::DisplacedConnections;
 
 /// Annotation of a Kubernetes Service with the JSON of a [`Failover`], because such a Service has no field for it.
 pub const FAILOVER_ANNOTATION: &str = "clustermesh.io/failover";
 
-/// Reactions of this cluster's nodes to failing backends. All are off by default.
+/// Connections outlast a pause of five seconds with this, and their clients work again within 15.
+const RESET_AFTER_SECONDS_DEFAULT: u32 = 10;
+
+/// Reactions of this cluster's nodes to failing backends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Failover {
-    /// Established TCP connections to a dead node are reset, if a backend on another node is in use.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub reset_connections: bool,
+    /// `true`: established TCP connections to a dead node are reset at once, unless `resetAfterSeconds` is set. `false`: they never are.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reset_connections: Option<bool>,
+    /// Silence of a node after which its connections are reset, 1 to 3600. Left out: 10, in clusters with the default `connection_resets`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reset_after_seconds: Option<u32>,
     /// Each node ejects backends whose TCP handshakes fail, or take far longer than the others'; left out: none does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outlier_detection: Option<OutlierDetection>,
@@ -50,7 +57,36 @@ impl OutlierDetection {
     }
 }
 
+impl std::fmt::Display for DisplacedConnections {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "service {} still has connections to cluster {}, which is no longer its first choice. If only one cluster may \
+             serve it, make those clients reconnect",
+            self.service, self.cluster
+        )
+    }
+}
+
 impl Failover {
+    /// Returns the silence of a dead node after which its connections are reset; `None`: never. `by_default`: the cluster has the
+    /// default `connection_resets`.
+    #[must_use]
+    pub fn reset_delay_seconds(&self, by_default: bool) -> Option<u32> {
+        match (self.reset_connections, self.reset_after_seconds) {
+            (Some(false), _) => None,
+            (_, Some(seconds)) => Some(seconds),
+            (Some(true), None) => Some(0),
+            (None, None) => by_default.then_some(RESET_AFTER_SECONDS_DEFAULT),
+        }
+    }
+
+    /// False if the cluster's default decides about resets.
+    #[must_use]
+    pub const fn has_reset_setting(&self) -> bool {
+        self.reset_connections.is_some() || self.reset_after_seconds.is_some()
+    }
+
     /// True if nothing is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -250,6 +250,7 @@ impl Definition for ServiceManifest {
             Capability::PODS_ONLY,
             Capability::SAME_NODE,
             Capability::SOURCE_RANGES,
+            Capability::RESET_DELAY,
         ],
         listing: None,
     };
@@ -268,6 +269,9 @@ impl Definition for ServiceManifest {
             spec.pods_only.then_some(Capability::PODS_ONLY),
             prefers_node.then_some(Capability::SAME_NODE),
             restricts.then_some(Capability::SOURCE_RANGES),
+            spec.failover
+                .reset_after_seconds
+                .and(Some(Capability::RESET_DELAY)),
         ];
         needs.into_iter().flatten().collect()
     }

@@ -86,7 +86,9 @@ pub use local_networks::{LocalFacts, SharedNetwork, UnprovenAddress};
 pub use nodes::NODE_ADDRESSES_WANTED_MAX;
 pub use observe::{Observation, Snapshot};
 pub use paths::{EMPTY_NODE, PathTarget};
-pub use services::{BACKENDS_WANTED_MAX, FRONTENDS_WANTED_MAX, Resets, SeenBackend};
+pub use services::{
+    BACKENDS_WANTED_MAX, BackendUse, Connection, FRONTENDS_WANTED_MAX, SeenBackend, Via,
+};
 use sources::Sources;
 
 /// Values by cluster and node.

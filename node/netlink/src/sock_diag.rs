@@ -35,6 +35,12 @@ const DEVICE_AT: usize = 36;
 const COOKIE_AT: usize = 40;
 /// Offset in an answer: after family and state, the id and the expiry.
 const RECEIVE_QUEUE_AT: usize = 4 + ID_BYTES + 4;
+/// `INET_DIAG_INFO`, the attribute with a `tcp_info`.
+const INFO: u16 = 2;
+/// Offset in a request of the bits that ask for attributes.
+const EXTENSIONS_AT: usize = 2;
+/// Offsets of `tcpi_last_data_recv` and `tcpi_last_ack_recv` (linux/tcp.h).
+const LAST_RECEIVED_AT: [usize; 2] = [52, 56];
 /// Stands for any cookie.
 const NO_COOKIE: [u8; 8] = [0xff; 8];
 
@@ -51,6 +57,8 @@ pub struct ConnectedSocket {
     pub cookie: u64,
     /// Its `SO_MARK`.
     pub mark: u32,
+    /// Time since a TCP socket has received its last segment.
+    pub quiet_ms: Option<u32>,
 }
 
 /// An established TCP connection.
@@ -220,7 +228,10 @@ impl SocketTable {
     fn list(&self, protocol: u8, states: u32) -> io::Result<Vec<ConnectedSocket>> {
         let mut found = Vec::new();
         for family in [FAMILY_V4, FAMILY_V6] {
-            let body = request(family, protocol, states, &[0; ID_BYTES]);
+            let mut body = request(family, protocol, states, &[0; ID_BYTES]);
+            if states == STATES_OPEN {
+                body[EXTENSIONS_AT] = 1 << (INFO - 1);
+            }
             let answers = self.ask(BY_FAMILY, DUMP, &body)?;
             found.extend(
                 answers
@@ -309,7 +320,10 @@ fn connected(protocol: u8, answer: &[u8]) -> Option<ConnectedSocket> {
     let id: SocketId = *answer.get(4..)?.first_chunk()?;
     // `INET_DIAG_MARK`, behind the `inet_diag_msg`.
     let mark = answer.get(72..).and_then(|all| crate::raw::find(all, 15));
+    let info = answer.get(72..).and_then(|all| raw::find(all, INFO));
+    let age_ms = |at| raw::number(info?.get(at..at + 4), u32::from_ne_bytes);
     Some(ConnectedSocket {
+        quiet_ms: LAST_RECEIVED_AT.into_iter().filter_map(age_ms).min(),
         mark: crate::raw::number(mark, u32::from_ne_bytes).unwrap_or(0),
         family: *answer.first()?,
         protocol,
@@ -362,6 +376,34 @@ mod tests {
                 std::thread::yield_now();
             }
         }
+    }
+
+    #[test]
+    fn a_connection_is_quiet_since_its_last_received_segment() {
+        use std::io::Write as _;
+        let table = SocketTable::open().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (mut server, own) = listener.accept().unwrap();
+        let ends = Some((own, client.peer_addr().unwrap()));
+        let quiet_ms = || {
+            let mut sockets = table.connected_tcp().unwrap().into_iter();
+            u128::from(
+                sockets
+                    .find(|socket| socket.ends() == ends)
+                    .unwrap()
+                    .quiet_ms
+                    .unwrap(),
+            )
+        };
+        // The kernel counts in timer ticks.
+        let slack_ms = 200;
+        std::thread::sleep(std::time::Duration::from_millis(600));
+        assert!(quiet_ms() >= 600 - slack_ms);
+        let sent = std::time::Instant::now();
+        server.write_all(b"x").unwrap();
+        client.peek(&mut [0]).unwrap();
+        assert!(quiet_ms() <= sent.elapsed().as_millis() + slack_ms);
     }
 
     #[test]

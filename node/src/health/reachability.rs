@@ -14,7 +14,7 @@ use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_SERVICES_NAMED};
 use clustermesh_api::v1::{self, DrillReport, ReachabilityReport};
 use clustermesh_node_core::health::focus::{Chosen, WITNESSES_MAX};
 use clustermesh_node_core::health::reachability::knocks::{TCP_PROBE_WAIT_MS, TcpProbe};
-use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability};
+use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability, Silence};
 use clustermesh_node_core::lb::nearest::Nearest;
 use clustermesh_node_core::{Observation, Snapshot};
 use clustermesh_process::{Drain, Stopwatch};
@@ -65,6 +65,8 @@ pub struct Liveness {
     pub dead_nodes: watch::Sender<DeadNodes>,
     /// Those of them that have been silent for so long that nothing should wait for them.
     pub gone_nodes: watch::Sender<DeadNodes>,
+    /// How long each of them has been silent. It lags by up to two seconds.
+    pub silence: watch::Sender<Silence>,
     /// The findings of a running drill. Its dead nodes are not among those above.
     drill: watch::Sender<Option<DrillReport>>,
     /// Clusters that packets reach.
@@ -178,6 +180,7 @@ pub fn report(
         services_without_others: services.unwrap_or_default(),
         drill,
         answering,
+        ..ReachabilityReport::default()
     })
 }
 
@@ -269,6 +272,7 @@ impl Task {
         self.publish();
         let gone = self.core.gone(GONE_AFTER_MS, now_ms);
         send_if_new(&self.liveness.gone_nodes, gone);
+        send_if_new(&self.liveness.silence, self.core.silence(now_ms));
         self.order_clusters(now_ms);
     }
 

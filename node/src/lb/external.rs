@@ -332,6 +332,7 @@ mod tests {
             is_filled: watch::Sender::default(),
             without_xdp: watch::Sender::default(),
             incomplete: watch::Sender::default(),
+            displaced: Default::default(),
             refusals: fixture.lb.refusals.clone(),
             metrics: fixture.lb.metrics.clone(),
         };

@@ -12,7 +12,7 @@ use tokio::sync::{broadcast, watch};
 use tracing::warn;
 
 use super::config::LoadBalancer;
-use super::{LbFeature, LbMetrics, dsr, ejection, external, outliers, resets, udp_sockets};
+use super::{LbFeature, LbMetrics, dsr, ejection, external, outliers, resets, survey, udp_sockets};
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature};
 use crate::contract::inputs::Topic;
@@ -40,6 +40,7 @@ impl Lifecycle for LbFeature {
             is_filled: watch::Sender::new(!replaces_kube_proxy),
             without_xdp: watch::Sender::default(),
             incomplete: watch::Sender::default(),
+            displaced: watch::Sender::default(),
             refusals: broadcast::Sender::new(SUSPECTS_MAX),
             metrics: LbMetrics::register(setup.registry),
             node,
@@ -56,6 +57,8 @@ impl Feature for LbFeature {
             Ok(visitor) => {
                 let task = resets::run(self.clone(), visitor.clone(), drain.clone());
                 drain.spawn("lb-resets", task);
+                let task = survey::run(self.clone(), visitor.clone(), drain.clone());
+                drain.spawn("lb-survey", task);
                 let task = udp_sockets::run(self.clone(), visitor, drain.clone());
                 drain.spawn("lb-udp-sockets", task);
             }
@@ -90,6 +93,9 @@ impl Feature for LbFeature {
     }
 
     fn report(&self, report: &mut ReportApplied) {
+        if let Some(reachability) = &mut report.reachability {
+            reachability.displaced.clone_from(&self.displaced.borrow());
+        }
         let incomplete = self.incomplete.borrow().clone();
         for name in incomplete {
             let detail = "its NodePorts, external IPs or source ranges do not fit; remove some in its namespace";
@@ -102,11 +108,15 @@ impl Feature for LbFeature {
             .warnings
             .extend(sidecar_faults(&self.node.pods.borrow()));
         self.warn_of_dsr(&mut status.warnings);
+        status
+            .warnings
+            .extend(self.displaced.borrow().iter().map(ToString::to_string));
         let model = self.node.reconciler.snapshot();
         if self.node.config.node_probe_interval_ms == 0 {
             let mut services = model.iter().flat_map(|model| model.declared_services());
-            let unserved =
-                services.find(|(_, of)| of.failover.reset_connections || of.clusters.nearest);
+            let unserved = services.find(|(_, service)| {
+                service.failover.reset_delay_seconds(false).is_some() || service.clusters.nearest
+            });
             status.warnings.extend(unserved.map(|(name, _)| {
                 format!("the failover settings of service {name} need probes of nodes; set node_probe_interval_ms above 0")
             }));

@@ -29,6 +29,7 @@ pub(in crate::manifest) fn faults(service: &Object<ServiceSpec>) -> Vec<(String,
         check_cluster_ips(spec),
         reach::check(spec),
         preference::check(service),
+        check_resets(spec),
         check_outlier_detection(spec),
         service_checks::check(spec),
     ]);
@@ -68,6 +69,23 @@ fn check_ports(spec: &ServiceSpec) -> Vec<Checked> {
         Ok(())
     });
     ports.collect()
+}
+
+fn check_resets(spec: &ServiceSpec) -> Checked {
+    let text = match (
+        spec.failover.reset_connections,
+        spec.failover.reset_after_seconds,
+    ) {
+        (Some(false), Some(_)) => {
+            "has no effect with `resetConnections: false`; remove one of them"
+        }
+        (_, Some(0 | 3_601..)) => "must be 1 to 3600; `resetConnections: false` turns resets off",
+        _ => return Ok(()),
+    };
+    Err((
+        "spec.failover.resetAfterSeconds".to_owned(),
+        Fault::Check(text),
+    ))
 }
 
 fn check_outlier_detection(spec: &ServiceSpec) -> Checked {

@@ -22,7 +22,7 @@ mod round_trips;
 mod schedule;
 
 use knocks::TcpProbeState;
-pub use names::{DeadNodes, NodeName};
+pub use names::{DeadNodes, NodeName, Silence};
 use round_trips::Samples;
 use schedule::{Schedule, Slot};
 
@@ -547,6 +547,23 @@ impl Reachability {
             .filter_map(|name| self.nodes.get(name));
         let gone = dead.filter(|node| now_ms.saturating_sub(node.heard_ms) >= silence_ms);
         gone.map(|node| NodeName::clone(&node.name)).collect()
+    }
+
+    /// How long each dead node has been silent. One that answers again stays dead for a while, but is not silent.
+    #[must_use]
+    pub fn silence(&self, now_ms: u64) -> Silence {
+        let dead = self
+            .schedule
+            .dead
+            .values()
+            .filter_map(|name| self.nodes.get(name));
+        dead.map(|node| {
+            (
+                NodeName::clone(&node.name),
+                now_ms.saturating_sub(node.heard_ms) / 1_000,
+            )
+        })
+        .collect()
     }
 
     /// The nodes about which something is known, for the next run.

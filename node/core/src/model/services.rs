@@ -2,6 +2,7 @@
 
 mod capacity;
 mod cluster_ips;
+mod connections;
 mod drill;
 mod ejected;
 mod frontends;
@@ -10,7 +11,6 @@ mod named;
 mod nat64;
 mod own_traffic;
 mod reached;
-mod resets;
 mod seen;
 mod serving;
 mod shares;
@@ -35,9 +35,9 @@ use crate::records::{
 };
 use crate::shared::{Shared, SharedMap};
 
+pub use connections::{BackendUse, Connection, Via};
 pub(super) use drill::Drills;
 use frontends::usable;
-pub use resets::Resets;
 pub use seen::SeenBackend;
 
 /// Frontends that are wanted at most.

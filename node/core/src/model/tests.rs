@@ -17,6 +17,7 @@ mod absence;
 mod announce;
 mod api_server;
 mod choice;
+mod connections;
 mod deltas;
 mod duplicates;
 mod encryption;

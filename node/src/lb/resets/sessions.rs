@@ -4,21 +4,18 @@
 //! next packet then reaches a living backend, whose kernel answers with the right RST. A keep-alive makes an idle client send one.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_ebpf::abi::{
-    CONNECTION_ASKED, CONNECTION_DSR, CONNECTION_ENDED, CONNECTION_OF_CLIENT, ConnectionKey,
-    FrontendKey, PROBE_MARK,
+    CONNECTION_DSR, CONNECTION_ENDED, ConnectionKey, ConnectionValue, PROBE_MARK,
 };
 use clustermesh_node_core::kernel::tables::ip;
-use clustermesh_node_core::model::Resets;
 use clustermesh_node_core::records::PROTOCOL_TCP;
 use socket2::{Domain, Protocol, Socket, Type};
 use tracing::info;
 
-use super::{LbFeature, leads_to};
+use super::LbFeature;
 use crate::kernel::echo::checksum;
 
 const TCP_BYTES: u8 = 20;
@@ -28,37 +25,16 @@ const HOP_LIMIT: u8 = 64;
 const SEND_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl LbFeature {
-    pub(super) async fn reset_sessions(self: &Arc<Self>, due: &Resets) -> anyhow::Result<()> {
-        if !self.node.config.kube_proxy_replacement {
-            return Ok(());
-        }
-        let (lb, due) = (Arc::clone(self), due.clone());
-        tokio::task::spawn_blocking(move || lb.end_sessions(&due)).await?
-    }
-
-    fn end_sessions(&self, due: &Resets) -> anyhow::Result<()> {
+    pub(super) fn end_sessions(
+        &self,
+        sessions: &[(ConnectionKey, ConnectionValue)],
+    ) -> anyhow::Result<()> {
         let maps = &self.node.maps;
-        let is_clients = |key: &ConnectionKey| {
-            key.protocol == PROTOCOL_TCP
-                && matches!(key.kind, CONNECTION_OF_CLIENT | CONNECTION_DSR)
-        };
-        // A SYN without an answer moves by itself, and needs its session for that.
-        let all = maps.connections_where(is_clients)?.into_iter();
-        let answered = all.filter(|(_, value)| value.flags & CONNECTION_ASKED == 0);
-        let with_backends = answered.map(|(key, value)| ((key, value), ip(&value.destination)));
         let (mut entries, mut open) = (Vec::new(), Vec::new());
-        for (key, value) in self.on_dead_nodes(with_backends.collect()) {
-            let named = FrontendKey {
-                address: key.destination,
-                port_be: key.destination_port_be,
-                protocol: PROTOCOL_TCP,
-                reserved: 0,
-            };
-            if leads_to(maps, due, named)? {
-                entries.push(key);
-                entries.extend((key.kind != CONNECTION_DSR).then(|| key.of_other_side(&value)));
-                open.extend((value.flags & CONNECTION_ENDED == 0).then_some(key));
-            }
+        for (key, value) in sessions {
+            entries.push(*key);
+            entries.extend((key.kind != CONNECTION_DSR).then(|| key.of_other_side(value)));
+            open.extend((value.flags & CONNECTION_ENDED == 0).then_some(*key));
         }
         maps.kept_connections.delete(&entries)?;
         maps.connections.delete(&entries)?;

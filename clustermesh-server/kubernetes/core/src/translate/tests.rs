@@ -127,7 +127,7 @@ fn a_service_asks_for_more_failover_by_an_annotation() {
     let annotated =
         |value: &str| json!({"metadata": {"annotations": {"clustermesh.io/failover": value}}});
     let spec = translated(annotated(r#"{"resetConnections":true}"#)).spec;
-    assert!(spec.failover.reset_connections);
+    assert_eq!(spec.failover.reset_connections, Some(true));
     let spec = translated(annotated(r#"{"outlierDetection":{}}"#)).spec;
     assert_eq!(
         spec.failover
@@ -136,12 +136,26 @@ fn a_service_asks_for_more_failover_by_an_annotation() {
             .max_ejection_percent,
         50
     );
-    let all = annotated(r#"{"outlierDetection":{"maxEjectionPercent":100}}"#);
-    let refused = format!("{:?}", service(&cart(all), &Backends::default()));
-    assert!(
-        refused.contains("maxEjectionPercent: must be 1 to 99"),
-        "{refused}"
-    );
+    for (value, text) in [
+        (
+            r#"{"outlierDetection":{"maxEjectionPercent":100}}"#,
+            "maxEjectionPercent: must be 1 to 99",
+        ),
+        (
+            r#"{"resetAfterSeconds":0}"#,
+            "resetAfterSeconds: must be 1 to 3600",
+        ),
+        (
+            r#"{"resetAfterSeconds":5,"resetConnections":false}"#,
+            "resetAfterSeconds: has no effect",
+        ),
+    ] {
+        let refused = format!(
+            "{:?}",
+            service(&cart(annotated(value)), &Backends::default())
+        );
+        assert!(refused.contains(text), "{refused}");
+    }
     let mut local = cart(annotated(r#"{"resetConnections":true}"#));
     local
         .metadata

@@ -30,6 +30,9 @@ impl std::fmt::Display for NodeName {
     }
 }
 
+/// For each dead node, the seconds since its last sign of life.
+pub type Silence = BTreeMap<NodeName, u64>;
+
 /// The other nodes that do not answer this one any more.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeadNodes(pub(super) BTreeMap<Box<str>, BTreeSet<Box<str>>>);

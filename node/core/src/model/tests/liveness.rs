@@ -114,43 +114,6 @@ fn a_refused_syn_is_retried_only_while_another_backend_may_accept_it() {
 }
 
 #[test]
-fn connections_to_a_dead_node_are_reset_once_and_only_if_their_clients_can_go_elsewhere() {
-    let mut changes = two_clusters();
-    changes.push(slice("east", "web-e", &[("10.1.1.4", Ready)]));
-    let mut model = listed(changes, Tables::default());
-    let resets = |model: &mut Model, nodes: &[(&str, &str)]| {
-        model.set_dead_nodes(&dead(nodes));
-        settle(model);
-        model.resets()
-    };
-    let (west, east, none) = (("west", "w1"), ("east", "e2"), Resets::default());
-    assert!(!resets(&mut model, &[west]).exceeds(&none), "nobody asked");
-    let mut asking = service(VIP, Affinity::None);
-    if let Change::Service {
-        declaration: Some(declaration),
-        ..
-    } = &mut asking
-    {
-        declaration.failover.reset_connections = true;
-    }
-    model.apply(asking);
-    let of_west = resets(&mut model, &[west]);
-    assert!(of_west.exceeds(&none) && of_west.has_frontend(&frontend(VIP)));
-    assert!(!resets(&mut model, &[west]).exceeds(&of_west));
-    assert!(resets(&mut model, &[east]).exceeds(&of_west));
-    assert!(!resets(&mut model, &[]).exceeds(&none));
-
-    let of_both = resets(&mut model, &[west, east]);
-    assert!(!of_both.exceeds(&none), "no backend lives");
-    model.apply(slice("east", "web-e", &[("10.1.0.4", Ready)]));
-    assert!(resets(&mut model, &[west, east]).exceeds(&of_both));
-    assert!(
-        model.is_on_dead_node(parse("10.1.1.4")),
-        "no backend any more"
-    );
-}
-
-#[test]
 fn ejected_backends_leave_within_the_cap_and_stay_watched() {
     let mut changes = two_clusters();
     let mut asking = service(VIP, Affinity::None);

@@ -1,0 +1,216 @@
+//! Judges established TCP connections, which failover cannot move: which ones to reset because their backend's node is dead,
+//! and which ones remain on a cluster that their service no longer prefers.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::net::IpAddr;
+
+use clustermesh_api::defaults::ChangedDefault;
+use clustermesh_ebpf_abi::{FRONTEND_STANDBY, FrontendKey};
+
+use super::{Model, OWN};
+use crate::connector::CONNECTOR_LABEL;
+use crate::health::reachability::{NodeName, Silence};
+use crate::kernel::tables::ip;
+use crate::records::{PROTOCOL_TCP, ServiceName};
+
+/// How a connection came to its backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Via {
+    /// The datapath chose it for this frontend.
+    Frontend(FrontendKey),
+    /// The proxy chose it, or the resolver of a VM in reduced mode. It counts for every service with this backend port.
+    Balancer(u16),
+    /// The client named the backend and this port. It counts only for headless services.
+    Address(u16),
+}
+
+/// An established TCP connection of a client on this node.
+#[derive(Clone, Copy, Debug)]
+pub struct Connection {
+    /// How it came to its backend.
+    pub via: Via,
+    /// The backend's real address.
+    pub backend: IpAddr,
+    /// Time since its last segment from the backend; `None` if that is unknown.
+    pub quiet_ms: Option<u32>,
+}
+
+/// Everything by which a connection is judged. Many connections share one.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct BackendUse {
+    service: ServiceName,
+    via: Via,
+    /// The backend's real address.
+    pub backend: IpAddr,
+}
+
+impl Model {
+    /// Finds the services of connections. Each result has the index of its connection, which may belong to none or several.
+    /// `earlier` results still count: a dead pod may have left its service by the time that another one is ready.
+    #[must_use]
+    pub fn backend_uses(
+        &self,
+        connections: &[Connection],
+        earlier: &HashSet<BackendUse>,
+    ) -> Vec<(usize, BackendUse)> {
+        // A connector also has sockets in its own cluster's network, whose addresses may equal those of a peer.
+        let own = self.nodes.get(OWN, &self.settings.node);
+        if own.is_some_and(|node| node.record.labels.get(CONNECTOR_LABEL).is_some()) {
+            return Vec::new();
+        }
+        let mut uses = Vec::new();
+        let mut add = |index, service: &ServiceName, via, backend| {
+            let service = service.clone();
+            uses.push((
+                index,
+                BackendUse {
+                    service,
+                    via,
+                    backend,
+                },
+            ));
+        };
+        let mut by_backend = HashMap::<IpAddr, Vec<(usize, Via, u16)>>::new();
+        for (index, &Connection { via, backend, .. }) in connections.iter().enumerate() {
+            match via {
+                Via::Frontend(key) => {
+                    let owner = self.services.owners.get(&key);
+                    if let Some(service) = owner.and_then(|id| self.services.list.get(id)) {
+                        add(index, &service.name, via, backend);
+                    }
+                }
+                Via::Balancer(port) | Via::Address(port) => {
+                    by_backend
+                        .entry(backend)
+                        .or_default()
+                        .push((index, via, port));
+                }
+            }
+        }
+        for used in earlier {
+            let same_backend = by_backend.get(&used.backend).into_iter().flatten();
+            for &(index, via, _) in same_backend.filter(|(_, via, _)| *via == used.via) {
+                add(index, &used.service, via, used.backend);
+            }
+        }
+        for (service, declared) in self.services.declarations() {
+            for group in service
+                .origins
+                .iter()
+                .flat_map(|origin| origin.groups.iter())
+            {
+                let serves = |port| {
+                    declared.ports.is_empty()
+                        || group.ports.iter().any(|served| served.port == port)
+                };
+                for backend in group.endpoints.iter().map(|endpoint| endpoint.address) {
+                    for &(index, via, port) in by_backend.get(&backend).into_iter().flatten() {
+                        if serves(port) && (declared.is_headless || matches!(via, Via::Balancer(_)))
+                        {
+                            add(index, &service.name, via, backend);
+                        }
+                    }
+                }
+            }
+        }
+        // A database often has a second, headless Service. Its default must not overrule the first one's setting.
+        let is_explicit = |used: &BackendUse| {
+            let declared = self.services.declaration(&used.service);
+            declared.is_some_and(|declared| declared.failover.has_reset_setting())
+        };
+        let explicit = uses.iter().filter(|(_, used)| is_explicit(used));
+        let explicit: HashSet<usize> = explicit.map(|(index, _)| *index).collect();
+        uses.retain(|(index, used)| !explicit.contains(index) || is_explicit(used));
+        uses
+    }
+
+    /// Shortens the silence of nodes from which a connection has heard since. A firewall may block only the probes.
+    pub fn overrule_probes(&self, silence: &mut Silence, connections: &[Connection]) {
+        for connection in connections {
+            if let Some(quiet_ms) = connection.quiet_ms
+                && let Some((cluster, node)) = self.backend_node(connection.backend)
+                && let Some(seconds) = silence.get_mut(&NodeName::new(cluster, node))
+            {
+                *seconds = u64::from(quiet_ms / 1_000).min(*seconds);
+            }
+        }
+    }
+
+    /// Returns the uses whose connections are reset now. A service without a backend on a living node keeps its connections:
+    /// their clients have nowhere to go, and the probes may be wrong.
+    #[must_use]
+    pub fn due_resets(&self, uses: &HashSet<BackendUse>, silence: &Silence) -> HashSet<BackendUse> {
+        let by_default = self.has_default(ChangedDefault::ConnectionResets) == Some(true);
+        let has_waited = |used: &BackendUse| {
+            let failover = self.services.declaration(&used.service)?.failover;
+            let (cluster, node) = self.backend_node(used.backend)?;
+            let silent = silence.get(&NodeName::new(cluster, node)).copied();
+            Some(silent.unwrap_or(0) >= u64::from(failover.reset_delay_seconds(by_default)?))
+        };
+        let mut targets = HashMap::new();
+        let mut due = HashSet::new();
+        for used in uses {
+            if self.is_on_dead_node(used.backend) && has_waited(used) == Some(true) {
+                let entry = targets.entry((&used.service, used.via));
+                if !entry
+                    .or_insert_with(|| self.living_clusters(used))
+                    .is_empty()
+                {
+                    due.insert(used.clone());
+                }
+            }
+        }
+        due
+    }
+
+    /// Returns each service with an order of clusters, and each cluster that has connections of it but gets no new ones.
+    #[must_use]
+    pub fn displaced(&self, uses: &HashSet<BackendUse>) -> BTreeSet<(ServiceName, Box<str>)> {
+        let mut targets = HashMap::new();
+        let mut displaced = BTreeSet::new();
+        for used in uses {
+            let declared = self.services.declaration(&used.service);
+            if declared.is_some_and(|declared| !declared.clusters.order.is_empty())
+                && let Some((cluster, _)) = self.backend_node(used.backend)
+            {
+                let entry = targets.entry((&used.service, used.via));
+                let chosen = entry.or_insert_with(|| self.living_clusters(used));
+                if !chosen.is_empty() && !chosen.contains(&Some(cluster)) {
+                    displaced.insert((used.service.clone(), cluster.into()));
+                }
+            }
+        }
+        displaced
+    }
+
+    /// Returns the clusters with a backend on a living node to which the client would come if it connected again. `None`
+    /// stands for backends on no known node.
+    fn living_clusters(&self, used: &BackendUse) -> HashSet<Option<&str>> {
+        let Some(service) = self.services.named(&used.service) else {
+            return HashSet::new();
+        };
+        let frontends = service.frontends.iter().filter(|key| {
+            key.protocol == PROTOCOL_TCP
+                && key.reserved & FRONTEND_STANDBY == 0
+                && !matches!(used.via, Via::Frontend(frontend) if frontend != **key)
+        });
+        let listed = frontends
+            .flat_map(|key| self.actual.backends_of(key))
+            .map(|backend| self.real_backend(ip(&backend.address)));
+        let named = service
+            .declaration
+            .iter()
+            .flat_map(|declared| self.named_backends(&service.name, declared))
+            .filter_map(|backend| backend.is_chosen.then_some(backend.address));
+        listed
+            .chain(named)
+            .filter(|backend| !self.is_on_dead_node(*backend))
+            .map(|backend| self.backend_node(backend).map(|(cluster, _)| cluster))
+            .collect()
+    }
+
+    /// Cluster and name of a backend's node.
+    fn backend_node(&self, backend: IpAddr) -> Option<(&str, &str)> {
+        self.node_at(self.node_of(backend)?)
+    }
+}

@@ -1,0 +1,176 @@
+//! Established connections during a failover.
+
+use std::collections::HashSet;
+
+use clustermesh_api::manifest::Failover;
+
+use super::*;
+use crate::health::reachability::{NodeName, Silence};
+use crate::records::Defaults;
+
+const VIP: &str = "172.20.0.1";
+const EAST: (&str, &str) = ("east", "e2");
+const WEST: (&str, &str) = ("west", "w1");
+
+/// A new cluster whose service has a backend on each of these two nodes.
+fn declared(edit: impl FnOnce(&mut ServiceDeclaration)) -> Model {
+    let mut changes = two_clusters();
+    if let Some(Change::Service {
+        declaration: Some(declaration),
+        ..
+    }) = changes.last_mut()
+    {
+        edit(declaration);
+    }
+    changes.push(slice("east", "web-e", &[("10.1.1.4", Ready)]));
+    let mut model = listed(changes, Tables::default());
+    model.policies.set_defaults(Defaults::new(|_| true));
+    model
+}
+
+fn headless(declaration: &mut ServiceDeclaration) {
+    (declaration.addresses, declaration.is_headless) = (Vec::new(), true);
+}
+
+fn to_west(via: Via) -> Connection {
+    Connection {
+        via,
+        backend: parse("10.2.0.4"),
+        quiet_ms: None,
+    }
+}
+
+fn by_vip() -> Connection {
+    to_west(Via::Frontend(frontend(VIP)))
+}
+
+fn silence(model: &mut Model, nodes: &[(&str, &str)], seconds: u64) -> Silence {
+    let names = nodes
+        .iter()
+        .map(|(cluster, node)| NodeName::new(cluster, node));
+    model.set_dead_nodes(&names.clone().collect());
+    settle(model);
+    names.map(|name| (name, seconds)).collect()
+}
+
+fn uses(model: &Model, connection: Connection) -> HashSet<BackendUse> {
+    let found = model
+        .backend_uses(&[connection], &HashSet::new())
+        .into_iter();
+    found.map(|(_, used)| used).collect()
+}
+
+/// The first second of these nodes' silence in which the connection is reset.
+fn reset_after(model: &mut Model, nodes: &[(&str, &str)], connection: Connection) -> Option<u64> {
+    (0..100).find(|seconds| {
+        let mut silence = silence(model, nodes, *seconds);
+        model.overrule_probes(&mut silence, &[connection]);
+        !model
+            .due_resets(&uses(model, connection), &silence)
+            .is_empty()
+    })
+}
+
+#[test]
+fn the_service_and_the_clusters_defaults_decide_when_a_connection_is_reset() {
+    for (setting, in_new, in_upgraded) in [
+        ("{}", Some(10), None),
+        (r#"{"resetConnections":true}"#, Some(0), Some(0)),
+        (r#"{"resetConnections":false}"#, None, None),
+        (r#"{"resetAfterSeconds":45}"#, Some(45), Some(45)),
+    ] {
+        let failover = Failover::from_annotation(setting).unwrap();
+        let mut model = declared(|service| service.failover = failover);
+        assert_eq!(
+            reset_after(&mut model, &[EAST], by_vip()),
+            None,
+            "{setting}"
+        );
+        assert_eq!(
+            reset_after(&mut model, &[WEST], by_vip()),
+            in_new,
+            "{setting}"
+        );
+        model.policies.set_defaults(Defaults::default());
+        assert_eq!(
+            reset_after(&mut model, &[WEST], by_vip()),
+            in_upgraded,
+            "{setting}"
+        );
+    }
+}
+
+#[test]
+fn nothing_is_reset_until_the_client_has_somewhere_to_go() {
+    for (mut model, connection) in [
+        (declared(|_| ()), by_vip()),
+        (declared(|_| ()), to_west(Via::Balancer(8080))),
+        (declared(headless), to_west(Via::Address(8080))),
+    ] {
+        let silence = silence(&mut model, &[WEST, EAST], 600);
+        let waiting = uses(&model, connection);
+        assert_eq!(model.due_resets(&waiting, &silence).len(), 0);
+        // The dead pods are replaced.
+        model.apply(slice("west", "web-w", &[]));
+        model.apply(slice("east", "web-e", &[("10.1.0.4", Ready)]));
+        settle(&mut model);
+        assert_eq!(model.due_resets(&waiting, &silence).len(), 1);
+        assert_eq!(model.backend_uses(&[connection], &waiting).len(), 1);
+    }
+}
+
+#[test]
+fn a_connection_to_a_pods_address_counts_only_at_the_ports_of_a_headless_service() {
+    let reset = |mut model, port| reset_after(&mut model, &[WEST], to_west(Via::Address(port)));
+    assert_eq!(reset(declared(|_| ()), 8080), None);
+    assert_eq!(reset(declared(headless), 8080), Some(10));
+    assert_eq!(reset(declared(headless), 22), None);
+}
+
+#[test]
+fn the_default_of_a_second_service_does_not_overrule_a_setting() {
+    let mut model = declared(|service| service.failover.reset_after_seconds = Some(45));
+    model.apply(named_service("second", "172.20.0.2", Affinity::None));
+    for (cluster, backend) in [("east", "10.1.1.4"), ("west", "10.2.0.4")] {
+        let mut change = slice(cluster, "second", &[(backend, Ready)]);
+        if let Change::Slice {
+            slice: Some(slice), ..
+        } = &mut change
+        {
+            slice.service.name = "second".into();
+        }
+        model.apply(change);
+    }
+    let by_second = to_west(Via::Frontend(frontend("172.20.0.2")));
+    assert_eq!(reset_after(&mut model, &[WEST], by_second), Some(10));
+    assert_eq!(
+        reset_after(&mut model, &[WEST], to_west(Via::Balancer(8080))),
+        Some(45)
+    );
+}
+
+#[test]
+fn a_node_that_answers_connections_but_no_probes_keeps_them() {
+    let quiet = |ms| Connection {
+        quiet_ms: Some(ms),
+        ..by_vip()
+    };
+    let mut model = declared(|_| ());
+    assert_eq!(reset_after(&mut model, &[WEST], quiet(9_999)), None);
+    assert_eq!(reset_after(&mut model, &[WEST], quiet(10_000)), Some(10));
+}
+
+#[test]
+fn connections_on_the_standby_are_displaced_once_the_first_cluster_is_back() {
+    let displaced = |model: &mut Model, dead: &[(&str, &str)]| {
+        silence(model, dead, 0);
+        let found = model.displaced(&uses(model, by_vip())).into_iter();
+        Vec::from_iter(found.map(|(service, cluster)| format!("{service} {cluster}")))
+    };
+    let mut ordered =
+        declared(|service| service.clusters.order = vec!["east".into(), "west".into()]);
+    assert_eq!(displaced(&mut ordered, &[EAST]), [""; 0]);
+    assert_eq!(displaced(&mut ordered, &[]), ["shop/web west"]);
+    let mut local = declared(|service| service.affinity = Affinity::Local);
+    assert_eq!(displaced(&mut local, &[]), [""; 0]);
+}

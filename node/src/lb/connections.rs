@@ -1,0 +1,221 @@
+//! Lists the established TCP connections of this node's clients, each with its backend.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+
+use clustermesh_ebpf::abi::{
+    CONNECTION_ASKED, CONNECTION_DSR, CONNECTION_ENDED, CONNECTION_MOVED, CONNECTION_OF_CLIENT,
+    ConnectionKey, ConnectionValue, FRONTEND_HOST, FrontendKey, INGRESS_MARK,
+    PROXY_ROUTED_MARK_BIT, moved_slot,
+};
+use clustermesh_ebpf::{Error, Maps};
+use clustermesh_node_core::Snapshot;
+use clustermesh_node_core::kernel::tables::{address, frontend_key, ip};
+use clustermesh_node_core::model::{Connection, Via};
+use clustermesh_node_core::records::PROTOCOL_TCP;
+use tokio::task::block_in_place;
+
+use super::LbFeature;
+use crate::kernel::sockets::Visitor;
+use crate::netlink::sock_diag::{ConnectedSocket, SocketTable};
+
+/// The kernel's object for a connection.
+pub(super) enum Holder {
+    /// A socket, and the path of its namespace.
+    Socket(Arc<str>, ConnectedSocket),
+    /// The conntrack entry of a client that gets its backend by packets.
+    Session(ConnectionKey, ConnectionValue),
+}
+
+impl Holder {
+    /// False for a session that conntrack only remembers after a FIN or an RST.
+    pub(super) const fn is_open(&self) -> bool {
+        !matches!(self, Self::Session(_, value) if value.flags & CONNECTION_ENDED != 0)
+    }
+}
+
+/// Connections, and their holders in the same order.
+pub(super) struct Scan {
+    pub connections: Vec<Connection>,
+    pub holders: Vec<Holder>,
+    /// The first failure. The lists have everything that could be read.
+    pub outcome: anyhow::Result<()>,
+}
+
+impl LbFeature {
+    /// Lists the connections of pods, of the machine itself and of external clients whose backend `is_wanted`.
+    pub(super) async fn list_connections(
+        &self,
+        visitor: &Visitor,
+        model: &Snapshot,
+        is_wanted: impl Fn(IpAddr) -> bool,
+    ) -> Scan {
+        let (mut connections, mut holders, mut outcome) = (Vec::new(), Vec::new(), Ok(()));
+        let mut add = |holder| {
+            let connection = self.connection_of(model, &holder)?;
+            if let Some(connection) = connection.filter(|found| is_wanted(found.backend)) {
+                connections.push(connection);
+                holders.push(holder);
+            }
+            anyhow::Ok(())
+        };
+        for namespace in self.namespaces().into_iter().map(Arc::<str>::from) {
+            let added = match visitor.visit(&namespace, SocketTable::connected_tcp).await {
+                Ok(sockets) => block_in_place(|| {
+                    let holder = |socket| Holder::Socket(Arc::clone(&namespace), socket);
+                    sockets.into_iter().map(holder).try_for_each(&mut add)
+                }),
+                // The sockets of a pod that ends go away with it.
+                Err(_) if !namespace.is_empty() && !Path::new(&*namespace).exists() => Ok(()),
+                Err(error) => Err(error.into()),
+            };
+            outcome = outcome.and(added);
+        }
+        if self.node.config.kube_proxy_replacement {
+            outcome = outcome.and(block_in_place(|| {
+                let sessions = self.node.maps.connections_where(|key: &ConnectionKey| {
+                    key.protocol == PROTOCOL_TCP
+                        && matches!(key.kind, CONNECTION_OF_CLIENT | CONNECTION_DSR)
+                })?;
+                // A SYN without an answer moves by itself, and needs its session for that.
+                let mut answered = sessions
+                    .into_iter()
+                    .filter(|(_, value)| value.flags & CONNECTION_ASKED == 0);
+                answered.try_for_each(|(key, value)| add(Holder::Session(key, value)))
+            }));
+        }
+        Scan {
+            connections,
+            holders,
+            outcome,
+        }
+    }
+
+    fn connection_of(
+        &self,
+        model: &Snapshot,
+        holder: &Holder,
+    ) -> Result<Option<Connection>, Error> {
+        let maps = &self.node.maps;
+        let (via, backend, quiet_ms) = match holder {
+            Holder::Session(key, value) => {
+                let via = frontend_of(maps, model, ip(&key.destination), key.destination_port_be)?;
+                (via, ip(&value.destination), None)
+            }
+            Holder::Socket(_, socket) => {
+                let Some((own, peer)) = socket.ends() else {
+                    return Ok(None);
+                };
+                let is_balanced = matches!(socket.mark, INGRESS_MARK | PROXY_ROUTED_MARK_BIT)
+                    || self.node.signals.reduced.borrow().is_some();
+                let (via, moved) = match maps.tcp_choices.get(&socket.cookie)? {
+                    Some(choice) => (
+                        frontend_of(
+                            maps,
+                            model,
+                            ip(&choice.virtual_address),
+                            choice.virtual_port_be,
+                        )?,
+                        moved_to(maps, own, peer)?,
+                    ),
+                    None if is_balanced => (Via::Balancer(peer.port()), None),
+                    None => (Via::Address(peer.port()), None),
+                };
+                (
+                    via,
+                    moved.unwrap_or(peer.ip().to_canonical()),
+                    socket.quiet_ms,
+                )
+            }
+        };
+        let backend = model.real_backend(backend);
+        Ok(Some(Connection {
+            via,
+            backend,
+            quiet_ms,
+        }))
+    }
+}
+
+/// The frontend to which a VIP, a NodePort or an external address leads.
+fn frontend_of(
+    maps: &Maps,
+    model: &Snapshot,
+    called: IpAddr,
+    port_be: [u8; 2],
+) -> Result<Via, Error> {
+    let named = frontend_key(called, u16::from_be_bytes(port_be), PROTOCOL_TCP);
+    if model.actual().frontends.contains_key(&named) {
+        return Ok(Via::Frontend(named));
+    }
+    let reserved = if called.is_loopback() {
+        FRONTEND_HOST
+    } else {
+        0
+    };
+    let external = maps.outside.get(&FrontendKey { reserved, ..named })?;
+    Ok(Via::Frontend(
+        external.map_or(named, |external| external.service),
+    ))
+}
+
+/// The backend that a connection has if its SYN was moved. Its socket knows only the first one.
+fn moved_to(maps: &Maps, own: SocketAddr, peer: SocketAddr) -> Result<Option<IpAddr>, Error> {
+    let key = ConnectionKey {
+        source: address(own.ip()),
+        destination: address(peer.ip()),
+        source_port_be: own.port().to_be_bytes(),
+        destination_port_be: peer.port().to_be_bytes(),
+        protocol: PROTOCOL_TCP,
+        kind: CONNECTION_MOVED,
+        reserved: [0; 2],
+    };
+    // Without the mark, an entry is left from an earlier connection.
+    if maps
+        .moved_ports
+        .get(moved_slot(own.port().to_be()))?
+        .is_none()
+    {
+        return Ok(None);
+    }
+    let entry = match maps.kept_connections.get(&key)? {
+        None => maps.connections.get(&key)?,
+        kept => kept,
+    };
+    Ok(entry.map(|entry| ip(&entry.destination)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::Fixture;
+
+    #[test]
+    fn a_moved_connection_counts_for_its_new_backend() {
+        let fixture = Fixture::new("");
+        let maps = &fixture.maps;
+        let [own, first, new]: [SocketAddr; 3] =
+            ["10.1.1.4:40000", "10.1.2.4:80", "10.1.3.4:80"].map(|end| end.parse().unwrap());
+        let key = ConnectionKey {
+            source: address(own.ip()),
+            destination: address(first.ip()),
+            source_port_be: 40_000_u16.to_be_bytes(),
+            destination_port_be: [0, 80],
+            protocol: PROTOCOL_TCP,
+            kind: CONNECTION_MOVED,
+            reserved: [0; 2],
+        };
+        let value = ConnectionValue {
+            destination: address(new.ip()),
+            ..ConnectionValue::default()
+        };
+        maps.kept_connections.upsert(&[(key, value)]).unwrap();
+        assert_eq!(moved_to(maps, own, first).unwrap(), None);
+        maps.moved_ports
+            .upsert(&[(moved_slot(40_000_u16.to_be()), 1)])
+            .unwrap();
+        assert_eq!(moved_to(maps, own, first).unwrap(), Some(new.ip()));
+        assert_eq!(moved_to(maps, own, new).unwrap(), None);
+    }
+}
