@@ -44,8 +44,8 @@ macro_rules! labs {
 
 // A silent node does not return, so that failure is a lab's last.
 labs! {
-    gate_tunnel: [KubeProxyReplacement, HostFirewall, Overlap], [Crash(Remote)];
-    gate_native_encrypted: [NativeRouting, WireGuard, KubeProxyReplacement, Dsr, HostFirewall, Nat64], [Crash(Far)];
+    tunnel_firewall: [KubeProxyReplacement, HostFirewall, Overlap], [Crash(Remote)];
+    native_encrypted: [NativeRouting, WireGuard, KubeProxyReplacement, Dsr, HostFirewall, Nat64], [Crash(Far)];
     native: [NativeRouting, KubeProxyReplacement, Dsr, Overlap, Nat64], [Drain, Crash(Remote), Silence(Far)];
     relayed_ipv6: [Relay, WireGuard, NativeRouting, Ipv6Only, KubeProxyReplacement, Dsr, HostFirewall, Nat64], [Drain, Crash(Far), Silence(Remote)];
     relayed_tunnel: [Relay, WireGuard, Overlap], [Crash(Remote), Silence(Far)];
