@@ -110,8 +110,11 @@ setup-package: ## Install rpm, and root file systems of Debian 12 and 13, for `m
 
 peers: references ## The earlier name of references
 
-older: setup-demo ## Build the programs of the released commits, from which upgrades are tested
+older: setup-demo ## Build the programs of all releases, from which upgrades are tested (older-0.2.0: of one)
 	$(STEP) "building the released programs" integration/older/build.sh
+
+older-%: setup-demo
+	$(STEP) "building the programs of $*" integration/older/build.sh $*
 
 WORKSPACE := --locked --workspace --exclude clustermesh-ebpf-programs
 
@@ -199,13 +202,17 @@ $(AREAS:%=test-%): test-%:
 area-encryption area-machines area-network area-policy area-store: references
 area-encryption area-network: layout-next
 area-policy: http-clients
-area-egress area-kube area-package area-store area-upgrade: older
+area-egress: older-0.1.1
+# Only its demo rows use releases.
+area-kube: $(if $(IN_TURN),,older-0.1.2 older-0.2.0)
+area-package: older-0.1.2 older-0.2.0
+area-store area-upgrade: older
 area-package: setup-package
 area-package: MORE = $(MAKE) --no-print-directory cli-from-git
 area-fabric: setup-fabric
 area-kafka: setup-kafka
 area-kube: MORE = $(MAKE) --no-print-directory demo-kube CONFORMANCE=1 && $(MAKE) --no-print-directory gateway-conformance && \
-	$(foreach row,cloud connectors git nat released srv6 via,$(MAKE) --no-print-directory demo-kube ONLY=$(row) &&) $(MAKE) --no-print-directory demo-kube ONLY=nat64 IPV6=b
+	$(foreach row,cloud connectors git nat released released-0.1.2 srv6 via,$(MAKE) --no-print-directory demo-kube ONLY=$(row) &&) $(MAKE) --no-print-directory demo-kube ONLY=nat64 IPV6=b
 area-store: MORE = $(MAKE) --no-print-directory -j2 judged-1 judged-3 WHOSE=ours && \
 	$(CARGO) test --quiet $(WORKSPACE) --features clustermesh-sim/mutants --test mutants
 # With IN_TURN=1, as in CI, only those scenarios run that the gate leaves out, untimed.
@@ -299,7 +306,7 @@ release: ## Build all files of a release into dist/ (IMAGE_REPOSITORY=REGISTRY/c
 	$(STEP) "packing" $(STAMP) $(if $(TARGET),CROSS_PROGRAMS=$(CARGO_TARGET_DIR)/$(TARGET)/release) \
 		deploy/release.sh pack $(CARGO_TARGET_DIR)/release dist $(WITH_FILES)
 
-try-release: setup-package test-programs older ## Connect two clusters and join VMs with the files in dist/ alone
+try-release: setup-package test-programs older-0.1.2 older-0.2.0 ## Connect two clusters and join VMs with the files in dist/ alone
 	$(STEP) "trying the files" env CLUSTERMESH_RELEASE_FILES=$(abspath dist) $(RUN_GATE) --ignore-default-filter -E 'test(/^package::dist::/)'
 
 # The workspace may enable a feature that the CLI alone lacks. Cargo takes the last commit, without later changes.
@@ -349,7 +356,7 @@ bench: setup ## Figures beside other products, as ratios (ROUNDS=60, ONLY=policy
 	$(call optimised,clustermesh-bench clustermesh-bench-connect)
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
-bench-figures: older ## Measure all rows of docs/benchmarks.md; nothing else may run
+bench-figures: older-0.2.0 ## Measure all rows of docs/benchmarks.md; nothing else may run
 	@$(MAKE) bench-encryption bench bench-fabric
 	@$(MAKE) bench-proxy RELEASED="$$(integration/older/build.sh --proxy)/clustermesh-proxy"
 	@$(MAKE) bench-store ONLY=put-64,put-64-p99,get-lin,watch-1000

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the programs of the releases, once, into the cache directory. Upgrades are tested from them.
-# Usage: build.sh [VERSION...]  prints the folder of each one's programs, with documents in `tree`; without a version builds all
+# Usage: build.sh [VERSION...]  prints the folder of each one's programs, with its sources in `tree`; without a version builds all
 #        build.sh --proxy       builds an optimised proxy of the last release, for benchmarks, and prints its folder
 set -euo pipefail
 cd "$(dirname "$0")"
@@ -10,6 +10,7 @@ pinned=(
     "0.1.0 4bbeef8198f4119ca80f0a0708818b9974fd6d5b clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard"
     "0.1.1 b9aafbc694278218c46bf4911511bc074a391d85 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm"
     "0.1.2 9cff2ab1a096542e356102ea4764585eb0908b64 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh-proxy clustermesh-bgp clustermesh-runtime clustermesh-kubernetes"
+    "0.2.0 f3283c8621c330d560d3c02e8bb3250fc63d7d5c clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh-proxy clustermesh-bgp clustermesh-runtime clustermesh-kubernetes"
 )
 cache=${CLUSTERMESH_OLDER:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/older}
 target=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/target}
@@ -60,7 +61,7 @@ build() {
         (cd "$made" && CARGO_BUILD_BUILD_DIR=$target CARGO_TARGET_DIR=$made/out CARGO_INCREMENTAL=0 \
             cargo build --locked --quiet --profile "$profile" "${packages[@]}" "${wanted[@]/#/--bin=}" >&2)
         mkdir -p "$folder/tree"
-        git -C "$top" archive "$commit" README.md docs deploy '*.proto' | tar -x -C "$folder/tree"
+        git -C "$top" archive "$commit" | tar -x -C "$folder/tree"
         for program in "${wanted[@]}"; do
             strip --strip-debug -o "$folder/.new" "$made/out/$output/$program"
             chmod 755 "$folder/.new"

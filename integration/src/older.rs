@@ -15,13 +15,24 @@ pub const V0_1_0: &str = "0.1.0";
 pub const V0_1_1: &str = "0.1.1";
 /// The release that added the proxy, BGP and runtime security. Its map layout is 6, too.
 pub const V0_1_2: &str = "0.1.2";
-/// Everything that worked in one of these must work in every later release, and their data must open.
-pub const RELEASES: [&str; 3] = [V0_1_2, V0_1_1, V0_1_0];
+/// The release that added the change history, and the agent's ledger and record cache. Its map layout is 6, too.
+pub const V0_2_0: &str = "0.2.0";
+/// Newest first. Everything that worked in one of these must work in every later release, and their data must open.
+pub const RELEASES: [&str; 4] = [V0_2_0, V0_1_2, V0_1_1, V0_1_0];
 
 /// Time limit for a build from nothing, on a shared machine.
 const BUILD_SECONDS_MAX: u64 = 1_800;
 /// This program makes traffic in the lab. It is no part of the product, so today's is used.
 const TRAFFIC: &str = "clustermesh-lab-traffic";
+
+/// The version that a release's programs report. The first three releases were numbered afterwards.
+#[must_use]
+pub fn reported(version: &str) -> &str {
+    match version {
+        V0_1_1 | V0_1_2 => V0_1_0,
+        _ => version,
+    }
+}
 
 /// Directory of what was recorded from a release's programs. Tests that read it need not build them.
 #[must_use]
@@ -31,7 +42,7 @@ pub fn recorded(version: &str) -> PathBuf {
         .join(version)
 }
 
-/// Folder with the programs of a release that `integration/older/build.sh` lists, and its documents in `tree`. `make
+/// Folder with the programs of a release that `integration/older/build.sh` lists, and its sources in `tree`. `make
 /// older` has built them.
 ///
 /// # Errors

@@ -285,7 +285,11 @@ const ROWS: &[(&str, &str)] = &[
     ),
     (
         "released",
-        "two clusters with the chart of 0.1.2 are upgraded one after the other, under load",
+        "two clusters with the chart of the last release are upgraded one after the other, under load",
+    ),
+    (
+        "released-0.1.2",
+        "two clusters with the chart of 0.1.2 are upgraded under load, and keep their old defaults",
     ),
     (
         "srv6",
@@ -441,7 +445,8 @@ impl Scene {
             "nat" => nat::nat(self).await,
             "via" => nat::via(self).await,
             "nat64" => modes::nat64(self).await,
-            "released" => released::released(self).await,
+            "released" => released::released(self, crate::older::RELEASES[0]).await,
+            "released-0.1.2" => released::released(self, crate::older::V0_1_2).await,
             "srv6" => modes::srv6(self).await,
             "connectors" => connectors::connectors(self).await,
             _ => bail!("there is no row {id}"),

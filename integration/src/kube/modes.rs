@@ -18,13 +18,14 @@ use crate::scenario::until;
 use crate::traffic::lookup::Found;
 
 /// The rows, and the number of clusters of each.
-const ROWS: [(&str, usize); 8] = [
+const ROWS: [(&str, usize); 9] = [
     ("cloud", 1),
     ("connectors", 2),
     ("git", 2),
     ("nat", 2),
     ("nat64", 2),
     ("released", 2),
+    ("released-0.1.2", 2),
     ("srv6", 1),
     ("via", 3),
 ];

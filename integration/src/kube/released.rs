@@ -1,7 +1,7 @@
-//! The command, chart and image of 0.1.2 set two clusters up. Today's command upgrades them one after the other.
+//! The command, chart and image of a release set two clusters up. Today's command upgrades them one after the other.
 
 use anyhow::{Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::cluster::KubeCluster;
 use super::manifests::NAMESPACE;
@@ -26,9 +26,9 @@ const PROGRAMS: [&str; 8] = [
     "ip",
 ];
 
-pub async fn released(scene: &mut Scene) -> Result<Measured> {
+pub async fn released(scene: &mut Scene, version: &str) -> Result<Measured> {
     let release = Tools {
-        binaries: older::programs(older::V0_1_2).await?,
+        binaries: older::programs(version).await?,
         ..scene.tools.clone()
     };
     modes::up(scene).await?;
@@ -36,19 +36,30 @@ pub async fn released(scene: &mut Scene) -> Result<Measured> {
     for (cluster, home) in scene.clusters.iter().zip(scene.lab.clusters()) {
         cluster.import_image(&image).await?;
         let own = json!({"id": home.id(), "podCIDR": family::pods(home.id())});
-        let values = json!({"image": IMAGE, "cluster": own, "machines": {"enabled": true}});
+        let mut values = json!({"image": IMAGE, "cluster": own, "machines": {"enabled": true}});
+        if version != older::V0_1_2 {
+            // Later charts encrypt by default, and user-space WireGuard pauses while a node's pods are replaced.
+            values["encryption"] = json!({"interCluster": false});
+        }
         with_values(&release, cluster, "install", values).await?;
     }
     let [a, b] = rows::clusters(scene)?;
     run(&mut rows::connect_command(&release, a, b)).await?;
     rows::attach(scene).await?;
     until_both_serve_both(scene).await?;
+    let mut values = json!({});
+    if version == env!("CARGO_PKG_VERSION") {
+        // The command keeps the image of a cluster that already has its version.
+        values["image"] = images::PRODUCT.into();
+    }
     for cluster in &scene.clusters {
+        let store_id = install::json(&release, cluster, "status").await?["storeID"].take();
+        ensure!(store_id.is_string(), "`status` of {version} has no storeID");
         tokio::select! {
-            upgraded = with_values(&scene.tools, cluster, "upgrade", json!({})) => upgraded?,
+            upgraded = with_values(&scene.tools, cluster, "upgrade", values.clone()) => upgraded?,
             Err(error) = ask_without_end(cluster) => return Err(error),
         }
-        check_upgraded(&scene.tools, cluster).await?;
+        check_upgraded(&scene.tools, cluster, version, &store_id).await?;
         // Both clusters must learn of new backends, also while their releases differ.
         let backends = format!("deployment/web --namespace={NAMESPACE}");
         for cluster in &scene.clusters {
@@ -86,7 +97,12 @@ async fn ask_without_end(cluster: &KubeCluster) -> Result<()> {
     }
 }
 
-async fn check_upgraded(tools: &Tools, cluster: &KubeCluster) -> Result<()> {
+async fn check_upgraded(
+    tools: &Tools,
+    cluster: &KubeCluster,
+    version: &str,
+    store_id: &Value,
+) -> Result<()> {
     let list =
         format!("get pods -n {PRODUCT_NAMESPACE} --output=jsonpath={{.items[*].spec..image}}");
     until("all pods have today's image", || async {
@@ -99,12 +115,13 @@ async fn check_upgraded(tools: &Tools, cluster: &KubeCluster) -> Result<()> {
         "the store and its peer are those of the release",
         || async {
             let status = install::json(tools, cluster, "status").await?;
-            // A store that had lost its data would count as new, and have no old defaults.
+            ensure!(status["storeID"] == *store_id, "{status}");
+            // A cluster keeps the defaults with which it was created, and 0.2.0 changed this one.
             let is_old = status["oldDefaults"]
                 .to_string()
                 .contains("strict_policy_peers");
             ensure!(
-                is_old && status["peers"][0]["state"] == "synced",
+                is_old == (version == older::V0_1_2) && status["peers"][0]["state"] == "synced",
                 "{status}"
             );
             Ok(Some(()))

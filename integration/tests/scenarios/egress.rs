@@ -4,7 +4,7 @@
 mod log;
 mod machines;
 mod shared;
-mod upgrade;
+pub mod upgrade;
 mod ways;
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Scenarios: real processes in network namespaces. Each module but `old_defaults` and `verdict` is an area, which `make test-AREA` runs.
+//! Scenarios: real processes in network namespaces. Each module but `old_defaults`, `releases` and `verdict` is an area, which `make test-AREA` runs.
 //!
 //! They are one program, because compiling and linking one takes a fraction of the time that forty take.
 //! `integration/nextest.toml` says which of them `make test` leaves to their area.
@@ -15,6 +15,7 @@ mod network;
 mod old_defaults;
 mod package;
 mod policy;
+mod releases;
 mod store;
 mod upgrade;
 mod verdict;

@@ -84,7 +84,10 @@ fn every_field_has_a_type_and_a_description_and_takes_no_unknown_ones() {
 #[test]
 fn what_the_released_crds_accepted_is_still_accepted() {
     let (own, mut compared) = (own(), 0);
-    for file in fs::read_dir(in_repository("integration/older/0.1.1/crds")).unwrap() {
+    let recorded = |version| {
+        fs::read_dir(in_repository(&format!("integration/older/{version}/crds"))).unwrap()
+    };
+    for file in ["0.1.1", "0.2.0"].into_iter().flat_map(recorded) {
         let released: Value =
             serde_saphyr::from_str(&fs::read_to_string(file.unwrap().path()).unwrap()).unwrap();
         let today = own

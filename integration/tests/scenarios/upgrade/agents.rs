@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use anyhow::Result;
 use clustermesh_ebpf_abi::LAYOUT_VERSION;
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::run;
@@ -19,9 +20,9 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::reports::Reports;
+use crate::egress::upgrade::keeps_its_gateway;
+use crate::releases::test_since;
 
-/// The releases, and the layouts of their maps.
-const LAYOUTS: [(&str, u32); 3] = [(older::V0_1_2, 6), (older::V0_1_1, 6), (older::V0_1_0, 4)];
 /// Maps that must stay the same, because pods and sockets use them while programs are replaced.
 const MAPS_KEPT: [&str; 3] = ["endpoints", "interfaces", "tcp_choices"];
 /// Fields of a pod in the agent's status that must not change.
@@ -130,7 +131,8 @@ pub async fn upgrade_server(cluster: &mut Cluster, today: &Path) {
     cluster.restart_server().await.unwrap();
 }
 
-async fn under_traffic((version, layout): (&str, u32), encryption: &'static str) {
+async fn under_traffic(version: &str, encryption: &'static str) -> Result<()> {
+    let layout = if version == older::V0_1_0 { 4 } else { 6 };
     let today = binaries_folder().unwrap();
     let config = LabConfig {
         encryption,
@@ -193,18 +195,26 @@ async fn under_traffic((version, layout): (&str, u32), encryption: &'static str)
     reports.are_still_told_by(cluster).await;
     drop(servers);
     assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn agents_are_replaced_without_a_lost_connection() {
-    for release in LAYOUTS {
-        under_traffic(release, "").await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn agents_that_encrypt_are_replaced_without_a_lost_connection_or_a_new_key() {
-    for release in LAYOUTS {
-        under_traffic(release, "mode = \"all\"\nstrict = true").await;
-    }
-}
+test_since!(
+    V0_1_0,
+    agents_are_replaced_without_a_lost_connection,
+    |version| under_traffic(version, "")
+);
+test_since!(
+    V0_1_0,
+    agents_that_encrypt_are_replaced_without_a_lost_connection_or_a_new_key,
+    |version| under_traffic(version, "mode = \"all\"\nstrict = true")
+);
+test_since!(
+    V0_2_0,
+    a_connection_of_netfilter_keeps_its_egress_gateway,
+    |version| keeps_its_gateway(version, false)
+);
+test_since!(
+    V0_2_0,
+    a_connection_of_the_programs_keeps_its_egress_gateway,
+    |version| keeps_its_gateway(version, true)
+);

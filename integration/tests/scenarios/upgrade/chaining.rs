@@ -1,4 +1,4 @@
-//! 0.1.2 has adopted the pods of `ptp` and `bridge`. Today's programs take them over, and then leave the nodes.
+//! A release has adopted the pods of `ptp` and `bridge`. Today's programs take them over, and then leave the nodes.
 
 use anyhow::{Result, ensure};
 use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
@@ -11,6 +11,7 @@ use super::services::upgrade_agents;
 use crate::network::chaining::{
     POLICY, Scene, new_pods_are_chained, policies_are_enforced, start_pod, until_endpoints,
 };
+use crate::releases::test_since;
 
 async fn scenario(lab: &mut Lab) -> Result<()> {
     let today = binaries_folder()?;
@@ -59,10 +60,14 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
     scene.leave(lab).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn adopted_pods_keep_their_connections_service_and_policy() -> Result<()> {
+test_since!(
+    V0_1_2,
+    adopted_pods_keep_their_connections_service_and_policy
+);
+
+async fn adopted_pods_keep_their_connections_service_and_policy(version: &str) -> Result<()> {
     let earlier = tempfile::tempdir()?;
-    older::lab_programs(older::V0_1_2, earlier.path()).await?;
+    older::lab_programs(version, earlier.path()).await?;
     let config = LabConfig {
         encryption: "mode = \"inter-cluster\"\nstrict = true",
         binaries: earlier.path().to_owned(),

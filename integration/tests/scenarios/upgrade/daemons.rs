@@ -1,4 +1,4 @@
-//! Upgrade from 0.1.2 under traffic, with the proxy, mTLS, BGP and a runtime policy. Then the nodes go back.
+//! Upgrade from a release under traffic, with the proxy, mTLS, BGP and a runtime policy. Then the nodes go back.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -11,7 +11,6 @@ use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::proxy::curl;
 use clustermesh_integration::lab::store::gone;
 use clustermesh_integration::lab::{LabConfig, binaries_folder};
-use clustermesh_integration::older;
 use clustermesh_integration::scenario::announce::{self, Bird, NODE_ASN, speaker};
 use clustermesh_integration::scenario::http::{self, url};
 use clustermesh_integration::scenario::mtls::{add_pod, issue_svids};
@@ -19,6 +18,7 @@ use clustermesh_integration::scenario::{runtime, until};
 use nix::sys::signal::Signal;
 
 use super::agents::{earlier_lab, upgrade_server};
+use crate::releases::test_since;
 
 const VIP: &str = "198.51.100.7";
 const PACE: Duration = Duration::from_millis(50);
@@ -88,10 +88,16 @@ async fn until_established(router: &Bird) -> Result<()> {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn nodes_with_all_daemons_go_forward_and_back_without_a_failed_connection() -> Result<()> {
+test_since!(
+    V0_1_2,
+    nodes_with_all_daemons_go_forward_and_back_without_a_failed_connection
+);
+
+async fn nodes_with_all_daemons_go_forward_and_back_without_a_failed_connection(
+    version: &str,
+) -> Result<()> {
     let today = binaries_folder()?;
-    let (earlier, mut lab) = earlier_lab(older::V0_1_2, LabConfig::one_cluster(2)?).await;
+    let (earlier, mut lab) = earlier_lab(version, LabConfig::one_cluster(2)?).await;
     issue_svids(lab.cluster_mut(0), "").await?;
     let (mut daemons, mut neighbors) = (Vec::new(), Vec::new());
     for index in [0, 1] {

@@ -6,10 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::read_to_string;
 use std::path::Path;
 
+use anyhow::Result;
 use clustermesh_integration::lab::binaries_folder;
 use clustermesh_integration::lab::host::run;
 use clustermesh_integration::older;
 use tokio::process::Command;
+
+use crate::releases::test_since;
 
 const PROGRAMS: [&str; 7] = [
     "clustermesh",
@@ -247,29 +250,34 @@ async fn shown_by_help(release: &Path) -> Vec<String> {
     ]
 }
 
+/// The number of configurations that a release showed. It proves that none was missed in its pages.
+fn configuration_count(version: &str) -> usize {
+    if version == older::V0_2_0 { 5 } else { 7 }
+}
+
 /// The configurations that a release's docs and help showed, by file name. It begins with the program's name.
 async fn configurations(version: &str, release: &Path) -> BTreeMap<String, String> {
     let store = page(release, "operations", "store.md");
     let blocks = toml_blocks(&store);
-    assert_eq!(blocks.len(), 4, "{blocks:#?}");
     let mut server = vec![blocks[0].to_owned()];
     server.extend(blocks[1..].iter().map(|more| joined(blocks[0], more)));
 
-    let node = if version == older::V0_1_2 {
+    let node = if [older::V0_1_0, older::V0_1_1].contains(&version) {
+        shown_by_help(release).await
+    } else {
         let keys = page(release, "reference", "agent.md");
         let dns = page(release, "guides", "dns.md");
         let least = toml_blocks(&keys)[0];
-        ["", &defaults(&keys), toml_blocks(&dns)[0]]
-            .map(|more| joined(least, more))
-            .into()
-    } else {
-        shown_by_help(release).await
+        let mut node = vec![joined(least, ""), joined(least, &defaults(&keys))];
+        node.extend(toml_blocks(&dns).first().map(|more| joined(least, more)));
+        node
     };
     let mut files = BTreeMap::new();
     for (program, texts) in [("clustermesh-server", server), ("clustermesh-node", node)] {
         let name = |number| format!("{program}.{number}.toml");
         files.extend((1..).map(name).zip(texts));
     }
+    assert_eq!(files.len(), configuration_count(version), "{files:#?}");
     files
 }
 
@@ -292,7 +300,7 @@ async fn configurations_that_the_documents_showed_are_taken() {
     for version in older::RELEASES {
         let files = std::fs::read_dir(older::recorded(version).join("configurations"));
         let files: Vec<_> = files.unwrap().map(Result::unwrap).collect();
-        assert_eq!(files.len(), 7, "{version}");
+        assert_eq!(files.len(), configuration_count(version), "{version}");
         for file in files {
             let name = file.file_name().into_string().unwrap();
             // Paths in it are relative to the file.
@@ -313,29 +321,29 @@ async fn configurations_that_the_documents_showed_are_taken() {
     }
 }
 
+test_since!(V0_1_0, the_recordings_are_what_the_released_programs_show);
+
 /// `UPDATE=1` writes the recordings.
-#[tokio::test]
-async fn the_recordings_are_what_the_released_programs_show() {
-    for version in older::RELEASES {
-        let release = older::programs(version).await.unwrap();
-        let keys = page(&release, "reference", "server.md");
-        let lists = [
-            ("commands.txt", commands(&release).await),
-            ("messages.txt", messages(&release.join("tree"))),
-            ("server-keys.txt", reference(&keys)),
-        ];
-        let text = |lines: BTreeSet<String>| lines.into_iter().map(|line| line + "\n").collect();
-        let lists = lists.map(|(name, lines)| (name.to_owned(), text(lines)));
-        let configurations = configurations(version, &release).await.into_iter();
-        let configurations =
-            configurations.map(|(name, text)| (format!("configurations/{name}"), text));
-        for (name, text) in configurations.chain(lists) {
-            let path = older::recorded(version).join(name);
-            if std::env::var_os("UPDATE").is_some() {
-                std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-                std::fs::write(&path, &text).unwrap();
-            }
-            assert_eq!(read_to_string(&path).unwrap(), text, "{}", path.display());
+async fn the_recordings_are_what_the_released_programs_show(version: &str) -> Result<()> {
+    let release = older::programs(version).await.unwrap();
+    let keys = page(&release, "reference", "server.md");
+    let lists = [
+        ("commands.txt", commands(&release).await),
+        ("messages.txt", messages(&release.join("tree"))),
+        ("server-keys.txt", reference(&keys)),
+    ];
+    let text = |lines: BTreeSet<String>| lines.into_iter().map(|line| line + "\n").collect();
+    let lists = lists.map(|(name, lines)| (name.to_owned(), text(lines)));
+    let configurations = configurations(version, &release).await.into_iter();
+    let configurations =
+        configurations.map(|(name, text)| (format!("configurations/{name}"), text));
+    for (name, text) in configurations.chain(lists) {
+        let path = older::recorded(version).join(name);
+        if std::env::var_os("UPDATE").is_some() {
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(&path, &text).unwrap();
         }
+        assert_eq!(read_to_string(&path).unwrap(), text, "{}", path.display());
     }
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Two VMs behind NAT have joined with 0.1.2. The first dials out by UDP, and the second has only a relay.
+//! Two VMs behind NAT have joined with a release. The first dials out by UDP, and the second has only a relay.
 
 use std::net::SocketAddr;
 
@@ -7,13 +7,13 @@ use clustermesh_integration::lab::machine::{ENCRYPTED, Machine};
 use clustermesh_integration::lab::nat::{Nat, Ports};
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::{LabConfig, binaries_folder};
-use clustermesh_integration::older;
 use clustermesh_integration::scenario::encrypted::{PORT, serve};
 use clustermesh_integration::scenario::{NAMESPACE, until, until_both_reach, workload};
 use nix::sys::signal::Signal;
 
 use super::agents::{earlier_lab, upgrade_server};
 use super::services::upgrade_vm;
+use crate::releases::test_since;
 
 const DEVICE: &str = "clustermesh-wireguard";
 
@@ -33,15 +33,16 @@ async fn until_all_reach_all(pod: &Pod, vms: &[Machine], servers: &[SocketAddr])
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn vms_behind_nat_and_their_relay_work_at_each_step() -> Result<()> {
+test_since!(V0_1_2, vms_behind_nat_and_their_relay_work_at_each_step);
+
+async fn vms_behind_nat_and_their_relay_work_at_each_step(version: &str) -> Result<()> {
     let today = binaries_folder()?;
     let config = LabConfig {
         agents_per_cluster: 1,
         encryption: "mode = \"all\"\nstrict = true",
         ..LabConfig::one_cluster(3)?
     };
-    let (earlier, mut lab) = earlier_lab(older::V0_1_2, config).await;
+    let (earlier, mut lab) = earlier_lab(version, config).await;
     let a = lab.cluster_mut(0);
     let node = a.node_mut(0);
     let (address, _) = node.underlay_addresses();

@@ -1,5 +1,6 @@
 //! An agent that replaces kube-proxy is upgraded while the outside uses a node port.
 
+use anyhow::Result;
 use clustermesh_integration::lab::host::{command_in, run};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
@@ -9,15 +10,15 @@ use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use nix::sys::signal::Signal;
 
 use super::agents::upgrade_server;
+use crate::releases::test_since;
 
 const NODE_PORT: u16 = 30_080;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn connections_to_a_node_port_outlive_an_upgrade() {
+test_since!(V0_1_1, connections_to_a_node_port_outlive_an_upgrade);
+
+async fn connections_to_a_node_port_outlive_an_upgrade(version: &str) -> Result<()> {
     let (earlier, today) = (tempfile::tempdir().unwrap(), binaries_folder().unwrap());
-    older::lab_programs(older::V0_1_1, earlier.path())
-        .await
-        .unwrap();
+    older::lab_programs(version, earlier.path()).await.unwrap();
     let config = LabConfig {
         binaries: earlier.path().to_owned(),
         ..LabConfig::one_cluster(2).unwrap()
@@ -71,4 +72,5 @@ async fn connections_to_a_node_port_outlive_an_upgrade() {
     assert!(report["broken"] == false, "{report}");
     drop(server);
     assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
 }

@@ -1,15 +1,16 @@
 //! Connections to another cluster's backends, while programs are replaced and while that cluster changes how it publishes
 //! them.
 
+use anyhow::Result;
 use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::{LabConfig, binaries_folder};
-use clustermesh_integration::older;
 use clustermesh_integration::scenario::encrypted::serve;
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use nix::sys::signal::Signal;
 
 use super::agents::{earlier_lab, upgrade_server};
+use crate::releases::test_since;
 
 const CONFIG: &str = "cilium/cluster-config/a";
 const SERVICE: &str = "cilium/state/services/v1/a/shop/web";
@@ -43,14 +44,13 @@ async fn publish(a: &Cluster, b: &Cluster, mode: EndpointSlicesExportMode) {
     b.wait_converged().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_peers_backends_stay_while_it_publishes_them_differently_and_programs_are_replaced() {
-    for version in older::RELEASES {
-        backends_stay(version).await;
-    }
-}
+test_since!(
+    V0_1_0,
+    a_peers_backends_stay_while_it_publishes_them_differently_and_programs_are_replaced,
+    backends_stay
+);
 
-async fn backends_stay(version: &str) {
+async fn backends_stay(version: &str) -> Result<()> {
     use EndpointSlicesExportMode::{ServicesAndEndpointSlices, ServicesOnly};
     let today = binaries_folder().unwrap();
     let config = LabConfig {
@@ -112,4 +112,5 @@ async fn backends_stay(version: &str) {
     assert!(connects["ok"].as_u64() > Some(0), "{connects}");
     drop(server);
     assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
 }

@@ -1,15 +1,15 @@
-//! A NetworkPolicy and masqueraded connections of 0.1.2 hold while server and agents are upgraded.
+//! A NetworkPolicy and masqueraded connections of a release hold while server and agents are upgraded.
 
 use anyhow::{Result, ensure};
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::{LabConfig, binaries_folder};
-use clustermesh_integration::older;
 use clustermesh_integration::scenario::encrypted::{PORT, serve};
 use clustermesh_integration::scenario::{NAMESPACE, WAIT_MS, outside, until, workload};
 use nix::sys::signal::Signal;
 use serde_json::json;
 
 use super::agents::{earlier_lab, upgrade_server};
+use crate::releases::test_since;
 
 fn db_admits(app: &str) -> String {
     let of = |app: &str| json!({"matchLabels": {"app": app}});
@@ -32,10 +32,11 @@ async fn until_answer(from: &Pod, to: &str, answer: &str) -> Result<()> {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_network_policy_and_masquerading_hold_at_each_step() -> Result<()> {
+test_since!(V0_1_2, a_network_policy_and_masquerading_hold_at_each_step);
+
+async fn a_network_policy_and_masquerading_hold_at_each_step(version: &str) -> Result<()> {
     let today = binaries_folder()?;
-    let (_earlier, mut lab) = earlier_lab(older::V0_1_2, LabConfig::one_cluster(2)?).await;
+    let (_earlier, mut lab) = earlier_lab(version, LabConfig::one_cluster(2)?).await;
     let cluster = lab.cluster(0);
     let workloads = ["db", "web", "other"].map(|name| workload(name, name));
     cluster.apply(&workloads.concat()).await?;

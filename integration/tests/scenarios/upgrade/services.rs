@@ -1,4 +1,4 @@
-//! Global services that 0.1.2 has set up, while two clusters and a VM are upgraded step by step. All clients use names.
+//! Global services that a release has set up, while two clusters and a VM are upgraded step by step. All clients use names.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -9,13 +9,13 @@ use clustermesh_integration::lab::machine::{Machine, START, TOOLS};
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
-use clustermesh_integration::older;
 use clustermesh_integration::scenario::encrypted::{PORT, serve};
 use clustermesh_integration::scenario::{NAMESPACE, WAIT_MS, until, workload};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::agents::{earlier_lab, upgrade_server};
+use crate::releases::test_since;
 
 /// The backends of cluster `a`. The first is on the client's node.
 const LOCAL: &[&str] = &["web-a1", "web-a2"];
@@ -152,14 +152,14 @@ pub async fn upgrade_vm(vm: &Machine) -> Result<()> {
     .await
 }
 
-async fn upgrade(same_pod_range: bool) -> Result<()> {
+async fn upgrade(version: &str, same_pod_range: bool) -> Result<()> {
     let today = binaries_folder()?;
     let config = LabConfig {
         nodes_per_cluster: 3,
         same_pod_range,
         ..LabConfig::two_by_two()?
     };
-    let (earlier, mut lab) = earlier_lab(older::V0_1_2, config).await;
+    let (earlier, mut lab) = earlier_lab(version, config).await;
     let a = lab.cluster_mut(0);
     a.open_enrolment().await?;
     // The VM mounts this directory. It downloads the release's agent from the server all the same.
@@ -236,12 +236,13 @@ async fn upgrade(same_pod_range: bool) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_vm_keeps_serving_and_services_fail_over_at_each_step() -> Result<()> {
-    upgrade(false).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_same_holds_with_overlapping_pod_cidrs() -> Result<()> {
-    upgrade(true).await
-}
+test_since!(
+    V0_1_2,
+    a_vm_keeps_serving_and_services_fail_over_at_each_step,
+    |version| upgrade(version, false)
+);
+test_since!(
+    V0_1_2,
+    the_same_holds_with_overlapping_pod_cidrs,
+    |version| upgrade(version, true)
+);

@@ -1,7 +1,8 @@
 //! Today's server must open everything that an earlier one stored, while another cluster still runs the earlier server.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use anyhow::Result;
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::auth_client::AuthClient;
 use clustermesh_api::etcd::rpc::maintenance_client::MaintenanceClient;
@@ -13,13 +14,13 @@ use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::run;
 use clustermesh_integration::lab::store::{Store, gone};
 use clustermesh_integration::lab::{Lab, LabConfig, binaries_folder};
-use clustermesh_integration::older;
 use clustermesh_integration::scenario::{peer, until};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tokio::process::Command;
 
 use super::agents::earlier_lab;
+use crate::releases::test_since;
 
 /// Prefixes of all records, including those that the store keeps for other clients.
 const PREFIXES: [&str; 3] = ["cilium/", "clustermesh.io/", "own/"];
@@ -163,16 +164,17 @@ pub async fn assert_password_works(store: &Store) {
     assert!(!authenticated.await.unwrap().is_empty());
 }
 
-/// A backup of the earlier release can be restored into a store of today's, with that many keys.
-pub async fn assert_restores(lab: &Lab, backup: &str, keys: &Value) {
+/// A backup of the earlier release can be restored into a store of today's, with that many keys. Returns its directory.
+pub async fn assert_restores(lab: &Lab, backup: &str, keys: &Value) -> PathBuf {
     let today = binaries_folder().unwrap();
     let restored = lab.folder().join("restored");
     let mut command = Command::new(today.join("clustermesh"));
     command.args(["snapshot", "restore", backup, "--cluster", "a"]);
     run(command.arg("--data-dir").arg(&restored)).await.unwrap();
-    let restored = checked(&today, &restored).await;
-    assert_eq!(restored["good"], true, "{restored}");
-    assert_eq!(restored["keys"], *keys, "{restored}");
+    let found = checked(&today, &restored).await;
+    assert_eq!(found["good"], true, "{found}");
+    assert_eq!(found["keys"], *keys, "{found}");
+    restored
 }
 
 /// Waits until a cluster knows a service of another one. A failure shows how the cluster's connection is.
@@ -191,7 +193,7 @@ pub async fn until_known(cluster: &Cluster, of: &str, name: &str) {
     }
 }
 
-fn service(name: &str) -> String {
+pub fn service(name: &str) -> String {
     MANIFESTS
         .split("---\n")
         .nth(1)
@@ -199,14 +201,13 @@ fn service(name: &str) -> String {
         .replace("name: web\n", &format!("name: {name}\n"))
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_store_of_the_earlier_release_opens_whole_and_shares_with_one_that_still_runs_it() {
-    for version in older::RELEASES {
-        opens_and_shares(version).await;
-    }
-}
+test_since!(
+    V0_1_0,
+    a_store_of_the_earlier_release_opens_whole_and_shares_with_one_that_still_runs_it,
+    opens_and_shares
+);
 
-async fn opens_and_shares(version: &str) {
+async fn opens_and_shares(version: &str) -> Result<()> {
     let today = binaries_folder().unwrap();
     let config = LabConfig {
         nodes_per_cluster: 0,
@@ -264,4 +265,5 @@ async fn opens_and_shares(version: &str) {
 
     assert_restores(&lab, &backup, &found["keys"]).await;
     assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
 }

@@ -14,6 +14,7 @@ use tokio::process::Command;
 use super::support::{
     ALL, agreed_leader, finish, in_lab, leader, load, others, scenario, scenario_config,
 };
+use crate::releases::test_since;
 
 /// Load between two restarts.
 const BETWEEN: Duration = Duration::from_millis(500);
@@ -64,27 +65,21 @@ async fn rolling_restart_hands_over_and_loses_nothing() -> Result<()> {
     .await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_from_0_1_2_loses_nothing() -> Result<()> {
-    rolling_upgrade(older::V0_1_2).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_from_0_1_1_loses_nothing() -> Result<()> {
-    rolling_upgrade(older::V0_1_1).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_from_0_1_0_loses_nothing() -> Result<()> {
-    rolling_upgrade(older::V0_1_0).await
-}
+test_since!(V0_1_0, rolling_upgrade_loses_nothing, rolling_upgrade);
 
 /// Waits until `status` names so many replicas of the release.
-async fn until_skew_names(cluster: &Cluster, count: usize) -> Result<()> {
+async fn until_skew_names(cluster: &Cluster, version: &str, count: usize) -> Result<()> {
+    let version = older::reported(version);
+    // There is no skew until the workspace's version is raised after a release.
+    let count = if version == env!("CARGO_PKG_VERSION") {
+        0
+    } else {
+        count
+    };
     until("`status` names the earlier replicas", || async {
         let status = cluster.run_cli(&["status", "-o", "json"]).await?;
         let status: Value = serde_json::from_str(&status)?;
-        let earlier = status["versionSkew"]["servers"]["0.1.0"].as_array();
+        let earlier = status["versionSkew"]["servers"][version].as_array();
         ensure!(earlier.map_or(0, Vec::len) == count, "{status}");
         Ok(Some(()))
     })
@@ -113,8 +108,8 @@ async fn rolling_upgrade(version: &str) -> Result<()> {
             ))?;
             ensure!(runs == newer, "{} runs", runs.display());
             load.goes_on_everywhere().await?;
-            if version == older::V0_1_2 {
-                until_skew_names(cluster, ALL.len() - 1 - index).await?;
+            if ![older::V0_1_0, older::V0_1_1].contains(&version) {
+                until_skew_names(cluster, version, ALL.len() - 1 - index).await?;
             }
             load.run_for(BETWEEN).await;
         }
