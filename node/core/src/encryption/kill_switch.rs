@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use clustermesh_nftables::End::Destination;
+use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::Udp;
 use clustermesh_nftables::{Chain, Hook, Ip, Rule, Table, TableId, priority};
 use ipnetwork::IpNetwork;
@@ -33,6 +33,8 @@ pub enum Carrier {
 /// All that the table depends on, apart from the pod CIDRs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rules {
+    /// A connector's addresses in the mesh. Its other packets go to its own cluster, which may use the addresses of a peer.
+    pub only_from: Option<Vec<IpAddr>>,
     /// The IP versions of this node's pods. The host routes no pod CIDRs of another version into the mesh.
     pub versions: Vec<Ip>,
     /// The ranges of VIPs, which a routing rule makes unreachable.
@@ -47,9 +49,16 @@ impl Rules {
     /// `pods` are the pod CIDRs of the nodes that must not be sent plaintext.
     #[must_use]
     pub fn table(&self, id: TableId, pods: &Members) -> Table {
+        let from_mesh = |rule: Rule, ip| match &self.only_from {
+            Some(sources) => rule.address_in(Source, ip, sources.iter().copied()),
+            None => rule,
+        };
         let mut leaks = Vec::new();
         for &ip in &self.versions {
-            leaks.extend([RANGES, ADDRESSES].map(|set| Rule::new().in_set(Destination, ip, set)));
+            leaks.extend(
+                [RANGES, ADDRESSES]
+                    .map(|set| from_mesh(Rule::new(), ip).in_set(Destination, ip, set)),
+            );
         }
         let from_workloads = match &self.carrier {
             Carrier::Programs(device) => Rule::new().iif(device),
@@ -62,7 +71,9 @@ impl Rules {
             }
         };
         for range in &self.services {
-            leaks.push(from_workloads.clone().address(Destination, *range));
+            leaks.push(
+                from_mesh(from_workloads.clone(), Ip::of(range.ip())).address(Destination, *range),
+            );
         }
         for range in &self.translated {
             leaks.push(Rule::new().address(Destination, *range));

@@ -304,6 +304,13 @@ impl Model {
         nodes.into_iter()
     }
 
+    /// Whether this node is a connector, by its record.
+    #[must_use]
+    pub fn is_connector(&self) -> bool {
+        let own = self.nodes.get(OWN, &self.settings.node);
+        own.is_some_and(|node| node.record.labels.get(CONNECTOR_LABEL).is_some())
+    }
+
     /// Whether there is such a cluster in the mesh; `None` while the server does not say.
     #[must_use]
     pub fn has_cluster(&self, name: &str) -> Option<bool> {

@@ -30,6 +30,7 @@ impl MainLoop {
         };
         let routers = host::ipam_of(facts).routers();
         let rules = Rules {
+            only_from: now.is_connector().then(|| routers.clone()),
             versions: routers.into_iter().map(Ip::of).collect(),
             services: facts.service_cidrs.clone(),
             translated: translated.into_iter().map(|(range, _)| range).collect(),

@@ -7,8 +7,7 @@ use std::net::IpAddr;
 use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_ebpf_abi::{FRONTEND_STANDBY, FrontendKey};
 
-use super::{Model, OWN};
-use crate::connector::CONNECTOR_LABEL;
+use super::Model;
 use crate::health::reachability::{NodeName, Silence};
 use crate::kernel::tables::ip;
 use crate::records::{PROTOCOL_TCP, ServiceName};
@@ -54,8 +53,7 @@ impl Model {
         earlier: &HashSet<BackendUse>,
     ) -> Vec<(usize, BackendUse)> {
         // A connector also has sockets in its own cluster's network, whose addresses may equal those of a peer.
-        let own = self.nodes.get(OWN, &self.settings.node);
-        if own.is_some_and(|node| node.record.labels.get(CONNECTOR_LABEL).is_some()) {
+        if self.is_connector() {
             return Vec::new();
         }
         let mut uses = Vec::new();
