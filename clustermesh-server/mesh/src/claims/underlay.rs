@@ -120,10 +120,12 @@ pub(super) fn take_from_machines(
         return named;
     }
     let seen = seen.map(|seen| seen.to_canonical());
+    // Otherwise one node could remove the record of every absent machine, Hello after Hello.
+    let is_new = draft.get(&keys::node(&settings.name, node)).is_none();
     for &address in &named {
         for holder in holders(draft, settings, address) {
             if member(draft, &holder).is_some()
-                && (seen == Some(address) || !is_connected(draft, &holder))
+                && (seen == Some(address) || (is_new && !is_connected(draft, &holder)))
             {
                 guard_machine(draft, &holder);
                 draft.guard(keys::session(&holder));

@@ -1,11 +1,14 @@
 //! The end of a machine: its operator revokes it, it leaves, a node needs its name, or it has been gone for too long.
 
+use std::net::IpAddr;
+
 use clustermesh_api::records::{Session, SessionState};
+use clustermesh_api::v1::Hello;
 
 use super::ownership::{NodeCertificate, check_certificate};
 use super::{EnrolmentError, JOINING_KEPT_SECONDS, machines, write};
 use crate::allocate::{Plan, release_pod_cidrs};
-use crate::claims::ClaimError;
+use crate::claims::{ClaimError, plan_hello_from};
 use crate::cloud;
 use crate::draft::Draft;
 use crate::holders::clear_endpoints;
@@ -117,15 +120,24 @@ pub fn plan_leave(
 /// An operator or Kubernetes has vouched for the node's name, whereas most machines choose their own.
 ///
 /// # Errors
-/// As [`plan_revoke_machine`].
+/// As [`plan_revoke_machine`], or the node's Hello from the address `seen` would be refused all the same.
 pub fn plan_take_name(
     reader: &dyn Reader,
     settings: &ClusterSettings,
     certificate: NodeCertificate<'_>,
+    hello: &Hello,
+    seen: Option<IpAddr>,
 ) -> Result<Plan<bool>, EnrolmentError> {
     let checked = check_certificate(reader, certificate);
     let is_taken = matches!(checked, Err(ClaimError::NameOfMachine(_)));
-    plan_revoke_if(is_taken, reader, settings, certificate.node)
+    let plan = plan_revoke_if(is_taken, reader, settings, certificate.node)?;
+    if is_taken {
+        let mut after = Draft::new(reader);
+        after.absorb(plan.txn.clone());
+        plan_hello_from(&after, settings, hello, seen)
+            .map_err(|error| EnrolmentError::Invalid(error.to_string()))?;
+    }
+    Ok(plan)
 }
 
 fn plan_revoke_if(

@@ -151,6 +151,15 @@ fn a_nodes_word_alone_takes_no_address_from_a_connected_machine() {
 }
 
 #[test]
+fn a_known_nodes_word_takes_no_address_from_an_absent_machine() {
+    let mut lab = joined();
+    lab.node("n1", "192.0.2.1");
+    lose_session(&mut lab, "db", 0);
+    greet_from(&mut lab, &hello("n1", OF_MACHINE), BALANCER).unwrap_err();
+    assert!(!has_yielded(&lab, "db"));
+}
+
+#[test]
 fn only_a_nodes_certificate_takes_the_name_of_a_machine() {
     let mut lab = joined();
     let mut take = |key_sha256, is_machine| {
@@ -159,7 +168,26 @@ fn only_a_nodes_certificate_takes_the_name_of_a_machine() {
             key_sha256,
             is_machine,
         };
-        let plan = plan_take_name(&lab.reader, &lab.settings, certificate).unwrap();
+        let plan = plan_take_name(
+            &lab.reader,
+            &lab.settings,
+            certificate,
+            &hello("db", "192.0.2.1"),
+            None,
+        )
+        .unwrap();
+        let refused = plan_take_name(
+            &lab.reader,
+            &lab.settings,
+            certificate,
+            &hello("db", "no address"),
+            None,
+        );
+        assert_eq!(
+            refused.is_err(),
+            plan.result,
+            "a refused node revokes nobody"
+        );
         commit(&mut lab.reader, plan)
     };
     assert!(!take("db", true) && !take("db", false) && !take("earlier", true));

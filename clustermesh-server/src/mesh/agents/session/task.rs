@@ -220,7 +220,7 @@ impl SessionTask {
                 "Hello needs an instance_id".to_owned(),
             )));
         }
-        self.take_name().await?;
+        self.take_name(&hello).await?;
         let report = Report {
             agent_version: hello.agent_version.clone(),
             map_layout_version: hello.map_layout_version,
@@ -238,16 +238,18 @@ impl SessionTask {
     }
 
     /// Revokes a machine that has this node's name. Its session may keep the place in the registry until the node's next attempt.
-    async fn take_name(&self) -> Result<(), Status> {
+    async fn take_name(&self, hello: &Hello) -> Result<(), Status> {
         let store = &self.shared.store;
         let checked = store.read(|state| check_caller(&StateReader(state), &self.caller));
         if !matches!(checked, Err(ClaimError::NameOfMachine(_))) {
             return Ok(());
         }
         let (settings, caller) = (Arc::clone(&self.shared.settings), Arc::clone(&self.caller));
+        let hello = hello.clone();
         let plan = move |reader: &dyn Reader, _| {
             let certificate = caller.node_certificate().ok_or("no node's certificate")?;
-            plan_take_name(reader, &settings, certificate).map_err(|error| error.to_string())
+            plan_take_name(reader, &settings, certificate, &hello, caller.address())
+                .map_err(|error| error.to_string())
         };
         let done = self
             .shared
