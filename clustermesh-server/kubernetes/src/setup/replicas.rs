@@ -150,7 +150,7 @@ pub(super) fn has_data(data_dir: &Path) -> bool {
 }
 
 /// Whether somebody has restored a snapshot here, and no server has started from it yet.
-fn is_restored(data_dir: &Path) -> bool {
+pub(super) fn is_restored(data_dir: &Path) -> bool {
     has_data(data_dir) && data_dir.join(RESTORED).exists()
 }
 
@@ -279,8 +279,10 @@ pub(super) async fn start(
     if !has_data && !others.is_empty() {
         match join(client, args, address).await {
             Ok(()) => return Ok(Start::Join(others.into_values().collect())),
-            // The group has never begun.
-            Err(error) if is_first => info!(error = format!("{error:#}"), "no group to join"),
+            // The group has never begun. A sole first replica would begin a second one, beside the others.
+            Err(error) if is_first && first.len() > 1 => {
+                info!(error = format!("{error:#}"), "no group to join")
+            }
             Err(error) => return Err(error),
         }
     }

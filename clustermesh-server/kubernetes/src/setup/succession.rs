@@ -3,7 +3,7 @@
 //! The old replica leaves the group before its node loses the label, so each step can be repeated after a crash. Raft refuses
 //! a removal that would cost the quorum. The pod then finds a free place, and joins as it does after a Node's deletion.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
 use clustermesh_api::etcd::rpc::Member;
@@ -12,14 +12,29 @@ use clustermesh_kubernetes_core::placement::to_retire;
 use clustermesh_process::clock::unix_seconds;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Client, ResourceExt as _};
+use tokio::time::timeout;
 use tracing::info;
 
 use super::ServerArgs;
 use super::replicas::{self, Urls};
 
+/// A replica that only restarts waits no longer for the others, which may need it for their quorum.
+const RESTART_WAIT: Duration = Duration::from_secs(3);
+
 /// Frees a place in the group for the node `here`, unless that has one. It changes nothing without a quorum.
 pub(super) async fn make_room(client: &Client, args: &ServerArgs, here: &Node) -> Result<()> {
-    if args.replicas == 1 || here.labels().contains_key(cluster::SERVER_LABEL) {
+    if args.replicas == 1 {
+        return Ok(());
+    }
+    if let Some(cluster) = here.labels().get(cluster::SERVER_LABEL) {
+        if *cluster == args.cluster
+            && replicas::has_data(&args.data_dir)
+            && !replicas::is_restored(&args.data_dir)
+            && let Ok(Ok(members)) = timeout(RESTART_WAIT, members_by_others(client, args)).await
+        {
+            // A successor may have removed this replica, and failed before it took the label.
+            put_aside_if_removed(args, here, &members)?;
+        }
         return Ok(());
     }
     let homes = replicas::labelled(client, args).await?;
@@ -45,10 +60,8 @@ pub(super) async fn make_room(client: &Client, args: &ServerArgs, here: &Node) -
             .iter()
             .find(|member| is_on(member, node, args.peer_port))
     };
-    if has_data && member_on(here).is_none() {
-        let now = unix_seconds(SystemTime::now());
-        let folder = replicas::put_aside(&args.data_dir, &format!("return-{now}"))?;
-        info!(folder = %folder.display(), "the data on this node is that of a former replica; it is put aside");
+    if has_data {
+        put_aside_if_removed(args, here, &members)?;
     }
     // The group has begun. One of its first nodes that returns must join it, and never try to begin it again.
     cluster::record_first_replicas(client, &args.namespace, &Urls::new()).await?;
@@ -62,6 +75,26 @@ pub(super) async fn make_room(client: &Client, args: &ServerArgs, here: &Node) -
         }
         replicas::unlabel(client, &from).await?;
         info!(from, "removed a replica whose pod has left its node");
+    }
+    Ok(())
+}
+
+async fn members_by_others(client: &Client, args: &ServerArgs) -> Result<Vec<Member>> {
+    let mut others = replicas::urls(&replicas::labelled(client, args).await?, args.port);
+    others.remove(&args.node);
+    let store = replicas::store_at(args, others.into_values().collect())?;
+    Ok(store.members().await?)
+}
+
+/// A server refuses to start with the data of a removed replica.
+fn put_aside_if_removed(args: &ServerArgs, here: &Node, members: &[Member]) -> Result<()> {
+    if !members
+        .iter()
+        .any(|member| is_on(member, here, args.peer_port))
+    {
+        let now = unix_seconds(SystemTime::now());
+        let folder = replicas::put_aside(&args.data_dir, &format!("return-{now}"))?;
+        info!(folder = %folder.display(), "the data on this node is that of a former replica; it is put aside");
     }
     Ok(())
 }
