@@ -68,7 +68,12 @@ impl Learnt {
         let mut all: BTreeSet<String> = known.into_iter().flatten().cloned().collect();
         // The name by which VMs join outlives the replicas' addresses.
         if let Some((host, _)) = split_port(&self.enrolment_url) {
-            all.extend(self.ports().iter().map(|port| format!("{host}:{port}")));
+            let named = self
+                .ports()
+                .into_iter()
+                .map(|port| format!("{host}:{port}"));
+            // The enrolment port shows the server's certificate too, but takes no session.
+            all.extend(named.filter(|url| url != self.enrolment_url.trim_end_matches('/')));
         }
         all.into_iter().collect()
     }

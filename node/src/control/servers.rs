@@ -62,7 +62,7 @@ pub fn store_joined(config: &Config, record: &Membership) -> io::Result<()> {
 pub async fn find(config: &Config) -> Servers {
     let edited = reload::read_again(config).ok().and_then(|(_, seeds)| seeds);
     let mut learnt = load(config, edited.as_ref().unwrap_or(&config.server.endpoints));
-    let answering = Search::default().round(config, &learnt).await;
+    let answering = Search::default().all_rounds(config, &learnt).await;
     learnt.choose(&answering);
     Servers {
         client: ClientConfig {

@@ -16,6 +16,8 @@ use crate::control::record_cache;
 
 /// Addresses of nodes that one round probes.
 const ADDRESSES_PER_ROUND: usize = 64;
+/// Rounds for which a command waits.
+const ROUNDS_MAX: usize = 8;
 
 /// The progress of one search.
 #[derive(Default)]
@@ -32,6 +34,17 @@ impl Search {
             nodes: (!nodes.is_empty()).then_some(nodes),
             untried: Vec::new(),
         }
+    }
+
+    /// Repeats rounds until a server answers, all nodes were probed, or [`ROUNDS_MAX`] is reached.
+    pub(super) async fn all_rounds(mut self, config: &Config, learnt: &Learnt) -> Vec<String> {
+        for _ in 0..ROUNDS_MAX {
+            let answering = self.round(config, learnt).await;
+            if !answering.is_empty() || self.untried.is_empty() {
+                return answering;
+            }
+        }
+        Vec::new()
     }
 
     /// Returns the URLs at which a server answers.
