@@ -379,6 +379,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "the elapsed time is the subject")]
     fn a_connection_is_quiet_since_its_last_received_segment() {
         use std::io::Write as _;
         let table = SocketTable::open().unwrap();
