@@ -85,10 +85,11 @@ async fn nodes_and_vms_find_a_server_that_has_moved_to_another_node() {
         .unwrap();
     a.edit_server_config(|config| config.replace(short_life, ""))
         .unwrap();
-    let _server = start_on_node(a).await.unwrap();
+    let server = start_on_node(a).await.unwrap();
 
     let said = leaving.paste("clustermesh-vm leave 2>&1").await.unwrap();
-    assert_eq!(said.trim(), "db-2 has left cluster a");
+    let log = std::fs::read_to_string(server.log()).unwrap();
+    assert!(log.contains("machine revoked node=\"db-2\""), "{said}");
     let certificate = sleeping.root().join(&STATE[1..]).join("tls/node.crt");
     let (_, expiry) = validity(&certificate).unwrap();
     until("the certificate has expired", || async {
