@@ -180,7 +180,8 @@ pub fn is_unreached(own: &OwnKeys, peer: &PeerKeys) -> bool {
 /// Whether a peer holds the rotation up because it still sends under the old key, although nothing blocks the next one.
 #[must_use]
 pub fn holds_old_key(own: &OwnKeys, peer: &PeerKeys) -> bool {
-    peer.has_spoken && peer.silent_ms < SILENCE_MS_MAX && !is_unreached(own, peer)
+    let has_switched = peer.has_answered && peer.silent_ms >= UNUSED_MS_MIN;
+    peer.has_spoken && peer.silent_ms < SILENCE_MS_MAX && !has_switched && !is_unreached(own, peer)
 }
 
 /// The epoch to which this node follows others.

@@ -360,6 +360,12 @@ fn no_time_retires_a_key_that_another_cluster_uses_or_may_use() {
     };
     assert_eq!(decide(changing, &[sending], DAY_MS, true), Decision::Wait);
     assert!(holds_old_key(&changing, &sending));
+    let switched = PeerKeys {
+        has_answered: true,
+        silent_ms: UNUSED_MS_MIN,
+        ..foreign(5)
+    };
+    assert!(!holds_old_key(&changing, &switched));
     let idle = foreign(4);
     assert!(!holds_old_key(&changing, &idle));
     let over = Decision::Finish { left_behind: 1 };
