@@ -10,7 +10,7 @@ use clustermesh_api::v1::Membership;
 use serde::{Deserialize, Serialize};
 
 /// A client takes no more.
-const ENDPOINTS_MAX: usize = 16;
+pub const ENDPOINTS_MAX: usize = 16;
 
 /// The state that a member keeps on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -76,6 +76,7 @@ pub(super) fn start(
     drain.spawn("configuration", reload::follow(node.clone(), edited));
     let follower = servers::Follower::new(node.clone(), handles.client.clone());
     spawn_until_drain(drain, "server-endpoints", follower.run(seeds));
+    spawn_until_drain(drain, "referrals", servers::referral::serve(node.clone()));
     let (endpoints, client) = (Arc::clone(&handles.endpoints), handles.client.clone());
     let sessions = session::Sessions::new(node.clone(), endpoints, prober(), client);
     drain.spawn("session", session::run(sessions, drain.clone()));

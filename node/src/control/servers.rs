@@ -1,5 +1,6 @@
 //! Follows the cluster's servers when they move. [`Learnt`] decides; this module probes, stores and applies.
 
+pub(crate) mod referral;
 mod search;
 
 use std::io;
@@ -149,7 +150,10 @@ impl Follower {
         let mut pauses = SEARCH_PAUSES;
         loop {
             sleep(reconnect_pause(node, &mut pauses)).await;
-            let answering = search.round(&node.config, &self.learnt).await;
+            let mut answering = search.round(&node.config, &self.learnt).await;
+            if answering.is_empty() && node.config.machine.is_some() {
+                answering = probe(&node.config, &referral::ask(node).await).await;
+            }
             let result = if answering.is_empty() {
                 "none"
             } else {

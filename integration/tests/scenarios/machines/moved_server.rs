@@ -22,16 +22,16 @@ async fn status(machine: &Machine) -> anyhow::Result<Value> {
     Ok(serde_json::from_str(&text)?)
 }
 
-/// Starts the stopped server with its data on the first node.
-async fn start_on_node(cluster: &Cluster) -> anyhow::Result<Process> {
-    let (replica, node) = (cluster.replica(0), cluster.node(0));
+/// Starts the stopped server with its data on a node. It had the address `from`.
+async fn start_on_node(cluster: &Cluster, place: usize, from: &str) -> anyhow::Result<Process> {
+    let (replica, node) = (cluster.replica(0), cluster.node(place));
     let (address, _) = node.underlay_addresses();
     let authority = cluster.authority()?.display().to_string();
     let names = ["--force", "--san", &address];
     cluster
         .issue(&authority, "server", replica.certificate(), &names)
         .await?;
-    replica.edit_config(|config| config.replace(replica.address(), &address))?;
+    replica.edit_config(|config| config.replace(from, &address))?;
     let mut command = node.command(&cluster.binaries().join("clustermesh-server"));
     command.arg("--config").arg(replica.config_path());
     Process::start_ready(
@@ -85,7 +85,7 @@ async fn nodes_and_vms_find_a_server_that_has_moved_to_another_node() {
         .unwrap();
     a.edit_server_config(|config| config.replace(short_life, ""))
         .unwrap();
-    let server = start_on_node(a).await.unwrap();
+    let server = start_on_node(a, 0, a.replica(0).address()).await.unwrap();
 
     let said = leaving.paste("clustermesh-vm leave 2>&1").await.unwrap();
     let log = std::fs::read_to_string(server.log()).unwrap();
@@ -125,6 +125,22 @@ async fn nodes_and_vms_find_a_server_that_has_moved_to_another_node() {
             .await
             .unwrap();
     }
+
+    // The next host is no member. The node hears of it as from Kubernetes, and the VM can only ask the node.
+    server.stop(Signal::SIGTERM).await.unwrap();
+    let [(known, _), (unknown, _)] = [0, 2].map(|place| a.node(place).underlay_addresses());
+    let _server = start_on_node(a, 2, &known).await.unwrap();
+    let seed = a.replica(0).address().to_owned();
+    let node = a.node_mut(0);
+    node.stop_agent(Signal::SIGTERM).await.unwrap();
+    node.edit_config(|config| config.replace(&seed, &unknown));
+    node.start_agent().await.unwrap();
+    let stored = format!("grep -F https://{unknown}:2381 {STATE}/membership.json");
+    let referred = until("the VM has a session there", || async {
+        running.paste(&stored).await.map(Some)
+    });
+    assert!(referred.await.is_ok(), "{}", running.agent_log());
+
     let file = running.paste("cat /etc/clustermesh/vm.toml").await.unwrap();
     assert_eq!(file, written);
     assert_eq!(lab.remove().await, Vec::<String>::new());

@@ -26,6 +26,19 @@ impl Model {
             .collect()
     }
 
+    /// An address in the mesh of each other node of this cluster that is neither dead nor a VM.
+    #[must_use]
+    pub fn living_routers(&self) -> Vec<IpAddr> {
+        self.nodes
+            .of(OWN)
+            .filter_map(|(name, _)| self.remote_node(&self.settings.cluster, name))
+            .filter(|node| {
+                node.record.machine_key.is_none() && !self.nodes.dead.contains(&node.index)
+            })
+            .filter_map(|node| self.first_routable(node, node.record.routers.iter().copied()))
+            .collect()
+    }
+
     /// Whether the holder of a certificate for `node` is a node of this cluster. `machine_key` is the key of a machine's
     /// certificate. That stays valid after a revocation, when another machine or a node may have the name.
     #[must_use]

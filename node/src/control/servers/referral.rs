@@ -1,0 +1,133 @@
+//! Nodes tell other members where the servers are.
+//!
+//! Kubernetes can move a server to a node so new that no VM has heard of it. Nodes learn of that from Kubernetes, and VMs still
+//! reach them through the mesh. A referral is only a hint: the member verifies the server at that address as any other.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use clustermesh_api::v1::Membership;
+use clustermesh_ebpf::abi::PROBE_MARK;
+use clustermesh_node_core::membership::ENDPOINTS_MAX;
+use clustermesh_process::Listener;
+use futures_util::future::join_all;
+use rand::seq::SliceRandom as _;
+use socket2::SockRef;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tracing::warn;
+
+use crate::base::state::NodeFacts;
+use crate::contract::node::Node;
+use crate::kernel::host::ipam_of;
+use crate::kernel::mesh_echo::leads_into_the_mesh;
+
+/// At a node's router addresses, so the underlay needs no further open port. The node sends one URL a line, and closes.
+const PORT: u16 = 4247;
+const NODES_PER_ROUND: usize = 4;
+const ANSWER_BYTES_MAX: u64 = 8 << 10;
+const CLIENTS_MAX: u16 = 64;
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Answers on the nodes of a cluster with enrolment. Never returns.
+pub(crate) async fn serve(node: Node) {
+    let (mut record, mut facts) = (
+        node.signals.membership.subscribe(),
+        node.signals.facts.subscribe(),
+    );
+    let is_needed =
+        |record: &Membership| node.config.machine.is_none() && !record.enrolment_url.is_empty();
+    // `node` keeps both senders, so no wait fails.
+    drop(record.wait_for(is_needed).await);
+    let routers_of = |facts: &Option<NodeFacts>| {
+        Vec::from_iter(facts.iter().flat_map(|facts| ipam_of(facts).routers()))
+    };
+    loop {
+        let routers = routers_of(&facts.borrow());
+        let listeners = async {
+            join_all(
+                routers
+                    .iter()
+                    .map(|router| serve_at(*router, record.clone())),
+            )
+            .await;
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            () = listeners => {}
+            () = async { drop(facts.wait_for(|now| routers_of(now) != routers).await) } => {}
+        }
+    }
+}
+
+async fn serve_at(router: IpAddr, record: watch::Receiver<Membership>) {
+    let socket = match listen(router) {
+        Ok(socket) => socket,
+        Err(error) => {
+            warn!(%error, %router, port = PORT, "cannot listen, so this node tells no VM of a moved server; free the port and restart the agent");
+            return;
+        }
+    };
+    let answer = move |mut stream: TcpStream, _| {
+        let servers = record.borrow().servers.join("\n");
+        async move { drop(timeout(EXCHANGE_TIMEOUT, stream.write_all(servers.as_bytes())).await) }
+    };
+    Listener::queueing("referrals", socket, CLIENTS_MAX.into())
+        .serve_until_dropped(answer)
+        .await;
+}
+
+fn socket_for(address: IpAddr) -> io::Result<TcpSocket> {
+    match address {
+        IpAddr::V4(_) => TcpSocket::new_v4(),
+        IpAddr::V6(_) => TcpSocket::new_v6(),
+    }
+}
+
+fn listen(router: IpAddr) -> io::Result<TcpListener> {
+    let socket = socket_for(router)?;
+    // The main loop may add the address later. This option serves both families.
+    SockRef::from(&socket).set_freebind_v4(true)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(SocketAddr::new(router, PORT))?;
+    socket.listen(CLIENTS_MAX.into())
+}
+
+/// Returns the URLs that some of the cluster's living nodes name.
+pub(super) async fn ask(node: &Node) -> Vec<String> {
+    let mut routers = node
+        .reconciler
+        .read(|now| now.living_routers())
+        .unwrap_or_default();
+    routers.shuffle(&mut rand::rng());
+    routers.truncate(NODES_PER_ROUND);
+    routers.retain(|router| leads_into_the_mesh(*router, node.signals.own_pod_cidrs()));
+    let answers = join_all(
+        routers
+            .into_iter()
+            .map(|router| timeout(EXCHANGE_TIMEOUT, read_from(router))),
+    )
+    .await;
+    let mut urls = Vec::new();
+    for answer in answers.into_iter().flatten().flatten() {
+        urls.extend(answer.lines().take(ENDPOINTS_MAX).map(str::to_owned));
+    }
+    urls.sort_unstable();
+    urls.dedup();
+    urls
+}
+
+async fn read_from(router: IpAddr) -> io::Result<String> {
+    let socket = socket_for(router)?;
+    SockRef::from(&socket).set_mark(PROBE_MARK)?;
+    let stream = socket.connect(SocketAddr::new(router, PORT)).await?;
+    let mut answer = String::new();
+    stream
+        .take(ANSWER_BYTES_MAX)
+        .read_to_string(&mut answer)
+        .await?;
+    Ok(answer)
+}
