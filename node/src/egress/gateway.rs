@@ -111,6 +111,8 @@ impl Agent for EgressFeature {
     }
 
     fn open_log(&self) -> anyhow::Result<Option<Box<dyn LogFile + '_>>> {
+        // A round announces the duty before it publishes its snapshot, in which the log looks up the pods.
+        self.run_round();
         if self.log.bytes_max == 0 {
             return Ok(None);
         }
