@@ -21,6 +21,7 @@ mod generated;
 
 pub mod address;
 pub mod bgp;
+mod condition;
 pub mod connector;
 pub mod defaults;
 pub mod encryption;

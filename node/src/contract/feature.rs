@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use anyhow::Context as _;
 use clustermesh_api::v1::session_request::Message;
-use clustermesh_api::v1::{AgentStatusResponse, CniDns, Hello, ReportApplied};
+use clustermesh_api::v1::{AgentStatusResponse, CniDns, Condition, Hello, ReportApplied};
 use clustermesh_node_core::endpoints::cni::CniError;
 use clustermesh_node_core::lb::external::HostPort;
 use clustermesh_node_core::records::WorkloadName;
@@ -72,6 +72,10 @@ pub trait Feature: Any + Send + Sync {
     /// Adds to the report of applied revisions. After a change, call
     /// [`Inputs::report_again`](super::inputs::Inputs::report_again).
     fn report(&self, _report: &mut ReportApplied) {}
+
+    /// Adds every condition that holds now. This is the only way to report a fault. After a change, call
+    /// [`Inputs::report_again`](super::inputs::Inputs::report_again).
+    fn conditions(&self, _found: &mut Vec<Condition>) {}
 
     /// Returns statistics since the last call, which the session sends every ten seconds.
     fn take_statistics(&self) -> Option<Message> {

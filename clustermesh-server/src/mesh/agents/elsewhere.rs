@@ -222,6 +222,7 @@ fn session_from_wire(open: wire::OpenSession) -> (String, Session) {
         policies: open.policies,
         lagging_features: open.lagging_features,
         problems: open.problems,
+        conditions: open.conditions,
         bgp_sessions: open.bgp_sessions,
         won_addresses: open.won_addresses,
         ..Report::default()
@@ -249,6 +250,7 @@ pub(super) fn session_to_wire(node: &str, instance_id: &str, report: &Report) ->
         policies: report.policies.clone(),
         lagging_features: report.lagging_features.clone(),
         problems: report.problems.clone(),
+        conditions: report.conditions.clone(),
         bgp_sessions: report.bgp_sessions.clone(),
         won_addresses: report.won_addresses.clone(),
     }

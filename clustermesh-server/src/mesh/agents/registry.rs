@@ -386,6 +386,7 @@ impl OpenSession {
             problems,
             bgp_sessions,
             mut won_addresses,
+            conditions,
         } = told;
         // An honest agent has no more to say; another one shall not fill this server's memory.
         let sources = sources.into_iter().take(MAX_PEERS + 1).collect();
@@ -395,6 +396,7 @@ impl OpenSession {
             .take(MAX_REASONS)
             .collect();
         let problems = Problem::bounded(&problems);
+        let conditions = conditions.map(clustermesh_conditions::list::accepted);
         // People read these names in a terminal.
         let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_graphic());
         lagging_features.retain(|name| name.len() <= MAX_REASON_BYTES && is_name(name));
@@ -443,6 +445,7 @@ impl OpenSession {
                 reported: Some(Instant::now()),
                 refused_records,
                 problems,
+                conditions,
                 encryption,
                 reachability,
                 sending,

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::manifest::{Capabilities, Capability};
 use clustermesh_api::v1::{
-    BgpSession, EncryptionReport, PolicyReport, Problem, ReachabilityReport, SendingReport,
-    SourceRevision,
+    BgpSession, Conditions, EncryptionReport, PolicyReport, Problem, ReachabilityReport,
+    SendingReport, SourceRevision,
 };
 
 /// Layout of the kernel maps since which agents ask each other whether they are there.
@@ -30,6 +30,8 @@ pub struct Report {
     pub refused_records: BTreeMap<String, u64>,
     /// The first of them by name.
     pub problems: Vec<Problem>,
+    /// `None`: an agent up to 0.2.0.
+    pub conditions: Option<Conditions>,
     /// How its packets to others travel; `None`: it does not encrypt.
     pub encryption: Option<EncryptionReport>,
     /// Other nodes that do not answer it; `None`: it knows of none.

@@ -196,6 +196,7 @@ fn node(shared: &Shared, recorded: RecordedNode) -> NodeStatus {
         policies: report.policies,
         lagging_features: report.lagging_features,
         problems: report.problems,
+        conditions: report.conditions,
         bgp_sessions: report.bgp_sessions,
         won_addresses: report.won_addresses,
         cloud_addresses: record

@@ -55,6 +55,7 @@ fn another_replica_knows_sessions_reports_and_ends() {
         lagging_features: vec!["lb".into(), "\x1b[2J".into()],
         bgp_sessions: Vec::new(),
         won_addresses: Vec::new(),
+        conditions: Some(vec![Default::default(); 1_000].into()),
     });
     let second = here.open("w2", "b", Report::default()).unwrap();
     let taken = pass(&here, &there, taken).unwrap();
@@ -62,6 +63,7 @@ fn another_replica_knows_sessions_reports_and_ends() {
     assert!(report.has_applied(&revision(5)) && report.age().is_some());
     assert_eq!(report.refused_records["too_long"], 2);
     assert_eq!(report.problems.len(), 32);
+    assert_eq!(report.conditions.unwrap().omitted, 936);
     assert_eq!(report.lagging_features, ["lb"]);
     assert_eq!(report.encryption, Some(encryption));
     let reachability = report.reachability.unwrap();

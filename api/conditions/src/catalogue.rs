@@ -1,0 +1,61 @@
+//! Every kind of condition. The alerts and the runbook are generated from it.
+
+use crate::{Condition, Kind};
+
+/// Declares kinds, and `ALL` of this file. The comment of each is its meaning in the runbook.
+macro_rules! kinds {
+    ($(
+        $(#[doc = $meaning:literal])+
+        $name:ident = $code:literal, $severity:ident, check $check:literal, $(grace $grace:literal,)? $(wait $wait:ident,)?
+        remedy $remedy:expr;
+    )*) => {
+        $(
+            $(#[doc = $meaning])+
+            pub const $name: $crate::Kind = $crate::Kind {
+                code: $code,
+                severity: $crate::Severity::$severity,
+                check: $check,
+                grace_seconds: kinds!(@or 0 $(, $grace)?),
+                wait: kinds!(@or $crate::Wait::No $(, $crate::Wait::$wait)?),
+                meaning: concat!($($meaning),+).trim_ascii(),
+                remedy: $remedy,
+            };
+        )*
+        pub(super) const ALL: &[$crate::Kind] = &[$($name),*];
+    };
+    (@or $default:expr) => { $default };
+    (@or $default:expr, $given:expr) => { $given };
+}
+
+pub mod agent;
+
+/// The catalogue's parts, with their headings in the runbook.
+pub const SECTIONS: &[(&str, &[Kind])] = &[("Nodes and VMs", agent::ALL)];
+
+/// Every kind.
+pub fn all() -> impl Iterator<Item = &'static Kind> {
+    SECTIONS.iter().flat_map(|(_, kinds)| *kinds)
+}
+
+/// The kind of `condition`. A later release may know more codes than this one.
+#[must_use]
+pub fn kind_of(condition: &Condition) -> &'static Kind {
+    let known = all().find(|kind| kind.matches(condition));
+    known.unwrap_or(&agent::OTHER)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn each_kind_has_a_code_of_its_own_and_a_remedy() {
+        let mut codes = BTreeSet::new();
+        for kind in super::all() {
+            let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+            assert!(kind.code.bytes().all(is_plain), "{}", kind.code);
+            assert!(codes.insert(kind.code), "{} exists twice", kind.code);
+            assert!(!kind.remedy.is_empty(), "{} has no remedy", kind.code);
+        }
+    }
+}

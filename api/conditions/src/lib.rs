@@ -1,0 +1,20 @@
+//! The one model of health. A *condition* is something that an operator should know: a fault, or the risk of one.
+//!
+//! ```text
+//! features ─▶ agent's Registry ─ session ─▶ server: merge, add the mesh's own ─▶ Registry ─▶ status, troubleshoot, UI
+//!                 │                                                                 │
+//!                 ▼ log, gauge, doctor                                              ▼ log, gauge, history
+//! ```
+//!
+//! The [`catalogue`] declares each [`Kind`]. Code that finds a fault calls [`Kind::raise`]. It always returns everything that holds
+//! now, so a condition clears when it is no longer returned, and nobody can forget to clear one.
+
+pub mod catalogue;
+mod kind;
+pub mod list;
+mod registry;
+
+pub use clustermesh_api::v1::condition::Severity;
+pub use clustermesh_api::v1::{Condition, Conditions};
+pub use kind::{Kind, Wait};
+pub use registry::{Gauges, Now, Registry};
