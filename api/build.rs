@@ -4,7 +4,7 @@
 use protox::prost::Message;
 use std::{env, error::Error, fs, path::PathBuf};
 
-const PROTOS: [&str; 16] = [
+const PROTOS: [&str; 17] = [
     "etcd/kv.proto",
     "etcd/rpc.proto",
     "etcd/authpb.proto",
@@ -21,6 +21,7 @@ const PROTOS: [&str; 16] = [
     "clustermesh/v1/local.proto",
     "clustermesh/v1/enrolment.proto",
     "clustermesh/v1/history.proto",
+    "clustermesh/v1/trust.proto",
 ];
 
 /// Hubble's API, as agents serve it. Servers do not, so their descriptors do not contain these files.

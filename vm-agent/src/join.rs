@@ -179,6 +179,7 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     let record = Membership {
         servers: member.servers.clone(),
         enrolment_url: member.url.clone(),
+        ..Membership::default()
     };
     servers::store_joined(&config, &record)
         .with_context(|| format!("cannot write to {}", config.state_dir.display()))?;

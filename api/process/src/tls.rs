@@ -1,6 +1,7 @@
 //! TLS material from PEM files, read again when the files change, without a restart.
 
 mod connection;
+mod lapsed;
 mod names;
 mod pair;
 mod read_ahead;
@@ -27,12 +28,13 @@ use tracing::{error, info, warn};
 use crate::LastFault;
 
 pub use connection::TlsConnection;
+pub use lapsed::LAPSED_ALPN;
 pub use names::public_name;
 pub use pair::{PairError, certified_key};
 use refusals::Refusals;
 use revoked::Revoked;
 use validity::Validity;
-pub use validity::{CertificateEnds, CertificateMetrics, check_valid_now};
+pub use validity::{CertificateEnds, CertificateMetrics, Expiry, check_valid_now};
 
 /// A new connection has the files as they were at most this long ago.
 pub const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -356,6 +358,14 @@ impl<T> Reloading<T> {
         }
         Ok((config, chain, Revoked::read(&self.paths.ca)?))
     }
+}
+
+/// Checks that a process could start with these files.
+///
+/// # Errors
+/// A file is missing or damaged, or certificate and key do not match.
+pub fn check_loadable(paths: &TlsPaths) -> Result<(), TlsError> {
+    server_config(paths).map(drop)
 }
 
 /// Whether a client that knows `roots` accepts `chain` from a server, names aside.

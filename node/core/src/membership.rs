@@ -159,6 +159,7 @@ mod tests {
         Membership {
             servers: urls(replicas),
             enrolment_url: "https://name:2381".to_owned(),
+            ..Membership::default()
         }
     }
 

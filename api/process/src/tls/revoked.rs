@@ -19,6 +19,9 @@ use super::{TlsError, file, pem};
 
 /// Most revoked certificates in one file.
 const REVOKED_MAX: usize = 100_000;
+/// No two CAs choose the same serial number of this length. A renewal keeps the number, also under the next CA, so its revocation
+/// counts for every issuer.
+const UNIQUE_SERIAL_BYTES: usize = 16;
 
 /// The lists of one file.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -76,7 +79,8 @@ impl Revoked {
                 (Some(of_list), Some(of_certificate)) => of_list == of_certificate,
                 _ => list.issuer == certificate.issuer().as_raw(),
             };
-            is_of_issuer && list.serials.contains(certificate.raw_serial())
+            let serial = certificate.raw_serial();
+            (is_of_issuer || serial.len() >= UNIQUE_SERIAL_BYTES) && list.serials.contains(serial)
         })
     }
 
@@ -89,7 +93,7 @@ impl Revoked {
 }
 
 /// The identifier of the issuer's key.
-fn key_id<'a>(extensions: &'a [X509Extension<'_>]) -> Option<&'a [u8]> {
+pub(super) fn key_id<'a>(extensions: &'a [X509Extension<'_>]) -> Option<&'a [u8]> {
     extensions
         .iter()
         .find_map(|extension| match extension.parsed_extension() {

@@ -300,3 +300,32 @@ fn the_end_of_a_certificate_is_known_before_it_comes() {
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
     assert_eq!(text.matches("} 1577836800").count(), 1, "{text}");
 }
+
+#[test]
+fn a_ca_that_expires_before_the_certificate_decides_the_expiry() {
+    let now = SystemTime::now();
+    let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
+    params.not_after = (now + Duration::from_hours(48)).into();
+    let ending = Authority {
+        pem: params.self_signed(&key).unwrap().pem(),
+        issuer: Issuer::new(params, key),
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let expiry = Expiry::of(&write(dir.path(), &ending), now).unwrap();
+    assert!(expiry.is_near && expiry.authority.is_some(), "{expiry:?}");
+    let expiry = Expiry::of(&write(dir.path(), &authority()), now).unwrap();
+    assert!(!expiry.is_near, "{expiry:?}");
+}
+
+#[tokio::test]
+async fn calling_a_certificate_lapsed_gains_nothing_where_certificates_count() {
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [server, mut client] = folders
+        .each_ref()
+        .map(|dir| write(dir.path(), &authority()));
+    client.ca.clone_from(&server.ca);
+    let client = ClientTls::load_lapsed(client).unwrap();
+    let lenient = ServerTls::load_for_lapsed(server.clone()).unwrap();
+    assert!(handshake(lenient.config(), client.config()).await);
+    assert!(!handshake(ServerTls::load(server).unwrap().config(), client.config()).await);
+}

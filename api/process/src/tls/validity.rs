@@ -1,15 +1,16 @@
 //! Warns before certificates end, early enough to issue new ones.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::{TlsError, TlsPaths, chain, file};
+use super::{TlsError, TlsPaths, certificates, chain, file, revoked};
 use crate::metrics;
 
 /// Warnings begin at most this long before a certificate ends.
@@ -29,12 +30,16 @@ impl Validity {
         let leaf = chain.first().map(AsRef::as_ref).unwrap_or_default();
         let (_, leaf) = X509Certificate::from_der(leaf)
             .map_err(|error| file("certificate file", path, error))?;
-        let validity = leaf.validity();
+        Ok(Self::of_certificate(&leaf))
+    }
+
+    fn of_certificate(certificate: &X509Certificate<'_>) -> Self {
+        let validity = certificate.validity();
         let both = |time: x509_parser::time::ASN1Time| (time.timestamp(), time.to_string());
-        Ok(Self {
+        Self {
             not_before: both(validity.not_before),
             not_after: both(validity.not_after),
-        })
+        }
     }
 
     /// Whether the certificate is valid at this time.
@@ -51,6 +56,65 @@ impl Validity {
             .contains(&seconds)
             .then_some(seconds / 86_400)
     }
+}
+
+/// The certificate that expires first between a party's own and its trusted CA, both included.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Expiry {
+    /// The subject, if it is a CA.
+    pub authority: Option<String>,
+    /// Seconds since 1970.
+    pub unix_seconds: i64,
+    /// The same for people.
+    pub date: String,
+    /// It has expired, or should have been renewed by now.
+    pub is_near: bool,
+}
+
+impl Expiry {
+    /// Reads the files.
+    ///
+    /// # Errors
+    /// A file cannot be read.
+    pub fn of(paths: &TlsPaths, now: SystemTime) -> Result<Self, TlsError> {
+        let files = [chain(&paths.cert)?, certificates("CA file", &paths.ca)?];
+        let [shown, trusted] = files.each_ref().map(|list| {
+            let parsed = list.iter().map(|der| X509Certificate::from_der(der));
+            Vec::from_iter(parsed.flatten().map(|(_, certificate)| certificate))
+        });
+        let mut path = Vec::new();
+        for certificate in &shown {
+            path.push(certificate);
+            let issuers = trusted.iter().filter(|ca| names_issuer(certificate, ca));
+            if let Some(issuer) = issuers.max_by_key(|ca| ca.validity().not_after) {
+                path.push(issuer);
+                break;
+            }
+        }
+        let expiries = path.iter().enumerate().map(|(depth, certificate)| {
+            let validity = Validity::of_certificate(certificate);
+            Self {
+                authority: (depth > 0).then(|| certificate.subject().to_string()),
+                is_near: validity.days_left(now).is_some()
+                    || validity.not_after.0 < unix_seconds(now),
+                unix_seconds: validity.not_after.0,
+                date: validity.not_after.1,
+            }
+        });
+        // A short-lived certificate that is renewed in time must not hide its CA's end.
+        let first = expiries.min_by_key(|expiry| (!expiry.is_near, expiry.unix_seconds));
+        first.ok_or_else(|| file("certificate file", &paths.cert, "it cannot be parsed"))
+    }
+}
+
+/// Compares names and key identifiers. This only selects a date, so it checks no signature.
+fn names_issuer(certificate: &X509Certificate<'_>, ca: &X509Certificate<'_>) -> bool {
+    let wanted = revoked::key_id(certificate.extensions());
+    let has_other_key = ca.extensions().iter().any(|extension| {
+        matches!((extension.parsed_extension(), wanted),
+            (ParsedExtension::SubjectKeyIdentifier(id), Some(wanted)) if id.0 != wanted)
+    });
+    certificate.issuer().as_raw() == ca.subject().as_raw() && !has_other_key
 }
 
 fn unix_seconds(time: SystemTime) -> i64 {
@@ -77,36 +141,35 @@ pub fn check_valid_now(paths: &TlsPaths) -> Result<(), TlsError> {
 metrics! {
     /// Metrics of the certificates that a process uses.
     pub struct CertificateMetrics in "clustermesh_certificate" {
-        /// When each certificate expires, in seconds since 1970, by `file`
+        /// When each certificate, or a CA above it, expires, in seconds since 1970, by `file`
         end_seconds: Family<Vec<(String, String)>, Gauge>,
     }
 }
 
 /// Metric with the end of each certificate file. The files are read at each request for metrics.
 #[derive(Debug)]
-pub struct CertificateEnds(Vec<PathBuf>);
+pub struct CertificateEnds(Vec<TlsPaths>);
 
 impl CertificateEnds {
     /// Covers the certificate files of `paths`.
     pub fn new(paths: impl IntoIterator<Item = TlsPaths>) -> Self {
-        let mut files: Vec<_> = paths.into_iter().map(|paths| paths.cert).collect();
-        files.sort_unstable();
-        files.dedup();
-        Self(files)
+        Self(paths.into_iter().collect())
     }
 }
 
 impl Collector for CertificateEnds {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let metrics = CertificateMetrics::default();
-        for path in &self.0 {
+        for paths in &self.0 {
             // An unreadable file is reported where it is used.
-            if let Ok(validity) = Validity::of(path) {
-                let label = vec![("file".to_owned(), path.display().to_string())];
+            if let Ok(validity) = Validity::of(&paths.cert) {
+                let chain = Expiry::of(paths, SystemTime::now());
+                let chain_end = chain.map_or(i64::MAX, |expiry| expiry.unix_seconds);
+                let label = vec![("file".to_owned(), paths.cert.display().to_string())];
                 metrics
                     .end_seconds
                     .get_or_create(&label)
-                    .set(validity.not_after.0);
+                    .set(validity.not_after.0.min(chain_end));
             }
         }
         metrics.encode(encoder)
