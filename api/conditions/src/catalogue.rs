@@ -28,9 +28,19 @@ macro_rules! kinds {
 }
 
 pub mod agent;
+pub mod doctor;
+pub mod features;
+pub mod in_force;
+pub mod wireguard;
 
 /// The catalogue's parts, with their headings in the runbook.
-pub const SECTIONS: &[(&str, &[Kind])] = &[("Nodes and VMs", agent::ALL)];
+pub const SECTIONS: &[(&str, &[Kind])] = &[
+    ("Nodes and VMs", agent::ALL),
+    ("Objects that are not in force", in_force::ALL),
+    ("Encryption and relays", wireguard::ALL),
+    ("Features of nodes", features::ALL),
+    ("Findings of `clustermesh-vm doctor`", doctor::ALL),
+];
 
 /// Every kind.
 pub fn all() -> impl Iterator<Item = &'static Kind> {

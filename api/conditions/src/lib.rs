@@ -12,7 +12,9 @@
 pub mod catalogue;
 mod kind;
 pub mod list;
+pub mod node_state;
 mod registry;
+pub mod released;
 
 pub use clustermesh_api::v1::condition::Severity;
 pub use clustermesh_api::v1::{Condition, Conditions};
