@@ -43,8 +43,12 @@ pub const NODE_MACHINE: u16 = 1 << 8;
 pub const NODE_TUNNEL_ADDRESS: u16 = 1 << 9;
 /// [`NodeValue::flags`]: the node's cluster has another id for itself. Its identities get [`NodeValue::cluster_id`] on arrival.
 pub const NODE_RENUMBERED: u16 = 1 << 10;
+/// [`NodeValue::flags`]: directly routed packets are accepted from the node, although packets to it take the tunnel.
+pub const NODE_DIRECT_ACCEPTED: u16 = 1 << 11;
 /// [`NodeValue::flags`], with [`crate::CONFIG_CHAINED`]: the first plugin's network carries packets between the node's pods and ours.
 pub const NODE_NATIVE: u16 = 1 << 12;
+/// [`NodeValue::flags`], beside [`NODE_CLEAR_REFUSED`]: the host's own packets are still accepted in clear.
+pub const NODE_HOST_CLEAR: u16 = 1 << 13;
 /// [`NodeValue::flags`]: SRv6 packets may come from the locator that [`NodeValue::srv6_node`] names.
 pub const NODE_LOCATOR: u16 = 1 << 14;
 /// [`NodeValue::flags`]: pods' packets go to the SIDs of that locator. Other packets take the tunnel.

@@ -7,8 +7,8 @@ use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
     CONFIG_BALANCE, CONFIG_CHAINED, CONFIG_DIRECT, CONFIG_POLICY, CONFIG_WORLD, DropReason,
     ENDPOINT_HOST, IDENTITY_HEALTH, IDENTITY_REMOTE_NODE, IDENTITY_WORLD, NODE_CLEAR_REFUSED,
-    NODE_DIRECT, NODE_INDEX_LOCAL, NodeConfig, NodeValue, TRANSLATED_MARK_BIT, TrafficPath,
-    WireTraffic,
+    NODE_DIRECT, NODE_DIRECT_ACCEPTED, NODE_INDEX_LOCAL, NodeConfig, NodeValue,
+    TRANSLATED_MARK_BIT, TrafficPath, WireTraffic,
 };
 
 use self::tunnel::{ingress_tunnel, ingress_unpack};
@@ -192,14 +192,13 @@ extern "C" fn ingress_opened(skb: *mut __sk_buff) -> u32 {
     })
 }
 
-/// With direct routing, pods reach a machine's underlay address outside the tunnel. Its policies apply there, too.
+/// Pods of a node with direct routing reach a machine's underlay address outside the tunnel. Its policies apply there, too.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn ingress_machine(skb: *mut __sk_buff) -> u32 {
-    const BOTH: u32 = CONFIG_DIRECT | CONFIG_POLICY;
     stage(|config, seen| {
         let frame = Frame { skb };
-        if config.flags & BOTH != BOTH || INTERFACES.get_ptr(config.host_ifindex).is_none() {
+        if !is_policed_machine(config) {
             return Ok(Action::PASS);
         }
         // The machine's nftables table evaluates what other hosts send from their own addresses.
@@ -227,10 +226,19 @@ const fn routed_identity(of_source: u32) -> u32 {
     }
 }
 
-/// Whether [`to_stack_in_clear`] has anything to do. The sender matters only where something is encrypted, or pods are routed.
+/// Whether [`to_stack`] has anything to do. The sender matters only where something is encrypted, routed or policed.
 #[inline(always)]
 pub fn examines_host_traffic(frame: Frame, config: &NodeConfig) -> bool {
-    is_guarded(config) || is_translated(frame) || config.flags & CONFIG_DIRECT != 0
+    is_guarded(config)
+        || is_translated(frame)
+        || config.flags & CONFIG_DIRECT != 0
+        || is_policed_machine(config)
+}
+
+/// Whether the host is itself a workload, and policies select it.
+#[inline(always)]
+fn is_policed_machine(config: &NodeConfig) -> bool {
+    config.flags & CONFIG_POLICY != 0 && INTERFACES.get_ptr(config.host_ifindex).is_some()
 }
 
 #[inline(always)]
@@ -303,7 +311,7 @@ fn direct(
         .get(source.node_index)
         .ok_or(DropReason::DirectForgedSource)?;
     wire.check(node)?;
-    if features::srv6() || node.flags & NODE_DIRECT == 0 {
+    if features::srv6() || node.flags & (NODE_DIRECT | NODE_DIRECT_ACCEPTED) == 0 {
         return Err(DropReason::DirectForgedSource);
     }
     wire.count(packet.length_bytes);

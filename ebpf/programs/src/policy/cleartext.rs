@@ -16,8 +16,8 @@
 
 use clustermesh_ebpf_abi::{
     CONFIG_ENCRYPT_NODES, CONFIG_STRICT, DropReason, ENDPOINT_HOST, MESH_LISTED,
-    NODE_CLEAR_REFUSED, NODE_ENCRYPTED, NODE_INDEX_LOCAL, NODE_PRESENT, NODE_WITHHELD, NodeConfig,
-    NodeValue, TrafficPath, WireTraffic,
+    NODE_CLEAR_REFUSED, NODE_ENCRYPTED, NODE_HOST_CLEAR, NODE_INDEX_LOCAL, NODE_PRESENT,
+    NODE_WITHHELD, NodeConfig, NodeValue, TrafficPath, WireTraffic,
 };
 
 use crate::forward::deliver::{check_key, into_wireguard};
@@ -99,7 +99,9 @@ pub fn received(
     if config.flags & CONFIG_ENCRYPT_NODES == 0 || carried == Carried::LaterDatagram {
         return Ok(());
     }
-    if node.flags & NODE_CLEAR_REFUSED != 0 && carried != Carried::Control {
+    if node.flags & (NODE_CLEAR_REFUSED | NODE_HOST_CLEAR) == NODE_CLEAR_REFUSED
+        && carried != Carried::Control
+    {
         return Err(DropReason::ClearReceived);
     }
     count_wire(WireTraffic::ClearIn, payload_bytes(frame));
@@ -134,7 +136,9 @@ pub fn routed_to_pod(config: &NodeConfig, packet: &Packet) -> Result<(), DropRea
     match place_of(source) {
         Place::Here => Ok(()),
         Place::Node(node, _) => {
-            let is_enforced = config.flags & CONFIG_ENCRYPT_NODES != 0 || !is_node(source);
+            let covers_host =
+                config.flags & CONFIG_ENCRYPT_NODES != 0 && node.flags & NODE_HOST_CLEAR == 0;
+            let is_enforced = covers_host || !is_node(source);
             if is_enforced && node.flags & NODE_CLEAR_REFUSED != 0 {
                 return Err(DropReason::ClearReceived);
             }
