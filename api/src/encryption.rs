@@ -2,8 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
+use crate::records::json::is_default;
+
 /// The traffic to other nodes that is encrypted.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", from = "String")]
 pub enum EncryptionMode {
     /// None.
     #[default]
@@ -14,14 +19,28 @@ pub enum EncryptionMode {
     All,
 }
 
+/// The mode of a later release promises nothing here.
+impl From<String> for EncryptionMode {
+    fn from(name: String) -> Self {
+        match name.as_str() {
+            "inter-cluster" => Self::InterCluster,
+            "all" => Self::All,
+            _ => Self::Off,
+        }
+    }
+}
+
 /// Settings for encryption.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct EncryptionSettings {
     /// In general.
     pub mode: EncryptionMode,
     /// For single clusters, whatever the mode says.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub clusters: BTreeMap<Box<str>, bool>,
     /// Packets that cannot be encrypted are dropped.
+    #[serde(skip_serializing_if = "is_default")]
     pub strict: bool,
 }
 

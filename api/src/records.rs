@@ -16,7 +16,7 @@ mod timestamp;
 
 pub use cluster_config::{
     Addressing, ClusterConfig, ClusterConfigCapabilities, ClusterConfigExtension,
-    EndpointSlicesExportMode, Rewriting,
+    EndpointSlicesExportMode, Relayed, Rewriting,
 };
 pub use endpoint_slice::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForZone,
@@ -30,8 +30,8 @@ pub use identity::{
 pub use ip::{IpExtension, IpIdentityPair, NamedPort};
 pub use node::{
     AddressType, HOST_NAME_LABEL, NextWireguardKey, Node, NodeAddress, NodeEgress, NodeExtension,
-    NodeL2Gaps, NodeMachine, NodeWireguard, WIREGUARD_ENCRYPTION_KEY, WIREGUARD_PORT_DEFAULT,
-    ZONE_LABEL,
+    NodeL2Gaps, NodeMachine, NodeSending, NodeWireguard, WIREGUARD_ENCRYPTION_KEY,
+    WIREGUARD_PORT_DEFAULT, ZONE_LABEL,
 };
 pub use own::{PortReadiness, Readiness, Session, SessionState};
 pub use service::{BackendZone, ClusterService, PortMap, ServicePortNumber, ZoneName};

@@ -59,6 +59,7 @@ fn any_node() -> impl Strategy<Value = Node> {
         agent_version,
         unknown: serde_json::Map::new(),
         tunnel_port: 8_472,
+        sending: Some(crate::records::NodeSending::default()),
         srv6_block: "5f00::/48".to_owned(),
         behind_nat: true,
         reduced: true,

@@ -44,7 +44,7 @@ pub struct ClusterConfigExtension {
     /// Other clusters whose pods may have the addresses of this cluster's.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub overlaps: BTreeSet<String>,
-    /// Present if the cluster has peers with `allow_overlap` or `relay`. Earlier releases publish none.
+    /// Present if the cluster has peers; in 0.2.0 only with `allow_overlap` or `relay`. Earlier releases publish none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub addressing: Option<Box<Addressing>>,
     /// In a copy: how its records were rewritten.
@@ -77,6 +77,22 @@ pub struct Addressing {
     pub pod_networks: Vec<IpNetwork>,
     /// Its choices for its peers with `allow_overlap`.
     pub aliases: BTreeMap<String, Aliases>,
+    /// Its peers with `relay`. Release 0.2.0 does not say.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub relays: Option<BTreeMap<String, Relayed>>,
+}
+
+/// How a cluster knew a peer's nodes when it got `relay` for that peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Relayed {
+    /// By their real addresses, which they keep.
+    Routed,
+    /// By addresses of its own nodes' networks. They get tunnel addresses once both clusters have `relay`.
+    Overlapping,
+    /// Not at all, or by tunnel addresses. The peer counts as another network.
+    #[serde(other)]
+    Separate,
 }
 
 /// The differences between a peer's records and their copies.

@@ -13,6 +13,7 @@ use super::{
     json::{self, empty_is_null, is_default, null_is_default},
 };
 use crate::address::{self, Cidr};
+use crate::encryption::EncryptionSettings;
 
 /// Kubernetes' label with the name of a node. Selectors imply it for nodes, but not for machines, which choose their own names.
 pub const HOST_NAME_LABEL: &str = "kubernetes.io/hostname";
@@ -127,6 +128,9 @@ pub struct NodeExtension {
     /// UDP port on which the node takes tunnel packets; 0 = the same as the sender's.
     #[serde(skip_serializing_if = "is_default")]
     pub tunnel_port: u16,
+    /// How it sends to other nodes; `None` = unknown, as with Cilium and servers up to 0.2.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sending: Option<NodeSending>,
     /// Other networks cannot reach its addresses, so it opens the connections itself.
     #[serde(skip_serializing_if = "is_default")]
     pub behind_nat: bool,
@@ -184,6 +188,18 @@ pub struct NodeExtension {
     /// Fields of newer writers, passed through.
     #[serde(flatten)]
     pub unknown: Map<String, Value>,
+}
+
+/// The settings in force on a node. From those of both ends, each pair of nodes derives how it talks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NodeSending {
+    /// It has `routing = "direct"`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub direct_routing: bool,
+    /// The traffic that it encrypts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub encryption: EncryptionSettings,
 }
 
 /// The part of a node record that only machines have.

@@ -40,6 +40,7 @@ pub fn published(reader: &dyn Reader, settings: &ClusterSettings) -> Option<Addr
         pod_cidrs: settings.pod_cidrs.clone(),
         pod_networks: settings.pod_networks.clone(),
         aliases,
+        relays: None,
     })
 }
 

@@ -22,6 +22,7 @@ pub fn publish(
     let url = enrolment.and_then(|(section, listen)| section.own_url(listen));
     let (store, client_port) = (store.clone(), config.listen_client.port());
     let read = move || Membership {
+        agent_settings: None,
         trust_version: String::new(),
         servers: server_urls(&store, url.as_deref(), client_port),
         enrolment_url: url.clone().unwrap_or_default(),
