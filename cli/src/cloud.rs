@@ -6,6 +6,8 @@ use anyhow::{Context as _, Result};
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::Client;
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::commands::CLOUD_CIDR_INCOMPLETE;
 use clustermesh_kubernetes_admin::access::{Installation, wait_until_ready};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -15,8 +17,6 @@ use crate::get::{self, GetKind};
 use crate::global::GlobalArgs;
 use crate::output;
 
-/// Nodes that the text names.
-const SHOWN_MAX: usize = 10;
 /// `status` must also answer while the store is in trouble.
 const READ_WITHIN: Duration = Duration::from_secs(3);
 
@@ -64,23 +64,19 @@ fn describe(node: &Value) -> String {
     output::printable(line.trim_end())
 }
 
+fn is_whole(node: &Value) -> bool {
+    node["phase"] == "Ready" && node["delivered"] == node["addresses"]
+}
+
+pub fn condition(node: &Value) -> Option<Condition> {
+    let is_faulty = !is_whole(node) || node["problem"] != "";
+    is_faulty.then(|| CLOUD_CIDR_INCOMPLETE.raise("cloud", describe(node)))
+}
+
 pub fn to_text(nodes: &[Value]) -> String {
-    if nodes.is_empty() {
-        return String::new();
-    }
-    let is_whole =
-        |node: &&Value| node["phase"] == "Ready" && node["delivered"] == node["addresses"];
-    let (whole, all) = (nodes.iter().filter(is_whole).count(), nodes.len());
-    let mut text =
-        format!("\nCloud addresses: the whole pod CIDR reaches {whole} of {all} nodes\n");
-    let mut faulty = nodes
-        .iter()
-        .filter(|node| !is_whole(node) || node["problem"] != "");
-    for node in faulty.by_ref().take(SHOWN_MAX) {
-        text += &format!("  {}\n", describe(node));
-    }
-    match faulty.count() {
-        0 => text,
-        more => text + &format!("  {more} more nodes: see `clustermesh get cloudnodes`\n"),
+    let whole = nodes.iter().filter(|node| is_whole(node)).count();
+    match nodes.len() {
+        0 => String::new(),
+        all => format!("\nCloud addresses: the whole pod CIDR reaches {whole} of {all} nodes\n"),
     }
 }

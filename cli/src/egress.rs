@@ -12,13 +12,13 @@ use clustermesh_api::{
     v1::MeshStatusResponse,
 };
 use clustermesh_client::Client;
+use clustermesh_conditions::mesh::Silence;
 use serde::Serialize;
 
 use crate::{
     connect::connect,
     global::{GlobalArgs, Output},
     output::{self, Table},
-    silence::Silence,
 };
 
 /// Most policies that are read.
@@ -333,7 +333,7 @@ mod tests {
     use clustermesh_api::records::NodeExtension;
 
     use super::*;
-    use crate::silence::tests::{observer, status};
+    use crate::fixtures::{observer, status};
 
     fn stored() -> StoredEgressGatewayPolicy {
         let spec = r#"{"podSelector":{"matchLabels":{"app":"billing"}},"destinationCIDRs":["203.0.113.0/24"],

@@ -20,15 +20,23 @@ use crate::global::{GlobalArgs, Output, parse_life};
 use crate::output::{self, Table, printable};
 
 /// Kinds of the history that are no manifests.
-const OTHER_KINDS: [&str; 8] = [
-    "Node", "Peer", "VM", "Token", "Store", "Alarm", "User", "Role",
+const OTHER_KINDS: [&str; 9] = [
+    "Condition",
+    "Node",
+    "Peer",
+    "VM",
+    "Token",
+    "Store",
+    "Alarm",
+    "User",
+    "Role",
 ];
 /// Lines of an entry's diff in a list of many objects.
 const SHORT_DIFF_LINES: usize = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq, Args)]
 pub struct HistoryArgs {
-    /// A kind of manifest, or ingress, gateway, httproute, pod, node, peer, vm, token, store, alarm, user or role; with a name, one object [default: all]
+    /// A kind of manifest, or ingress, gateway, httproute, pod, condition, node, peer, vm, token, store, alarm, user or role; with a name, one object [default: all]
     #[arg(value_name = "KIND[/[NAMESPACE/]NAME]", value_parser = parse_object)]
     pub object: Option<Object>,
     /// Namespace of the named object [default: default]
@@ -174,7 +182,7 @@ pub async fn fetch(client: &Client, args: &HistoryArgs) -> Result<HistoryRespons
         ..HistoryRequest::default()
     };
     // Other kinds have no entries there, so those gaps do not concern them.
-    if ["", "Node", "Service", "Workload"].contains(&kind) {
+    if ["", "Condition", "Node", "Service", "Workload"].contains(&kind) {
         request.push_categories(Category::Workloads);
     }
     if args.pods || kind == "Workload" {

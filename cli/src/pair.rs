@@ -19,7 +19,7 @@ use clustermesh_kubernetes_admin::connect::{
     Connected, Declaration, Options, check_not_in_values, check_started, connect, declare, forget,
     restart_if_earlier,
 };
-use clustermesh_kubernetes_admin::install::{check_rollout, unread_warning};
+use clustermesh_kubernetes_admin::install::check_rollout;
 use ipnetwork::IpNetwork;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
@@ -280,11 +280,11 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
         );
     }
     for cluster in [&one, &other] {
-        let unread = crate::unenforced::of_first_plugin(Some(cluster)).await;
-        if let Some(warning) = unread_warning(&unread.unwrap_or_default()) {
+        let unread = crate::unenforced::of_first_plugin(cluster).await;
+        if let Some(warning) = unread.as_ref().and_then(crate::unenforced::bypassed) {
             output::note(&format!(
                 "warning: in {cluster}, {}",
-                output::printable(&warning)
+                output::printable(&warning.cause)
             ));
         }
     }

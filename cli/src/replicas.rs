@@ -5,6 +5,10 @@ use std::time::Duration;
 use anyhow::Result;
 use clustermesh_api::etcd::rpc::{AlarmMember, Member, StatusResponse};
 use clustermesh_client::{Client, ClientError};
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::commands::{
+    HISTORY_FAILING, REPLICA_UNREACHABLE, STORE_ALARM,
+};
 use serde_json::{Value, json};
 use tokio::{task::JoinSet, time::timeout};
 
@@ -131,6 +135,26 @@ pub async fn versions(way: &Way, replicas: &[Replica], answered: &str) -> Vec<(S
 }
 
 impl Replica {
+    pub fn conditions(&self) -> Vec<Condition> {
+        let object = format!("replica {}", self.member.name);
+        let alarms = self
+            .alarms
+            .iter()
+            .map(|alarm| format!("it has raised the alarm {alarm}"));
+        let mut found = Vec::from_iter(alarms.map(|cause| STORE_ALARM.raise(&object, cause)));
+        match &self.answer {
+            Ok(status) => {
+                let failing = status
+                    .errors
+                    .iter()
+                    .find(|error| *error == clustermesh_history::FAILING);
+                found.extend(failing.map(|cause| HISTORY_FAILING.raise(object, cause)));
+            }
+            Err(reason) => found.push(REPLICA_UNREACHABLE.raise(object, reason)),
+        }
+        found
+    }
+
     fn leads(&self) -> bool {
         self.answer
             .as_ref()

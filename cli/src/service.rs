@@ -13,15 +13,18 @@ use clustermesh_api::{
     records::{ClusterService, EndpointSlice, Readiness},
 };
 use clustermesh_client::Client;
+use clustermesh_conditions::catalogue::mesh::ALLOCATED_TWICE;
+use clustermesh_conditions::mesh::Silence;
+use clustermesh_conditions::{Conditions, list, released};
 use serde_json::Value;
 
 use crate::{
+    conditions,
     connect::connect,
     drill_notice,
     global::{GlobalArgs, Output},
-    output, problems,
+    output,
     selector::Selected,
-    silence::Silence,
 };
 use backends::{Backend, Facts, Row};
 
@@ -64,8 +67,11 @@ pub async fn status(global: &GlobalArgs, args: &ServiceStatusArgs) -> Result<()>
                 .hint()
                 .map_or_else(String::new, |hint| format!("\n{hint}\n"));
             let table = backends::to_text(&found.own, &found.service, &found.rows);
-            let warnings = problems::section("Warnings", &found.warnings);
-            output::print(&(table + &hint + &problems::to_text(&found.problems) + &warnings))
+            let conditions = match conditions::to_text(&found.conditions) {
+                text if text.is_empty() => text,
+                text => format!("\nConditions\n{text}"),
+            };
+            output::print(&(table + &hint + &conditions))
         }
     }
 }
@@ -87,11 +93,9 @@ pub struct Found {
     own: String,
     service: StoredService,
     rows: Vec<Row>,
-    /// Only where this cluster has no backend.
+    /// Only where this cluster has no backend, and something is amiss.
     selected: Option<Selected>,
-    /// The nodes that refuse it, with their reasons.
-    problems: Vec<String>,
-    warnings: Vec<String>,
+    conditions: Conditions,
 }
 
 impl Found {
@@ -150,13 +154,19 @@ impl Found {
             }
         }
         let rows = backends::judge(&service, backends, &facts);
-        let selected = match import.is_some() || rows.iter().any(|row| row.cluster == own) {
+        let mut entries = conditions::of_server(&mesh).entries;
+        entries.retain(|entry| entry.object == object);
+        // A cluster may only call the Service.
+        let is_served = entries.is_empty() && rows.iter().any(|row| row.gets_connections);
+        let selected = match is_served
+            || import.is_some()
+            || rows.iter().any(|row| row.cluster == own)
+        {
             true => None,
             false => Some(Selected::count(client, namespace, &service.object.spec.selector).await?),
         };
         Ok(Self {
-            problems: problems::of_nodes(&mesh.nodes, |of| of.object == object),
-            warnings: problems::displaced(&mesh.nodes, Some(&format!("{namespace}/{name}"))),
+            conditions: entries.into(),
             own: own.to_owned(),
             service,
             rows,
@@ -167,8 +177,15 @@ impl Found {
     pub fn to_json(&self) -> Value {
         let mut value = backends::to_json(&self.service, &self.rows);
         if let Some(value) = value.as_object_mut() {
-            value.insert("problems".to_owned(), self.problems.clone().into());
-            value.insert("warnings".to_owned(), self.warnings.clone().into());
+            let entries = &self.conditions.entries;
+            let refusals = entries
+                .iter()
+                .filter(|entry| released::is_problem(entry) || ALLOCATED_TWICE.matches(entry));
+            value.insert(
+                "problems".to_owned(),
+                refusals.map(conditions::line).collect(),
+            );
+            value.insert("conditions".to_owned(), list::to_json(entries));
         }
         value
     }

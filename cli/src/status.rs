@@ -1,5 +1,7 @@
 //! `status`: the cluster, its peers and nodes, and what every node's kernel holds; and waiting for it.
 
+mod in_force;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, Result, bail};
@@ -8,7 +10,9 @@ use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::v1::{
     MeshStatusResponse, NodeStatus, PeerStatus, WaitProgress, node_status, peer_status,
 };
-use clustermesh_client::{Client, ClientError, Messages};
+use clustermesh_client::{Client, Messages};
+use clustermesh_conditions::mesh::{Silence, applied, targets};
+use clustermesh_conditions::{Verdict, list};
 use clustermesh_kubernetes_admin::access::{Installation, wait_until_ready};
 use clustermesh_kubernetes_admin::install::agents_wanted;
 use clustermesh_process::release;
@@ -16,25 +20,20 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    bgp, cloud,
+    bgp, cloud, conditions,
     connect::{Way, connect},
     drill_notice, evacuate,
     global::{GlobalArgs, Output, parse_duration},
     old_defaults,
     output::{self, NONE, Table},
-    problems,
-    replicas::{self, Replica},
-    silence::Silence,
-    skew, unenforced,
+    overview::Overview,
+    replicas, skew, unenforced,
 };
 
 /// The server ends the wait itself. This long after the limit, the command no longer waits for that.
 const WAIT_GRACE: Duration = Duration::from_secs(5);
 /// The time that agents get to report if they have connected only at the limit.
 const WAIT_MIN: Duration = Duration::from_secs(1);
-/// Printed above a replica's answers if there is no quorum.
-const NO_QUORUM: &str =
-    "NO QUORUM: nothing can be changed, and this is what the replica that answered knew last.\n\n";
 /// Laggards that are named one by one.
 const MAX_LAGGARDS_SHOWN: usize = 10;
 
@@ -66,14 +65,6 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
         }
     }
     let seen = Overview::ask(global, &client).await?;
-    let unenforced = match &seen.status {
-        Some(status) if seen.quorum => unenforced::ask(&client, &status.cluster).await,
-        _ => None,
-    };
-    let cloud = match &seen.status {
-        Some(status) if seen.quorum => cloud::ask(&client, status).await,
-        _ => None,
-    };
     let old_defaults = match &seen.status {
         Some(status) if seen.quorum => old_defaults::ask(&client, status).await,
         _ => None,
@@ -86,23 +77,9 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
     };
     let status = seen.status.as_ref();
     let skew = status.and_then(|status| skew::find(release::VERSION, &servers, status));
-    let unread = unenforced::of_first_plugin(way.access.as_ref().map(|of| of.installation())).await;
-    let unready = unready_servers(&way).await;
     match global.output {
         Output::Json => {
-            let mut value = seen.to_json();
-            if let (Some(value), Some(pods)) = (value.as_object_mut(), unready) {
-                value.insert("unreadyServerPods".to_owned(), pods.into());
-            }
-            if let (Some(value), Some(policies)) = (value.as_object_mut(), unread) {
-                value.insert("unreadPolicies".to_owned(), policies.into());
-            }
-            if let (Some(value), Some(policies)) = (value.as_object_mut(), unenforced) {
-                value.insert("partlyEnforcedPolicies".to_owned(), json!(policies));
-            }
-            if let (Some(value), Some(nodes)) = (value.as_object_mut(), cloud) {
-                value.insert("cloudNodes".to_owned(), nodes.into());
-            }
+            let mut value = overview_json(&seen);
             if let (Some(value), Some(defaults)) = (value.as_object_mut(), old_defaults) {
                 value.insert("oldDefaults".to_owned(), json!(defaults));
             }
@@ -113,16 +90,14 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
         }
         Output::Table => {
             let mut cluster = seen.status.as_ref().map_or_else(String::new, to_text);
-            cluster += &unenforced::to_text(&unenforced.unwrap_or_default());
-            cluster += &unenforced::first_plugin_text(&unread.unwrap_or_default());
-            cluster += &cloud::to_text(&cloud.unwrap_or_default());
+            cluster += &cloud::to_text(seen.cloud_nodes.as_deref().unwrap_or_default());
             cluster += &old_defaults::to_text(&old_defaults.unwrap_or_default());
             cluster += &skew.as_ref().map_or_else(String::new, skew::to_text);
-            cluster += &unready_text(&unready.unwrap_or_default());
             let replicas = indent(&replicas::table(&seen.replicas).render());
             let gap = if cluster.is_empty() { "" } else { "\n" };
-            let remark = if seen.quorum { "" } else { NO_QUORUM };
-            output::print(&format!("{remark}{cluster}{gap}Replicas\n{replicas}"))?;
+            let list = seen.conditions();
+            let verdict = conditions::verdict_line(&list.entries) + &conditions::to_text(&list);
+            output::print(&format!("{verdict}\n{cluster}{gap}Replicas\n{replicas}"))?;
         }
     }
     if let Some(error) = seen.failed {
@@ -137,27 +112,6 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
         bail!(failure);
     }
     Ok(())
-}
-
-/// `None` without a kubeconfig, or if the API server does not answer.
-async fn unready_servers(way: &Way) -> Option<Vec<String>> {
-    way.access
-        .as_ref()?
-        .installation()
-        .unready_servers()
-        .await
-        .ok()
-}
-
-fn unready_text(reasons: &[String]) -> String {
-    if reasons.is_empty() {
-        return String::new();
-    }
-    let lines = Vec::from_iter(reasons.iter().map(|reason| output::printable(reason)));
-    format!(
-        "\nServer pods that are not ready; a drain of another server's node waits for them\n  {}\n",
-        lines.join("\n  ")
-    )
 }
 
 /// Just after an installation, the server gives certificates before it serves, and it knows no node to wait for.
@@ -192,62 +146,41 @@ async fn wait_until_started(
 
 /// Returns why the command must fail after it has printed the status.
 async fn wait_in_force(client: &Client, deadline: Instant) -> Result<Option<String>> {
-    let found = problems::wait(client, Instant::now()).await?;
+    let found = in_force::wait(client, Instant::now()).await?;
     if found.is_empty() {
         return Ok(None);
     }
     let own = client.mesh_status().await?.cluster;
     if old_defaults::keeps(client, &own, ChangedDefault::StrictWait).await {
-        output::note(&format!("warning: {}", problems::summary(&found)));
+        output::note(&format!("warning: {}", in_force::summary(&found)));
         return Ok(None);
     }
     output::note("waiting for objects that are not in force");
-    let left = problems::wait(client, deadline).await?;
-    Ok((!left.is_empty()).then(|| problems::summary(&left)))
+    let left = in_force::wait(client, deadline).await?;
+    Ok((!left.is_empty()).then(|| in_force::summary(&left)))
 }
 
-/// The server's status of the cluster, and each replica's status of itself.
-#[derive(Debug)]
-pub struct Overview {
-    /// `None` for a plain store, which is no cluster of a mesh, and after an error, which is then in `failed`.
-    pub status: Option<MeshStatusResponse>,
-    pub failed: Option<ClientError>,
-    pub replicas: Vec<Replica>,
-    /// False: nothing can be changed, and this is what one replica knew last.
-    pub quorum: bool,
-}
-
-impl Overview {
-    pub async fn ask(global: &GlobalArgs, client: &Client) -> Result<Self> {
-        let (replicas, status) =
-            tokio::join!(replicas::ask(global, client), client.known_mesh_status());
-        let (replicas, quorum) = replicas?;
-        let (status, failed) = match status {
-            Ok(status) => (Some(status), None),
-            // A plain store is no cluster of a mesh.
-            Err(error) if error.is_unimplemented() => (None, None),
-            // A server of an older release knows nothing of the cluster without a quorum.
-            Err(error) if error.is_transient() => (None, Some(error)),
-            Err(error) => return Err(error.into()),
-        };
-        let is_stale = status.as_ref().is_some_and(|status| status.stale);
-        Ok(Self {
-            status,
-            failed,
-            replicas,
-            quorum: quorum && !is_stale,
-        })
-    }
-
-    pub fn to_json(&self) -> Value {
-        let mut value = self.status.as_ref().map_or_else(|| json!({}), to_json);
-        if let Some(value) = value.as_object_mut() {
-            let replicas = replicas::to_json(&self.replicas);
-            value.insert("quorum".to_owned(), self.quorum.into());
-            value.insert("replicas".to_owned(), replicas.into());
+/// The JSON of `status`, which the UI gets too.
+pub fn overview_json(seen: &Overview) -> Value {
+    let mut value = seen.status.as_ref().map_or_else(|| json!({}), to_json);
+    let conditions = seen.conditions();
+    let unread = seen.unread_policies.clone().and_then(Result::ok);
+    for (name, field) in [
+        ("verdict", json!(Verdict::of(&conditions.entries).name())),
+        ("conditions", list::to_json(&conditions.entries)),
+        ("omittedConditions", json!(conditions.omitted)),
+        ("quorum", json!(seen.quorum)),
+        ("replicas", json!(replicas::to_json(&seen.replicas))),
+        ("unreadyServerPods", json!(seen.unready_servers)),
+        ("unreadPolicies", json!(unread)),
+        ("partlyEnforcedPolicies", json!(seen.unenforced)),
+        ("cloudNodes", json!(seen.cloud_nodes)),
+    ] {
+        if !field.is_null() {
+            value[name] = field;
         }
-        value
     }
+    value
 }
 
 /// `limit` is the whole wait, which ends at `deadline`.
@@ -354,38 +287,9 @@ fn node_state(node: &NodeStatus) -> &'static str {
     }
 }
 
-/// The state that every node should have applied: for each source cluster, this server's store id and revision.
-pub fn targets(status: &MeshStatusResponse) -> BTreeMap<&str, (u64, i64)> {
-    let own = (status.cluster.as_str(), (status.store_id, status.revision));
-    let peers = status
-        .peers
-        .iter()
-        .map(|peer| (peer.cluster.as_str(), (peer.store_id, peer.revision)));
-    std::iter::once(own).chain(peers).collect()
-}
-
-/// Per source cluster: the applied revision, and how far it is behind.
-pub fn applied(
-    node: &NodeStatus,
-    targets: &BTreeMap<&str, (u64, i64)>,
-) -> Vec<(String, Option<i64>, Option<i64>)> {
-    let row = |(cluster, (store_id, revision)): (&&str, &(u64, i64))| {
-        // Revisions of different stores cannot be compared.
-        let found = node
-            .applied
-            .iter()
-            .find(|source| source.cluster == **cluster && source.store_id == *store_id);
-        let applied = found.map(|source| source.revision);
-        let behind = applied.map(|applied| revision.saturating_sub(applied).max(0));
-        ((**cluster).to_owned(), applied, behind)
-    };
-    targets.iter().map(row).collect()
-}
-
 fn to_text(status: &MeshStatusResponse) -> String {
     let targets = targets(status);
-    let mut text = Silence::of(status).text();
-    text += &format!(
+    let mut text = format!(
         "Cluster {} (id {}), store {:x}, revision {}, server {}\n",
         output::printable(&status.cluster),
         status.cluster_id,
@@ -417,36 +321,7 @@ fn to_text(status: &MeshStatusResponse) -> String {
     if let Some((heading, table)) = bgp::summary(&status.nodes) {
         text += &format!("\n{heading}\n{}", indent(&table));
     }
-    text += &problems::to_text(&problems::of_nodes(&status.nodes, |_| true));
-    text += &problems::exclusions(&status.nodes);
-    text += &problems::section("Warnings", &problems::displaced(&status.nodes, None));
-    text.push_str(&old_agents(&status.nodes));
-    text.push_str(&unenforced::node_faults(&status.nodes));
-    text
-}
-
-/// Names the nodes whose agents ignore parts of network policies.
-fn old_agents(nodes: &[NodeStatus]) -> String {
-    let mut ignoring: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for node in nodes {
-        let parts = node.ignored_policy_parts.join(", ");
-        ignoring.entry(parts).or_default().push(&node.node);
-    }
-    ignoring.remove("");
-    let mut text = String::new();
-    for (parts, names) in ignoring {
-        let shown = names.iter().take(MAX_LAGGARDS_SHOWN).copied();
-        let mut shown = shown.collect::<Vec<_>>().join(", ");
-        if names.len() > MAX_LAGGARDS_SHOWN {
-            shown.push_str(&format!(" and {} more", names.len() - MAX_LAGGARDS_SHOWN));
-        }
-        let line = format!(
-            "Agents of an earlier release ignore {parts}: upgrade those of {shown}. Until then the server takes no new policy \
-             with these."
-        );
-        text.push_str(&format!("\n{}\n", output::printable(&line)));
-    }
-    text
+    text + &unenforced::tracing_policies(&status.nodes)
 }
 
 fn peer_table(peers: &[PeerStatus]) -> Table {
@@ -620,10 +495,6 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
             "podCIDRs": node.pod_cidrs,
             "underlayAddresses": node.underlay_addresses,
             "refusedRecords": node.refused_records,
-            "displacedConnections": Vec::from_iter(node.reachability.iter().flat_map(|report| &report.displaced).map(|found| json!({
-                "service": found.service,
-                "cluster": found.cluster,
-            }))),
             "problems": Vec::from_iter(node.problems.iter().map(|problem| json!({
                 "reason": problem.reason,
                 "object": problem.object,

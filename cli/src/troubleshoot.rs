@@ -7,7 +7,6 @@ mod mesh;
 mod page;
 pub mod probe;
 mod server_config;
-mod settings;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -19,13 +18,17 @@ use clustermesh_api::records::ClusterConfig;
 use clustermesh_api::v1::agent_client::AgentClient;
 use clustermesh_api::v1::{AgentStatusRequest, AgentStatusResponse};
 use clustermesh_client::{Client, ClientConfig, ClientError, local};
+use clustermesh_conditions::Kind;
+use clustermesh_conditions::catalogue::commands;
 use clustermesh_process::clock::unix_seconds;
 use serde_json::json;
 use tokio::time::timeout;
 
+use crate::conditions;
 use crate::connect::{Way, config, explain};
 use crate::global::{GlobalArgs, Output};
 use crate::output;
+use crate::overview::Overview;
 use certificate::{Certificate, authorities};
 use judge::{Check, OF_FLAGS, OF_PEERS, Words};
 use probe::Target;
@@ -78,7 +81,7 @@ pub async fn checks(global: &GlobalArgs, args: &TroubleshootArgs) -> Result<Vec<
         // The text has its remedy.
         Err(error) => vec![Check::wrong(
             HERE,
-            "kubeconfig",
+            &commands::KUBECONFIG,
             explain(global, &error),
             "",
         )],
@@ -107,7 +110,12 @@ async fn to_servers(global: &GlobalArgs, way: &Way, peer: Option<&str>) -> Vec<C
         Err(error) => {
             let remedy =
                 "correct --endpoint, --ca, --cert and --key, or CLUSTERMESH_ENDPOINT and its like";
-            return vec![Check::wrong(HERE, "flags", error.to_string(), remedy)];
+            return vec![Check::wrong(
+                HERE,
+                &commands::FLAGS,
+                error.to_string(),
+                remedy,
+            )];
         }
     };
     let mut checks = ways("server", &way.config, targets(way), &OF_FLAGS).await;
@@ -137,23 +145,26 @@ async fn to_servers(global: &GlobalArgs, way: &Way, peer: Option<&str>) -> Vec<C
         Ok(Ok(status)) => {
             let text = "this certificate may ask for the status of the mesh";
             checks.push(Check::ok(&place, "rights", text));
-            checks.extend(mesh::judge(&status, peer));
-            if let Ok(Ok(store)) = timeout(CALL_TIMEOUT, client.store_status()).await {
-                let failing = store
-                    .errors
-                    .iter()
-                    .find(|of| *of == clustermesh_history::FAILING);
-                checks.extend(failing.map(|text| Check::wrong(&place, "history", text, "")));
+            // An etcd user may have the right to the status, and not to the list of replicas.
+            let seen = timeout(CALL_TIMEOUT, Overview::ask(global, &client)).await;
+            let mut list = conditions::of_server(&status);
+            match seen {
+                Ok(Ok(seen)) => list = seen.conditions(),
+                _ => list.entries.push(
+                    commands::REPLICA_UNREACHABLE
+                        .raise("replicas", "not checked: `clustermesh status` says why"),
+                ),
             }
+            checks.extend(mesh::judge(&status, &list.entries, peer));
         }
         Ok(Err(error)) if error.is_unimplemented() => {
             checks.push(Check::ok(&place, "rights", "a plain store, without a mesh"));
         }
         Ok(Err(error)) => {
             let check = if error.is_denied() {
-                "rights"
+                &commands::RIGHTS
             } else {
-                "status"
+                &commands::STATUS
             };
             // The text has its remedy.
             checks.push(Check::wrong(
@@ -163,7 +174,7 @@ async fn to_servers(global: &GlobalArgs, way: &Way, peer: Option<&str>) -> Vec<C
                 "",
             ));
         }
-        Err(_) => checks.push(no_answer(&place, "status")),
+        Err(_) => checks.push(no_answer(&place, &commands::STATUS)),
     }
     checks
 }
@@ -196,7 +207,7 @@ async fn ways(
             Ok(own) => judge::own_certificate(&shown, &own, unix_seconds(SystemTime::now())),
             Err(reason) => {
                 let remedy = format!("correct {}", words.cert);
-                Check::wrong(&shown, "own certificate", reason, remedy)
+                Check::wrong(&shown, &commands::OWN_CERTIFICATE, reason, remedy)
             }
         });
     }
@@ -222,7 +233,7 @@ async fn to_peer(file: &ServerConfig, peer: &Peer) -> Vec<Check> {
             let remedy = "correct its [[peers]] in the server's configuration";
             return vec![Check::wrong(
                 &kind,
-                "configuration",
+                &commands::CONFIGURATION,
                 error.to_string(),
                 remedy,
             )];
@@ -239,18 +250,18 @@ async fn to_peer(file: &ServerConfig, peer: &Peer) -> Vec<Check> {
         Ok(Ok(Some(config))) => checks.push(mesh::features(&kind, &config, file.own())),
         Ok(Ok(None)) => checks.push(Check::wrong(
             &kind,
-            "rights",
+            &commands::RIGHTS,
             format!("its store has no readable record of a cluster {}", peer.name),
             "`name` in [[peers]] must be the peer's own `cluster.name`",
         )),
         Ok(Err(error)) => checks.push(Check::wrong(
             &kind,
-            "rights",
+            &commands::RIGHTS,
             error.to_string(),
             "the certificate for the peer needs O = clustermesh:peer and this cluster's name as OU; `name` in [[peers]] must \
              be the peer's own `cluster.name`",
         )),
-        Err(_) => checks.push(no_answer(&kind, "rights")),
+        Err(_) => checks.push(no_answer(&kind, &commands::RIGHTS)),
     }
     checks
 }
@@ -264,7 +275,7 @@ async fn own_record(client: &Client, cluster: &str) -> Result<Option<ClusterConf
     Ok(found.and_then(|kv| ClusterConfig::decode(&kv.value).ok()))
 }
 
-fn no_answer(place: &str, check: &'static str) -> Check {
+fn no_answer(place: &str, check: &Kind) -> Check {
     let text = format!("no answer within {} s", CALL_TIMEOUT.as_secs());
     Check::wrong(place, check, text, "the server's log says more")
 }
@@ -273,7 +284,7 @@ fn no_answer(place: &str, check: &'static str) -> Check {
 async fn from_agent(args: &TroubleshootArgs) -> Vec<Check> {
     match agent_status(&args.socket).await {
         Some(Ok(status)) => mesh::paths(&status, args.peer.as_deref()),
-        Some(Err(reason)) => vec![Check::wrong("this node", "agent", reason, "")],
+        Some(Err(reason)) => vec![Check::wrong("this node", &commands::AGENT, reason, "")],
         None => Vec::new(),
     }
 }

@@ -7,7 +7,6 @@
 
 mod mesh;
 mod page;
-mod problems;
 mod question;
 mod services;
 mod traffic;

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use clustermesh_api::manifest::ManifestKind;
-use clustermesh_api::v1::{NodeStatus, PolicyReport};
+use clustermesh_api::v1::NodeStatus;
 use clustermesh_client::Client;
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::commands::{POLICIES_BYPASSED, RULES_UNSUPPORTED};
 use clustermesh_kubernetes_admin::access::Installation;
 use clustermesh_kubernetes_admin::install::{unread_policies, unread_warning};
 use serde::{Deserialize, Serialize};
@@ -13,8 +15,6 @@ use tokio::time::timeout;
 use crate::get::{self, GetKind};
 use crate::output;
 
-/// Policies that the text names.
-const SHOWN_MAX: usize = 10;
 /// Time limit for reading the policies. `status` must also answer while the store is in trouble.
 const READ_WITHIN: Duration = Duration::from_secs(3);
 
@@ -28,11 +28,14 @@ pub struct Unenforced {
     not_enforced: Vec<String>,
 }
 
-impl std::fmt::Display for Unenforced {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl Unenforced {
+    pub fn condition(&self) -> Condition {
         let separator = if self.namespace.is_empty() { "" } else { "/" };
         let fields = self.not_enforced.join(", ");
-        write!(f, "{}{separator}{}: {fields}", self.namespace, self.name)
+        RULES_UNSUPPORTED.raise(
+            format!("policy {}{separator}{}", self.namespace, self.name),
+            format!("no node enforces {fields}; traffic that only these rules allow is dropped"),
+        )
     }
 }
 
@@ -50,56 +53,32 @@ pub async fn read(client: &Client, own: &str) -> anyhow::Result<Vec<Unenforced>>
     Ok(policies)
 }
 
-pub fn to_text(policies: &[Unenforced]) -> String {
-    if policies.is_empty() {
-        return String::new();
-    }
-    let mut text =
-        "\nRules that are not enforced; traffic that only they allow is dropped\n".to_owned();
-    for policy in policies.iter().take(SHOWN_MAX) {
-        text += &format!("  {}\n", output::printable(&policy.to_string()));
-    }
-    if policies.len() > SHOWN_MAX {
-        let more = policies.len() - SHOWN_MAX;
-        text += &format!("  {more} more policies: see `clustermesh get cnp`\n");
-    }
-    text
-}
-
 /// Names the policies of a chained cluster's first CNI plugin. Only Kubernetes has them, so this needs a kubeconfig.
-pub async fn of_first_plugin(cluster: Option<&Installation>) -> Option<Vec<String>> {
-    let cluster = cluster?;
+pub async fn of_first_plugin(cluster: &Installation) -> Option<Result<Vec<String>, String>> {
     cluster
         .setting("chaining")
         .filter(|is_on| *is_on == "true")?;
     let cause = match timeout(READ_WITHIN, unread_policies(cluster)).await {
-        Ok(Ok(policies)) => return Some(policies),
+        Ok(Ok(policies)) => return Some(Ok(policies)),
         Ok(Err(error)) => error.to_string(),
         Err(_) => "the API server does not answer".to_owned(),
     };
     // Kubernetes also forbids a reader to list kinds that the cluster does not have.
-    if cluster.setting("calico").is_some() {
-        output::note(&format!(
-            "warning: traffic with other clusters bypasses Calico's own policies, and they cannot be listed: {cause}"
-        ));
-    }
-    None
+    cluster.setting("calico").map(|_| Err(cause))
 }
 
-pub fn first_plugin_text(policies: &[String]) -> String {
-    let section = |text: String| format!("\nCNI chaining\n  {}\n", output::printable(&text));
-    unread_warning(policies).map(section).unwrap_or_default()
-}
-
-/// Names the nodes whose proxy is missing, and those on which TracingPolicies are not in force as they are written.
-pub fn node_faults(nodes: &[NodeStatus]) -> String {
-    section("Proxy", nodes, |report| &report.proxy_fault)
-        + &section("Runtime security", nodes, |report| &report.tracing_fault)
-        + &tracing_policies(nodes)
+pub fn bypassed(policies: &Result<Vec<String>, String>) -> Option<Condition> {
+    let cause = match policies {
+        Ok(policies) => unread_warning(policies)?,
+        Err(cause) => format!(
+            "traffic with other clusters bypasses Calico's own policies, and they cannot be listed: {cause}"
+        ),
+    };
+    Some(POLICIES_BYPASSED.raise("CNI chaining", cause))
 }
 
 /// Says how faithfully each TracingPolicy is evaluated. Nodes that agree share a line.
-fn tracing_policies(nodes: &[NodeStatus]) -> String {
+pub fn tracing_policies(nodes: &[NodeStatus]) -> String {
     let mut states = std::collections::BTreeMap::<_, Vec<&str>>::new();
     for node in nodes {
         for state in node
@@ -124,22 +103,4 @@ fn tracing_policies(nodes: &[NodeStatus]) -> String {
         "\nTracingPolicies\n  {}\n",
         Vec::from_iter(lines).join("\n  ")
     )
-}
-
-fn section(title: &str, nodes: &[NodeStatus], fault: fn(&PolicyReport) -> &str) -> String {
-    let lines = nodes.iter().filter_map(|node| {
-        let fault = fault(node.policies.as_ref()?);
-        (!fault.is_empty()).then(|| output::printable(&format!("{}: {fault}", node.node)))
-    });
-    let mut lines: Vec<String> = lines.collect();
-    if lines.is_empty() {
-        return String::new();
-    }
-    if lines.len() > SHOWN_MAX {
-        let more = lines.drain(SHOWN_MAX..).count();
-        lines.push(format!(
-            "{more} more nodes: see `clustermesh status -o json`"
-        ));
-    }
-    format!("\n{title}\n  {}\n", lines.join("\n  "))
 }

@@ -2,6 +2,7 @@
 
 pub mod agents;
 pub mod api;
+pub mod conditions;
 pub mod controllers;
 pub mod gossip;
 pub mod peering;

@@ -2,6 +2,7 @@
 
 mod data;
 
+use clustermesh_conditions::Gauges;
 use clustermesh_process::metrics;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -39,6 +40,16 @@ pub struct Metrics {
     pub spiffe: SpiffeMetrics,
     /// The change history.
     pub history: HistoryMetrics,
+    /// The cluster's conditions.
+    pub health: HealthMetrics,
+}
+
+metrics! {
+    /// The cluster's conditions.
+    pub struct HealthMetrics in "clustermesh_server" {
+        /// Raised conditions of the whole cluster, by `code` and `severity`
+        conditions: Gauges,
+    }
 }
 
 metrics! {
@@ -295,6 +306,7 @@ impl Metrics {
             enrolment: EnrolmentMetrics::register(&mut registry),
             spiffe: SpiffeMetrics::register(&mut registry),
             history: HistoryMetrics::register(&mut registry),
+            health: HealthMetrics::register(&mut registry),
         };
         (metrics, registry)
     }

@@ -34,6 +34,7 @@ use crate::disk;
 use crate::etcd;
 use crate::history::{self, Events, History};
 use crate::inspection::InspectionService;
+use crate::mesh::conditions::Monitor;
 use crate::mesh::gossip::Gossip;
 use crate::metrics::{Metrics, ReplicaPortMetrics};
 use crate::replication::{GrpcTransport, ReplicaPort};
@@ -137,7 +138,15 @@ impl Server {
         }));
         history::start(history.as_ref(), config, &store, &mut routes, &mut tasks);
         let recorded = settings.as_ref().filter(|_| history.is_some());
-        let events = recorded.map(|of| Events::new(store.clone(), gossip.clone(), of.name.clone()));
+        let monitor = Monitor::new(metrics.health.conditions.clone());
+        let events = recorded.map(|cluster| {
+            Events::new(
+                store.clone(),
+                gossip.clone(),
+                monitor.clone(),
+                cluster.name.clone(),
+            )
+        });
         let enrolment_address = match settings {
             Some(settings) => {
                 let base = Base {
@@ -151,6 +160,7 @@ impl Server {
                     base,
                     settings,
                     gossip,
+                    monitor,
                     records_token,
                     &mut routes,
                     &mut tasks,

@@ -2,6 +2,23 @@
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
 tests:
+  # One condition makes one alert, however many daemons count it, and the alert ends with it.
+  - interval: 1m
+    input_series:
+      - {series: 'clustermesh_server_conditions{instance="r1", code="service-unusable", severity="critical"}', values: "1x4 0x4"}
+      - {series: 'clustermesh_server_conditions{instance="r2", code="service-unusable", severity="critical"}', values: "1x4 0x4"}
+      - {series: 'clustermesh_server_conditions{instance="r1", code="evacuated", severity="warning"}', values: "1x9"}
+    alert_rule_test:
+      - alertname: ClustermeshCriticalCondition
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, code: service-unusable}
+            exp_annotations:
+              summary: The mesh has the condition service-unusable
+              description: "`clustermesh status` names object, cause and remedy. See docs/reference/conditions.md#service-unusable."
+      - {alertname: ClustermeshCriticalCondition, eval_time: 6m, exp_alerts: []}
+      - {alertname: ClustermeshWarningCondition, eval_time: 6m, exp_alerts: []}
+
   # Who follows with a delay of less than two minutes is not behind; who stands still is.
   - interval: 1m
     input_series:

@@ -1,6 +1,31 @@
 # Alert rules for Prometheus. `critical`: connections fail now, or soon will. `warning`: look at it today.
 # Each `description` says what to do. The rules expect the job names of prometheus.yaml.
 groups:
+  # These cover every condition that a daemon raises. An agent's own gauge counts too, because it may have no server.
+  - name: clustermesh-conditions
+    rules:
+      - alert: ClustermeshCriticalCondition
+        expr: max by (code) (clustermesh_server_conditions{severity="critical"} or clustermesh_node_conditions{severity="critical"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The mesh has the condition {{ $labels.code }}"
+          description: "`clustermesh status` names object, cause and remedy. See docs/reference/conditions.md#{{ $labels.code }}."
+      - alert: ClustermeshErrorCondition
+        expr: max by (code) (clustermesh_server_conditions{severity="error"} or clustermesh_node_conditions{severity="error"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The mesh has the condition {{ $labels.code }}"
+          description: "`clustermesh status` names object, cause and remedy. See docs/reference/conditions.md#{{ $labels.code }}."
+      - alert: ClustermeshWarningCondition
+        expr: max by (code) (clustermesh_server_conditions{severity="warning"} or clustermesh_node_conditions{severity="warning"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The mesh has the condition {{ $labels.code }}"
+          description: "`clustermesh status` names object, cause and remedy. See docs/reference/conditions.md#{{ $labels.code }}."
+
   - name: clustermesh-server
     rules:
       - alert: ClustermeshServerDown

@@ -28,18 +28,24 @@ macro_rules! kinds {
 }
 
 pub mod agent;
+pub mod commands;
 pub mod doctor;
 pub mod features;
 pub mod in_force;
+pub mod mesh;
+#[cfg(test)]
+mod runbook;
 pub mod wireguard;
 
 /// The catalogue's parts, with their headings in the runbook.
 pub const SECTIONS: &[(&str, &[Kind])] = &[
+    ("Services, peers and the cluster", mesh::ALL),
     ("Nodes and VMs", agent::ALL),
     ("Objects that are not in force", in_force::ALL),
     ("Encryption and relays", wireguard::ALL),
     ("Features of nodes", features::ALL),
     ("Findings of `clustermesh-vm doctor`", doctor::ALL),
+    ("Findings of `clustermesh`", commands::ALL),
 ];
 
 /// Every kind.
@@ -52,6 +58,15 @@ pub fn all() -> impl Iterator<Item = &'static Kind> {
 pub fn kind_of(condition: &Condition) -> &'static Kind {
     let known = all().find(|kind| kind.matches(condition));
     known.unwrap_or(&agent::OTHER)
+}
+
+/// The same for a node's report, which must not pass for a finding of the server or a command.
+pub(crate) fn reported_kind(condition: &Condition) -> &'static Kind {
+    let mut reserved = mesh::ALL.iter().chain(commands::ALL);
+    match reserved.any(|kind| kind.matches(condition)) {
+        true => &agent::OTHER,
+        false => kind_of(condition),
+    }
 }
 
 #[cfg(test)]

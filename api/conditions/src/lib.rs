@@ -12,11 +12,14 @@
 pub mod catalogue;
 mod kind;
 pub mod list;
+pub mod mesh;
 pub mod node_state;
 mod registry;
 pub mod released;
+mod verdict;
 
 pub use clustermesh_api::v1::condition::Severity;
 pub use clustermesh_api::v1::{Condition, Conditions};
 pub use kind::{Kind, Wait};
 pub use registry::{Gauges, Now, Registry};
+pub use verdict::Verdict;

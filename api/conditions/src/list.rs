@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::catalogue::kind_of;
+use crate::catalogue::{kind_of, reported_kind};
 use crate::{Condition, Conditions};
 
 /// Limit of all texts in one node's report. Thousands of nodes may have the same conditions, and replicas exchange them all.
@@ -18,7 +18,8 @@ const TEXT_BYTES_MAX: usize = 1_024;
 const ENTRY_BYTES_MIN: usize = 128;
 /// Nodes that one entry names.
 pub const NODES_NAMED_MAX: usize = 5;
-/// With more causes for one code and object, they probably differ only in each node's addresses. They then share one entry.
+/// With more causes for one code and object, they probably differ only in each node's addresses. The rarer ones
+/// then share one entry.
 const CAUSES_MAX: usize = 8;
 
 /// Keeps the conditions that fit into `bytes_max`, the worst first. The codes take turns, so that a frequent one hides no other.
@@ -60,7 +61,7 @@ fn clean(text: &mut String) -> usize {
 #[must_use]
 pub fn accepted(mut report: Conditions) -> Conditions {
     for entry in &mut report.entries {
-        let kind = kind_of(entry);
+        let kind = reported_kind(entry);
         entry.code = kind.code.to_owned();
         entry.set_severity(kind.severity);
         (entry.nodes, entry.nodes_total) = (Vec::new(), 0);
@@ -80,10 +81,20 @@ pub fn merged<'a>(reports: impl IntoIterator<Item = (&'a str, Condition)>) -> Ve
     }
     let mut entries = Vec::new();
     for causes in groups.into_values() {
-        let count = causes.len();
-        if count <= CAUSES_MAX {
-            entries.extend(causes.into_values().filter_map(joined));
-        } else if let Some(mut entry) = joined(causes.into_values().flatten().collect()) {
+        let mut causes = Vec::from_iter(causes.into_values());
+        let mut rare = Vec::new();
+        if causes.len() > CAUSES_MAX {
+            causes.sort_by_key(|reports| Reverse(reports.len()));
+            let common = causes
+                .iter()
+                .take(CAUSES_MAX)
+                .filter(|reports| reports.len() > 1)
+                .count();
+            rare = causes.split_off(common);
+        }
+        entries.extend(causes.into_iter().filter_map(joined));
+        let count = rare.len();
+        if let Some(mut entry) = joined(rare.concat()) {
             entry.cause = format!("{count} causes, such as: {}", entry.cause);
             entries.push(entry);
         }
@@ -91,16 +102,25 @@ pub fn merged<'a>(reports: impl IntoIterator<Item = (&'a str, Condition)>) -> Ve
     entries
 }
 
+/// No single node chooses the remedy or the start time for the others.
 fn joined(mut reports: Vec<(&str, Condition)>) -> Option<Condition> {
     reports.sort_by_key(|(node, _)| *node);
     reports.dedup_by_key(|(node, _)| *node);
-    let starts = reports.iter().map(|(_, entry)| entry.since_unix_ms);
+    let mut first = reports.first()?.1.clone();
+    if reports
+        .iter()
+        .any(|(_, entry)| entry.remedy != first.remedy)
+    {
+        first.remedy = kind_of(&first).remedy.to_owned();
+    }
+    let mut starts = Vec::from_iter(reports.iter().map(|(_, entry)| entry.since_unix_ms));
+    starts.sort_unstable();
     let named = reports.iter().take(NODES_NAMED_MAX);
     Some(Condition {
-        since_unix_ms: starts.filter(|since| *since > 0).min().unwrap_or(0),
+        since_unix_ms: starts[starts.len() / 2],
         nodes: named.map(|(node, _)| (*node).to_owned()).collect(),
         nodes_total: reports.len() as u64,
-        ..reports.first()?.1.clone()
+        ..first
     })
 }
 
@@ -148,9 +168,30 @@ mod tests {
     }
 
     #[test]
+    fn one_node_changes_nothing_that_is_shown_for_others() {
+        let honest = Condition {
+            since_unix_ms: 9,
+            ..OTHER.raise("", "no route")
+        };
+        let odd = Condition {
+            since_unix_ms: 1,
+            ..honest.clone()
+        }
+        .with_remedy("run this");
+        let mut reports = vec![("a", odd), ("b", honest.clone()), ("c", honest.clone())];
+        reports.extend((0..20).map(|number| ("a", OTHER.raise("", number.to_string()))));
+        let first = Condition {
+            nodes: Vec::new(),
+            nodes_total: 0,
+            ..merged(reports).remove(0)
+        };
+        assert_eq!(first, honest);
+    }
+
+    #[test]
     fn a_node_invents_no_code_severity_or_witness() {
         let claim = Condition {
-            code: "made-up".to_owned(),
+            code: "no-quorum".to_owned(),
             severity: Severity::Critical.into(),
             nodes: vec!["another".to_owned()],
             nodes_total: 9,

@@ -14,6 +14,9 @@ use crate::list::{LIST_BYTES_MAX, bounded};
 /// A cause may contain a number that keeps changing, so only this many causes of one code and object are logged.
 const LOGGED_CAUSES_MAX: usize = 8;
 
+/// Further conditions are logged in a later minute, if they last.
+const LINES_PER_MINUTE_MAX: usize = 120;
+
 /// The number of raised conditions, by `code` and `severity`.
 pub type Gauges = Family<[(&'static str, &'static str); 2], Gauge>;
 
@@ -39,6 +42,8 @@ pub struct Registry {
     tracks: BTreeMap<(&'static str, String), Track>,
     gauges: Gauges,
     counts: BTreeMap<[(&'static str, &'static str); 2], i64>,
+    /// The present minute, and its lines.
+    lines: (u64, usize),
 }
 
 impl Registry {
@@ -57,6 +62,10 @@ impl Registry {
     pub fn update(&mut self, found: Conditions, now: Now) -> Conditions {
         let mut list = bounded(found, LIST_BYTES_MAX);
         let mut ended = std::mem::take(&mut self.tracks);
+        let minute = now.monotonic.as_secs() / 60;
+        if self.lines.0 != minute {
+            self.lines = (minute, 0);
+        }
         // A series that once existed falls to zero, so that graphs show the end.
         self.counts.values_mut().for_each(|count| *count = 0);
         for entry in &mut list.entries {
@@ -79,7 +88,9 @@ impl Registry {
             let labels = [("code", kind.code), ("severity", kind.severity.name())];
             *self.counts.entry(labels).or_default() += 1;
             let logged = &mut track.logged_causes;
-            if logged.len() < LOGGED_CAUSES_MAX && logged.insert(entry.cause.clone()) {
+            let has_room = logged.len() < LOGGED_CAUSES_MAX && self.lines.1 < LINES_PER_MINUTE_MAX;
+            if has_room && logged.insert(entry.cause.clone()) {
+                self.lines.1 += 1;
                 warn!(condition = kind.code, remedy = entry.remedy, "{entry}");
             }
         }

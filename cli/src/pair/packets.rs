@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_conditions::mesh::PeerPath;
 use clustermesh_kubernetes_admin::access::Installation;
 use clustermesh_kubernetes_admin::connect::Connected;
 use serde_json::{Value, json};
@@ -10,7 +11,6 @@ use tokio::time::{sleep, timeout};
 
 use super::{ANSWER_TIMEOUT, client_of, name_of};
 use crate::output;
-use crate::peer_path::PeerPath;
 
 /// Nodes try the direct path first, so they may be cut off for a while before they use the relay.
 const CUT_OFF_WAIT: Duration = Duration::from_secs(60);

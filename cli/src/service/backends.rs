@@ -6,13 +6,13 @@ use std::net::IpAddr;
 
 use clustermesh_api::manifest::{Affinity, Import, ServicePort, StoredService};
 use clustermesh_api::records::{ClusterService, Endpoint, EndpointSlice, PortMap, Readiness};
+use clustermesh_conditions::mesh::Silence;
 use clustermesh_node_core::lb::select::{Candidate, Wish, spread};
 use clustermesh_node_core::records;
 use clustermesh_node_core::records::Condition;
 use serde_json::{Value, json};
 
 use crate::output::{Table, printable};
-use crate::silence::Silence;
 
 /// An address that serves the service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -451,7 +451,7 @@ mod tests {
     use clustermesh_api::records::PortReadiness;
 
     use super::*;
-    use crate::silence::tests::{observer, status};
+    use crate::fixtures::{observer, status};
 
     fn service(affinity: &str) -> StoredService {
         let json = json!({

@@ -62,15 +62,11 @@ fn status() -> MeshStatusResponse {
 #[test]
 fn nodes_that_ignore_policies_are_named() {
     let mut status = status();
-    assert_eq!(old_agents(&status.nodes), "");
     status.nodes[1].ignored_policy_parts = vec!["ClusterNetworkPolicy".to_owned()];
     status.nodes[1].policies = Some(PolicyReport {
         host_firewall: true,
         ..PolicyReport::default()
     });
-    let text = to_text(&status);
-    let line = "\nAgents of an earlier release ignore ClusterNetworkPolicy: upgrade those of w2. ";
-    assert!(text.contains(line), "{text}");
     let json = to_json(&status);
     assert_eq!(
         json["nodes"][1]["ignoredPolicyParts"][0],

@@ -2,6 +2,9 @@
 
 use std::net::IpAddr;
 
+use clustermesh_conditions::catalogue::mesh::AGENT_DISCONNECTED;
+use clustermesh_conditions::catalogue::{commands, kind_of};
+use clustermesh_conditions::{Condition, Kind};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -22,6 +25,9 @@ pub struct Check {
     pub found: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
+    /// The condition's code. With `ok`, it is a warning.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
 }
 
 impl Check {
@@ -32,20 +38,33 @@ impl Check {
             ok: true,
             found: found.into(),
             remedy: None,
+            code: None,
         }
     }
 
+    /// A pending fault fails too, because calls may fail already. An agent that is restarting stops none.
+    pub fn of(place: &str, entry: &Condition) -> Self {
+        let is_of_server = place.starts_with("cluster ") && entry.nodes.is_empty();
+        let (place, found) = match is_of_server && entry.object.starts_with("peer ") {
+            true => (entry.object.as_str(), entry.cause.clone()),
+            false => (place, entry.to_string()),
+        };
+        Self {
+            ok: !entry.is_fault() || (entry.pending && AGENT_DISCONNECTED.matches(entry)),
+            remedy: Some(entry.remedy.clone()).filter(|remedy| !remedy.is_empty()),
+            code: Some(entry.code.clone()),
+            ..Self::ok(place, kind_of(entry).check, found)
+        }
+    }
+
+    /// Raises a condition that this command has found. `remedy` is empty if `found` has it.
     pub fn wrong(
         place: &str,
-        check: &'static str,
+        kind: &Kind,
         found: impl Into<String>,
         remedy: impl Into<String>,
     ) -> Self {
-        Self {
-            ok: false,
-            remedy: Some(remedy.into()).filter(|remedy| !remedy.is_empty()),
-            ..Self::ok(place, check, found)
-        }
+        Self::of(place, &kind.raise("", found).with_remedy(remedy))
     }
 }
 
@@ -56,7 +75,11 @@ pub fn table(checks: &[Check]) -> Table {
             Some(remedy) => format!("{}; {remedy}", check.found),
             None => check.found.clone(),
         };
-        let result = if check.ok { "ok" } else { "wrong" };
+        let result = match (check.ok, &check.code) {
+            (false, _) => "wrong",
+            (true, Some(_)) => "warning",
+            (true, None) => "ok",
+        };
         table.row(vec![
             result.to_owned(),
             check.place.clone(),
@@ -96,7 +119,7 @@ pub fn own_certificate(place: &str, certificate: &Certificate, now_unix_s: i64) 
     if certificate.not_after.0 < now_unix_s {
         return Check::wrong(
             place,
-            "own certificate",
+            &commands::OWN_CERTIFICATE,
             format!("{text}: it has expired"),
             "issue a new one, or set this machine's clock",
         );
@@ -104,7 +127,7 @@ pub fn own_certificate(place: &str, certificate: &Certificate, now_unix_s: i64) 
     if certificate.not_before.0 > now_unix_s {
         return Check::wrong(
             place,
-            "own certificate",
+            &commands::OWN_CERTIFICATE,
             format!("{text}: it is valid from {} on", certificate.not_before.1),
             "set this machine's clock",
         );
@@ -147,7 +170,7 @@ pub fn way(
             false => Check::ok(place, "TCP", text),
             true => Check::wrong(
                 place,
-                "TCP",
+                &commands::TCP,
                 text,
                 "remove from the name the addresses that do not answer, or open the port there: connections wait for \
                  each",
@@ -197,7 +220,7 @@ fn version(place: &str, status: u16, body: &[u8], words: &Words) -> Check {
         (None, Some(etcd)) => Check::ok(place, "version", format!("etcd {etcd}")),
         _ => Check::wrong(
             place,
-            "version",
+            &commands::VERSION,
             format!("what listens there is no clustermesh-server: /version answers {status}"),
             format!("{} must name the server's `listen_client`", words.endpoint),
         ),
@@ -225,7 +248,7 @@ fn clock(place: &str, theirs: i64, asked: (i64, i64)) -> Check {
         return Check::ok(place, "clock", text);
     }
     let remedy = "let both machines take their time from the network (chrony, systemd-timesyncd)";
-    Check::wrong(place, "clock", text, remedy)
+    Check::wrong(place, &commands::CLOCK, text, remedy)
 }
 
 fn failed(
@@ -252,20 +275,20 @@ fn failed(
     } = words;
     let mtu = "packets of full size vanish on the way: let routers and firewalls pass ICMP \"fragmentation needed\" and \
                \"packet too big\", or give this machine's device the MTU of the path";
-    let (check, remedy) = match failure {
+    let (kind, remedy) = match failure {
         Failure::Name(_) => (
-            "name",
+            &commands::NAME,
             format!("correct {endpoint}, or give the name an address in DNS or /etc/hosts"),
         ),
         Failure::Connect => (
-            "TCP",
+            &commands::TCP,
             format!(
                 "is clustermesh-server running there, does a firewall let its port through, and is {endpoint} right?"
             ),
         ),
-        Failure::Forward(_) => ("port-forward", "check that this pod runs and that its node is ready".to_owned()),
-        Failure::OwnFiles(_) => ("own certificate", format!("correct {ca} and {cert}")),
-        Failure::Handshake(refusal) => ("TLS", match refusal {
+        Failure::Forward(_) => (&commands::PORT_FORWARD, "check that this pod runs and that its node is ready".to_owned()),
+        Failure::OwnFiles(_) => (&commands::OWN_CERTIFICATE, format!("correct {ca} and {cert}")),
+        Failure::Handshake(refusal) => (&commands::TLS, match refusal {
             Refusal::Expired => {
                 "issue a new one for the server, which reads it without a restart; or set this machine's clock".to_owned()
             }
@@ -289,12 +312,12 @@ fn failed(
             Refusal::Other(_) => "the server's log says more".to_owned(),
         }),
         Failure::Request(_) => (
-            "version",
+            &commands::VERSION,
             format!("the server's log says why; it may refuse {cert}, or hang"),
         ),
-        Failure::Large(_) => ("MTU", mtu.to_owned()),
+        Failure::Large(_) => (&commands::MTU, mtu.to_owned()),
     };
-    Check::wrong(place, check, shown, remedy)
+    Check::wrong(place, kind, shown, remedy)
 }
 
 #[cfg(test)]

@@ -1,80 +1,44 @@
-//! Judges what the server and the node agent report about the mesh. Pure.
+//! Shows the conditions of the cluster and of this node as checks, and what was found in order. Pure.
 
 use std::collections::BTreeSet;
 
 use clustermesh_api::records::ClusterConfig;
-use clustermesh_api::v1::{
-    AgentStatusResponse, MeshStatusResponse, PathStatus, PeerStatus, node_status, peer_status,
+use clustermesh_api::v1::{AgentStatusResponse, MeshStatusResponse};
+use clustermesh_conditions::catalogue::mesh::{
+    ENCRYPTION_MIXED, PEER_NODES_DEAD, SERVICE_STRANDED,
 };
-use clustermesh_process::release::numbers;
+use clustermesh_conditions::catalogue::{commands, kind_of};
+use clustermesh_conditions::mesh::PeerPath;
+use clustermesh_conditions::{Condition, released};
 
 use super::judge::Check;
-use super::settings;
-use crate::peer_path::PeerPath;
-use crate::problems;
 
 /// Applies to clusters whose record does not give the number (Cilium's default).
 const MAX_CONNECTED_CLUSTERS_DEFAULT: u32 = 255;
-/// The remedies for connections of servers to peers, by what their errors contain.
-const PEER_REMEDIES: &[(&str, &str)] = &[
-    (
-        "UnknownIssuer",
-        "`ca` in this server's [[peers]] must name the CA of the peer's server",
-    ),
-    (
-        "not valid for name",
-        "give a name of the peer's certificate as `server_name` in [[peers]], or issue that certificate anew",
-    ),
-    (
-        "certificate expired",
-        "issue a new certificate for the peer's server, or set this server's clock",
-    ),
-    (
-        "not valid yet",
-        "set the clocks of both servers from the network",
-    ),
-    (
-        "fatal alert",
-        "`tls.ca` of the peer's server must have the CA of our certificate for it, which must not have expired",
-    ),
-    (
-        "permission denied",
-        "our certificate for the peer needs O = clustermesh:peer and this cluster's name as OU",
-    ),
-    (
-        "lookup",
-        "correct `endpoints` in [[peers]], or give the name an address in the DNS of this server's machine",
-    ),
-    (
-        "refused",
-        "is the peer's server running, and does `endpoints` in [[peers]] name its `listen_client`?",
-    ),
-    (
-        "timed out",
-        "let the port of the peer's server through firewalls between the clusters",
-    ),
-];
+/// The checks of the own cluster that also concern the path to a peer.
+const CHECKS_FOR_PEERS: [&str; 5] = ["store", "history", "versions", "encryption", "server"];
 
-/// Judges the server's report about itself, its agents and its peers; of the peers only `peer`, if one is given.
-pub fn judge(status: &MeshStatusResponse, peer: Option<&str>) -> Vec<Check> {
+/// The cluster's conditions; with `peer`, only those that concern it.
+pub fn judge(
+    status: &MeshStatusResponse,
+    conditions: &[Condition],
+    peer: Option<&str>,
+) -> Vec<Check> {
     let place = format!("cluster {}", status.cluster);
-    let mut checks = vec![store(&place, status), versions(&place, status)];
-    if let Some(first) = problems::first(&status.nodes).filter(|_| peer.is_none()) {
-        checks.push(Check::wrong(
-            &place,
-            "in force",
-            first,
-            "`clustermesh status` names all such objects",
-        ));
+    let mut passed = vec![
+        Check::ok(&place, "store", format!("revision {}", status.revision)),
+        Check::ok(&place, "versions", versions(status)),
+    ];
+    for known in &status.peers {
+        if peer.is_none_or(|peer| known.cluster == peer) {
+            let place = format!("peer {}", known.cluster);
+            let copied = format!("its records are copied up to revision {}", known.revision);
+            passed.push(Check::ok(&place, "connection", copied));
+            let path = PeerPath::of(status, &known.cluster).finding();
+            passed.extend((known.nodes > 0).then(|| Check::ok(&place, "packets", path)));
+        }
     }
-    checks.extend(wireguard_devices(&place, status));
-    checks.extend(settings::judge(&place, status).filter(|_| peer.is_none()));
-    checks.extend(dead_nodes(&place, status).filter(|_| peer.is_none()));
-    let is_wanted = |known: &&PeerStatus| peer.is_none_or(|peer| known.cluster == peer);
-    for known in status.peers.iter().filter(is_wanted) {
-        checks.push(connection(known));
-        checks.extend((known.nodes > 0).then(|| packets(status, &known.cluster)));
-    }
+    let mut checks = with_conditions(passed, &place, conditions, peer);
     if let Some(peer) = peer
         && !status.peers.iter().any(|known| known.cluster == peer)
     {
@@ -83,83 +47,44 @@ pub fn judge(status: &MeshStatusResponse, peer: Option<&str>) -> Vec<Check> {
     checks
 }
 
+/// A condition takes the place of the passed check of the same name.
+fn with_conditions(
+    mut passed: Vec<Check>,
+    place: &str,
+    conditions: &[Condition],
+    peer: Option<&str>,
+) -> Vec<Check> {
+    let wanted = conditions
+        .iter()
+        .filter(|entry| peer.is_none_or(|peer| concerns(entry, peer, conditions)));
+    let raised = Vec::from_iter(wanted.map(|entry| Check::of(place, entry)));
+    passed.retain(|ok| {
+        !raised
+            .iter()
+            .any(|check| check.check == ok.check && check.place == ok.place)
+    });
+    [passed, raised].concat()
+}
+
+fn concerns(entry: &Condition, peer: &str, all: &[Condition]) -> bool {
+    match entry.object.split_once(' ') {
+        Some(("peer" | "cluster", name)) => name == peer,
+        Some(("node", name)) if name.contains('/') => name.split('/').next() == Some(peer),
+        _ if SERVICE_STRANDED.matches(entry) => all
+            .iter()
+            .any(|other| PEER_NODES_DEAD.matches(other) && concerns(other, peer, all)),
+        _ => CHECKS_FOR_PEERS.contains(&kind_of(entry).check) && !ENCRYPTION_MIXED.matches(entry),
+    }
+}
+
 pub fn no_such_peer(place: &str, peer: &str) -> Check {
     let found = format!("{peer} is none of its peers");
     let remedy = "add it to [[peers]] in the server's configuration, or correct the name";
-    Check::wrong(place, "peers", found, remedy)
+    Check::wrong(place, &commands::PEERS, found, remedy)
 }
 
-fn store(place: &str, status: &MeshStatusResponse) -> Check {
-    if status.stale {
-        let remedy = "more than half of its replicas must run and reach each other: `clustermesh status` names them";
-        return Check::wrong(place, "store", "it has no quorum", remedy);
-    }
-    Check::ok(place, "store", format!("revision {}", status.revision))
-}
-
-/// Such a node looks dead to all that encrypt to it, also in other clusters.
-fn wireguard_devices(place: &str, status: &MeshStatusResponse) -> Option<Check> {
-    let faulty = status.nodes.iter().filter(|of| {
-        of.state() == node_status::State::Connected
-            && of.encryption.as_ref().is_some_and(|report| report.fault)
-    });
-    let faulty = Vec::from_iter(faulty.map(|of| &of.node));
-    let found = format!(
-        "WireGuard has a fault on {} of its nodes, such as {}",
-        faulty.len(),
-        faulty.first()?
-    );
-    let remedy = "`clustermesh encryption status` on that node names the cause";
-    Some(Check::wrong(place, "encryption", found, remedy))
-}
-
-/// A machine that is switched off is no fault of the mesh, as long as its Services have other backends.
-fn dead_nodes(place: &str, status: &MeshStatusResponse) -> Option<Check> {
-    let reports = || {
-        status
-            .nodes
-            .iter()
-            .filter_map(|of| of.reachability.as_ref())
-    };
-    let own = reports()
-        .flat_map(|of| &of.dead)
-        .filter(|of| of.cluster == status.cluster);
-    let dead: BTreeSet<&String> = own.flat_map(|of| &of.nodes).collect();
-    let found = format!(
-        "at least {} of its nodes answer no probes, such as {}",
-        dead.len(),
-        dead.first()?
-    );
-    let mut connected = status
-        .nodes
-        .iter()
-        .filter(|of| of.state() == node_status::State::Connected);
-    let harm = if let Some(running) = connected.find(|of| dead.contains(&of.node)) {
-        format!("the agent of {} is connected", running.node)
-    } else if let Some(service) = reports().find_map(|of| of.services_without_others.first()) {
-        format!("Service {service} has no other backends")
-    } else {
-        return Some(Check::ok(place, "nodes", found));
-    };
-    let remedy =
-        "check these machines and the network between the nodes: `clustermesh status` names them";
-    Some(Check::wrong(
-        place,
-        "nodes",
-        format!("{found}; {harm}"),
-        remedy,
-    ))
-}
-
-/// Agents may be older than the server, never newer.
-fn versions(place: &str, status: &MeshStatusResponse) -> Check {
+fn versions(status: &MeshStatusResponse) -> String {
     let server = &status.server_version;
-    let newer: Vec<&str> = status
-        .nodes
-        .iter()
-        .filter(|node| numbers(&node.agent_version) > numbers(server))
-        .map(|node| node.node.as_str())
-        .collect();
     let agents: BTreeSet<&str> = status
         .nodes
         .iter()
@@ -182,56 +107,7 @@ fn versions(place: &str, status: &MeshStatusResponse) -> Check {
             layouts.join(" and ")
         );
     }
-    if newer.is_empty() {
-        return Check::ok(place, "versions", text);
-    }
-    let (count, first) = (newer.len(), newer.first().copied().unwrap_or_default());
-    Check::wrong(
-        place,
-        "versions",
-        format!("{text}: {count} agents are newer than the server, {first} for one"),
-        "upgrade the servers: they come before the agents",
-    )
-}
-
-fn connection(peer: &PeerStatus) -> Check {
-    let place = format!("peer {}", peer.cluster);
-    let state = match peer.state() {
-        peer_status::State::Synced | peer_status::State::Syncing if !peer.warning.is_empty() => {
-            // It names the remedy itself.
-            return Check::wrong(&place, "connection", &peer.warning, "");
-        }
-        peer_status::State::Synced | peer_status::State::Syncing => {
-            let text = format!("its records are copied up to revision {}", peer.revision);
-            return Check::ok(&place, "connection", text);
-        }
-        peer_status::State::Connecting => "not connected yet",
-        peer_status::State::Unreachable => "unreachable",
-        peer_status::State::Refused => "refused",
-    };
-    if peer.last_error.is_empty() {
-        let remedy = "try again in a few seconds; the server's log says more";
-        return Check::wrong(&place, "connection", state, remedy);
-    }
-    let found = format!("{state}: {}", peer.last_error);
-    Check::wrong(&place, "connection", found, peer_remedy(&peer.last_error))
-}
-
-fn packets(status: &MeshStatusResponse, peer: &str) -> Check {
-    let (place, path) = (format!("peer {peer}"), PeerPath::of(status, peer));
-    if !path.is_faulty() {
-        Check::ok(&place, "packets", path.finding())
-    } else {
-        Check::wrong(&place, "packets", path.finding(), path.remedy())
-    }
-}
-
-/// Empty where the error names the remedy itself.
-fn peer_remedy(error: &str) -> &'static str {
-    PEER_REMEDIES
-        .iter()
-        .find(|(said, _)| error.contains(*said))
-        .map_or("", |(_, remedy)| *remedy)
+    text
 }
 
 /// Judges a peer's own record, read with the certificate that the server shows it. `own` is this cluster's id and
@@ -251,14 +127,14 @@ pub fn features(place: &str, config: &ClusterConfig, own: Option<(u32, u32)>) ->
         {
             Check::wrong(
                 place,
-                "features",
+                &commands::FEATURES,
                 format!("{text}: the id is that of this cluster"),
                 "give every cluster its own `cluster.id`, or set `allow_overlap` in both",
             )
         }
         Some((_, ours)) if ours != theirs => Check::wrong(
             place,
-            "features",
+            &commands::FEATURES,
             format!("{text}: this cluster has {ours}"),
             "`cluster.max_connected_clusters` must be the same in the whole mesh",
         ),
@@ -266,40 +142,44 @@ pub fn features(place: &str, config: &ClusterConfig, own: Option<(u32, u32)>) ->
     }
 }
 
-/// Paths from this node to others, as its agent measures them; to `peer` alone, if one is given.
+/// This node's conditions, which the server may not have, and its paths; with `peer`, only those that concern it.
 pub fn paths(status: &AgentStatusResponse, peer: Option<&str>) -> Vec<Check> {
     let place = format!("node {}", status.node);
-    let mut checks = Vec::new();
-    if !status.server_connected {
-        let remedy = "its log says why: `server.endpoints` and the certificate in its configuration, or a firewall";
-        checks.push(Check::wrong(&place, "server", "no session", remedy));
-    }
-    let is_wanted = |path: &&PathStatus| peer.is_none_or(|peer| path.cluster == peer);
-    let wanted: Vec<&PathStatus> = status.paths.iter().filter(is_wanted).collect();
-    for path in wanted.iter().filter(|path| path.black_hole) {
-        checks.push(Check::wrong(
-            &place,
-            "MTU",
-            format!(
-                "packets over {} bytes to {}/{} vanish, the devices take {}",
-                path.mtu_bytes, path.cluster, path.node, path.device_mtu_bytes
-            ),
-            "give the devices between the nodes the MTU of the path; until then the agent sends smaller packets",
-        ));
-    }
-    if !wanted.is_empty() && wanted.iter().all(|path| !path.black_hole) {
-        let least = wanted.iter().map(|path| path.mtu_bytes).min().unwrap_or(0);
+    let paths = status.paths.iter();
+    let wanted = Vec::from_iter(paths.filter(|path| peer.is_none_or(|peer| path.cluster == peer)));
+    let passed = wanted.iter().map(|path| path.mtu_bytes).min().map(|least| {
         let text = format!("{} paths to other nodes take {least} bytes", wanted.len());
-        checks.push(Check::ok(&place, "MTU", text));
-    }
-    checks
+        Check::ok(&place, "MTU", text)
+    });
+    with_conditions(
+        Vec::from_iter(passed),
+        &place,
+        &released::of_agent(status),
+        peer,
+    )
 }
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::NodeStatus;
+    use clustermesh_api::v1::{NodeStatus, PathStatus, PeerStatus, node_status, peer_status};
 
     use super::*;
+    use crate::overview::Overview;
+
+    fn judge(status: &MeshStatusResponse, peer: Option<&str>) -> Vec<Check> {
+        let seen = Overview {
+            status: Some(status.clone()),
+            quorum: true,
+            ..Overview::default()
+        };
+        super::judge(status, &seen.conditions().entries, peer)
+    }
+
+    fn passes(status: &MeshStatusResponse, name: &str) -> bool {
+        judge(status, None)
+            .iter()
+            .all(|check| check.ok || check.check != name)
+    }
 
     fn peer(name: &str, state: peer_status::State, error: &str) -> PeerStatus {
         PeerStatus {
@@ -429,7 +309,7 @@ mod tests {
     #[test]
     fn a_dead_node_is_wrong_while_its_agent_runs_or_a_service_needs_it() {
         use node_status::State::{Connected, Stale};
-        assert!(dead_nodes("", &status()).is_none());
+        assert!(passes(&status(), "nodes"));
         for (state, services, is_ok) in [(Stale, 0, true), (Stale, 1, false), (Connected, 0, false)]
         {
             let mut status = status();
@@ -446,25 +326,19 @@ mod tests {
                 dead_total: 1,
                 nodes_total: 9,
             });
-            assert!(
-                judge(&status, None)
-                    .iter()
-                    .any(|of| of.check == "nodes" && of.ok == is_ok)
-            );
+            assert_eq!(passes(&status, "nodes"), is_ok);
         }
     }
 
     #[test]
     fn agents_may_be_older_than_the_server_and_not_newer() {
         let mut status = status();
-        assert!(versions("c", &status).ok);
-        status.nodes[0].agent_version = "0.10.0".to_owned();
-        let wrong = versions("c", &status);
-        assert!(!wrong.ok && wrong.found.contains("w1 for one"), "{wrong:?}");
-        status.nodes[0].agent_version = String::new();
-        assert!(versions("c", &status).ok);
+        for (version, is_ok) in [("0.1.9", true), ("0.10.0", false), ("", true)] {
+            status.nodes[0].agent_version = version.to_owned();
+            assert_eq!(passes(&status, "versions"), is_ok);
+        }
         status.stale = true;
-        assert!(!store("c", &status).ok);
+        assert!(!passes(&status, "store"));
     }
 
     #[test]
@@ -495,7 +369,8 @@ mod tests {
             ..AgentStatusResponse::default()
         };
         let all = paths(&status, None);
-        assert!(all.len() == 1 && all[0].found.contains("over 1300 bytes to west/n1"));
+        assert!(all.len() == 1 && all[0].found.contains("to west/n1 vanish"));
+        assert!(all[0].remedy.as_ref().unwrap().contains("1300 bytes"));
         let north = paths(&status, Some("north"));
         assert!(north.len() == 1 && north[0].ok, "{north:?}");
         assert!(paths(&status, Some("south")).is_empty());

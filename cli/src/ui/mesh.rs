@@ -16,19 +16,19 @@ use tokio::time::Instant;
 
 use super::UiArgs;
 use super::page::Source;
-use super::problems::{self, Problem, Progress};
 use super::question::{Question, Wanted};
 use super::services;
 use super::traffic::{self, Names};
+use crate::conditions;
 use crate::connect::explain;
 use crate::flows::{self, Others, summary};
 use crate::get;
 use crate::global::GlobalArgs;
 use crate::history;
-use crate::replicas;
+use crate::overview::Overview;
 use crate::runtime::{ANSWERS_MAX, tree};
 use crate::service::Found;
-use crate::status::Overview;
+use crate::status::overview_json;
 
 /// An answer about the mesh is reused for this long.
 const OVERVIEW_AGE_MAX: Duration = Duration::from_secs(3);
@@ -55,8 +55,7 @@ pub struct Mesh {
     agent_port: u16,
     others: Others,
     server: Client,
-    begun: Instant,
-    overview: Mutex<Seen>,
+    overview: Mutex<Option<(Instant, Value)>>,
     /// Held while agents are asked, so that many pages do not ask them all at once.
     agents: Mutex<Agents>,
     /// The servers' map, and when they were asked. It is empty if they know nothing.
@@ -65,17 +64,29 @@ pub struct Mesh {
 }
 
 #[derive(Default)]
-struct Seen {
-    answer: Option<(Instant, Value)>,
-    progress: Progress,
-}
-
-#[derive(Default)]
 struct Agents {
     listed: Option<Instant>,
     nodes: Vec<(String, Client)>,
     /// When and why an agent did not answer.
     silent: BTreeMap<String, (Instant, String)>,
+}
+
+/// The conditions in the form that the page shows.
+fn problems(overview: &Overview) -> Vec<Value> {
+    let (entries, rest) = conditions::shown(&overview.conditions());
+    let rows = entries.iter().map(|entry| {
+        let level = if entry.is_fault() && !entry.pending {
+            "error"
+        } else {
+            "warning"
+        };
+        json!({ "level": level, "text": conditions::line(entry), "remedy": entry.remedy })
+    });
+    let plain = (overview.status.is_none() && overview.failed.is_none())
+        .then(|| "This server is a plain store: its configuration has no `[cluster]`.".to_owned());
+    let notes = rest.into_iter().chain(plain);
+    rows.chain(notes.map(|text| json!({ "level": "warning", "text": text, "remedy": "" })))
+        .collect()
 }
 
 impl Source for Mesh {
@@ -100,7 +111,6 @@ impl Mesh {
             agent_port: args.agent_port,
             others: args.others.clone(),
             server,
-            begun: Instant::now(),
             overview: Mutex::default(),
             agents: Mutex::default(),
             map: Mutex::default(),
@@ -110,43 +120,28 @@ impl Mesh {
 
     async fn overview(&self) -> Result<Value> {
         let mut seen = self.overview.lock().await;
-        if let Some((at, answer)) = &seen.answer
+        if let Some((at, answer)) = &*seen
             && at.elapsed() < OVERVIEW_AGE_MAX
         {
             return Ok(answer.clone());
         }
         let overview = Overview::ask(&self.global, &self.server).await?;
-        let replicas = replicas::to_json(&overview.replicas);
-        let mut problems = problems::of_replicas(&replicas, overview.quorum);
         let mut services = Value::Null;
-        if let Some(status) = &overview.status {
-            let stuck = seen.progress.update(status, self.begun.elapsed());
-            problems.extend(problems::of_mesh(status, &stuck));
-            // Only a quorum lists records.
-            if overview.quorum {
-                let (rows, applied) = get::services::list(&self.server, status).await?;
-                *self.names.borrow_mut() = Rc::new(Names::of(&applied));
-                let mut joined = services::join(rows, &status.cluster);
-                problems.extend(problems::of_services(&joined));
-                let total = joined.len();
-                joined.truncate(SERVICES_SHOWN_MAX);
-                services = json!({ "total": total, "rows": joined });
-            }
-        } else if let Some(error) = &overview.failed {
-            problems.push(Problem::error(error.to_string(), ""));
-        } else {
-            problems.push(Problem::warning(
-                "This server is a plain store and no cluster of a mesh.",
-                "`[cluster]` in its configuration makes it one.",
-            ));
+        // Only a quorum lists records.
+        if let Some(status) = overview.status.as_ref().filter(|_| overview.quorum) {
+            let (rows, applied) = get::services::list(&self.server, status).await?;
+            *self.names.borrow_mut() = Rc::new(Names::of(&applied));
+            let mut joined = services::join(rows, &status.cluster);
+            let total = joined.len();
+            joined.truncate(SERVICES_SHOWN_MAX);
+            services = json!({ "total": total, "rows": joined });
         }
-        problems.sort_by_key(|problem| problem.level);
         let answer = json!({
-            "problems": problems,
-            "status": overview.to_json(),
+            "problems": problems(&overview),
+            "status": overview_json(&overview),
             "services": services,
         });
-        seen.answer = Some((Instant::now(), answer.clone()));
+        *seen = Some((Instant::now(), answer.clone()));
         Ok(answer)
     }
 

@@ -1,11 +1,13 @@
-//! Facts that only the leader knows: lost peers, dead nodes, the group itself.
+//! Facts that only the leader knows: conditions, lost peers, dead nodes, the group itself.
 //!
 //! It keeps them as records, and each change of one is an event. So all replicas get the same events, and a new leader knows
 //! what is still open. A restored backup has the id of the store that it was taken from.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use clustermesh_api::v1::{PeerStatus, peer_status::State};
+use clustermesh_api::v1::{Conditions, PeerStatus, peer_status::State};
 use clustermesh_mesh::{Reader, Txn};
 use serde_json::{Value, json};
 
@@ -15,6 +17,9 @@ use crate::diff::clean;
 pub(crate) const PREFIX: &str = "clustermesh.io/alloc/history/";
 /// Dead nodes of one cluster that are named.
 const NODES_MAX: usize = 64;
+/// Conditions of one code that are on record at once.
+const CONDITIONS_MAX: usize = 16;
+const NAME_CHARACTERS_MAX: usize = 200;
 
 /// The leader's view.
 #[derive(Clone, Debug, Default)]
@@ -33,6 +38,8 @@ pub struct Observed {
     pub peers: Vec<PeerStatus>,
     /// Cluster and name.
     pub dead_nodes: BTreeSet<(String, String)>,
+    /// The cluster's list.
+    pub conditions: Arc<Conditions>,
     /// The agents have had time to report to this leader, so a node that none of them names is not dead.
     pub is_settled: bool,
 }
@@ -73,8 +80,28 @@ pub fn plan(reader: &dyn Reader, observed: &Observed) -> Txn {
             (old.is_none() && is_named).then(|| json!({ "action": "failover: unreachable" }))
         });
     }
+    let mut seen = BTreeMap::<&str, BTreeSet<String>>::new();
+    // Each plan records one at most, so that a node which keeps inventing objects cannot flood the log.
+    let has_turn = Cell::new(observed.is_settled);
+    for entry in &observed.conditions.entries {
+        let name = format!("{} {:.NAME_CHARACTERS_MAX$}", entry.code, entry.object);
+        let words = Vec::from_iter(name.split([' ', '/']).filter(|word| !word.is_empty()));
+        let object = format!("Condition/{}", words.join("/"));
+        let seen = seen.entry(&entry.code).or_default();
+        if !seen.insert(object.clone()) {
+            continue;
+        }
+        // A pending one keeps its record: after a restart, each grace period begins again.
+        let is_due = !entry.pending && seen.len() <= CONDITIONS_MAX;
+        update(object, &|old| {
+            (old.is_none() && is_due && has_turn.take()).then(|| {
+                json!({ "action": "raised", "severity": entry.severity().name(), "cause": clean(&entry.to_string()) })
+            })
+        });
+    }
     for object in stored.keys() {
-        if object.starts_with("Peer/") || (object.starts_with("Node/") && observed.is_settled) {
+        let is_reported = object.starts_with("Node/") || object.starts_with("Condition/");
+        if object.starts_with("Peer/") || (is_reported && observed.is_settled) {
             txn.delete(format!("{PREFIX}{object}"));
         }
     }
@@ -111,7 +138,7 @@ fn of_peer(old: Option<Value>, peer: &PeerStatus) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::HistoryEntry;
+    use clustermesh_api::v1::{Condition, HistoryEntry};
     use clustermesh_mesh::MapReader;
 
     use super::*;
@@ -166,6 +193,26 @@ mod tests {
         assert_eq!(
             step(|of| of.peers[0].set_state(State::Synced)),
             "Peer/b back"
+        );
+        fn list(pending: bool) -> Arc<Conditions> {
+            let entry = Condition {
+                code: "service-unusable".into(),
+                object: "service shop/cart".into(),
+                pending,
+                ..Condition::default()
+            };
+            Arc::new(vec![entry; 2].into())
+        }
+        let name = "Condition/service-unusable/service/shop/cart";
+        assert_eq!(step(|seen| seen.conditions = list(true)), "");
+        assert_eq!(
+            step(|seen| seen.conditions = list(false)),
+            format!("{name} raised")
+        );
+        assert_eq!(step(|seen| seen.conditions = list(true)), "");
+        assert_eq!(
+            step(|seen| seen.conditions = Arc::default()),
+            format!("{name} cleared")
         );
         assert_eq!(step(|of| of.peers.clear()), "Peer/b removed");
         assert_eq!(step(|of| of.store_id = 2), "Store/a restored");

@@ -264,6 +264,7 @@ fn of_bookkeeping(
         let action = match (&sides[1], kind) {
             (Some(_), _) => said.as_str()?,
             (None, "Node") => "failover ended",
+            (None, "Condition") => "cleared",
             (None, _) => "removed",
         };
         if action == "restored" {

@@ -10,6 +10,7 @@ use tonic::Status;
 use tracing::warn;
 
 use crate::mesh::agents::dead::Evidence;
+use crate::mesh::conditions::Monitor;
 use crate::mesh::gossip::Gossip;
 use crate::mesh::reader::StateReader;
 use crate::store::Store;
@@ -21,19 +22,21 @@ const SETTLE: Duration = Duration::from_secs(15);
 pub(crate) struct Events {
     store: Store,
     gossip: Gossip,
+    monitor: Monitor,
     cluster: String,
     is_restored: bool,
 }
 
 impl Events {
     /// Call it before the server's first write, which hides that the data is freshly restored.
-    pub fn new(store: Store, gossip: Gossip, cluster: String) -> Self {
+    pub fn new(store: Store, gossip: Gossip, monitor: Monitor, cluster: String) -> Self {
         let is_restored = store.read(|state| {
             state.revision() > REVISION_BUMP && state.revision() == state.compact_revision()
         });
         Self {
             store,
             gossip,
+            monitor,
             cluster,
             is_restored,
         }
@@ -85,6 +88,7 @@ impl Events {
                 .gossip
                 .sessions
                 .dead_nodes(&self.cluster, Evidence::Witnesses),
+            conditions: self.monitor.latest(),
             is_settled,
         };
         let planned = || store.read(|state| plan(&StateReader(state), &observed));

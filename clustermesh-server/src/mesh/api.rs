@@ -5,7 +5,7 @@ mod traffic;
 mod wait;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clustermesh_api::limits::MAX_MANIFESTS_PER_APPLY;
@@ -27,6 +27,8 @@ use tonic::{Request, Response, Status};
 
 use crate::auth::Caller;
 use crate::mesh::agents::registry::Registry;
+use crate::mesh::conditions::{Monitor, PAUSE_FACTOR, PAUSE_MAX};
+use crate::mesh::gossip::Gossip;
 use crate::mesh::peering::PeerStatuses;
 use crate::mesh::planner::{CommitError, Done, Planner};
 use crate::store::Store;
@@ -40,8 +42,13 @@ const MANAGER_CHARACTERS_MAX: usize = 128;
 /// Progress messages queued for one waiter.
 const WAIT_QUEUE_MESSAGES: usize = 4;
 
+/// Shortest pause between two passes over the conditions that no request asks for.
+const CONDITIONS_INTERVAL: Duration = Duration::from_secs(2);
+/// An election is no loss of the quorum.
+const LEADERLESS_MAX: Duration = Duration::from_secs(10);
+
 /// The service.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct MeshService {
     shared: Arc<Shared>,
 }
@@ -53,6 +60,7 @@ struct Shared {
     planner: Planner,
     registry: Registry,
     peers: PeerStatuses,
+    monitor: Monitor,
     peers_see_all_flows: bool,
     drain: Drain,
 }
@@ -65,8 +73,8 @@ impl MeshService {
         store: Store,
         settings: Arc<ClusterSettings>,
         planner: Planner,
-        registry: Registry,
-        peers: PeerStatuses,
+        gossip: Gossip,
+        monitor: Monitor,
         peers_see_all_flows: bool,
         drain: Drain,
     ) -> Self {
@@ -75,12 +83,53 @@ impl MeshService {
                 store,
                 settings,
                 planner,
-                registry,
-                peers,
+                registry: gossip.sessions,
+                peers: gossip.peers,
+                monitor,
                 peers_see_all_flows,
                 drain,
             }),
         }
+    }
+
+    /// Keeps log, metrics and history up to date while nobody asks for the status. Never returns.
+    pub async fn watch_conditions(self) {
+        let (mut pause, mut led) = (CONDITIONS_INTERVAL, Instant::now());
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                // This task holds the drain, which would otherwise last until its deadline.
+                () = self.shared.drain.draining() => return,
+            }
+            let begun = Instant::now();
+            if self.shared.store.check_leader().is_ok() {
+                led = begun;
+            }
+            // A panic is logged where it happens, and the next pass tries again.
+            let _ = self.judged_status(begun - led > LEADERLESS_MAX).await;
+            pause = CONDITIONS_INTERVAL
+                .max(begun.elapsed() * PAUSE_FACTOR)
+                .min(PAUSE_MAX);
+        }
+    }
+
+    async fn judged_status(&self, stale: bool) -> Result<MeshStatusResponse, Status> {
+        let shared = Arc::clone(&self.shared);
+        let pass = tokio::task::spawn_blocking(move || {
+            let mut status = MeshStatusResponse {
+                stale,
+                ..report::status(&shared)
+            };
+            status.conditions = Some(shared.monitor.update(&shared.store, &status));
+            // The merged list has them. With thousands of nodes they would be most of the answer.
+            status
+                .nodes
+                .iter_mut()
+                .for_each(|node| node.conditions = None);
+            status
+        });
+        pass.await
+            .map_err(|error| Status::internal(format!("cannot make the status: {error}")))
     }
 }
 
@@ -191,10 +240,7 @@ impl Mesh for MeshService {
             false
         };
         store.permit_records(Access::Read)?;
-        Ok(Response::new(MeshStatusResponse {
-            stale,
-            ..report::status(&self.shared)
-        }))
+        Ok(Response::new(self.judged_status(stale).await?))
     }
 
     type WaitStream = ReceiverStream<Result<WaitProgress, Status>>;

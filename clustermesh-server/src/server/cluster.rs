@@ -26,6 +26,7 @@ use crate::mesh::agents::session::NodeSessionService;
 use crate::mesh::agents::stream::AgentStreamService;
 use crate::mesh::agents::{balance, membership};
 use crate::mesh::api::MeshService;
+use crate::mesh::conditions::Monitor;
 use crate::mesh::controllers::{
     allocations, drills, egress, machines, own_records, services, sessions,
 };
@@ -71,6 +72,7 @@ pub(super) async fn start(
     base: Base<'_>,
     settings: ClusterSettings,
     gossip: Gossip,
+    monitor: Monitor,
     token: ReadyToken,
     routes: &mut RoutesBuilder,
     tasks: &mut TaskGroup,
@@ -127,6 +129,17 @@ pub(super) async fn start(
         Err(status) => anyhow::bail!("own records: {}", status.message()),
     }
     add_services(routes, &parts, store, metrics, drain);
+    let mesh = MeshService::new(
+        store.clone(),
+        Arc::clone(&parts.settings),
+        parts.planner.clone(),
+        parts.gossip.clone(),
+        monitor,
+        parts.peers_see_all_flows,
+        drain.clone(),
+    );
+    tasks.spawn("conditions", mesh.clone().watch_conditions());
+    routes.add_service(MeshServer::new(mesh).max_decoding_message_size(MAX_GRPC_RECV_BYTES));
     let relay = RelayService::new(store, parts.current.clone(), &metrics.relay, drain);
     routes.add_service(relay.clone());
     tasks.spawn("relay", relay.run());
@@ -305,15 +318,6 @@ fn add_services(
         metrics.sessions.clone(),
         drain.clone(),
     );
-    let mesh = MeshService::new(
-        store.clone(),
-        Arc::clone(&parts.settings),
-        parts.planner.clone(),
-        parts.gossip.sessions.clone(),
-        parts.gossip.peers.clone(),
-        parts.peers_see_all_flows,
-        drain.clone(),
-    );
     let tunnel = TunnelService::new(
         store.clone(),
         parts.settings.name.clone(),
@@ -332,8 +336,9 @@ fn add_services(
         .add_service(
             AgentTunnelServer::new(tunnel).max_decoding_message_size(2 * MESSAGE_BYTES_MAX),
         )
-        .add_service(NodeSessionServer::new(session).max_decoding_message_size(MAX_GRPC_RECV_BYTES))
-        .add_service(MeshServer::new(mesh).max_decoding_message_size(MAX_GRPC_RECV_BYTES));
+        .add_service(
+            NodeSessionServer::new(session).max_decoding_message_size(MAX_GRPC_RECV_BYTES),
+        );
 }
 
 fn start_controllers(

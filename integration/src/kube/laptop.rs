@@ -171,7 +171,10 @@ async fn commands(laptop: &Laptop, a: &KubeCluster, b: &KubeCluster) -> Result<f
     );
     // It fails until the proxies and runtime security have started.
     let _ = laptop.json("status --wait").await;
-    laptop.json("troubleshoot").await?;
+    until("troubleshoot passes", || async {
+        laptop.json("troubleshoot").await.map(Some)
+    })
+    .await?;
     laptop
         .json(&format!("explain {NAMESPACE}/near 203.0.113.7:443"))
         .await?;

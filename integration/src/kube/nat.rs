@@ -174,7 +174,12 @@ async fn wan_hides_requests(scene: &Scene) -> Result<usize> {
     let captured = capture_wan(&scene.lab, "", requests).await?;
     let mut pods = Vec::new();
     for cluster in clusters {
-        install::json(&scene.tools, cluster, "troubleshoot").await?;
+        until("troubleshoot passes", || async {
+            install::json(&scene.tools, cluster, "troubleshoot")
+                .await
+                .map(Some)
+        })
+        .await?;
         let list = format!("get pods -n {NAMESPACE} --output=jsonpath={{.items[*].status.podIP}}");
         for address in cluster.kubectl(&list).await?.split(' ') {
             pods.push(address.parse::<Ipv4Addr>().context("pod address")?.octets());

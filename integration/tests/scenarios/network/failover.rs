@@ -3,6 +3,7 @@
 
 mod backends;
 mod clients;
+mod conditions;
 mod doubt;
 mod drill;
 mod long;
@@ -45,7 +46,10 @@ async fn a_local_service_moves_to_the_other_cluster_when_the_node_with_its_backe
         serde_json::json!([{"cluster": "b", "node": "n2", "silentTo": ["n1"]}])
     );
     let text = b.run_cli(&["status"]).await.unwrap();
-    assert!(text.starts_with("DEAD"), "{text}");
+    assert!(
+        !text.starts_with("OK") && text.contains("n2 (node-"),
+        "{text}"
+    );
     let service = ["service", "status", "shop/web", "-o", "json"];
     let service: Value = serde_json::from_str(&b.run_cli(&service).await.unwrap()).unwrap();
     let backend = |place: usize| {

@@ -278,7 +278,7 @@ async fn a_name_that_a_policy_allows_can_be_reached_as_soon_as_it_is_resolved() 
     let cluster = lab.cluster(0);
     cluster.apply(&unenforced).await.unwrap();
     cluster.wait_converged().await.unwrap();
-    let named = "shop/api: spec.egress[0].toPorts[0].rules";
+    let named = "shop/api (rules-unsupported): no node enforces spec.egress[0].toPorts[0].rules";
     let status = cluster.run_cli(&["status"]).await.unwrap();
     assert!(status.contains(named), "{status}");
     cluster.until_wait_fails(named).await.unwrap();

@@ -300,7 +300,10 @@ async fn http_rules_fail_closed_without_a_proxy_and_hold_without_the_agent() {
     };
     is_dropped(&lab).await;
     let status = lab.cluster(0).run_cli(&["status"]).await.unwrap();
-    assert!(status.contains("Proxy\n  n1: L7 rules"), "{status}");
+    assert!(
+        status.contains("  n1 (") && status.contains("L7 rules"),
+        "{status}"
+    );
     let proxy = lab.cluster(0).node(0).start_proxy().await.unwrap();
     reads_only(&web, &api).await.unwrap();
     // A connection from before the rule must not escape it.

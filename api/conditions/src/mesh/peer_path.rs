@@ -43,6 +43,7 @@ fn encrypts(sending: &SendingReport, peer: &str) -> bool {
 }
 
 impl PeerPath {
+    /// Sums up the reports of the connected nodes.
     pub fn of(status: &MeshStatusResponse, peer: &str) -> Self {
         // The last report of a node that is gone proves nothing.
         let nodes = || {
@@ -88,6 +89,7 @@ impl PeerPath {
         !self.cut_off.is_empty() || (self.relay && self.passing == 0 && self.undecided > 0)
     }
 
+    /// One sentence about the path.
     pub fn finding(&self) -> String {
         let Self {
             cluster,
@@ -119,7 +121,7 @@ impl PeerPath {
             };
             format!(
                 "; WireGuard path {} (pairs of nodes: {}{time})",
-                crate::output::printable(name),
+                name.escape_debug(),
                 sum.pairs
             )
         });

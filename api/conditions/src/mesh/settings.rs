@@ -6,16 +6,15 @@ use clustermesh_api::v1::{
     EncryptionReport, MeshStatusResponse, NodeStatus, SendingReport, node_status,
 };
 
-use super::judge::Check;
+use crate::Condition;
+use crate::catalogue::mesh::{ENCRYPTION_MIXED, ROUTING_MIXED};
 
 /// A change of the chart's values does not reach VMs, so they are the usual cause.
 const ON_VMS: &str = "VMs keep the settings of their join: edit /etc/clustermesh/vm.toml there, and restart the agent. \
                       New ones get the chart's `node.config`, or `enrolment.agent_settings`";
 
-pub fn judge(place: &str, status: &MeshStatusResponse) -> impl Iterator<Item = Check> {
-    [routing(place, status), encryption(place, status)]
-        .into_iter()
-        .flatten()
+pub(super) fn find(status: &MeshStatusResponse) -> impl Iterator<Item = Condition> {
+    [routing(status), encryption(status)].into_iter().flatten()
 }
 
 fn nodes(
@@ -29,7 +28,7 @@ fn nodes(
 }
 
 /// Only failed probes make a mixture a fault, since some kinds of nodes are reached in a way of their own.
-fn routing(place: &str, status: &MeshStatusResponse) -> Option<Check> {
+fn routing(status: &MeshStatusResponse) -> Option<Condition> {
     let direct = BTreeSet::from_iter(nodes(status, |of| of.routing == "direct").map(|of| &of.node));
     let (tunnel, direct) = nodes(status, |of| of.routing == "tunnel").find_map(|node| {
         let dead = node.reachability.iter().flat_map(|of| &of.dead);
@@ -41,11 +40,11 @@ fn routing(place: &str, status: &MeshStatusResponse) -> Option<Check> {
         "{tunnel} has `routing = \"tunnel\"`, and gets no answers from {direct}, which has \"direct\""
     );
     let remedy = format!("give all nodes the same `routing`. {ON_VMS}");
-    Some(Check::wrong(place, "routing", found, remedy))
+    Some(ROUTING_MIXED.raise("nodes", found).with_remedy(remedy))
 }
 
 /// The sender decides, so the nodes that encrypt report nothing wrong.
-fn encryption(place: &str, status: &MeshStatusResponse) -> Option<Check> {
+fn encryption(status: &MeshStatusResponse) -> Option<Condition> {
     let all = nodes(status, |of| of.encryption == "all").next()?;
     let others = nodes(status, |_| true).count() - 1;
     // Behind a NAT, a VM encrypts in any mode. `clear` alone does not tell, since it counts the nodes of peers too.
@@ -63,7 +62,7 @@ fn encryption(place: &str, status: &MeshStatusResponse) -> Option<Check> {
         first.node
     );
     let remedy = format!("give all nodes the same `encryption.mode`. {ON_VMS}");
-    Some(Check::wrong(place, "encryption", found, remedy))
+    Some(ENCRYPTION_MIXED.raise("nodes", found).with_remedy(remedy))
 }
 
 #[cfg(test)]
@@ -90,7 +89,7 @@ mod tests {
     }
 
     fn found(status: &MeshStatusResponse) -> String {
-        judge("", status).map(|check| check.found).collect()
+        find(status).map(|entry| entry.cause).collect()
     }
 
     #[test]

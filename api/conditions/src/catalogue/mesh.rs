@@ -1,0 +1,99 @@
+//! Conditions that the server finds in its records and in the reports of all nodes.
+
+kinds! {
+    /// A global Service has no usable backend in any cluster, so calls to it are refused.
+    SERVICE_UNUSABLE = "service-unusable", Critical, check "services", grace 10,
+    remedy "compare the Service's selector, port names and `targetPort` with its pods in each cluster; `clustermesh service status` lists the backends";
+
+    /// All backends of a Service are on nodes that answer no probes. They get connections all the same.
+    SERVICE_STRANDED = "service-stranded", Critical, check "nodes", grace 5,
+    remedy "bring those nodes or the path to them back, or start a backend on another node";
+
+    /// A Service that is not global has backends, and none is ready.
+    SERVICE_NOT_READY = "service-not-ready", Warning, check "services", grace 30,
+    remedy "check its pods and its `targetPort`; `clustermesh service status` lists the backends";
+
+    /// A peer declares the ports of a global Service differently, so its backends are not used for them.
+    SERVICE_MISMATCH = "service-mismatch", Warning, check "services", grace 10,
+    remedy "give each port the same name and protocol in all clusters";
+
+    /// One port of a global Service has no usable backend in any cluster, although its other ports have.
+    SERVICE_PORT_CLOSED = "service-port-closed", Warning, check "services", grace 30,
+    remedy "correct its `targetPort`, or remove the port if no program uses it";
+
+    /// A global Service is meant to run in several clusters, and only one has usable backends.
+    SERVICE_WITHOUT_FAILOVER = "service-without-failover", Warning, check "services", grace 30,
+    remedy "repair or start its backends in a second cluster";
+
+    /// Nodes of this cluster get no answer from any node of a peer.
+    PEER_CUT_OFF = "peer-cut-off", Critical, check "packets", grace 5,
+    remedy "check that the peer's nodes run, and that firewalls pass the UDP ports of WireGuard or the tunnel";
+
+    /// Some nodes of a peer answer no probes. New connections to Services go to backends elsewhere.
+    PEER_NODES_DEAD = "peer-nodes-dead", Warning, check "packets", grace 5,
+    remedy "check that these nodes run, and that firewalls pass the UDP ports of WireGuard or the tunnel";
+
+    /// No node has a result of probes to a peer, so it is unknown whether packets pass.
+    PEER_UNVERIFIED = "peer-unverified", Warning, check "packets", grace 30,
+    remedy "turn probes on (`node_probe_interval_ms`), upgrade old agents, or give both clusters' nodes a common address family";
+
+    /// The server cannot copy a peer's records. Nodes keep using the last copy, and learn of no new pods there.
+    PEER_DISCONNECTED = "peer-disconnected", Error, check "connection", grace 10,
+    remedy "on the server's host, run `clustermesh troubleshoot PEER --server-config FILE`";
+
+    /// The server is still copying a peer's records.
+    PEER_SYNCING = "peer-syncing", Warning, check "connection", grace 30,
+    remedy "wait; if the numbers in `clustermesh status` do not grow, check the link to the peer's server";
+
+    /// Two clusters are connected, but their settings for each other do not fit.
+    PEER_MISCONFIGURED = "peer-misconfigured", Error, check "connection",
+    remedy "correct `[[peers]]` in the configuration of both servers";
+
+    /// The server refuses records of a peer, so this cluster does not reach what they describe.
+    PEER_RECORDS_REFUSED = "peer-records-refused", Warning, check "records", grace 10, wait Briefly,
+    remedy "the server's log names each record, and why it is refused";
+
+    /// Nodes answer no probes although their agents are connected, so the network between the nodes is at fault.
+    NODE_UNREACHABLE = "node-unreachable", Error, check "nodes", grace 5,
+    remedy "if these machines still run, let the nodes reach each other at UDP 8472 (`tunnel_port`), and with encryption at 51871 and 51872";
+
+    /// Nodes neither answer probes nor have a session. New connections to Services go to backends elsewhere.
+    NODE_DEAD = "node-dead", Warning, check "nodes", grace 5,
+    remedy "start these machines, or run `clustermesh delete node NAME` if they are gone for good";
+
+    /// Agents have no session. Their nodes keep forwarding, but learn of no new pods or backends.
+    AGENT_DISCONNECTED = "agent-disconnected", Error, check "agents", grace 10,
+    remedy "run `clustermesh-node status` or `clustermesh-vm doctor` there; usual causes are a stopped agent, a firewall, the clock and the certificate";
+
+    /// Nodes make no progress in applying a cluster's changes, so they may not reach new pods and Services.
+    NODE_BEHIND = "node-behind", Warning, check "agents",
+    remedy "`clustermesh status` names the feature for which each node waits, and the agent's log says why";
+
+    /// Agents of an earlier release ignore some kinds of objects. The server accepts no new object that they would ignore.
+    AGENT_OUTDATED = "agent-outdated", Warning, check "versions",
+    remedy "upgrade these agents";
+
+    /// Nodes with different `routing` do not reach each other.
+    ROUTING_MIXED = "routing-mixed", Error, check "routing", grace 5,
+    remedy "give all nodes the same `routing`";
+
+    /// Some nodes send clear text within the cluster, although others encrypt everything.
+    ENCRYPTION_MIXED = "encryption-mixed", Error, check "encryption", grace 10,
+    remedy "give all nodes the same `encryption.mode`";
+
+    /// After a restore, an address or identity has two owners.
+    ALLOCATED_TWICE = "allocated-twice", Error, check "in force", wait Briefly,
+    remedy "delete the object, and create it again";
+
+    /// The store has no quorum. Traffic goes on, but nothing can be changed and no pod can start.
+    NO_QUORUM = "no-quorum", Critical, check "store",
+    remedy "more than half of the replicas must run and reach each other: `clustermesh status` names them";
+
+    /// An operator has ordered that a cluster gets no new connections.
+    EVACUATED = "evacuated", Warning, check "evacuation",
+    remedy "to end it, run `clustermesh evacuate CLUSTER --undo` where the order was given";
+
+    /// Some nodes treat a peer as dead, to rehearse a failover.
+    DRILL = "drill", Warning, check "drill",
+    remedy "it ends by itself, or with `clustermesh delete drill CLUSTER`";
+}

@@ -1,0 +1,112 @@
+//! Finds the conditions in a cluster's status. The server does that; a command does it for a server of an earlier release.
+
+mod peer_path;
+mod peers;
+mod progress;
+mod settings;
+mod silence;
+
+use clustermesh_api::v1::{MeshStatusResponse, NodeStatus, node_status};
+
+use crate::catalogue::mesh::{
+    AGENT_DISCONNECTED, AGENT_OUTDATED, ALLOCATED_TWICE, DRILL, EVACUATED, NO_QUORUM, NODE_DEAD,
+    NODE_UNREACHABLE, SERVICE_STRANDED,
+};
+use crate::list::{NODES_NAMED_MAX, merged};
+use crate::{Condition, Conditions, released};
+pub use peer_path::{PathUse, PeerPath};
+pub use progress::{Progress, applied, targets};
+pub use silence::Silence;
+
+/// The conditions of the nodes, merged, and those that only all reports together show.
+#[must_use]
+pub fn find(status: &MeshStatusResponse) -> Conditions {
+    let silence = Silence::of(status);
+    let mut entries = Vec::from_iter(status.stale.then(no_quorum));
+    for peer in &status.peers {
+        entries.extend(peers::find(status, &silence, peer));
+    }
+    entries.extend(merged(status.nodes.iter().flat_map(|node| {
+        let found = of_node(status, &silence, node).into_iter();
+        found.map(|entry| (node.node.as_str(), entry))
+    })));
+    entries.extend(settings::find(status));
+    for order in &status.evacuations {
+        entries.push(Condition {
+            since_unix_ms: order.since_unix_ms,
+            ..EVACUATED.raise(
+                format!("cluster {}", order.cluster),
+                "it gets no new connections",
+            )
+        });
+    }
+    entries.extend(status.drill.iter().map(|drill| {
+        let nodes = some_of(drill.nodes.iter().map(String::as_str));
+        let cause = format!("it counts as dead on {nodes}");
+        DRILL.raise(format!("peer {}", drill.cluster), cause)
+    }));
+    let reports = status.nodes.iter().flat_map(|node| &node.conditions);
+    Conditions {
+        entries,
+        omitted: reports.map(|report| report.omitted).max().unwrap_or(0),
+    }
+}
+
+/// Commands raise it too, because a plain store has no status of a mesh.
+#[must_use]
+pub fn no_quorum() -> Condition {
+    let cause = "it has no quorum: nothing can be changed, and this is what one replica knew last";
+    NO_QUORUM.raise("store", cause)
+}
+
+fn of_node(status: &MeshStatusResponse, silence: &Silence, node: &NodeStatus) -> Vec<Condition> {
+    let mut found = Vec::new();
+    let is_connected = node.state() == node_status::State::Connected;
+    let witnesses = silence.silent_to(&status.cluster, &node.node);
+    match (is_connected, witnesses.is_empty()) {
+        (true, true) => {}
+        (true, false) => {
+            let witnesses = some_of(witnesses.into_iter());
+            let cause = format!("the agent is connected, but probes of {witnesses} get no answer");
+            found.push(NODE_UNREACHABLE.raise("", cause));
+        }
+        (false, true) => found.push(AGENT_DISCONNECTED.raise("", "the agent is not connected")),
+        (false, false) => {
+            found.push(NODE_DEAD.raise("", "the agent is not connected, and probes get no answer"));
+        }
+    }
+    for problem in &node.problems {
+        if problem.reason == ALLOCATED_TWICE.code {
+            found.push(ALLOCATED_TWICE.raise(&problem.object, &problem.detail));
+        }
+    }
+    // The last report of a node that is gone proves nothing.
+    if !is_connected {
+        return found;
+    }
+    found.extend(released::of_node(node));
+    let probes = node.reachability.iter();
+    for service in probes.flat_map(|report| &report.services_without_others) {
+        let cause = "all its backends are on nodes that do not answer";
+        found.push(SERVICE_STRANDED.raise(format!("service {service}"), cause));
+    }
+    if !node.ignored_policy_parts.is_empty() {
+        let parts = node.ignored_policy_parts.join(", ");
+        let cause = format!("agents of an earlier release ignore {parts}");
+        found.push(AGENT_OUTDATED.raise("", cause));
+    }
+    found
+}
+
+/// Such as `a, b, c, d, e and 2 more`.
+#[must_use]
+pub fn some_of<'a>(mut names: impl ExactSizeIterator<Item = &'a str>) -> String {
+    let named = Vec::from_iter(names.by_ref().take(NODES_NAMED_MAX)).join(", ");
+    match names.len() {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests;

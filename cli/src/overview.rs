@@ -1,0 +1,114 @@
+//! Gathers a cluster's state and its list of conditions, for `status`, `troubleshoot` and the UI alike.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use clustermesh_api::v1::MeshStatusResponse;
+use clustermesh_client::{Client, ClientError};
+use clustermesh_conditions::catalogue::commands::{AGENT_TOO_NEW, SERVER_POD_UNREADY, STATUS};
+use clustermesh_conditions::list::{LIST_BYTES_MAX, bounded, merged};
+use clustermesh_conditions::{Condition, Conditions, mesh};
+use clustermesh_process::release::numbers;
+use serde_json::Value;
+use tokio::time::timeout;
+
+use crate::connect::Way;
+use crate::global::GlobalArgs;
+use crate::replicas::{self, Replica};
+use crate::unenforced::{self, Unenforced};
+use crate::{cloud, conditions};
+
+/// The commands must also answer while Kubernetes' API server is in trouble.
+const KUBERNETES_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The server's status of the cluster, and what only a command can see. `None` is a part that does not apply or cannot be read.
+#[derive(Debug, Default)]
+pub struct Overview {
+    /// `None` for a plain store, which is no cluster of a mesh, and after an error, which is then in `failed`.
+    pub status: Option<MeshStatusResponse>,
+    pub failed: Option<ClientError>,
+    pub replicas: Vec<Replica>,
+    /// False: nothing can be changed, and this is what one replica knew last.
+    pub quorum: bool,
+    pub unenforced: Option<Vec<Unenforced>>,
+    pub cloud_nodes: Option<Vec<Value>>,
+    pub unready_servers: Option<Vec<String>>,
+    /// The policies of the first CNI plugin, or why they cannot be listed.
+    pub unread_policies: Option<Result<Vec<String>, String>>,
+}
+
+impl Overview {
+    pub async fn ask(global: &GlobalArgs, client: &Client) -> Result<Self> {
+        let (replicas, status) =
+            tokio::join!(replicas::ask(global, client), client.known_mesh_status());
+        let (replicas, quorum) = replicas?;
+        let (status, failed) = match status {
+            Ok(status) => (Some(status), None),
+            // A plain store is no cluster of a mesh.
+            Err(error) if error.is_unimplemented() => (None, None),
+            // A server of an older release knows nothing of the cluster without a quorum.
+            Err(error) if error.is_transient() => (None, Some(error)),
+            Err(error) => return Err(error.into()),
+        };
+        let mut seen = Self {
+            quorum: quorum && !status.as_ref().is_some_and(|status| status.stale),
+            status,
+            failed,
+            replicas,
+            ..Self::default()
+        };
+        if let Some(status) = seen.status.as_ref().filter(|_| seen.quorum) {
+            seen.unenforced = unenforced::ask(client, &status.cluster).await;
+            seen.cloud_nodes = cloud::ask(client, status).await;
+        }
+        if let Some(access) = Way::of(global).await?.access {
+            let cluster = access.installation();
+            let unready = timeout(KUBERNETES_TIMEOUT, cluster.unready_servers()).await;
+            seen.unready_servers = unready.ok().and_then(Result::ok);
+            seen.unread_policies = unenforced::of_first_plugin(cluster).await;
+        }
+        Ok(seen)
+    }
+
+    /// The server's conditions, with those that this command has found.
+    pub fn conditions(&self) -> Conditions {
+        let status = self.status.as_ref();
+        let mut list = status.map(conditions::of_server).unwrap_or_default();
+        let found = &mut list.entries;
+        if !self.quorum && !status.is_some_and(|status| status.stale) {
+            found.push(mesh::no_quorum());
+        }
+        found.extend(
+            self.failed
+                .iter()
+                .map(|error| STATUS.raise("server", error.to_string())),
+        );
+        found.extend(status.into_iter().flat_map(newer_agents));
+        found.extend(self.replicas.iter().flat_map(Replica::conditions));
+        found.extend(self.unenforced.iter().flatten().map(Unenforced::condition));
+        found.extend(
+            self.cloud_nodes
+                .iter()
+                .flatten()
+                .filter_map(cloud::condition),
+        );
+        found.extend(self.unread_policies.as_ref().and_then(unenforced::bypassed));
+        let unready = self.unready_servers.iter().flatten();
+        found.extend(unready.map(|reason| SERVER_POD_UNREADY.raise("server", reason)));
+        bounded(list, LIST_BYTES_MAX)
+    }
+}
+
+/// Agents may be older than the server, never newer.
+fn newer_agents(status: &MeshStatusResponse) -> Vec<Condition> {
+    let server = &status.server_version;
+    let nodes = status.nodes.iter();
+    let newer = nodes.filter(|node| numbers(&node.agent_version) > numbers(server));
+    merged(newer.map(|node| {
+        let cause = format!(
+            "the agent runs {}, the server only {server}",
+            node.agent_version
+        );
+        (node.node.as_str(), AGENT_TOO_NEW.raise("", cause))
+    }))
+}

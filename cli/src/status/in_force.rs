@@ -1,0 +1,53 @@
+//! For `status --wait`: waits until everything that the store has accepted is in force as written.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::Result;
+use clustermesh_client::{Client, ClientError};
+use clustermesh_conditions::catalogue::kind_of;
+use clustermesh_conditions::{Condition, Wait};
+use tokio::time::{Instant, sleep};
+
+use crate::conditions;
+use crate::unenforced::{self, Unenforced};
+
+const SHOWN_MAX: usize = 10;
+const ASK_EVERY: Duration = Duration::from_millis(500);
+/// Related records arrive one by one, so a refusal may end by itself. One that lasts this long needs an operator.
+const SETTLED_AFTER: Duration = Duration::from_secs(10);
+
+/// Waits until everything is in force, a refusal has settled, or the deadline has passed. Returns what is left.
+pub async fn wait(client: &Client, deadline: Instant) -> Result<Vec<Condition>> {
+    let mut since = BTreeMap::<String, Instant>::new();
+    loop {
+        let status = client.mesh_status().await?;
+        let policies = match unenforced::read(client, &status.cluster).await {
+            Err(error) if error.downcast_ref().is_some_and(ClientError::is_denied) => Vec::new(),
+            read => read?,
+        };
+        let mut left = conditions::of_server(&status).entries;
+        left.extend(policies.iter().map(Unenforced::condition));
+        left.retain(|entry| kind_of(entry).wait != Wait::No);
+        let now = Instant::now();
+        let first_seen = |line: String| {
+            let seen = since.get(&line).copied().unwrap_or(now);
+            (line, seen)
+        };
+        let refusals = left
+            .iter()
+            .filter(|entry| kind_of(entry).wait == Wait::Briefly);
+        since = refusals.map(conditions::line).map(first_seen).collect();
+        let has_settled = since.values().any(|at| *at + SETTLED_AFTER <= now);
+        if left.is_empty() || has_settled || now >= deadline {
+            return Ok(left);
+        }
+        sleep(ASK_EVERY).await;
+    }
+}
+
+/// The first of them, for an error message.
+pub fn summary(left: &[Condition]) -> String {
+    let first = Vec::from_iter(left.iter().take(SHOWN_MAX).map(conditions::line));
+    format!("not everything is in force: {}", first.join("; "))
+}

@@ -1,0 +1,299 @@
+//! Finds the Services that cannot take calls or cannot fail over, and says what each cluster offers them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clustermesh_api::keys::{Kind, LOCAL_SLICES_PREFIX, RecordKey, STORED_SERVICES_PREFIX};
+use clustermesh_api::manifest::{Affinity, Import, ServicePort, StoredService};
+use clustermesh_api::records::{ClusterService, EndpointSlice, PortMap, Readiness};
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::mesh::{
+    SERVICE_MISMATCH, SERVICE_NOT_READY, SERVICE_PORT_CLOSED, SERVICE_UNUSABLE,
+    SERVICE_WITHOUT_FAILOVER,
+};
+use clustermesh_conditions::mesh::some_of;
+
+use crate::reader::Reader;
+
+/// A peer chooses the names in its part of a cause. This limit keeps it from pushing the other clusters' parts out.
+const PART_CHARACTERS_MAX: usize = 160;
+
+/// A Service's backends in one cluster.
+#[derive(Clone, Debug, Default)]
+struct Offer {
+    has_backends: bool,
+    has_usable: bool,
+    /// Name and protocol of the ports that have a usable backend.
+    served: BTreeSet<(String, String)>,
+    /// Target ports of the backends that are not ready, such as `8080/TCP`.
+    failing: BTreeSet<String>,
+    /// The key of one such backend's probes.
+    probes: Option<RecordKey>,
+    /// `None` if the cluster is a peer without a record of the Service. Empty for a headless one.
+    declared: Option<PortMap>,
+}
+
+/// By the name of the Service.
+type Offers = BTreeMap<String, Offer>;
+
+/// The conditions of all Services of the cluster `own`.
+#[must_use]
+pub fn conditions(reader: &dyn Reader, own: &str, peers: &[&str]) -> Vec<Condition> {
+    let stored = reader.list(STORED_SERVICES_PREFIX.as_bytes());
+    let services = stored.iter().map(|kv| StoredService::decode(&kv.value));
+    // The keys are sorted by namespace, so only one namespace's offers are in memory.
+    let (mut namespace, mut offers) = (String::new(), BTreeMap::<&str, Offers>::new());
+    let mut found = Vec::new();
+    for service in services.flatten() {
+        let metadata = &service.object.metadata;
+        if metadata.namespace != namespace {
+            namespace.clone_from(&metadata.namespace);
+            offers.clear();
+        }
+        let import = Import::read(&metadata.annotations);
+        let name = import
+            .as_ref()
+            .map_or(&metadata.name, |import| &import.service);
+        let is_global = service.object.service_annotations().global;
+        let mut clusters = Vec::new();
+        for &cluster in [own].iter().chain(peers.iter().filter(|_| is_global)) {
+            let read = || read_offers(reader, cluster, cluster == own, &namespace);
+            let offer = offers.entry(cluster).or_insert_with(read).get(name);
+            let offer = offer.cloned().unwrap_or_default();
+            match import.as_ref().map(|import| import.clusters.get(cluster)) {
+                None => clusters.push((cluster, offer)),
+                Some(Some(names)) => clusters.push((cluster, offer.imported(names))),
+                Some(None) => {}
+            }
+        }
+        found.extend(judge(reader, own, &service, &clusters));
+    }
+    found
+}
+
+fn read_offers(reader: &dyn Reader, cluster: &str, is_own: bool, namespace: &str) -> Offers {
+    let list = |prefix: &str| reader.list(format!("{prefix}{namespace}/").as_bytes());
+    let mut offers = Offers::new();
+    let slices = match is_own {
+        true => [
+            list(LOCAL_SLICES_PREFIX),
+            list(&Kind::EndpointSlices.state_prefix(cluster)),
+        ]
+        .concat(),
+        false => list(&Kind::EndpointSlices.cache_prefix(cluster)),
+    };
+    for slice in slices
+        .iter()
+        .flat_map(|kv| EndpointSlice::decode(&kv.value))
+    {
+        if let Some(name) = slice.service_name() {
+            offers.entry(name.to_owned()).or_default().add_slice(&slice);
+        }
+    }
+    for kv in list(&Kind::Services.cache_prefix(cluster)) {
+        if let Ok(record) = ClusterService::decode(&kv.value) {
+            offers
+                .entry(record.name.clone())
+                .or_default()
+                .add_record(record);
+        }
+    }
+    offers
+}
+
+impl Offer {
+    fn add_slice(&mut self, slice: &EndpointSlice) {
+        let Some(first) = slice.endpoints.first() else {
+            return;
+        };
+        // A draining backend is the last resort, but it takes calls.
+        let is_usable = slice.endpoints.iter().any(|endpoint| {
+            endpoint.is_ready() || (endpoint.is_serving() && endpoint.is_terminating())
+        });
+        self.has_backends = true;
+        self.has_usable |= is_usable;
+        for port in &slice.ports {
+            let protocol = port.protocol.as_deref().unwrap_or("TCP").to_owned();
+            match is_usable {
+                true => self
+                    .served
+                    .insert((port.name.clone().unwrap_or_default(), protocol)),
+                false => self
+                    .failing
+                    .insert(format!("{}/{protocol}", port.port.unwrap_or(0))),
+            };
+        }
+        let address = first.addresses.first().and_then(|text| text.parse().ok());
+        if let (false, Some(node), Some(address)) = (is_usable, first.node_name.clone(), address) {
+            self.probes = Some(RecordKey::Readiness { node, address });
+        }
+    }
+
+    /// The record lists only ready backends. They count if the peer publishes no slices.
+    fn add_record(&mut self, record: ClusterService) {
+        self.declared = Some(record.frontends.into_values().next().unwrap_or_default());
+        if !self.has_backends && !record.backends.is_empty() {
+            (self.has_backends, self.has_usable) = (true, true);
+            let ports = record.backends.into_values().flatten();
+            self.served = ports.map(|(name, port)| (name, port.protocol)).collect();
+        }
+    }
+
+    /// Gives the ports an import's names. The controller reports differences between exports as conflicts.
+    fn imported(self, names: &BTreeMap<String, String>) -> Self {
+        let renamed = |(there, protocol): &(String, String)| {
+            let (here, _) = names.iter().find(|(_, name)| *name == there)?;
+            Some((here.clone(), protocol.clone()))
+        };
+        Self {
+            served: self.served.iter().filter_map(renamed).collect(),
+            declared: Some(PortMap::default()),
+            ..self
+        }
+    }
+
+    fn serves(&self, port: &ServicePort) -> bool {
+        let key = (port.name.clone(), port.protocol.name().to_owned());
+        self.served.contains(&key)
+    }
+
+    /// One port is enough, because Services often have ports that no program uses.
+    fn is_usable(&self, service: &StoredService) -> bool {
+        let spec = &service.object.spec;
+        (spec.is_headless() && self.has_usable) || spec.ports.iter().any(|port| self.serves(port))
+    }
+
+    /// The peer's name for `port`, if it has that number only under another name.
+    fn other_name(&self, port: &ServicePort) -> Option<&String> {
+        let declared = self.declared.as_ref()?;
+        let (name, _) = declared.iter().find(|(_, theirs)| {
+            theirs.port == port.port && theirs.protocol == port.protocol.name()
+        })?;
+        (!declared.contains_key(&port.name)).then_some(name)
+    }
+
+    /// How the peer's ports differ from ours.
+    fn mismatch(&self, service: &StoredService) -> Option<String> {
+        let ports = &service.object.spec.ports;
+        let renamed = ports
+            .iter()
+            .find_map(|port| Some((port, self.other_name(port)?)));
+        if let Some((port, theirs)) = renamed {
+            return Some(format!(
+                "port {} is named {theirs:?} there, and {:?} here",
+                port.port, port.name
+            ));
+        }
+        (self.has_usable && !self.is_usable(service)).then(|| {
+            let served = self
+                .served
+                .iter()
+                .map(|(name, protocol)| format!("{name:?} ({protocol})"));
+            format!(
+                "its backends serve only the ports {}",
+                Vec::from_iter(served).join(", ")
+            )
+        })
+    }
+
+    /// Why this cluster's backends get no calls; `None` if they do.
+    fn fault(&self, reader: &dyn Reader, is_own: bool, service: &StoredService) -> Option<String> {
+        if self.has_usable {
+            return self.mismatch(service);
+        }
+        if !self.has_backends {
+            let text = match is_own || self.declared.is_some() {
+                true => "no running pod matches the selector",
+                false => {
+                    "not shared: the Service is missing, lacks the annotation service.cilium.io/global, or a PeerView hides it"
+                }
+            };
+            return Some(text.to_owned());
+        }
+        let stored = self
+            .probes
+            .as_ref()
+            .filter(|_| is_own)
+            .and_then(|key| reader.get(&key.to_bytes()));
+        let probes = stored.and_then(|kv| Readiness::decode(&kv.value).ok());
+        let problem = service.object.spec.ports.iter().find_map(|port| {
+            let probe = probes.as_ref()?.port(port.target(), port.protocol.name())?;
+            (!probe.problem.is_empty()).then(|| format!(" ({})", probe.problem))
+        });
+        Some(
+            match some_of(self.failing.iter().map(String::as_str)).as_str() {
+                "" => "no backend is ready".to_owned(),
+                ports => format!(
+                    "no backend is ready at port {ports}{}",
+                    problem.unwrap_or_default()
+                ),
+            },
+        )
+    }
+}
+
+/// One Service has at most one condition, the worst.
+fn judge(
+    reader: &dyn Reader,
+    own: &str,
+    service: &StoredService,
+    clusters: &[(&str, Offer)],
+) -> Option<Condition> {
+    let (spec, annotations) = (&service.object.spec, service.object.service_annotations());
+    let offers = || clusters.iter().map(|(_, offer)| offer);
+    let usable = offers().filter(|offer| offer.is_usable(service)).count();
+    let deployed = offers().filter(|offer| offer.has_backends).count();
+    let lacks_port = spec.ports.iter().any(|port| {
+        offers().any(|offer| offer.has_usable && offer.other_name(port).is_some())
+            && !offers().any(|offer| offer.serves(port))
+    });
+    // Without a sign of that, the other clusters only call the Service.
+    let wants_failover = deployed > 1
+        || (clusters.len() > 1
+            && (annotations.affinity != Affinity::None || spec.clusters.names_clusters()));
+    let metadata = &service.object.metadata;
+    let object = format!("service {}/{}", metadata.namespace, metadata.name);
+    let (kind, summary) = if !annotations.global {
+        // A Service without any pod may be scaled to zero on purpose.
+        (usable == 0 && deployed > 0).then_some((&SERVICE_NOT_READY, "calls are refused"))?
+    } else if usable == 0 || lacks_port {
+        (&SERVICE_UNUSABLE, "calls are refused")
+    } else if offers().any(|offer| offer.has_usable && offer.mismatch(service).is_some()) {
+        (&SERVICE_MISMATCH, "some backends are not used")
+    } else if usable == 1 && wants_failover {
+        (&SERVICE_WITHOUT_FAILOVER, "only one cluster can serve it")
+    } else {
+        let is_closed = |port: &&ServicePort| !offers().any(|offer| offer.serves(port));
+        let port = spec
+            .ports
+            .iter()
+            .find(is_closed)
+            .filter(|_| !spec.is_headless())?;
+        let cause = format!(
+            "no backend serves port {}/{}",
+            port.port,
+            port.protocol.name()
+        );
+        return Some(SERVICE_PORT_CLOSED.raise(object, cause));
+    };
+    // Clusters with backends come first, because the fault is most likely there.
+    let mut faults = BTreeMap::<_, Vec<&str>>::new();
+    for (cluster, offer) in clusters {
+        if let Some(fault) = offer.fault(reader, *cluster == own, service) {
+            faults
+                .entry((!offer.has_backends, fault))
+                .or_default()
+                .push(cluster);
+        }
+    }
+    let mut cause = summary.to_owned();
+    for ((_, fault), names) in faults {
+        cause += &format!(
+            ". In {}: {fault:.PART_CHARACTERS_MAX$}",
+            some_of(names.into_iter())
+        );
+    }
+    Some(kind.raise(object, cause))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,138 @@
+use bytes::Bytes;
+use serde_json::json;
+
+use super::*;
+use crate::services::ServiceJoin;
+use crate::test_support::{Lab, service, with, workload};
+
+const GLOBAL: (&str, &str) = ("service.cilium.io/global", "true");
+
+/// A Service's manifest, and whether its one pod is ready. `None`: there is no pod.
+type Side<'a> = (&'a Bytes, Option<bool>);
+
+fn cart(annotations: &[(&str, &str)]) -> Bytes {
+    service("cart", &[("app", "cart")], annotations)
+}
+
+fn cluster((manifest, pod): Side<'_>) -> Lab {
+    let mut lab = Lab::new();
+    lab.apply(&[workload("cart-0", &[("app", "cart")]), manifest.clone()]);
+    lab.node("n1", "192.0.2.1");
+    if let Some(is_ready) = pod {
+        lab.endpoint("n1", "cart-0", "10.1.0.4");
+        lab.ready("n1", "10.1.0.4", is_ready);
+    }
+    let mut join = ServiceJoin::from_view(lab.settings.clone(), &lab.reader);
+    let changes = join.take_slices().into_iter().chain(join.take_services(0));
+    lab.reader
+        .apply(changes.map(|change| (change.key, change.value)));
+    lab
+}
+
+/// The condition in `c1`, which has copies of these kinds of records from its peer `b`.
+fn found(own: Side<'_>, peer: Side<'_>, kinds: &[Kind]) -> String {
+    let (mut own, peer) = (cluster(own), cluster(peer));
+    for kind in kinds {
+        let prefix = kind.state_prefix("c1");
+        for kv in peer.reader.list(prefix.as_bytes()) {
+            let key = [kind.cache_prefix("b").as_bytes(), &kv.key[prefix.len()..]].concat();
+            own.reader.put(key, kv.value);
+        }
+    }
+    let found = conditions(&own.reader, "c1", &["b"]);
+    Vec::from_iter(found.iter().map(|entry| format!("{} {entry}", entry.code))).concat()
+}
+
+#[test]
+fn each_fault_names_its_cluster_and_cause() {
+    let (global, local) = (cart(&[GLOBAL]), cart(&[]));
+    let preferring = cart(&[GLOBAL, ("service.cilium.io/affinity", "local")]);
+    let renamed = with(&global, "/spec/ports/0/name", json!("web"));
+    let moved = with(&renamed, "/spec/ports/0/port", json!(81));
+    let mistyped = with(&global, "/spec/ports/0/targetPort", json!(8081));
+    let ports =
+        json!([{"name": "http", "port": 80, "targetPort": 8080}, {"name": "admin", "port": 90}]);
+    let two_ports = with(&global, "/spec/ports", ports);
+    let (ready, failing) = (Some(true), Some(false));
+    for (own, peer, code, cause) in [
+        ((&global, ready), (&global, ready), "", ""),
+        ((&global, None), (&global, ready), "", ""),
+        ((&global, ready), (&local, None), "", ""),
+        ((&local, None), (&global, ready), "", ""),
+        (
+            (&local, failing),
+            (&global, ready),
+            "service-not-ready",
+            "In c1: no backend is ready",
+        ),
+        (
+            (&global, None),
+            (&mistyped, ready),
+            "service-unusable",
+            "In b: no backend is ready at port 8081/TCP",
+        ),
+        (
+            (&global, None),
+            (&renamed, ready),
+            "service-unusable",
+            "In b: port 80 is named \"web\" there",
+        ),
+        (
+            (&global, None),
+            (&moved, ready),
+            "service-unusable",
+            "In b: its backends serve only the ports \"web\"",
+        ),
+        (
+            (&global, None),
+            (&local, ready),
+            "service-unusable",
+            "In b: not shared",
+        ),
+        (
+            (&global, None),
+            (&global, None),
+            "service-unusable",
+            "In c1, b: no running pod",
+        ),
+        (
+            (&global, ready),
+            (&renamed, ready),
+            "service-mismatch",
+            "\"web\"",
+        ),
+        (
+            (&global, ready),
+            (&global, failing),
+            "service-without-failover",
+            "In b: no backend is ready",
+        ),
+        (
+            (&preferring, ready),
+            (&global, None),
+            "service-without-failover",
+            "In b: no running pod",
+        ),
+        (
+            (&two_ports, None),
+            (&two_ports, ready),
+            "service-port-closed",
+            "90/TCP",
+        ),
+    ] {
+        let text = found(own, peer, &[Kind::Services, Kind::EndpointSlices]);
+        assert_eq!(text.split(' ').next(), Some(code), "{text}");
+        assert!(text.contains(cause), "{text}");
+    }
+}
+
+#[test]
+fn either_kind_of_a_peers_records_is_enough() {
+    let global = cart(&[GLOBAL]);
+    for kind in [Kind::Services, Kind::EndpointSlices] {
+        for is_ready in [false, true] {
+            let text = found((&global, None), (&global, Some(is_ready)), &[kind]);
+            assert_eq!(text.is_empty(), is_ready, "{text}");
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! The cluster's list of conditions. Each replica derives it from the records and from the agents' reports, which all replicas have.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clustermesh_api::v1::MeshStatusResponse;
+use clustermesh_conditions::mesh::{self, Progress};
+use clustermesh_conditions::{Condition, Conditions, Gauges, Now, Registry};
+use clustermesh_mesh::services;
+use parking_lot::Mutex;
+
+use super::reader::LiveReader;
+use crate::store::Store;
+
+/// A costly pass is followed by a pause this many times as long, so it takes 2 % of a core.
+pub(super) const PAUSE_FACTOR: u32 = 50;
+/// Limit of that pause. A process that was frozen during a pass must not stay blind.
+pub(super) const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// A pass over the Services that is quicker is repeated for each request.
+const CHEAP_PASS: Duration = Duration::from_millis(50);
+
+/// Follows the conditions over time; clones share them.
+#[derive(Clone, Debug)]
+pub struct Monitor {
+    state: Arc<Mutex<State>>,
+    /// Apart from the state, so that readers wait for no pass.
+    latest: Arc<Mutex<Arc<Conditions>>>,
+}
+
+#[derive(Debug)]
+struct State {
+    started: Instant,
+    registry: Registry,
+    progress: Progress,
+    of_services: Vec<Condition>,
+    services_revision: i64,
+    services_due: Instant,
+}
+
+impl Monitor {
+    /// Starts without conditions.
+    #[must_use]
+    pub fn new(gauges: Gauges) -> Self {
+        let state = State {
+            started: Instant::now(),
+            registry: Registry::new(gauges),
+            progress: Progress::default(),
+            of_services: Vec::new(),
+            services_revision: 0,
+            services_due: Instant::now(),
+        };
+        Self {
+            state: Arc::new(state.into()),
+            latest: Arc::default(),
+        }
+    }
+
+    /// The result of the last pass.
+    #[must_use]
+    pub fn latest(&self) -> Arc<Conditions> {
+        Arc::clone(&self.latest.lock())
+    }
+
+    /// Makes a pass. It may read all Services, so it must not run on a worker of the runtime.
+    pub(super) fn update(&self, store: &Store, status: &MeshStatusResponse) -> Conditions {
+        let mut state = self.state.lock();
+        let now = Now {
+            monotonic: state.started.elapsed(),
+            unix_ms: clustermesh_raft::wall_clock(),
+        };
+        let found = state.find(store, status, now);
+        let list = state.registry.update(found, now);
+        *self.latest.lock() = Arc::new(list.clone());
+        list
+    }
+}
+
+impl State {
+    fn find(&mut self, store: &Store, status: &MeshStatusResponse, now: Now) -> Conditions {
+        let mut list = mesh::find(status);
+        let found = &mut list.entries;
+        found.extend(self.progress.update(status, now.monotonic));
+        found.extend_from_slice(self.services(store, status));
+        list
+    }
+
+    fn services(&mut self, store: &Store, status: &MeshStatusResponse) -> &[Condition] {
+        let begun = Instant::now();
+        if status.revision != self.services_revision && begun >= self.services_due {
+            let peers = Vec::from_iter(status.peers.iter().map(|peer| peer.cluster.as_str()));
+            self.of_services = services::conditions(&LiveReader(store), &status.cluster, &peers);
+            self.services_revision = status.revision;
+            let pause = begun.elapsed().saturating_sub(CHEAP_PASS) * PAUSE_FACTOR;
+            self.services_due = Instant::now() + pause.min(PAUSE_MAX);
+        }
+        &self.of_services
+    }
+}
