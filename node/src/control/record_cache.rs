@@ -5,6 +5,8 @@
 //! compacted whenever it has doubled. Only a thread of its own waits for the disk.
 //!
 //! A log with a gap would bring deleted policies back. After any failure it is therefore removed, until the next listing.
+//!
+//! The log never expires: a node that boots with it enforces what it would enforce had it kept running.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
@@ -15,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::mvcc::event::EventType;
@@ -36,10 +38,6 @@ const QUEUED_BYTES_MAX: usize = 64 << 20;
 const GROWTH_BYTES_MIN: usize = 1 << 20;
 /// Longest time for which a change stays unsynced. Policies are synced at once.
 const SYNC_WITHIN: Duration = Duration::from_secs(5);
-/// A log that no agent has had for this long is not replayed, because its addresses and identities have other owners by now.
-const AGE_MAX: Duration = Duration::from_hours(24);
-/// Interval at which an idle writer marks the log as current.
-const TOUCHED_EVERY: Duration = Duration::from_hours(1);
 /// Time after a failure at which the cache asks for a listing.
 const RENEWED_AFTER: Duration = Duration::from_secs(600);
 
@@ -137,14 +135,9 @@ fn records(message: &Message) -> Vec<(&KeyValue, bool)> {
     }
 }
 
-/// Whether an agent has had the log lately. A clock that is not set yet does not count against it.
-pub fn is_fresh(state_dir: &Path) -> bool {
-    let modified = fs::metadata(state_dir.join(FILE)).and_then(|of| of.modified());
-    modified.is_ok_and(|at| at.elapsed().unwrap_or_default() < AGE_MAX)
-}
-
-fn touch(state_dir: &Path, at: SystemTime) -> io::Result<()> {
-    File::open(state_dir.join(FILE))?.set_modified(at)
+/// Whether an earlier run has left a log.
+pub fn exists(state_dir: &Path) -> bool {
+    state_dir.join(FILE).exists()
 }
 
 /// Removes the log.
@@ -253,15 +246,12 @@ impl Writer {
         loop {
             let left = |at: Instant| at.saturating_duration_since(Instant::now());
             // Waiting messages come first, so a burst shares one sync.
-            let done = match messages.recv_timeout(self.sync_at.map_or(TOUCHED_EVERY, left)) {
+            let done = match messages.recv_timeout(self.sync_at.map_or(Duration::MAX, left)) {
                 Ok(Some(message)) => {
                     queued_bytes.fetch_sub(message.encoded_len(), Relaxed);
                     self.append(&message).and_then(|()| self.compact())
                 }
                 Ok(None) => Err(io::Error::other("the disk is too slow")),
-                Err(RecvTimeoutError::Timeout) if self.sync_at.is_none() && is_fresh(&self.dir) => {
-                    touch(&self.dir, SystemTime::now())
-                }
                 Err(RecvTimeoutError::Timeout) => {
                     self.sync_at = None;
                     self.file.as_ref().map_or(Ok(()), File::sync_data)
@@ -448,9 +438,6 @@ mod tests {
             ],
         );
         assert_eq!(state(dir.path()).unwrap().len(), 1);
-        assert!(is_fresh(dir.path()));
-        touch(dir.path(), SystemTime::now() - 2 * AGE_MAX).unwrap();
-        assert!(!is_fresh(dir.path()));
         written(dir.path(), [start, end, None, Some(change("a", 1))]);
         assert_eq!(state(dir.path()), None);
     }

@@ -82,7 +82,7 @@ impl Follower {
             pending: Vec::new(),
             selection: Selection::new(node.clone()),
             cache: RecordCache::start(node.files.dir(), node.metrics.record_cache_fault.clone())?,
-            may_replay: !over_entries && record_cache::is_fresh(node.files.dir()),
+            may_replay: !over_entries && record_cache::exists(node.files.dir()),
             ledger: KeptLedger::load(&node.files),
             undecodable: HashSet::new(),
             cluster: node.config.cluster.as_str().into(),

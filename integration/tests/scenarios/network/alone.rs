@@ -1,6 +1,7 @@
 //! A node that reboots without its server, and then loses its state files.
 
 use std::fs;
+use std::time::{Duration, SystemTime};
 
 use clustermesh_integration::scenario::{NAMESPACE, one_cluster, until, workload};
 use nix::sys::signal::Signal;
@@ -66,6 +67,11 @@ async fn a_node_survives_a_reboot_without_its_server_and_the_loss_of_a_state_fil
     // Unlike a reboot, this also removes the cache.
     node.uninstall().await.unwrap();
     fs::write(&cache, cached).unwrap();
+    let long_ago = SystemTime::now() - Duration::from_hours(400 * 24);
+    fs::File::open(&cache)
+        .unwrap()
+        .set_modified(long_ago)
+        .unwrap();
     node.start_agent().await.unwrap();
     let client = node.add_pod(NAMESPACE, "last").await.unwrap();
     let reaches = || async { Ok((client.traffic(&probe).await?["ok"] == 1).then_some(())) };
