@@ -25,6 +25,8 @@ pub const WIREGUARD_MARK: u32 = 0xe00;
 /// `SO_MARK` of the agent's probes of paths and ports: they are sent even if they are larger than the path is known to take.
 /// Marks of pods do not leave their namespaces.
 pub const PROBE_MARK: u32 = 0xe01;
+/// TCP port at which nodes tell VMs where the servers are. A VM's agent asks with [`PROBE_MARK`], whatever its policies say.
+pub const REFERRAL_PORT: u16 = 4247;
 
 /// The whole mark of a pod's DNS query that netfilter must lead to the agent's resolver.
 pub const DNS_MARK: u32 = 0x151;

@@ -17,7 +17,8 @@ use clustermesh_ebpf_abi::{
     DIRECTION_OUTSIDE, DropReason, EndpointValue, IDENTITY_ANY, IDENTITY_HEALTH, IDENTITY_HOST,
     IDENTITY_WORLD, MARK_MASK, NodeConfig, POLICED_BLOCKS, POLICED_DENIES, POLICED_EGRESS,
     POLICED_HOST, POLICED_INGRESS, POLICED_OBSERVED, POLICED_PROXIED, POLICED_TO_HOST,
-    POLICY_ALLOW, POLICY_PORT_BITS, PROBE_MARK, RESERVED_IDENTITY_MAX, all_of_cluster,
+    POLICY_ALLOW, POLICY_PORT_BITS, PROBE_MARK, REFERRAL_PORT, RESERVED_IDENTITY_MAX,
+    all_of_cluster,
 };
 
 use crate::conntrack::pod::{self, Standing};
@@ -26,7 +27,7 @@ use crate::lookup::{Keys, PolicyWords, endpoint, ipcache, is_own_host};
 use crate::maps::{BLOCKS, CONFIG, INTERFACES, POLICED, POLICIES};
 use crate::nat64;
 use crate::packet::frame::Frame;
-use crate::packet::parse::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, Words};
+use crate::packet::parse::{PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_TCP, Packet, Words};
 use crate::scratch::{Scratch, Seen, receiver_identity};
 use crate::verdict::Action;
 
@@ -188,8 +189,19 @@ pub fn machine_may_send(
         if frame.mark() & MARK_MASK == PROBE_MARK {
             flags &= POLICED_INGRESS;
         }
+    } else if flags != 0 && asks_for_referral(frame, seen) {
+        flags &= POLICED_INGRESS;
     }
     sent_by(frame, seen, own, flags)
+}
+
+/// Whether the agent asks a node for the servers. Without them, no policy could be taken back.
+#[inline(always)]
+fn asks_for_referral(frame: Frame, seen: &Seen) -> bool {
+    seen.packet.protocol == PROTOCOL_TCP
+        && u32::from_be(seen.ports) as u16 == REFERRAL_PORT
+        && frame.mark() & MARK_MASK == PROBE_MARK
+        && ipcache(&seen.packet.destination).is_some_and(|found| is_node(found.identity))
 }
 
 /// Identity of the host, if it is a workload and `address` is the host's; else 0.

@@ -10,8 +10,8 @@ use clustermesh_api::v1::Membership;
 use clustermesh_client::enrolment::Servers;
 use clustermesh_client::{Client, ClientConfig};
 use clustermesh_node_core::membership::Learnt;
-use clustermesh_process::Backoff;
 use clustermesh_process::files::{PRIVATE, install};
+use clustermesh_process::{Backoff, LastFault};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -147,12 +147,12 @@ impl Follower {
         let node = &self.node;
         let addresses = node.reconciler.read(|now| now.server_hosts());
         let mut search = Search::among(addresses.unwrap_or_default());
-        let mut pauses = SEARCH_PAUSES;
+        let (mut pauses, mut last) = (SEARCH_PAUSES, LastFault::default());
         loop {
             sleep(reconnect_pause(node, &mut pauses)).await;
             let mut answering = search.round(&node.config, &self.learnt).await;
             if answering.is_empty() && node.config.machine.is_some() {
-                answering = probe(&node.config, &referral::ask(node).await).await;
+                answering = probe(&node.config, &referral::ask(node, &mut last).await).await;
             }
             let result = if answering.is_empty() {
                 "none"

@@ -347,6 +347,7 @@ fn compile_policies(
         passing.coming.clear();
         passing.going.clear();
     }
+    passing.add_referrals(&pods);
     if let Some(port) = ports.flows.filter(|_| exempts) {
         passing.add_flows(port);
     }

@@ -5,7 +5,8 @@ use clustermesh_ebpf_abi::{
     DropReason, ENDPOINT_HOST, EndpointValue, FORWARDED_MARK_BIT, IDENTITY_ANY, IDENTITY_HEALTH,
     IDENTITY_HOST, IDENTITY_REMOTE_NODE, InterfaceValue, NodeConfig, OTHER_IS_BLOCK,
     POLICED_BLOCKS, POLICED_DENIES, POLICED_EGRESS, POLICED_HOST, POLICED_INGRESS,
-    POLICY_BASE_BITS, POLICY_PORT_BITS, PROBE_MARK, PolicyKey, TrafficPath, all_of_cluster,
+    POLICY_BASE_BITS, POLICY_PORT_BITS, PROBE_MARK, PolicyKey, REFERRAL_PORT, TrafficPath,
+    all_of_cluster,
 };
 
 use crate::support::bpf::{Context, Datapath, addr};
@@ -384,6 +385,17 @@ fn a_machine_that_is_a_workload_is_under_its_policies_and_answers_pings_of_nodes
     let of_node = tunnelled(asking, asked, IDENTITY_REMOTE_NODE, &ping(router, own));
     assert!(passes(&datapath, "from_network", &of_node));
     assert!(passes(&datapath, "from_host", &pong(own, router)));
+    // Only the agent may ask for the servers, and only a node.
+    for (to, mark, is_allowed) in [
+        ((router, REFERRAL_PORT), 0, false),
+        ((other, REFERRAL_PORT), PROBE_MARK, false),
+        ((router, 80), PROBE_MARK, false),
+        ((router, REFERRAL_PORT), PROBE_MARK, true),
+    ] {
+        let asked = ethernet(&segment((own, 1001), to, SYN));
+        let verdict = datapath.run_marked("from_host", &asked, mark).verdict;
+        assert_eq!(verdict == REDIRECT, is_allowed, "{to:?} {mark}");
+    }
     let endpoint = EndpointValue {
         ifindex: host,
         identity: IDENTITY_HEALTH,

@@ -16,6 +16,20 @@ use serde_json::Value;
 
 const STATE: &str = "/var/lib/clustermesh/vm";
 const STOP: &str = "pid=$(cat /run/clustermesh-vm.pid); kill $pid; while [ -e /proc/$pid/exe ]; do sleep 0.05; done";
+/// They close the nodes, except for a server on them, and the VMs.
+const POLICIES: &str = "
+apiVersion: cilium.io/v2
+kind: CiliumClusterwideNetworkPolicy
+metadata: {name: nodes}
+spec:
+  nodeSelector: {}
+  ingress: [{fromEntities: [all], toPorts: [{ports: [{port: '2379', protocol: TCP}]}]}]
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {namespace: shop, name: db}
+spec: {podSelector: {matchLabels: {app: db}}, policyTypes: [Ingress, Egress]}
+";
 
 async fn status(machine: &Machine) -> anyhow::Result<Value> {
     let text = machine.paste("clustermesh-vm status -o json").await?;
@@ -124,6 +138,19 @@ async fn nodes_and_vms_find_a_server_that_has_moved_to_another_node() {
         until_both_reach(&web, 80, machine, SocketAddr::new(address, 5432))
             .await
             .unwrap();
+    }
+
+    let endpoint = format!(
+        "--endpoint=https://{}:2379",
+        a.node(0).underlay_addresses().0
+    );
+    let file = a.node(0).folder().join("policies.yaml");
+    std::fs::write(&file, POLICIES).unwrap();
+    for command in [
+        &["apply", "-f", file.to_str().unwrap()][..],
+        &["status", "--wait"],
+    ] {
+        a.run_cli(&[command, &[&endpoint]].concat()).await.unwrap();
     }
 
     // The next host is no member. The node hears of it as from Kubernetes, and the VM can only ask the node.

@@ -87,6 +87,21 @@ impl OwnTraffic {
             .extend(from_nodes.map(|of| of.ports(&[Tcp], Destination, &[port])));
     }
 
+    /// Adds the questions of VMs for the servers. They come from the cluster's pod CIDRs, to the node's addresses in its `pods`.
+    pub fn add_referrals(&mut self, pods: &[IpNetwork]) {
+        for block in pods {
+            let ip = if block.is_ipv4() { Ip::V4 } else { Ip::V6 };
+            let asked = Rule::new()
+                .in_set(Source, ip, OWN)
+                .address(Destination, *block);
+            self.coming.push(asked.ports(
+                &[Tcp],
+                Destination,
+                &[clustermesh_ebpf_abi::REFERRAL_PORT],
+            ));
+        }
+    }
+
     /// Adds the datagrams in which a node sends relayed bulk traffic to its servers.
     pub fn add_relays(&mut self, server_ports: &[u16]) {
         self.going

@@ -2,15 +2,17 @@
 //!
 //! Kubernetes can move a server to a node so new that no VM has heard of it. Nodes learn of that from Kubernetes, and VMs still
 //! reach them through the mesh. A referral is only a hint: the member verifies the server at that address as any other.
+//!
+//! A node listens at its router addresses, so the underlay needs no further open port. It sends one URL a line, and closes.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use clustermesh_api::v1::Membership;
-use clustermesh_ebpf::abi::PROBE_MARK;
+use clustermesh_ebpf::abi::{PROBE_MARK, REFERRAL_PORT};
 use clustermesh_node_core::membership::ENDPOINTS_MAX;
-use clustermesh_process::Listener;
+use clustermesh_process::{LastFault, Listener};
 use futures_util::future::join_all;
 use rand::seq::SliceRandom as _;
 use socket2::SockRef;
@@ -25,8 +27,6 @@ use crate::contract::node::Node;
 use crate::kernel::host::ipam_of;
 use crate::kernel::mesh_echo::leads_into_the_mesh;
 
-/// At a node's router addresses, so the underlay needs no further open port. The node sends one URL a line, and closes.
-const PORT: u16 = 4247;
 const NODES_PER_ROUND: usize = 4;
 const ANSWER_BYTES_MAX: u64 = 8 << 10;
 const CLIENTS_MAX: u16 = 64;
@@ -67,7 +67,7 @@ async fn serve_at(router: IpAddr, record: watch::Receiver<Membership>) {
     let socket = match listen(router) {
         Ok(socket) => socket,
         Err(error) => {
-            warn!(%error, %router, port = PORT, "cannot listen, so this node tells no VM of a moved server; free the port and restart the agent");
+            warn!(%error, %router, port = REFERRAL_PORT, "cannot listen, so this node tells no VM of a moved server; free the port and restart the agent");
             return;
         }
     };
@@ -92,12 +92,12 @@ fn listen(router: IpAddr) -> io::Result<TcpListener> {
     // The main loop may add the address later. This option serves both families.
     SockRef::from(&socket).set_freebind_v4(true)?;
     socket.set_reuseaddr(true)?;
-    socket.bind(SocketAddr::new(router, PORT))?;
+    socket.bind(SocketAddr::new(router, REFERRAL_PORT))?;
     socket.listen(CLIENTS_MAX.into())
 }
 
-/// Returns the URLs that some of the cluster's living nodes name.
-pub(super) async fn ask(node: &Node) -> Vec<String> {
+/// Returns the URLs that some of the cluster's living nodes name. `last` keeps a lasting failure from filling the log.
+pub(super) async fn ask(node: &Node, last: &mut LastFault) -> Vec<String> {
     let mut routers = node
         .reconciler
         .read(|now| now.living_routers())
@@ -105,15 +105,21 @@ pub(super) async fn ask(node: &Node) -> Vec<String> {
     routers.shuffle(&mut rand::rng());
     routers.truncate(NODES_PER_ROUND);
     routers.retain(|router| leads_into_the_mesh(*router, node.signals.own_pod_cidrs()));
-    let answers = join_all(
-        routers
-            .into_iter()
-            .map(|router| timeout(EXCHANGE_TIMEOUT, read_from(router))),
-    )
-    .await;
-    let mut urls = Vec::new();
-    for answer in answers.into_iter().flatten().flatten() {
-        urls.extend(answer.lines().take(ENDPOINTS_MAX).map(str::to_owned));
+    let asked = routers
+        .iter()
+        .map(|router| timeout(EXCHANGE_TIMEOUT, read_from(*router)));
+    let answers = join_all(asked).await;
+    let (mut urls, mut failure) = (Vec::new(), None);
+    for (router, answer) in routers.iter().zip(answers) {
+        match answer.map_err(io::Error::from).flatten() {
+            Ok(text) => urls.extend(text.lines().take(ENDPOINTS_MAX).map(str::to_owned)),
+            Err(error) => failure = Some((router, error)),
+        }
+    }
+    if let Some((router, error)) = failure.filter(|_| urls.is_empty())
+        && last.raise(&error)
+    {
+        warn!(%router, port = REFERRAL_PORT, %error, "cannot ask the nodes where the servers are; check their agents and host firewalls; retrying");
     }
     urls.sort_unstable();
     urls.dedup();
@@ -123,7 +129,9 @@ pub(super) async fn ask(node: &Node) -> Vec<String> {
 async fn read_from(router: IpAddr) -> io::Result<String> {
     let socket = socket_for(router)?;
     SockRef::from(&socket).set_mark(PROBE_MARK)?;
-    let stream = socket.connect(SocketAddr::new(router, PORT)).await?;
+    let stream = socket
+        .connect(SocketAddr::new(router, REFERRAL_PORT))
+        .await?;
     let mut answer = String::new();
     stream
         .take(ANSWER_BYTES_MAX)
