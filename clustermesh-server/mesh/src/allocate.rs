@@ -32,7 +32,7 @@ pub use reserved::{
     Lost, RESERVATION_BINDS_MS, RESERVATION_LASTS_MS, RESERVATIONS_MAX, Reservations,
     lost_allocations, plan_reserve,
 };
-pub use restart::{Settling, Start, connected_nodes, heartbeat_at, plan_start};
+pub use restart::{Settling, Start, connected_nodes, plan_start};
 pub use virtual_address::{
     VIRTUAL_ADDRESS_QUARANTINE_MS, VirtualAddressRequest, release_virtual_addresses,
     virtual_addresses,

@@ -23,6 +23,7 @@ use clustermesh_api::names::check_dns_subdomain;
 use serde::{Deserialize, Serialize};
 
 use crate::allocate::Plan;
+use crate::downtime::Downtime;
 use crate::draft::Draft;
 use crate::holders::Holders;
 use crate::keys;
@@ -444,7 +445,7 @@ pub fn plan_renew(
 }
 
 /// Plans a certificate for a machine whose last one expired while it was off. It must use the same key. `away_ms_max`
-/// is the longest time since the last certificate ended.
+/// is the longest time since the last certificate ended, without the outages of the servers.
 ///
 /// # Errors
 /// The machine is unknown or revoked, has another key, or was away for longer.
@@ -457,10 +458,9 @@ pub fn plan_return(
     now_unix_ms: i64,
 ) -> Result<Plan<String>, EnrolmentError> {
     let may_return = machine(reader, node).is_some_and(|known| {
-        let until = known
-            .certificate_expires_unix_ms
-            .saturating_add(away_ms_max);
-        !known.revoked && known.key_sha256 == key_sha256 && now_unix_ms < until
+        let away_ms =
+            Downtime::read(reader, now_unix_ms).uptime_ms_since(known.certificate_expires_unix_ms);
+        !known.revoked && known.key_sha256 == key_sha256 && away_ms < away_ms_max
     });
     if !may_return {
         return Err(EnrolmentError::NoWayBack(node.to_owned()));

@@ -13,6 +13,7 @@ pub mod claims;
 pub mod cloud;
 pub mod conflicts;
 pub mod contradictions;
+pub mod downtime;
 pub mod drill;
 pub mod egress;
 pub mod enrolment;

@@ -9,16 +9,15 @@
 
 use std::net::IpAddr;
 
-use bytes::Bytes;
 use clustermesh_api::keys::{HEARTBEAT_KEY, SESSIONS_PREFIX};
 use clustermesh_api::mutants::Fix;
-use clustermesh_api::records::Timestamp;
 
 use super::identity::number_range;
 use super::pod_cidr::check_ranges;
 use super::{AllocateError, Plan, keys, plan};
 use crate::address::{FAMILIES, from_number, number};
 use crate::contradictions;
+use crate::downtime::beat;
 use crate::members::member;
 use crate::reader::Reader;
 use crate::sessions::is_connected;
@@ -38,14 +37,6 @@ pub struct Start {
     pub random: u64,
 }
 
-/// The value of the heartbeat. Readers tell histories apart by it, so it has milliseconds.
-#[must_use]
-pub fn heartbeat_at(now_unix_ms: i64) -> Bytes {
-    let Timestamp(text) = Timestamp::from_unix_ms(now_unix_ms);
-    let (seconds, ms) = (text.trim_end_matches('Z'), now_unix_ms.rem_euclid(1000));
-    format!("{seconds}.{ms:03}Z").into()
-}
-
 /// Plans the first write of a server.
 ///
 /// # Errors
@@ -61,7 +52,7 @@ pub fn plan_start(
     let text = |key: &[u8]| String::from_utf8(reader.get(key)?.value.to_vec()).ok();
     plan(reader, |draft| {
         if reader.get(HEARTBEAT_KEY.as_bytes()).is_some() {
-            draft.put(HEARTBEAT_KEY, heartbeat_at(now_unix_ms));
+            beat(draft, now_unix_ms);
         } else if start.settle_ms == 0 {
             return Ok(());
         }

@@ -10,6 +10,7 @@ use super::{EnrolmentError, JOINING_KEPT_SECONDS, machines, write};
 use crate::allocate::{Plan, release_pod_cidrs};
 use crate::claims::{ClaimError, plan_hello_from};
 use crate::cloud;
+use crate::downtime::Downtime;
 use crate::draft::Draft;
 use crate::holders::clear_endpoints;
 use crate::keys;
@@ -44,10 +45,11 @@ pub(super) fn forget_revoked(draft: &mut Draft<'_>, now_unix_ms: i64) {
 /// [`JOINING_KEPT_SECONDS`].
 #[must_use]
 pub fn machines_to_forget(reader: &dyn Reader, now_unix_ms: i64) -> Vec<(String, u32)> {
+    let downtime = Downtime::read(reader, now_unix_ms);
     let found = machines(reader).into_iter();
     found
         .filter_map(|(node, machine)| {
-            let kept_seconds = overdue(reader, &node, &machine, now_unix_ms)?;
+            let kept_seconds = overdue(reader, &node, &machine, &downtime)?;
             Some((node, kept_seconds))
         })
         .collect()
@@ -58,7 +60,7 @@ fn overdue(
     reader: &dyn Reader,
     node: &str,
     machine: &MachineRecord,
-    now_unix_ms: i64,
+    downtime: &Downtime,
 ) -> Option<u32> {
     if machine.revoked {
         return None;
@@ -70,7 +72,7 @@ fn overdue(
         Some(session) => (session.since_unix_ms, machine.forget_after_seconds),
         // Its `join` was cut off. One that renews its certificate is still trying.
         None if machine.forget_after_seconds == 0 => {
-            let is_trying = machine.certificate_expires_unix_ms > now_unix_ms;
+            let is_trying = downtime.uptime_ms_since(machine.certificate_expires_unix_ms) < 0;
             let kept_seconds = if is_trying { 0 } else { JOINING_KEPT_SECONDS };
             (machine.joined_unix_ms, kept_seconds)
         }
@@ -79,7 +81,7 @@ fn overdue(
             (machine.joined_unix_ms, kept_seconds)
         }
     };
-    let gone_ms = now_unix_ms.saturating_sub(gone_since_unix_ms);
+    let gone_ms = downtime.uptime_ms_since(gone_since_unix_ms);
     (kept_seconds != 0 && gone_ms >= i64::from(kept_seconds) * 1_000).then_some(kept_seconds)
 }
 
@@ -93,8 +95,9 @@ pub fn plan_forget(
     node: &str,
     now_unix_ms: i64,
 ) -> Result<Plan<bool>, EnrolmentError> {
+    let downtime = Downtime::read(reader, now_unix_ms);
     let is_due =
-        machine(reader, node).is_some_and(|of| overdue(reader, node, &of, now_unix_ms).is_some());
+        machine(reader, node).is_some_and(|of| overdue(reader, node, &of, &downtime).is_some());
     plan_revoke_if(is_due, reader, settings, node)
 }
 

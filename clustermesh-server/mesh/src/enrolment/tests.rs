@@ -4,6 +4,7 @@ use clustermesh_api::records::SessionState;
 use super::*;
 use crate::allocate::pod_cidrs;
 use crate::claims::plan_session;
+use crate::downtime::tests::beat_at;
 use crate::test_support::{Lab, commit, is_cut_off, workload as pod};
 
 mod ownership;
@@ -270,6 +271,26 @@ fn a_dead_machine_is_forgotten_after_the_time_that_its_token_says() {
     assert!(is_revoked(&lab.reader, "dead") && !is_revoked(&lab.reader, "alive"));
     assert!(lab.reader.get(&keys::workload("shop", "dead")).is_none());
     assert_eq!(due(&lab, 2_000_000), []);
+}
+
+#[test]
+fn an_outage_of_the_servers_does_not_count_against_a_machine() {
+    let mut lab = Lab::new();
+    let kept = TokenRecord {
+        forget_after_seconds: 3_600,
+        ..token(1)
+    };
+    let plan = plan_create_token(&lab.reader, "t1", &kept, 0).unwrap();
+    commit(&mut lab.reader, plan);
+    join(&mut lab, &asked("db-1", "k1")).unwrap();
+    beat_at(&mut lab.reader, [lab.now_unix_ms]);
+    for minute in 0..=60 {
+        let now = lab.now_unix_ms + 400 * 24 * HOUR_MS + minute * 60_000;
+        let back = plan_return(&lab.reader, "db-1", "k1", now, HOUR_MS, now);
+        assert_eq!(back.is_ok(), minute < 60);
+        assert_eq!(machines_to_forget(&lab.reader, now).is_empty(), minute < 60);
+        beat_at(&mut lab.reader, [now]);
+    }
 }
 
 #[test]

@@ -44,7 +44,8 @@ pub async fn forget(
             _ = tick.tick() => {}
             () = drain.draining() => return,
         }
-        if !store.is_leader() {
+        // A leader without a quorum still calls itself one.
+        if !store.is_leader() || store.check_leader().is_err() {
             leads_since = None;
             continue;
         }

@@ -11,11 +11,11 @@ use clustermesh_api::records::{
     ClusterConfig, ClusterConfigCapabilities, EndpointSlicesExportMode, Timestamp,
 };
 use clustermesh_mesh::ClusterSettings;
-use clustermesh_mesh::allocate::{Plan, heartbeat_at};
+use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::peering::aliases;
 use clustermesh_mesh::spiffe::rotation;
 use clustermesh_mesh::{Draft, Reader};
-use clustermesh_mesh::{contradictions, evacuation};
+use clustermesh_mesh::{contradictions, downtime, evacuation};
 use clustermesh_process::Drain;
 use tonic::Status;
 use tracing::warn;
@@ -148,10 +148,7 @@ fn canary(cluster: &str, kind: Kind) -> RecordKey {
 }
 
 async fn heartbeat(planner: &Planner) -> Result<(), Status> {
-    put(planner, |draft, now| {
-        draft.put(RecordKey::Heartbeat.to_bytes(), heartbeat_at(now));
-    })
-    .await
+    put(planner, downtime::beat).await
 }
 
 async fn put(
@@ -174,6 +171,8 @@ async fn put(
 /// Beats until the drain begins, on the leader.
 pub async fn beat(store: Store, planner: Planner, metrics: ControllerMetrics, drain: Drain) {
     let mut tick = tokio::time::interval(Duration::from_secs(HEARTBEAT_INTERVAL_SECONDS));
+    // After a pause of the process, the missed ones would all be written at once.
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     // The first one was written at start.
     tick.reset();
     loop {

@@ -5,9 +5,8 @@ use clustermesh_api::v1::AgentWatchRequest;
 use clustermesh_core::State;
 use clustermesh_core::limits::BATCH_FORMAT;
 use clustermesh_core::pb::{self, proposal::Command};
-use clustermesh_mesh::allocate::{
-    Plan, Start, heartbeat_at, lost_allocations, plan_reserve, plan_start,
-};
+use clustermesh_mesh::allocate::{Plan, Start, lost_allocations, plan_reserve, plan_start};
+use clustermesh_mesh::downtime::heartbeat_at;
 use clustermesh_mesh::{ClusterSettings, Step};
 use clustermesh_server::mesh::reader::StateReader;
 

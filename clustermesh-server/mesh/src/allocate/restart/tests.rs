@@ -1,5 +1,6 @@
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
@@ -17,7 +18,10 @@ fn start(lab: &mut Lab, settle_ms: u32, random: u64) -> Result<(), AllocateError
         lab.now_unix_ms,
     )?;
     commit(&mut lab.reader, plan);
-    lab.reader.put(HEARTBEAT_KEY, heartbeat_at(lab.now_unix_ms));
+    lab.reader.put(
+        HEARTBEAT_KEY,
+        crate::downtime::heartbeat_at(lab.now_unix_ms),
+    );
     Ok(())
 }
 
