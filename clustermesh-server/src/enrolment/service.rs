@@ -11,6 +11,7 @@ use clustermesh_api::v1::{EnrolRequest, EnrolResponse, RenewRequest};
 use clustermesh_ca::{Profile, Request as SigningRequest, Subject};
 use clustermesh_client::JoinToken;
 use clustermesh_mesh::Reader;
+use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::enrolment::{
     Asking, EnrolmentError, Grant, Redemption, SignedProof, is_waiting, network_of, plan_ask,
     plan_join_signed, plan_redeem, plan_renew, plan_return,
@@ -218,11 +219,25 @@ impl EnrolmentService {
         let plan = move |reader: &dyn Reader, now| {
             plan_return(reader, &name, &key, expires, return_ms, now)
         };
-        let done = self.shared.planner.commit(plan).await?;
-        Ok(Admitted {
-            node,
-            namespace: done.result,
-        })
+        let namespace = self.extend(plan).await?;
+        Ok(Admitted { node, namespace })
+    }
+
+    /// Decides on a member's next certificate, and returns its namespace.
+    ///
+    /// A machine needs a certificate for the relay, which works without a quorum. So this replica's own records decide then.
+    /// The plan would only note the new expiry, and every call checks the certificate against the machine's record again.
+    async fn extend(
+        &self,
+        plan: impl Fn(&dyn Reader, i64) -> Result<Plan<String>, EnrolmentError> + Send + 'static,
+    ) -> Result<String, EnrolmentRefusal> {
+        let store = &self.shared.store;
+        let Err(no_leader) = store.check_leader() else {
+            return Ok(self.shared.planner.commit(plan).await?.result);
+        };
+        let planned = store.read(|state| plan(&StateReader(state), clustermesh_raft::wall_clock()));
+        // These records may be behind, so a refusal is not final.
+        Ok(planned.map_err(|_| CommitError::Store(no_leader))?.result)
     }
 
     /// Admits a machine that the operator has approved. `None` if it has to wait for that.
@@ -519,16 +534,13 @@ impl Enrolment for EnrolmentService {
         let (name, key) = (node.clone(), key_sha256(&request));
         let expires = self.expiry(SystemTime::now());
         let plan = move |reader: &dyn Reader, _| plan_renew(reader, &name, &key, expires);
-        match self.shared.planner.commit(plan).await {
-            Ok(done) => {
-                let namespace = done.result;
-                self.certificate(
-                    &request,
-                    Admitted { node, namespace },
-                    self.of_machines(),
-                    "by its previous certificate",
-                )
-            }
+        match self.extend(plan).await {
+            Ok(namespace) => self.certificate(
+                &request,
+                Admitted { node, namespace },
+                self.of_machines(),
+                "by its previous certificate",
+            ),
             Err(refusal) => Err(self.refuse(refusal, &node, None)),
         }
     }

@@ -18,6 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tonic::Code;
 
+use crate::group::{Group, free_port};
 use crate::support::{Cluster, Pki, shake_hands, soon};
 
 async fn cluster(pki: &Pki, id: u32) -> Cluster {
@@ -110,6 +111,47 @@ async fn first_answer(client: &Client, hello: Hello) -> Option<Answer> {
     let mut session = client.node_session(hello).await.unwrap();
     let first = soon("an answer", session.responses.next()).await.unwrap();
     first.and_then(|response| response.message)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_without_a_quorum_renews_members_and_no_revoked_machine() {
+    let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
+    let mut group = Group::start(&pki);
+    group.leader(&[0, 1, 2]).await;
+    let (first, dir, port) = (
+        &mut group.replicas[0],
+        pki.dir.path().display(),
+        free_port(),
+    );
+    first.kill();
+    let text = std::fs::read_to_string(&first.config).unwrap();
+    let text = format!(
+        "listen_enrolment = '127.0.0.1:{port}'\n{text}[enrolment]\nca_cert = '{dir}/ca.crt'\nca_key = '{dir}/ca.key'"
+    );
+    std::fs::write(&first.config, text).unwrap();
+    first.start();
+    group.leader(&[0, 1, 2]).await;
+    let operator = group.client(0);
+    let made = token(&operator, 2).await;
+    for node in ["member", "revoked"] {
+        enrol(&asking(&made, node), &files(&folder, node))
+            .await
+            .unwrap();
+    }
+    operator.revoke_machine("revoked".into()).await.unwrap();
+    // The log's next record makes the commit of the revocation durable.
+    token(&operator, 1).await;
+    group.restart_without_quorum().await;
+    for (node, is_member) in [("member", true), ("revoked", false)] {
+        let own = files(&folder, node);
+        let client = crate::support::client(group.replicas[0].address, own.clone());
+        assert_eq!(renew(&client, &own).await.is_ok(), is_member);
+        let returning = Enrolling {
+            proof: Proof::KnownKey(true),
+            ..asking(&made, node)
+        };
+        assert_eq!(enrol(&returning, &own).await.is_ok(), is_member);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -173,6 +173,18 @@ impl Group {
         asked.ok().map(tonic::Response::into_inner)
     }
 
+    /// Kills all replicas, and starts only the first one again.
+    pub async fn restart_without_quorum(&mut self) {
+        self.replicas.iter_mut().for_each(Replica::kill);
+        self.replicas[0].start();
+        soon("the replica answers", async {
+            while self.status(0).await.is_none() {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        })
+        .await;
+    }
+
     /// The leader, once the replicas in `among` agree on it.
     pub async fn leader(&self, among: &[usize]) -> usize {
         soon("a leader", async {

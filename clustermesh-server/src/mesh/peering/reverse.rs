@@ -227,6 +227,10 @@ pub struct ReverseTunnelService {
 impl ReverseTunnelService {
     fn check(&self, names: &[String]) -> Result<(), Status> {
         check_relayed(&self.current.borrow(), names)?;
+        // A meeting carries relayed traffic, which must not need a quorum. Its taker tries all replicas.
+        if names.len() > 1 {
+            return Ok(());
+        }
         // The other replicas may be unable to take offers from this one, so the peer must dial again.
         self.offers.store.check_leader()
     }

@@ -243,3 +243,28 @@ async fn two_clusters_that_dial_out_meet_at_a_third_until_it_disconnects_one() {
     one.configure(&pki);
     until_link(&two, &pki, "c3", false).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_starts_without_a_quorum_is_a_relay_and_a_meeting_point() {
+    let pki = Pki::new();
+    let peer = |name: &str| format!("[[peers]]\nname = \"{name}\"\nendpoints = []\n{DIALS_IN}\n");
+    let mut group = Group::start_with(&pki, &[peer("c2"), peer("c3")].concat());
+    group.leader(&[0, 1, 2]).await;
+    let file = &group.replicas[0].config;
+    let text = std::fs::read_to_string(file).unwrap();
+    std::fs::write(file, format!("meeting_point = true\n{text}")).unwrap();
+    group.restart_without_quorum().await;
+    let mut clusters = Vec::new();
+    for (id, other) in [(2, "c3"), (3, "c2")] {
+        let settings = format!("{}via = \"c1\"", peer(other));
+        let mut cluster = Cluster::start_with(&pki, id, &[], settings.leak()).await;
+        cluster.stop().await;
+        cluster.extra_of_peers = "relay = true";
+        cluster.add_peer_at("c1", &[group.replicas[0].address.port()]);
+        cluster.restart(&pki).await;
+        clusters.push(cluster);
+    }
+    for name in ["c1", "c3"] {
+        until_link(&clusters[0], &pki, name, true).await;
+    }
+}

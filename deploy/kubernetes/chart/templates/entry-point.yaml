@@ -18,6 +18,8 @@ spec:
   {{- end }}
   loadBalancerSourceRanges: {{ .Values.entryPoint.loadBalancerSourceRanges | toJson }}
   {{- end }}
+  # A server that starts without a quorum is not ready, but it relays.
+  publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: clustermesh-server
   ports:
