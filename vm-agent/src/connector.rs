@@ -99,7 +99,7 @@ async fn join(args: &ConnectorArgs, config_path: &Path) -> anyhow::Result<Config
     }
     let mut last = LastFault::default();
     loop {
-        match enrol(args).await {
+        match enrol(args, false).await {
             Ok(member) => return configure(args, member, config_path),
             Err(error) if is_refusal(&error) => return forget_key().and(Err(error)),
             Err(error) if last.raise(&error) => {
@@ -121,7 +121,7 @@ async fn stay_member(args: &ConnectorArgs, config_path: &Path, config: &Config) 
             continue;
         }
         // The Service also leads to a server on a node that the agent does not know. The answer becomes the agent's seeds.
-        let answer = enrol(args).await;
+        let answer = enrol(args, true).await;
         match answer.and_then(|member| configure(args, member, config_path)) {
             Ok(_) => _ = last.clear(),
             Err(error) if is_refusal(&error) => return forget_key().err().unwrap_or(error),
@@ -152,8 +152,17 @@ fn write(path: &Path, text: &str) -> anyhow::Result<()> {
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
+/// A join token may have expired since, and its refusal would end the connector.
+fn proof(token: String, is_member: bool) -> Proof {
+    match token.parse::<JoinToken>() {
+        Ok(_) if is_member => Proof::KnownKey(true),
+        Ok(_) => Proof::Token(token),
+        Err(_) => Proof::ServiceAccountToken(token),
+    }
+}
+
 /// Gets a certificate. The address may be that of a Service, which no server's certificate names.
-async fn enrol(args: &ConnectorArgs) -> anyhow::Result<EnrolResponse> {
+async fn enrol(args: &ConnectorArgs, is_member: bool) -> anyhow::Result<EnrolResponse> {
     let files = settings::tls_files();
     if !files.key.exists() {
         write(&files.key, &new_key()?)?;
@@ -164,10 +173,7 @@ async fn enrol(args: &ConnectorArgs) -> anyhow::Result<EnrolResponse> {
         url: format!("https://{}", args.server),
         authority: KnownAuthority::File(args.ca.clone()),
         node: args.name.clone(),
-        proof: match token.parse::<JoinToken>() {
-            Ok(_) => Proof::Token(token),
-            Err(_) => Proof::ServiceAccountToken(token),
-        },
+        proof: proof(token, is_member),
     };
     let (name, key) = (args.server_name.clone(), read(&files.key)?);
     let name = name.unwrap_or_else(|| args.server.ip().to_string());
@@ -267,6 +273,13 @@ fn own_settings(mut all: Table, ready_socket: &str) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_member_does_not_depend_on_its_join_token() {
+        let token = format!("east.id.secret.{}", "A".repeat(43));
+        assert_eq!(proof(token.clone(), true), Proof::KnownKey(true));
+        assert_eq!(proof(token.clone(), false), Proof::Token(token));
+    }
 
     #[test]
     fn the_check_refuses_settings_with_which_a_connector_would_not_start() {
