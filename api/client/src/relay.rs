@@ -141,15 +141,15 @@ pub async fn receive(
 }
 
 /// Opens a stream again and again, and gives each to `serve` with its endpoint. It has a connection of its own, so that records never wait behind
-/// datagrams. Never returns.
+/// datagrams. Before each retry, `refresh` may change the endpoints, and returns whether it has. Never returns.
 pub async fn keep<F: Future<Output = Status>>(
     mut config: ClientConfig,
+    refresh: impl Fn(&mut ClientConfig) -> bool,
     route: Option<Arc<dyn Route>>,
     slot: Option<u64>,
     budget: Budget,
     serve: impl Fn(String, Queue, Streaming<RelayMessage>) -> F,
 ) {
-    let endpoints = config.endpoints.join(", ");
     let (mut backoff, mut another, mut last) = (RECONNECT, TRY_ANOTHER, LastFault::default());
     let mut made = Client::for_relay(&config, route.clone());
     loop {
@@ -167,6 +167,7 @@ pub async fn keep<F: Future<Output = Status>>(
                     status_text(&status)
                 }
                 Err(error) if error.code() == Some(Code::AlreadyExists) => {
+                    refresh(&mut config);
                     // A load balancer chooses anew for each connection.
                     config.endpoints.rotate_left(1);
                     made = Client::for_relay(&config, route.clone());
@@ -178,10 +179,11 @@ pub async fn keep<F: Future<Output = Status>>(
             Err(error) => error,
         };
         if last.raise(&fault) {
+            let endpoints = config.endpoints.join(", ");
             warn!(endpoints, fault, "no relay stream to this server; retrying");
         }
         sleep(backoff.jittered_pause()).await;
-        if made.is_err() {
+        if refresh(&mut config) || made.is_err() {
             made = Client::for_relay(&config, route.clone());
         }
     }

@@ -1,6 +1,7 @@
 //! Copies of peers: one task per configured peer, and the end of those that are not configured any more.
 
 mod accept;
+mod addresses;
 mod batch;
 mod error;
 mod history;
@@ -42,6 +43,7 @@ use crate::mesh::reader::LiveReader;
 use crate::metrics::{ClusterLabels, PeeringMetrics};
 use crate::store::Store;
 
+pub use addresses::AddressBook;
 pub use reverse::ReverseTunnelService;
 pub use status::PeerStatuses;
 
@@ -104,7 +106,8 @@ impl Shared {
         peer: &PeerConfig,
     ) -> Result<link::Link, ClientError> {
         let client = client_config(config, peer);
-        let route = route_out(config, peer, &self.offers.tasks).or_else(|| self.offers.route(peer));
+        let route = route_out(config, peer, &self.statuses.addresses, &self.offers.tasks)
+            .or_else(|| self.offers.route(peer));
         self.statuses.add(peer, &client, route.clone())?;
         link::Link::new(Arc::clone(self), peer, client, route)
     }
@@ -196,7 +199,8 @@ impl Peering {
             forgetting.spawn_finite("former-peers", forget);
             for (peer, link) in links.drain(..) {
                 let mut group = drain.group();
-                let offerer = offer::Offerer::new(&current.borrow(), &peer);
+                let offerer =
+                    offer::Offerer::new(&current.borrow(), &peer, &shared.statuses.addresses);
                 if let Some(offerer) = offerer {
                     group.spawn("reverse-tunnels", offerer.keep());
                 }
@@ -295,6 +299,7 @@ pub(crate) fn client_config(config: &Config, peer: &PeerConfig) -> ClientConfig 
 pub(crate) fn route_out(
     config: &Config,
     peer: &PeerConfig,
+    addresses: &AddressBook,
     tasks: &Tasks,
 ) -> Option<Arc<dyn Route>> {
     let proxy = peer.entry_point().and_then(|_| proxy::route(config));
@@ -305,6 +310,7 @@ pub(crate) fn route_out(
         peer: peer.name.clone(),
         via,
         client: peer.entry_point().map(|of| client_config(config, of)),
+        addresses: addresses.clone(),
         proxy,
         tasks: tasks.clone(),
     }))
@@ -357,6 +363,7 @@ async fn drain_copy(shared: &Shared, cluster: &str) -> Result<usize, tonic::Stat
     writer.unsync();
     writer.write(changes).await?;
     history::note(&shared.store, cluster, None).await;
+    addresses::forget(&shared.store, cluster).await?;
     writer.forget().await?;
     shared.ids.lock().retain(|_, name| name != cluster);
     Ok(records)

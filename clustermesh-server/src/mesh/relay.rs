@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use clustermesh_api::v1::RelayMessage;
+use clustermesh_client::ClientConfig;
 use clustermesh_client::relay::{Queue, SLOT_METADATA, keep, receive};
 use clustermesh_mesh::enrolment::check_certificate;
 use clustermesh_mesh::peering::enters_wireguard;
@@ -28,7 +29,7 @@ use tracing::debug;
 
 use crate::auth::{Caller, Role};
 use crate::config::{Config, PeerConfig};
-use crate::mesh::peering::{client_config, route_out};
+use crate::mesh::peering::{AddressBook, client_config, route_out};
 use crate::mesh::reader::StateReader;
 use crate::metrics::{ClusterLabels, RelayMetrics};
 use crate::store::Store;
@@ -81,7 +82,7 @@ impl RelayService {
     }
 
     /// Keeps links to each relayed peer that can be dialled, and the UDP ports while any peer is relayed. Ends with the drain.
-    pub async fn run(mut self) {
+    pub async fn run(mut self, addresses: AddressBook) {
         let mut running: HashMap<String, (PeerConfig, TaskGroup)> = HashMap::new();
         let mut listening: Option<TaskGroup> = None;
         loop {
@@ -93,7 +94,7 @@ impl RelayService {
             for peer in peers.filter(|peer| peer.entry_point().is_some()) {
                 let task = match before.remove(&peer.name) {
                     Some((used, task)) if used == *peer => task,
-                    _ => self.dial(&config, peer),
+                    _ => self.dial(&config, peer, &addresses),
                 };
                 running.insert(peer.name.clone(), (peer.clone(), task));
             }
@@ -117,7 +118,7 @@ impl RelayService {
         task
     }
 
-    fn dial(&self, config: &Config, peer: &PeerConfig) -> TaskGroup {
+    fn dial(&self, config: &Config, peer: &PeerConfig, addresses: &AddressBook) -> TaskGroup {
         let mut client = client_config(config, peer);
         // Otherwise all replicas would depend on the peer's first one.
         let first = rand::random_range(0..client.endpoints.len());
@@ -136,8 +137,20 @@ impl RelayService {
         // Two links end at different replicas, so that one is left when a replica fails.
         let (mut task, number) = (self.drain.group(), rand::random::<u64>());
         for slot in [number, number ^ 1] {
-            let (route, budget) = (route_out(config, peer, &self.drain), self.budget.clone());
-            let kept = keep(client.clone(), route, Some(slot), budget, serve.clone());
+            let (route, budget) = (
+                route_out(config, peer, addresses, &self.drain),
+                self.budget.clone(),
+            );
+            let (addresses, name) = (addresses.clone(), peer.name.clone());
+            let refresh = move |client: &mut ClientConfig| addresses.refresh(&name, client);
+            let kept = keep(
+                client.clone(),
+                refresh,
+                route,
+                Some(slot),
+                budget,
+                serve.clone(),
+            );
             task.spawn("relay-stream", kept);
             client.endpoints.rotate_left(1);
         }

@@ -142,7 +142,7 @@ pub(super) async fn start(
     routes.add_service(MeshServer::new(mesh).max_decoding_message_size(MAX_GRPC_RECV_BYTES));
     let relay = RelayService::new(store, parts.current.clone(), &metrics.relay, drain);
     routes.add_service(relay.clone());
-    tasks.spawn("relay", relay.run());
+    tasks.spawn("relay", relay.run(parts.gossip.peers.addresses.clone()));
     let sessions = &parts.gossip.sessions;
     let of = (store, &parts.planner, &parts.settings, sessions);
     let port = enrolment::start(config, of, routes, &metrics.enrolment).await?;

@@ -205,7 +205,14 @@ impl Running {
                 let (table, mut group) = (Arc::clone(&self.table), tasks.group());
                 let each =
                     move |url, queue, incoming| serve(Arc::clone(&table), url, queue, incoming);
-                let kept = keep(config.clone(), None, None, self.budget.clone(), each);
+                let kept = keep(
+                    config.clone(),
+                    |_| false,
+                    None,
+                    None,
+                    self.budget.clone(),
+                    each,
+                );
                 group.spawn("relay-stream", kept);
                 (config, group)
             });

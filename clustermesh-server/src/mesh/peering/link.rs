@@ -12,7 +12,7 @@ use tracing::{debug, info, warn};
 
 use super::Shared;
 use super::error::LinkError;
-use super::moved::Search;
+use super::moved::{self, Search};
 use super::sync::{CopySession, Limits};
 use crate::config::PeerConfig;
 use crate::metrics::ClusterLabels;
@@ -25,8 +25,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 const STEADY_AFTER: Duration = Duration::from_secs(1);
 /// A follower looks this often whether it leads now.
 const FOLLOWER_PAUSE: Duration = Duration::from_millis(500);
-/// A follower looks this often where the peer's server is.
-const FOLLOW_MOVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The same error is told again after this.
 const SAME_WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -61,8 +59,9 @@ pub(super) struct Link {
     client: ClientConfig,
     /// A reverse tunnel, meeting point or proxy.
     route: Option<Arc<dyn Route>>,
-    /// `Some` if the peer's server moves between its nodes.
-    search: Option<Search>,
+    /// The configured endpoints; empty if the peer is reached through a tunnel.
+    seeds: Vec<String>,
+    search: Search,
     /// Kept over reconnections; lost with leadership.
     copy: Option<PeerCopyState>,
     /// The term that `copy` is of.
@@ -83,7 +82,12 @@ impl Link {
             route,
             shared,
             name: peer.name.clone(),
-            search: peer.search_nodes.then(Search::default),
+            seeds: if peer.endpoints.is_empty() {
+                Vec::new()
+            } else {
+                client.endpoints.clone()
+            },
+            search: Search::new(peer.search_nodes),
             client,
             copy: None,
             term: 0,
@@ -95,17 +99,11 @@ impl Link {
     pub(super) async fn run(mut self) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut warnings = Warnings::default();
-        let mut followed: Option<Instant> = None;
         loop {
+            let is_direct = self.load_addresses();
             let Some(term) = self.shared.store.leading_term() else {
                 self.copy = None;
                 self.shared.statuses.not_leading(&self.name);
-                if followed.is_none_or(|at| at.elapsed() >= FOLLOW_MOVE_INTERVAL) {
-                    followed = Some(Instant::now());
-                    self.shared
-                        .statuses
-                        .follow_move(&self.shared.store, &self.name);
-                }
                 tokio::time::sleep(FOLLOWER_PAUSE).await;
                 continue;
             };
@@ -115,7 +113,7 @@ impl Link {
             }
             let mut synced = false;
             let begun = Instant::now();
-            let error = match self.connection(&mut synced).await {
+            let error = match self.connection(is_direct, &mut synced).await {
                 Ok(never) => match never {},
                 Err(error) => error,
             };
@@ -167,30 +165,54 @@ impl Link {
         }
     }
 
+    /// Returns whether the peer is dialled at its replicas' own addresses.
+    fn load_addresses(&mut self) -> bool {
+        if self.seeds.is_empty() {
+            return false;
+        }
+        let statuses = &self.shared.statuses;
+        let known = statuses
+            .addresses
+            .load(&self.shared.store, &self.name, &self.seeds);
+        if statuses.addresses.refresh(&self.name, &mut self.client) {
+            statuses.set_endpoints(&self.name, known.endpoints());
+        }
+        known.is_direct()
+    }
+
     async fn connection(
         &mut self,
+        is_direct: bool,
         synced: &mut bool,
     ) -> Result<std::convert::Infallible, LinkError> {
-        let client = match &mut self.search {
-            Some(search) => {
-                let caller = self.shared.statuses.caller(&self.name);
-                search
-                    .connect(&self.shared.store, &self.name, &self.client, caller)
-                    .await?
-            }
-            None => Client::connect_through(&self.client, self.route.clone()).await?,
+        let (store, statuses) = (&self.shared.store, &self.shared.statuses);
+        let candidates = || {
+            let caller = statuses
+                .caller(&self.name)
+                .filter(|_| is_direct || self.search.tries_nodes);
+            let found = self
+                .search
+                .candidates(store, &self.name, &self.client, caller);
+            [found, self.seeds.clone()].concat()
         };
+        let client = moved::connect(&self.client, self.route.clone(), candidates).await?;
         self.shared.statuses.connected(&self.name, client.clone());
         let mut sync = CopySession::begin(
             &self.shared,
             self.term,
             &self.name,
-            client,
+            client.clone(),
             &mut self.copy,
             &mut self.limits,
         )
         .await?;
-        sync.run(synced).await
+        let followed = statuses
+            .addresses
+            .follow(store, &self.name, &self.seeds, &client);
+        tokio::select! {
+            ended = sync.run(synced) => ended,
+            never = followed, if !self.seeds.is_empty() => match never {},
+        }
     }
 }
 

@@ -16,6 +16,7 @@ use tokio::io::{
     AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf, duplex, split,
 };
 
+use super::addresses::AddressBook;
 use super::reverse::take_from;
 
 /// The route to `peer` through the meeting point `via`.
@@ -25,6 +26,7 @@ pub(super) struct Via {
     pub via: String,
     /// `None` if this cluster cannot dial it.
     pub client: Option<ClientConfig>,
+    pub addresses: AddressBook,
     pub proxy: Option<Arc<dyn Route>>,
     pub tasks: Tasks,
 }
@@ -37,6 +39,7 @@ impl Route for Via {
             let mut config = self.client.clone().ok_or_else(|| {
                 fault("it is no peer with `relay` and endpoints; connect to its entry point")
             })?;
+            self.addresses.refresh(&self.via, &mut config);
             let first = rand::random_range(0..config.endpoints.len());
             config.endpoints.rotate_left(first);
             let client = Client::connect_through(&config, self.proxy.clone()).await;

@@ -1,16 +1,16 @@
-//! Finds a peer's server after it has moved to another Kubernetes node.
+//! Finds a peer's server after it has moved without announcing that.
 //!
 //! The copy of the peer names its nodes, and outlives restarts. A node that is newer than the copy is known by the source address
 //! of the peer's own calls. Both only say where to try: the server must still show a certificate of the peer's CA for that address.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, Node};
-use clustermesh_client::{Client, ClientConfig, ClientError};
+use clustermesh_client::{Client, ClientConfig, ClientError, Route};
 use clustermesh_mesh::Reader;
 use futures_util::future::select_ok;
-use tracing::info;
 
 use crate::config::MAX_ENDPOINTS_PER_PEER;
 use crate::mesh::reader::StateReader;
@@ -23,36 +23,35 @@ const SERVER_LABEL: &str = "clustermesh.io/server";
 const OTHERS_PER_ATTEMPT: usize = 32;
 
 /// The state of the search for one peer.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Search {
-    /// The endpoint where it was found last.
-    found: Option<String>,
+    /// The peer's server moves between its Kubernetes nodes.
+    pub(super) tries_nodes: bool,
     /// Place of the next node to try.
     next: usize,
 }
 
 impl Search {
-    /// Connects to the last known place, or else to the first node that answers. `caller` is the source of the peer's last call.
-    pub(super) async fn connect(
+    pub(super) const fn new(tries_nodes: bool) -> Self {
+        Self {
+            tries_nodes,
+            next: 0,
+        }
+    }
+
+    /// Returns the URLs for one attempt. `caller` is the source of the peer's last call.
+    pub(super) fn candidates(
         &mut self,
         store: &Store,
         peer: &str,
         config: &ClientConfig,
         caller: Option<IpAddr>,
-    ) -> Result<Client, ClientError> {
-        let at = |url: String| ClientConfig {
-            endpoints: vec![url],
-            ..config.clone()
+    ) -> Vec<String> {
+        let (mut urls, others) = if self.tries_nodes {
+            nodes(store, peer, config)
+        } else {
+            Default::default()
         };
-        let error = match self.found.take() {
-            // The link has broken there, so the search begins at once. The configured endpoints have their turn next.
-            Some(url) => ClientError::Connect(format!("{url}, nor to another of the peer's nodes")),
-            None => match Client::connect(config).await {
-                Ok(client) => return Ok(client),
-                Err(error) => error,
-            },
-        };
-        let (mut urls, others) = nodes(store, peer, config);
         urls.truncate(MAX_ENDPOINTS_PER_PEER);
         // A single server has moved before the copy could show its new label.
         self.next = self.next.checked_rem(others.len()).unwrap_or(0);
@@ -62,27 +61,39 @@ impl Search {
         let source = caller.and_then(|address| endpoint(config, address));
         let source = source.filter(|url| !urls.contains(url));
         urls.extend(source);
-        if urls.is_empty() {
-            return Err(error);
-        }
-        let attempts = urls.into_iter().map(|url| {
-            let config = at(url.clone());
-            Box::pin(async move { Client::connect(&config).await.map(|client| (url, client)) })
-        });
-        let ((url, client), _) = select_ok(attempts).await.map_err(|_| error)?;
-        if !config.endpoints.contains(&url) {
-            info!(peer, endpoint = url, "the peer's server has moved");
-            self.found = Some(url);
-        }
-        Ok(client)
+        urls
     }
 }
 
-/// Endpoints on the peer's nodes that have its server's label.
-pub(super) fn homes(store: &Store, peer: &str, config: &ClientConfig) -> Vec<String> {
-    let (mut homes, _) = nodes(store, peer, config);
-    homes.truncate(MAX_ENDPOINTS_PER_PEER);
-    homes
+/// Connects to an endpoint of `config`, or else to the first of `candidates` that answers.
+pub(super) async fn connect(
+    config: &ClientConfig,
+    route: Option<Arc<dyn Route>>,
+    candidates: impl FnOnce() -> Vec<String>,
+) -> Result<Client, ClientError> {
+    let error = match Client::connect_through(config, route.clone()).await {
+        Ok(client) => return Ok(client),
+        Err(error) => error,
+    };
+    let mut attempts = Vec::new();
+    for url in candidates() {
+        if !config.endpoints.contains(&url) {
+            let (config, route) = (
+                ClientConfig {
+                    endpoints: vec![url],
+                    ..config.clone()
+                },
+                route.clone(),
+            );
+            attempts.push(Box::pin(async move {
+                Client::connect_through(&config, route).await
+            }));
+        }
+    }
+    if attempts.is_empty() {
+        return Err(error);
+    }
+    Ok(select_ok(attempts).await.map_err(|_| error)?.0)
 }
 
 /// Endpoints on the peer's Kubernetes nodes with the server's label, and on the others.

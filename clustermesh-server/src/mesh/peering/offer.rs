@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::warn;
 
+use super::addresses::AddressBook;
 use super::reverse::request;
 use super::{client_config, proxy};
 use crate::config::{Config, PeerConfig};
@@ -31,6 +32,9 @@ pub(super) struct Offerer {
     peer: String,
     /// The peer's entry point, or the meeting point.
     client: ClientConfig,
+    /// The cluster that `client` leads to.
+    dialled: String,
+    addresses: AddressBook,
     is_meeting: bool,
     proxy: Option<Arc<dyn Route>>,
     /// Linux takes an unspecified address for loopback.
@@ -39,10 +43,12 @@ pub(super) struct Offerer {
 
 impl Offerer {
     /// Returns `None` if this cluster dials no entry point for the peer.
-    pub fn new(config: &Config, peer: &PeerConfig) -> Option<Self> {
+    pub fn new(config: &Config, peer: &PeerConfig, addresses: &AddressBook) -> Option<Self> {
         Some(Self {
             peer: peer.name.clone(),
             client: client_config(config, peer.entry_point()?),
+            dialled: peer.entry_point()?.name.clone(),
+            addresses: addresses.clone(),
             is_meeting: peer.via.is_some(),
             proxy: proxy::route(config),
             own: config.listen_entry.unwrap_or(config.listen_client),
@@ -53,6 +59,7 @@ impl Offerer {
     pub async fn keep(mut self) {
         let (mut backoff, mut last) = (RECONNECT, LastFault::default());
         loop {
+            self.addresses.refresh(&self.dialled, &mut self.client);
             let begun = Instant::now();
             let ended = self.connection().await;
             if begun.elapsed() >= STEADY_AFTER {

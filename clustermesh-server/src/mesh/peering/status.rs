@@ -13,7 +13,7 @@ use clustermesh_client::{Client, ClientConfig, ClientError, Route};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::moved;
+use super::addresses::AddressBook;
 use crate::config::PeerConfig;
 use crate::mesh::gossip::wire::{Leading, SILENCE_MAX};
 use crate::store::Store;
@@ -29,6 +29,7 @@ const NOT_TOLD: &str = "status unknown: no report from the leader yet";
 #[derive(Debug, Clone, Default)]
 pub struct PeerStatuses {
     inner: Arc<Mutex<Inner>>,
+    pub(crate) addresses: AddressBook,
 }
 
 #[derive(Debug, Default)]
@@ -43,8 +44,6 @@ struct Peer {
     linked: Option<Client>,
     /// For questions of a replica that does not lead; it connects when it is first asked.
     asked: Client,
-    /// The configured way to a server that moves between its nodes.
-    moving: Option<ClientConfig>,
     /// Source address of the peer's last call to this replica.
     caller: Option<IpAddr>,
     /// Without what stands in the store: revisions and counts.
@@ -101,15 +100,16 @@ impl PeerStatuses {
         let known = Peer {
             linked: None,
             asked: Client::new_through(config, route)?,
-            moving: peer.search_nodes.then(|| config.clone()),
             caller: None,
             status: begun(&peer.name, peer.relay),
         };
+        self.addresses.remove(&peer.name);
         self.inner.lock().peers.insert(peer.name.clone(), known);
         Ok(())
     }
 
     pub(super) fn remove(&self, name: &str) {
+        self.addresses.remove(name);
         self.inner.lock().peers.remove(name);
     }
 
@@ -124,13 +124,11 @@ impl PeerStatuses {
         self.inner.lock().peers.get(name)?.caller
     }
 
-    /// Points the own client of a peer at the nodes that have its server now.
-    pub(super) fn follow_move(&self, store: &Store, name: &str) {
-        let moving = |peer: &Peer| Some((peer.asked.clone(), peer.moving.clone()?));
-        let found = self.inner.lock().peers.get(name).and_then(moving);
-        if let Some((client, config)) = found {
-            // The client keeps its endpoints if no node has the label.
-            _ = client.set_endpoints(moved::homes(store, name, &config));
+    /// Points the own client of a peer at its present servers.
+    pub(super) fn set_endpoints(&self, name: &str, endpoints: Vec<String>) {
+        if let Some(peer) = self.inner.lock().peers.get(name) {
+            // The link reports a list that cannot be used.
+            _ = peer.asked.set_endpoints(endpoints);
         }
     }
 

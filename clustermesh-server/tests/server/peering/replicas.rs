@@ -67,3 +67,36 @@ async fn a_peer_is_copied_from_a_replica_that_serves() {
     write_to_group(&writer, node(1, "w2", 2)).await;
     until_there(&reader, "cilium/cache/nodes/v1/c1/w2").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_tunnels_and_relay_links_outlast_the_only_configured_replica() {
+    let pki = Pki::new();
+    let peer = format!(
+        "[[peers]]\nname = 'c2'\nendpoints = []\n{}",
+        reverse::DIALS_IN
+    );
+    let mut group = Group::start_with(&pki, &peer);
+    group.leader(&[0, 1, 2]).await;
+    let mut cluster = Cluster::start(&pki, 2, &[]).await;
+    cluster.stop().await;
+    cluster.extra_of_peers = "relay = true";
+    cluster.add_peer_at("c1", &[group.replicas[0].address.port()]);
+    cluster.restart(&pki).await;
+    let other = group.replicas[1].address.to_string();
+    until(
+        &cluster.operator(&pki),
+        "clustermesh.io/alloc/peer-addresses/c1",
+        |value| value.is_some_and(|value| value.contains(&other)),
+    )
+    .await;
+
+    cluster.stop().await;
+    group.replicas[0].kill();
+    cluster.restart(&pki).await;
+    let (one, two) = (group.client(1), cluster.operator(&pki));
+    write_to_group(&one, node(1, "e1", 1)).await;
+    write(&two, node(2, "w1", 2)).await;
+    until_there(&two, "cilium/cache/nodes/v1/c1/e1").await;
+    until_there(&one, "cilium/cache/nodes/v1/c2/w1").await;
+    reverse::until_link(&cluster, &pki, "c1", true).await;
+}

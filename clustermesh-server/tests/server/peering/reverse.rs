@@ -11,7 +11,7 @@ use tonic::Code;
 use super::*;
 use crate::group::Group;
 
-const DIALS_IN: &str = "relay = true\nserver_name = \"127.0.0.1\"";
+pub(super) const DIALS_IN: &str = "relay = true\nserver_name = \"127.0.0.1\"";
 
 /// Cluster 2 with node `w1`. `add_peer` names the cluster that it dials.
 async fn hidden(pki: &Pki, add_peer: impl FnOnce(&mut Cluster)) -> Cluster {
@@ -191,7 +191,7 @@ async fn a_cluster_dials_out_through_its_proxy() {
 }
 
 /// Waits until the cluster's nodes have a link to `peer`, or have none.
-async fn until_link(cluster: &Cluster, pki: &Pki, peer: &str, is_wanted: bool) {
+pub(super) async fn until_link(cluster: &Cluster, pki: &Pki, peer: &str, is_wanted: bool) {
     let (node, budget) = (
         cluster.node(pki, "n1"),
         clustermesh_process::budget::Budget::new(1 << 20),
