@@ -251,9 +251,9 @@ impl Control {
         self.sockets.first().and_then(|sockets| sockets.towards(to))
     }
 
-    fn send(&mut self, peer: &Peer, datagram: &[u8]) {
+    fn send(&mut self, peer: &Peer, to: Option<Endpoint>, datagram: &[u8]) {
         self.recent.insert(peer.key);
-        let Some(to) = peer.read(|state| state.endpoint) else {
+        let Some(to) = to else {
             count(&self.shared.counters.no_endpoint);
             return count(&peer.errors);
         };
@@ -272,7 +272,10 @@ impl Control {
     fn carry_out(&mut self) {
         for (peer, action) in std::mem::take(&mut self.out) {
             match action {
-                Action::Send(datagram) => self.send(&peer, &datagram),
+                Action::Send(datagram) => {
+                    self.send(&peer, peer.read(|state| state.endpoint), &datagram)
+                }
+                Action::SendTo(to, datagram) => self.send(&peer, Some(to), &datagram),
                 Action::Flush => self.flush(&peer),
                 Action::Keepalive => self.keepalive(&peer),
                 Action::GiveUp => self.give_up(&peer),

@@ -55,6 +55,8 @@ pub struct Now {
 pub enum Action {
     /// Send this message to its endpoint.
     Send(Vec<u8>),
+    /// Send this message to another address, at which it may be.
+    SendTo(Endpoint, Vec<u8>),
     /// A session for sealing exists: send waiting packets.
     Flush,
     /// Send an empty message.
@@ -112,6 +114,9 @@ struct Remote {
     initiated: Option<Duration>,
     /// Sender index and time of the last initiation that we answered.
     answered: Option<(u32, Duration)>,
+    /// Source of an initiation with an outdated timestamp. That may be a replay, so it only gets a copy of our next
+    /// initiation, and becomes the endpoint if it answers.
+    unproven: Option<Endpoint>,
     /// The number of finished handshakes, and the wall time of the last.
     handshakes: (u64, Option<Duration>),
 }
@@ -127,6 +132,7 @@ impl Remote {
             wanted_until: None,
             initiated: None,
             answered: None,
+            unproven: None,
             handshakes: (0, None),
         }
     }
@@ -199,6 +205,16 @@ impl Remote {
             self.peer
                 .change(|state| state.endpoint = state.endpoint.map(Endpoint::without_local));
         }
+        if let Some(source) = self
+            .unproven
+            .take_if(|_| datagram.len() == INITIATION_BYTES)
+            && self
+                .peer
+                .read(|state| state.endpoint)
+                .is_none_or(|known| known.remote != source.remote)
+        {
+            self.act(Action::SendTo(source, datagram.clone()), out);
+        }
         self.act(Action::Send(datagram), out);
     }
 
@@ -246,6 +262,7 @@ impl Remote {
                 && initiation != self.answered.map(|(index, _)| index)
             {
                 self.want_session(now);
+                self.unproven = Some(from);
             }
             HandshakeError::Refused(error)
         })?;

@@ -176,6 +176,24 @@ fn a_peer_that_restarts_with_an_earlier_clock_is_answered_by_a_handshake() {
 }
 
 #[test]
+fn a_peer_with_an_earlier_clock_is_found_behind_a_new_port_of_its_nat() {
+    let mut world = World::connected();
+    set_wall_clock_back();
+    world.a = Device::new(0, &peer_of(0));
+    world.b.other_side.remote.set_port(40_000);
+    world.a.send();
+    world.tick();
+    // So far, this could be a replay.
+    assert_eq!(world.b.peer.read(|state| state.endpoint), Some(source()));
+    world.pass(1);
+    assert_eq!(world.b.delivered, 1);
+    assert_eq!(
+        world.b.peer.read(|state| state.endpoint),
+        Some(world.b.other_side)
+    );
+}
+
+#[test]
 fn a_wall_clock_that_goes_back_keeps_handshakes_going() {
     let mut world = World::connected();
     set_wall_clock_back();

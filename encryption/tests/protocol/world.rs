@@ -53,6 +53,8 @@ pub struct Device {
     pub sent: Vec<Vec<u8>>,
     /// The network drops them.
     pub is_cut: bool,
+    /// The address of the other side. Handshake messages to an earlier one are lost.
+    pub other_side: Endpoint,
     pub staged: usize,
     pub delivered: usize,
     pub initiations: usize,
@@ -71,6 +73,7 @@ impl Device {
             tunnels,
             sent: Vec::new(),
             is_cut: false,
+            other_side: source(),
             staged: 0,
             delivered: 0,
             initiations: 0,
@@ -117,7 +120,7 @@ impl Device {
         let mut out = Actions::new();
         let sender = self
             .tunnels
-            .take(datagram, source(), clock::now(), &mut out)?;
+            .take(datagram, self.other_side, clock::now(), &mut out)?;
         sender.note_received(now_ms(), datagram.len(), false);
         self.carry_out(out);
         Ok(())
@@ -149,9 +152,13 @@ impl Device {
     }
 
     fn carry_out(&mut self, out: Actions) {
-        for (_, action) in out {
+        let other_side = self.other_side.remote;
+        let is_lost = |to: Endpoint| to.remote != other_side;
+        for (peer, action) in out {
             match action {
-                Action::Send(datagram) => self.transmit(datagram),
+                Action::Send(_) if peer.read(|state| state.endpoint).is_some_and(is_lost) => {}
+                Action::SendTo(to, _) if is_lost(to) => {}
+                Action::Send(datagram) | Action::SendTo(_, datagram) => self.transmit(datagram),
                 Action::Flush => (0..std::mem::take(&mut self.staged)).for_each(|_| self.send()),
                 Action::Keepalive => self.transmit(self.seal(&[]).unwrap()),
                 Action::GiveUp => (self.staged, self.given_up) = (0, self.given_up + 1),

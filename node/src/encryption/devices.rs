@@ -2,6 +2,7 @@
 //! state.
 
 mod large;
+mod lockout;
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;

@@ -7,8 +7,10 @@ use clustermesh_api::v1::EncryptionReport;
 use clustermesh_encryption::DeviceError;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::encryption::census::Census;
+use clustermesh_node_core::encryption::lockout::Lockouts;
 use clustermesh_node_core::health::reachability::SMALL_MESH_NODES_MAX;
 use clustermesh_node_core::{Observation, Snapshot, WireguardPeer};
+use clustermesh_process::clock::Stopwatch;
 use clustermesh_process::{Drain, LastFault, memory};
 use nix::net::if_::if_nametoindex;
 use tracing::{error, info, warn};
@@ -61,6 +63,8 @@ pub async fn run(
         reported: EncryptionReport::default(),
         reported_at: Instant::now(),
         silent: None,
+        lockouts: Lockouts::default(),
+        clock: Stopwatch::start(),
         warnings: Warnings::default(),
     };
     loop {
@@ -96,6 +100,8 @@ struct Task {
     poll_at: Instant,
     give_back_at: Option<Instant>,
     change: KeyChange,
+    lockouts: Lockouts,
+    clock: Stopwatch,
     last_fault: LastFault,
     reported: EncryptionReport,
     reported_at: Instant,
@@ -317,6 +323,11 @@ impl Task {
         if large.is_some() {
             self.encryption.greet_next()?;
         }
+        let ended = self
+            .encryption
+            .end_lockouts(&mut self.lockouts, self.clock.now_ms());
+        // A peer may be missing now.
+        ended.inspect_err(|_| self.configured = None)?;
         Ok(())
     }
 

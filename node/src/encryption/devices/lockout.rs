@@ -1,0 +1,72 @@
+//! Carries out the decisions of [`clustermesh_node_core::encryption::lockout`].
+
+use std::collections::HashSet;
+
+use clustermesh_encryption::{Backend, DeviceError};
+use clustermesh_encryption_core::config::{Change, PeerChange};
+use clustermesh_node_core::encryption::lockout::{Lockouts, Reading};
+
+use super::Encryption;
+use crate::encryption::peers::GREETING_SECONDS;
+
+impl Encryption {
+    /// Makes the kernel forget the timestamps of silent peers behind NAT. Our own device answers an outdated one by itself.
+    pub(in crate::encryption) fn end_lockouts(
+        &self,
+        lockouts: &mut Lockouts,
+        now_ms: u64,
+    ) -> Result<(), DeviceError> {
+        if self.backend != Backend::Kernel {
+            return Ok(());
+        }
+        let due = lockouts.due(now_ms, &self.peers_behind_nat());
+        if due.is_empty() {
+            return Ok(());
+        }
+        for open in self.devices() {
+            let peers = open.device.describe()?.config.peers;
+            for peer in peers.iter().filter(|peer| due.contains(&peer.public_key.0)) {
+                let with_keepalive = |seconds| {
+                    Change::Peer(PeerChange {
+                        endpoint: peer.endpoint,
+                        persistent_keepalive_seconds: Some(seconds),
+                        add_allowed_ips: peer.allowed_ips.iter().copied().collect(),
+                        ..PeerChange::new(peer.public_key)
+                    })
+                };
+                // The greeting gives a peer that was only cut off a new session at once.
+                open.device.apply(&[
+                    Change::RemovePeer(peer.public_key),
+                    with_keepalive(GREETING_SECONDS),
+                    with_keepalive(peer.persistent_keepalive_seconds.unwrap_or(0)),
+                ])?;
+            }
+        }
+        Ok(())
+    }
+
+    fn peers_behind_nat(&self) -> Vec<Reading> {
+        let report = &self.lock().report;
+        let keys: HashSet<_> = report
+            .peers
+            .iter()
+            .filter(|peer| peer.dials_in)
+            .map(|peer| peer.key.key)
+            .collect();
+        let mut readings = Vec::new();
+        for (place, device) in report.devices.iter().enumerate() {
+            let peers = device
+                .status
+                .peers
+                .iter()
+                .filter(|(key, _)| keys.contains(&key.0));
+            readings.extend(peers.map(|(key, status)| Reading {
+                key: key.0,
+                received_bytes: status.rx_bytes,
+                sent_bytes: status.tx_bytes,
+                gets_keepalives: place > 0 || self.settings.keepalive_seconds > 0,
+            }));
+        }
+        readings
+    }
+}
