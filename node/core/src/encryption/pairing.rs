@@ -10,6 +10,7 @@
 //! | 1, 2 | 7 | 2–7 | this node can retire key 1 without breaking the pair |
 //! | 2, 8 | 7 | 2–7 | the pair stays when either node begins a rotation |
 //! | 2, 8 | 7, 8 | 2–7, 8–8 | the old pair stays until the new one works |
+//! | 1, 2 | 1, 8 | 1–1, 2–8 | rival rotations: the second pair stays when the other node retires key 1 |
 
 use std::cmp::Ordering;
 
@@ -24,7 +25,9 @@ pub fn partner(epoch: u32, own: &[u32], other: &[u32]) -> Option<u32> {
     }
     let (own_oldest, own_newest) = (*own.first()?, *own.last()?);
     let (other_oldest, other_newest) = (*other.first()?, *other.last()?);
+    let are_rivals = own_oldest == other_oldest && own_newest.min(other_newest) > own_oldest;
     let (ours, theirs) = match own_newest.cmp(&other_newest) {
+        _ if are_rivals => (own_newest, other_newest),
         Ordering::Less if other_newest != EPOCH_ANY => (own_newest, other_oldest),
         Ordering::Greater => (own_oldest, other_newest),
         _ => (own_oldest, other_oldest),

@@ -124,12 +124,16 @@ pub fn decide(own: OwnKeys, peers: &[PeerKeys], every_ms: u64, is_asked: bool) -
         // The mesh has finished this rotation and a later one. A peer that is still down was left behind by all.
         let is_over = peers.iter().any(|peer| peer.is_own && own.is_behind(peer));
         let is_through = |peer: &PeerKeys| {
+            let has_switched = peer.has_answered && peer.silent_ms >= UNUSED_MS_MIN;
+            if own.has_rival(peer) && peer.newest != next {
+                // Agents up to release 0.2.0 never answer under another epoch.
+                let is_stuck = peer.asked_ms >= ANSWER_MS_MAX && own.since_ms >= SILENCE_MS_MAX;
+                // The higher rotation ends first, because only then the pair of the two new keys stays.
+                return is_stuck || (has_switched && peer.newest < next);
+            }
             // It will never have a key of this epoch, so a wait would not end.
             let has_skipped = peer.newest > next && peer.oldest != next;
-            // Of two rival rotations the lower one ends, except in agents up to release 0.2.0.
-            let is_stuck =
-                own.has_rival(peer) && peer.newest < next && own.since_ms >= SILENCE_MS_MAX;
-            has_skipped || is_stuck || (peer.has_answered && peer.silent_ms >= UNUSED_MS_MIN)
+            has_skipped || has_switched
         };
         let missing = peers.iter().filter(|peer| !is_through(peer));
         // Up to release 0.2.0, an agent goes on after a day, and talks only to keys of its own epochs. Then a wait for a

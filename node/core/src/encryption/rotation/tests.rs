@@ -393,6 +393,7 @@ fn no_time_retires_a_key_that_another_cluster_uses_or_may_use() {
 fn a_released_agents_rotation_is_joined_and_a_rival_one_ends() {
     let released = PeerKeys {
         oldest: 3,
+        asked_ms: ANSWER_MS_MAX,
         silent_ms: 0,
         ..peer(40)
     };

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::DAY_MS;
 use crate::encryption::pairing::partner;
-use crate::encryption::rotation::{Decision, OwnKeys, PeerKeys, decide};
+use crate::encryption::rotation::{Decision, OwnKeys, PeerKeys, UNUSED_MS_MIN, decide};
 
 const NODES: usize = 4;
 
@@ -18,6 +18,8 @@ struct Mesh {
     /// `views[node][other]` has the epochs of `other`, as `node` has last heard of them.
     views: Vec<Vec<Vec<u32>>>,
     handshakes: BTreeSet<(usize, usize, Pair)>,
+    /// The silence on a key that is out of use.
+    silent_ms: u64,
 }
 
 fn links() -> impl Iterator<Item = (usize, usize)> {
@@ -33,6 +35,7 @@ impl Mesh {
         Self {
             views: vec![epochs; NODES],
             handshakes: BTreeSet::new(),
+            silent_ms: 365 * DAY_MS,
         }
     }
 
@@ -90,13 +93,16 @@ impl Mesh {
         let peers = others(node).map(|other| {
             let known = &self.views[node][other];
             let uses_old_key = self.pair_in_use(other, node).1 == own.current;
-            let has_handshake = |next| self.handshakes.contains(&(node, other, (next, next)));
+            let has_handshake = |next| {
+                partner(next, epochs, known)
+                    .is_some_and(|theirs| self.handshakes.contains(&(node, other, (next, theirs))))
+            };
             PeerKeys {
                 is_own: other % 2 == node % 2,
                 oldest: known[0],
                 newest: known[known.len() - 1],
                 has_answered: own.next.is_some_and(has_handshake),
-                silent_ms: if uses_old_key { 0 } else { year_ms },
+                silent_ms: if uses_old_key { 0 } else { self.silent_ms },
                 has_spoken: true,
                 asked_ms: 0,
             }
@@ -121,6 +127,23 @@ proptest! {
                 0 => mesh.deliver_record(node, other),
                 1 => mesh.shake_hands(node, other),
                 _ => mesh.step(node, node < 2),
+            }
+            mesh.assert_all_talk();
+        }
+    }
+
+    #[test]
+    fn rival_rotations_lose_no_packet_however_late_records_arrive(
+        higher in 3_u32..6,
+        steps in prop::collection::vec((0..NODES, 0..NODES, 0_u8..4), 1..400),
+    ) {
+        let mut mesh = Mesh::new(vec![vec![1, 2], vec![1, higher], vec![1, 2], vec![1, higher]]);
+        mesh.silent_ms = UNUSED_MS_MIN;
+        for (node, other, action) in steps {
+            match action {
+                0 => mesh.deliver_record(node, other),
+                1 => mesh.shake_hands(node, other),
+                _ => mesh.step(node, false),
             }
             mesh.assert_all_talk();
         }
