@@ -2,6 +2,7 @@
 
 pub mod census;
 pub mod kill_switch;
+pub mod laggards;
 pub mod lockout;
 pub mod mesh_prefixes;
 pub mod pairing;

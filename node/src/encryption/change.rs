@@ -11,7 +11,9 @@ use anyhow::Context as _;
 use clustermesh_ebpf::abi::NODE_ENCRYPTED;
 use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::key::PublicKey;
+use clustermesh_node_core::WireguardPeer;
 use clustermesh_node_core::encryption::census::SPREAD_MS;
+use clustermesh_node_core::encryption::laggards::{Laggards, lagging};
 use clustermesh_node_core::encryption::pairing::partner;
 use clustermesh_node_core::encryption::rotation::{
     CHANGE_MS_MIN, Decision, EndStep, OVERDUE_MS, OwnKeys, PeerKeys, Remains, decide, end_step,
@@ -46,6 +48,7 @@ struct Turn {
     behind: (Option<u32>, Instant),
     /// At the last decision, some other node had only later epochs than this one.
     was_behind: bool,
+    laggards: Laggards,
 }
 
 /// Traffic from one peer.
@@ -102,6 +105,7 @@ impl Turn {
             heard: HashMap::new(),
             behind: (None, Instant::now()),
             was_behind: false,
+            laggards: Laggards::default(),
         }
     }
 
@@ -234,16 +238,19 @@ impl KeyChange {
             return Ok(());
         };
         let next = epochs.get(1).copied();
-        let awaited_clusters = next.map_or_else(Vec::new, |next| {
-            census.clusters_at(&[current, next.saturating_sub(1)])
-        });
+        let mut awaited = Vec::new();
+        if let Some(next) = next {
+            let clusters = census.clusters_at(&[current, next.saturating_sub(1)]);
+            awaited.extend(clusters.iter().map(|name| format!("cluster {name}")));
+            awaited.extend(self.living_laggards(current, &clusters)?);
+        }
         let own = OwnKeys {
             current,
             age_ms: self.key_age_ms()?,
             next,
             since_ms: self.turn.since_ms(next.is_some()),
             is_settled,
-            awaits_cluster: !awaited_clusters.is_empty(),
+            awaits_laggards: !awaited.is_empty(),
             was_behind: self.turn.was_behind,
         };
         let named = self.peer_keys(&epochs);
@@ -255,10 +262,9 @@ impl KeyChange {
         };
         self.unreached = names_of(is_unreached);
         if next.is_some() && own.since_ms >= OVERDUE_MS {
-            let clusters = awaited_clusters
-                .iter()
-                .map(|name| format!("cluster {name}"));
-            self.overdue = clusters.chain(names_of(holds_old_key)).collect();
+            let mut sending = names_of(holds_old_key);
+            sending.retain(|name| !awaited.contains(name));
+            self.overdue = [awaited, sending].concat();
         }
         let mut others: Vec<PeerKeys> = named.into_iter().map(|(_, peer)| peer).collect();
         if is_large {
@@ -279,6 +285,38 @@ impl KeyChange {
                 Ok(())
             }
         }
+    }
+
+    /// Names the nodes that have not joined the rotation, although their devices answer. Whole `clusters` are awaited anyway.
+    fn living_laggards(
+        &mut self,
+        current: u32,
+        clusters: &[String],
+    ) -> anyhow::Result<Vec<String>> {
+        let (Some(model), Some(present)) = (
+            self.node.reconciler.snapshot(),
+            self.encryption.devices().first().cloned(),
+        ) else {
+            return Ok(Vec::new());
+        };
+        let is_single = |peer: &WireguardPeer| clusters.iter().all(|name| **name != *peer.cluster);
+        let laggards = &mut self.turn.laggards;
+        if laggards.begins_round(millis(self.turn.started.elapsed())) {
+            tokio::task::block_in_place(|| {
+                let (peers, talking) = (model.wireguard_peers(), self.encryption.talking());
+                let due = lagging(current, &peers)
+                    .filter(|peer| !model.is_large_mesh() || is_single(peer))
+                    .filter(|peer| {
+                        laggards.note(peer.key.key, talking.contains(&PublicKey(peer.key.key)))
+                    });
+                self.encryption.greet(&present, due)
+            })?;
+        }
+        let living = model.wireguard_nodes_with(laggards.living()).peers;
+        let single = lagging(current, &living).filter(|peer| is_single(peer));
+        Ok(single
+            .map(|peer| format!("{}/{}", peer.cluster, peer.node))
+            .collect())
     }
 
     /// Returns how far each other node has come, with its cluster and name, by the last reading of the devices.
@@ -396,6 +434,7 @@ impl KeyChange {
         self.turn.since = Some(Instant::now());
         self.turn.key_since = Instant::now();
         self.turn.heard.clear();
+        self.turn.laggards = Laggards::default();
     }
 
     /// Continues the end of a change as far as possible, even one that an earlier run began. Before the call, a round

@@ -136,7 +136,7 @@ mod tests {
                 next,
                 since_ms,
                 is_settled: true,
-                awaits_cluster: false,
+                awaits_laggards: false,
                 was_behind: false,
             };
             let talking = PeerKeys {

@@ -46,8 +46,9 @@ pub struct OwnKeys {
     pub since_ms: u64,
     /// All other nodes are known: a missing one is not only late.
     pub is_settled: bool,
-    /// Another cluster was in step with this node, and none of its nodes has followed to the next epoch.
-    pub awaits_cluster: bool,
+    /// Another cluster was in step with this node, and none of its nodes has followed to the next epoch. Or a single node
+    /// has not, although [it lives](super::laggards).
+    pub awaits_laggards: bool,
     /// It was [behind](Self::is_behind) a peer at the last decision already, so applications may use that pair by now.
     pub was_behind: bool,
 }
@@ -148,9 +149,9 @@ pub fn decide(own: OwnKeys, peers: &[PeerKeys], every_ms: u64, is_asked: bool) -
                 || (is_refused && !peer.is_own)
                 || (is_over && !peer.has_spoken && own.since_ms >= ANSWER_MS_MAX)
         };
-        // The silent nodes of such a cluster may only be idle, and without their server.
-        let awaits_cluster = own.awaits_cluster && !is_refused && !is_over;
-        return if own.is_settled && !awaits_cluster && missing.clone().all(is_lost) {
+        // Their silent nodes may only be idle, and without their server.
+        let awaits_laggards = own.awaits_laggards && !is_refused && !is_over;
+        return if own.is_settled && !awaits_laggards && missing.clone().all(is_lost) {
             Decision::Finish {
                 left_behind: missing.count(),
             }

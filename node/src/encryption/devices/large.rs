@@ -13,7 +13,7 @@ use clustermesh_node_core::encryption::pairing::peers_of_device;
 use clustermesh_node_core::{PeerState, WireguardPeer};
 use clustermesh_process::clock::since_epoch;
 
-use super::{Encryption, Inner};
+use super::{Encryption, Inner, OpenDevice};
 use crate::encryption::peers;
 use crate::encryption::report::Report;
 
@@ -60,7 +60,7 @@ impl Encryption {
     }
 
     /// The peers with a session, by the last reading.
-    pub(super) fn talking(&self) -> HashSet<PublicKey> {
+    pub(in crate::encryption) fn talking(&self) -> HashSet<PublicKey> {
         let (inner, now) = (self.lock(), since_epoch(SystemTime::now()));
         let all = inner
             .report
@@ -89,8 +89,20 @@ impl Encryption {
                     .any(|of| talking.contains(&PublicKey(of.key.key)))
             })
             .flatten();
+        self.greet(
+            &next,
+            due.filter(|peer| report.state.peers.get(&peer.key.key) == Some(&unanswered)),
+        )
+    }
+
+    /// Makes a device shake hands with those of these peers that have no session.
+    pub(in crate::encryption) fn greet<'a>(
+        &self,
+        open: &OpenDevice,
+        due: impl Iterator<Item = &'a WireguardPeer>,
+    ) -> Result<(), DeviceError> {
         let mut changes = Vec::new();
-        for peer in due.filter(|peer| report.state.peers.get(&peer.key.key) == Some(&unanswered)) {
+        for peer in due {
             // A device sends one keepalive as soon as they are turned on.
             changes.extend([peers::GREETING_SECONDS, self.keepalive_seconds(peer)].map(
                 |seconds| {
@@ -105,7 +117,7 @@ impl Encryption {
         if changes.is_empty() {
             Ok(())
         } else {
-            next.device.apply(&changes)
+            open.device.apply(&changes)
         }
     }
 

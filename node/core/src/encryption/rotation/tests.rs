@@ -13,7 +13,7 @@ fn own(current: u32, age_ms: u64) -> OwnKeys {
         next: None,
         since_ms: CHANGE_MS_MIN,
         is_settled: true,
-        awaits_cluster: false,
+        awaits_laggards: false,
         was_behind: false,
     }
 }
@@ -371,7 +371,7 @@ fn no_time_retires_a_key_that_another_cluster_uses_or_may_use() {
     let over = Decision::Finish { left_behind: 1 };
     assert_eq!(decide(changing, &[idle], DAY_MS, false), over);
     let unheard = OwnKeys {
-        awaits_cluster: true,
+        awaits_laggards: true,
         ..changing
     };
     assert_eq!(decide(unheard, &[idle], DAY_MS, false), Decision::Wait);

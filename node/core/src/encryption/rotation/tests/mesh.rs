@@ -87,7 +87,7 @@ impl Mesh {
             next: epochs.get(1).copied(),
             since_ms: year_ms,
             is_settled: true,
-            awaits_cluster: false,
+            awaits_laggards: false,
             was_behind: true,
         };
         let peers = others(node).map(|other| {
