@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::v1::{Problem, ReportApplied};
+use crate::v1::Problem;
 
 /// Limit of all texts in one node's problems. Thousands of nodes may have the same ones, and replicas exchange them all.
 const PROBLEMS_BYTES_MAX: usize = 2_048;
@@ -41,15 +41,6 @@ impl Problem {
                 bytes <= PROBLEMS_BYTES_MAX
             })
             .collect()
-    }
-}
-
-impl ReportApplied {
-    /// Names a problem, and counts it under its reason.
-    pub fn add_problem(&mut self, problem: Problem) {
-        let count = self.refused_records.entry(problem.reason.clone());
-        *count.or_default() += 1;
-        self.problems.push(problem);
     }
 }
 

@@ -10,8 +10,6 @@ pub type Labels = [(&'static str, String); 2];
 metrics! {
     /// Metrics of the gateway.
     pub struct Metrics in "egress" {
-        /// 1 while this node fails to do the work of an egress gateway that policies give it; see the log
-        gateway_fault: Gauge,
         /// Pairs of a device and an address for which the eBPF programs of this egress gateway do SNAT; 0 = netfilter does all
         fast_sources: Gauge,
         /// Connections of other egress gateways that this node would continue if it got their addresses

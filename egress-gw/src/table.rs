@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use clustermesh_netlink::{Keeper, Standby, Wanted, has_table};
 use clustermesh_process::Drain;
 use tokio::sync::watch;
-use tracing::{info, warn};
 
 use crate::floating::{Addresses, Missing};
 use crate::past::Past;
@@ -66,20 +65,6 @@ pub async fn run(
         if faults == last {
             continue;
         }
-        let has_changed = faults.all != last.all || faults.policies != last.policies;
-        if has_changed && faults.is_empty() {
-            info!("this node is an egress gateway again");
-        } else if has_changed {
-            warn!(
-                fault = faults.all,
-                policies = ?faults.policies,
-                "this node is not the egress gateway that policies want; their pods leave by another one, or not at all; retrying"
-            );
-        }
-        gateway
-            .metrics
-            .gateway_fault
-            .set((!faults.is_empty()).into());
         gateway.agent.set_faults(&faults);
         last = faults;
     }

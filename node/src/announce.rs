@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use clustermesh_api::limits::MAX_L2_GAPS;
 use clustermesh_api::v1::{AgentStatusResponse, BgpRoute, BgpSession, Hello, ReportApplied};
+use clustermesh_conditions::{Condition, node_state};
 use clustermesh_node_core::announce::Vip;
 use clustermesh_node_core::kernel::tables::frontend_key;
 use clustermesh_node_core::srv6::Learnt;
@@ -22,6 +23,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::base::config::Config;
 use crate::base::metrics::metrics;
 use crate::contract::feature::Feature;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::{Input, Topic};
 use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
 use crate::contract::node::Node;
@@ -36,8 +38,6 @@ metrics! {
     pub struct AnnounceMetrics in "clustermesh_node" {
         /// Addresses of Services for which this node answers ARP and NDP
         l2_addresses: Gauge,
-        /// 1 while this node cannot hold the addresses of Services that it should; see the log
-        l2_fault: Gauge,
         /// Addresses of Services that this node has won, and for which another host answers
         l2_conflicts: Gauge,
         /// BGP sessions of this node that are not established
@@ -61,6 +61,7 @@ pub struct AnnounceFeature {
     /// The learnt routes with SRv6 SIDs.
     pub sids: watch::Sender<Learnt>,
     metrics: AnnounceMetrics,
+    findings: Findings,
 }
 
 #[tonic::async_trait(?Send)]
@@ -81,6 +82,7 @@ impl Lifecycle for AnnounceFeature {
             sessions: watch::Sender::default(),
             sids: watch::Sender::default(),
             metrics: AnnounceMetrics::register(setup.registry),
+            findings: Findings::new(&node.inputs),
             node,
         })
     }
@@ -123,16 +125,22 @@ impl Feature for AnnounceFeature {
         report.bgp_sessions = self.sessions.borrow().clone();
         let l2 = self.l2.borrow();
         report.won_addresses = l2.won.clone();
-        for problem in &l2.problems {
-            report.add_problem(problem.clone());
-        }
+    }
+
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
+        found.extend(
+            self.sessions
+                .borrow()
+                .iter()
+                .filter_map(node_state::bgp_session),
+        );
     }
 
     fn status(&self, status: &mut AgentStatusResponse) {
         status.bgp_sessions = self.sessions.borrow().clone();
         let l2 = self.l2.borrow();
         status.l2_addresses = l2.held.iter().map(ToString::to_string).collect();
-        status.warnings.extend(l2.warnings.iter().cloned());
     }
 }
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_api::manifest::{CloudInterface, CloudPhase, StoredCloudNode};
-use clustermesh_api::v1::AgentStatusResponse;
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::features::CLOUD_ADDRESSES_MISSING;
 use clustermesh_node_core::endpoints::ipam::{Delivered, OFFSET_FIRST_POD};
 use clustermesh_process::Drain;
 use prometheus_client::metrics::gauge::Gauge;
@@ -42,8 +43,6 @@ metrics! {
     pub struct CloudMetrics in "clustermesh_node" {
         /// Addresses of the pod CIDR that the cloud delivers, and that this node can use
         cloud_addresses: Gauge,
-        /// 1 while this node cannot use its whole pod CIDR, or the controller reports a problem; see `clustermesh-node status`
-        cloud_fault: Gauge,
     }
 }
 
@@ -99,12 +98,12 @@ impl Feature for CloudFeature {
         Ok(())
     }
 
-    fn status(&self, status: &mut AgentStatusResponse) {
+    fn conditions(&self, found: &mut Vec<Condition>) {
         let delivered = self.delivered.borrow();
         let faulty = delivered.iter().filter(|of| !of.cause.is_empty());
-        status
-            .warnings
-            .extend(faulty.map(|of| format!("cloud addresses: {}", of.cause)));
+        found.extend(faulty.map(|state| {
+            CLOUD_ADDRESSES_MISSING.raise("", format!("cloud addresses: {}", state.cause))
+        }));
     }
 }
 
@@ -244,11 +243,11 @@ impl CloudFeature {
             .iter()
             .map(|of| 1_i64 << 32_u8.saturating_sub(of.prefix()));
         self.metrics.cloud_addresses.set(sizes.sum());
-        self.metrics.cloud_fault.set((!cause.is_empty()).into());
         let next = Delivered { prefixes, cause };
         if self.delivered.borrow().as_ref() != Some(&next) {
             self.endpoints.set_delivered(next.clone()).await;
             self.delivered.send_replace(Some(next));
+            self.node.inputs.report_again();
         }
     }
 }

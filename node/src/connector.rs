@@ -14,7 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use clustermesh_api::v1::AgentStatusResponse;
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
+use clustermesh_conditions::catalogue::features::CONNECTOR_PORT_CLOSED;
 use clustermesh_nftables::End::Destination;
 use clustermesh_nftables::Protocol::{Tcp, Udp};
 use clustermesh_nftables::{Chain, Hook, Ip, Rule, Table, TableId, ct, priority};
@@ -22,13 +24,12 @@ use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::connector::{PORTS, Route, routes};
 use clustermesh_process::{Drain, ReadyToken, readiness};
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tracing::warn;
 
 use crate::base::config::section::{Section, SectionReader};
 use crate::base::ticks;
 use crate::contract::feature::Feature;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::{Input, Topic};
 use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
 use crate::contract::node::Node;
@@ -69,7 +70,7 @@ pub struct ConnectorFeature {
     node: Node,
     /// `None` while it is off.
     metrics: Option<ConnectorMetrics>,
-    faults: watch::Sender<Vec<String>>,
+    findings: Findings,
 }
 
 /// Lets other clusters reach the ports of Services and nothing else. A pod inherits IP forwarding from its node.
@@ -119,7 +120,7 @@ impl Lifecycle for ConnectorFeature {
         Ok(Self {
             node,
             metrics,
-            faults: watch::Sender::default(),
+            findings: Findings::new(&setup.node.inputs),
         })
     }
 
@@ -149,8 +150,8 @@ impl Feature for ConnectorFeature {
         Ok(())
     }
 
-    fn status(&self, status: &mut AgentStatusResponse) {
-        status.warnings.extend(self.faults.borrow().iter().cloned());
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
     }
 }
 
@@ -175,7 +176,7 @@ impl ConnectorFeature {
                 }
                 () = checks.tick() => {
                     let kept = keeper.keep(Wanted::Table(&table)).await;
-                    keeper.report(&kept, "cannot restore the connector's firewall", "the connector's firewall is restored");
+                    self.findings.note(&KERNEL_WRITE_FAILS, &kept, "cannot restore the connector's firewall");
                 }
             }
             let (Some(wanted), Some(place)) = (&wanted, self.place()) else {
@@ -204,7 +205,7 @@ impl ConnectorFeature {
                     )),
                 }
             }
-            self.report(faults, &metrics);
+            self.findings.set(&CONNECTOR_PORT_CLOSED, faults);
             drop(token.take());
             if let Some(pass) = pass.take() {
                 input.finish(pass);
@@ -223,15 +224,6 @@ impl ConnectorFeature {
             pod: underlay.device_address.or(underlay.of_family(true))?,
             device: underlay.names.first()?.as_str().into(),
         })
-    }
-
-    fn report(&self, faults: Vec<String>, metrics: &ConnectorMetrics) {
-        let count = i64::try_from(faults.len()).unwrap_or(i64::MAX);
-        metrics.faults.set(count);
-        let before = self.faults.send_replace(faults.clone());
-        for fault in faults.iter().filter(|fault| !before.contains(fault)) {
-            warn!("{fault}");
-        }
     }
 }
 

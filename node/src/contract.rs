@@ -4,6 +4,7 @@
 //! [`node::Node`], and follows the records in a round of the [`reconciler`] or by [`inputs`].
 
 pub mod feature;
+pub mod findings;
 pub mod inputs;
 pub mod lifecycle;
 pub mod node;

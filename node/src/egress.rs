@@ -19,6 +19,7 @@ use std::ops::RangeInclusive;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use clustermesh_api::v1::EgressReport;
+use clustermesh_conditions::catalogue::features::EGRESS_GATEWAY_FENCED;
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{
     CONFIG_EGRESS, CONNECTION_OF_POD, ConnectionKey, ConnectionValue, EgressKey, EgressValue,
@@ -31,8 +32,8 @@ use clustermesh_node_core::records::PROTOCOL_TCP;
 use ipnetwork::IpNetwork;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
-use tracing::warn;
 
+use crate::contract::findings::Findings;
 use crate::contract::node::Node;
 use crate::flows::hubble::Export;
 use crate::health::{HealthFeature, Liveness};
@@ -56,6 +57,7 @@ pub struct EgressFeature {
     node: Node,
     config: Egress,
     metrics: EgressMetrics,
+    findings: Findings,
     gateway_metrics: clustermesh_egress_gw::Metrics,
     /// The file of the gateway's connection log.
     log: Export,
@@ -108,10 +110,6 @@ struct Inner {
     /// True if the node's service has changed, or a map call failed.
     is_due: bool,
     has_missed: bool,
-    /// Identities whose entries do not fit into the map.
-    too_large: BTreeSet<u32>,
-    /// Identities whose packets this gateway refuses, because it cannot tell which address they should get.
-    unclear: BTreeSet<u32>,
     /// Policies without a living gateway.
     closed: BTreeSet<String>,
     stored: KnownEgress,
@@ -165,6 +163,7 @@ impl EgressFeature {
             },
             config,
             liveness: node.features.get::<HealthFeature>()?.liveness.clone(),
+            findings: Findings::new(&node.inputs),
             node,
             metrics: EgressMetrics::register(registry),
             gateway_metrics: clustermesh_egress_gw::Metrics::register(registry),
@@ -273,13 +272,13 @@ impl EgressFeature {
         inner.is_due = true;
         self.metrics.fenced.set(is_fenced.into());
         let addresses = self.shared();
-        if is_fenced && !addresses.is_empty() {
-            warn!(
-                ?addresses,
-                "neither a server nor most other nodes answer this egress gateway; it gives up the addresses that it shares, \
-                 because the next gateway will take them"
-            );
-        }
+        let cause = format!(
+            "neither a server nor most other nodes answer this egress gateway, so it gives up {addresses:?}"
+        );
+        self.findings.set(
+            &EGRESS_GATEWAY_FENCED,
+            (is_fenced && !addresses.is_empty()).then_some(cause),
+        );
         true
     }
 

@@ -10,6 +10,7 @@
 //! nodes changes on its own. A node whose state is uncertain keeps the old key.
 
 mod change;
+mod conditions;
 mod datapath;
 mod devices;
 mod feature;
@@ -27,13 +28,13 @@ mod signals;
 mod strict_mode;
 mod task;
 mod verify;
-mod warnings;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use tokio::sync::watch;
 
+use crate::contract::findings::Findings;
 use crate::contract::node::Node;
 
 /// WireGuard between nodes, its relays, and strict mode.
@@ -48,7 +49,7 @@ pub(crate) struct EncryptionFeature {
     left_over: watch::Sender<Vec<u32>>,
     /// True if the host's packets to some nodes have a size limit, or may have one from an earlier run.
     has_size_limits: AtomicBool,
-    faults: metrics::FaultMetrics,
+    findings: Findings,
     device_metrics: metrics::DeviceMetrics,
     relay_metrics: relay::RelayMetrics,
 }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use anyhow::bail;
-use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::in_force::EXCLUDED_FEATURES;
 use clustermesh_node_core::exclusions::{Part, among};
 use clustermesh_process::Drain;
 
@@ -68,7 +69,7 @@ impl Lifecycle for ExclusionsFeature {
 }
 
 impl ExclusionsFeature {
-    fn warnings(&self) -> Vec<String> {
+    fn causes(&self) -> Vec<String> {
         let (config, records) = (&self.node.config, &self.node.reconciler);
         let is_used = |part| match part {
             Part::L7Rules => self.policy.http_grants().is_some_and(|all| !all.is_empty()),
@@ -80,19 +81,19 @@ impl ExclusionsFeature {
                     || records.read(|snapshot| snapshot.uses(part)) == Some(true)
             }
         };
-        let mut warnings = Vec::from_iter(among(is_used).map(ToString::to_string));
+        let mut causes = Vec::from_iter(among(is_used).map(ToString::to_string));
         if config.host_firewall && config.kube_proxy_replacement {
             let lost = records.read(|snapshot| snapshot.denials_lost_by_snat());
-            warnings.extend(lost.unwrap_or_default());
+            causes.extend(lost.unwrap_or_default());
         }
         if config.host_firewall {
-            warnings.extend(
+            causes.extend(
                 records
                     .read(|snapshot| snapshot.closed_listeners(config.kube_proxy_replacement))
                     .unwrap_or_default(),
             );
         }
-        warnings
+        causes
     }
 }
 
@@ -101,15 +102,11 @@ impl Feature for ExclusionsFeature {
         Ok(())
     }
 
-    fn report(&self, report: &mut ReportApplied) {
-        if let Some(policies) = &mut report.policies {
-            policies.exclusions = self.warnings();
-        }
-    }
-
-    fn status(&self, status: &mut AgentStatusResponse) {
-        let mut new = self.warnings();
-        new.retain(|of| !status.warnings.contains(of) && !status.policy_faults.contains(of));
-        status.warnings.extend(new);
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        found.extend(
+            self.causes()
+                .into_iter()
+                .map(|cause| EXCLUDED_FEATURES.raise("", cause)),
+        );
     }
 }

@@ -8,7 +8,8 @@ mod traffic;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use clustermesh_api::v1::{AgentStatusResponse, Problem, ReportApplied};
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::in_force::{GATEWAY_WITHOUT_IDENTITY, NOT_SERVED};
 use clustermesh_process::Drain;
 use clustermesh_process::feed::Entries;
 use clustermesh_proxy_core::feed::{self, Event};
@@ -16,6 +17,7 @@ use clustermesh_proxy_core::route::Item;
 use tokio::sync::watch;
 
 use crate::contract::feature::{Feature, Round};
+use crate::contract::findings::Findings;
 use crate::contract::inputs::{Input, Topic};
 use crate::contract::lifecycle::{Lifecycle, Setup};
 use crate::contract::node::Node;
@@ -30,10 +32,9 @@ pub struct GatewayFeature {
     version: AtomicU64,
     /// Network policies select a gateway of this node.
     is_policed: AtomicBool,
-    /// A gateway lacks its identity pod.
-    fault: watch::Sender<Option<String>>,
+    findings: Findings,
     /// As the proxy has last reported them.
-    warnings: Arc<Mutex<Vec<String>>>,
+    unserved: Findings,
     is_proxy_serving: watch::Receiver<bool>,
     traffic: Arc<Mutex<traffic::Traffic>>,
 }
@@ -42,8 +43,8 @@ pub struct GatewayFeature {
 impl Lifecycle for GatewayFeature {
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
         let proxy = setup.node.features.get::<ProxyFeature>()?;
-        let warnings = Arc::<Mutex<Vec<String>>>::default();
-        let (reported, inputs) = (warnings.clone(), setup.node.inputs.clone());
+        let unserved = Findings::new(&setup.node.inputs);
+        let reported = unserved.clone();
         let traffic = Arc::new(Mutex::new(traffic::Traffic::new(setup.registry)));
         let counted = traffic.clone();
         proxy.on_request(move |of| {
@@ -58,11 +59,10 @@ impl Lifecycle for GatewayFeature {
         });
         proxy.on_event(move |event| {
             if let Event::GatewayWarnings(new) = event {
-                reported
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .clone_from(new);
-                inputs.report_again();
+                reported.replace(
+                    "listeners",
+                    new.iter().map(|cause| NOT_SERVED.raise("a gateway", cause)),
+                );
             }
         });
         Ok(Self {
@@ -71,8 +71,8 @@ impl Lifecycle for GatewayFeature {
             is_proxy_serving: proxy.serving(),
             version: AtomicU64::new(0),
             is_policed: AtomicBool::new(false),
-            fault: watch::Sender::default(),
-            warnings,
+            findings: Findings::new(&setup.node.inputs),
+            unserved,
             traffic,
         })
     }
@@ -108,25 +108,12 @@ impl Feature for GatewayFeature {
         self.is_policed.load(Ordering::Relaxed)
     }
 
-    fn report(&self, report: &mut ReportApplied) {
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
         // A proxy that was removed cannot take its warnings back.
         if *self.is_proxy_serving.borrow() {
-            let warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
-            for text in warnings.iter() {
-                report.add_problem(Problem::new("not-served", "a gateway", text.as_str()));
-            }
+            self.unserved.add_to(found);
         }
-        if let Some(policies) = &mut report.policies
-            && policies.proxy_fault.is_empty()
-        {
-            policies.proxy_fault = self.fault.borrow().clone().unwrap_or_default();
-        }
-    }
-
-    fn status(&self, status: &mut AgentStatusResponse) {
-        status.warnings.extend(self.fault.borrow().clone());
-        let warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
-        status.warnings.extend(warnings.iter().cloned());
     }
 }
 
@@ -166,9 +153,9 @@ impl GatewayFeature {
             self.is_policed
                 .store(!policies.is_empty(), Ordering::Relaxed);
             let allowed = senders.add_to(policies.evaluate(&backends));
-            if self.fault.send_replace(senders.fault()) != senders.fault() {
-                self.node.inputs.report_again();
-            }
+            self.findings
+                .set(&GATEWAY_WITHOUT_IDENTITY, senders.fault());
+            self.findings.replace("policies", policies.too_large());
             let read = (state, backends, allowed);
             if last.as_ref() != Some(&read) {
                 let ((_, is_incomplete), backends, allowed) = &read;

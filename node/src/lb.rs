@@ -13,12 +13,12 @@ mod udp_sockets;
 
 use std::net::SocketAddr;
 
-use clustermesh_api::v1::DisplacedConnections;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{broadcast, watch};
 
 use crate::base::metrics::{Counters, metrics};
+use crate::contract::findings::{Findings, ServiceFindings};
 use crate::contract::node::Node;
 use crate::health::Liveness;
 
@@ -48,10 +48,8 @@ pub struct LbFeature {
     is_filled: watch::Sender<bool>,
     /// Why underlay devices have not taken the XDP program.
     without_xdp: watch::Sender<Vec<String>>,
-    /// The services for whose external frontends those maps have no room.
-    incomplete: watch::Sender<Vec<String>>,
-    /// Connections that remain on a cluster which their service no longer prefers.
-    displaced: watch::Sender<Vec<DisplacedConnections>>,
+    findings: Findings,
+    ignored_settings: ServiceFindings,
     /// Reports of the proxy. Each repeats with the next refusal, so some may be lost.
     refusals: broadcast::Sender<(SocketAddr, bool)>,
     metrics: LbMetrics,

@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::in_force::MTLS_FAILS;
 use clustermesh_process::Drain;
 use clustermesh_proxy_core::feed::Event;
 use clustermesh_proxy_core::mtls::SOURCE;
@@ -123,17 +124,8 @@ impl Feature for MtlsFeature {
         }
     }
 
-    fn report(&self, report: &mut ReportApplied) {
-        if let Some(policies) = &mut report.policies
-            && policies.proxy_fault.is_empty()
-        {
-            policies.proxy_fault = self.applied.borrow().fault.clone().unwrap_or_default();
-        }
-    }
-
-    fn status(&self, status: &mut AgentStatusResponse) {
-        status
-            .policy_faults
-            .extend(self.applied.borrow().fault.clone());
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        let cause = self.applied.borrow().fault.clone();
+        found.extend(cause.map(|cause| MTLS_FAILS.raise("", cause)));
     }
 }

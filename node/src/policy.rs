@@ -35,6 +35,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use crate::base::config::PolicyMode;
 use crate::base::metrics::{Gauges, metrics};
+use crate::contract::findings::Findings;
 use crate::contract::node::Node;
 use crate::kernel::host::HostAddresses;
 
@@ -69,6 +70,7 @@ metrics! {
 pub struct PolicyFeature {
     node: Node,
     metrics: PolicyMetrics,
+    findings: Findings,
     /// The result of the last pass. The compiler works on a copy, so readers never wait for it.
     inner: Mutex<Inner>,
     /// Held while the maps and `inner` change.
@@ -155,6 +157,7 @@ impl PolicyFeature {
         let keeper = Self {
             names: Names::open(&node.files)?,
             dns: dns::Rules::open(&node.files)?,
+            findings: Findings::new(&node.inputs),
             node,
             metrics,
             inner: Mutex::new(inner),
@@ -249,16 +252,6 @@ impl PolicyFeature {
             self.catch_up().await;
         }
     }
-
-    /// Returns a description of each policy that is not fully in force.
-    fn faults(&self) -> Vec<String> {
-        let inner = self.lock();
-        let too_large = inner.too_large.iter().map(text);
-        too_large
-            .chain(lack_of_hosts(&inner.lacking_hosts))
-            .chain(lack_in_store(&inner.retained))
-            .collect()
-    }
 }
 
 /// Reads the kernel's policies.
@@ -267,15 +260,6 @@ fn read(maps: &Maps) -> Result<PolicyTables, Error> {
         policed: maps.policed.entries()?.into_iter().collect(),
         entries: maps.policies.entries()?.into_iter().collect(),
         blocks: maps.blocks.entries()?.into_iter().collect(),
-    })
-}
-
-fn lack_in_store(policies: &[String]) -> Option<String> {
-    (!policies.is_empty()).then(|| {
-        format!(
-            "{}: missing from the server's new store, and enforced for only ten minutes after its start. Apply them again",
-            policies.join(", ")
-        )
     })
 }
 

@@ -19,10 +19,10 @@ use clustermesh_process::feed::{Entries, Feed};
 use clustermesh_proxy_core::feed::{
     BATCHES_KEY, DIRECTORY_NAME, Event, Exchange, Item, LOCK_NAME, TELEMETRY_KEY, Telemetry,
 };
-use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 
 use crate::base::metrics::{Counters, metrics};
+use crate::contract::findings::Findings;
 use crate::contract::node::Node;
 use crate::endpoints::Endpoints;
 use crate::endpoints::readiness::Prober;
@@ -37,8 +37,6 @@ metrics! {
         kafka_requests: Counters,
         /// Limits that were hit, malformed requests, failed backends and TLS handshakes, retries and lost events, by reason
         faults: Counters,
-        /// 1 while this node needs its proxy, and that does not work; see `clustermesh-node status`
-        missing: Gauge,
     }
 }
 
@@ -52,6 +50,7 @@ pub struct ProxyFeature {
     endpoints: Arc<Endpoints>,
     prober: Arc<Prober>,
     metrics: ProxyMetrics,
+    findings: Findings,
     sources: Arc<Sources>,
     rules: Source,
     health: Source,

@@ -6,18 +6,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::AgentStatusResponse;
+use clustermesh_conditions::Condition;
 use clustermesh_ebpf::abi::CONFIG_ROUTES;
 use clustermesh_node_core::lb::routed::frontend_of;
 use clustermesh_process::Drain;
 use clustermesh_proxy_core::service_routes::SOURCE;
-use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use tracing::warn;
 
-use crate::base::metrics::metrics;
 use crate::base::state::StoredEndpoint;
 use crate::contract::feature::Feature;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup};
 use crate::contract::node::Node;
@@ -28,16 +27,6 @@ use follow::Follower;
 
 /// Time that CNI ADD waits for the consumer routes of a pod.
 const CONSUMER_WAIT: Duration = Duration::from_secs(5);
-/// Limit of the faults that the status names.
-const FAULTS_NAMED_MAX: usize = 16;
-
-metrics! {
-    /// Metrics of routes between Services.
-    pub struct ServiceRouteMetrics in "clustermesh_node" {
-        /// Faults that keep routes between Services from applying on this node; see `clustermesh-node status`
-        service_route_faults: Gauge,
-    }
-}
 
 /// The agent's side of routes between Services.
 pub struct ServiceRoutesFeature {
@@ -45,7 +34,7 @@ pub struct ServiceRoutesFeature {
     endpoints: Arc<Endpoints>,
     encryption: Arc<EncryptionFeature>,
     source: Source,
-    metrics: ServiceRouteMetrics,
+    findings: Findings,
     /// `None` before the first pass.
     applied: watch::Sender<Option<Applied>>,
 }
@@ -57,7 +46,6 @@ struct Applied {
     consumers: BTreeSet<String>,
     /// The interfaces of the pods that the pass has seen.
     pods: BTreeSet<u32>,
-    faults: BTreeSet<String>,
 }
 
 #[tonic::async_trait(?Send)]
@@ -71,7 +59,7 @@ impl Lifecycle for ServiceRoutesFeature {
             endpoints: Arc::clone(setup.endpoints),
             encryption: node.features.get()?,
             source: node.features.get::<ProxyFeature>()?.source(SOURCE),
-            metrics: ServiceRouteMetrics::register(setup.registry),
+            findings: Findings::new(&node.inputs),
             applied: watch::Sender::default(),
             node,
         })
@@ -114,11 +102,7 @@ impl Feature for ServiceRoutesFeature {
         }
     }
 
-    fn status(&self, status: &mut AgentStatusResponse) {
-        let applied = self.applied.borrow();
-        let faults = applied.iter().flat_map(|of| &of.faults);
-        status
-            .warnings
-            .extend(faults.take(FAULTS_NAMED_MAX).cloned());
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
     }
 }

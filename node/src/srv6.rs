@@ -7,19 +7,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::v1::{AgentStatusResponse, Hello, Srv6Status};
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::features::SRV6_INCOMPLETE;
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{Srv6Key, Srv6Value};
 use clustermesh_node_core::srv6::{Inputs, Learnt, Locator, Table};
-use clustermesh_process::{Drain, LastFault};
+use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use tracing::warn;
 
 use crate::announce::AnnounceFeature;
 use crate::base::metrics::{label, metrics};
 use crate::contract::feature::Feature;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::Input;
 use crate::contract::lifecycle::{Lifecycle, Setup};
 use crate::contract::node::Node;
@@ -42,8 +44,7 @@ metrics! {
 pub struct Srv6Feature {
     node: Node,
     learnt: watch::Receiver<Learnt>,
-    /// The warning about the last pass.
-    fault: watch::Sender<Option<String>>,
+    findings: Findings,
     metrics: Srv6Metrics,
 }
 
@@ -53,7 +54,7 @@ impl Lifecycle for Srv6Feature {
         let node = setup.node.clone();
         Ok(Self {
             learnt: node.features.get::<AnnounceFeature>()?.sids.subscribe(),
-            fault: watch::Sender::default(),
+            findings: Findings::new(&node.inputs),
             metrics: Srv6Metrics::register(setup.registry),
             node,
         })
@@ -97,16 +98,24 @@ impl Feature for Srv6Feature {
             routes: self.metrics.srv6_routes.get().unsigned_abs(),
             ..Srv6Status::default()
         };
-        let is_missing = self.node.reconciler.read(|model| {
+        self.node.reconciler.read(|model| {
             own.nodes = model.nodes_by_srv6(true);
             own.tunnel_nodes = model.nodes_by_srv6(false);
-            model.is_listed() && model.recorded_locator().is_none()
         });
-        if is_missing == Some(true) {
-            status.warnings.push(NOT_RECORDED.to_owned());
-        }
-        status.warnings.extend(self.fault.borrow().clone());
         status.srv6 = Some(own);
+    }
+
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
+        if self.locator().is_some()
+            && self
+                .node
+                .reconciler
+                .read(|model| model.recorded_locator().is_none())
+                == Some(true)
+        {
+            found.push(SRV6_INCOMPLETE.raise("", NOT_RECORDED));
+        }
     }
 }
 
@@ -121,7 +130,7 @@ impl Srv6Feature {
     async fn follow(&self, mut input: Input, mut inherited: Vec<(Srv6Key, Srv6Value)>) {
         let signals = &self.node.signals;
         let (mut facts, mut underlay) = (signals.facts.subscribe(), signals.underlay.subscribe());
-        let (mut learnt, mut last) = (self.learnt.clone(), LastFault::default());
+        let mut learnt = self.learnt.clone();
         loop {
             tokio::select! {
                 () = input.changed() => {}
@@ -152,12 +161,7 @@ impl Srv6Feature {
                     Some(format!("cannot write the SRv6 routes; retrying: {error}"))
                 }
             };
-            match &fault {
-                Some(fault) if last.raise(fault) => warn!("{fault}"),
-                Some(_) => {}
-                None => _ = last.clear(),
-            }
-            self.fault.send_replace(fault);
+            self.findings.set(&SRV6_INCOMPLETE, fault);
         }
     }
 

@@ -64,7 +64,7 @@ mod tests {
         let mut now = begun;
         while now < begun + Duration::from_secs(10) {
             report.sources[0].revision += 1;
-            *report.refused_records.entry(String::new()).or_default() += u64::from(has_news);
+            report.conditions.get_or_insert_default().omitted += u64::from(has_news);
             let (is_due, next) = pacer.offer(&report, nodes, now);
             count += usize::from(is_due);
             now = next;

@@ -4,7 +4,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::preference::read_annotation;
-use crate::v1::DisplacedConnections;
 
 /// Annotation of a Kubernetes Service with the JSON of a [`Failover`], because such a Service has no field for it.
 pub const FAILOVER_ANNOTATION: &str = "clustermesh.io/failover";
@@ -54,17 +53,6 @@ impl OutlierDetection {
     #[must_use]
     pub fn ejected_max(&self, backends: usize) -> usize {
         backends * usize::from(self.max_ejection_percent.min(99)) / 100
-    }
-}
-
-impl std::fmt::Display for DisplacedConnections {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(
-            f,
-            "service {} still has connections to cluster {}, which is no longer its first choice. If only one cluster may \
-             serve it, make those clients reconnect",
-            self.service, self.cluster
-        )
     }
 }
 

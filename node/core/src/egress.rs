@@ -322,12 +322,23 @@ pub fn deciding<'a>(
         if let Some(bits) = covering.map(IpNetwork::prefix).max()
             && found.is_none_or(|(held, _)| bits > held)
             && !has(&spec.excluded_cidrs)
-            && selects(name, policy, pods, node).is_some_and(|whose| whose != Whose::Others)
+            && applies(name, policy, pods, node)
         {
             found = Some((bits, name));
         }
     }
     found.map(|(_, name)| name)
+}
+
+/// Whether a policy selects these pods on that node.
+#[must_use]
+pub fn applies(
+    name: &PolicyName,
+    policy: &StoredEgressGatewayPolicy,
+    pods: (u32, &Subject),
+    node: Option<&PolicyNode>,
+) -> bool {
+    selects(name, policy, pods, node).is_some_and(|whose| whose != Whose::Others)
 }
 
 /// Entries for outside ranges, shared by the identities that the same policies select.

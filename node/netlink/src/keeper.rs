@@ -295,9 +295,16 @@ impl Keeper {
         self.has_restored
     }
 
-    /// Records the outcome of a pass, which may include more than [`Self::keep`]. Logs `failed` once for each new fault, and
-    /// `recovered` when it ends.
-    pub fn report<T>(&mut self, outcome: &Result<T, impl Display>, failed: &str, recovered: &str) {
+    /// Records the outcome of a pass, which may include more than [`Self::keep`].
+    pub fn note<T>(&mut self, outcome: &Result<T, impl Display>) {
+        match outcome {
+            Err(error) => self.fault.raise(error),
+            Ok(_) => self.fault.clear(),
+        };
+    }
+
+    /// The same, and logs `failed` once for each new fault, and `recovered` when it ends.
+    fn report<T>(&mut self, outcome: &Result<T, impl Display>, failed: &str, recovered: &str) {
         match outcome {
             Err(error) if self.fault.raise(error) => {
                 warn!(fault = self.fault.current(), "{failed}");

@@ -14,6 +14,7 @@ use crate::base::config::Config;
 use crate::base::state::StateFiles;
 use crate::contract::lifecycle::Setup;
 use crate::contract::node::Node;
+use crate::control::conditions::ConditionMetrics;
 use crate::control::servers;
 use crate::control::workloads::Workloads;
 use crate::egress::EgressFeature;
@@ -47,6 +48,7 @@ pub(super) struct Handles {
     pub(super) prober: Arc<Prober>,
     pub(super) queue: Arc<DelQueue>,
     pub(super) client: Client,
+    pub(super) condition_metrics: ConditionMetrics,
 }
 
 impl Handles {
@@ -121,6 +123,7 @@ impl Handles {
             prober,
             queue: Arc::new(DelQueue::new(node.config.queue_dir())),
             client,
+            condition_metrics: ConditionMetrics::register(registry),
             node,
         })
     }

@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status};
 use crate::announce::AnnounceFeature;
 use crate::base::channels::ClientStream;
 use crate::contract::node::Node;
+use crate::control::conditions::Collector;
 use crate::egress::EgressFeature;
 use crate::encryption::EncryptionFeature;
 use crate::endpoints::readiness::{Prober, port_readiness};
@@ -30,6 +31,7 @@ use crate::kernel::reduced::MISSING;
 /// Answers people and tools: the agent's status, flows, and the state of encryption.
 pub struct AgentService {
     pub node: Node,
+    pub collector: Collector,
     /// How programs are attached.
     pub attach_mode: &'static str,
     /// Readiness of their ports.
@@ -85,8 +87,6 @@ impl Agent for AgentService {
         let mut response = AgentStatusResponse {
             node: config.node.clone(),
             cluster: config.cluster.clone(),
-            server_connected: *signals.connected.borrow(),
-            server_problem: signals.server_problem.borrow().clone(),
             applied: applied.source_revisions(),
             attach_mode: self.attach_mode.to_owned(),
             routing_mode: config.routing.name().to_owned(),
@@ -133,11 +133,6 @@ impl Agent for AgentService {
                 .map(|cidr| cidr.to_string())
                 .collect(),
             underlay_addresses: signals.underlay.borrow().address_texts(),
-            refused_records: applied.refused,
-            warnings: [&signals.warnings, &signals.chaining_faults]
-                .iter()
-                .flat_map(|texts| texts.borrow().clone())
-                .collect(),
             missing: missing.map(str::to_owned).collect(),
             reduced: reduced.unwrap_or_default(),
             lagging_features: applied.lagging,
@@ -147,6 +142,8 @@ impl Agent for AgentService {
         for feature in self.node.features.all() {
             feature.status(&mut response);
         }
+        let collected = self.collector.collect().await.map_err(internal)?;
+        collected.fill_status(&mut response);
         Ok(Response::new(response))
     }
 
@@ -154,9 +151,13 @@ impl Agent for AgentService {
         &self,
         _: Request<EncryptionStatusRequest>,
     ) -> Result<Response<EncryptionStatusResponse>, Status> {
-        let mut response = self.encryption.describe().map_err(internal)?;
-        let paths = self.health.paths.statuses().into_iter();
-        response.black_holes = paths.filter(|path| path.black_hole).collect();
+        let mut collected = self.collector.collect().await.map_err(internal)?;
+        let mut response = self
+            .encryption
+            .describe(&mut collected.found)
+            .map_err(internal)?;
+        collected.fill_encryption_status(&mut response);
+        response.black_holes = self.health.paths.black_holes();
         Ok(Response::new(response))
     }
 

@@ -43,7 +43,7 @@ use crate::control::relabel;
 use crate::control::stream::Follower;
 use crate::endpoints::{Vanished, work_off_queue};
 use crate::flows::config::Hubble;
-use crate::kernel::host::{self, HostPair, KillSwitch, TunnelTables, Underlay, Warnings};
+use crate::kernel::host::{self, HostPair, KillSwitch, TunnelTables, Underlay};
 use crate::kernel::maps::read_tables;
 use crate::nat64::Nat64Feature;
 use crate::netlink::{self, Table, Tunnel};
@@ -79,13 +79,10 @@ pub(super) struct MainLoop {
     addressed: BTreeSet<u32>,
     /// True if the devices were last given the programs of an egress gateway.
     has_gateway_programs: bool,
-    /// Faults of the host's network that could not be repaired and are already logged.
-    faults: Vec<String>,
-    /// Those faults of the last check that keep the agent from being ready.
+    /// The faults of the last check that keep the agent from being ready.
     unrepaired: Vec<String>,
     /// Pods whose interfaces are gone.
     vanished: Vanished,
-    warnings: Warnings,
     heartbeats: Heartbeats,
     pair: HostPair,
     /// True while old programs run on old maps, until the new maps are full.
@@ -145,10 +142,8 @@ impl MainLoop {
             ways_out: Vec::new(),
             addressed: BTreeSet::new(),
             has_gateway_programs: false,
-            faults: Vec::new(),
             unrepaired: Vec::new(),
             vanished: Vanished::default(),
-            warnings: Warnings::default(),
             heartbeats,
             pair,
             layout_changed: false,

@@ -14,6 +14,7 @@ use super::local_api::AgentService;
 use crate::base::root_socket::serve_grpc;
 use crate::contract::inputs::Topic;
 use crate::control::cni::CniService;
+use crate::control::conditions::Collector;
 use crate::control::{chaining, reload, servers, session, stale_addresses};
 use crate::endpoints::readiness;
 
@@ -52,7 +53,14 @@ pub(super) fn start(
     let cleaning =
         stale_addresses::run(node.clone(), Arc::clone(&handles.endpoints), drain.clone());
     drain.spawn("stale-addresses", cleaning);
+    let (collector, collecting) = Collector::start(
+        node.clone(),
+        Arc::clone(&handles.endpoints),
+        handles.condition_metrics.clone(),
+    );
+    drain.spawn("conditions", collecting);
     let agent = AgentService {
+        collector: collector.clone(),
         node: node.clone(),
         attach_mode: handles.attach_mode,
         prober: Arc::clone(&handles.prober),
@@ -78,7 +86,7 @@ pub(super) fn start(
     spawn_until_drain(drain, "server-endpoints", follower.run(seeds));
     spawn_until_drain(drain, "referrals", servers::referral::serve(node.clone()));
     let (endpoints, client) = (Arc::clone(&handles.endpoints), handles.client.clone());
-    let sessions = session::Sessions::new(node.clone(), endpoints, prober(), client);
+    let sessions = session::Sessions::new(node.clone(), endpoints, prober(), client, collector);
     drain.spawn("session", session::run(sessions, drain.clone()));
     Ok(())
 }

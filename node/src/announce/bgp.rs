@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::bgp::{ESTABLISHED, Neighbor, SOCKET};
+use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::announce::bgp::select;
 use clustermesh_node_core::srv6::Learnt;
+use clustermesh_process::Drain;
 use clustermesh_process::feed::Feed;
-use clustermesh_process::{Drain, LastFault};
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
 use tokio::sync::watch;
@@ -148,7 +149,7 @@ fn mesh_ranges(feature: &AnnounceFeature) -> Option<BTreeSet<IpNetwork>> {
 async fn install(feature: &AnnounceFeature, handle: &Handle) {
     let (mut sessions, mut checks) = (feature.bgp.subscribe(), ticks::every(CHECK_EVERY));
     // An earlier agent may have left some.
-    let (mut may_have_routes, mut last) = (true, LastFault::default());
+    let mut may_have_routes = true;
     loop {
         tokio::select! {
             _ = sessions.changed() => {}
@@ -173,7 +174,7 @@ async fn install(feature: &AnnounceFeature, handle: &Handle) {
         send_if_new(&feature.sids, sids);
         match netlink::set_learnt_routes(handle, &plain, is_complete).await {
             Ok(refused) => {
-                last.clear();
+                feature.findings.set(&KERNEL_WRITE_FAILS, None);
                 may_have_routes = !is_complete
                     || sessions.borrow().learnt().next().is_some()
                     || !wanted.is_empty();
@@ -191,10 +192,10 @@ async fn install(feature: &AnnounceFeature, handle: &Handle) {
                     std::mem::replace(&mut all.refused, refused) != all.refused
                 });
             }
-            Err(error) if last.raise(&error) => {
-                warn!(%error, "cannot install the routes of BGP neighbors; retrying")
+            Err(error) => {
+                let cause = format!("cannot install the routes of BGP neighbors: {error}");
+                feature.findings.set(&KERNEL_WRITE_FAILS, Some(cause));
             }
-            Err(_) => {}
         }
         sleep(REST).await;
     }

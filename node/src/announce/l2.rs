@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use clustermesh_api::v1::Problem;
+use clustermesh_conditions::catalogue::features::{L2_CONFLICT, L2_FAILS, L2_UNAVAILABLE};
+use clustermesh_conditions::catalogue::in_force::NOT_ANNOUNCED;
 use clustermesh_node_core::announce::Vip;
 use clustermesh_node_core::announce::conflicts::{Conflicts, Mac};
 use clustermesh_node_core::announce::election::Election;
@@ -45,9 +46,6 @@ pub(super) struct Status {
     pub held: BTreeSet<IpAddr>,
     /// With cloud addresses: those that the cloud should deliver here. Until it does, it may answer ARP for their last holder.
     pub won: Vec<String>,
-    pub warnings: Vec<String>,
-    /// Addresses that it has won although it cannot announce them.
-    pub problems: Vec<Problem>,
 }
 
 /// The parts of the records that the task needs.
@@ -252,11 +250,7 @@ impl Task {
         self.conflicts
             .probed(asked, &answers.unwrap_or_default(), self.clock.now_ms());
         let found = self.conflicts.found();
-        for (ip, mac) in found.iter().filter(|(ip, _)| !before.contains_key(ip)) {
-            warn!("{}", self.conflict_text(*ip, *mac));
-        }
-        for ip in before.keys().filter(|ip| !found.contains_key(ip)) {
-            info!(%ip, "no other host answers for the address of a Service any more");
+        if before.keys().any(|ip| !found.contains_key(ip)) {
             self.announce_anew();
         }
         self.reconcile().await;
@@ -295,22 +289,17 @@ impl Task {
         }
         let outcome = self.write().await;
         let failed = "cannot hold all addresses of Services that this node has won; retrying";
-        self.keeper.report(
-            &outcome,
-            failed,
-            "this node holds its addresses of Services again",
-        );
-        let mut warnings =
-            Vec::from_iter(outcome.err().map(|error| format!("{failed}: {error:#}")));
-        let config = &self.feature.node.config;
-        let mut problems = Vec::new();
+        self.keeper.note(&outcome);
+        let (config, findings) = (&self.feature.node.config, &self.feature.findings);
+        findings.note(&L2_FAILS, &outcome, failed);
+        let (mut unavailable, mut unannounced) = (Vec::new(), Vec::new());
         if let Some(records) = &self.records {
             let own = records
                 .vips
                 .iter()
                 .filter(|vip| vip.nodes.contains(config.node.as_str()));
             let unserved = own.filter(|vip| records.unserved.contains(&vip.address));
-            warnings.extend(unserved.take(NAMED_MAX).map(|vip| {
+            unavailable.extend(unserved.take(NAMED_MAX).map(|vip| {
                 format!(
                     "{} of Service {} is not announced, because this node does not serve it. That needs \
                      kube_proxy_replacement, or kube-proxy and the address in the Service's status",
@@ -322,16 +311,18 @@ impl Task {
             for (vip, fault) in unplaced.take(NAMED_MAX) {
                 let object = format!("{} of Service {}", vip.address, vip.service);
                 let detail = format!("no other node takes it over, and {fault}");
-                warnings.push(format!("{object} is not announced: {detail}"));
-                problems.push(Problem::new("not-announced", object, detail));
+                unannounced.push(NOT_ANNOUNCED.raise(object, detail));
             }
         }
         let unlinked = self.feature.gaps.borrow().networks.clone();
-        warnings.extend(unlinked.iter().take(NAMED_MAX).map(|network| {
+        unavailable.extend(unlinked.iter().take(NAMED_MAX).map(|network| {
             format!("no device in {network} has a link, so this node announces no address of a Service there")
         }));
         let conflicts = self.conflicts.found();
-        warnings.extend(
+        findings.set(&L2_UNAVAILABLE, unavailable);
+        findings.replace("placement", unannounced);
+        findings.set(
+            &L2_CONFLICT,
             conflicts
                 .iter()
                 .take(NAMED_MAX)
@@ -344,16 +335,13 @@ impl Task {
         metrics
             .l2_addresses
             .set(i64::try_from(self.held.len()).unwrap_or(i64::MAX));
-        metrics.l2_fault.set(self.keeper.has_fault().into());
         let won = self.won().into_iter().filter(|_| config.cloud_addresses);
         let won = Vec::from_iter(won.map(|ip| ip.to_string()));
         let before = self.feature.l2.send_replace(Status {
             held: self.held.clone(),
             won: won.clone(),
-            warnings,
-            problems: problems.clone(),
         });
-        if before.won != won || before.problems != problems {
+        if before.won != won {
             self.feature.node.inputs.report_again();
         }
     }

@@ -18,8 +18,6 @@ metrics! {
     pub struct Metrics in "clustermesh_node" {
         /// Records that the agent refused, by `reason`; `duplicate-key` means a WireGuard key that two nodes claim
         refused_records: Counters,
-        /// Objects that are refused, retained or not enforced now, by `reason`; `clustermesh status` names them
-        problems: Gauges,
         /// Used part of an eBPF map's capacity, by `map`
         map_usage_percent: Gauges,
         /// Map calls that failed, by map
@@ -28,20 +26,12 @@ metrics! {
         applied_revision: Gauges,
         /// eBPF map entries that are kept although the new store of the server does not list them
         kept_entries: Gauge,
-        /// 1 while the underlay's devices or addresses cannot be used as they are; see the log
-        underlay_unusable: Gauge,
         /// Changes of the underlay's devices, addresses or MTU that were followed
         underlay_changes: Counter,
         /// Repairs of devices, nftables tables and eBPF attachments that other programs had changed
         host_repairs: Counter,
-        /// Warnings in `clustermesh-node status`
-        warnings: Gauge,
-        /// Pods of the first CNI plugin that are not adopted, and faults of its configuration; see `clustermesh-node status`
-        chaining_faults: Gauge,
         /// Addresses of deleted pods that no other Workload gets, because the server's records may still name them
         stale_addresses: Gauge,
-        /// 1 while the records cannot be cached on disk, so that a reboot needs the server
-        record_cache_fault: Gauge,
         /// 1 while programs and maps of an earlier layout are in use
         takeover_pending: Gauge,
         /// Time of one round of map calls

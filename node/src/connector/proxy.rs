@@ -10,7 +10,6 @@ use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::records::PROTOCOL_UDP;
 use clustermesh_process::permits::{Permit, Permits};
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::gauge::Gauge;
 use socket2::{Domain, Socket, Type};
 use tokio::sync::Semaphore;
 use tracing::debug;
@@ -31,8 +30,6 @@ metrics! {
         connections: Counters,
         /// UDP datagrams that found no room in a queue
         dropped_datagrams: Counter,
-        /// Ports that the connector cannot open; see the log
-        faults: Gauge,
     }
 }
 

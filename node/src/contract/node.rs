@@ -12,6 +12,7 @@ use super::inputs::Inputs;
 use crate::base::config::Config;
 use crate::base::metrics::Metrics;
 use crate::base::state::{StateFiles, StoredEndpoint};
+use crate::contract::findings::Findings;
 use crate::contract::reconciler::Reconciler;
 use crate::contract::signals::Signals;
 use crate::kernel::host::Underlay;
@@ -38,6 +39,8 @@ pub struct Node {
     pub pods: watch::Receiver<Arc<Vec<StoredEndpoint>>>,
     /// The features.
     pub features: Features,
+    /// The conditions that the main loop and the tasks of `control` have found. Each feature keeps its own.
+    pub findings: Findings,
     /// Metrics that belong to no feature.
     pub metrics: Metrics,
 }
@@ -67,6 +70,7 @@ impl Node {
             maps,
             signals: Arc::new(Signals::new(underlay)),
             reconciler: Arc::new(reconciler),
+            findings: Findings::new(&inputs),
             inputs,
             pods,
             features,

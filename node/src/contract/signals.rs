@@ -5,6 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use clustermesh_api::v1::Membership;
+use clustermesh_conditions::Condition;
 use clustermesh_node_core::endpoints::ipam::Attachment;
 use clustermesh_node_core::health::reachability::NodeName;
 use clustermesh_node_core::policy::Interest;
@@ -30,8 +31,8 @@ pub struct Signals {
     /// True while the record stream is open and has finished its listing.
     pub has_records: watch::Sender<bool>,
     remote_pods: Mutex<Interest>,
-    /// Reason why there is no session; empty while there is one.
-    pub server_problem: watch::Sender<String>,
+    /// Why the last session or attempt has failed; `None` while there is a session.
+    pub session_failure: watch::Sender<Option<Condition>>,
     /// Attachments whose endpoints the server has stored. The session writes them.
     pub registered: watch::Sender<HashSet<Attachment>>,
     /// Why the kernel takes no programs from the agent; `None` = it does. Written once, at the start.
@@ -52,10 +53,6 @@ pub struct Signals {
     pub round_trips: watch::Sender<std::collections::BTreeMap<Box<str>, u64>>,
     /// Makes the session reconnect if the features would now send another `Hello`.
     pub hello_changes: watch::Sender<()>,
-    /// Warnings about this machine for the operator. The main loop writes them.
-    pub warnings: watch::Sender<Vec<String>>,
-    /// Further warnings, about the first CNI plugin and its pods. The task that follows it writes them.
-    pub chaining_faults: watch::Sender<Vec<String>>,
     /// `/readyz` fails while a task holds one of its tokens.
     pub startup: Startup,
 }
@@ -71,7 +68,7 @@ impl Signals {
             answered: watch::Sender::new(None),
             has_records: watch::Sender::new(false),
             remote_pods: Mutex::default(),
-            server_problem: watch::Sender::new(String::new()),
+            session_failure: watch::Sender::new(None),
             registered: watch::Sender::new(HashSet::new()),
             reduced: watch::Sender::new(None),
             is_taking_over: watch::Sender::new(false),
@@ -82,8 +79,6 @@ impl Signals {
             narrow_paths: watch::Sender::default(),
             round_trips: watch::Sender::default(),
             hello_changes: watch::Sender::new(()),
-            warnings: watch::Sender::new(Vec::new()),
-            chaining_faults: watch::Sender::new(Vec::new()),
             startup: Startup::new(),
         }
     }

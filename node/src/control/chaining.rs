@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_api::v1::CniRequest;
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::agent::{CHAINING_INCOMPLETE, CHAINING_UNPROVEN};
 use clustermesh_ebpf::abi::{
     CONNECTION_FROM_POD, CONNECTION_OF_POD, ConnectionKey, ConnectionValue,
 };
@@ -24,13 +26,11 @@ use clustermesh_process::Drain;
 use clustermesh_process::files::install;
 use ipnetwork::IpNetwork;
 use nix::time::{ClockId, clock_gettime};
-use prometheus_client::metrics::gauge::Gauge;
 use rtnetlink::Handle;
 use tokio::task::block_in_place;
 use tracing::{info, warn};
 
 use super::cni::CniService;
-use crate::base::channels::send_if_new;
 use crate::base::config::Config;
 use crate::base::ticks;
 use crate::netlink;
@@ -38,8 +38,6 @@ use crate::netlink::sock_diag::{SocketTable, TCP, TcpConnection};
 
 /// Interval at which both directories are read.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Pods that the warnings name.
-const NAMED_MAX: usize = 8;
 
 /// State of the task.
 struct Follower {
@@ -78,45 +76,25 @@ pub async fn run(cni: CniService, drain: Drain) -> anyhow::Result<()> {
         }
         let faults = follower.look().await;
         // A pod that is starting or ending is between two states for a moment.
-        let lasts = |fault: &&String| before.contains(*fault);
-        let lasting: Vec<String> = faults.iter().filter(lasts).cloned().collect();
-        publish(
-            &node.signals.chaining_faults,
-            &node.metrics.chaining_faults,
-            lasting,
-        );
+        let lasts = |fault: &&Condition| before.contains(*fault);
+        node.findings
+            .replace("chaining", faults.iter().filter(lasts).cloned());
         before = faults;
     }
 }
 
-fn publish(
-    signal: &tokio::sync::watch::Sender<Vec<String>>,
-    gauge: &Gauge,
-    mut faults: Vec<String>,
-) {
-    gauge.set(i64::try_from(faults.len()).unwrap_or(i64::MAX));
-    faults.truncate(NAMED_MAX);
-    let known = signal.borrow().clone();
-    for fault in faults.iter().filter(|fault| !known.contains(fault)) {
-        warn!("{fault}");
-    }
-    send_if_new(signal, faults);
-}
-
 impl Follower {
     /// Returns the faults.
-    async fn look(&mut self) -> Vec<String> {
-        let mut faults = Vec::new();
+    async fn look(&mut self) -> Vec<Condition> {
+        let (mut found, mut faults) = (Vec::new(), Vec::new());
         let config = &self.cni.node.config;
         let pods = self.cni.node.pods.borrow().clone();
         let has_pod = |network: &str| pods.iter().any(|pod| pod.network == network);
         match block_in_place(|| keep_conflist(config, has_pod)) {
             Ok(first) => {
                 if !first.is_copied {
-                    faults.push(format!(
-                        "new pods start without network policies until a pod of the CNI network {} has been adopted. {WIRING}",
-                        first.network
-                    ));
+                    found.push(CHAINING_UNPROVEN.raise("", format!("new pods start without network policies until a pod of the CNI network {} has been adopted. {WIRING}",
+                        first.network)));
                 }
                 (self.network, self.is_known) = (Some(first.network), first.is_known);
             }
@@ -139,7 +117,12 @@ impl Follower {
                 "cannot find running pods, so they may lack their policies: {error:#}"
             ));
         }
-        faults
+        found.extend(
+            faults
+                .into_iter()
+                .map(|cause| CHAINING_INCOMPLETE.raise("", cause)),
+        );
+        found
     }
 
     /// Some runtimes call DEL with the configuration of the ADD, which lacks our plugin for an adopted pod.

@@ -9,6 +9,7 @@ use clustermesh_api::v1::{
     AgentStatusRequest, AgentStatusResponse, EgressDrainRequest, FlowsRequest,
 };
 use clustermesh_client::local::{answer, connect};
+use clustermesh_conditions::{Severity, list, released};
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
@@ -167,8 +168,15 @@ pub fn status_text(status: &AgentStatusResponse) -> String {
     for missing in &status.missing {
         line("Missing:", missing.clone());
     }
-    for warning in &status.warnings {
-        line("Warning:", warning.clone());
+    for condition in released::of_agent(status) {
+        let label = match condition.severity() {
+            _ if condition.pending => "Pending:",
+            Severity::Warning => "Warning:",
+            Severity::Error => "Error:",
+            Severity::Critical => "Critical:",
+        };
+        line(label, format!("{condition} ({})", condition.code));
+        line("  Remedy:", condition.remedy);
     }
     for path in status.paths.iter().filter(|path| path.black_hole) {
         line(
@@ -183,9 +191,6 @@ pub fn status_text(status: &AgentStatusResponse) -> String {
                 path.device_mtu_bytes
             ),
         );
-    }
-    for fault in &status.policy_faults {
-        line("Policy fault:", fault.clone());
     }
     for (reason, count) in status.drops.iter().filter(|(_, count)| **count > 0) {
         line("Dropped:", format!("{count} packets: {reason}"));
@@ -277,6 +282,7 @@ pub fn status_json(status: &AgentStatusResponse) -> Value {
         "pod_cidrs": status.pod_cidrs,
         "underlay_addresses": status.underlay_addresses,
         "paths": paths,
+        "conditions": list::to_json(&released::of_agent(status)),
         "warnings": status.warnings,
         "policy_faults": status.policy_faults,
         "reduced": status.reduced,

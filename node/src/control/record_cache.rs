@@ -26,10 +26,12 @@ use clustermesh_api::limits::MAX_GRPC_CLIENT_RECV_BYTES;
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_api::v1::agent_watch_response::Message;
 use clustermesh_api::v1::{AgentWatchResponse, Listing, StreamStart};
+use clustermesh_conditions::catalogue::agent::RECORD_CACHE_FAILS;
 use clustermesh_process::files::{PRIVATE, sync_directory_of, temporary_of};
-use prometheus_client::metrics::gauge::Gauge;
 use prost::Message as _;
 use tracing::warn;
+
+use crate::contract::findings::Findings;
 
 const FILE: &str = "records.log";
 /// Limit of the messages that wait for the disk.
@@ -47,18 +49,18 @@ pub struct RecordCache {
     queue: Sender<Option<Message>>,
     queued_bytes: Arc<AtomicUsize>,
     has_gap: bool,
-    /// 1 from a failure until the next complete listing.
-    fault: Gauge,
+    /// Has a condition from a failure until the next complete listing.
+    findings: Findings,
     failed_at: Option<Instant>,
 }
 
 impl RecordCache {
     /// Starts the writer. The log of the last run stays until a listing is complete.
-    pub fn start(state_dir: &Path, fault: Gauge) -> io::Result<Self> {
+    pub fn start(state_dir: &Path, findings: Findings) -> io::Result<Self> {
         let (queue, messages) = mpsc::channel();
         let queued_bytes = Arc::<AtomicUsize>::default();
         let (writer, queued) = (
-            Writer::new(state_dir, fault.clone()),
+            Writer::new(state_dir, findings.clone()),
             Arc::clone(&queued_bytes),
         );
         let thread = std::thread::Builder::new().name("record-cache".to_owned());
@@ -67,7 +69,7 @@ impl RecordCache {
             queue,
             queued_bytes,
             has_gap: false,
-            fault,
+            findings,
             failed_at: None,
         })
     }
@@ -90,8 +92,10 @@ impl RecordCache {
 
     /// True once in a while as long as the cache is missing.
     pub fn needs_listing(&mut self) -> bool {
-        self.failed_at =
-            (self.fault.get() != 0).then(|| self.failed_at.unwrap_or_else(Instant::now));
+        self.failed_at = self
+            .findings
+            .has(&RECORD_CACHE_FAILS)
+            .then(|| self.failed_at.unwrap_or_else(Instant::now));
         self.failed_at
             .take_if(|at| at.elapsed() > RENEWED_AFTER)
             .is_some()
@@ -227,18 +231,18 @@ struct Writer {
     /// `None` during a listing.
     compacted_at_bytes: Option<usize>,
     sync_at: Option<Instant>,
-    fault: Gauge,
+    findings: Findings,
 }
 
 impl Writer {
-    fn new(dir: &Path, fault: Gauge) -> Self {
+    fn new(dir: &Path, findings: Findings) -> Self {
         Self {
             dir: dir.to_owned(),
             file: None,
             bytes: 0,
             compacted_at_bytes: None,
             sync_at: None,
-            fault,
+            findings,
         }
     }
 
@@ -259,9 +263,11 @@ impl Writer {
                 Err(RecvTimeoutError::Disconnected) => return,
             };
             if let Err(error) = done {
-                warn!(%error, "cannot cache the records on disk; a reboot would need the server; retrying in ten minutes");
                 (self.file, self.compacted_at_bytes) = (None, None);
-                self.fault.set(1);
+                let cause = format!(
+                    "cannot cache the records on disk, so a reboot would need the server: {error}"
+                );
+                self.findings.set(&RECORD_CACHE_FAILS, Some(cause));
                 if let Err(error) = remove(&self.dir) {
                     warn!(%error, "cannot remove the outdated {FILE} from the state directory; remove it before a reboot");
                 }
@@ -296,7 +302,7 @@ impl Writer {
                 fs::rename(temporary_of(&path), &path)?;
                 sync_directory_of(&path)?;
                 self.compacted_at_bytes = Some(self.bytes + self.bytes.max(GROWTH_BYTES_MIN));
-                self.fault.set(0);
+                self.findings.set(&RECORD_CACHE_FAILS, None);
             }
             Message::Events(_) if records(message).iter().any(|of| is_policy(of.0)) => {
                 self.sync_at = Some(Instant::now());
@@ -378,7 +384,8 @@ mod tests {
             queue.send(message).unwrap();
         }
         drop(queue);
-        Writer::new(dir, Gauge::default()).run(&queued, &AtomicUsize::new(usize::MAX));
+        let inputs = crate::contract::inputs::Inputs::new(Default::default());
+        Writer::new(dir, Findings::new(&inputs)).run(&queued, &AtomicUsize::new(usize::MAX));
     }
 
     fn state(dir: &Path) -> Option<BTreeMap<String, usize>> {

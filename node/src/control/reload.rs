@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use clustermesh_client::Client;
-use clustermesh_process::LastFault;
+use clustermesh_conditions::catalogue::agent::CONFIGURATION_UNREADABLE;
 use tokio::sync::watch;
-use tracing::warn;
 
 use crate::base::channels::send_if_new;
 use crate::base::config::Config;
@@ -19,33 +18,30 @@ const READ_EVERY: Duration = Duration::from_secs(2);
 pub async fn follow(node: Node, seeds: watch::Sender<Vec<String>>) {
     let (config, signals) = (&node.config, &node.signals);
     let mut labels = config.labels.clone();
-    let mut last = LastFault::default();
     let (mut reads, mut parsed) = (ticks::every(READ_EVERY), None);
     loop {
         reads.tick().await;
         // Parsing it would be much of an idle agent's work.
         let text = std::fs::read(&config.file).ok();
-        if text.is_some() && text == parsed && last.current().is_none() {
+        if text.is_some() && text == parsed && !node.findings.has(&CONFIGURATION_UNREADABLE) {
             continue;
         }
         parsed = text;
-        match tokio::task::block_in_place(|| read_again(config)) {
-            Ok((new, endpoints)) => {
-                last.clear();
-                if let Some(endpoints) = endpoints {
-                    send_if_new(&seeds, endpoints);
-                }
-                if new.cluster == config.cluster && new.labels != labels {
-                    labels = new.labels;
-                    signals.labels.send_replace(Some(labels.clone()));
-                    signals.hello_changes.send_replace(());
-                }
+        let read = tokio::task::block_in_place(|| read_again(config));
+        node.findings.note(
+            &CONFIGURATION_UNREADABLE,
+            &read,
+            "cannot reload server.endpoints and labels from the configuration",
+        );
+        if let Ok((new, endpoints)) = read {
+            if let Some(endpoints) = endpoints {
+                send_if_new(&seeds, endpoints);
             }
-            Err(error) if last.raise(&error) => warn!(
-                fault = last.current(),
-                "cannot reload server.endpoints and labels from the configuration; keeping the previous ones"
-            ),
-            Err(_) => {}
+            if new.cluster == config.cluster && new.labels != labels {
+                labels = new.labels;
+                signals.labels.send_replace(Some(labels.clone()));
+                signals.hello_changes.send_replace(());
+            }
         }
     }
 }

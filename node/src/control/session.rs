@@ -2,6 +2,7 @@
 
 mod beats;
 mod claims;
+mod failure;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +12,18 @@ use clustermesh_api::address::parse_cidr;
 use clustermesh_api::v1::session_request::Message as Request;
 use clustermesh_api::v1::session_response::Message as Response;
 use clustermesh_api::v1::{
-    EndpointReadiness, Heartbeat, Hello, Problem, ReportApplied, ReportReadiness, SendingReport,
-    Welcome,
+    EndpointReadiness, Heartbeat, Hello, ReportApplied, ReportReadiness, SendingReport, Welcome,
 };
 use clustermesh_client::{Client, NodeSession, ReportPacer};
+use clustermesh_conditions::catalogue::in_force::POD_NOT_RECORDED;
 use clustermesh_ebpf::abi::LAYOUT_VERSION;
-use clustermesh_node_core::policy::IDENTITY_ORPHAN;
-use clustermesh_process::{Drain, LastFault};
+use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::conditions::{self, Collector};
 use super::{RECONNECT, cluster_nodes, reconnect_pause};
 use crate::base::channels::send_if_new;
 use crate::base::metrics::label;
@@ -35,6 +36,7 @@ use crate::endpoints::readiness::{AddressReadiness, Prober, port_readiness};
 use crate::kernel::host::{Underlay, own_addresses, remember_session};
 use beats::Beats;
 use claims::Claims;
+use failure::Rejection;
 
 /// Interval of the features' statistics.
 const STATISTICS_EVERY: Duration = Duration::from_secs(10);
@@ -51,13 +53,20 @@ pub struct Sessions {
     endpoints: Arc<Endpoints>,
     prober: Arc<Prober>,
     client: Client,
+    collector: Collector,
     /// Id of this run of the agent.
     instance_id: String,
 }
 
 impl Sessions {
     /// Chooses the id of this run. A machine leaves it in a file for `clustermesh-vm leave`.
-    pub fn new(node: Node, endpoints: Arc<Endpoints>, prober: Arc<Prober>, client: Client) -> Self {
+    pub fn new(
+        node: Node,
+        endpoints: Arc<Endpoints>,
+        prober: Arc<Prober>,
+        client: Client,
+        collector: Collector,
+    ) -> Self {
         let instance_id = format!("{:016x}", rand::random::<u64>());
         if node.config.machine.is_some()
             && let Err(error) = std::fs::write(node.config.instance_file(), &instance_id)
@@ -69,6 +78,7 @@ impl Sessions {
             endpoints,
             prober,
             client,
+            collector,
             instance_id,
         }
     }
@@ -101,7 +111,7 @@ pub async fn run(sessions: Sessions, drain: Drain) {
     let Node {
         signals, metrics, ..
     } = &sessions.node;
-    let (mut backoff, mut last) = (RECONNECT, LastFault::default());
+    let (mut backoff, is_machine) = (RECONNECT, sessions.node.config.machine.is_some());
     loop {
         let started = Instant::now();
         let ended = tokio::select! {
@@ -112,14 +122,16 @@ pub async fn run(sessions: Sessions, drain: Drain) {
         let stream = label("stream", "session");
         metrics.reconnects.get_or_create(&stream).inc();
         if let Err(error) = ended {
-            signals.server_problem.send_replace(format!("{error:#}"));
-            if last.raise(&error) || was_open {
-                warn!(
-                    error = last.current(),
-                    "not connected to the server; connecting; pods keep their network meanwhile"
+            let failure = failure::condition(&error, is_machine);
+            if was_open {
+                info!(
+                    cause = failure.cause,
+                    "the session has ended; connecting; pods keep their network meanwhile"
                 );
             }
+            signals.session_failure.send_replace(Some(failure));
         }
+        sessions.node.inputs.report_again();
         backoff.reset_if_stable(started.elapsed());
         tokio::select! {
             () = tokio::time::sleep(reconnect_pause(&sessions.node, &mut backoff)) => {}
@@ -174,7 +186,7 @@ async fn serve(sessions: &Sessions) -> anyhow::Result<()> {
     let welcome = tokio::time::timeout(WELCOME_WAIT, welcome(&mut session))
         .await
         .context("the server does not answer the Hello")??;
-    let facts = facts(node, &welcome)?;
+    let facts = facts(node, &welcome).map_err(Rejection::ByAgent)?;
     let ttl = match welcome.session_ttl_seconds {
         0 => node.config.session_ttl_seconds,
         granted => granted,
@@ -187,8 +199,8 @@ async fn serve(sessions: &Sessions) -> anyhow::Result<()> {
         "session open"
     );
     send_if_new(&node.signals.facts, Some(facts));
-    node.signals.server_problem.send_replace(String::new());
     node.signals.connected.send_replace(true);
+    node.signals.session_failure.send_replace(None);
     if node.config.machine.is_some() {
         let path = node.config.last_session_file();
         remember_session(&path, &sessions.instance_id, &devices);
@@ -219,11 +231,7 @@ async fn welcome(session: &mut NodeSession) -> anyhow::Result<Welcome> {
         .context("the server ended the session")?;
     match first.message {
         Some(Response::Welcome(welcome)) => Ok(welcome),
-        Some(Response::Refused(refused)) => bail!(
-            "the server refuses this node ({:?}): {}",
-            refused.reason(),
-            refused.message
-        ),
+        Some(Response::Refused(refused)) => Err(Rejection::ByServer(refused).into()),
         _ => bail!("the server's first answer is no Welcome"),
     }
 }
@@ -375,7 +383,7 @@ async fn talk(
             }
             () = tokio::time::sleep_until(next_report), if applied_waits => {
                 let applied = applied.borrow_and_update().clone();
-                let report = report(sessions, &claims, applied);
+                let report = report(sessions, &claims, applied).await?;
                 let (is_due, next) = pacer.offer(&report, cluster_nodes(node), Instant::now());
                 (applied_waits, next_report) = (!is_due, next);
                 if is_due {
@@ -386,15 +394,14 @@ async fn talk(
     }
 }
 
-fn report(sessions: &Sessions, claims: &Claims, applied: Applied) -> ReportApplied {
+async fn report(
+    sessions: &Sessions,
+    claims: &Claims,
+    applied: Applied,
+) -> anyhow::Result<ReportApplied> {
     let node = &sessions.node;
     let mut report = ReportApplied {
         sources: applied.source_revisions(),
-        refused_records: applied.refused,
-        problems: node
-            .reconciler
-            .read(|now| now.problems())
-            .unwrap_or_default(),
         lagging_features: applied.lagging,
         sending: Some(SendingReport {
             routing: node.config.routing.name().to_owned(),
@@ -402,44 +409,18 @@ fn report(sessions: &Sessions, claims: &Claims, applied: Applied) -> ReportAppli
         }),
         ..ReportApplied::default()
     };
-    let facts = node.signals.facts.borrow().clone();
-    let (v4, v6) = facts.map_or((None, None), |of| (of.pod_cidr_v4, of.pod_cidr_v6));
     let pods = node.pods.borrow().clone();
-    for pod in pods.iter() {
-        let (reason, detail) = match (pod.address_outside(v4, v6), claims.refusal(&pod.attachment))
-        {
-            (Some(_), _) => (
-                "pod-outside-cidr",
-                "its address is no longer this node's; restart it",
-            ),
-            _ if pod.identity == IDENTITY_ORPHAN => (
-                "pod-isolated",
-                "the store has lost its Workload; apply that again",
-            ),
-            (None, Some(message)) => ("pod-not-recorded", message),
-            (None, None) => continue,
-        };
-        report.add_problem(Problem::new(
-            reason,
-            format!("pod {}", pod.workload()),
-            detail,
-        ));
-    }
-    for problem in sessions.endpoints.lost() {
-        report.add_problem(problem);
-    }
+    let unrecorded = pods.iter().filter_map(|pod| {
+        let message = claims.refusal(&pod.attachment)?;
+        let is_explained = conditions::of_pod(node, pod).is_some();
+        (!is_explained).then(|| POD_NOT_RECORDED.raise(format!("pod {}", pod.workload()), message))
+    });
+    node.findings.replace("claims", unrecorded);
     for feature in node.features.all() {
         feature.report(&mut report);
     }
-    report.problems = Problem::bounded(&report.problems);
-    let gauges = &node.metrics.problems;
-    gauges.clear();
-    for (reason, count) in &report.refused_records {
-        gauges
-            .get_or_create(&label("reason", reason))
-            .set(count.cast_signed());
-    }
-    report
+    sessions.collector.collect().await?.fill_report(&mut report);
+    Ok(report)
 }
 
 fn readiness(claims: &mut Claims, mut changes: Vec<AddressReadiness>) -> Option<Request> {

@@ -10,11 +10,12 @@ use clustermesh_api::keys::HEARTBEAT_KEY;
 use clustermesh_api::v1::agent_watch_response::Message;
 use clustermesh_api::v1::{AgentWatchRequest, AgentWatchResponse, Watermark};
 use clustermesh_client::Client;
+use clustermesh_conditions::catalogue::agent::RECORD_STREAM_BROKEN;
 use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::progress::Position;
 use clustermesh_node_core::records::ClusterName;
 use clustermesh_node_core::{ABSENCE_GRACE_MS, Observation};
-use clustermesh_process::{Drain, Heartbeat, LastFault, Stopwatch};
+use clustermesh_process::{Drain, Heartbeat, Stopwatch};
 use futures_util::FutureExt as _;
 use tracing::{info, warn};
 
@@ -81,7 +82,7 @@ impl Follower {
         Ok(Self {
             pending: Vec::new(),
             selection: Selection::new(node.clone()),
-            cache: RecordCache::start(node.files.dir(), node.metrics.record_cache_fault.clone())?,
+            cache: RecordCache::start(node.files.dir(), node.findings.clone())?,
             may_replay: !over_entries && record_cache::exists(node.files.dir()),
             ledger: KeptLedger::load(&node.files),
             undecodable: HashSet::new(),
@@ -104,7 +105,7 @@ impl Follower {
 
     /// Follows the records until the drain. A broken stream is opened again.
     pub async fn run(mut self, drain: Drain) {
-        let (mut backoff, mut last) = (RECONNECT, LastFault::default());
+        let mut backoff = RECONNECT;
         loop {
             self.heartbeat.beat();
             let before = self.revision;
@@ -120,19 +121,21 @@ impl Follower {
             let Some(ended) = ended else {
                 return self.node.files.flush();
             };
-            self.node.signals.has_records.send_replace(false);
-            if self.revision > before {
-                backoff.reset();
-                last.clear();
-            }
-            if let Err(error) = ended
-                && last.raise(&error)
+            if self.node.signals.has_records.send_replace(false)
+                && let Err(error) = &ended
             {
-                warn!(
-                    error = last.current(),
-                    "record stream broken, connecting again"
+                info!(
+                    cause = format!("{error:#}"),
+                    "the stream of records has ended; connecting"
                 );
             }
+            if self.revision > before {
+                backoff.reset();
+            }
+            let cause = ended
+                .err()
+                .map(|error| format!("the stream of records has broken: {error:#}"));
+            self.node.findings.set(&RECORD_STREAM_BROKEN, cause);
             if std::mem::take(&mut self.may_replay)
                 && self.listing
                 && let Err(error) = self.replay()
@@ -238,6 +241,7 @@ impl Follower {
             }
             if has_message {
                 self.node.signals.has_records.send_replace(!self.listing);
+                self.node.findings.set(&RECORD_STREAM_BROKEN, None);
             }
         }
     }

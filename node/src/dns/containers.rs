@@ -2,14 +2,15 @@
 
 use std::net::IpAddr;
 
-use clustermesh_process::{Drain, LastFault};
+use clustermesh_conditions::catalogue::features::DNS_CONTAINERS_UNKNOWN;
+use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
 use tokio::sync::watch;
-use tracing::warn;
 
 use super::CHECK_EVERY;
 use crate::base::ticks;
+use crate::contract::findings::Findings;
 use crate::contract::node::Node;
 use crate::kernel::host::HOST_DEVICE;
 use crate::netlink::{self, NetlinkError};
@@ -25,12 +26,13 @@ pub(super) fn machine_address(node: &Node) -> Option<IpAddr> {
 /// Compose starts containers right after it has made their bridge.
 pub(super) async fn run(
     node: Node,
+    findings: Findings,
     containers: watch::Sender<Option<Vec<IpNetwork>>>,
     handle: Handle,
     mut changes: watch::Receiver<()>,
     drain: Drain,
 ) {
-    let (mut checks, mut fault) = (ticks::every(CHECK_EVERY), LastFault::default());
+    let mut checks = ticks::every(CHECK_EVERY);
     loop {
         tokio::select! {
             () = checks.tick() => {}
@@ -42,15 +44,14 @@ pub(super) async fn run(
             continue;
         }
         let underlay = node.signals.underlay.borrow().device_names();
-        match networks(&handle, &underlay).await {
-            Ok(found) => {
-                fault.clear();
-                containers.send_replace(Some(found));
-            }
-            Err(error) if fault.raise(&error) => {
-                warn!(%error, "containers on new bridges resolve no names of the mesh; retrying");
-            }
-            Err(_) => {}
+        let listed = networks(&handle, &underlay).await;
+        findings.note(
+            &DNS_CONTAINERS_UNKNOWN,
+            &listed,
+            "containers on new bridges resolve no names of the mesh",
+        );
+        if let Ok(found) = listed {
+            containers.send_replace(Some(found));
         }
     }
 }

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use clustermesh_conditions::catalogue::features::DNS_WITHOUT_FALLBACK;
 use clustermesh_ebpf::abi::CONFIG_DNS_STANDBY;
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Tcp, Udp};
@@ -24,6 +25,7 @@ use super::forward::{RESOLV_CONF, answers, upstreams};
 use super::router_addresses;
 use super::standby::{Orders, REDIRECT_PROBE, STANDBY_FILE};
 use crate::base::ticks;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::dns::config::Dns;
@@ -48,7 +50,7 @@ const BEFORE_OTHERS: i32 = -110;
 const QUERY: &[u8] = b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x0aclusterset\x05local\0\0\x06\0\x01";
 
 /// Keeps the table until the drain. It stays while no agent runs.
-pub(super) async fn run(node: Node, policy: Arc<PolicyFeature>, drain: Drain) {
+pub(super) async fn run(node: Node, findings: Findings, policy: Arc<PolicyFeature>, drain: Drain) {
     let mut compiled = node.inputs.subscribe(&[Topic::Policies]);
     let mut keeper = Keeper::new(TABLE);
     let mut checks = ticks::every(keeper.next_check());
@@ -89,11 +91,10 @@ pub(super) async fn run(node: Node, policy: Arc<PolicyFeature>, drain: Drain) {
         let Some(others) = &others else { continue };
         let (table, stored) = fallback.plan(&node, policy.askers(), own, others);
         let kept = keeper.keep(table.as_ref().into()).await;
-        keeper.report(
-            &kept.map_err(anyhow::Error::from).and(stored),
-            "cannot send DNS queries to another resolver; pods resolve no names while this agent restarts; retrying",
-            "pods can resolve names again while no agent runs here",
-        );
+        let outcome = kept.map_err(anyhow::Error::from).and(stored);
+        keeper.note(&outcome);
+        let failure = "cannot send DNS queries to another resolver; pods resolve no names while this agent restarts";
+        findings.note(&DNS_WITHOUT_FALLBACK, &outcome, failure);
         checks.next_as_every(keeper.next_check());
     }
 }

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::{AgentStatusResponse, CniDns};
+use clustermesh_api::v1::CniDns;
+use clustermesh_conditions::Condition;
 use clustermesh_ebpf::abi::{CONFIG_DNS, CONFIG_DNS_STANDBY};
 use clustermesh_node_core::dns::MESH_DOMAIN;
 use clustermesh_node_core::endpoints::cni::CniError;
@@ -92,6 +93,7 @@ impl Feature for DnsFeature {
         let served = resolver.resolvers.subscribe();
         let redirect = redirect::run(
             node.clone(),
+            resolver.findings.clone(),
             Arc::clone(&policy),
             served,
             policies,
@@ -101,11 +103,20 @@ impl Feature for DnsFeature {
         if node.config.machine.is_some() {
             let (handle, changes) = (netlink::connect()?, netlink::changes()?);
             let networks = resolver.containers.clone();
-            let containers =
-                containers::run(node.clone(), networks, handle, changes, drain.clone());
+            let containers = containers::run(
+                node.clone(),
+                resolver.findings.clone(),
+                networks,
+                handle,
+                changes,
+                drain.clone(),
+            );
             drain.spawn("dns-containers", containers);
         }
-        drain.spawn("dns-fallback", fallback::run(node, policy, drain.clone()));
+        drain.spawn(
+            "dns-fallback",
+            fallback::run(node, resolver.findings.clone(), policy, drain.clone()),
+        );
         drain.spawn("dns", resolver::run(resolver, input, drain.clone()));
         Ok(())
     }
@@ -125,9 +136,9 @@ impl Feature for DnsFeature {
         Ok(())
     }
 
-    fn status(&self, status: &mut AgentStatusResponse) {
+    fn conditions(&self, found: &mut Vec<Condition>) {
         if let Some(resolver) = &self.resolver {
-            status.warnings.extend(resolver.warning.borrow().clone());
+            resolver.findings.add_to(found);
         }
     }
 

@@ -6,6 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
 use clustermesh_ebpf::abi::{CONFIG_DNS, DNS_MARK, DNS_STANDBY_MARK, DNS_UPSTREAM_MARK, MARK_MASK};
 use clustermesh_nftables::End::Destination;
 use clustermesh_nftables::Protocol::{Tcp, Udp};
@@ -18,6 +19,7 @@ use tokio::sync::watch;
 use super::config::Dns;
 use super::router_addresses;
 use crate::base::ticks;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::Input;
 use crate::contract::node::Node;
 use crate::netlink::{Keeper, NetlinkError, Originals};
@@ -78,6 +80,7 @@ pub(super) fn check(rules: Option<&DnsRules>, server: &DnsServer, query: &[u8]) 
 /// Keeps the table while policies have `rules.dns`. It stays while no agent runs. The resolver listens on `served`.
 pub(super) async fn run(
     node: Node,
+    findings: Findings,
     policy: Arc<PolicyFeature>,
     mut served: watch::Receiver<Option<Vec<IpAddr>>>,
     mut input: Input,
@@ -108,12 +111,10 @@ pub(super) async fn run(
         let table =
             routers.map(|routers| rules(&routers, &node.config.section::<Dns>(), has_calico));
         let kept = keep(&node, &mut keeper, table.as_ref()).await;
-        keeper.report(
-            &kept,
-            "cannot redirect DNS queries to this node's resolver; toFQDNs learns no addresses, and pods with a list in \
-             rules.dns resolve no names; retrying",
-            "DNS queries are redirected to this node's resolver again",
-        );
+        keeper.note(&kept);
+        let failure = "cannot redirect DNS queries to this node's resolver; toFQDNs learns no addresses, and pods with a list in \
+                       rules.dns resolve no names";
+        findings.note(&KERNEL_WRITE_FAILS, &kept, failure);
         checks.next_as_every(keeper.next_check());
         input.finish(pass);
     }

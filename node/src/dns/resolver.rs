@@ -7,11 +7,12 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
 use anyhow::Context as _;
+use clustermesh_conditions::catalogue::features::{DNS_NOT_LISTENING, DNS_UPSTREAM_UNHEALTHY};
 use clustermesh_ebpf::abi::{IDENTITY_WORLD, POLICED_MTLS};
 use clustermesh_node_core::dns::{Names, Reply, answer, failure, hidden};
 use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP, ServiceDeclaration, ServiceName};
 use clustermesh_process::permits::{Permit, Permits};
-use clustermesh_process::{Drain, LastFault, Stopwatch};
+use clustermesh_process::{Drain, Stopwatch};
 use clustermesh_proxy_core::feed::{DIRECTORY_NAME, RESOLVER_SOCKET_NAME};
 use ipnetwork::IpNetwork;
 use prometheus_client::metrics::gauge::Gauge;
@@ -19,7 +20,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tracing::{debug, info, warn};
+use tracing::{debug, warn};
 
 use super::config::Dns;
 use super::containers::machine_address;
@@ -34,6 +35,7 @@ use super::{
 };
 use crate::base::metrics::{Counters, label, metrics};
 use crate::base::ticks;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::Input;
 use crate::contract::node::Node;
 use crate::flows::{Answered, FlowsFeature};
@@ -52,8 +54,6 @@ metrics! {
         queries: Counters,
         /// Time until an upstream resolver has answered
         forward_seconds: Histogram = Histogram::new(exponential_buckets(0.000_5, 2.0, 14)),
-        /// 1 while the node's resolver cannot listen; see the log
-        fault: Gauge,
         /// Upstream resolvers that are passed over, because they are slow or silent; see the log
         upstreams_unhealthy: Gauge,
     }
@@ -66,8 +66,7 @@ pub struct AgentResolver {
     metrics: DnsMetrics,
     /// Addresses on which this node answers; `None` until it has tried to listen.
     pub resolvers: watch::Sender<Option<Vec<IpAddr>>>,
-    /// Why it does not listen on all addresses, with the remedy.
-    pub warning: watch::Sender<Option<String>>,
+    pub findings: Findings,
     /// Networks of this VM's containers; `None` until they have been read.
     pub containers: watch::Sender<Option<Vec<IpNetwork>>>,
     /// Gets the answers; `None` while Hubble is off.
@@ -111,7 +110,6 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
         let mut containers = resolver.containers.subscribe();
         let _ = timeout(CHECK_EVERY, containers.wait_for(Option::is_some)).await;
     }
-    let mut unhealthy = LastFault::default();
     let mut checks = ticks::every(CHECK_EVERY);
     let mut is_stored = true;
     let is_reduced = resolver.node.signals.reduced.borrow().is_some();
@@ -127,7 +125,7 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
             Ok(()) = facts.changed() => resolver.listen(&mut listening),
             () = checks.tick() => {
                 resolver.listen(&mut listening);
-                resolver.report_upstreams(&mut unhealthy);
+                resolver.report_upstreams();
                 // Names lead to backends there, whose changes are no changes of services.
                 if is_reduced {
                     is_stored &= resolver.refresh() != Some(true);
@@ -198,11 +196,11 @@ impl AgentResolver {
         };
         Ok(Self {
             policy: node.features.get()?,
+            findings: Findings::new(&node.inputs),
             flows: Some(node.features.get::<FlowsFeature>()?).filter(|of| of.outside.is_some()),
             node,
             metrics,
             resolvers: watch::Sender::new(None),
-            warning: watch::Sender::new(None),
             containers: watch::Sender::new(None),
             names: RwLock::new(names),
             permits: Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX),
@@ -258,21 +256,15 @@ impl AgentResolver {
         if foreign != *stored && self.node.files.write(PORT_FILE, &foreign).is_ok() {
             *stored = foreign;
         }
-        self.metrics.fault.set(found.is_some().into());
-        let warning = found.map(|found| {
-            format!(
-                "cannot listen for DNS, so names of the mesh do not resolve here: {found}. Restrict other DNS servers to their \
-                 own addresses (dnsmasq: bind-dynamic, except-interface={HOST_DEVICE}), or set dns.port. The agent takes another \
-                 program's port once it has been free for {} s",
+        let found = found.map(|found| {
+            let cause = format!("cannot listen for DNS, so names of the mesh do not resolve here: {found}");
+            DNS_NOT_LISTENING.raise("", cause).with_remedy(format!(
+                "restrict other DNS servers to their own addresses (dnsmasq: bind-dynamic, except-interface={HOST_DEVICE}), or set \
+                 dns.port. The agent takes another program's port once it has been free for {} s",
                 FREE_FOR_MS / 1_000
-            )
+            ))
         });
-        if self.warning.send_replace(warning.clone()) != warning {
-            match warning {
-                Some(warning) => warn!("{warning}"),
-                None => info!("DNS queries are answered again"),
-            }
-        }
+        self.findings.replace("listeners", found);
         let served = Some(listeners.served());
         if *self.resolvers.borrow() != served {
             self.resolvers.send_replace(served);
@@ -337,21 +329,15 @@ impl AgentResolver {
     }
 
     /// Reports changes of the upstreams that are passed over.
-    fn report_upstreams(&self, last: &mut LastFault) {
+    fn report_upstreams(&self) {
         let unhealthy = self.forwarder.unhealthy();
         let count = i64::try_from(unhealthy.len()).unwrap_or(i64::MAX);
         self.metrics.upstreams_unhealthy.set(count);
-        let upstreams = format!("{unhealthy:?}");
-        if unhealthy.is_empty() {
-            if last.clear() {
-                info!("all upstream DNS resolvers are asked in their order again");
-            }
-        } else if last.raise(&upstreams) {
-            warn!(
-                upstreams,
-                "upstream DNS resolvers are slow or silent; the others are asked first; probing each second"
-            );
-        }
+        let cause = "it is slow or silent, so the other upstream resolvers are asked first";
+        let found = unhealthy
+            .iter()
+            .map(|upstream| DNS_UPSTREAM_UNHEALTHY.raise(format!("resolver {upstream}"), cause));
+        self.findings.replace("upstreams", found);
     }
 }
 

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::v1::{EgressReport, Hello, Problem, ReportApplied};
+use clustermesh_api::v1::{EgressReport, Hello};
+use clustermesh_conditions::Condition;
 use clustermesh_egress_gw::{Gateway, STANDBY, TABLE};
 use clustermesh_node_core::egress::KnownEgress;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
@@ -83,7 +84,7 @@ impl Feature for EgressFeature {
         Ok(())
     }
 
-    /// Services of a machine must not leave under its own address. The task logs what fails.
+    /// Services of a machine must not leave under its own address. The task reports what fails.
     async fn wait_started(&self) {
         if self.node.config.machine.is_some() {
             let mut is_kept = self.has_own_egress.subscribe();
@@ -122,16 +123,9 @@ impl Feature for EgressFeature {
             .extend(Some(self.config.copies_port).filter(|port| *port != 0));
     }
 
-    fn report(&self, report: &mut ReportApplied) {
-        let identities = self.lock().too_large.clone();
-        for identity in identities {
-            let detail = "its egress policies do not fit, so its pods reach no outside network; name fewer destinations";
-            report.add_problem(Problem::new(
-                "policy-too-large",
-                format!("identity {identity}"),
-                detail,
-            ));
-        }
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
+        self.find_closed_policies(found);
     }
 
     fn hello(&self, hello: &mut Hello) {

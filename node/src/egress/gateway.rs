@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use anyhow::Context as _;
+use clustermesh_conditions::catalogue::features::EGRESS_GATEWAY_FAILS;
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::CONFIG_EGRESS_FAST;
 use clustermesh_egress_gw::{Agent, Faults, Holder, LogFile, Numbers, Owner, State};
@@ -61,6 +62,18 @@ impl Agent for EgressFeature {
     }
 
     fn set_faults(&self, faults: &Faults) {
+        let whole = (!faults.all.is_empty()).then(|| (String::new(), &faults.all));
+        let single = faults
+            .policies
+            .iter()
+            .map(|(name, fault)| (format!("egress policy {name}"), fault));
+        let found = whole.into_iter().chain(single).map(|(object, fault)| {
+            EGRESS_GATEWAY_FAILS.raise(
+                object,
+                format!("this node cannot be the egress gateway: {fault}"),
+            )
+        });
+        self.findings.replace("gateway", found);
         let mut inner = self.lock();
         inner.faults.clone_from(faults);
         self.publish_report(&inner);

@@ -2,15 +2,18 @@
 
 use std::collections::BTreeSet;
 
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::features::{EGRESS_AMBIGUOUS, EGRESS_WITHOUT_GATEWAY};
+use clustermesh_conditions::catalogue::in_force::EGRESS_POLICY_TOO_LARGE;
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::CONFIG_EGRESS;
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::egress::{
-    Compiled, EGRESS_ENTRIES_WANTED_MAX, Place, Rank, Records, compile, group,
+    Compiled, EGRESS_ENTRIES_WANTED_MAX, Place, Rank, Records, applies, compile, group,
 };
 use clustermesh_node_core::kernel::plan::changes;
 use ipnetwork::IpNetwork;
-use tracing::{error, info, warn};
+use tracing::error;
 
 use super::{EgressFeature, Inner, SWEEPS};
 use crate::base::metrics::label;
@@ -65,7 +68,7 @@ impl EgressFeature {
                 }
             }
         }
-        self.log_problems(&mut inner, model, &compiled);
+        self.find_conditions(&mut inner, model, &compiled);
         let written = self.write(&mut inner, compiled);
         inner.has_missed = written.is_err();
         inner.is_due = written.is_err();
@@ -128,39 +131,22 @@ impl EgressFeature {
         Ok(())
     }
 
-    fn log_problems(&self, inner: &mut Inner, model: &Snapshot, compiled: &Compiled) {
+    fn find_conditions(&self, inner: &mut Inner, model: &Snapshot, compiled: &Compiled) {
         let metrics = &self.metrics;
         self.node.metrics.set_map_usage(&[(
             "egress",
             compiled.entries.len(),
             EGRESS_ENTRIES_WANTED_MAX,
         )]);
-        if inner.too_large != compiled.too_large {
-            inner.too_large.clone_from(&compiled.too_large);
-            let count = inner.too_large.len();
-            metrics
-                .too_large
-                .set(i64::try_from(count).unwrap_or(i64::MAX));
-            if count == 0 {
-                info!("all egress policies fit into the eBPF map again");
-            } else {
-                error!(
-                    identities = ?inner.too_large,
-                    "egress policies need more than {EGRESS_ENTRIES_WANTED_MAX} entries: pods of these identities reach no \
-                     outside network; name fewer destinations"
-                );
-            }
+        let mut found = Vec::new();
+        for identity in &compiled.too_large {
+            let cause = "its egress policies do not fit, so its pods reach no outside network; name fewer destinations";
+            found.push(EGRESS_POLICY_TOO_LARGE.raise(format!("identity {identity}"), cause));
         }
-        if inner.unclear != compiled.unclear {
-            inner.unclear.clone_from(&compiled.unclear);
-            if !inner.unclear.is_empty() {
-                error!(
-                    identities = ?inner.unclear,
-                    "egress policies for pods of different nodes give them different addresses on this gateway, which \
-                     cannot tell them apart: it takes no packets of these identities from other nodes; name another \
-                     gateway in one of the policies"
-                );
-            }
+        for identity in &compiled.unclear {
+            let cause = "egress policies give its pods on different nodes different addresses on this gateway, which \
+                         cannot tell them apart and takes none of their packets from other nodes";
+            found.push(EGRESS_AMBIGUOUS.raise(format!("identity {identity}"), cause));
         }
         let policies = model.egress_policies().iter();
         let closed: BTreeSet<String> = policies
@@ -170,19 +156,39 @@ impl EgressFeature {
             })
             .map(|(name, _)| name.to_string())
             .collect();
-        if inner.closed != closed {
-            if closed.is_empty() {
-                info!("all egress policies have a gateway again");
-            } else {
-                warn!(
-                    policies = ?closed,
-                    "no gateway of these egress policies answers; their pods do not reach the destinations; check the gateways"
-                );
+        self.findings.replace("map", found);
+        let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+        metrics.too_large.set(count(compiled.too_large.len()));
+        metrics.policies_without_gateway.set(count(closed.len()));
+        if std::mem::replace(&mut inner.closed, closed) != inner.closed {
+            self.node.inputs.report_again();
+        }
+    }
+
+    /// Adds the policies without a gateway that select a pod of this node. The others cost it no packet.
+    pub(super) fn find_closed_policies(&self, found: &mut Vec<Condition>) {
+        let closed = self.lock().closed.clone();
+        let Some(model) = self
+            .node
+            .reconciler
+            .snapshot()
+            .filter(|_| !closed.is_empty())
+        else {
+            return;
+        };
+        let (pods, node) = (self.node.pods.borrow().clone(), model.own_node());
+        let subjects = &model.policies().subjects;
+        for (name, policy) in model.egress_policies() {
+            let mut own = pods
+                .iter()
+                .filter_map(|pod| Some((pod.identity, subjects.get(&pod.identity)?)));
+            if closed.contains(&name.to_string())
+                && own.any(|pod| applies(name, policy, pod, node.as_ref()))
+            {
+                let cause =
+                    "none of its gateways answers, so its pods do not reach the destinations";
+                found.push(EGRESS_WITHOUT_GATEWAY.raise(format!("egress policy {name}"), cause));
             }
-            metrics
-                .policies_without_gateway
-                .set(i64::try_from(closed.len()).unwrap_or(i64::MAX));
-            inner.closed = closed;
         }
     }
 }

@@ -9,8 +9,6 @@ metrics! {
     pub struct EgressMetrics in "egress" {
         /// 1 while this node, cut off from servers and most other nodes, may not have addresses that egress gateways share
         fenced: Gauge,
-        /// 1 while this machine cannot send the connections of its own programs to their egress gateways
-        own_fault: Gauge,
         /// Egress policies of which no gateway answers this node: their pods do not reach the destinations
         policies_without_gateway: Gauge,
         /// Identities whose egress policies do not fit into the eBPF map: their pods reach no outside network

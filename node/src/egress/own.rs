@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_conditions::catalogue::features::VM_EGRESS_FAILS;
 use clustermesh_ebpf::abi::{CONTROL_MARK, MARK_MASK, PROBE_MARK, TO_GATEWAY_MARK, WIREGUARD_MARK};
 use clustermesh_node_core::egress::own::{Host, PACKET_BYTES_MAX, Paths, TABLE};
 use clustermesh_node_core::encryption::mesh_prefixes::PrefixKind;
@@ -77,13 +78,9 @@ pub async fn run(egress: Arc<EgressFeature>, mut input: Input, netlink: Handle, 
         if kept.is_ok() {
             input.finish(pass);
         }
-        egress.metrics.own_fault.set(kept.is_err().into());
-        written.keeper.report(
-            &kept,
-            "cannot send this machine's connections to its egress gateways; they may fail, or leave under its own address; \
-             retrying",
-            "egress policies are in force for this machine again",
-        );
+        written.keeper.note(&kept);
+        let failure = "cannot send this machine's connections to its egress gateways; they may fail, or leave under its own address";
+        egress.findings.note(&VM_EGRESS_FAILS, &kept, failure);
     }
 }
 

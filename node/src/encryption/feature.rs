@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::v1::{EncryptionStatusResponse, Hello, ReportApplied};
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::wireguard::{RELAY_NEEDS_ENCRYPTION, WIREGUARD_FAILS};
 use clustermesh_ebpf::abi::WireTraffic;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_process::Drain;
@@ -15,7 +17,7 @@ use tonic::Status;
 
 use super::devices::{Encryption, remove_devices};
 use super::keys::{KEY_FILE, NEXT_KEY_FILE};
-use super::metrics::{DeviceMetrics, FaultMetrics};
+use super::metrics::DeviceMetrics;
 use super::relay::{self, RelayMetrics};
 use super::signals::DeviceSignals;
 use super::strict_mode::{self, MESH_CHANGES_FILE, MESH_FILE, MeshGuard};
@@ -24,6 +26,7 @@ use crate::base::config::Config;
 use crate::base::config::encryption::Switch;
 use crate::base::threads;
 use crate::contract::feature::{Admission, Feature, Ports};
+use crate::contract::findings::Findings;
 use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
 use crate::contract::node::Node;
@@ -45,7 +48,7 @@ impl EncryptionFeature {
             signals: DeviceSignals::default(),
             left_over: watch::Sender::new(left_over.unwrap_or_default()),
             has_size_limits: true.into(),
-            faults: FaultMetrics::register(registry),
+            findings: Findings::new(&node.inputs),
             device_metrics: DeviceMetrics::register(registry),
             relay_metrics: RelayMetrics::register(registry),
             node,
@@ -60,8 +63,11 @@ impl EncryptionFeature {
         })
     }
 
-    /// Answers `clustermesh encryption status`.
-    pub fn describe(&self) -> Result<EncryptionStatusResponse, clustermesh_ebpf::Error> {
+    /// Answers `clustermesh encryption status`. A device that it cannot read goes into `found`.
+    pub fn describe(
+        &self,
+        found: &mut Vec<Condition>,
+    ) -> Result<EncryptionStatusResponse, clustermesh_ebpf::Error> {
         let config = &self.node.config;
         let mut report = self
             .devices
@@ -78,15 +84,12 @@ impl EncryptionFeature {
             threads::blocking(|| {
                 match devices.read_all(&mut report) {
                     Ok(()) => report.set_nodes(now.wireguard_nodes()),
-                    Err(error) => report.fault = error.to_string(),
+                    Err(error) => found.push(WIREGUARD_FAILS.raise("", error.to_string())),
                 }
                 report.read_sent(&self.node.maps)
             })?;
         }
         let mut response = report.to_message(&config.encryption);
-        response
-            .warnings
-            .extend(paths::plaintext_warning(&self.node));
         response.node.clone_from(&config.node);
         response.cluster.clone_from(&config.cluster);
         for (traffic, value) in self.node.maps.wire_traffic()? {
@@ -153,13 +156,22 @@ impl Feature for EncryptionFeature {
             let removal = left_over::remove(Arc::clone(&self), netlink::connect()?, drain.clone());
             drain.spawn_finite("wireguard-cleanup", removal);
         }
-        further_addresses::start(node, drain);
+        further_addresses::start(node, &self.findings, drain);
         if let Some(guard) = self.guard.clone() {
             let input = node.inputs.track("strict-mode", &[Topic::Mesh]);
-            drain.spawn("strict-mode", strict_mode::run(guard, input, drain.clone()));
+            drain.spawn(
+                "strict-mode",
+                strict_mode::run(guard, self.findings.clone(), input, drain.clone()),
+            );
         }
         paths::start(Arc::clone(&self), drain)?;
-        relay::start(node, self.devices.clone(), &self.relay_metrics, drain)
+        relay::start(
+            node,
+            &self.findings,
+            self.devices.clone(),
+            &self.relay_metrics,
+            drain,
+        )
     }
 
     async fn admit<'a>(&'a self, pod: &mut Admission<'a>) -> Result<(), CniError> {
@@ -188,6 +200,17 @@ impl Feature for EncryptionFeature {
 
     fn hello(&self, hello: &mut Hello) {
         hello.wireguard = self.devices.as_ref().map(|devices| devices.announcement());
+    }
+
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
+        found.extend(
+            paths::plaintext_warning(&self.node)
+                .map(|cause| RELAY_NEEDS_ENCRYPTION.raise("", cause)),
+        );
+        if let Some(devices) = &self.devices {
+            found.extend(devices.lock().report.withheld(&self.node.config.cluster));
+        }
     }
 
     fn report(&self, report: &mut ReportApplied) {

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
 use clustermesh_nftables::TableId;
 use clustermesh_process::Drain;
 use tracing::debug;
 
 use crate::base::ticks;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::netlink::{self, Keeper, Wanted};
@@ -16,10 +18,13 @@ pub(super) const TABLE: TableId = TableId::inet("clustermesh_strict");
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
 /// Reconciles the table until the drain, or removes that of an earlier run.
-pub(super) fn start(node: &Node, drain: &Drain) {
+pub(super) fn start(node: &Node, findings: &Findings, drain: &Drain) {
     let settings = node.config.encryption.for_model();
     if settings.strict && settings.covers(&node.config.cluster, true) {
-        drain.spawn("strict-further-addresses", run(node.clone(), drain.clone()));
+        drain.spawn(
+            "strict-further-addresses",
+            run(node.clone(), findings.clone(), drain.clone()),
+        );
     } else {
         drain.spawn_finite("strict-further-addresses", async {
             if let Err(error) = netlink::delete_table(TABLE).await {
@@ -29,7 +34,7 @@ pub(super) fn start(node: &Node, drain: &Drain) {
     }
 }
 
-async fn run(node: Node, drain: Drain) {
+async fn run(node: Node, findings: Findings, drain: Drain) {
     let mut changes = node
         .inputs
         .subscribe(&[Topic::Mesh, Topic::Services, Topic::Policies]);
@@ -46,10 +51,11 @@ async fn run(node: Node, drain: Drain) {
         }
         let wanted = latest.as_ref().map(|table| table.as_ref().into());
         let outcome = keeper.keep(wanted.unwrap_or(Wanted::Unknown)).await;
-        keeper.report(
+        keeper.note(&outcome);
+        findings.note(
+            &KERNEL_WRITE_FAILS,
             &outcome,
-            "cannot keep pods from the further addresses of nodes, which they reach unencrypted; retrying",
-            "strict mode covers the further addresses of nodes again",
+            "cannot keep pods from the further addresses of nodes, which they reach unencrypted",
         );
         checks.next_as_every(keeper.next_check().max(CHECK_EVERY));
     }

@@ -5,16 +5,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use crate::base::metrics::{Gauges, metrics};
 
 metrics! {
-    /// Faults and warnings of encryption.
-    pub struct FaultMetrics in "clustermesh_node" {
-        /// 1 while the WireGuard devices are not as the records want them; see the log
-        encryption_fault: Gauge,
-        /// Warnings in `clustermesh encryption status`
-        encryption_warnings: Gauge,
-    }
-}
-
-metrics! {
     /// Metrics of the WireGuard devices.
     pub struct DeviceMetrics in "clustermesh_node_wireguard" {
         /// Age of the key in use; it exceeds `rotate_hours` while a rotation waits

@@ -8,19 +8,20 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use clustermesh_conditions::catalogue::wireguard::{FORWARDER_DOWN, RELAY_PATHS_FAIL};
 use clustermesh_ebpf::abi::{CONTROL_MARK, WIREGUARD_MARK};
 use clustermesh_encryption::close_range::close_inherited;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_encryption_core::message::TRANSPORT_OVERHEAD_BYTES;
 use clustermesh_node_core::health::reachability::NodeName;
+use clustermesh_process::Drain;
 use clustermesh_process::feed::{Entries, Feed};
-use clustermesh_process::{Drain, LastFault};
 use clustermesh_relay::forwarder::feed::{Device, Event, Item, Keys, SETTINGS, SOCKET, Settings};
 use clustermesh_relay::forwarder::{self, Arguments};
 use futures_util::FutureExt as _;
 use tokio::process::{Child, Command};
 use tokio::sync::Notify;
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::EncryptionFeature;
 use super::devices::{DEVICE_NAMES, Encryption};
@@ -36,6 +37,7 @@ const RECONNECTS_WITHIN: Duration = Duration::from_secs(1);
 const SILENT_POLLS_MAX: u32 = 5;
 /// A pair of devices counts as busy for so long after its last datagram.
 const BUSY_FOR: Duration = Duration::from_secs(3);
+const NO_FORWARDER: &str = "the forwarder is not running, or hangs, so relayed peers have no paths";
 
 /// Runs this process as the forwarder. Call it before any file is open.
 ///
@@ -132,7 +134,7 @@ struct Task {
 impl Task {
     async fn run(mut self, moved: Arc<Notify>) {
         let mut relayed = self.feature.node.signals.relayed_peers.subscribe();
-        let (mut polls, mut last) = (ticks::every(POLL_EVERY), LastFault::default());
+        let mut polls = ticks::every(POLL_EVERY);
         let mut is_idle = false;
         loop {
             tokio::select! {
@@ -141,24 +143,17 @@ impl Task {
                 }
                 () = moved.notified() => {}
                 Ok(()) = relayed.changed() => {
-                    if let Some(warning) = plaintext_warning(&self.feature.node) {
-                        warn!("{warning}");
-                    }
+                    self.feature.node.inputs.report_again();
                 }
             }
             let clusters = relayed.borrow().clone();
             let passed = tokio::task::block_in_place(|| self.pass(clusters));
             is_idle = matches!(passed, Ok(true));
-            match passed {
-                Ok(_) => _ = last.clear(),
-                Err(error) if last.raise(&error) => {
-                    warn!(
-                        fault = last.current(),
-                        "cannot choose paths to the nodes of peers; retrying"
-                    );
-                }
-                Err(_) => {}
-            }
+            self.feature.findings.note(
+                &RELAY_PATHS_FAIL,
+                &passed,
+                "cannot choose paths to the nodes of peers",
+            );
         }
     }
 
@@ -186,10 +181,15 @@ impl Task {
         self.feed.publish(entries).now_or_never();
         let (is_served, is_idle) = (*self.feed.serving().borrow(), clusters.is_empty());
         let is_alive = is_served && self.silent_polls.load(Ordering::Relaxed) <= SILENT_POLLS_MAX;
+        let lacks_forwarder = !is_alive && !is_idle;
+        self.feature.findings.set(
+            &FORWARDER_DOWN,
+            lacks_forwarder.then(|| NO_FORWARDER.to_owned()),
+        );
         let paths = {
             let report = &mut devices.lock().report;
             report.paths.retain(|key, _| self.known.contains_key(key));
-            (report.relayed, report.lacks_forwarder) = (clusters, !is_alive && !is_idle);
+            (report.relayed, report.lacks_forwarder) = (clusters, lacks_forwarder);
             report.paths.clone()
         };
         let narrow: BTreeSet<NodeName> = peers

@@ -29,6 +29,7 @@ use clustermesh_process::{Backoff, ClientTls, Drain, LastFault, ServerTls};
 use tracing::{info, warn};
 
 use crate::base::ticks;
+use crate::contract::findings::Findings;
 use crate::contract::node::Node;
 use crate::encryption::devices::Encryption;
 use crate::encryption::report::{RelayablePeer, is_relayed};
@@ -47,6 +48,7 @@ const WAITING_BYTES_MAX: usize = 16 << 20;
 /// Starts to relay for others and to use relays, as the configuration says. `encryption` is `None` if nothing is encrypted.
 pub fn start(
     node: &Node,
+    findings: &Findings,
     encryption: Option<Arc<Encryption>>,
     metrics: &RelayMetrics,
     drain: &Drain,
@@ -69,7 +71,14 @@ pub fn start(
         let tls = ClientTls::load(certificates).context("relay.servers")?;
         drain.spawn(
             "relay",
-            follow(node, encryption, tls, metrics.clone(), ending),
+            follow(
+                node,
+                findings.clone(),
+                encryption,
+                tls,
+                metrics.clone(),
+                ending,
+            ),
         );
     }
     Ok(())
@@ -110,6 +119,7 @@ fn relay_port(peer: &RelayablePeer) -> Option<u16> {
 /// Keeps the connections to all relays, and decides for each node of the cluster whether to use them.
 async fn follow(
     node: Node,
+    findings: Findings,
     encryption: Arc<Encryption>,
     tls: ClientTls,
     metrics: RelayMetrics,
@@ -120,7 +130,7 @@ async fn follow(
     let servers = config.relay.servers.iter();
     let (links, queues): (Vec<Arc<Link>>, Vec<_>) = servers
         .map(|(name, address)| {
-            let (link, queue) = Link::new(name, address, budget.clone());
+            let (link, queue) = Link::new(name, address, budget.clone(), findings.clone());
             (Arc::new(link), queue)
         })
         .unzip();

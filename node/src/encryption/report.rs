@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 use clustermesh_api::v1::{
     EncryptionReport, EncryptionStatusResponse, PathReport, WireguardDevice, WireguardPeerStatus,
 };
+use clustermesh_conditions::{Condition, node_state};
 use clustermesh_ebpf::Maps;
 use clustermesh_ebpf::abi::SentValue;
 use clustermesh_encryption::{Backend, DeviceStatus};
@@ -32,18 +33,12 @@ const SESSION_SECONDS_MAX: u64 = 180;
 /// seconds.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(30);
 
-const NO_FORWARDER: &str = "the forwarder is not running, or hangs, so relayed peers have no paths: see this agent's log, or restart the pod clustermesh-forwarder";
-
 /// Devices, peers and nodes without a key. In a large mesh it has only the peers with recent traffic, and those that may use a relay.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// State of the devices as the model gets it.
     pub state: WireguardState,
     pub devices: Vec<DeviceReport>,
-    /// Reason why the devices are not as they should be; empty = no fault.
-    pub fault: String,
-    /// Warnings for the operator that are not faults.
-    pub warnings: Vec<String>,
     /// The nodes of the records are known.
     pub is_listed: bool,
     /// Peers with `relay`, and the working paths to their nodes.
@@ -277,13 +272,6 @@ impl Report {
                 })
                 .collect(),
             peers: with_key.chain(without).collect(),
-            fault: self.fault.clone(),
-            warnings: self
-                .warnings
-                .iter()
-                .cloned()
-                .chain(self.lacks_forwarder.then(|| NO_FORWARDER.to_owned()))
-                .collect(),
             ..Default::default()
         }
     }
@@ -303,6 +291,29 @@ impl Report {
             )
         });
         with_key.chain(without).collect()
+    }
+
+    /// One condition for each cluster to whose nodes packets are withheld. A large mesh only counts those nodes, and gets one for all.
+    pub fn withheld(&self, own_cluster: &str) -> Vec<Condition> {
+        let Some(all) = node_state::withheld(self.census.withheld) else {
+            return Vec::new();
+        };
+        let mut counts = BTreeMap::<&str, u32>::new();
+        for (cluster, _, protection) in self.nodes().into_values() {
+            *counts.entry(cluster).or_default() +=
+                u32::from(matches!(protection, Protection::Withheld));
+        }
+        if counts.values().sum::<u32>() != self.census.withheld {
+            return vec![all];
+        }
+        let raise = |(cluster, count): (&str, u32)| {
+            let object = (cluster != own_cluster).then(|| format!("peer {cluster}"));
+            Some(Condition {
+                object: object.unwrap_or_default(),
+                ..node_state::withheld(count)?
+            })
+        };
+        counts.into_iter().filter_map(raise).collect()
     }
 
     /// Returns the kind of path and its round trip in microseconds. Without `relay`, that is the median of the node's cluster.
@@ -368,8 +379,8 @@ impl Report {
             encrypted: self.census.encrypted,
             clear: self.census.clear,
             withheld: self.census.withheld,
-            fault: !self.fault.is_empty(),
             paths: self.path_reports(own_cluster),
+            ..EncryptionReport::default()
         }
     }
 

@@ -6,20 +6,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
 use clustermesh_ebpf::abi::{MeshKey, MeshValue};
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::encryption::mesh_prefixes::{
     FixedPrefixes, MeshPrefix, MeshPrefixes, mesh_key,
 };
 use clustermesh_node_core::kernel::plan::changes;
-use clustermesh_process::{Drain, LastFault, Stopwatch};
+use clustermesh_process::{Drain, Stopwatch};
 use tokio::sync::watch;
-use tracing::{error, info, warn};
+use tracing::error;
 
 use crate::base::channels::send_if_new;
 use crate::base::metrics::label;
 use crate::base::state::{NodeFacts, StateError};
 use crate::base::ticks;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::Input;
 use crate::contract::node::Node;
 use crate::contract::reconciler::RETRY_AFTER;
@@ -263,34 +265,29 @@ impl MeshGuard {
 }
 
 /// Keeps the prefixes in step with the records until the drain.
-pub async fn run(guard: Arc<MeshGuard>, mut input: Input, drain: Drain) {
+pub async fn run(guard: Arc<MeshGuard>, findings: Findings, mut input: Input, drain: Drain) {
+    let mut has_failed = false;
     let clock = Stopwatch::start();
     let mut polls = ticks::every(POLL_EVERY);
-    let mut last = LastFault::default();
     loop {
         tokio::select! {
             () = polls.tick() => {}
             () = input.changed() => {}
-            () = tokio::time::sleep(RETRY_AFTER), if last.current().is_some() => {}
+            () = tokio::time::sleep(RETRY_AFTER), if has_failed => {}
             () = drain.draining() => return,
         }
         let pass = input.begin();
-        match tokio::task::block_in_place(|| guard.follow(clock.now_ms())) {
-            Ok(is_listed) => {
-                if is_listed {
-                    input.finish(pass);
-                }
-                if last.clear() {
-                    info!("the mesh's prefixes for strict mode are up to date again");
-                }
-            }
-            Err(fault) => {
-                if last.raise(&fault) {
-                    warn!(
-                        fault = last.current(),
-                        "cannot update the mesh's prefixes for strict mode; retrying"
-                    );
-                }
+        let outcome = tokio::task::block_in_place(|| guard.follow(clock.now_ms()));
+        findings.note(
+            &KERNEL_WRITE_FAILS,
+            &outcome,
+            "cannot update the mesh's prefixes for strict mode",
+        );
+        has_failed = outcome.is_err();
+        match outcome {
+            Ok(true) => input.finish(pass),
+            Ok(false) => {}
+            Err(_) => {
                 let failures = &guard.node.metrics.map_failures;
                 failures.get_or_create(&label("map", "mesh")).inc();
             }

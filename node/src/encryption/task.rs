@@ -4,6 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::EncryptionReport;
+use clustermesh_conditions::catalogue::wireguard::{
+    ENCRYPTION_CLUSTER_UNKNOWN, HOST_TRAFFIC_DROPPED, KEY_ROTATION_OVERDUE, NEXT_KEY_UNANSWERED,
+    NO_HANDSHAKE, STRICT_MODE_INCOMPLETE, WIREGUARD_FAILS,
+};
 use clustermesh_encryption::DeviceError;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::encryption::census::Census;
@@ -11,14 +15,13 @@ use clustermesh_node_core::encryption::lockout::Lockouts;
 use clustermesh_node_core::health::reachability::SMALL_MESH_NODES_MAX;
 use clustermesh_node_core::{Observation, Snapshot, WireguardPeer};
 use clustermesh_process::clock::Stopwatch;
-use clustermesh_process::{Drain, LastFault, memory};
+use clustermesh_process::{Drain, memory};
 use nix::net::if_::if_nametoindex;
-use tracing::{error, info, warn};
+use tracing::{info, warn};
 
 use super::change::KeyChange;
 use super::devices::{Encryption, OpenDevice, SILENT_MAX, name_of};
-use super::warnings::{self, Kind, Warnings};
-use super::{EncryptionFeature, link, peers};
+use super::{EncryptionFeature, conditions, link, peers};
 use crate::base::ticks;
 use crate::contract::inputs::Input;
 
@@ -59,13 +62,12 @@ pub async fn run(
         poll_at: Instant::now(),
         give_back_at: None,
         configured: None,
-        last_fault: LastFault::default(),
+        has_failed: false,
         reported: EncryptionReport::default(),
         reported_at: Instant::now(),
         silent: None,
         lockouts: Lockouts::default(),
         clock: Stopwatch::start(),
-        warnings: Warnings::default(),
     };
     loop {
         let is_tick = tokio::select! {
@@ -77,11 +79,11 @@ pub async fn run(
             Ok(()) = underlay.changed() => true,
             () = drain.draining() => return,
         };
-        let checks = is_tick || task.seen.is_none() || task.last_fault.current().is_some();
+        let checks = is_tick || task.seen.is_none() || task.has_failed;
         let ended = task.round(&mut input, checks).await;
         task.note_fault(ended);
         if checks {
-            task.note_warnings();
+            task.find_conditions();
             task.report_to_server();
         }
     }
@@ -102,66 +104,48 @@ struct Task {
     change: KeyChange,
     lockouts: Lockouts,
     clock: Stopwatch,
-    last_fault: LastFault,
+    has_failed: bool,
     reported: EncryptionReport,
     reported_at: Instant,
     /// Slot of a device that gives no answer, and since when.
     silent: Option<(usize, Instant)>,
-    warnings: Warnings,
 }
 
 impl Task {
-    /// Reports the outcome of the last round in metric, status and log. Each fault is logged once.
     fn note_fault(&mut self, outcome: anyhow::Result<()>) {
-        let metric = &self.feature.faults.encryption_fault;
-        metric.set(i64::from(outcome.is_err()));
-        match outcome {
-            Ok(()) if self.last_fault.clear() => {
-                info!("the WireGuard devices are as they should be again");
-            }
-            Err(error) if self.last_fault.raise(&error) => error!(
-                fault = self.last_fault.current(),
-                "the WireGuard devices are not as they should be, trying again"
-            ),
-            _ => return,
-        }
-        let fault = self.last_fault.current().unwrap_or_default();
-        self.encryption.lock().report.fault = fault.to_owned();
+        self.has_failed = outcome.is_err();
+        let cause = outcome.err().map(|error| format!("{error:#}"));
+        self.feature.findings.set(&WIREGUARD_FAILS, cause);
     }
 
-    /// Reports warnings for the operator in metric, status and log. While records are being listed, warnings about them
-    /// stay as they are.
-    fn note_warnings(&mut self) {
+    /// While records are being listed, the conditions about them stay as they are.
+    fn find_conditions(&self) {
+        let findings = &self.feature.findings;
         let settings = &self.feature.node.config.encryption;
         let ports = [settings.port, settings.port.saturating_add(1)];
         let unanswered = self.encryption.lock().report.unanswered(Instant::now());
-        let unreached = warnings::unreached(self.change.unreached(), ports);
-        let unguarded = warnings::unguarded(&self.feature.signals.unguarded.borrow());
-        let mut found = vec![
-            (Kind::Unanswered, warnings::unanswered(&unanswered, ports)),
-            (Kind::Unreached, unreached),
-            (Kind::Overdue, warnings::overdue(self.change.overdue())),
-            (Kind::Unguarded, unguarded),
-        ];
+        let unreached = conditions::unreached(self.change.unreached(), ports);
+        let unguarded = conditions::unguarded(&self.feature.signals.unguarded.borrow());
+        findings.set(&NO_HANDSHAKE, conditions::unanswered(&unanswered, ports));
+        findings.set(&NEXT_KEY_UNANSWERED, unreached);
+        findings.set(
+            &KEY_ROTATION_OVERDUE,
+            conditions::overdue(self.change.overdue()),
+        );
+        findings.set(&STRICT_MODE_INCOMPLETE, unguarded);
         self.feature.node.reconciler.read(|model| {
             let names = settings.clusters.keys();
             let unknown = names.filter(|name| model.has_cluster(name) == Some(false));
             let unknown: Vec<String> = unknown.cloned().collect();
-            found.push((Kind::UnknownClusters, warnings::unknown_clusters(&unknown)));
+            findings.set(
+                &ENCRYPTION_CLUSTER_UNKNOWN,
+                conditions::unknown_clusters(&unknown),
+            );
             let is_refused = settings.strict && settings.nodes;
             let in_clear = is_refused.then(|| model.hosts_in_clear());
-            let in_clear = warnings::hosts_in_clear(&in_clear.unwrap_or_default());
-            found.push((Kind::HostsInClear, in_clear));
+            let in_clear = conditions::hosts_in_clear(&in_clear.unwrap_or_default());
+            findings.set(&HOST_TRAFFIC_DROPPED, in_clear);
         });
-        for (kind, text) in found {
-            if let Some(warning) = self.warnings.set(kind, text, Instant::now()) {
-                warn!("{warning}");
-            }
-        }
-        let texts = self.warnings.texts();
-        let metric = &self.feature.faults.encryption_warnings;
-        metric.set(i64::try_from(texts.len()).unwrap_or(i64::MAX));
-        self.encryption.lock().report.warnings = texts;
     }
 
     /// Makes the session report how packets travel, if that has changed.
@@ -196,8 +180,7 @@ impl Task {
         let pass = input.begin();
         let polls = checks && (!self.is_large || Instant::now() >= self.poll_at);
         if checks {
-            self.revive(polls || self.last_fault.current().is_some())
-                .await?;
+            self.revive(polls || self.has_failed).await?;
         }
         let now = self.feature.node.reconciler.read(Snapshot::clone);
         tokio::task::block_in_place(|| self.follow(now.as_ref(), polls))?;
@@ -407,7 +390,7 @@ impl Task {
 
     async fn replace(&mut self, ended: &Arc<OpenDevice>) -> anyhow::Result<()> {
         // This is logged only once, not with each attempt.
-        if self.last_fault.current().is_none() {
+        if !self.has_failed {
             warn!(
                 device = name_of(ended.key.slot),
                 "the WireGuard device has ended, starting it again"

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use clustermesh_api::manifest::{Protocol, StoredManifest};
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::features::GATEWAY_CLOSED;
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::nat64::Translation;
 use clustermesh_node_core::policy::{GatewayRules, Identities, Owners};
 use clustermesh_proxy_core::route::{GatewayPolicy, POLICY_PREFIX, udp_key};
 use tokio::sync::watch;
-use tracing::warn;
 
 use super::entries::Backends;
 use crate::base::config::PolicyMode;
@@ -37,6 +38,17 @@ impl Policies {
 
     pub(super) fn is_empty(&self) -> bool {
         self.rules.is_empty()
+    }
+
+    pub(super) fn too_large(&self) -> impl Iterator<Item = Condition> {
+        let closed = self.rules.iter().filter(|(_, rules)| rules.is_too_large);
+        let names = closed.filter_map(|(key, _)| key.strip_prefix(POLICY_PREFIX));
+        names.map(|name| {
+            GATEWAY_CLOSED.raise(
+                format!("gateway {name}"),
+                "its network policies are too large, so it is closed",
+            )
+        })
     }
 
     /// Takes from a snapshot what [`Self::evaluate`] needs.
@@ -72,12 +84,6 @@ impl Policies {
                     .for_gateway(&config.cluster, metadata, spec)
             {
                 let gateway = format!("{}/{}", metadata.namespace, metadata.name);
-                if rules.is_too_large {
-                    warn!(
-                        gateway,
-                        "the network policies of a gateway are too large, so it is closed; name fewer ranges and ports"
-                    );
-                }
                 self.rules
                     .insert(format!("{POLICY_PREFIX}{gateway}"), rules);
             }

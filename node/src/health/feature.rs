@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clustermesh_api::v1::{AgentStatusResponse, Problem, ReportApplied};
+use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
+use clustermesh_conditions::{Condition, node_state};
 use clustermesh_process::Drain;
-use tokio::sync::watch;
 
 use super::metrics::HealthMetrics;
 use super::path_mtu::{self, Paths};
@@ -14,6 +14,7 @@ use super::{ended_pods, focus, local_networks, readiness};
 use crate::base::config::Config;
 use crate::base::state::SHARED_NETWORKS_FILE;
 use crate::contract::feature::Feature;
+use crate::contract::findings::Findings;
 use crate::contract::lifecycle::{Lifecycle, Setup};
 use crate::contract::node::Node;
 use crate::endpoints::readiness::Prober;
@@ -22,7 +23,7 @@ use crate::endpoints::readiness::Prober;
 pub struct HealthFeature {
     node: Node,
     prober: Arc<Prober>,
-    unproven: watch::Sender<Option<Problem>>,
+    findings: Findings,
     /// The nodes that are dead.
     pub liveness: Liveness,
     /// The MTU of the path to each node.
@@ -36,7 +37,7 @@ impl Lifecycle for HealthFeature {
         Ok(Self {
             node: setup.node.clone(),
             prober: Arc::clone(setup.prober),
-            unproven: watch::Sender::new(None),
+            findings: Findings::new(&setup.node.inputs),
             liveness: Liveness::default(),
             paths: Arc::default(),
             metrics: HealthMetrics::register(setup.registry),
@@ -61,7 +62,7 @@ impl Feature for HealthFeature {
         drain.spawn("ended-pods", ended_pods::run(node.clone(), drain.clone()));
         drain.spawn(
             "local-networks",
-            local_networks::run(node.clone(), self.unproven.clone(), drain.clone()),
+            local_networks::run(node.clone(), self.findings.clone(), drain.clone()),
         );
         if node.config.path_probe_seconds != 0 || node.config.node_probe_interval_ms != 0 {
             drain.spawn(
@@ -93,22 +94,20 @@ impl Feature for HealthFeature {
     }
 
     fn report(&self, report: &mut ReportApplied) {
-        let unproven = self.unproven.borrow().clone();
-        if let Some(problem) = unproven {
-            report.add_problem(problem);
-        }
         let interval_ms = self.node.config.node_probe_interval_ms;
         report.reachability =
             reachability::report(interval_ms, &self.liveness, &self.node.reconciler);
     }
 
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
+        found.extend(node_state::black_holes(
+            &self.node.config.cluster,
+            &self.paths.black_holes(),
+        ));
+    }
+
     fn status(&self, status: &mut AgentStatusResponse) {
-        status.warnings.extend(
-            self.unproven
-                .borrow()
-                .iter()
-                .map(|of| format!("{}: {}", of.object, of.detail)),
-        );
         status.paths = self.paths.statuses();
     }
 }

@@ -5,18 +5,18 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use clustermesh_api::v1::Problem;
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::in_force::LOCAL_ADDRESS_CONFLICT;
 use clustermesh_node_core::model::{ForeignHosts, SharedNetwork, UnprovenAddress};
-use clustermesh_node_core::refused::Reason;
 use clustermesh_node_core::{Observation, Snapshot};
 use clustermesh_process::{Drain, LastFault};
 use rand::seq::SliceRandom as _;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 use super::closed_ports;
 use crate::base::state::SHARED_NETWORKS_FILE;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::Topic;
 use crate::contract::node::Node;
 use crate::kernel::mesh_echo::MeshEcho;
@@ -28,7 +28,7 @@ const ROUND_MAX: Duration = Duration::from_secs(2);
 /// A host of the local network refuses a datagram within this time.
 const REFUSAL_WAIT: Duration = Duration::from_millis(200);
 
-fn problem(model: &Snapshot) -> Option<Problem> {
+fn problem(model: &Snapshot) -> Option<Condition> {
     let unproven = model.unproven_addresses().filter(|of| of.target.is_some());
     // An address that is taken from the local network may be an outage.
     let first = unproven.min_by_key(|of| of.is_external)?;
@@ -43,22 +43,18 @@ fn problem(model: &Snapshot) -> Option<Problem> {
     let detail = format!(
         "{state} of {cluster} answers in our network {network}; if the networks differ, connect through an entry point"
     );
-    Some(Problem::new(
-        Reason::AddressConflict.name(),
-        object,
-        &detail,
-    ))
+    Some(LOCAL_ADDRESS_CONFLICT.raise(object, detail))
 }
 
 /// `shown` gets a problem once the first rounds have had no answer.
-pub(super) async fn run(node: Node, shown: watch::Sender<Option<Problem>>, drain: Drain) {
+pub(super) async fn run(node: Node, shown: Findings, drain: Drain) {
     tokio::select! {
         () = follow(&node, &shown) => {}
         () = drain.draining() => {}
     }
 }
 
-async fn follow(node: &Node, shown: &watch::Sender<Option<Problem>>) {
+async fn follow(node: &Node, shown: &Findings) {
     let mut changes = node.inputs.subscribe(&[Topic::Mesh]);
     let mut hosts = ForeignHosts::new(node.config.tunnel_port);
     let (mut stored, mut round, mut last) = (None, ROUND_MIN, LastFault::default());
@@ -78,12 +74,7 @@ async fn follow(node: &Node, shown: &watch::Sender<Option<Problem>>) {
                 .read(problem)
                 .flatten()
                 .filter(|_| round == ROUND_MAX);
-            if shown.send_replace(found.clone()) != found {
-                node.inputs.report_again();
-                if let Some(Problem { object, detail, .. }) = found {
-                    warn!("{object}: {detail}");
-                }
-            }
+            shown.replace("local networks", found);
             unproven.shuffle(&mut rand::rng());
             let deadline = Instant::now() + round;
             let find_hosts = async {

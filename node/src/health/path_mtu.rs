@@ -18,7 +18,7 @@ use clustermesh_node_core::{Observation, PathTarget, Snapshot};
 use clustermesh_process::{Drain, Stopwatch};
 use clustermesh_relay::forwarder::feed::NARROW_MTU_BYTES;
 use tokio::sync::watch;
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::metrics::HealthMetrics;
 use crate::base::metrics::node_labels;
@@ -77,10 +77,19 @@ impl Paths {
 
     /// Returns the findings for the local API, by cluster and node.
     pub fn statuses(&self) -> Vec<PathStatus> {
+        self.select(|path| !path.is_unprobed || path.mtu.is_black_hole())
+    }
+
+    /// Returns those with a black hole.
+    pub fn black_holes(&self) -> Vec<PathStatus> {
+        self.select(|path| path.mtu.is_black_hole())
+    }
+
+    fn select(&self, is_meant: impl Fn(&Path) -> bool) -> Vec<PathStatus> {
         let paths = self.lock();
         paths
             .iter()
-            .filter(|(_, path)| !path.is_unprobed || path.mtu.is_black_hole())
+            .filter(|(_, path)| is_meant(path))
             .map(|((cluster, node), path)| PathStatus {
                 cluster: cluster.to_string(),
                 node: node.to_string(),
@@ -499,7 +508,7 @@ impl PathProber {
     fn show(&self, cluster: &str, node: &str, path: &Path, was_black_hole: bool) {
         let metrics = &self.metrics;
         let labels = node_labels(cluster, node);
-        let (bytes, most) = (path.mtu.usable_bytes(), path.mtu.most_bytes());
+        let bytes = path.mtu.usable_bytes();
         let is_black_hole = path.mtu.is_black_hole();
         if is_black_hole || !self.plan.is_sampling {
             metrics
@@ -512,26 +521,8 @@ impl PathProber {
             metrics.path_mtu_bytes.remove(&labels);
             metrics.path_black_hole.remove(&labels);
         }
-        if is_black_hole == was_black_hole {
-            return;
-        }
-        let config = &self.node.config;
-        let from = format!("{}/{}", config.cluster, config.node);
-        let to = format!("{cluster}/{node}");
-        if is_black_hole {
-            warn!(
-                from,
-                to,
-                devices_take_bytes = most,
-                "MTU black hole: packets that the devices take vanish on the way between these two nodes, and nobody says so; \
-                 smaller ones are sent until larger ones pass. Give the underlay's devices the MTU that the network has, \
-                 or set `mtu`; `clustermesh-node status` shows what passes"
-            );
-        } else {
-            info!(
-                from,
-                to, bytes, "packets of full size pass between these two nodes again"
-            );
+        if is_black_hole != was_black_hole {
+            self.node.inputs.report_again();
         }
     }
 }

@@ -180,7 +180,6 @@ pub fn report(
         services_without_others: services.unwrap_or_default(),
         drill,
         answering,
-        ..ReachabilityReport::default()
     })
 }
 

@@ -1,5 +1,6 @@
 //! The machine's own network: its underlay, the pair `cm_host` and `cm_net` between host and pods, and routes to pods.
 
+mod conditions;
 mod kill_switch;
 mod last_session;
 mod own_addresses;
@@ -12,8 +13,10 @@ mod tunnel_sender;
 mod tunnels;
 mod underlay;
 mod uplinks;
-mod warnings;
 
+pub(crate) use conditions::{
+    nodes_over_ipv6, programs_before_ours, queue_without_packets, silent_nodes, tunnel_port,
+};
 pub(crate) use kill_switch::{KillSwitch, remove_kill_switch};
 pub use last_session::{last_session, remember_session};
 pub use own_addresses::{HostAddresses, device_with, host_addresses, is_behind_nat, own_addresses};
@@ -33,10 +36,6 @@ pub(crate) use tunnels::{Tunnels, ensure_tunnel_device, seal};
 pub use underlay::Underlay;
 pub(crate) use underlay::device_to_server;
 pub(crate) use uplinks::ways_out;
-pub(crate) use warnings::{
-    Topic, Warnings, nodes_over_ipv6, programs_before_ours, queue_without_packets, silent_nodes,
-    tunnel_port,
-};
 
 /// The host's end of the pair. It has the router and health addresses, and the routes to pods.
 pub const HOST_DEVICE: &str = "cm_host";

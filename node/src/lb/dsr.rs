@@ -1,6 +1,8 @@
 //! The XDP program of direct server return, and warnings about settings that have no effect.
 
 use anyhow::Context as _;
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::in_force::SETTING_IGNORED;
 use clustermesh_ebpf::Datapath;
 use clustermesh_node_core::records::FORWARDING_MODE_ANNOTATION;
 use tracing::info;
@@ -42,31 +44,39 @@ impl LbFeature {
         Ok(())
     }
 
-    pub(super) fn warn_of_dsr(&self, warnings: &mut Vec<String>) {
-        let config = &self.node.config;
+    pub(super) fn ignored_dsr_settings(&self) -> Vec<String> {
+        let (config, mut causes) = (&self.node.config, Vec::new());
         if config.machine.is_some() {
-            return;
+            return causes;
         }
         let settings = config.section::<LoadBalancer>();
         let forwarding = settings.forwarding();
         if settings.acceleration == Acceleration::Native {
-            warnings.extend(self.without_xdp.borrow().iter().cloned());
+            causes.extend(self.without_xdp.borrow().iter().cloned());
         }
         if settings.acceleration != Acceleration::Disabled && !forwarding.allows_dsr() {
-            warnings.push("load_balancer.acceleration has no effect with SNAT: set load_balancer.mode to dsr or hybrid".to_owned());
+            causes.push("load_balancer.acceleration has no effect with SNAT: set load_balancer.mode to dsr or hybrid".to_owned());
         }
         if forwarding.allows_dsr() && !config.kube_proxy_replacement {
-            warnings.push("direct server return is off: set kube_proxy_replacement".to_owned());
+            causes.push("direct server return is off: set kube_proxy_replacement".to_owned());
         }
-        let model = self.node.reconciler.snapshot();
+        causes
+    }
+
+    pub(super) fn ignored_dsr_annotations(&self) -> Vec<Condition> {
+        let config = &self.node.config;
+        let forwarding = config.section::<LoadBalancer>().forwarding();
+        let model = self
+            .node
+            .reconciler
+            .snapshot()
+            .filter(|_| config.machine.is_none());
         let services = model.iter().flat_map(|model| model.declared_services());
         let ignored = services.filter_map(|(name, service)| {
             let remedy = forwarding.mode_of(service).err()?;
-            Some(format!(
-                "Service {}/{}: {FORWARDING_MODE_ANNOTATION} is ignored; {remedy}",
-                name.namespace, name.name
-            ))
+            let cause = format!("{FORWARDING_MODE_ANNOTATION} is ignored; {remedy}");
+            Some(SETTING_IGNORED.raise(format!("service {name}"), cause))
         });
-        warnings.extend(ignored.take(IGNORED_NAMED_MAX));
+        ignored.take(IGNORED_NAMED_MAX).collect()
     }
 }

@@ -87,8 +87,7 @@ impl Detector {
                 .ejections
                 .get_or_create(&label("cause", cause))
                 .inc();
-            warn!(
-                backend = %ejection.backend,
+            tracing::debug!(backend = %ejection.backend,
                 cause,
                 seconds = ejection.duration_ms / 1_000,
                 "ejected a backend whose handshakes are far worse than the others'; it gets no new connections for that time"

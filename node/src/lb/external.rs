@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
+use clustermesh_conditions::catalogue::in_force::MAP_FULL;
 use clustermesh_ebpf::abi::{FrontendKey, OutsideValue, SourceRangeKey};
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::kernel::plan::changes;
@@ -102,11 +104,12 @@ pub async fn run(lb: Arc<LbFeature>, mut input: Input, drain: Drain) {
             if let Some(ports) = &wanted.health {
                 health.reconcile(ports, &drain).await;
                 node.metrics.set_map_usage(&wanted.outside.usage());
-                let incomplete =
-                    Vec::from_iter(wanted.outside.incomplete.iter().map(ToString::to_string));
-                if lb.incomplete.send_replace(incomplete.clone()) != incomplete {
-                    node.inputs.report_again();
-                }
+                let cause = "its NodePorts, external IPs or source ranges do not fit; remove some in its namespace";
+                let incomplete = wanted.outside.incomplete.iter();
+                lb.findings.replace(
+                    "external frontends",
+                    incomplete.map(|name| MAP_FULL.raise(format!("service {name}"), cause)),
+                );
                 if left_out != wanted.outside.left_out {
                     left_out = wanted.outside.left_out;
                     log_left_out(left_out);
@@ -114,6 +117,12 @@ pub async fn run(lb: Arc<LbFeature>, mut input: Input, drain: Drain) {
             }
             let is_listed = wanted.health.is_some();
             held = reconcile(node, held, wanted);
+            let cause =
+                "cannot write all NodePorts and external IPs; the agent's log has the error";
+            lb.findings.set(
+                &KERNEL_WRITE_FAILS,
+                held.is_none().then(|| cause.to_owned()),
+            );
             if held.is_some() && is_listed {
                 lb.is_filled.send_replace(is_trusted);
                 input.finish(pass);
@@ -331,8 +340,8 @@ mod tests {
             liveness: fixture.lb.liveness.clone(),
             is_filled: watch::Sender::default(),
             without_xdp: watch::Sender::default(),
-            incomplete: watch::Sender::default(),
-            displaced: Default::default(),
+            findings: fixture.lb.findings.clone(),
+            ignored_settings: crate::contract::findings::ServiceFindings::new(&fixture.inputs),
             refusals: fixture.lb.refusals.clone(),
             metrics: fixture.lb.metrics.clone(),
         };

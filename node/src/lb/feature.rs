@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use clustermesh_api::v1::{AgentStatusResponse, Problem, ReportApplied};
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::features::{BACKEND_EJECTED, BACKEND_REFUSES};
+use clustermesh_conditions::catalogue::in_force::SETTING_IGNORED;
 use clustermesh_ebpf::abi::{CONFIG_BALANCE, CONFIG_DSR};
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::lb::outliers::SUSPECTS_MAX;
@@ -15,6 +17,7 @@ use super::config::LoadBalancer;
 use super::{LbFeature, LbMetrics, dsr, ejection, external, outliers, resets, survey, udp_sockets};
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature};
+use crate::contract::findings::{Findings, ServiceFindings};
 use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup};
 use crate::endpoints::sidecar_faults;
@@ -39,8 +42,8 @@ impl Lifecycle for LbFeature {
             liveness: node.features.get::<HealthFeature>()?.liveness.clone(),
             is_filled: watch::Sender::new(!replaces_kube_proxy),
             without_xdp: watch::Sender::default(),
-            incomplete: watch::Sender::default(),
-            displaced: watch::Sender::default(),
+            findings: Findings::new(&node.inputs),
+            ignored_settings: ServiceFindings::new(&node.inputs),
             refusals: broadcast::Sender::new(SUSPECTS_MAX),
             metrics: LbMetrics::register(setup.registry),
             node,
@@ -92,41 +95,21 @@ impl Feature for LbFeature {
         ))
     }
 
-    fn report(&self, report: &mut ReportApplied) {
-        if let Some(reachability) = &mut report.reachability {
-            reachability.displaced.clone_from(&self.displaced.borrow());
-        }
-        let incomplete = self.incomplete.borrow().clone();
-        for name in incomplete {
-            let detail = "its NodePorts, external IPs or source ranges do not fit; remove some in its namespace";
-            report.add_problem(Problem::new("map-full", format!("service {name}"), detail));
-        }
-    }
-
-    fn status(&self, status: &mut AgentStatusResponse) {
-        status
-            .warnings
-            .extend(sidecar_faults(&self.node.pods.borrow()));
-        self.warn_of_dsr(&mut status.warnings);
-        status
-            .warnings
-            .extend(self.displaced.borrow().iter().map(ToString::to_string));
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
+        let sidecars = sidecar_faults(&self.node.pods.borrow());
+        let ignored = sidecars.into_iter().chain(self.ignored_dsr_settings());
+        found.extend(ignored.map(|cause| SETTING_IGNORED.raise("", cause)));
+        self.ignored_settings.add_to(found, || {
+            let mut ignored = self.ignored_dsr_annotations();
+            ignored.extend(self.ignored_failover_settings());
+            ignored
+        });
         let model = self.node.reconciler.snapshot();
-        if self.node.config.node_probe_interval_ms == 0 {
-            let mut services = model.iter().flat_map(|model| model.declared_services());
-            let unserved = services.find(|(_, service)| {
-                service.failover.reset_delay_seconds(false).is_some() || service.clusters.nearest
-            });
-            status.warnings.extend(unserved.map(|(name, _)| {
-                format!("the failover settings of service {name} need probes of nodes; set node_probe_interval_ms above 0")
-            }));
-        }
         let refusing = model.iter().flat_map(|model| model.refusing());
         for backend in refusing.take(REFUSING_NAMED_MAX) {
-            status.warnings.push(format!(
-                "{backend} refuses connections although it is reported as ready; new ones go to other backends. \
-                 Check its program, and the agent and server that report it"
-            ));
+            let cause = "it refuses connections although it is reported as ready; new ones go to other backends";
+            found.push(BACKEND_REFUSES.raise(format!("backend {backend}"), cause));
         }
         let ejected = model
             .iter()
@@ -135,10 +118,24 @@ impl Feature for LbFeature {
             .into_iter()
             .take(REFUSING_NAMED_MAX)
         {
-            status.warnings.push(format!(
-                "{backend} is ejected, because its handshakes fail or are slow; new connections go to other backends. \
-                 Check its load, its policies, and the path to its node"
-            ));
+            let cause = "it is ejected, because its handshakes fail or are slow; new connections go to other backends";
+            found.push(BACKEND_EJECTED.raise(format!("backend {backend}"), cause));
         }
+    }
+}
+
+impl LbFeature {
+    fn ignored_failover_settings(&self) -> Option<Condition> {
+        if self.node.config.node_probe_interval_ms != 0 {
+            return None;
+        }
+        let model = self.node.reconciler.snapshot()?;
+        let (name, _) = model.declared_services().find(|(_, service)| {
+            service.failover.reset_delay_seconds(false).is_some() || service.clusters.nearest
+        })?;
+        let cause = format!(
+            "the failover settings of service {name} need probes of nodes; set node_probe_interval_ms above 0"
+        );
+        Some(SETTING_IGNORED.raise("", cause))
     }
 }

@@ -102,8 +102,8 @@ impl Detector {
         if !is_verified {
             self.core.suspect(backend, self.clock.now_ms());
         } else if self.core.reported(backend, self.clock.now_ms()) {
-            warn!(%backend, "a backend refuses connections with mTLS although it is reported as ready; new ones go to others");
             self.publish();
+            self.lb.node.inputs.report_again();
         }
     }
 
@@ -120,17 +120,11 @@ impl Detector {
     }
 
     fn note(&mut self, backend: SocketAddr, refused: Option<bool>) {
-        if self.core.looked(backend, refused, self.clock.now_ms()) {
-            if refused == Some(true) {
-                warn!(
-                    %backend,
-                    "a backend refuses connections although it is reported as ready; new ones go to others"
-                );
-            } else {
-                info!(%backend, "a backend accepts connections again");
-            }
-        }
+        let has_changed = self.core.looked(backend, refused, self.clock.now_ms());
         self.publish();
+        if has_changed {
+            self.lb.node.inputs.report_again();
+        }
     }
 
     fn keep(&mut self) {

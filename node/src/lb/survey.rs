@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::limits::MAX_SERVICES_NAMED;
-use clustermesh_api::v1::DisplacedConnections;
+use clustermesh_conditions::catalogue::features::CONNECTIONS_DISPLACED;
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::health::focus::IN_USE_MS;
 use clustermesh_node_core::kernel::tables::address;
@@ -38,7 +38,7 @@ pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
             let has_order = model
                 .declared_services()
                 .any(|(_, service)| !service.clusters.order.is_empty());
-            if is_large || has_order || !lb.displaced.borrow().is_empty() {
+            if is_large || has_order || lb.findings.has(&CONNECTIONS_DISPLACED) {
                 match lb.survey(&visitor, &model).await {
                     Ok(()) => _ = fault.clear(),
                     Err(error) if fault.raise(&error) => warn!(
@@ -49,7 +49,7 @@ pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
                 }
             }
             drop(model);
-            if lb.displaced.borrow().is_empty() {
+            if !lb.findings.has(&CONNECTIONS_DISPLACED) {
                 tokio::select! {
                     _ = changes.changed(), if has_order || !is_large => {}
                     Ok(()) = dead.changed(), if has_order => {}
@@ -73,13 +73,13 @@ impl LbFeature {
             .filter(|(index, _)| scan.holders.get(*index).is_some_and(Holder::is_open));
         let uses: HashSet<_> = open.map(|(_, used)| used).collect();
         let found = model.displaced(&uses).into_iter().take(MAX_SERVICES_NAMED);
-        let found = Vec::from_iter(found.map(|(service, cluster)| DisplacedConnections {
-            service: service.to_string(),
-            cluster: cluster.into(),
-        }));
-        if self.displaced.send_replace(found.clone()) != found {
-            self.node.inputs.report_again();
-        }
+        let found = found.map(|(service, cluster)| {
+            let cause = format!(
+                "it still has connections to cluster {cluster}, which is no longer its first choice"
+            );
+            CONNECTIONS_DISPLACED.raise(format!("service {service}"), cause)
+        });
+        self.findings.replace("survey", found);
         if model.is_large_mesh() {
             let backends = Vec::from_iter(uses.iter().map(|used| (address(used.backend), 1)));
             self.node.maps.destinations.upsert(&backends)?;

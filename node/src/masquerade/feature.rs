@@ -3,6 +3,8 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::features::MASQUERADE_FAILS;
 use clustermesh_ebpf::abi::OUTWARDS_PORT_END;
 use clustermesh_nftables::Set;
 use clustermesh_node_core::Snapshot;
@@ -10,15 +12,14 @@ use clustermesh_node_core::lb::external::{SOURCE_PORTS, UNPRIVILEGED_FIRST, sour
 use clustermesh_node_core::masquerade::Members;
 use clustermesh_process::Drain;
 use ipnetwork::IpNetwork;
-use prometheus_client::metrics::gauge::Gauge;
 use tracing::warn;
 
 use super::rules::{
     STANDBY, TABLE, before_vpc_snat, bridged, by_primary_interface, rules, standby,
 };
-use crate::base::metrics::metrics;
 use crate::base::ticks;
 use crate::contract::feature::Feature;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::{Input, Topic};
 use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
 use crate::contract::node::Node;
@@ -27,19 +28,11 @@ use crate::egress::EgressFeature;
 use crate::nat64;
 use crate::netlink::{self, Keeper, Standby, Tracked, Wanted};
 
-metrics! {
-    /// Metrics of masquerading.
-    pub struct MasqueradeMetrics in "clustermesh_node" {
-        /// 1 while masquerade rules cannot be installed and pods may not reach outside networks; see the log
-        masquerade_fault: Gauge,
-    }
-}
-
 /// SNAT of pods' packets to the node's address.
 pub struct MasqueradeFeature {
     node: Node,
     egress: Arc<EgressFeature>,
-    metrics: MasqueradeMetrics,
+    findings: Findings,
 }
 
 #[tonic::async_trait(?Send)]
@@ -48,7 +41,7 @@ impl Lifecycle for MasqueradeFeature {
         Ok(Self {
             node: setup.node.clone(),
             egress: setup.node.features.get()?,
-            metrics: MasqueradeMetrics::register(setup.registry),
+            findings: Findings::new(&setup.node.inputs),
         })
     }
 
@@ -63,6 +56,10 @@ impl Feature for MasqueradeFeature {
         let input = self.node.inputs.track("masquerade", &[Topic::Mesh]);
         drain.spawn("masquerade", self.run(input, drain.clone()));
         Ok(())
+    }
+
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
     }
 }
 
@@ -145,12 +142,9 @@ impl MasqueradeFeature {
             let mut copy = standby(&facts, routed, ports.as_ref());
             copy.chains.extend(nat64::guards(config));
             reserve.keep(Some(&copy)).await;
-            keeper.report(
-                &outcome,
-                "cannot install masquerade rules; pods may not reach outside networks or kube-proxy services; retrying",
-                "masquerade rules are installed again",
-            );
-            self.metrics.masquerade_fault.set(keeper.has_fault().into());
+            keeper.note(&outcome);
+            let failure = "cannot install masquerade rules; pods may not reach outside networks or kube-proxy services";
+            self.findings.note(&MASQUERADE_FAILS, &outcome, failure);
             checks.next_as_every(keeper.next_check());
             if outcome.is_ok() {
                 mesh.unwritten = None;
@@ -268,7 +262,7 @@ mod tests {
                 nft("flush ruleset");
             }
             add_node(6).await;
-            assert_eq!(feature.metrics.masquerade_fault.get(), 1);
+            assert!(feature.findings.has(&MASQUERADE_FAILS));
         });
     }
 }

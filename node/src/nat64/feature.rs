@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_api::manifest::NAT46X64_ANNOTATION;
-use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
+use clustermesh_api::v1::ReportApplied;
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::in_force::SETTING_IGNORED;
 use clustermesh_ebpf::abi::{AliasValue, Nat64Config};
 use clustermesh_ebpf::{Datapath, Error};
 use clustermesh_node_core::Observation;
@@ -22,6 +24,7 @@ use crate::base::config::section::SectionReader;
 use crate::base::metrics::{label, metrics};
 use crate::base::ticks;
 use crate::contract::feature::{Feature, Round, Stage};
+use crate::contract::findings::ServiceFindings;
 use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
 use crate::contract::node::Node;
 use crate::kernel::host::Underlay;
@@ -46,6 +49,7 @@ pub struct Nat64Feature {
     /// `None` while the feature is off.
     prefix: Option<Prefix>,
     metrics: Nat64Metrics,
+    ignored_annotations: ServiceFindings,
     /// Aliases that the next round deletes, unless the model uses them.
     idle: Mutex<Option<Vec<u32>>>,
 }
@@ -59,6 +63,7 @@ impl Lifecycle for Nat64Feature {
         let prefix = Nat64::prefix(&node.config);
         let prefix = prefix.filter(|_| node.signals.reduced.borrow().is_none());
         Ok(Self {
+            ignored_annotations: ServiceFindings::new(&node.inputs),
             node,
             prefix,
             idle: Mutex::default(),
@@ -97,13 +102,18 @@ impl Feature for Nat64Feature {
         }
     }
 
-    fn status(&self, status: &mut AgentStatusResponse) {
-        if self.prefix != Nat64::prefix(&self.node.config) {
-            status
-                .warnings
-                .push("nat64.enabled has no effect in reduced mode".to_owned());
-            return;
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        if self.prefix == Nat64::prefix(&self.node.config) {
+            self.ignored_annotations
+                .add_to(found, || self.untranslated_services());
+        } else {
+            found.push(SETTING_IGNORED.raise("", "nat64.enabled has no effect in reduced mode"));
         }
+    }
+}
+
+impl Nat64Feature {
+    fn untranslated_services(&self) -> Vec<Condition> {
         let remedy = self.prefix.is_none().then_some("set nat64.enabled");
         let model = self.node.reconciler.snapshot();
         let services = model.iter().flat_map(|model| model.declared_services());
@@ -113,15 +123,12 @@ impl Feature for Nat64Feature {
                 let local =
                     "its external traffic with externalTrafficPolicy: Local is not translated";
                 let remedy = remedy.or(of.is_external_traffic_local.then_some(local))?;
-                Some(format!(
-                    "Service {name}: {NAT46X64_ANNOTATION} is not in effect; {remedy}"
-                ))
+                let cause = format!("{NAT46X64_ANNOTATION} is not in effect; {remedy}");
+                Some(SETTING_IGNORED.raise(format!("service {name}"), cause))
             });
-        status.warnings.extend(unserved.take(NAMED_MAX));
+        unserved.take(NAMED_MAX).collect()
     }
-}
 
-impl Nat64Feature {
     /// Returns the prefix, if this node translates.
     #[must_use]
     pub const fn prefix(&self) -> Option<Prefix> {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clustermesh_api::limits::MAX_OTHER_ADDRESSES_PER_NODE;
 use clustermesh_api::v1::Hello;
+use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
 use clustermesh_nftables::{Table, TableId};
 use clustermesh_node_core::encryption::mesh_prefixes::PrefixKind;
 use clustermesh_node_core::policy::Machine;
@@ -83,11 +84,9 @@ pub async fn filter(policy: Arc<PolicyFeature>, mut input: Input, ports: Ports, 
         }
         let wanted = latest.as_ref().map(|table| table.as_ref().into());
         let outcome = keeper.keep(wanted.unwrap_or(Wanted::Unknown)).await;
-        keeper.report(
-            &outcome,
-            "cannot write the rules of network policies for this machine's other addresses; those of before stay; retrying",
-            "network policies are in force at all addresses of this machine again",
-        );
+        keeper.note(&outcome);
+        let failure = "cannot write the rules of network policies for this machine's other addresses; those of before stay";
+        policy.findings.note(&KERNEL_WRITE_FAILS, &outcome, failure);
         checks.next_as_every(keeper.next_check());
         if outcome.is_ok() {
             input.finish(pass);

@@ -4,7 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clustermesh_api::manifest::Capability;
-use clustermesh_api::v1::{AgentStatusResponse, Hello, PolicyReport, Problem, ReportApplied};
+use clustermesh_api::v1::{Hello, PolicyReport, ReportApplied};
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
+use clustermesh_conditions::catalogue::in_force::{
+    NOT_ENFORCED, POLICY_NOT_IN_STORE, POLICY_TOO_LARGE, TOO_MANY_ADDRESSES,
+};
+use clustermesh_conditions::released::ALL_POLICIES;
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::policy::Subject;
@@ -25,13 +31,13 @@ const SELECTED: &str = "network policies select this machine, and its kernel ref
 
 impl PolicyFeature {
     /// The policies that this node does not enforce as the store has them.
-    fn problems(&self) -> Vec<Problem> {
+    pub(super) fn unenforced(&self) -> Vec<Condition> {
         let (config, mut found) = (&self.node.config, Vec::new());
         let mut unenforced =
-            |object: String, detail: &str| found.push(Problem::new("not-enforced", object, detail));
+            |object: String, detail: &str| found.push(NOT_ENFORCED.raise(object, detail));
         let is_reduced = self.node.signals.reduced.borrow().is_some();
         if is_reduced && self.selects_any() == Some(true) {
-            unenforced("network policies".to_owned(), SELECTED);
+            unenforced(ALL_POLICIES.to_owned(), SELECTED);
         }
         if let Some(now) = self
             .node
@@ -54,20 +60,23 @@ impl PolicyFeature {
             }
             let lacking = super::lack_of_hosts(&self.lock().lacking_hosts);
             for fault in lacking.into_iter().chain(self.address_fault()) {
-                unenforced("network policies".to_owned(), &fault);
+                unenforced(ALL_POLICIES.to_owned(), &fault);
             }
+        } else if let Some(cause) = self.address_fault() {
+            found.push(TOO_MANY_ADDRESSES.raise("", cause));
         }
         let inner = self.lock();
         for policy in &inner.retained {
             let detail = "the new store lacks it, and it ends after ten minutes; apply it again";
-            found.push(Problem::new("policy-not-in-store", policy, detail));
+            found.push(POLICY_NOT_IN_STORE.raise(policy, detail));
         }
         for of in &inner.too_large {
-            found.push(Problem::new(
-                "policy-too-large",
-                format!("identity {}", of.identity),
-                super::text(of),
-            ));
+            found
+                .push(POLICY_TOO_LARGE.raise(format!("identity {}", of.identity), super::text(of)));
+        }
+        if inner.has_missed {
+            let cause = "cannot write all network policies; the agent's log has the error";
+            found.push(KERNEL_WRITE_FAILS.raise("", cause));
         }
         found
     }
@@ -129,7 +138,14 @@ impl Feature for PolicyFeature {
                 .config
                 .host_firewall
                 .then(|| node.inputs.track(name, topics));
-            let task = host::run(node.clone(), scope, input, ports.clone(), drain.clone());
+            let task = host::run(
+                node.clone(),
+                self.findings.clone(),
+                scope,
+                input,
+                ports.clone(),
+                drain.clone(),
+            );
             drain.spawn(name, task);
         }
         drain.spawn("conntrack-gc", conntrack::run(self, drain.clone()));
@@ -170,9 +186,6 @@ impl Feature for PolicyFeature {
 
     fn report(&self, report: &mut ReportApplied) {
         let config = &self.node.config;
-        for problem in self.problems() {
-            report.add_problem(problem);
-        }
         report.policies = Some(PolicyReport {
             for_node: config.policies_for_node,
             to_node: config.egress_policies_for_node,
@@ -183,18 +196,12 @@ impl Feature for PolicyFeature {
                 .map(|one| one.name.to_owned())
                 .collect(),
             host_firewall: config.host_firewall,
-            tracing_fault: String::new(),
-            tracing_policies: Default::default(),
-            proxy_fault: String::new(),
-            exclusions: Vec::new(),
+            ..PolicyReport::default()
         });
     }
 
-    fn status(&self, status: &mut AgentStatusResponse) {
-        status.policy_faults.extend(self.faults());
-        status.policy_faults.extend(self.address_fault());
-        if !status.reduced.is_empty() && self.selects_any() == Some(true) {
-            status.policy_faults.push(SELECTED.to_owned());
-        }
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
+        found.extend(self.unenforced());
     }
 }

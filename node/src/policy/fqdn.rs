@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use clustermesh_api::manifest::CiliumName;
+use clustermesh_conditions::catalogue::features::POLICY_ADDRESSES_LEFT_OUT;
 use clustermesh_ebpf::abi::{
     CONNECTION_ASKED, CONNECTION_ENDED, CONNECTION_FROM_POD, ConnectionKey, ConnectionValue,
     connection_idle_seconds,
@@ -283,13 +284,13 @@ impl PolicyFeature {
 
     pub(super) fn report_left_out(&self, count: usize) {
         let gauge = &self.metrics.fqdn_addresses_left_out;
-        if gauge.set(i64::try_from(count).unwrap_or(i64::MAX)) == 0 && count != 0 {
-            warn!(
-                count,
-                "toFQDNs has more addresses than fit into the eBPF maps; the oldest without a connection are blocked \
-                 until pods look their names up again; allow such destinations by toCIDR"
-            );
-        }
+        gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
+        let cause = "toFQDNs has more addresses than fit into the eBPF maps; the oldest without a connection are blocked \
+                     until pods look their names up again";
+        self.findings.set(
+            &POLICY_ADDRESSES_LEFT_OUT,
+            (count != 0).then(|| cause.to_owned()),
+        );
     }
 
     /// Returns whether policies let a client of the resolver ask for a name.

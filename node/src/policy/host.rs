@@ -6,10 +6,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clustermesh_api::defaults::ChangedDefault;
+use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
+use clustermesh_conditions::catalogue::features::POLICY_ADDRESSES_LEFT_OUT;
 use clustermesh_nftables::{Table, TableId};
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::policy::{
-    Awaited, Host, HostMode, HostSets, OwnTraffic, PolicyRecords, PolicyRef, RemoteSet,
+    Awaited, Host, HostMode, HostSets, OwnTraffic, PolicyRecords, RemoteSet,
 };
 use clustermesh_process::Drain;
 use futures_util::future::OptionFuture;
@@ -19,6 +21,7 @@ use tracing::warn;
 use crate::base::config::PolicyMode;
 use crate::base::ticks;
 use crate::contract::feature::Ports;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::{Input, Topic};
 use crate::contract::node::Node;
 use crate::netlink::{Keeper, NetlinkError, Wanted};
@@ -31,8 +34,6 @@ const POD_DEVICES: &str = "cm_*";
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// A change of the rules rewrites the whole table. Those that follow within this time are written together.
 const REST_AFTER_CHANGE: Duration = Duration::from_millis(500);
-/// Most policies that one line of the log names.
-const NAMED_MAX: usize = 20;
 /// Pods that the rules name by their labels, at most. The rest stays closed.
 const PODS_MAX: usize = 16_384;
 
@@ -146,17 +147,32 @@ impl Written {
 }
 
 /// Reconciles the table until the drain. `input` is `None` unless this node enforces host policies.
-pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Ports, drain: Drain) {
+pub async fn run(
+    node: Node,
+    findings: Findings,
+    scope: Scope,
+    mut input: Option<Input>,
+    ports: Ports,
+    drain: Drain,
+) {
     let mut policies = node.inputs.subscribe(&[Topic::Policies]);
     let mut checks = ticks::every(CHECK_EVERY);
     let mut keeper = Keeper::new(scope.table());
     let mut repairs = ticks::every(keeper.next_check());
     let mut latest: Option<Compiled> = None;
     let (mut written, cluster) = (Written::default(), &node.config.cluster);
-    let mut has_left_out = false;
-    let mut ignored = None;
     let (mut awaited, mut lacks_pods) = (Awaited::default(), false);
     let is_own = scope == Scope::OwnNode;
+    let (check, failure) = match is_own {
+        true => (
+            "own pods",
+            "cannot write the rules of this node's host policies",
+        ),
+        false => (
+            "others' pods",
+            "cannot write the rules of other nodes' host policies",
+        ),
+    };
     policies.mark_changed();
     loop {
         tokio::select! {
@@ -178,16 +194,12 @@ pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Port
             lacks_pods = is_own && !has_remote_pods(&node, &mut latest, &mut awaited);
         }
         let left_out = latest.as_ref().map_or(0, |latest| latest.left_out);
-        if !std::mem::replace(&mut has_left_out, left_out > 0) && has_left_out {
-            warn!(
-                left_out,
-                "host policies name more than {PODS_MAX} pods by their labels; they do not allow the rest; \
-                 name the entity cluster instead"
-            );
-        }
-        if is_own && !node.config.host_firewall && (has_changed || ignored.is_none()) {
-            log_ignored(&node, &mut ignored);
-        }
+        let cause = (left_out > 0)
+            .then(|| format!("host policies name more than {PODS_MAX} pods by their labels"));
+        findings.replace(
+            check,
+            cause.map(|cause| POLICY_ADDRESSES_LEFT_OUT.raise("", cause)),
+        );
         let mut outcome = match &latest {
             Some(latest) => written.keep(&mut keeper, cluster, latest).await,
             None => keeper.keep(Wanted::Unknown).await,
@@ -203,11 +215,8 @@ pub async fn run(node: Node, scope: Scope, mut input: Option<Input>, ports: Port
                 latest = Some(plain);
             }
         }
-        keeper.report(
-            &outcome,
-            "cannot write the rules of host policies; those of before stay; retrying",
-            "host policies are in force again",
-        );
+        keeper.note(&outcome);
+        findings.note(&KERNEL_WRITE_FAILS, &outcome, failure);
         checks.next_as_every(keeper.next_check().max(CHECK_EVERY));
         if let Some((input, pass)) = input.as_ref().zip(pass)
             && outcome.is_ok()
@@ -387,28 +396,6 @@ fn compile_policies(
 fn port_of(url: &str) -> Option<u16> {
     let (_, port) = url.trim_end_matches('/').rsplit_once(':')?;
     port.parse().ok()
-}
-
-/// Logs the policies for this node that it does not enforce, whenever they are others. `None`: not known yet.
-fn log_ignored(node: &Node, ignored: &mut Option<Vec<PolicyRef>>) {
-    let (config, model) = (&node.config, node.reconciler.snapshot());
-    let Some(model) = model.as_ref().filter(is_complete) else {
-        return;
-    };
-    let found = model.policies().for_node(&config.cluster, &config.node);
-    if ignored.as_ref() == Some(&found) {
-        return;
-    }
-    if !found.is_empty() {
-        let names = found.iter().take(NAMED_MAX).map(ToString::to_string);
-        let names: Vec<String> = names.collect();
-        warn!(
-            count = found.len(),
-            policies = names.join(", "),
-            "host policies are not enforced; `host_firewall = true` in its configuration enforces them"
-        );
-    }
-    *ignored = Some(found);
 }
 
 #[cfg(test)]

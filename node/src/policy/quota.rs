@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use clustermesh_conditions::catalogue::features::CONNTRACK_QUOTA_FULL;
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{Address, QUOTA_SLOT_NAT};
 use clustermesh_node_core::kernel::tables::address;
@@ -36,7 +37,7 @@ impl PolicyFeature {
         Ok(slots.map(|(name, slot)| (name.to_owned(), slot)).collect())
     }
 
-    /// Sets the metrics, and logs the namespaces that have reached a quota since the census `before`.
+    /// Sets the metrics, and names the namespaces that have reached their quota. `before` is the previous census.
     pub(super) fn report_quotas(
         &self,
         slots: &BTreeMap<String, u32>,
@@ -53,6 +54,7 @@ impl PolicyFeature {
             family.clear();
         }
         let is_full = |census: &Census, slot| census.entries(slot) >= census.limit(slot);
+        let mut full = Vec::new();
         for (namespace, &slot) in slots {
             let (entries, limit) = (census.entries(slot), census.limit(slot));
             let overflowed = census.usage(slot).overflowed;
@@ -61,15 +63,12 @@ impl PolicyFeature {
             for (family, value) in families.into_iter().zip([entries, limit, overflowed]) {
                 family.get_or_create(&labels).set(value.into());
             }
-            if is_full(census, slot) && !is_full(before, slot) {
-                warn!(
-                    namespace,
-                    entries,
-                    "the namespace has used up its conntrack quota on this node; its pods under network policies get no new TCP \
-                     connections until others end. Spread them over more nodes"
-                );
+            if is_full(census, slot) {
+                let cause = "it has used up its conntrack quota; its pods under network policies get no new TCP connections";
+                full.push(CONNTRACK_QUOTA_FULL.raise(format!("namespace {namespace}"), cause));
             }
         }
+        self.findings.replace("quotas", full);
         if is_full(census, QUOTA_SLOT_NAT) && !is_full(before, QUOTA_SLOT_NAT) {
             warn!(
                 entries = census.entries(QUOTA_SLOT_NAT),

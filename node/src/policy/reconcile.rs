@@ -17,9 +17,9 @@ use clustermesh_node_core::policy::{
     Subject,
 };
 use clustermesh_node_core::shared::Shared;
-use tracing::{error, info, warn};
+use tracing::{error, warn};
 
-use super::{Inner, PolicyFeature, lack_in_store, lack_of_hosts, mtls, read, state, text};
+use super::{Inner, PolicyFeature, mtls, read, state};
 use crate::base::config::Routing;
 use crate::base::metrics::label;
 use crate::base::threads;
@@ -319,27 +319,13 @@ impl PolicyFeature {
             ("policies", tables.entries.len(), room.entries_max),
             ("blocks", tables.blocks.len(), room.blocks_max),
         ]);
-        if inner.lacking_hosts != compiled.lacking_hosts {
-            inner.lacking_hosts.clone_from(&compiled.lacking_hosts);
-            if let Some(fault) = lack_of_hosts(&inner.lacking_hosts) {
-                warn!(
-                    fault,
-                    "network policies do not cover all addresses of hosts"
-                );
-            }
-        }
+        inner.lacking_hosts.clone_from(&compiled.lacking_hosts);
         if inner.too_large == compiled.too_large {
             return;
         }
         inner.too_large.clone_from(&compiled.too_large);
         let count = i64::try_from(inner.too_large.len()).unwrap_or(i64::MAX);
         self.metrics.policies_too_large.set(count);
-        if inner.too_large.is_empty() {
-            info!("all network policies fit into the eBPF maps again");
-        }
-        for fault in inner.too_large.iter().map(text) {
-            error!(fault, "network policies are too large");
-        }
     }
 }
 
@@ -368,10 +354,5 @@ fn keep_grants(inner: &mut Inner, compiled: &mut Compiled) {
 /// Notes the policies that the store has lost. Returns whether they are others than before.
 fn note_retained(inner: &mut Inner, model: &Snapshot) -> bool {
     let retained = Vec::from_iter(model.retained().policies().iter().map(ToString::to_string));
-    if inner.retained.is_empty()
-        && let Some(fault) = lack_in_store(&retained)
-    {
-        warn!(fault, "the server's store has lost network policies");
-    }
     std::mem::replace(&mut inner.retained, retained) != inner.retained
 }

@@ -131,9 +131,9 @@ async fn policies_that_are_too_large_close_their_own_pods_and_are_named() {
     tell(&fixture, rule("web", "", r#"{"port":80}"#));
     assert!(fixture.round());
     assert_eq!(held(&fixture), (2, 1), "the database's pods are closed");
-    let faults = keeper.faults();
+    let faults = keeper.unenforced();
     assert!(
-        faults.len() == 1 && faults[0].starts_with("shop/db: "),
+        faults.len() == 1 && faults[0].cause.starts_with("shop/db: "),
         "{faults:?}"
     );
     assert_eq!(fixture.policy.metrics.policies_too_large.get(), 1);
@@ -141,7 +141,7 @@ async fn policies_that_are_too_large_close_their_own_pods_and_are_named() {
     tell(&fixture, rule("db", many, &ports[0]));
     assert!(fixture.round());
     assert_eq!(held(&fixture), (2, 2_001));
-    assert_eq!(keeper.faults(), Vec::<String>::new());
+    assert_eq!(keeper.unenforced(), []);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -265,7 +265,11 @@ async fn a_number_that_a_new_store_gives_to_other_labels_inherits_no_access() {
         (2, 0),
         "the database and orphans are closed"
     );
-    assert!(fixture.policy.faults()[0].starts_with("shop/db: missing"));
+    assert!(
+        fixture.policy.unenforced()[0]
+            .to_string()
+            .starts_with("shop/db: the new store lacks it")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 
 use anyhow::Context as _;
-use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::features::PROXY_WITHOUT_FAILOVER;
+use clustermesh_conditions::catalogue::in_force::{PROXY_FAILS, SETTING_IGNORED};
 use clustermesh_node_core::exclusions::{self, Part};
 use clustermesh_process::Drain;
 use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Event, Item, SOCKET_NAME, Telemetry};
@@ -18,22 +20,36 @@ use crate::base::config::section::SectionReader;
 use crate::base::metrics::label;
 use crate::base::root_socket::listen_for_root;
 use crate::contract::feature::Feature;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup};
 use crate::flows::FlowsFeature;
 
 /// The fault of a proxy whose queue to the agent is full.
 const EVENT_LOST: &str = "event_lost";
-const MISSING: &str = "L7 rules, mTLS, routes or gateways need this node's proxy, and none accepts connections: their connections are dropped. \
-     Set the Helm value proxy.enabled=true, or run `systemctl enable --now clustermesh-proxy`";
-const MISSING_ON_MACHINE: &str = "L7 rules, mTLS or gateways need this machine's proxy, and none accepts connections: their connections are \
-     dropped. Install clustermesh-proxy with its unit, and run `systemctl enable --now clustermesh-proxy`";
-const HANGS: &str = "the proxy hangs: connections under L7 rules or mTLS, and those of routes and gateways, get no answer. \
-     Delete this node's pod of clustermesh-proxy, or run `systemctl kill --signal=KILL clustermesh-proxy`";
-const NOT_AUDITED: &str = "policies in audit mode have L7 rules, and no proxy is connected: flows do not show which requests \
-     they would refuse. Set the Helm value proxy.enabled=true, or run `systemctl enable --now clustermesh-proxy`";
-const REDUCED: &str = "L7 rules select this machine, and its proxy needs eBPF programs, which reduced mode lacks. Give the \
-     agent CAP_SYS_ADMIN, and join again";
+const ENABLE: &str =
+    "set the Helm value proxy.enabled=true, or run `systemctl enable --now clustermesh-proxy`";
+/// Causes, each with its remedy.
+const MISSING: [&str; 2] = [
+    "L7 rules, mTLS, routes or gateways need this node's proxy, and none accepts connections: their connections are dropped",
+    ENABLE,
+];
+const MISSING_ON_MACHINE: [&str; 2] = [
+    "L7 rules, mTLS or gateways need this machine's proxy, and none accepts connections: their connections are dropped",
+    "install clustermesh-proxy with its unit, and run `systemctl enable --now clustermesh-proxy`",
+];
+const HANGS: [&str; 2] = [
+    "the proxy hangs: connections under L7 rules or mTLS, and those of routes and gateways, get no answer",
+    "delete this node's pod of clustermesh-proxy, or run `systemctl kill --signal=KILL clustermesh-proxy`",
+];
+const NOT_AUDITED: [&str; 2] = [
+    "policies in audit mode have L7 rules, and no proxy is connected: flows do not show which requests they would refuse",
+    ENABLE,
+];
+const REDUCED: [&str; 2] = [
+    "L7 rules select this machine, and its proxy needs eBPF programs, which reduced mode lacks",
+    "give the agent CAP_SYS_ADMIN, and join again",
+];
 const NO_FLOWS: &str = "proxy.traces_otlp and proxy.flow_headers have no effect, because this node records no flows. \
      Set hubble.enabled = true";
 
@@ -54,6 +70,7 @@ impl Lifecycle for ProxyFeature {
             endpoints: Arc::clone(setup.endpoints),
             prober: Arc::clone(setup.prober),
             hangs: Default::default(),
+            findings: Findings::new(&setup.node.inputs),
             metrics: ProxyMetrics::register(setup.registry),
             rules: Source::new(&sources, "policy"),
             health: Source::new(&sources, "health"),
@@ -97,52 +114,47 @@ impl Feature for ProxyFeature {
         Ok(())
     }
 
-    fn report(&self, report: &mut ReportApplied) {
-        if let Some(policies) = &mut report.policies {
-            policies.proxy_fault = self.problem().unwrap_or_default();
-        }
-    }
-
-    fn status(&self, status: &mut AgentStatusResponse) {
-        status.policy_faults.extend(self.problem());
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
+        found.extend(self.problem());
         let why = self.without_failover.borrow().clone();
-        status.warnings.extend(why.map(|why| {
-            format!(
-                "connections under L7 rules or mTLS do not fail over: {why}. Load the kernel modules nfnetlink_queue, nft_queue \
-                 and nft_reject_inet"
-            )
-}));
+        let cause =
+            why.map(|why| format!("connections under L7 rules or mTLS do not fail over: {why}"));
+        found.extend(cause.map(|cause| PROXY_WITHOUT_FAILOVER.raise("", cause)));
         let asked = self.node.config.section::<Proxy>().telemetry();
         if self.sources.telemetry.is_none() && asked != Telemetry::default() {
-            status.warnings.push(NO_FLOWS.to_owned());
+            found.push(SETTING_IGNORED.raise("", NO_FLOWS));
         }
     }
 }
 
 impl ProxyFeature {
     /// Why connections that need the proxy are dropped.
-    pub(super) fn problem(&self) -> Option<String> {
+    pub(super) fn problem(&self) -> Option<Condition> {
+        let raise = |[cause, remedy]: [&str; 2]| PROXY_FAILS.raise("", cause).with_remedy(remedy);
         let is_audited = |item: &Item| matches!(item, Item::Audit(_));
         let has_rules = || self.has_entry(|item| matches!(item, Item::Policy(_)));
         let is_serving = *self.serving().borrow();
         if *self.hangs.borrow() {
-            Some(HANGS.to_owned())
+            Some(raise(HANGS))
         } else if !self.has_entry(|item| !matches!(item, Item::Audit(_) | Item::Telemetry(_))) {
-            (!is_serving && self.has_entry(is_audited)).then(|| NOT_AUDITED.to_owned())
+            (!is_serving && self.has_entry(is_audited)).then(|| raise(NOT_AUDITED))
         } else if self.node.signals.reduced.borrow().is_some() && has_rules() {
-            Some(REDUCED.to_owned())
+            Some(raise(REDUCED))
         } else if self.node.excludes_proxy() == Some(true) && has_rules() {
             exclusions::message([Part::ChainingWithoutProxy, Part::L7Rules])
+                .map(|cause| PROXY_FAILS.raise("", cause))
         } else if is_serving {
             let fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
             let fault = fault.as_ref()?;
-            Some(format!(
-                "the proxy drops connections under L7 rules: {fault}"
+            Some(PROXY_FAILS.raise(
+                "",
+                format!("the proxy drops connections under L7 rules: {fault}"),
             ))
         } else if self.node.config.machine.is_some() {
-            Some(MISSING_ON_MACHINE.to_owned())
+            Some(raise(MISSING_ON_MACHINE))
         } else {
-            Some(MISSING.to_owned())
+            Some(raise(MISSING))
         }
     }
 

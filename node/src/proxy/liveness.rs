@@ -11,7 +11,6 @@ use std::time::Duration;
 use clustermesh_process::{ReadyToken, readiness};
 use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Item, LIVENESS_SOCKET_NAME};
 use tokio::time::sleep;
-use tracing::{info, warn};
 
 use super::ProxyFeature;
 use crate::base::channels::send_if_new;
@@ -56,13 +55,10 @@ pub(super) async fn run(proxy: Arc<ProxyFeature>) -> anyhow::Result<()> {
 impl ProxyFeature {
     fn note_hang(&self, hangs: bool, policy: &PolicyFeature, unready: &mut Option<ReadyToken>) {
         if hangs && unready.is_none() {
-            warn!(
-                "the proxy does not answer; L7 visibility bypasses it, and Services avoid the backends behind it"
-            );
             let startup = &self.node.signals.startup;
             *unready = Some(startup.token("an answer of clustermesh-proxy, which hangs"));
-        } else if !hangs && unready.take().is_some() {
-            info!("the proxy no longer hangs");
+        } else if !hangs {
+            *unready = None;
         }
         let ports = hangs.then(|| self.ports_behind(policy));
         self.prober.set_behind_hung_proxy(ports.unwrap_or_default());

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
+use clustermesh_process::Drain;
 use clustermesh_process::feed::Entries;
-use clustermesh_process::{Drain, LastFault};
 use clustermesh_proxy_core::feed::{DEVICE, Device, Item};
 use clustermesh_proxy_core::policy::{Grant, Workload};
 use nix::net::if_::if_nametoindex;
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::ProxyFeature;
 use crate::base::ticks;
@@ -41,7 +42,7 @@ pub(super) async fn run(
     let mut needed = proxy.sources.entries.subscribe();
     let mut hangs = proxy.hangs.subscribe();
     let mut polls = ticks::every(DEVICE_POLLED_EVERY);
-    let (mut attached, mut fault) = (None, LastFault::default());
+    let mut attached = None;
     let (mut is_behind, mut reported, mut had_proxy) = (false, None, None);
     let (mut listening, mut ports_left_out) = (BTreeSet::new(), 0);
     loop {
@@ -89,13 +90,9 @@ pub(super) async fn run(
         }
         if attached != Some(device) {
             let outcome = proxy.endpoints.attach_proxy(device);
-            match &outcome {
-                Err(error) if fault.raise(error) => {
-                    warn!(%error, "cannot attach the eBPF programs to the proxy; its connections are dropped; retrying");
-                }
-                Ok(()) if fault.clear() => info!("the eBPF programs are attached to the proxy"),
-                _ => {}
-            }
+            let failure =
+                "cannot attach the eBPF programs to the proxy, so its connections are dropped";
+            proxy.findings.note(&KERNEL_WRITE_FAILS, &outcome, failure);
             attached = outcome.ok().map(|()| device);
         }
         // A port without a listener would refuse connections, so the kernel gets it only after the proxy.
@@ -119,7 +116,6 @@ pub(super) async fn run(
         }
         let problem = proxy.problem();
         if problem != reported {
-            proxy.metrics.missing.set(problem.is_some().into());
             reported = problem;
             node.inputs.report_again();
         }

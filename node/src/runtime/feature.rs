@@ -12,12 +12,13 @@ use clustermesh_api::runtime::process_events_server::ProcessEventsServer;
 use clustermesh_api::runtime::{
     FEED_SOCKET, Item, LOCAL_POLICIES_FILE, NEXT_EVENT_FILE, PINS_DIR, Pod, Report,
 };
-use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
+use clustermesh_api::v1::ReportApplied;
+use clustermesh_conditions::catalogue::in_force::TRACING_FAILS;
+use clustermesh_conditions::{Condition, node_state};
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::runtime::{Items, Traced, pod_key};
 use clustermesh_process::Drain;
 use clustermesh_process::feed::{Entry, Feed};
-use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -30,6 +31,7 @@ use crate::base::config::section::SectionReader;
 use crate::base::metrics::{Counters, label, labels, metrics};
 use crate::base::root_socket::listen_for_root;
 use crate::contract::feature::{Admission, Feature, Round};
+use crate::contract::findings::Findings;
 use crate::contract::inputs::{Input, Topic};
 use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
 use crate::contract::node::Node;
@@ -54,8 +56,6 @@ metrics! {
         /// Matches of TracingPolicies, by `policy`, the pod's `namespace`, and `action`: `post`, `sigkill`, `signal`, `override`, or
         /// `monitor` for one that monitor mode has suppressed. Beyond 1,024 series, policy and namespace are empty
         runtime_policy_events: Counters,
-        /// 1 while pods are not traced, or lack TracingPolicies that select them; see `clustermesh status`
-        runtime_fault: Gauge,
     }
 }
 
@@ -70,7 +70,7 @@ pub struct RuntimeFeature {
     admitted: Mutex<BTreeMap<String, Pod>>,
     admitted_changed: Notify,
     report: watch::Sender<Report>,
-    fault: Mutex<String>,
+    findings: Findings,
     was_distrusted: AtomicBool,
     metrics: RuntimeMetrics,
 }
@@ -108,7 +108,7 @@ impl Lifecycle for RuntimeFeature {
             admitted: Mutex::default(),
             admitted_changed: Notify::new(),
             report: watch::Sender::default(),
-            fault: Mutex::default(),
+            findings: Findings::new(&node.inputs),
             was_distrusted: AtomicBool::new(false),
             metrics: RuntimeMetrics::register(setup.registry),
             node,
@@ -236,16 +236,15 @@ impl Feature for RuntimeFeature {
 
     fn report(&self, report: &mut ReportApplied) {
         if let Some(policies) = &mut report.policies {
-            policies.tracing_fault.clone_from(&lock(&self.fault));
             policies
                 .tracing_policies
                 .clone_from(&self.report.borrow().policies);
         }
     }
 
-    fn status(&self, status: &mut AgentStatusResponse) {
-        let fault = Some(lock(&self.fault).clone()).filter(|fault| !fault.is_empty());
-        status.policy_faults.extend(fault);
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
+        found.extend(node_state::tracing_policies(&self.report.borrow().policies));
     }
 }
 
@@ -394,9 +393,9 @@ impl RuntimeFeature {
     }
 
     fn set_fault(&self, fault: &str) {
-        if std::mem::replace(&mut *lock(&self.fault), fault.to_owned()) != fault {
-            self.metrics.runtime_fault.set((!fault.is_empty()).into());
-            self.node.inputs.report_again();
-        }
+        self.findings.set(
+            &TRACING_FAILS,
+            (!fault.is_empty()).then(|| fault.to_owned()),
+        );
     }
 }

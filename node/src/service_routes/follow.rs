@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::manifest::{ProxyRouteManifest, StoredManifest};
+use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
+use clustermesh_conditions::catalogue::features::ROUTE_NOT_APPLIED;
 use clustermesh_ebpf::abi::CONFIG_ROUTES;
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::exclusions::{self, Part};
 use clustermesh_node_core::lb::routed::{Attachment, Consumer, Routed, in_use};
 use clustermesh_node_core::records::ServiceName;
-use clustermesh_process::LastFault;
 use clustermesh_process::feed::Entries;
 use clustermesh_proxy_core::feed::{DEVICE, Device, Item};
 use clustermesh_proxy_core::route;
 use clustermesh_proxy_core::service_routes::{Client, frontend_key};
 use nix::net::if_::if_nametoindex;
 use tokio::time::sleep;
-use tracing::warn;
 
 use super::{Applied, ServiceRoutesFeature};
 use crate::base::state::StoredEndpoint;
@@ -72,7 +72,7 @@ impl Follower {
     pub(super) async fn run(mut self, feature: &ServiceRoutesFeature, mut input: Input) {
         let node = &feature.node;
         let (mut pods, mut underlay) = (node.pods.clone(), node.signals.underlay.subscribe());
-        let (mut scans, mut fault) = (ticks::every(SCAN_EVERY), LastFault::default());
+        let mut scans = ticks::every(SCAN_EVERY);
         loop {
             tokio::select! {
                 () = input.changed() => {}
@@ -86,13 +86,12 @@ impl Follower {
                 // The end of a listing wakes this task again.
                 Ok(false) => {}
                 Ok(true) => {
-                    fault.clear();
+                    feature.findings.set(&KERNEL_WRITE_FAILS, None);
                     input.finish(pass);
                 }
                 Err(error) => {
-                    if fault.raise(&error) {
-                        warn!(%error, "cannot put routes between Services in force; retrying");
-                    }
+                    let cause = format!("cannot put routes between Services in force: {error}");
+                    feature.findings.set(&KERNEL_WRITE_FAILS, Some(cause));
                     sleep(RETRY_AFTER).await;
                     input.retry();
                 }
@@ -106,15 +105,13 @@ impl Follower {
         let Some(are_routes_new) = node.reconciler.read(|model| self.read(model)) else {
             return Ok(false);
         };
-        let mut applied = Applied::default();
+        let (mut applied, mut faults) = (Applied::default(), BTreeSet::new());
         let unable = config.machine.as_ref().map(|_| Part::Vm);
         let is_excluded = node.excludes_proxy() == Some(true);
         if let Some(why) = unable.or(is_excluded.then_some(Part::ChainingWithoutProxy)) {
             self.attachments.clear();
             let has_routes = !self.routes.is_empty();
-            applied
-                .faults
-                .extend(exclusions::message([why, Part::ServiceRoutes]).filter(|_| has_routes));
+            faults.extend(exclusions::message([why, Part::ServiceRoutes]).filter(|_| has_routes));
         }
         let consumers = self.attachments.iter().filter_map(Attachment::consumer);
         applied.consumers = consumers.map(str::to_owned).collect();
@@ -126,7 +123,7 @@ impl Follower {
         }
         let routed = Routed::new(&self.attachments, &consumers, &self.earlier);
         self.earlier = routed.frontends.keys().copied().collect();
-        applied.faults.extend(routed.faults.iter().cloned());
+        faults.extend(routed.faults.iter().cloned());
         if are_routes_new || routed != self.routed {
             self.served = self.served(&routed);
             (self.routed, self.published) = (routed, None);
@@ -161,8 +158,7 @@ impl Follower {
             }
             self.published = Some(wanted);
         }
-        let count = i64::try_from(applied.faults.len()).unwrap_or(i64::MAX);
-        feature.metrics.service_route_faults.set(count);
+        feature.findings.set(&ROUTE_NOT_APPLIED, faults);
         feature.applied.send_replace(Some(applied));
         Ok(true)
     }

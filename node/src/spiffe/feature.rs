@@ -4,8 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clustermesh_api::limits::MAX_DNS_SUBDOMAIN_BYTES;
-use clustermesh_api::v1::{AgentStatusResponse, Problem, ReportApplied};
 use clustermesh_client::Client;
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::features::SVID_MISSING;
+use clustermesh_conditions::catalogue::in_force::TRUST_DOMAIN;
 use clustermesh_node_core::spiffe::Cache;
 use clustermesh_process::Drain;
 use clustermesh_process::clock::unix_ms;
@@ -18,6 +20,7 @@ use super::{jwt, socket, svids};
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::Feature;
+use crate::contract::findings::Findings;
 use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup};
 use crate::contract::node::Node;
@@ -28,6 +31,7 @@ pub struct SpiffeFeature {
     client: Client,
     cache: watch::Sender<Cache>,
     metrics: SpiffeMetrics,
+    findings: Findings,
 }
 
 impl SpiffeFeature {
@@ -53,6 +57,7 @@ impl Lifecycle for SpiffeFeature {
         let mut cache = Cache::restore(&node.config.cluster, stored);
         cache.expire(unix_ms());
         Ok(Self {
+            findings: Findings::new(&node.inputs),
             node,
             client: setup.client.clone(),
             cache: watch::Sender::new(cache),
@@ -73,6 +78,7 @@ impl Feature for SpiffeFeature {
             client,
             cache,
             metrics,
+            findings,
         } = &*self;
         let input = node.inputs.track("spiffe", &[Topic::Mesh]);
         drain.spawn("spiffe", svids::follow(node.clone(), cache.clone(), input));
@@ -90,39 +96,40 @@ impl Feature for SpiffeFeature {
         let jwts = jwt::Jwts::new(node, client.clone(), metrics.clone());
         drain.spawn(
             "spiffe-api",
-            socket::run(node.clone(), cache.subscribe(), jwts, metrics.clone()),
+            socket::run(
+                node.clone(),
+                findings.clone(),
+                cache.subscribe(),
+                jwts,
+                metrics.clone(),
+            ),
         );
         Ok(())
     }
 
-    fn report(&self, report: &mut ReportApplied) {
-        let Some(snapshot) = self.node.reconciler.snapshot() else {
-            return;
-        };
-        for (peer, domain) in snapshot.unexpected_trust_domains() {
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        self.findings.add_to(found);
+        let snapshot = self.node.reconciler.snapshot();
+        for (peer, domain) in snapshot
+            .iter()
+            .flat_map(|now| now.unexpected_trust_domains())
+        {
             let domain = &domain[..domain.floor_char_boundary(MAX_DNS_SUBDOMAIN_BYTES)];
             let detail = format!(
                 "its SVIDs are refused, because it signs for {domain:?}; correct spiffe.peer_trust_domains on this cluster's servers"
             );
-            report.add_problem(Problem::new(
-                "trust-domain",
-                format!("cluster {peer}"),
-                detail,
-            ));
+            found.push(TRUST_DOMAIN.raise(format!("cluster {peer}"), detail));
         }
-    }
-
-    fn status(&self, status: &mut AgentStatusResponse) {
         let cache = self.cache.borrow();
         let mut missing = cache
             .all()
             .filter_map(|(holder, svid)| Some((holder, svid.err()?)));
         if let Some((holder, reason)) = missing.next() {
             let (namespace, name, count) = (&holder.namespace, &holder.name, missing.count() + 1);
-            let warning = format!(
+            let cause = format!(
                 "workloads without a SPIFFE SVID: {count}, such as {namespace}/{name}: {reason}"
             );
-            status.warnings.push(warning);
+            found.push(SVID_MISSING.raise("", cause));
         }
     }
 }

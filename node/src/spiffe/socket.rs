@@ -12,10 +12,11 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clustermesh_api::spiffe::sds::secret_discovery_service_server::SecretDiscoveryServiceServer;
 use clustermesh_api::spiffe::spiffe_workload_api_server::SpiffeWorkloadApiServer;
+use clustermesh_conditions::catalogue::features::WORKLOAD_API_DOWN;
 use clustermesh_node_core::spiffe::Cache;
 use clustermesh_node_core::spiffe::authority::AuthorityFix;
+use clustermesh_process::Listener;
 use clustermesh_process::permits::Permits;
-use clustermesh_process::{LastFault, Listener};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
@@ -24,7 +25,7 @@ use tokio::net::unix::OwnedReadHalf;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 use tonic::service::Routes;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use super::api::Api;
 use super::attest::Attestor;
@@ -32,6 +33,7 @@ use super::jwt::Jwts;
 use super::metrics::SpiffeMetrics;
 use crate::base::config::Config;
 use crate::base::metrics::label;
+use crate::contract::findings::Findings;
 use crate::contract::node::Node;
 
 /// Limit of connections, and of streams, on this node.
@@ -60,28 +62,31 @@ pub(super) fn path(config: &Config) -> PathBuf {
 /// Serves the API whenever the cluster issues SVIDs.
 pub(super) async fn run(
     node: Node,
+    findings: Findings,
     cache: watch::Receiver<Cache>,
     jwts: Jwts,
     metrics: SpiffeMetrics,
 ) {
     let (path, mut changes) = (path(&node.config), cache.clone());
-    let mut last = LastFault::default();
     loop {
         if !changes.borrow().is_on() {
+            findings.set(&WORKLOAD_API_DOWN, None);
             let _ = fs::remove_file(&path);
             drop(changes.wait_for(Cache::is_on).await);
         }
         let (socket, attestor) = match listen(&node, &path) {
             Ok(listening) => listening,
             Err(error) => {
-                if last.raise(&error) {
-                    warn!(socket = %path.display(), fault = last.current(), "cannot serve the Workload API; retrying");
-                }
+                let cause = format!(
+                    "cannot serve the Workload API at {}: {error:#}",
+                    path.display()
+                );
+                findings.set(&WORKLOAD_API_DOWN, Some(cause));
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
             }
         };
-        last.clear();
+        findings.set(&WORKLOAD_API_DOWN, None);
         info!(socket = %path.display(), "serving the SPIFFE Workload API");
         let server = Arc::new(Server {
             attestor,

@@ -1,5 +1,9 @@
 //! Conditions that only `clustermesh-vm doctor` finds. No daemon reports them.
 
+/// Advice for a machine that has to join again.
+pub const JOIN_AGAIN: &str =
+    "run `clustermesh-vm leave` here, then paste a new command from `clustermesh vm token create`";
+
 kinds! {
     /// The process has fewer permissions than the agent needs.
     VM_PERMISSIONS_MISSING = "vm-permissions-missing", Error, check "rights",
@@ -39,7 +43,7 @@ kinds! {
 
     /// The machine's certificate is unreadable, or not valid by its clock.
     VM_CERTIFICATE_UNUSABLE = "vm-certificate-unusable", Error, check "certificate",
-    remedy "run `clustermesh-vm leave` here, then paste a new command from `clustermesh vm token create`";
+    remedy JOIN_AGAIN;
 
     /// The agent does not answer. The machine learns of no new backend or policy.
     VM_AGENT_DOWN = "vm-agent-down", Error, check "agent",

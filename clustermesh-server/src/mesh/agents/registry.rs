@@ -484,10 +484,6 @@ fn bounded(mut told: ReachabilityReport) -> ReachabilityReport {
     let services = &mut told.services_without_others;
     services.retain(|name| name.len() <= 2 * MAX_NAME_BYTES);
     services.truncate(MAX_SERVICES_NAMED);
-    told.displaced
-        .retain(|found| found.service.len() + found.cluster.len() <= 3 * MAX_NAME_BYTES);
-    told.displaced.truncate(MAX_SERVICES_NAMED);
-    told.displaced.shrink_to_fit();
     if let Some(drill) = &mut told.drill {
         drill
             .stranded
@@ -599,7 +595,6 @@ mod tests {
                 dead: (0..2_000).map(|number| of(format!("c{number}"))).collect(),
                 services_without_others: vec!["x".repeat(9_000), "shop/web".into()],
                 answering: vec!["c".into(); 9_000],
-                displaced: vec![Default::default(); 9_000],
                 drill: Some(clustermesh_api::v1::DrillReport {
                     stranded: vec!["shop/web".into(); 9_000],
                     ..Default::default()
@@ -609,7 +604,6 @@ mod tests {
         });
         let told = registry.report("w1").unwrap().reachability.unwrap();
         assert_eq!(told.dead.len(), MAX_PEERS + 1);
-        assert_eq!(told.displaced.len(), MAX_SERVICES_NAMED);
         assert_eq!(told.answering.len(), MAX_PEERS + 1);
         assert_eq!(told.drill.unwrap().stranded.len(), MAX_DRILL_SERVICES_NAMED);
         let named: usize = told.dead.iter().map(|of| of.nodes.len()).sum();

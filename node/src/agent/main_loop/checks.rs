@@ -3,13 +3,15 @@
 
 use std::time::Instant;
 
+use clustermesh_conditions::catalogue::agent::{
+    BANDWIDTH_BYPASSED, BRIDGE_FILTERS, HOST_SETTING_UNSUPPORTED, TUNNEL_SETTINGS,
+};
 use clustermesh_ebpf::abi::TUNNEL_PORT;
 use tracing::{info, warn};
 
 use super::MainLoop;
-use crate::base::channels::send_if_new;
 use crate::base::config::Routing;
-use crate::kernel::host::{self, Topic};
+use crate::kernel::host;
 use crate::netlink;
 
 impl MainLoop {
@@ -56,13 +58,15 @@ impl MainLoop {
         let Ok(bridges) = self.underlay.strict_bridges(&self.handles.netlink).await else {
             return;
         };
-        let texts = bridges.iter().map(|bridge| {
-            format!(
+        let found = bridges.iter().map(|bridge| {
+            let cause = format!(
                 "{bridge}: this bridge's strict reverse path filter drops packets of other nodes' pods that netfilter \
-                 translates, such as those to NodePorts. Run `sysctl net/ipv4/conf/{bridge}/rp_filter=2`"
-            )
+                 translates, such as those to NodePorts"
+            );
+            let remedy = format!("run `sysctl net/ipv4/conf/{bridge}/rp_filter=2`");
+            BRIDGE_FILTERS.raise("", cause).with_remedy(remedy)
         });
-        self.warn(Topic::Bridges, texts.collect());
+        self.node.findings.replace("bridges", found);
     }
 
     /// Frees the addresses of pods that ended without a DEL.
@@ -99,7 +103,7 @@ impl MainLoop {
             let workload = endpoint.workload().to_string();
             host::queue_without_packets(&workload, &endpoint.host_interface)
         });
-        self.warn(Topic::Queues, texts.collect());
+        self.node.findings.set(&BANDWIDTH_BYPASSED, texts);
     }
 
     /// Another overlay may use the port, and other nodes may not know it.
@@ -124,7 +128,9 @@ impl MainLoop {
             host::silent_nodes(port, &silent),
             host::nodes_over_ipv6(&over_ipv6),
         ];
-        self.warn(Topic::TunnelPort, texts.into_iter().flatten().collect());
+        self.node
+            .findings
+            .set(&TUNNEL_SETTINGS, texts.into_iter().flatten());
     }
 
     /// Other programs attach to the same devices, and may detach ours.
@@ -140,19 +146,10 @@ impl MainLoop {
             self.node.metrics.host_repairs.inc();
             info!("reattached the eBPF programs, which another program had detached");
         }
-        self.warn(Topic::Programs, host::programs_before_ours(&overtaken));
+        self.node
+            .findings
+            .replace("programs", host::programs_before_ours(&overtaken));
         Ok(())
-    }
-
-    /// Sets the complete list of warnings on a topic, in status and metric. Each new one is logged once.
-    pub(super) fn warn(&mut self, topic: Topic, texts: Vec<String>) {
-        for warning in self.warnings.set(topic, texts) {
-            warn!("{warning}");
-        }
-        let texts = self.warnings.texts();
-        let metric = &self.node.metrics.warnings;
-        metric.set(i64::try_from(texts.len()).unwrap_or(i64::MAX));
-        send_if_new(&self.node.signals.warnings, texts);
     }
 
     /// Restores what a network manager may have removed. Returns the faults that keep the agent from being ready.
@@ -182,13 +179,7 @@ impl MainLoop {
                 "cannot limit packet sizes towards encrypted nodes; large packets are fragmented: {error}"
             ));
         }
-        for fault in faults.iter().filter(|fault| !self.faults.contains(fault)) {
-            warn!(
-                fault,
-                "cannot restore host network settings that pods need; retrying"
-            );
-        }
-        self.faults = faults;
+        self.node.findings.set(&HOST_SETTING_UNSUPPORTED, faults);
         unrepaired
     }
 }

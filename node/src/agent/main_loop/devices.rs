@@ -112,7 +112,12 @@ impl MainLoop {
         if is_guarded {
             let mut reasons: Vec<String> = refused.iter().map(ToString::to_string).collect();
             let overtaken = self.lock_datapath().overtaken()?;
-            reasons.extend(host::programs_before_ours(&overtaken));
+            let foreign = host::programs_before_ours(&overtaken);
+            reasons.extend(
+                foreign
+                    .iter()
+                    .map(|found| format!("{}; {}", found.cause, found.remedy)),
+            );
             let unguarded = &self.handles.encryption.signals.unguarded;
             unguarded.send_replace(reasons);
         }

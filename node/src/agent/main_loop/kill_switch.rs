@@ -1,12 +1,13 @@
 //! Keeps the kill switch ahead of the routes that it guards.
 
+use clustermesh_conditions::catalogue::wireguard::KILL_SWITCH_MISSING;
 use clustermesh_nftables::Ip;
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::encryption::kill_switch::{Carrier, Rules};
 use tracing::debug;
 
 use super::MainLoop;
-use crate::kernel::host::{self, HOST_DEVICE, Topic};
+use crate::kernel::host::{self, HOST_DEVICE};
 use crate::nat64;
 
 impl MainLoop {
@@ -43,6 +44,6 @@ impl MainLoop {
                  nftables; retrying"
             )
         });
-        self.warn(Topic::KillSwitch, Vec::from_iter(warning));
+        self.node.findings.set(&KILL_SWITCH_MISSING, warning);
     }
 }

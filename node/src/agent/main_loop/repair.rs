@@ -1,11 +1,14 @@
 //! Restores the agent's devices, polls what changes without an event, and reports what cannot be restored.
 
+use clustermesh_conditions::catalogue::agent::{
+    HOST_UNREPAIRED, PODS_MISROUTED, SESSION_REFUSED, UNDERLAY_DOUBTFUL,
+};
 use tracing::info;
 
 use super::MainLoop;
 use crate::base::config::Routing;
 use crate::health::HealthFeature;
-use crate::kernel::host::{self, HOST_DEVICE, Topic};
+use crate::kernel::host::{self, HOST_DEVICE};
 use crate::netlink;
 
 impl MainLoop {
@@ -46,7 +49,7 @@ impl MainLoop {
             .collect();
         self.repair_token =
             (!texts.is_empty()).then(|| self.startup.token("repair of the host's network"));
-        self.warn(Topic::Repairs, texts);
+        self.node.findings.set(&HOST_UNREPAIRED, texts);
     }
 
     /// Restores `cm_host` and `cm_net`, and state and MTU of the host's ends of pods' interfaces.
@@ -93,8 +96,9 @@ impl MainLoop {
 
     /// Judges the host's routing by its effect. Rules and routes of other programs stay, so the agent only warns.
     pub(super) async fn check_routes(&mut self) {
-        let texts = [self.misrouted_pods().await, self.other_underlay().await];
-        self.warn(Topic::Routes, texts.into_iter().flatten().collect());
+        let (misrouted, doubt) = (self.misrouted_pods().await, self.other_underlay().await);
+        self.node.findings.set(&PODS_MISROUTED, misrouted);
+        self.node.findings.set(&UNDERLAY_DOUBTFUL, doubt);
     }
 
     async fn misrouted_pods(&self) -> Option<String> {
@@ -107,8 +111,7 @@ impl MainLoop {
             format!("leave by {name}")
         });
         Some(format!(
-            "this host's packets to the pods in {cidr} {effect} instead of going to {HOST_DEVICE}. A routing rule of \
-                     another program, such as a VPN, may precede ours: see `ip rule`, and give it a priority above 3000"
+            "this host's packets to the pods in {cidr} {effect} instead of going to {HOST_DEVICE}"
         ))
     }
 
@@ -118,12 +121,11 @@ impl MainLoop {
         if !config.underlay_devices.is_empty() {
             return None;
         }
-        let is_refused = self
-            .node
-            .signals
-            .server_problem
-            .borrow()
-            .contains("underlay address");
+        let failure = self.node.signals.session_failure.borrow().clone();
+        // The server has one reason for all conflicts, so only its message tells this one from the others.
+        let is_refused = failure.is_some_and(|failure| {
+            SESSION_REFUSED.matches(&failure) && failure.cause.contains("underlay address")
+        });
         let health = self.node.features.get::<HealthFeature>().ok()?;
         let dead = health.liveness.dead_nodes.borrow().iter().count();
         if !is_refused && dead == 0 {

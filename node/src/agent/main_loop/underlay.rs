@@ -2,20 +2,20 @@
 
 use std::time::{Duration, Instant};
 
+use clustermesh_conditions::catalogue::agent::{UNDERLAY_DIFFERS, UNDERLAY_UNUSABLE};
 use clustermesh_ebpf::abi::{NODE_ENCRYPTED, NODE_PRESENT, is_v4_mapped};
 use clustermesh_node_core::Observation;
 use clustermesh_node_core::kernel::tables::ip;
-use tracing::{error, info};
+use tracing::info;
 
 use super::MainLoop;
-use crate::kernel::host::Topic;
 
 /// The agent follows a change of addresses once it has lasted this long, because all other nodes must learn of it.
 /// It follows other changes at once.
 const ADDRESSES_SETTLE: Duration = Duration::from_secs(2);
 
 impl MainLoop {
-    /// Checks the underlay and follows a change. An unusable underlay is logged once and checked again.
+    /// Checks the underlay and follows a change. An unusable underlay is checked again.
     pub(super) async fn check_underlay(&mut self) {
         let (netlink, config) = (&self.handles.netlink, &self.node.config);
         let (found, fault) = match self.underlay.find_again(netlink, config).await {
@@ -28,13 +28,11 @@ impl MainLoop {
                 found.device_names().join(", ")
             )
         });
-        self.warn(Topic::Underlay, warning.into_iter().collect());
+        self.node.findings.set(&UNDERLAY_DIFFERS, warning);
         if found == self.underlay && !self.is_underlay_mixed {
             self.underlay_next = None;
             self.set_underlay_works(true);
-            if self.node.metrics.underlay_unusable.set(0) != 0 {
-                info!("the underlay is usable again, with the same devices and addresses");
-            }
+            self.node.findings.set(&UNDERLAY_UNUSABLE, None);
             return;
         }
         if !found.has_addresses_of(&self.underlay) {
@@ -59,7 +57,7 @@ impl MainLoop {
         }
         self.underlay_next = None;
         self.set_underlay_works(true);
-        self.node.metrics.underlay_unusable.set(0);
+        self.node.findings.set(&UNDERLAY_UNUSABLE, None);
         self.node.metrics.underlay_changes.inc();
         info!(
             now = ?self.underlay,
@@ -75,14 +73,9 @@ impl MainLoop {
     fn underlay_fault(&mut self, error: &anyhow::Error) {
         self.underlay_next = None;
         self.set_underlay_works(false);
-        self.warn(Topic::Underlay, Vec::new());
-        if self.node.metrics.underlay_unusable.set(1) == 0 {
-            error!(
-                fault = format!("{error:#}"),
-                "the underlay is unusable, and the agent is not ready until that changes. Bring the devices up with a \
-                 usable address, or change underlay_devices and underlay_addresses and restart the agent"
-            );
-        }
+        self.node.findings.set(&UNDERLAY_DIFFERS, None);
+        let cause = format!("the underlay is unusable: {error:#}");
+        self.node.findings.set(&UNDERLAY_UNUSABLE, Some(cause));
     }
 
     /// Moves everything that depends on the underlay to its new state. Programs come first, so that packets to the new

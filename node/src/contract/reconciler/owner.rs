@@ -155,12 +155,17 @@ impl Reconciler {
     }
 
     fn publish_refusals(&self, model: &mut Model) {
-        let refused = model.refused().take_newest();
+        let mut refused = model.refused().take_newest();
         for refusal in &refused {
             self.metrics
                 .refused_records
                 .get_or_create(&label("reason", refusal.reason.name()))
                 .inc();
+        }
+        if !refused.is_empty() {
+            // Those become conditions, which the registry logs.
+            let named = model.problems();
+            refused.retain(|refusal| named.iter().all(|problem| problem.object != refusal.object));
         }
         for refusal in refused.iter().take(REFUSALS_LOGGED_MAX) {
             warn!(

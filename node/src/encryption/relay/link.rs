@@ -1,17 +1,20 @@
 //! This node's connection to one relay.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use clustermesh_conditions::catalogue::wireguard::RELAY_UNREACHABLE;
 use clustermesh_process::budget::Budget;
-use clustermesh_process::{Backoff, ClientTls, LastFault, TlsConnection, dial};
+use clustermesh_process::{Backoff, ClientTls, TlsConnection, dial};
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::rustls::pki_types::ServerName;
-use tracing::{info, warn};
+use tracing::debug;
 
 use super::metrics::Outcome;
 use super::wire::{self, QUEUE_FRAMES_MAX, Waiting};
+use crate::contract::findings::Findings;
 
 /// Time limit for connecting and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,9 +22,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RECONNECT: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(30));
 /// A relay that refuses this node ends the connection sooner. The same fault is then logged only once.
 const LASTS_FOR: Duration = Duration::from_secs(60);
+/// A relay refuses a node only after the handshake, so a shorter connection proves nothing.
+const REFUSED_WITHIN: Duration = Duration::from_secs(2);
 
 /// One relay.
-#[derive(Debug)]
 pub struct Link {
     /// Name of the node that relays.
     node: String,
@@ -30,11 +34,17 @@ pub struct Link {
     queue: mpsc::Sender<Waiting>,
     budget: Budget,
     is_connected: AtomicBool,
+    findings: Findings,
 }
 
 impl Link {
     /// Returns the link and the queue that [`Link::keep`] empties. `budget` is for frames that wait.
-    pub fn new(node: &str, address: &str, budget: Budget) -> (Self, mpsc::Receiver<Waiting>) {
+    pub fn new(
+        node: &str,
+        address: &str,
+        budget: Budget,
+        findings: Findings,
+    ) -> (Self, mpsc::Receiver<Waiting>) {
         let (queue, frames) = mpsc::channel(QUEUE_FRAMES_MAX);
         let link = Self {
             node: node.to_owned(),
@@ -42,6 +52,7 @@ impl Link {
             queue,
             budget,
             is_connected: AtomicBool::new(false),
+            findings,
         };
         (link, frames)
     }
@@ -77,35 +88,34 @@ impl Link {
         take: impl Fn(&[u8]),
     ) {
         let (relay, address) = (&self.node, &self.address);
-        let (mut backoff, mut last) = (RECONNECT, LastFault::default());
+        let (mut backoff, object) = (RECONNECT, format!("relay {relay}"));
         loop {
             let fault = match self.connect(&tls, &name).await {
                 Ok(stream) => {
-                    if last.current().is_none() {
-                        info!(relay, address, "connected to the relay");
-                    }
+                    debug!(relay, address, "connected to the relay");
                     // Datagrams that have waited for a connection are too old.
                     while frames.try_recv().is_ok() {}
-                    let begun = Instant::now();
                     self.is_connected.store(true, Ordering::Relaxed);
-                    let error = wire::carry(stream, &mut frames, &take).await;
+                    let begun = Instant::now();
+                    let mut carrying = pin!(wire::carry(stream, &mut frames, &take));
+                    let error = match timeout(REFUSED_WITHIN, &mut carrying).await {
+                        Ok(error) => error,
+                        Err(_) => {
+                            self.findings.replace(&object, None);
+                            carrying.await
+                        }
+                    };
                     self.is_connected.store(false, Ordering::Relaxed);
                     if begun.elapsed() >= LASTS_FOR {
-                        last.clear();
                         backoff.reset();
                     }
                     error.to_string()
                 }
                 Err(error) => error,
             };
-            if last.raise(&fault) {
-                warn!(
-                    relay,
-                    address,
-                    fault,
-                    "no connection to the relay; nodes without a direct path are not reached through it; retrying"
-                );
-            }
+            let cause = format!("no connection to {address}: {fault}");
+            self.findings
+                .replace(&object, Some(RELAY_UNREACHABLE.raise(&object, cause)));
             sleep(backoff.jittered_pause()).await;
         }
     }

@@ -139,7 +139,7 @@ async fn status_warns_while_a_connection_remains_on_the_standby_cluster() -> any
         })
     };
     until_status(
-        "n1: service shop/web still has connections to cluster b",
+        "n1: service shop/web (connections-displaced): it still has connections to cluster b",
         true,
     )
     .await?;
