@@ -72,6 +72,8 @@ pub(crate) const LEAVE_DELAY: Duration = Duration::from_millis(1000);
 pub(crate) const MEMBERS_POLL: Duration = Duration::from_millis(250);
 /// The next snapshot waits until the log has grown by this part of the data, if that is more than `snapshot_log_bytes`.
 pub(crate) const SNAPSHOT_DATA_SHARE: u64 = 4;
+/// An idle cluster would need months to make its log long, and the log would grow for a year.
+pub(crate) const SNAPSHOT_AGE_MAX: Duration = Duration::from_hours(24);
 /// How often a wanted snapshot is requested and checked for.
 pub(crate) const SNAPSHOT_POLL: Duration = Duration::from_millis(50);
 /// How often the replicas' data is compared.

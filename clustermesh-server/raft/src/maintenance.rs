@@ -5,12 +5,12 @@ use std::sync::Arc;
 use clustermesh_durable::SnapshotStore;
 use openraft::{
     Raft,
-    async_runtime::{AsyncRuntime, Select2, Watch, WatchReceiver},
+    async_runtime::{AsyncRuntime, Instant as _, Select2, Watch, WatchReceiver},
 };
 
 use crate::{
     Types,
-    config::{LEAVE_DELAY, MEMBERS_POLL, READ_INDEX_TIMEOUT, SNAPSHOT_POLL},
+    config::{LEAVE_DELAY, MEMBERS_POLL, READ_INDEX_TIMEOUT, SNAPSHOT_AGE_MAX, SNAPSHOT_POLL},
     shared::{Milestones, Shared},
     state_machine::StateMachine,
     task::Stop,
@@ -18,36 +18,45 @@ use crate::{
     wire::{Hello, call_request::Call},
 };
 
-/// Requests a snapshot whenever the log is long.
+/// Requests a snapshot whenever the log is long, or the last one is old.
 pub(crate) async fn take_snapshots<R: AsyncRuntime>(
     raft: Raft<Types<R>, StateMachine<R>>,
     mut milestones: <R::Watch as Watch>::Receiver<Milestones>,
     snapshots: SnapshotStore,
     stop: Stop<R>,
 ) {
-    let mut ended = 0;
+    let (mut ended, mut old_at) = (0, R::Instant::now() + SNAPSHOT_AGE_MAX);
     loop {
         let now = *milestones.borrow_and_update();
+        let is_old = R::Instant::now() >= old_at;
+        if is_old || now.snapshots > ended {
+            old_at = R::Instant::now() + SNAPSHOT_AGE_MAX;
+        }
+        let is_wanted = now.log_is_long || (is_old && has_new_entries(&raft));
         // openraft ignores the request while it builds a snapshot, so it is repeated as long as the log is long.
-        if now.log_is_long && raft.trigger().snapshot().await.is_err() {
+        if is_wanted && raft.trigger().snapshot().await.is_err() {
             return;
         }
         if now.snapshots > ended {
             ended = now.snapshots;
             purge(&raft, &snapshots).await;
         }
-        let next = async {
-            if now.log_is_long {
-                let news = R::select2(milestones.changed(), R::sleep(SNAPSHOT_POLL)).await;
-                !matches!(news, Select2::First(Err(_)))
-            } else {
-                milestones.changed().await.is_ok()
-            }
+        let wake_at = if now.log_is_long {
+            R::Instant::now() + SNAPSHOT_POLL
+        } else {
+            old_at
         };
-        if stop.or(next).await != Some(true) {
+        let next = R::select2(milestones.changed(), R::sleep_until(wake_at));
+        if matches!(stop.or(next).await, None | Some(Select2::First(Err(_)))) {
             return;
         }
     }
+}
+
+fn has_new_entries<R: AsyncRuntime>(raft: &Raft<Types<R>, StateMachine<R>>) -> bool {
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    metrics.last_applied > metrics.snapshot
 }
 
 /// Purges the log up to the snapshot before the newest one. So a damaged newest snapshot can be replaced.

@@ -6,7 +6,8 @@ use std::{
     ops::Range,
 };
 
-use openraft::entry::RaftEntry;
+use bytes::Bytes;
+use openraft::{EntryPayload, entry::RaftEntry};
 
 use crate::{
     codec::entry_size_bytes,
@@ -15,6 +16,10 @@ use crate::{
 
 /// Bytes of newest entries kept in memory. Followers and apply read these.
 pub(super) const TAIL_BYTES: usize = 16 << 20;
+/// Without this limit, the heartbeats of an idle cluster would fill the tail for a month.
+const TAIL_ENTRIES: usize = 2_048;
+/// A follower's entry is a slice of a receive buffer, which it keeps alive. Smaller entries than this are copied.
+const COPIED_BYTES_MAX: usize = 4 << 10;
 
 /// Ends of a log are compared by index alone. A snapshot from the leader may end later but in an earlier term. While a
 /// log is read back, terms may belong to entries that were truncated later.
@@ -51,7 +56,12 @@ impl Tail {
         self.last.map_or(0, |last| last.index + 1)
     }
 
-    pub(super) fn push(&mut self, entry: Entry) {
+    pub(super) fn push(&mut self, mut entry: Entry) {
+        if let EntryPayload::Normal(command) = &mut entry.payload
+            && command.batch.len() < COPIED_BYTES_MAX
+        {
+            command.batch = Bytes::copy_from_slice(&command.batch);
+        }
         if self.last.is_none() {
             self.begin = entry.log_id.index;
         }
@@ -94,9 +104,9 @@ impl Tail {
         }
     }
 
-    /// Forgets the oldest entries below `durable_next` until `max_bytes` are left.
+    /// Forgets the oldest entries below `durable_next` until `max_bytes` and [`TAIL_ENTRIES`] are left.
     pub(super) fn trim(&mut self, durable_next: u64, max_bytes: usize) {
-        while self.bytes > max_bytes {
+        while self.bytes > max_bytes || self.entries.len() > TAIL_ENTRIES {
             let Some(entry) = self
                 .entries
                 .pop_front_if(|entry| entry.log_id.index < durable_next)
@@ -145,4 +155,24 @@ pub(super) fn index_range(
         Bound::Unbounded => u64::MAX,
     };
     start.max(first)..end.min(next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Command;
+
+    #[test]
+    fn small_entries_keep_little_memory_once_they_are_durable() {
+        let (mut tail, buffer) = (Tail::default(), Bytes::from(vec![0; 8 << 10]));
+        for index in 0..10_000 {
+            let payload = EntryPayload::Normal(Command::new(buffer.slice(..100)));
+            tail.push(Entry::new(LogId::new_term_index(1, index), payload));
+        }
+        assert!(buffer.is_unique());
+        tail.trim(5, TAIL_BYTES);
+        assert_eq!(tail.first_index(), 5);
+        tail.trim(10_000, TAIL_BYTES);
+        assert_eq!(tail.entries.len(), TAIL_ENTRIES);
+    }
 }

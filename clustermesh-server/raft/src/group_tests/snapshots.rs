@@ -22,6 +22,22 @@ async fn a_replica_that_lags_behind_the_log_gets_a_snapshot() {
     group.shutdown().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_short_log_is_purged_after_two_days() {
+    let replica = Replica::<R>::start(crate::test_support::memory())
+        .await
+        .unwrap();
+    for _ in 0..2 {
+        replica.propose(put("heartbeat", "now", 0)).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(purged(&replica), 0);
+        tokio::time::advance(crate::config::SNAPSHOT_AGE_MAX).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert!(purged(&replica) > 0);
+    replica.shutdown().await;
+}
+
 fn purged(replica: &Replica<R>) -> u64 {
     let metrics = replica.inner.raft.metrics();
     let purged = metrics.borrow_watched().purged;

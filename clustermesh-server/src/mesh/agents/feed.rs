@@ -8,7 +8,7 @@ use clustermesh_raft::{WatchEnd, WatchItem, WatchSpec};
 use futures_util::FutureExt as _;
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinError, spawn_blocking};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 use tonic::Status;
 
 use super::audience::classify;
@@ -18,6 +18,8 @@ use crate::store::Store;
 
 /// When only records change that an agent does not get, it hears of the revision at this interval.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// Changes stay in the log at least this long, which is the time limit of a listing.
+const LOG_AGE: Duration = Duration::from_hours(1);
 /// Changes that are applied under one lock, unless a single revision has more.
 const CHANGES_AT_ONCE: usize = 1_024;
 
@@ -96,6 +98,7 @@ async fn follow(
     });
     let mut ticks = interval(PROGRESS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut aged_at = Instant::now();
     loop {
         let mut next = tokio::select! {
             item = watcher.next() => Some(item?),
@@ -133,6 +136,10 @@ async fn follow(
                 records.set_cursor(cluster, cursor);
             }
             records.revision = revision;
+            if aged_at.elapsed() >= LOG_AGE {
+                aged_at = Instant::now();
+                records.age();
+            }
         });
         tokio::task::yield_now().await;
     }

@@ -21,6 +21,8 @@ pub(super) struct Records {
     log: VecDeque<Classified>,
     log_after: i64,
     log_bytes: usize,
+    /// The revision at the last call of [`Self::age`].
+    aged_revision: i64,
     /// By cluster, with the `sequence` of the last change.
     watermarks: BTreeMap<String, (u64, Marks)>,
     /// Counts the changes of watermarks.
@@ -62,9 +64,19 @@ impl Records {
         self.revision = change.revision;
         self.log_bytes += weight(&change);
         self.log.push_back(change);
-        while self.log_bytes > LOG_BYTES_MAX
-            && let Some(oldest) = self.log.pop_front()
-        {
+        self.trim(0);
+    }
+
+    /// Forgets the changes from before the previous call. Otherwise heartbeats would fill the log for weeks.
+    pub(super) fn age(&mut self) {
+        self.trim(self.aged_revision);
+        self.aged_revision = self.revision;
+    }
+
+    fn trim(&mut self, up_to_revision: i64) {
+        while let Some(oldest) = self.log.pop_front_if(|oldest| {
+            self.log_bytes > LOG_BYTES_MAX || oldest.revision <= up_to_revision
+        }) {
             self.log_bytes -= weight(&oldest);
             self.log_after = oldest.revision;
         }
@@ -95,5 +107,28 @@ impl Records {
     pub(super) fn watermarks_after(&self, sequence: u64) -> Marks {
         let newer = self.watermarks.values().filter(|(at, _)| *at > sequence);
         Marks::joined(newer.map(|(_, marks)| marks))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clustermesh_api::keys::HEARTBEAT_KEY;
+
+    use super::*;
+    use crate::mesh::agents::audience::classify;
+    use crate::mesh::agents::fixture::Changes;
+
+    #[test]
+    fn the_log_of_an_idle_cluster_keeps_one_period() {
+        let (mut store, mut records) = (Changes::new(), Records::default());
+        for _ in 0..5 {
+            let before = records.revision;
+            for change in classify([store.put(HEARTBEAT_KEY, "now")].iter()) {
+                records.apply(change);
+            }
+            records.age();
+            assert_eq!(records.changes_after(before).map(Iterator::count), Some(1));
+            assert_eq!(records.log.len(), 1);
+        }
     }
 }
