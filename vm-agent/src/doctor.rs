@@ -47,7 +47,11 @@ pub async fn run(config_path: &Path, output: Output) -> anyhow::Result<()> {
 }
 
 fn print(check: &Check) {
-    let result = if check.ok { "ok" } else { "wrong" };
+    let result = match (check.ok, check.conditions.get(0)) {
+        (false, _) => "wrong",
+        (true, Some(_)) => "note",
+        (true, None) => "ok",
+    };
     println!("{result:<7}{:<14}{}", check.check, check.found);
     if let Some(remedy) = &check.remedy {
         println!("{:<21}{remedy}", "");

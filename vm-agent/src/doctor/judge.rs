@@ -4,6 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clustermesh_api::v1::AgentStatusResponse;
+use clustermesh_conditions::catalogue::agent::MTU_BLACK_HOLE;
+use clustermesh_conditions::catalogue::doctor::{self as kinds, JOIN_AGAIN};
+use clustermesh_conditions::catalogue::kind_of;
+use clustermesh_conditions::{Condition, Kind, list, released};
 use serde::Serialize;
 
 use crate::resolver::effect::Names;
@@ -15,9 +19,6 @@ const KERNEL_MIN: (u32, u32) = (5, 10);
 const FREE_BYTES_MIN: u64 = 16 << 20;
 /// Nodes that one line names.
 const NODES_NAMED_MAX: usize = 5;
-/// Advice for a machine that has to join again.
-const ANEW: &str =
-    "run `clustermesh-vm leave` here, then paste a new command from `clustermesh vm token create`";
 
 /// How far this machine's `join` came.
 #[derive(Debug, PartialEq, Eq)]
@@ -69,6 +70,8 @@ pub struct Check {
     pub found: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
+    /// The condition that the line shows; empty if it shows none.
+    pub conditions: serde_json::Value,
 }
 
 fn good(check: &'static str, found: impl Into<String>) -> Check {
@@ -77,14 +80,39 @@ fn good(check: &'static str, found: impl Into<String>) -> Check {
         ok: true,
         found: found.into(),
         remedy: None,
+        conditions: list::to_json(&[]),
     }
 }
 
-fn wrong(check: &'static str, found: impl Into<String>, remedy: impl Into<String>) -> Check {
+fn wrong(kind: &Kind, cause: impl Into<String>) -> Check {
+    shown(kind.raise("", cause))
+}
+
+fn wrong_with(kind: &Kind, cause: impl Into<String>, remedy: impl Into<String>) -> Check {
+    shown(kind.raise("", cause).with_remedy(remedy))
+}
+
+/// The line of a condition. Those that failed `doctor` in 0.2.0 keep their names, and fail it at once.
+fn shown(condition: Condition) -> Check {
+    let (check, fails) = if released::is_policy_fault(&condition) {
+        ("policy", true)
+    } else if released::is_warning(&condition) {
+        ("warning", true)
+    } else {
+        let counts = !condition.pending || released::is_server_problem(&condition);
+        // Refused records are mostly those of other nodes, and the agent works around a black hole.
+        let is_tolerated = released::is_problem(&condition) || MTU_BLACK_HOLE.matches(&condition);
+        (
+            kind_of(&condition).check,
+            counts && !is_tolerated && condition.is_fault(),
+        )
+    };
     Check {
-        ok: false,
-        remedy: Some(remedy.into()).filter(|remedy| !remedy.is_empty()),
-        ..good(check, found)
+        check,
+        ok: !fails,
+        found: condition.to_string(),
+        remedy: Some(condition.remedy.clone()),
+        conditions: list::to_json(&[condition]),
     }
 }
 
@@ -110,23 +138,20 @@ pub fn judge(facts: &Facts) -> Vec<Check> {
             "this machine has not joined; run `clustermesh vm token create` on the operator's machine, and paste the \
              line that it prints here",
         ),
-        Membership::HalfWay => wrong(
-            "membership",
-            "a `join` or `leave` was cut off",
-            "run `clustermesh-vm leave`",
-        ),
-        Membership::Damaged(reason) => wrong("membership", reason, "correct that file"),
+        Membership::HalfWay => wrong(&kinds::VM_JOIN_INTERRUPTED, "a `join` or `leave` was cut off"),
+        Membership::Damaged(reason) => wrong(&kinds::VM_CONFIGURATION_DAMAGED, reason),
     });
     if let Some(found) = &facts.certificate {
         checks.push(certificate(found, facts.now_unix_s));
     }
     match &facts.agent {
         None => {}
-        Some(Err(reason)) => checks.push(wrong(
-            "agent",
+        Some(Err(reason)) => checks.push(wrong_with(
+            &kinds::VM_AGENT_DOWN,
             reason,
             format!(
-                "start it with `systemctl restart clustermesh-vm`; {} says why it ended",
+                "{}; {} says why it ended",
+                kinds::VM_AGENT_DOWN.remedy,
                 facts.log
             ),
         )),
@@ -153,54 +178,48 @@ fn machine(facts: &Facts) -> Vec<Check> {
         Some(_) if facts.lacks_programs => {
             reduced("rights", "enough for reduced mode, without eBPF programs")
         }
-        Some(text) => wrong("rights", text, ""),
+        Some(text) => wrong(&kinds::VM_PERMISSIONS_MISSING, text),
     }];
     checks.push(match release(&facts.kernel) {
         Some(found) if found < KERNEL_MIN => wrong(
-            "kernel",
+            &kinds::VM_KERNEL_TOO_OLD,
             format!("Linux {} is too old", facts.kernel),
-            format!("install {}.{} or newer", KERNEL_MIN.0, KERNEL_MIN.1),
         ),
         _ => good("kernel", format!("Linux {}", facts.kernel)),
     });
-    for (kind, name, remedy) in [
-        ("cgroup2", "cgroups", "mount -t cgroup2 none /sys/fs/cgroup"),
-        ("bpf", "bpffs", "mount -t bpf bpf /sys/fs/bpf"),
+    for (kind, missing) in [
+        ("cgroup2", kinds::VM_CGROUPS_MISSING),
+        ("bpf", kinds::VM_BPFFS_MISSING),
     ] {
+        let name = missing.check;
         checks.push(match mounted(&facts.mounts, kind) {
             Some(place) => good(name, format!("mounted at {place}")),
             None if facts.lacks_programs => good(name, "not needed in reduced mode"),
-            None => wrong(name, format!("no file system {kind} is mounted"), remedy),
+            None => wrong(&missing, format!("no file system {kind} is mounted")),
         });
     }
     checks.push(match &facts.has_nftables {
         Ok(true) => good("nft", "the kernel supports nftables"),
         Ok(false) => wrong(
-            "nft",
+            &kinds::VM_NFTABLES_MISSING,
             "the kernel does not support nftables",
-            "run `modprobe nf_tables`, or install a kernel with CONFIG_NF_TABLES",
         ),
         // The check of the rights has reported the cause.
         Err(_) if facts.missing_rights.is_some() && !facts.lacks_programs => {
             good("nft", "not checked without those permissions")
         }
-        Err(reason) => wrong("nft", reason, ""),
+        Err(reason) => wrong(&kinds::VM_NFTABLES_MISSING, reason),
     });
     if facts.can_encrypt == Some(false) {
         checks.push(wrong(
-            "wireguard",
+            &kinds::VM_WIREGUARD_MISSING,
             "encryption is on, and its backend lacks kernel WireGuard or /dev/net/tun",
-            "run `modprobe wireguard` or `modprobe tun`; give a container the device /dev/net/tun",
         ));
     }
     for (folder, free) in &facts.free_bytes {
         let found = format!("{} MiB free in {}", free >> 20, folder.display());
         checks.push(if *free < FREE_BYTES_MIN {
-            wrong(
-                "disk",
-                found,
-                "free disk space: the agent stores its state there",
-            )
+            wrong(&kinds::VM_DISK_FULL, found)
         } else {
             good("disk", found)
         });
@@ -225,12 +244,12 @@ fn mounted<'a>(mounts: &'a str, kind: &str) -> Option<&'a str> {
 }
 
 fn certificate(found: &Result<(i64, i64), String>, now_unix_s: i64) -> Check {
-    let name = "certificate";
+    let kind = &kinds::VM_CERTIFICATE_UNUSABLE;
     let date = clock::date;
     match found {
-        Err(reason) => wrong(name, reason, ANEW),
-        Ok((from, _)) if now_unix_s < *from => wrong(
-            name,
+        Err(reason) => wrong(kind, reason),
+        Ok((from, _)) if now_unix_s < *from => wrong_with(
+            kind,
             format!(
                 "it is valid only from {} on, but this machine's clock says {}",
                 date(*from),
@@ -238,8 +257,8 @@ fn certificate(found: &Result<(i64, i64), String>, now_unix_s: i64) -> Check {
             ),
             clock::REMEDY,
         ),
-        Ok((_, until)) if now_unix_s > *until => wrong(
-            name,
+        Ok((_, until)) if now_unix_s > *until => wrong_with(
+            kind,
             format!(
                 "it expired {}, and this machine's clock says {}",
                 date(*until),
@@ -247,19 +266,27 @@ fn certificate(found: &Result<(i64, i64), String>, now_unix_s: i64) -> Check {
             ),
             format!(
                 "if the clock is wrong, {}. If it is right, the agent gets a new certificate once it reaches the server; \
-                 if the server refuses that, {ANEW}",
+                 if the server refuses that, {JOIN_AGAIN}",
                 clock::REMEDY
             ),
         ),
-        Ok((_, until)) => good(name, format!("valid until {}", date(*until))),
+        Ok((_, until)) => good(kind.check, format!("valid until {}", date(*until))),
     }
 }
 
 /// Checks the status of the running agent.
 fn mesh(status: &AgentStatusResponse) -> Vec<Check> {
-    let mut checks = vec![good("agent", "it runs"), server(status)];
+    let (lost, others): (Vec<_>, Vec<_>) = released::of_agent(status)
+        .into_iter()
+        .partition(released::is_server_problem);
+    let mut checks = vec![good("agent", "it runs")];
+    checks.extend(lost.into_iter().map(shown));
     let own = status.endpoints.first();
     if status.server_connected {
+        checks.push(good(
+            "server",
+            format!("connected to cluster {}", status.cluster),
+        ));
         checks.push(match own {
             Some(own) if own.registered => good(
                 "workload",
@@ -271,9 +298,8 @@ fn mesh(status: &AgentStatusResponse) -> Vec<Check> {
                 ),
             ),
             _ => wrong(
-                "workload",
+                &kinds::VM_NOT_REGISTERED,
                 "the server has not stored this machine's addresses",
-                "the agent's log says why",
             ),
         });
     }
@@ -283,13 +309,7 @@ fn mesh(status: &AgentStatusResponse) -> Vec<Check> {
         checks.push(reduced("mode", found));
     }
     checks.extend(nodes(status));
-    let warnings = status.warnings.iter().map(|text| ("warning", text));
-    let faults = status.policy_faults.iter().map(|text| ("policy", text));
-    checks.extend(
-        warnings
-            .chain(faults)
-            .map(|(name, text)| wrong(name, text, "")),
-    );
+    checks.extend(others.into_iter().map(shown));
     checks
 }
 
@@ -298,34 +318,8 @@ fn names(facts: &Facts, status: &AgentStatusResponse) -> Option<Check> {
     let agent = resolver::agent_address(status)?;
     Some(match facts.names.as_ref()?.problem(agent) {
         None => good("names", "services are reached by name"),
-        Some((found, remedy)) => wrong("names", found, remedy),
+        Some((found, remedy)) => wrong_with(&kinds::VM_NAMES_UNRESOLVED, found, remedy),
     })
-}
-
-fn server(status: &AgentStatusResponse) -> Check {
-    if status.server_connected {
-        return good("server", format!("connected to cluster {}", status.cluster));
-    }
-    let problem = status.server_problem.as_str();
-    // The agent's session writes the kind of a refusal like this.
-    let remedy = if problem.contains("(Conflict)") {
-        format!("if this machine is a copy of another one, {ANEW}. The other one stays a member")
-    } else if problem.contains("was revoked") {
-        ANEW.to_owned()
-    } else if problem.contains("machine_networks") {
-        format!("name this machine's network in the servers' `machine_networks`, or {ANEW}")
-    } else if clock::is_about_time(problem) {
-        format!("if this machine's clock is wrong, {}", clock::REMEDY)
-    } else {
-        "let this machine reach the servers' TCP ports. If they have moved to hosts that it does not know, put one into \
-         `server.endpoints` of vm.toml. Until then it learns no new backends".to_owned()
-    };
-    let found = if problem.is_empty() {
-        "no session yet"
-    } else {
-        problem
-    };
-    wrong("server", found, remedy)
 }
 
 fn nodes(status: &AgentStatusResponse) -> Option<Check> {
@@ -346,15 +340,15 @@ fn nodes(status: &AgentStatusResponse) -> Option<Check> {
         named.push("…".to_owned());
     }
     Some(wrong(
-        "nodes",
+        &kinds::VM_NODES_SILENT,
         format!("{count} of {total} do not answer: {}", named.join(", ")),
-        "let UDP port 8472 through between them and this machine, with encryption 51871 and 51872",
     ))
 }
 
 #[cfg(test)]
 mod tests {
     use clustermesh_api::v1::{LocalEndpoint, PathStatus};
+    use clustermesh_conditions::catalogue::{agent, features, in_force};
 
     use super::*;
 
@@ -419,6 +413,34 @@ mod tests {
             ..healthy()
         };
         assert_eq!(faults(&fresh), []);
+    }
+
+    #[test]
+    fn every_condition_has_a_line_and_the_released_ones_keep_name_and_result() {
+        for (kind, pending, name, ok) in [
+            (agent::FOREIGN_PROGRAM, false, "warning", false),
+            (in_force::PROXY_FAILS, true, "policy", false),
+            (features::VM_EGRESS_FAILS, false, "egress", false),
+            (features::VM_EGRESS_FAILS, true, "egress", true),
+            (in_force::MALFORMED, false, "in force", true),
+            (agent::RECORD_CACHE_FAILS, false, "records", true),
+        ] {
+            let mut facts = healthy();
+            let status = facts.agent.as_mut().unwrap().as_mut().unwrap();
+            status.conditions = Some(
+                vec![Condition {
+                    pending,
+                    ..kind.raise("", "why")
+                }]
+                .into(),
+            );
+            let checks = judge(&facts);
+            let line = checks
+                .iter()
+                .find(|line| line.conditions[0]["code"] == kind.code)
+                .unwrap();
+            assert_eq!((line.check, line.ok), (name, ok), "{line:?}");
+        }
     }
 
     #[test]
@@ -508,8 +530,11 @@ mod tests {
             unreachable!()
         };
         status.server_connected = false;
-        status.server_problem =
-            "the server refuses this node (Conflict): node db-1: a session is open".to_owned();
+        let refused = Condition {
+            pending: true,
+            ..agent::SESSION_REFUSED.raise("", "a session is open")
+        };
+        status.conditions = Some(vec![refused.with_remedy("it is a copy of another one")].into());
         status.paths[0].answers = false;
         facts.names.as_mut().unwrap().resolves = false;
         let found = faults(&facts);
