@@ -6,6 +6,7 @@
 
 At most three siblings may import each other, at any depth. The top-level modules of node/src, node/core/src and cli/src have no cycle.
 node/src/lib.rs describes the agent's layers; node/src/agent/features.rs orders its features. Only the owner of the model names it.
+The agent reports faults only as conditions.
 Test code, comments, strings and names that a parent re-exports do not count.
 Exit codes: 0 nothing found, 1 found something, 2 wrong usage.
 """
@@ -26,6 +27,15 @@ ABOVE_FEATURES = ("control", "agent")
 FEATURE_LIST = "agent/features.rs"
 # The main loop creates the model, and hands it to the thread that owns it.
 MODEL_OWNERS = ("agent/main_loop.rs", "contract/reconciler.rs", "contract/reconciler/owner.rs")
+
+# The fields and gauges in which releases up to 0.2.0 report faults. api/conditions/src/released fills the fields.
+FAULT_FIELDS = "warnings|policy_faults|problems|proxy_fault|tracing_fault|exclusions|server_problem"
+FAULT_CHANNEL = re.compile(
+    rf"\.(?:{FAULT_FIELDS})\b(?!\()|\b(?:{FAULT_FIELDS}):(?!:)|\b(?:Problem|Warnings)\b|\b(?:\w+_)?(?:faults?|warnings)(?: as )?: Gauges?\b"
+    r"|\b(?:report|status|response)\s*\.(?:refused_records|fault)\b"
+)
+# The first sets the released gauges, and the second prints the released fields.
+FAULT_ADAPTERS = ("control/conditions/gauges.rs", "control/command.rs")
 
 # A lifetime has no closing quote, so it is no match.
 NOT_CODE = re.compile(r"""//[^\n]*|/\*.*?\*/|\b[bc]?r(\#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.[^']*|[^'\\])'""", re.S)
@@ -192,7 +202,11 @@ def faults(crate: str, files: Mapping[str, str]) -> Iterator[str]:
         for step in found:
             if rule := wrong_direction(step, features):
                 yield f"{shown(step)}: {rule}"
-        for _, file, code in modules(files):
+        for path, file, code in modules(files):
+            if file not in FAULT_ADAPTERS and (channel := FAULT_CHANNEL.search(code)):
+                yield f"{crate}/{file} has `{channel.group()}`; return a condition from Feature::conditions"
+            if path and path[0] not in ABOVE_FEATURES and re.search(r"\bnode\s*\.findings\b", code):
+                yield f"{crate}/{file} uses the node's findings; a feature keeps its own"
             if file not in MODEL_OWNERS and re.search(r"\bModel\b", code):
                 yield f"{crate}/{file} names Model; read a Snapshot, or send an Observation"
             elif re.search(r"(?:\b(?:Mutex|RwLock)<|\bFn\w*\(|\bpub (?:async )?fn [^{;]*&(?:'\w+ )?mut )[^{;,]*\bModel\b", code):
@@ -240,6 +254,10 @@ def self_test() -> int:
         (AGENT, {"lb.rs": "use clustermesh_node_core::Model as M;"}, ["lb.rs names Model"]),
         (AGENT, {"contract.rs": "mod reconciler;", MODEL_OWNERS[1]: "struct R(Mutex<Option<Model>>);"}, ["shares the Model"]),
         (AGENT, {"contract.rs": "mod reconciler;", MODEL_OWNERS[1]: "type U = dyn FnOnce(&mut Model);"}, ["shares the Model"]),
+        (AGENT, {"lb.rs": "fn f() { status\n.warnings.push(x) }", "dns.rs": "fn f() { Problem::new() }"}, ["a condition"] * 2),
+        (AGENT, {"lb.rs": "struct M { lb_fault: Gauge }", "dns.rs": "fn f() { R { proxy_fault: x } }"}, ["a condition"] * 2),
+        (AGENT, {"lb.rs": "struct M { faults: Counters, by_default: Gauge } fn f() { exclusions::of(now.problems()) }"}, []),
+        (AGENT, {"lb.rs": "fn f() { node.findings.set() }", "control.rs": "fn f() { node.findings.set() }"}, ["keeps its own"]),
         (AGENT, {FEATURE_LIST: ""}, ["lists no feature"]),
     ]
     failed = 0
