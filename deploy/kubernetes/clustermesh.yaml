@@ -903,12 +903,23 @@ spec:
       tolerations: [{"operator":"Exists"}]
       securityContext:
         seLinuxOptions: {"level":"s0","type":"spc_t"}
+      terminationGracePeriodSeconds: 2
       containers:
         - name: forwarder
           image: "clustermesh:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-node, forwarder]
           args: [--ready-socket=/run/pod/ready.sock]
+          startupProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/pod/ready.sock]}
+            periodSeconds: 1
+            timeoutSeconds: 10
+            failureThreshold: 600
+          livenessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/pod/ready.sock]}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 3
           readinessProbe:
             exec: {command: [clustermesh-kubernetes, check-ready, /run/pod/ready.sock]}
             periodSeconds: 10

@@ -300,6 +300,21 @@ upstreams = ["127.0.0.1:{UPSTREAM_DNS_PORT}"]
             .collect())
     }
 
+    /// The process of the node's forwarder.
+    ///
+    /// # Errors
+    /// When none runs.
+    pub fn forwarder_pid(&self) -> Result<nix::unistd::Pid> {
+        let processes = std::fs::read_to_string(self.cgroup.join("cgroup.procs"))?;
+        let pid = processes.lines().find(|pid| {
+            std::fs::read_to_string(format!("/proc/{pid}/cmdline"))
+                .is_ok_and(|line| line.contains("\0forwarder\0"))
+        });
+        Ok(nix::unistd::Pid::from_raw(
+            pid.context("no forwarder runs")?.parse()?,
+        ))
+    }
+
     /// Sets the agent's settings of encryption for its next start, in place of the present ones.
     pub fn set_encryption(&mut self, settings: &str) {
         let before = self.config_text.split(ENCRYPTION_HEADING).next();

@@ -1,5 +1,7 @@
 //! Paths to the nodes of peers with `relay`. The forwarder, a process of its own, probes and chooses them.
-//! This task starts and feeds it, and gives the devices the chosen endpoints.
+//! This task starts and feeds it, replaces it if it hangs, and gives the devices the chosen endpoints.
+
+mod hung;
 
 use std::collections::{BTreeSet, HashMap};
 use std::process::Stdio;
@@ -35,6 +37,8 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 const RECONNECTS_WITHIN: Duration = Duration::from_secs(1);
 /// After so many polls without a report, the forwarder counts as hung.
 const SILENT_POLLS_MAX: u32 = 5;
+/// After so many it is killed. Polls stand still while the machine or this agent does, which a clock would not.
+const HUNG_POLLS_MAX: u32 = 15;
 /// A pair of devices counts as busy for so long after its last datagram.
 const BUSY_FOR: Duration = Duration::from_secs(3);
 const NO_FORWARDER: &str = "the forwarder is not running, or hangs, so relayed peers have no paths";
@@ -166,6 +170,8 @@ impl Task {
         let report = devices.report();
         // Until then, a running forwarder keeps what the last agent gave it.
         let Some(clusters) = clusters.filter(|_| report.is_listed) else {
+            // One without settings sends no reports.
+            self.silent_polls.store(0, Ordering::Relaxed);
             return Ok(false);
         };
         let mut peers = report.relayable_peers();
@@ -218,6 +224,11 @@ impl Task {
                 devices.send_to(&peer.key, direct)?;
                 is_clean = false;
             }
+        }
+        if is_idle {
+            self.silent_polls.store(0, Ordering::Relaxed);
+        } else {
+            self.end_hung_forwarder()?;
         }
         if !is_served && !is_idle {
             self.start_forwarder()?;
@@ -287,6 +298,25 @@ impl Task {
         self.child
             .take_if(|child| !matches!(child.try_wait(), Ok(None)));
         self.child.is_some()
+    }
+
+    /// A later pass starts the next one. The kubelet replaces a forwarder that has a pod of its own.
+    fn end_hung_forwarder(&mut self) -> anyhow::Result<()> {
+        let config = &self.feature.node.config;
+        if !config.encryption.start_forwarder
+            || self.silent_polls.load(Ordering::Relaxed) <= HUNG_POLLS_MAX
+        {
+            return Ok(());
+        }
+        // The successor gets time to start, and counts as missing until it reports.
+        self.silent_polls
+            .store(SILENT_POLLS_MAX + 1, Ordering::Relaxed);
+        let killed = hung::kill_forwarder(&config.run_dir);
+        if let Some(child) = &mut self.child {
+            // It may hang before it has a socket. An error means that it has ended.
+            let _ = child.start_kill();
+        }
+        killed.context("cannot end the hung forwarder")
     }
 
     fn start_forwarder(&mut self) -> anyhow::Result<()> {

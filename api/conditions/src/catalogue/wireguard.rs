@@ -39,7 +39,7 @@ kinds! {
     remedy "run `modprobe nf_tables`, or install a kernel with CONFIG_NF_TABLES";
 
     /// The forwarder does not run, or hangs. The node reaches no peer through the relay.
-    FORWARDER_DOWN = "forwarder-down", Critical, check "encryption", grace 10,
+    FORWARDER_DOWN = "forwarder-down", Critical, check "encryption", grace 5,
     remedy "a forwarder that hangs is replaced within a minute. Otherwise read the agent's log, or check this node's pod of \
         clustermesh-forwarder";
 

@@ -44,6 +44,7 @@ spec:
       tolerations: {{ .Values.node.tolerations | toJson }}
       securityContext:
         seLinuxOptions: {{ .Values.seLinuxOptions | toJson }}
+      terminationGracePeriodSeconds: 2
       containers:
         - name: forwarder
           image: {{ .Values.image | quote }}
@@ -53,6 +54,16 @@ spec:
           {{- end }}
           command: [clustermesh-node, forwarder]
           args: [--ready-socket=/run/pod/ready.sock]
+          startupProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/pod/ready.sock]}
+            periodSeconds: 1
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: {{ .Values.probes.startupSeconds | toJson }}
+          livenessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/pod/ready.sock]}
+            periodSeconds: 10
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: 3
           readinessProbe:
             exec: {command: [clustermesh-kubernetes, check-ready, /run/pod/ready.sock]}
             periodSeconds: 10

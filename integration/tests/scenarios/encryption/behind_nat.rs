@@ -86,6 +86,42 @@ async fn nodes_move_up_and_down_under_traffic_and_all_features_hold_on_every_pat
     .await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hung_forwarder_is_named_and_replaced_also_by_the_next_agent() -> Result<()> {
+    Lab::within(config(1)?, async |lab| {
+        start(lab).await?;
+        let (pods, _servers) = pods(lab).await?;
+        for restarts_agent in [false, true] {
+            let node = lab.cluster_mut(0).node_mut(0);
+            let hung = node.forwarder_pid()?;
+            nix::sys::signal::kill(hung, Signal::SIGSTOP)?;
+            if restarts_agent {
+                node.stop_agent(Signal::SIGKILL).await?;
+                node.start_agent().await?;
+            }
+            let node = lab.cluster(0).node(0);
+            for is_down in [true, false] {
+                until("the condition follows the forwarder", || async {
+                    let conditions = node.agent_status().await?["conditions"].to_string();
+                    ensure!(
+                        conditions.contains("forwarder-down") == is_down,
+                        "{conditions}"
+                    );
+                    Ok(Some(()))
+                })
+                .await?;
+            }
+            ensure!(
+                node.forwarder_pid()? != hung,
+                "the hung forwarder still runs"
+            );
+            until_first_reaches_all(&pods).await?;
+        }
+        Ok(())
+    })
+    .await
+}
+
 async fn features_hold(lab: &Lab, pods: &[Pod], stranger: &Pod, spare: &Pod) -> Result<()> {
     let (client, far) = (&pods[0], pods[1].address(false)?);
     all_reach_all(pods).await?;

@@ -42,7 +42,15 @@ fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
                 "{document}"
             );
         }
-        if main["livenessProbe"].is_object() {
+        if main["name"] == "forwarder" {
+            // It has no state to lose, and its node has no relayed traffic while it hangs.
+            let seconds =
+                |probe| number(probe, "periodSeconds") * number(probe, "failureThreshold");
+            assert!(
+                seconds("startupProbe") >= 600 && number("livenessProbe", "timeoutSeconds") >= 5
+            );
+            assert_eq!(seconds("livenessProbe"), 30);
+        } else if main["livenessProbe"].is_object() {
             for probe in ["startupProbe", "livenessProbe"] {
                 let seconds = number(probe, "periodSeconds") * number(probe, "failureThreshold");
                 assert!(
