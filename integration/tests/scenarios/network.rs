@@ -1,5 +1,6 @@
 //! Pods, nodes, services, DNS, flows and peers.
 
+mod agent_conditions;
 mod alone;
 mod black_hole;
 pub mod chaining;

@@ -1,0 +1,74 @@
+//! An agent's conditions in its status, log and gauges, and at its server.
+
+use anyhow::{Context as _, Result, ensure};
+use clustermesh_integration::lab::node::Node;
+use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::scenario::until;
+use nix::sys::signal::Signal;
+
+use super::underlay::on;
+
+/// Waits for the gauge first, because a request for the status would itself make the agent collect.
+async fn until_shown(node: &Node, code: &str, holds: bool) -> Result<()> {
+    let line = format!(
+        "clustermesh_node_conditions{{code=\"{code}\",severity=\"error\"}} {}",
+        u8::from(holds)
+    );
+    until(&line, || async {
+        Ok(node.metrics().await?.contains(&line).then_some(()))
+    })
+    .await?;
+    let status = node.agent_status().await?;
+    let conditions = status["conditions"].as_array().context("conditions")?;
+    ensure!(
+        conditions.iter().any(|entry| entry["code"] == code) == holds,
+        "{conditions:?}"
+    );
+    let log = std::fs::read_to_string(node.agent()?.log())?;
+    let word = if holds { "WARN" } else { "has ended" };
+    ensure!(
+        log.lines()
+            .any(|line| line.contains(code) && line.contains(word)),
+        "{log}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fault_of_the_host_begins_and_ends_in_every_view_also_without_a_server() -> Result<()> {
+    Lab::within(LabConfig::one_cluster(2)?, async |lab| {
+        lab.start().await?;
+        let (cluster, node) = (lab.cluster(0), lab.cluster(0).node(0));
+        cluster.wait_converged().await?;
+        let status = node.agent_status().await?;
+        ensure!(status["conditions"] == serde_json::json!([]), "{status}");
+        let other = cluster.node(1).agent_status().await?;
+        let pods = other["pod_cidrs"][0]
+            .as_str()
+            .context("pod CIDR")?
+            .to_owned();
+        let rule = |verb| ["rule", verb, "priority", "10", "to", &pods, "unreachable"];
+
+        on(node, "ip", &rule("add")).await;
+        until_shown(node, "pods-misrouted", true).await?;
+        ensure!(
+            node.metrics()
+                .await?
+                .contains("clustermesh_node_warnings 1")
+        );
+        until("the server has the condition", || async {
+            let conditions = cluster.status().await?["conditions"].to_string();
+            Ok(conditions.contains("pods-misrouted").then_some(()))
+        })
+        .await?;
+
+        lab.cluster_mut(0).stop_server(Signal::SIGKILL).await?;
+        let node = lab.cluster(0).node(0);
+        until_shown(node, "session-lost", true).await?;
+        on(node, "ip", &rule("delete")).await;
+        until_shown(node, "pods-misrouted", false).await?;
+        lab.cluster_mut(0).restart_server().await?;
+        until_shown(lab.cluster(0).node(0), "session-lost", false).await
+    })
+    .await
+}
