@@ -12,7 +12,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-use crate::{Authority, CaError, DAY, Profile, Request, Subject, key};
+use crate::{Authority, CaError, Certificate, DAY, Profile, Request, Subject, key};
 
 /// CAs from the signing one to its root, both included.
 const PATH_MAX: usize = 5;
@@ -155,7 +155,11 @@ impl WorkloadAuthority {
         let intermediates = path.iter().filter(|ca| !is_root(ca));
         let issuer = Issuer::from_ca_cert_der(&signing.as_raw().into(), key);
         let loaded = Self {
-            authority: Authority(issuer.map_err(CaError::Certificate)?),
+            authority: Authority {
+                issuer: issuer.map_err(CaError::Certificate)?,
+                certificate: Certificate::from_der(signing.as_raw())?,
+                cross: Vec::new(),
+            },
             cluster: cluster.to_owned(),
             intermediates: intermediates.flat_map(|ca| ca.as_raw()).copied().collect(),
             roots,

@@ -1,10 +1,12 @@
 //! The issuer of all certificates of a mesh: for `dev-ca`, the chart's pods and enrolment. Callers choose a [`Profile`] and
 //! a lifetime, and store the results.
 
+mod bundle;
 mod chain;
 mod jwt;
 mod key;
 mod profile;
+mod signer;
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -16,6 +18,7 @@ use rcgen::{
     KeyUsagePurpose, PublicKeyData, RevokedCertParams,
 };
 
+pub use bundle::{Bundle, Certificate};
 pub use chain::{ChainError, WorkloadAuthority};
 pub use jwt::{JwtKeyError, JwtSigner};
 pub use profile::{Profile, Subject};
@@ -37,6 +40,20 @@ pub enum CaError {
     /// The CA's certificate is unusable.
     #[error("the CA's certificate: {0}")]
     Certificate(rcgen::Error),
+    /// A PEM block is missing or damaged.
+    #[error("a PEM certificate or revocation list is missing or damaged")]
+    Malformed,
+    /// The CA's files do not fit together.
+    #[error("no certificate in it belongs to the CA's key")]
+    OtherKey,
+    /// A subject, and why its certificate cannot be signed again.
+    #[error("{0:?} {1}")]
+    Unfit(String, &'static str),
+    /// The next CA's key cannot be passed on.
+    #[error(
+        "cannot encrypt or decrypt the next CA's key; all replicas need the same file as enrolment.ca_key"
+    )]
+    Seal,
     /// It is no signing request, or was not signed with its own key.
     #[error("the signing request: {0}")]
     Request(rcgen::Error),
@@ -89,7 +106,12 @@ pub fn public_key_of(der: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// A CA with its key.
-pub struct Authority(Issuer<'static, KeyPair>);
+pub struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    certificate: Certificate,
+    /// They follow the leaf in each chain.
+    cross: Vec<Certificate>,
+}
 
 impl fmt::Debug for Authority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -116,16 +138,6 @@ impl Authority {
         })
     }
 
-    /// Reads a CA.
-    ///
-    /// # Errors
-    /// [`CaError::Key`] or [`CaError::Certificate`].
-    pub fn load(ca: &Pair) -> Result<Self, CaError> {
-        let key = KeyPair::from_pem(&ca.key).map_err(CaError::Key)?;
-        let issuer = Issuer::from_ca_cert_pem(&ca.certificate, key);
-        issuer.map(Self).map_err(CaError::Certificate)
-    }
-
     /// Makes a certificate for `known_key`, PEM, if that is a valid key, and otherwise for a new one.
     ///
     /// # Errors
@@ -142,7 +154,7 @@ impl Authority {
             .map_or_else(KeyPair::generate, Ok)
             .map_err(CaError::Sign)?;
         Ok(Pair {
-            certificate: self.certify(&key, subject, now, life)?.pem(),
+            certificate: self.chain(self.certify(&key, subject, now, life)?.pem()),
             key: key.serialize_pem(),
         })
     }
@@ -158,7 +170,7 @@ impl Authority {
         now: SystemTime,
         life: Duration,
     ) -> Result<String, CaError> {
-        Ok(self.certify(&request.0, subject, now, life)?.pem())
+        Ok(self.chain(self.certify(&request.0, subject, now, life)?.pem()))
     }
 
     /// Makes a revocation list, PEM, with one serial number.
@@ -179,7 +191,7 @@ impl Authority {
             }],
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        let signed = list.signed_by(&self.0).and_then(|list| list.pem());
+        let signed = list.signed_by(&self.issuer).and_then(|list| list.pem());
         signed.map_err(CaError::Sign)
     }
 
@@ -192,7 +204,7 @@ impl Authority {
     ) -> Result<rcgen::Certificate, CaError> {
         let mut params = valid_for(now, life)?;
         subject.describe(&mut params)?;
-        params.signed_by(key, &self.0).map_err(CaError::Sign)
+        params.signed_by(key, &self.issuer).map_err(CaError::Sign)
     }
 }
 

@@ -116,6 +116,27 @@ impl Connector {
         })
     }
 
+    /// A connector with the files read anew, which starts with the endpoint of this one's last connection.
+    pub(crate) fn another(&self, is_lapsed: bool) -> Result<Self, ClientError> {
+        let load = if is_lapsed {
+            ClientTls::load_lapsed
+        } else {
+            ClientTls::load
+        };
+        let next = self.state.lock().next.saturating_sub(1);
+        Ok(Self {
+            config: self.config.clone(),
+            endpoints: Mutex::new(self.endpoints()),
+            tls: self.config.tls.clone().map(load).transpose()?,
+            route: self.route.clone(),
+            state: Mutex::new(State {
+                next,
+                ..State::default()
+            }),
+            is_vectored: false,
+        })
+    }
+
     fn endpoints(&self) -> Arc<[Endpoint]> {
         self.endpoints.lock().clone()
     }

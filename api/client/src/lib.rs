@@ -24,6 +24,7 @@ mod reports;
 mod route;
 mod session;
 mod svids;
+pub mod trust;
 pub mod tunnel;
 mod watch;
 
@@ -124,6 +125,13 @@ impl Client {
     #[must_use]
     pub fn channel(&self) -> Channel {
         self.channel.clone()
+    }
+
+    /// A client of the same servers, whose connection shows the certificate that is in the file now.
+    fn with_own_connection(&self, is_lapsed: bool) -> Result<Self, ClientError> {
+        let connector = Arc::new(self.connector.another(is_lapsed)?);
+        let channel = connector::channel(&connector)?;
+        Ok(Self { channel, connector })
     }
 
     fn fault(&self, status: tonic::Status) -> ClientError {

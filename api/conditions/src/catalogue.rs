@@ -28,6 +28,7 @@ macro_rules! kinds {
 }
 
 pub mod agent;
+pub mod certificates;
 pub mod commands;
 pub mod doctor;
 pub mod features;
@@ -43,6 +44,7 @@ pub const SECTIONS: &[(&str, &[Kind])] = &[
     ("Nodes and VMs", agent::ALL),
     ("Objects that are not in force", in_force::ALL),
     ("Encryption and relays", wireguard::ALL),
+    ("Certificates", certificates::ALL),
     ("Features of nodes", features::ALL),
     ("Findings of `clustermesh-vm doctor`", doctor::ALL),
     ("Findings of `clustermesh`", commands::ALL),
