@@ -1,5 +1,6 @@
 //! Decides who may do what, by the role that a certificate gives and the key ranges of each role.
 
+mod certificate;
 mod credentials;
 mod name;
 pub mod password;
@@ -51,6 +52,8 @@ pub struct Caller {
     is_machine: bool,
     is_replica: bool,
     is_of_shared_ca: bool,
+    certificate: Option<Arc<clustermesh_ca::Certificate>>,
+    is_lapsed: bool,
     /// Address that the connection comes from.
     address: Option<IpAddr>,
 }
@@ -159,6 +162,8 @@ impl Caller {
             is_replica: identity.organisation == Organisation::Server
                 && cluster == Some(identity.cluster.as_str()),
             is_of_shared_ca: false,
+            certificate: None,
+            is_lapsed: false,
             address: None,
         }
     }
@@ -177,6 +182,8 @@ impl Caller {
             is_machine: false,
             is_replica: false,
             is_of_shared_ca: false,
+            certificate: None,
+            is_lapsed: false,
             address: None,
         }
     }
@@ -199,6 +206,8 @@ impl Caller {
             is_machine: false,
             is_replica: false,
             is_of_shared_ca: false,
+            certificate: None,
+            is_lapsed: false,
             address: None,
         }
     }

@@ -7,7 +7,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
 use crate::config::Config;
-use crate::enrolment::load_authority;
+use crate::trust::load_authority;
 
 /// Sees that none has ended. A server starts with such a certificate all the same: its clock may be what is wrong.
 ///

@@ -90,7 +90,7 @@ pub struct Config {
     pub tls: TlsConfig,
     /// This server as one of several replicas. Absent: the only one, without a port for others.
     pub replica: Option<ReplicaSection>,
-    /// The authority that `listen_enrolment` signs with, and the files that it hands out.
+    /// The CA with which this server issues and renews certificates, and the files that `listen_enrolment` hands out.
     pub enrolment: Option<EnrolmentSection>,
     /// Clouds and CI systems whose signed tokens let machines in.
     #[serde(default)]
@@ -435,7 +435,12 @@ impl Config {
         }
     }
 
-    fn resolve(&mut self, folder: &Path) {
+    /// Every path of the file, as often as it stands there.
+    pub(crate) fn all_paths(&self) -> Vec<PathBuf> {
+        self.clone().paths_mut().map(std::mem::take).collect()
+    }
+
+    fn paths_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let tls = [&mut self.tls.ca, &mut self.tls.cert, &mut self.tls.key];
         let peers = self
             .peers
@@ -449,15 +454,17 @@ impl Config {
         let issuers = issuers.flat_map(IssuerSection::paths_mut);
         let spiffe = self.spiffe.iter_mut();
         let spiffe = spiffe.flat_map(SpiffeSection::paths_mut);
-        for path in tls
-            .into_iter()
+        tls.into_iter()
             .chain(peers)
             .chain(replica)
             .chain(enrolment)
             .chain(issuers)
             .chain(spiffe)
             .chain([&mut self.data_dir])
-        {
+    }
+
+    fn resolve(&mut self, folder: &Path) {
+        for path in self.paths_mut() {
             if path.is_relative() {
                 *path = folder.join(&*path);
             }
@@ -558,6 +565,10 @@ impl Config {
         match (&self.enrolment, self.listen_enrolment, &self.cluster) {
             (None, None, _) => Ok(()),
             (Some(section), Some(_), Some(_)) => section.check(),
+            // It only renews, which needs no further port.
+            (Some(section), None, Some(_)) if !section.machines && section.kubernetes.is_none() => {
+                section.check()
+            }
             (Some(_), Some(_), None) => Err(fault(
                 "listen_enrolment",
                 "a server without [cluster] has no nodes; add [cluster]",

@@ -1,11 +1,10 @@
 //! Enrolment: a proof is exchanged for a short-lived certificate.
 //!
 //! `port` takes callers without a certificate, `service` answers them and those who renew, `machines` is the operator's
-//! side, `authority` signs, `program` hands out the agent for machines, `failures` slows guessers down. `issuers` checks
+//! side, `program` hands out the agent for machines, `failures` slows guessers down. `issuers` checks
 //! signed tokens of other systems, with `jwt` for the tokens and `jwks` for the keys. `kubernetes` checks those of
 //! pods. Both ask by `https`.
 
-mod authority;
 mod failures;
 mod https;
 mod issuers;
@@ -25,7 +24,6 @@ use std::time::Duration;
 use anyhow::Context;
 use clustermesh_api::v1::enrolment_server::EnrolmentServer;
 use clustermesh_api::v1::machines_server::MachinesServer;
-use clustermesh_ca::Authority;
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_process::{ServerTls, TlsPaths};
 use tokio::net::TcpListener;
@@ -37,8 +35,8 @@ use crate::mesh::agents::registry::Registry;
 use crate::mesh::planner::Planner;
 use crate::metrics::EnrolmentMetrics;
 use crate::store::Store;
+use crate::trust::Trust;
 
-pub use authority::{load_authority, read_signing_key};
 pub use port::EnrolmentPort;
 
 use issuers::Issuers;
@@ -55,7 +53,7 @@ struct Shared {
     store: Store,
     settings: Arc<ClusterSettings>,
     planner: Planner,
-    authority: Authority,
+    trust: Arc<Trust>,
     certificate_life: Duration,
     /// How long a machine may be away after its certificate has ended.
     return_ms: i64,
@@ -86,6 +84,7 @@ struct Shared {
 pub async fn start(
     config: &Config,
     (store, planner, settings, sessions): (&Store, &Planner, &Arc<ClusterSettings>, &Registry),
+    trust: &Arc<Trust>,
     client_port: &mut RoutesBuilder,
     metrics: &EnrolmentMetrics,
 ) -> anyhow::Result<Option<EnrolmentPort>> {
@@ -101,8 +100,7 @@ pub async fn start(
         store: store.clone(),
         settings: Arc::clone(settings),
         planner: planner.clone(),
-        authority: load_authority(&section.ca_cert, &section.ca_key, &tls.ca)
-            .map_err(|reason| anyhow::anyhow!("enrolment: {reason}"))?,
+        trust: Arc::clone(trust),
         certificate_life: Duration::from_secs(section.certificate_life_seconds.into()),
         return_ms: i64::from(section.return_seconds) * 1_000,
         requests_max: usize::try_from(section.requests_max).unwrap_or(usize::MAX),

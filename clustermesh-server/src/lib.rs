@@ -7,6 +7,7 @@
 //! | etcd's API | [`etcd`] |
 //! | records, agents' sessions and other clusters | [`mesh`] |
 //! | how machines outside Kubernetes get a certificate | [`enrolment`] |
+//! | how certificates are renewed, and the CA is replaced | [`trust`] |
 //! | how workloads get a SPIFFE certificate | [`spiffe`] |
 //! | who changed what | [`history`] |
 //! | the Raft replica as the others use it | [`store`], [`replication`], [`disk`] |
@@ -31,4 +32,5 @@ pub mod server;
 pub mod spiffe;
 mod status;
 pub mod store;
+pub mod trust;
 pub mod version;

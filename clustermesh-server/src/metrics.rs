@@ -85,7 +85,7 @@ metrics! {
 metrics! {
     /// Certificates for machines and nodes, and the port where they ask.
     pub struct EnrolmentMetrics in "clustermesh_server_enrolment" {
-        /// Certificates issued to VMs and nodes
+        /// Certificates issued to VMs, nodes, peers and users
         issued as "clustermesh_server_enrolment_certificates_issued": Counter,
         /// Proofs that were refused, by gRPC status
         refused: Family<ReasonLabels, Counter>,

@@ -243,6 +243,10 @@ fn load(arguments: &RunArguments) -> Result<Config, String> {
         return Ok(config);
     }
     clustermesh_process::install_crypto_provider();
+    if !arguments.check_config {
+        // The server's certificate may have expired while it was off. This renews it.
+        drop(crate::trust::Files::open(&config));
+    }
     crate::certificates::check(&config)
         .map_err(|reason| format!("{}: {reason}", arguments.config.display()))?;
     Ok(config)

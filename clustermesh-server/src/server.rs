@@ -40,6 +40,7 @@ use crate::metrics::{Metrics, ReplicaPortMetrics};
 use crate::replication::{GrpcTransport, ReplicaPort};
 use crate::response_budget::ResponseBudget;
 use crate::store::{Store, TokioReplica};
+use crate::trust::{Files, Trust};
 use cluster::Base;
 
 /// A server that answers.
@@ -73,6 +74,7 @@ impl Server {
 
     async fn assemble(config: &Config) -> anyhow::Result<Self> {
         install_crypto_provider();
+        let ca_files = Files::open(config);
         let tls =
             ServerTls::load_with(config.server_tls_paths(), certificates::client_port(config))?;
         let settings = config
@@ -96,6 +98,9 @@ impl Server {
         let supervisor = Tasks::clone(&drain);
         let (mut tasks, mut replica_tasks) = (drain.group(), drain.group());
 
+        if settings.is_some() {
+            tasks.spawn("ca-files", Arc::clone(&ca_files).keep());
+        }
         let gossip = Gossip::default();
         let statuses = gossip.peers.clone();
         let port_metrics = metrics.replica_port.clone();
@@ -113,6 +118,13 @@ impl Server {
         tasks.spawn("space", store.clone().keep_space());
         metrics.register_store(&mut registry, store.clone());
 
+        let trust = Trust::new(
+            ca_files,
+            &store,
+            statuses.clone(),
+            current.clone(),
+            &metrics,
+        )?;
         let health = {
             let store = store.clone();
             Arc::new(move || store.health())
@@ -138,7 +150,7 @@ impl Server {
         }));
         history::start(history.as_ref(), config, &store, &mut routes, &mut tasks);
         let recorded = settings.as_ref().filter(|_| history.is_some());
-        let monitor = Monitor::new(metrics.health.conditions.clone());
+        let monitor = Monitor::new(metrics.health.conditions.clone(), Arc::clone(&trust));
         let events = recorded.map(|cluster| {
             Events::new(
                 store.clone(),
@@ -153,6 +165,7 @@ impl Server {
                     config,
                     current,
                     store: &store,
+                    trust: &trust,
                     metrics: &metrics,
                     drain: &drain,
                 };
@@ -188,6 +201,7 @@ impl Server {
             config.listen_entry,
             ClientPortParts {
                 tls,
+                trust,
                 services: Services::new(
                     routes.routes(),
                     store.clone(),

@@ -4,19 +4,14 @@
 //! own session cache, which a client selects by SNI. Such a connection gets the role of a peer or none, whatever the subject says.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use clustermesh_process::{CertificateSubject, Organisation, ServerTls, TlsError};
 use rustls_pki_types::{CertificateDer, ServerName};
-use tokio::net::TcpStream;
 use tokio_rustls::rustls::client::verify_server_name;
-use tokio_rustls::rustls::server::{Acceptor, ParsedCertificate};
+use tokio_rustls::rustls::server::ParsedCertificate;
 
 use super::Caller;
 use crate::config::{Config, shared_ca_name};
-
-/// A peer's `ClientHello` has a tenth of this.
-const HELLO_BYTES_MAX: usize = 4_096;
 
 /// This cluster's certificate from that CA, and the peers that may use it.
 #[derive(Debug)]
@@ -50,26 +45,10 @@ impl SharedCa {
         self.peers.contains(peer)
     }
 
-    /// Whether the client's SNI is this cluster's name at the shared CA. Reads nothing from the stream. The caller sets the timeout.
-    pub async fn is_asked_for(&self, stream: &TcpStream) -> bool {
-        let (mut hello, mut pause) = (vec![0; HELLO_BYTES_MAX], Duration::from_millis(1));
-        while let Ok(bytes @ 1..) = stream.peek(&mut hello).await {
-            let mut acceptor = Acceptor::default();
-            let read = acceptor.read_tls(&mut &hello[..bytes]);
-            match acceptor.accept() {
-                Ok(Some(accepted)) => {
-                    let name = shared_ca_name(&self.own);
-                    return accepted.client_hello().server_name() == Some(name.as_str());
-                }
-                // A peek cannot wait for further bytes. Growing pauses keep a stalled client cheap.
-                Ok(None) if read.is_ok() && bytes < HELLO_BYTES_MAX => {
-                    tokio::time::sleep(pause).await;
-                    pause = pause.saturating_mul(2);
-                }
-                _ => break,
-            }
-        }
-        false
+    /// Whether the client's SNI is this cluster's name at the shared CA.
+    #[must_use]
+    pub fn is_asked_for(&self, server_name: Option<&str>) -> bool {
+        server_name == Some(&shared_ca_name(&self.own))
     }
 
     /// The holder of a certificate that [`Self::tls`] has verified. Only its DNS name counts, which is what issuers restrict.

@@ -10,9 +10,11 @@ mod write_timeout;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use clustermesh_process::identity::{is_machine, public_key_sha256, user_id};
+use clustermesh_ca::Certificate;
+use clustermesh_process::identity::{is_machine, user_id};
 use clustermesh_process::{CertificateSubject, Drain, Listener, ServerTls, TlsConnection};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::Full;
@@ -36,17 +38,21 @@ use crate::client_port::grpc::Services;
 use crate::client_port::pages::Pages;
 use crate::config::LimitsConfig;
 use crate::connections::coalesce::Coalesced;
+use crate::connections::hello::Hello;
 use crate::connections::pending::{Evicted, PendingConnection, PendingConnections};
 use crate::connections::ports::not_bound;
 use crate::connections::tcp;
 use crate::connections::wakes::on_own_wakes;
 use crate::metrics::ServeMetrics;
 use crate::response_budget::hold_until_sent;
+use crate::trust::{REFRESH, Trust};
 
 /// Receive window of one stream.
 const HTTP2_STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// Receive window of one connection.
 const HTTP2_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+/// A lapsed certificate needs its connection for one call.
+const LAPSED_CONNECTION_LIFE: Duration = Duration::from_secs(15);
 
 /// The port and what it serves.
 #[derive(Debug)]
@@ -61,6 +67,7 @@ pub struct ClientPort {
 #[derive(Debug)]
 struct Shared {
     tls: ServerTls,
+    trust: Arc<Trust>,
     services: Services,
     gateway: Gateway,
     pages: Pages,
@@ -77,6 +84,8 @@ struct Shared {
 pub struct ClientPortParts {
     /// Certificate and client CA.
     pub tls: ServerTls,
+    /// Records certificates, and readmits lapsed ones.
+    pub trust: Arc<Trust>,
     /// The gRPC services.
     pub services: Services,
     /// etcd's JSON gateway to them.
@@ -129,6 +138,7 @@ impl ClientPort {
                     late: parts.metrics.requests_late.clone(),
                 },
                 tls: parts.tls,
+                trust: parts.trust,
                 services: parts.services,
                 gateway: parts.gateway,
                 pages: parts.pages,
@@ -236,15 +246,31 @@ async fn shake_hands(
     evicted: &mut Evicted,
 ) -> Option<(TlsConnection, Arc<Caller>)> {
     let handshake = async {
-        let shared_ca = match shared.services.shared_ca() {
-            Some(ca) if ca.is_asked_for(&stream).await => Some(ca),
-            _ => None,
+        let (shared_ca, lapsed) = (shared.services.shared_ca(), shared.trust.lapsed_tls());
+        let hello = if shared_ca.is_some() || lapsed.is_some() {
+            Hello::peek(&stream).await
+        } else {
+            Hello::default()
         };
-        let server = shared_ca.as_ref().map_or(&shared.tls, |ca| ca.tls());
-        let tls = server.accept(stream).await?;
-        let caller = match shared_ca {
-            Some(ca) => ca.caller(tls.peer_certificate()).with_address(remote.ip()),
-            None => caller(shared, &tls, remote),
+        let shared_ca = shared_ca.filter(|ca| ca.is_asked_for(hello.server_name.as_deref()));
+        let (caller, tls) = if let Some(ca) = shared_ca {
+            let tls = ca.tls().accept(stream).await?;
+            (
+                ca.caller(tls.peer_certificate()).with_address(remote.ip()),
+                tls,
+            )
+        } else if let Some(server) = lapsed.filter(|_| hello.is_lapsed) {
+            let tls = server.accept(stream).await?;
+            let known = leaf(&tls)
+                .ok()
+                .and_then(|shown| shared.trust.readmit(&shown));
+            let known = known.ok_or_else(|| {
+                std::io::Error::other("the key of a lapsed certificate may not return")
+            })?;
+            (caller(shared, known, true, remote), tls)
+        } else {
+            let tls = shared.tls.accept(stream).await?;
+            (caller(shared, leaf(&tls)?, false, remote), tls)
         };
         Ok::<_, std::io::Error>((tls, Arc::new(caller)))
     };
@@ -283,6 +309,9 @@ async fn serve_http<S>(
             if security == Security::Entry && !entry::CALLS.contains(&request.uri().path()) {
                 return Ok(no_such_page());
             }
+            if caller.is_lapsed() && request.uri().path() != REFRESH {
+                return Ok(no_such_page());
+            }
             // Boxed, because a stream would keep this future's kilobytes until its end.
             Ok::<_, Infallible>(Box::pin(answer(&shared, caller, request)).await)
         }
@@ -319,6 +348,7 @@ async fn serve_http<S>(
             return;
         }
         () = evicted.told() => return,
+        () = on_own_wakes(distrusted(shared, &caller)) => return,
         () = on_own_wakes(drain.draining()) => {
             connection.as_mut().graceful_shutdown();
             tokio::select! {
@@ -375,22 +405,45 @@ fn builder(limits: &LimitsConfig) -> auto::Builder<TokioExecutor> {
     builder
 }
 
+fn leaf(tls: &TlsConnection) -> std::io::Result<Certificate> {
+    let der = tls.peer_certificate().map_or(&[][..], AsRef::as_ref);
+    Certificate::from_der(der).map_err(std::io::Error::other)
+}
+
 /// Once per connection: the certificate cannot change within it.
-fn caller(shared: &Shared, tls: &TlsConnection, remote: SocketAddr) -> Caller {
-    let leaf = tls.peer_certificate();
-    let key = leaf.and_then(|leaf| public_key_sha256(leaf).ok());
-    let key = key.map_or_else(String::new, hex::encode);
-    match leaf.map(CertificateSubject::from_certificate) {
-        Some(Ok(identity)) => Caller::new(&identity, shared.cluster.as_deref())
-            .with_key(key)
-            .with_user_id(leaf.and_then(user_id))
-            .with_machine_mark(leaf.is_some_and(is_machine))
-            .with_address(remote.ip()),
-        Some(Err(error)) => {
-            warn!(%remote, %error, "cannot derive a role from a client's certificate; refusing its calls");
-            Caller::nobody(error.to_string())
+fn caller(
+    shared: &Shared,
+    certificate: Certificate,
+    is_lapsed: bool,
+    remote: SocketAddr,
+) -> Caller {
+    let der = certificate.der.as_slice().into();
+    let identity = CertificateSubject::from_certificate(&der).map_err(|error| {
+        warn!(%remote, %error, "cannot derive a role from a client's certificate; refusing its calls");
+        error.to_string()
+    });
+    let caller = match shared.trust.check_not_revoked(&certificate).and(identity) {
+        Ok(identity) => {
+            if !is_lapsed {
+                shared.trust.observe(&certificate, false);
+            }
+            Caller::new(&identity, shared.cluster.as_deref())
+                .with_key(certificate.key_id.clone())
+                .with_user_id(user_id(&der))
+                .with_machine_mark(is_machine(&der))
+                .with_address(remote.ip())
         }
-        None => Caller::nobody("no client certificate".to_owned()),
+        Err(reason) => Caller::nobody(reason),
+    };
+    caller.with_certificate(certificate, is_lapsed)
+}
+
+/// Returns when the caller's certificate no longer justifies its connection.
+async fn distrusted(shared: &Shared, caller: &Caller) {
+    match caller.certificate() {
+        _ if caller.is_lapsed() => tokio::time::sleep(LAPSED_CONNECTION_LIFE).await,
+        Some(certificate) => shared.trust.distrusted(certificate).await,
+        None => std::future::pending().await,
     }
 }
 

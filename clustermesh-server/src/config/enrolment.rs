@@ -23,8 +23,12 @@ const REQUESTS_MAX: u32 = 1_000;
 pub struct EnrolmentSection {
     /// PEM file with the certificate of the authority that signs; it must also stand in `tls.ca`.
     pub ca_cert: PathBuf,
-    /// PEM file with its key, readable for its owner only. It never enters the store.
+    /// PEM file with its key, readable for its owner only. Both files are reloaded, and `ca rotate` rewrites them.
     pub ca_key: PathBuf,
+    /// PEM file in which another tool provides the CA. Whenever it has a new one, the servers rotate to that.
+    pub next_ca_cert: Option<PathBuf>,
+    /// PEM file with its key, readable for its owner only.
+    pub next_ca_key: Option<PathBuf>,
     /// How machines reach `listen_enrolment`, `https://HOST:PORT`; default: `listen_enrolment`, if that is one address.
     pub url: Option<String>,
     /// The program `clustermesh-vm`, which machines fetch from here.
@@ -146,6 +150,8 @@ impl EnrolmentSection {
         let kubernetes = self.kubernetes.iter_mut();
         [&mut self.ca_cert, &mut self.ca_key]
             .into_iter()
+            .chain(&mut self.next_ca_cert)
+            .chain(&mut self.next_ca_key)
             .chain(&mut self.program)
             .chain(&mut self.agent_settings)
             .chain(kubernetes.flat_map(|of| [&mut of.ca, &mut of.token_file]))
@@ -159,6 +165,12 @@ impl EnrolmentSection {
         self.kubernetes
             .iter()
             .try_for_each(KubernetesSection::check)?;
+        if self.next_ca_cert.is_some() != self.next_ca_key.is_some() {
+            return Err(fault(
+                "enrolment.next_ca_cert",
+                "next_ca_cert and next_ca_key come together",
+            ));
+        }
         if self.return_seconds > RETURN_SECONDS_MAX {
             return Err(fault(
                 "enrolment.return_seconds",

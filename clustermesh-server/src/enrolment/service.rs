@@ -8,7 +8,7 @@ use clustermesh_api::names::check_dns_subdomain;
 use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_api::v1::enrolment_server::Enrolment;
 use clustermesh_api::v1::{EnrolRequest, EnrolResponse, RenewRequest};
-use clustermesh_ca::{Profile, Request as SigningRequest, Subject};
+use clustermesh_ca::{Certificate, Profile, Request as SigningRequest, Subject};
 use clustermesh_client::JoinToken;
 use clustermesh_mesh::Reader;
 use clustermesh_mesh::allocate::Plan;
@@ -25,7 +25,6 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
-use super::authority::key_sha256;
 use super::failures::Failures;
 use super::kubernetes::{Granted, Refusal};
 use super::{CameFrom, Shared};
@@ -214,6 +213,9 @@ impl EnrolmentService {
         node: String,
         request: &SigningRequest,
     ) -> Result<Admitted, EnrolmentRefusal> {
+        if self.shared.trust.is_barred(&node, &key_sha256(request)) {
+            return Err(EnrolmentError::NoWayBack(node).into());
+        }
         let (name, key) = (node.clone(), key_sha256(request));
         let (expires, return_ms) = (self.expiry(SystemTime::now()), self.shared.return_ms);
         let plan = move |reader: &dyn Reader, now| {
@@ -331,11 +333,16 @@ impl EnrolmentService {
         let networks = &shared.settings.machine_networks;
         let now = SystemTime::now();
         let certificate = shared
-            .authority
+            .trust
+            .signer()?
             .sign(request, Subject::new(holder, cluster, &node), now, life)
             .map_err(|error| Status::internal(error.to_string()))?;
         let ca = std::fs::read_to_string(&shared.tls.ca)
             .map_err(|error| Status::internal(format!("tls.ca: {error}")))?;
+        // The holder's open connections will never show it.
+        if let Ok(issued) = Certificate::from_pem(&certificate) {
+            shared.trust.observe(&issued, false);
+        }
         shared.metrics.issued.inc();
         info!(node, ?holder, how, "certificate issued");
         Ok(Response::new(EnrolResponse {
@@ -376,6 +383,11 @@ impl EnrolmentService {
         let refused = &self.shared.metrics.refused;
         refused.get_or_create(&ReasonLabels { reason }).inc();
     }
+}
+
+/// SHA-256 of the request's public key, in hex.
+fn key_sha256(request: &SigningRequest) -> String {
+    hex::encode(Sha256::digest(request.public_key()))
 }
 
 fn unix_ms(time: SystemTime) -> i64 {

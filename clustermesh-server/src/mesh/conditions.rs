@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::reader::LiveReader;
 use crate::store::Store;
+use crate::trust::Trust;
 
 /// A costly pass is followed by a pause this many times as long, so it takes 2 % of a core.
 pub(super) const PAUSE_FACTOR: u32 = 50;
@@ -32,6 +33,7 @@ struct State {
     started: Instant,
     registry: Registry,
     progress: Progress,
+    trust: Arc<Trust>,
     of_services: Vec<Condition>,
     services_revision: i64,
     services_due: Instant,
@@ -40,11 +42,12 @@ struct State {
 impl Monitor {
     /// Starts without conditions.
     #[must_use]
-    pub fn new(gauges: Gauges) -> Self {
+    pub fn new(gauges: Gauges, trust: Arc<Trust>) -> Self {
         let state = State {
             started: Instant::now(),
             registry: Registry::new(gauges),
             progress: Progress::default(),
+            trust,
             of_services: Vec::new(),
             services_revision: 0,
             services_due: Instant::now(),
@@ -80,6 +83,7 @@ impl State {
         let mut list = mesh::find(status);
         let found = &mut list.entries;
         found.extend(self.progress.update(status, now.monotonic));
+        found.extend(self.trust.conditions());
         found.extend_from_slice(self.services(store, status));
         list
     }

@@ -3,6 +3,7 @@
 mod accept;
 mod addresses;
 mod batch;
+mod credentials;
 mod error;
 mod history;
 mod link;
@@ -204,6 +205,9 @@ impl Peering {
                 if let Some(offerer) = offerer {
                     group.spawn("reverse-tunnels", offerer.keep());
                 }
+                let follow =
+                    credentials::follow(Arc::clone(&shared), current.clone(), peer.clone());
+                group.spawn("peer-credentials", follow);
                 group.spawn("peer-link", link.run());
                 running.push((peer, group));
             }

@@ -38,6 +38,7 @@ use crate::mesh::tunnel::TunnelService;
 use crate::metrics::Metrics;
 use crate::spiffe::{Issuer, SvidService};
 use crate::store::Store;
+use crate::trust::Trust;
 
 /// Pause before the own records are written again, while the group has no leader.
 const OWN_RECORDS_RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -62,6 +63,7 @@ pub(super) struct Base<'a> {
     pub config: &'a Config,
     pub current: watch::Receiver<Arc<Config>>,
     pub store: &'a Store,
+    pub trust: &'a Arc<Trust>,
     pub metrics: &'a Metrics,
     pub drain: &'a Drain,
 }
@@ -81,6 +83,7 @@ pub(super) async fn start(
         config,
         current,
         store,
+        trust,
         metrics,
         drain,
     } = base;
@@ -104,7 +107,7 @@ pub(super) async fn start(
         ),
         planner,
         gossip,
-        membership: membership::publish(config, store, tasks),
+        membership: membership::publish(config, store, Arc::clone(trust), tasks),
         current,
         peers_see_all_flows: config.peers_see_all_flows,
         agent_port: config
@@ -145,7 +148,8 @@ pub(super) async fn start(
     tasks.spawn("relay", relay.run(parts.gossip.peers.addresses.clone()));
     let sessions = &parts.gossip.sessions;
     let of = (store, &parts.planner, &parts.settings, sessions);
-    let port = enrolment::start(config, of, routes, &metrics.enrolment).await?;
+    trust.start(&parts.planner, routes, tasks);
+    let port = enrolment::start(config, of, trust, routes, &metrics.enrolment).await?;
     let mut enrolment_address = None;
     if let Some(port) = port {
         let address = port.local_addr()?;

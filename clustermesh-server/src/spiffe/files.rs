@@ -13,7 +13,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
 use crate::config::{Config, SpiffeSection};
-use crate::enrolment::read_signing_key;
+use crate::trust::read_signing_key;
 
 pub(super) type Ca = Signer<SpiffeRoot, WorkloadAuthority>;
 pub(super) type Jwt = Signer<JwtKey, JwtSigner>;

@@ -23,7 +23,7 @@ const KNOWN_ADDRESSES_MAX: usize = 4_096;
 /// Receive window of a stream. It allows 1.6 Gbit/s at a round trip of 40 ms.
 pub(super) const WINDOW_BYTES: u32 = 8 << 20;
 /// Everything that a peer's server calls.
-pub(super) const CALLS: [&str; 7] = [
+pub(super) const CALLS: [&str; 9] = [
     "/etcdserverpb.Cluster/MemberList",
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Watch/Watch",
@@ -31,6 +31,8 @@ pub(super) const CALLS: [&str; 7] = [
     "/clustermesh.v1.Relay/Open",
     "/clustermesh.v1.ReverseTunnel/Offer",
     "/clustermesh.v1.ReverseTunnel/Take",
+    "/clustermesh.v1.Trust/Version",
+    crate::trust::REFRESH,
 ];
 
 struct Entry {

@@ -1,5 +1,6 @@
 //! The record that members need to stay in the cluster. Their sessions carry it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::v1::Membership;
@@ -8,6 +9,7 @@ use tokio::sync::watch;
 
 use crate::config::Config;
 use crate::store::Store;
+use crate::trust::Trust;
 
 /// Shorter than the time for which a removed replica still runs, so that its agents hear of its successor.
 const READ_EVERY: Duration = Duration::from_millis(250);
@@ -16,6 +18,7 @@ const READ_EVERY: Duration = Duration::from_millis(250);
 pub fn publish(
     config: &Config,
     store: &Store,
+    trust: Arc<Trust>,
     tasks: &mut TaskGroup,
 ) -> watch::Receiver<Membership> {
     let enrolment = config.enrolment.as_ref().zip(config.listen_enrolment);
@@ -23,7 +26,7 @@ pub fn publish(
     let (store, client_port) = (store.clone(), config.listen_client.port());
     let read = move || Membership {
         agent_settings: None,
-        trust_version: String::new(),
+        trust_version: trust.version(),
         servers: server_urls(&store, url.as_deref(), client_port),
         enrolment_url: url.clone().unwrap_or_default(),
     };

@@ -44,6 +44,8 @@ struct Peer {
     linked: Option<Client>,
     /// For questions of a replica that does not lead; it connects when it is first asked.
     asked: Client,
+    /// The endpoint of the link's last handshake, until somebody takes it.
+    reached: Option<String>,
     /// Source address of the peer's last call to this replica.
     caller: Option<IpAddr>,
     /// Without what stands in the store: revisions and counts.
@@ -100,6 +102,7 @@ impl PeerStatuses {
         let known = Peer {
             linked: None,
             asked: Client::new_through(config, route)?,
+            reached: None,
             caller: None,
             status: begun(&peer.name, peer.relay),
         };
@@ -185,6 +188,7 @@ impl PeerStatuses {
 
     pub(super) fn connected(&self, peer: &str, client: Client) {
         if let Some(peer) = self.inner.lock().peers.get_mut(peer) {
+            peer.reached = Some(client.endpoint());
             peer.linked = Some(client);
             peer.status.last_contact_unix_ms = clustermesh_raft::wall_clock();
         }
@@ -215,6 +219,16 @@ impl PeerStatuses {
             peer.status.last_error = reason;
             peer.status.reconnects += 1;
         }
+    }
+
+    pub(super) fn take_reached(&self, name: &str) -> Option<String> {
+        self.inner.lock().peers.get_mut(name)?.reached.take()
+    }
+
+    pub(super) fn client(&self, name: &str) -> Option<Client> {
+        let inner = self.inner.lock();
+        let peer = inner.peers.get(name)?;
+        Some(peer.linked.as_ref().unwrap_or(&peer.asked).clone())
     }
 
     /// A client of each peer, for questions to its server.

@@ -1,21 +1,15 @@
-//! The authority that signs the certificates of machines and nodes. Its key is read from a file and goes nowhere else.
+//! Reads the CA that signs the certificates of members and peers.
 
 use std::fmt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use clustermesh_ca::{Authority, CaError, Pair, Request};
+use clustermesh_ca::{Authority, CaError, Pair};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use sha2::{Digest, Sha256};
 
 /// A key for all but its owner.
 const OTHERS_MODE: u32 = 0o077;
-
-/// SHA-256 of the request's public key, in hex.
-pub fn key_sha256(request: &Request) -> String {
-    hex::encode(Sha256::digest(request.public_key()))
-}
 
 /// Reads certificate and key, and sees that certificates by it are taken on the client port, whose CA file is
 /// `trusted`.
@@ -24,11 +18,10 @@ pub fn key_sha256(request: &Request) -> String {
 /// The file at fault, and why.
 pub fn load_authority(certificate: &Path, key: &Path, trusted: &Path) -> Result<Authority, String> {
     let authority = read_authority(certificate, key)?;
-    let own =
-        CertificateDer::from_pem_file(certificate).map_err(|error| at(certificate)(&error))?;
+    let own = &authority.certificate().der;
     let is_trusted = CertificateDer::pem_file_iter(trusted)
         .map_err(|error| at(trusted)(&error))?
-        .any(|known| known.is_ok_and(|known| known == own));
+        .any(|known| known.is_ok_and(|known| known[..] == own[..]));
     if !is_trusted {
         return Err(at(certificate)(&format!(
             "this CA is not in {}, so nobody would accept its certificates; add it there",

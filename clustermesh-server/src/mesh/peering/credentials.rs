@@ -1,0 +1,140 @@
+//! Follows a peer's CA, and renews the certificate that the peer has given to this cluster. Every replica does so for its own files.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use clustermesh_ca::Bundle;
+use clustermesh_client::trust::{Follower, LOOK_INTERVAL, read};
+use clustermesh_client::{Client, ClientConfig};
+use tokio::sync::watch;
+
+use super::{Shared, client_config};
+use crate::config::{Config, PeerConfig};
+
+/// Limits of what a peer may put into our files. On Kubernetes, all peers share one Secret.
+const FILES_BYTES_MAX: usize = 64 << 10;
+const CERTIFICATES_MAX: usize = 32;
+
+/// Whether the peer's files serve nothing else. Otherwise its bundle would decide who is a member here, or who is another peer.
+fn has_own_files(config: &Config, peer: &PeerConfig) -> bool {
+    let real = |path: &Path| std::fs::canonicalize(path).ok();
+    let tls = config
+        .all_tls_paths()
+        .into_iter()
+        .flat_map(|paths| [paths.ca, paths.cert, paths.key]);
+    // `all_paths` has the peer's own entry, and `all_tls_paths` has it again.
+    let used = Vec::from_iter(tls.chain(config.all_paths()).filter_map(|path| real(&path)));
+    let is_own = |path: Option<&Path>| {
+        path.and_then(real)
+            .is_some_and(|path| used.iter().filter(|other| **other == path).count() == 2)
+    };
+    !peer.shared_ca && is_own(peer.ca.as_deref()) && is_own(peer.cert.as_deref())
+}
+
+fn accept(config: &Config, peer: &PeerConfig, bundle: &Bundle, chain: &str) -> Result<(), String> {
+    if !has_own_files(config, peer) {
+        return Err(format!(
+            "the files of peer {} have another use now",
+            peer.name
+        ));
+    }
+    if bundle.pem().len() + chain.len() > FILES_BYTES_MAX
+        || bundle.authorities.len() + bundle.cross.len() > CERTIFICATES_MAX
+    {
+        return Err(format!(
+            "it exceeds {FILES_BYTES_MAX} bytes or {CERTIFICATES_MAX} CAs"
+        ));
+    }
+    // This server refuses to start with such a file.
+    let workloads = config
+        .spiffe
+        .as_ref()
+        .and_then(|section| Bundle::parse(&read(&section.ca_cert).ok()?).ok());
+    if workloads
+        .unwrap_or_default()
+        .authorities
+        .iter()
+        .any(|ca| bundle.trusts(&ca.key_id))
+    {
+        return Err("it has the CA of this cluster's workloads".to_owned());
+    }
+    Ok(())
+}
+
+/// Runs until it is dropped.
+pub(super) async fn follow(
+    shared: Arc<Shared>,
+    mut current: watch::Receiver<Arc<Config>>,
+    peer: PeerConfig,
+) {
+    if current
+        .wait_for(|config| has_own_files(config, &peer))
+        .await
+        .is_err()
+    {
+        return std::future::pending().await;
+    }
+    let (files, name) = (current.borrow().peer_tls_paths(&peer), peer.name.clone());
+    let moving = peer
+        .search_nodes
+        .then(|| client_config(&current.borrow(), &peer));
+    let mut follower = Follower::new(files).accepting(Box::new(move |bundle, chain| {
+        accept(&current.borrow(), &peer, bundle, chain)
+    }));
+    loop {
+        tokio::time::sleep(LOOK_INTERVAL).await;
+        let Some(client) = shared.statuses.client(&name) else {
+            continue;
+        };
+        let version = client.trust_version().await;
+        // The link's search finds a moved server also with a lapsed certificate, but cannot learn its address for good.
+        let reached = shared
+            .statuses
+            .take_reached(&name)
+            .filter(|_| version.is_none());
+        let moved = moving.clone().zip(reached).and_then(|(config, url)| {
+            Client::new(&ClientConfig {
+                endpoints: vec![url],
+                ..config
+            })
+            .ok()
+        });
+        follower
+            .look(&moved.unwrap_or(client), version.as_deref())
+            .await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peer_never_writes_a_file_that_vouches_for_somebody_else() {
+        let folder = tempfile::tempdir().unwrap();
+        for name in ["ca", "cert", "key", "b.ca", "b.crt", "c.ca"] {
+            std::fs::write(folder.path().join(name), "").unwrap();
+        }
+        std::os::unix::fs::symlink("ca", folder.path().join("alias")).unwrap();
+        for (files, expected) in [
+            ("ca = 'b.ca', cert = 'b.crt'", true),
+            ("cert = 'b.crt'", false),
+            ("ca = 'ca', cert = 'b.crt'", false),
+            ("ca = 'alias', cert = 'b.crt'", false),
+            ("ca = 'c.ca', cert = 'b.crt'", false),
+            ("ca = 'b.ca', cert = 'cert'", false),
+        ] {
+            let text = format!(
+                "tls = {{ca = 'ca', cert = 'cert', key = 'key'}}
+                cluster = {{name = 'a', id = 1, pod_cidr_v4 = '10.1.0.0/16', service_cidr_v4 = '10.2.0.0/16'}}
+                peers = [{{name = 'b', endpoints = ['b:1'], key = 'key', {files}}}, {{name = 'c', endpoints = ['c:1'], ca = 'c.ca'}}]"
+            );
+            let config = Config::parse(&text, &folder.path().join("server.toml")).unwrap();
+            assert_eq!(
+                has_own_files(&config, &config.peers[0]),
+                expected,
+                "{files}"
+            );
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Coming expiries, unusable CA files and stalled rotations.
+
+use clustermesh_client::trust::expiry_condition;
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::certificates::{CA_UNUSABLE, ROTATION_STALLED};
+use clustermesh_mesh::trust::orders;
+
+use super::Trust;
+
+/// Holders that one condition names.
+const NAMED_MAX: usize = 5;
+
+impl Trust {
+    /// Returns the conditions that hold now. Agents report their own certificates.
+    #[must_use]
+    pub fn conditions(&self) -> Vec<Condition> {
+        let config = self.config();
+        let own = config.server_tls_paths();
+        let replica = config
+            .replica
+            .iter()
+            .map(|section| ("replicas".to_owned(), section.tls_paths(&config.tls)));
+        let peers = config
+            .peers
+            .iter()
+            .map(|peer| (format!("peer {}", peer.name), config.peer_tls_paths(peer)));
+        let others = replica.chain(peers).filter(|(_, paths)| *paths != own);
+        let mut found = Vec::from_iter(expiry_condition("server", &own));
+        found.extend(others.filter_map(|(object, paths)| expiry_condition(&object, &paths)));
+        let fault = self.files.progress.lock().fault.clone();
+        let fault = fault.or_else(|| self.next_fault.lock().clone());
+        found.extend(fault.map(|cause| CA_UNUSABLE.raise("CA", cause)));
+        if self.read(orders).is_pending() {
+            let mut blocking = self.status().holders;
+            blocking.retain(|holder| holder.blocks);
+            let names = blocking
+                .iter()
+                .take(NAMED_MAX)
+                .map(|holder| format!("{} {}", holder.kind, holder.name));
+            let more = if blocking.len() > NAMED_MAX {
+                " and others"
+            } else {
+                ""
+            };
+            let cause = format!(
+                "the change waits for {}{more}",
+                Vec::from_iter(names).join(", ")
+            );
+            found.extend((!blocking.is_empty()).then(|| ROTATION_STALLED.raise("CA", cause)));
+        }
+        found
+    }
+}

@@ -1,0 +1,268 @@
+//! `clustermesh.v1.Trust`.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use clustermesh_api::v1::{
+    CaStatus, DescribeCaRequest, RefreshRequest, RefreshResponse, RevokeHolderRequest,
+    RevokeHolderResponse, RotateCaRequest, TrustVersion, TrustVersionRequest, ca_status,
+    trust_server,
+};
+use clustermesh_ca::{Authority, Bundle};
+use clustermesh_client::trust::read;
+use clustermesh_core::auth::Access;
+use clustermesh_mesh::trust::{Holder, Kind, Skip, Stage, holders, keys_of, orders, plan_orders};
+use clustermesh_process::tls::strangers::issuing_authority;
+use tonic::{Request, Response, Status};
+use tracing::info;
+
+use super::records::{begin, commit, rotation};
+use super::{Trust, now_seconds, replica_name};
+use crate::auth::Caller;
+use crate::mesh::planner::Planner;
+use crate::mesh::reader::LiveReader;
+
+/// A replica that has just started needs this long for its record.
+const FIRST_RECORD_WAIT: Duration = Duration::from_secs(3);
+/// Letters of a CA's hash that people see.
+const ID_LETTERS: usize = 12;
+
+pub(super) struct TrustService {
+    pub trust: Arc<Trust>,
+    pub planner: Planner,
+}
+
+fn failed(error: impl std::fmt::Display) -> Status {
+    Status::failed_precondition(format!("{error:#}"))
+}
+
+fn short(key_id: &str) -> String {
+    key_id.chars().take(ID_LETTERS).collect()
+}
+
+impl Trust {
+    pub(super) fn status(&self) -> CaStatus {
+        let (view, orders) = (self.files.view(), self.read(orders));
+        let (replicas, now_ms) = (self.store.members(), clustermesh_raft::wall_clock());
+        let signer = view
+            .signer
+            .as_ref()
+            .map(|signer| &signer.certificate().key_id);
+        let describe = |holder: &Holder| {
+            let shown = holder
+                .in_use()
+                .min_by_key(|seen| Some(&seen.issuer) != signer);
+            let mut replicas = replicas.iter().filter(|_| holder.kind == Kind::Server);
+            let replica = replicas.find(|member| replica_name(member.id) == holder.name);
+            ca_status::Holder {
+                kind: holder.kind.as_str().to_owned(),
+                name: replica.map_or(&holder.name, |member| &member.name).clone(),
+                issuer: shown.map(|seen| short(&seen.issuer)).unwrap_or_default(),
+                expires_unix_seconds: shown.map_or(0, |seen| seen.not_after),
+                serials: holder.keys.iter().map(|seen| seen.serial.clone()).collect(),
+                renews: holder.renews(),
+                blocks: orders.waits_for(holder, now_ms),
+            }
+        };
+        let authorities = view
+            .bundle
+            .authorities
+            .iter()
+            .map(|ca| ca_status::Authority {
+                id: short(&ca.key_id),
+                subject: ca.subject.clone(),
+                expires_unix_seconds: ca.not_after,
+                signs: Some(&ca.key_id) == signer,
+            });
+        let mut status = CaStatus {
+            authorities: authorities.collect(),
+            ..CaStatus::default()
+        };
+        if signer.is_some() {
+            let all = holders(&LiveReader(&self.store), &self.roster(), now_ms);
+            status.holders = all.iter().map(describe).collect();
+        }
+        if let Some(rotation) = &orders.rotation {
+            (status.old_ca, status.new_ca) = (short(&rotation.old), short(&rotation.new));
+            status.set_stage(match rotation.stage {
+                Stage::Members => ca_status::Stage::Members,
+                Stage::Servers => ca_status::Stage::Servers,
+                Stage::Retiring => ca_status::Stage::Retiring,
+            });
+        }
+        status
+    }
+}
+
+impl TrustService {
+    /// Requires this access of the certificate and, where the store checks users, to all mesh records. Returns the caller's name.
+    async fn permit<T>(&self, request: &Request<T>, access: Access) -> Result<String, Status> {
+        let caller = Caller::of(request)?;
+        caller.check_access(access)?;
+        let asker = self.trust.store.asked_by(request)?;
+        asker.linearize().await?;
+        asker.permit_records(access)?;
+        Ok(caller.describe(None))
+    }
+}
+
+#[tonic::async_trait]
+impl trust_server::Trust for TrustService {
+    async fn version(
+        &self,
+        request: Request<TrustVersionRequest>,
+    ) -> Result<Response<TrustVersion>, Status> {
+        let caller = Caller::of(&request)?;
+        caller.check_known()?;
+        if let Some(held) = caller.certificate() {
+            self.trust.observe_key(held);
+        }
+        Ok(Response::new(TrustVersion {
+            version: self.trust.version(),
+        }))
+    }
+
+    async fn refresh(
+        &self,
+        request: Request<RefreshRequest>,
+    ) -> Result<Response<RefreshResponse>, Status> {
+        let (caller, trust) = (Caller::of(&request)?, &self.trust);
+        caller.check_known()?;
+        let held = caller.certificate();
+        let held = held.ok_or_else(|| {
+            Status::permission_denied("this call needs a certificate of the cluster's own CA")
+        })?;
+        trust
+            .check_not_revoked(held)
+            .map_err(Status::permission_denied)?;
+        if !caller.is_lapsed() {
+            trust.observe(held, true);
+        }
+        let (version, paths) = (trust.version(), trust.config().server_tls_paths());
+        let certificate = trust.successor(held, caller.is_lapsed())?;
+        // The file is read now, because an older text would undo the edit of a caller that shares it. A bundle without the CA of
+        // this server's own certificate is only for verifying clients.
+        let bundle = match issuing_authority(&paths) {
+            Ok(_) => Bundle::parse(&read(&paths.ca).map_err(failed)?)
+                .map_err(failed)?
+                .pem(),
+            Err(_) if !certificate.is_empty() => {
+                return Err(Status::unavailable(
+                    "no CA in tls.ca has issued the server's own certificate",
+                ));
+            }
+            Err(_) => String::new(),
+        };
+        Ok(Response::new(RefreshResponse {
+            bundle,
+            certificate,
+            version,
+        }))
+    }
+
+    async fn describe(
+        &self,
+        request: Request<DescribeCaRequest>,
+    ) -> Result<Response<CaStatus>, Status> {
+        self.permit(&request, Access::Read).await?;
+        Ok(Response::new(self.trust.status()))
+    }
+
+    async fn rotate(
+        &self,
+        request: Request<RotateCaRequest>,
+    ) -> Result<Response<CaStatus>, Status> {
+        let by = self.permit(&request, Access::Write).await?;
+        if self.trust.check_replicas().is_err() {
+            tokio::time::sleep(FIRST_RECORD_WAIT).await;
+        }
+        let (trust, signer) = (&self.trust, self.trust.signer()?);
+        let skip = match request.get_ref() {
+            RotateCaRequest { force: true, .. } => Skip::Everybody,
+            RotateCaRequest {
+                skip_absent: true, ..
+            } => Skip::Absent,
+            _ => Skip::Nobody,
+        };
+        let wanted = match trust.read(orders).rotation {
+            Some(running) => clustermesh_mesh::trust::Rotation { skip, ..running },
+            None if trust.provided_ca().map_err(failed)?.is_some() && skip != Skip::Everybody => {
+                return Err(failed(
+                    "another tool provides this cluster's CA, in enrolment.next_ca_cert or the Secret clustermesh-next-ca; renew it there",
+                ));
+            }
+            // The provided CA stays, and its predecessors' holders lose their way back.
+            None if trust.provided_ca().map_err(failed)?.is_some() => {
+                rotation(&signer, &signer, skip).map_err(failed)?
+            }
+            None => {
+                trust.check_replicas().map_err(failed)?;
+                trust.check_ca_is_not_a_peers(&signer).map_err(failed)?;
+                let config = trust.config();
+                let cluster = config.cluster.as_ref().map_or("", |cluster| &cluster.name);
+                let name = format!("clustermesh CA {} of {cluster}", now_seconds());
+                let next = Authority::create(&name, SystemTime::now())
+                    .and_then(|pair| Authority::load(&pair));
+                next.and_then(|next| rotation(&signer, &next, skip))
+                    .map_err(failed)?
+            }
+        };
+        begin(&self.planner, wanted).await?;
+        info!(by, ?skip, "rotating the CA");
+        Ok(Response::new(trust.status()))
+    }
+
+    async fn revoke(
+        &self,
+        request: Request<RevokeHolderRequest>,
+    ) -> Result<Response<RevokeHolderResponse>, Status> {
+        let by = self.permit(&request, Access::Write).await?;
+        let (trust, signer) = (&self.trust, self.trust.signer()?);
+        let RevokeHolderRequest { kind, name, serial } = request.into_inner();
+        if kind != Kind::Peer.as_str() {
+            return Err(Status::invalid_argument("only peers can be revoked here"));
+        }
+        trust.flush(&self.planner).await?;
+        let (keys, roster) = (
+            trust.read(|reader| keys_of(reader, Kind::Peer, &name)),
+            trust.roster(),
+        );
+        let mut serials = Vec::from_iter(keys.into_iter().map(|seen| seen.serial));
+        serials.retain(|known| serial.is_empty() || known.eq_ignore_ascii_case(&serial));
+        if trust
+            .config()
+            .peers
+            .iter()
+            .any(|peer| peer.name == name && peer.shared_ca)
+        {
+            return Err(failed(format!(
+                "peer {name} has its certificate from the shared CA; add that CA's revocation list to its ca.crt"
+            )));
+        }
+        if serials.is_empty() && !(serial.is_empty() && roster.peers.contains(&name)) {
+            return Err(Status::not_found(format!(
+                "no such certificate of peer {name} is known; `clustermesh ca status -o json` lists them"
+            )));
+        }
+        let mut crls = String::new();
+        for serial in serials
+            .iter()
+            .filter(|serial| !roster.revoked.contains(*serial))
+        {
+            crls += &signer
+                .revoke(&hex::decode(serial).map_err(failed)?, SystemTime::now())
+                .map_err(failed)?;
+        }
+        info!(by, peer = name, ?serials, "revoking certificates");
+        commit(&self.planner, move |reader, now_ms| {
+            plan_orders(reader, |orders| {
+                orders.crls += &crls;
+                if serial.is_empty() {
+                    orders.revoked_before.insert(name.clone(), now_ms / 1_000);
+                }
+            })
+        })
+        .await?;
+        Ok(Response::new(RevokeHolderResponse { serials }))
+    }
+}
