@@ -13,6 +13,7 @@
 pub mod agent;
 pub mod announce;
 pub mod base;
+mod certificate;
 pub mod cloud;
 pub mod connector;
 pub mod contract;

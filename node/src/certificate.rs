@@ -1,0 +1,71 @@
+//! Keeps the agent's certificate and CA file current, and warns before the chain expires.
+
+use std::sync::Arc;
+
+use clustermesh_api::v1::Condition;
+use clustermesh_client::trust::{Follower, LOOK_INTERVAL, expiry_condition};
+use clustermesh_client::{Client, TlsPaths};
+use clustermesh_process::Drain;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::contract::feature::Feature;
+use crate::contract::lifecycle::{Lifecycle, Setup};
+use crate::contract::node::Node;
+
+/// The feature.
+pub struct CertificateFeature {
+    node: Node,
+    client: Client,
+    expiry: watch::Sender<Option<Condition>>,
+}
+
+#[tonic::async_trait(?Send)]
+impl Lifecycle for CertificateFeature {
+    async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
+        Ok(Self {
+            node: setup.node.clone(),
+            client: setup.client.clone(),
+            expiry: watch::Sender::default(),
+        })
+    }
+}
+
+impl Feature for CertificateFeature {
+    fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
+        if let Some(files) = self.node.config.client().tls {
+            let ending = drain.clone();
+            drain.spawn("trust", async move {
+                tokio::select! {
+                    () = self.follow(files) => {}
+                    () = ending.draining() => {}
+                }
+            });
+        }
+        Ok(())
+    }
+
+    fn conditions(&self, found: &mut Vec<Condition>) {
+        found.extend(self.expiry.borrow().clone());
+    }
+}
+
+impl CertificateFeature {
+    async fn follow(&self, files: TlsPaths) {
+        let signals = &self.node.signals;
+        let (mut records, mut follower) =
+            (signals.membership.subscribe(), Follower::new(files.clone()));
+        loop {
+            let version = records.borrow_and_update().trust_version.clone();
+            let is_connected = *signals.connected.borrow();
+            follower
+                .look(&self.client, is_connected.then_some(&version))
+                .await;
+            let expiry = expiry_condition("", &files);
+            if self.expiry.send_replace(expiry.clone()) != expiry {
+                self.node.inputs.report_again();
+            }
+            _ = timeout(LOOK_INTERVAL, records.changed()).await;
+        }
+    }
+}
