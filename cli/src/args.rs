@@ -6,6 +6,7 @@ use clap::{Parser, Subcommand};
 
 use crate::alarm::AlarmArgs;
 use crate::bgp::BgpArgs;
+use crate::ca::CaArgs;
 use crate::check::CheckArgs;
 use crate::connectivity::ConnectivityArgs;
 use crate::convert::ConvertArgs;
@@ -173,6 +174,13 @@ Examples:
   clustermesh spiffe status
   clustermesh spiffe oidc --out site")]
     Spiffe(SpiffeArgs),
+    /// Show or rotate the cluster's CA, and revoke peers
+    #[command(after_help = "\
+Examples:
+  clustermesh ca status
+  clustermesh ca rotate
+  clustermesh ca revoke peer west")]
+    Ca(CaArgs),
     /// Show flows: connections, drops and their reasons, as `hubble observe` does
     #[command(after_help = "\
 Examples:

@@ -4,6 +4,7 @@ mod agent;
 mod alarm;
 mod args;
 mod bgp;
+mod ca;
 mod check;
 mod cloud;
 mod conditions;
@@ -109,6 +110,7 @@ async fn run(global: &GlobalArgs, command: Command) -> anyhow::Result<()> {
         Command::Snapshot(args) => snapshot::run(global, &args).await,
         Command::Alarm(args) => alarm::run(global, &args).await,
         Command::Encryption(args) => encryption::run(global, &args).await,
+        Command::Ca(args) => ca::run(global, args).await,
         Command::Spiffe(args) => spiffe::run(global, &args).await,
         Command::Flows(args) => flows::run(global, &args).await,
         Command::Events(args) => events::run(global, &args).await,
