@@ -38,6 +38,7 @@ pub mod policy;
 pub mod proxy;
 pub mod runtime;
 pub mod service_routes;
+mod settings;
 pub mod spiffe;
 pub mod srv6;
 

@@ -36,6 +36,7 @@ pub mod in_force;
 pub mod mesh;
 #[cfg(test)]
 mod runbook;
+pub mod settings;
 pub mod wireguard;
 
 /// The catalogue's parts, with their headings in the runbook.
@@ -45,6 +46,7 @@ pub const SECTIONS: &[(&str, &[Kind])] = &[
     ("Objects that are not in force", in_force::ALL),
     ("Encryption and relays", wireguard::ALL),
     ("Certificates", certificates::ALL),
+    ("Settings that change", settings::ALL),
     ("Features of nodes", features::ALL),
     ("Findings of `clustermesh-vm doctor`", doctor::ALL),
     ("Findings of `clustermesh`", commands::ALL),

@@ -3,6 +3,7 @@
 mod endpoint;
 mod node;
 mod pod_network;
+mod sending;
 mod srv6;
 mod sync;
 mod underlay;
@@ -23,6 +24,7 @@ pub use node::{
     MAX_UNDERLAY_ADDRESSES, NodeMemo, plan_hello, plan_hello_from, plan_remove_node, plan_session,
     remove_node,
 };
+pub use sending::{plan_sending, sending_in_force};
 pub use sync::{SyncProgress, plan_sync};
 pub(crate) use wireguard::rivals;
 

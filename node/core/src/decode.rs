@@ -207,6 +207,7 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
         pod_networks: node.pod_networks().map(|cidr| cidr.0).collect(),
         // Cilium writes the same value whether or not a node encrypts its host traffic.
         host_in_clear: has_own_ports && !keys.is_empty() && node.encryption_key == 0,
+        sending: node.extension.as_ref().and_then(|own| own.sending.clone()),
         tunnel_port: node.extension.as_ref().map_or(0, |own| own.tunnel_port),
         srv6_block: node
             .extension

@@ -26,6 +26,7 @@ mod members;
 mod mesh_prefixes;
 mod nodes;
 mod observe;
+mod pairs;
 mod paths;
 mod places;
 mod pods;
@@ -85,6 +86,7 @@ pub use foreign_hosts::ForeignHosts;
 pub use local_networks::{LocalFacts, SharedNetwork, UnprovenAddress};
 pub use nodes::NODE_ADDRESSES_WANTED_MAX;
 pub use observe::{Observation, Snapshot};
+pub use pairs::{Mismatch, OwnProtection};
 pub use paths::{EMPTY_NODE, PathTarget};
 pub use services::{
     BACKENDS_WANTED_MAX, BackendUse, Connection, FRONTENDS_WANTED_MAX, SeenBackend, Via,

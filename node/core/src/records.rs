@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::manifest::{ClusterPreference, Failover, Import};
-use clustermesh_api::records::NodeEgress;
+use clustermesh_api::records::{NodeEgress, NodeSending};
 use ipnetwork::IpNetwork;
 
 use crate::labels::Labels;
@@ -81,6 +81,8 @@ pub struct NodeRecord {
     pub keys: Vec<NodeKey>,
     /// By its record it encrypts its pods' traffic, and not that of its host.
     pub host_in_clear: bool,
+    /// Its routing and encryption settings; `None` if its server publishes none.
+    pub sending: Option<NodeSending>,
     /// UDP port of its end of the tunnel; 0 = the same as here.
     pub tunnel_port: u16,
     /// The SRv6 block in which it has its SIDs.

@@ -30,6 +30,7 @@ pub const FEATURES: &[Entry] = &[
     Entry::of::<crate::masquerade::MasqueradeFeature>(),
     Entry::of::<crate::certificate::CertificateFeature>(),
     Entry::of::<crate::exclusions::ExclusionsFeature>(),
+    Entry::of::<crate::settings::SettingsFeature>(),
 ];
 
 fn sections() -> Vec<SectionReader> {

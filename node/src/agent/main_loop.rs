@@ -417,6 +417,12 @@ impl MainLoop {
             model.set_service_ranges(&facts.service_cidrs);
         }
         let encryption = &self.node.config.encryption;
+        if encryption.nodes {
+            model.set_host_encrypted();
+        }
+        if self.is_reduced() {
+            model.set_reduced();
+        }
         let fails_closed = encryption.strict || encryption.nodes;
         model.guard_local_networks(self.node.files.local_facts()?, fails_closed);
         model.set_vpn_routes(self.vpn.routes.clone());

@@ -9,6 +9,7 @@ use clustermesh_api::limits::{
     SESSION_TTL_DEFAULT_SECONDS, SESSION_TTL_MAX_SECONDS, SESSION_TTL_MIN_SECONDS,
 };
 use clustermesh_api::names::{check_cluster_name, check_dns_subdomain};
+use clustermesh_api::v1::SendingReport;
 use clustermesh_client::{ClientConfig, TlsPaths};
 use clustermesh_ebpf::abi::TUNNEL_PORT;
 use clustermesh_node_core::endpoints::locations::{
@@ -506,6 +507,19 @@ impl Config {
         let needs_all =
             self.routing == Routing::Srv6 || self.identity_check == IdentityCheck::Strict;
         if needs_all { 0 } else { self.remote_pods_max }
+    }
+
+    /// Returns the settings to which other nodes adapt.
+    #[must_use]
+    pub fn sending(&self) -> SendingReport {
+        let clusters = self.encryption.for_model().clusters.into_iter();
+        SendingReport {
+            routing: self.routing.name().to_owned(),
+            encryption: self.encryption.mode.name().to_owned(),
+            clusters: clusters.map(|(name, is_on)| (name.into(), is_on)).collect(),
+            strict: self.encryption.strict,
+            ..SendingReport::default()
+        }
     }
 
     /// Path of the local API's socket.

@@ -12,7 +12,7 @@ use clustermesh_api::address::parse_cidr;
 use clustermesh_api::v1::session_request::Message as Request;
 use clustermesh_api::v1::session_response::Message as Response;
 use clustermesh_api::v1::{
-    EndpointReadiness, Heartbeat, Hello, ReportApplied, ReportReadiness, SendingReport, Welcome,
+    EndpointReadiness, Heartbeat, Hello, ReportApplied, ReportReadiness, Welcome,
 };
 use clustermesh_client::{Client, NodeSession, ReportPacer};
 use clustermesh_conditions::catalogue::in_force::POD_NOT_RECORDED;
@@ -403,10 +403,7 @@ async fn report(
     let mut report = ReportApplied {
         sources: applied.source_revisions(),
         lagging_features: applied.lagging,
-        sending: Some(SendingReport {
-            routing: node.config.routing.name().to_owned(),
-            ..SendingReport::default()
-        }),
+        sending: Some(node.config.sending()),
         ..ReportApplied::default()
     };
     let pods = node.pods.borrow().clone();

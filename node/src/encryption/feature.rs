@@ -23,7 +23,6 @@ use super::signals::DeviceSignals;
 use super::strict_mode::{self, MESH_CHANGES_FILE, MESH_FILE, MeshGuard};
 use super::{EncryptionFeature, further_addresses, left_over, paths, task, verify};
 use crate::base::config::Config;
-use crate::base::config::encryption::Switch;
 use crate::base::threads;
 use crate::contract::feature::{Admission, Feature, Ports};
 use crate::contract::findings::Findings;
@@ -218,15 +217,6 @@ impl Feature for EncryptionFeature {
             .devices
             .as_ref()
             .map(|of| of.lock().report.summary(&self.node.config.cluster));
-        let settings = &self.node.config.encryption;
-        let sending = report.sending.get_or_insert_default();
-        sending.encryption = settings.mode.name().to_owned();
-        sending.strict = settings.strict;
-        for (cluster, switch) in &settings.clusters {
-            sending
-                .clusters
-                .insert(cluster.clone(), *switch == Switch::On);
-        }
     }
 }
 

@@ -1,5 +1,5 @@
-//! WireGuard devices of an earlier run, if this run does not encrypt. For a while they accept what other nodes still
-//! send to them.
+//! WireGuard devices of an earlier run, if this run does not encrypt. They stay while other nodes still send to them,
+//! as those do that have lost their server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,9 @@ use tracing::{info, warn};
 use super::EncryptionFeature;
 use super::devices::{DEVICE_NAMES, remove_devices};
 
-/// Time after the first listing in which all nodes learn that this one has no key any more.
-const KEPT_FOR: Duration = Duration::from_secs(10);
+/// Longer than the default interval of path probes, which also a node without traffic sends.
+const IDLE_FOR: Duration = Duration::from_secs(20);
+const READ_EVERY: Duration = Duration::from_secs(1);
 
 /// Returns the devices that exist.
 pub fn find() -> Vec<u32> {
@@ -21,13 +22,37 @@ pub fn find() -> Vec<u32> {
     names.filter_map(|name| if_nametoindex(name).ok()).collect()
 }
 
-/// Removes the devices when their time is over.
+/// Returns the bytes that each device has received. Unlike sysfs, this file is always that of the agent's network namespace.
+fn received_bytes() -> Vec<u64> {
+    let table = std::fs::read_to_string("/proc/net/dev").unwrap_or_default();
+    let rows = table.lines().filter_map(|line| line.split_once(':'));
+    rows.filter(|(name, _)| DEVICE_NAMES.contains(&name.trim()))
+        .filter_map(|(_, counters)| counters.split_whitespace().next()?.parse().ok())
+        .collect()
+}
+
+/// It counts readings, because a host that was paused has received nothing for that reason.
+async fn until_idle() {
+    let (mut last, mut idle) = (received_bytes(), Duration::ZERO);
+    while idle < IDLE_FOR {
+        tokio::time::sleep(READ_EVERY).await;
+        let now = received_bytes();
+        idle = if now == last {
+            idle + READ_EVERY
+        } else {
+            Duration::ZERO
+        };
+        last = now;
+    }
+}
+
+/// Removes the devices when no node uses them any more.
 pub async fn remove(feature: Arc<EncryptionFeature>, netlink: Handle, drain: Drain) {
     let node = &feature.node;
     let until_unused = async {
         // The node owns the senders, so no wait fails.
         let _ = node.reconciler.synced.subscribe().wait_for(|is| *is).await;
-        tokio::time::sleep(KEPT_FOR).await;
+        until_idle().await;
         // While maps are being filled, programs of this build would know too little.
         let mut is_taking_over = node.signals.is_taking_over.subscribe();
         let _ = is_taking_over.wait_for(|is| !is).await;

@@ -156,6 +156,7 @@ pub fn plan_hello_from(
         }
         extension.egress = hello.egress.as_ref().map(|report| Box::new(egress(report)));
         extension.l2_gaps = l2_gaps(hello);
+        extension.sending = super::sending::at_hello(&draft, &settings.name, hello);
     }
     if let Some(keys) = wireguard {
         record.wireguard_pub_key = keys.public_key;

@@ -90,21 +90,24 @@ fn a_node_is_no_external_host_at_its_underlay_address() {
 
 #[test]
 fn direct_routing_to_the_underlay_address_of_a_vm_meets_its_policies() {
+    meets_policies(CONFIG_DIRECT, REDIRECT);
+    // A VM with the tunnel accepts such packets from nodes that route directly, and leaves them on their device.
+    meets_policies(0, PASS);
+}
+
+fn meets_policies(flags: u32, if_allowed: i32) {
     let datapath = machine(POLICED_INGRESS);
     datapath.set_config(&NodeConfig {
-        flags: CONFIG_POLICY | CONFIG_DIRECT,
+        flags: CONFIG_POLICY | flags,
         ..config()
     });
     datapath.allow(&port(DIRECTION_INGRESS, REMOTE, TCP, 80));
     for (from, to) in [("10.5.0.9", UNDERLAY), ("fd10:0:0:5::9", "fd00::1")] {
-        let comes = |port| {
-            passes(
-                &datapath,
-                "from_network",
-                &ethernet(&segment((from, 1000), (to, port), SYN)),
-            )
+        let verdict = |port| {
+            let frame = ethernet(&segment((from, 1000), (to, port), SYN));
+            datapath.run("from_network", &frame).verdict
         };
-        assert!(comes(80) && !comes(81), "{to}");
+        assert_eq!([80, 81].map(verdict), [if_allowed, DROP], "{to}");
     }
     assert_eq!(datapath.drops(DropReason::PolicyDenied), 2);
 }

@@ -64,7 +64,7 @@ pub struct WireguardPeer {
     pub endpoint: IpAddr,
     /// That address leads nowhere from here: the node is behind a NAT, and is answered where it was last heard.
     pub dials_in: bool,
-    /// This node is behind a NAT, which forgets the way back unless something is sent now and then.
+    /// It needs keepalives: this node's NAT would forget the way back, or no traffic causes the first handshake.
     pub is_held_open: bool,
     /// Addresses that may come from it.
     pub allowed_ips: BTreeSet<IpNetwork>,
@@ -278,6 +278,8 @@ impl Model {
             };
             let allowed_ips = self.allowed_ips(record, node.index);
             let protection = self.protection(source, node.name, record);
+            let awaits_handshake =
+                protection == Protection::Clear && self.is_covered(source, record);
             let keys = record.keys.iter();
             let usable = keys.filter(|key| self.is_holder(source, node.name, record, &key.key));
             peers.extend(usable.map(|key| WireguardPeer {
@@ -286,7 +288,7 @@ impl Model {
                 key: *key,
                 endpoint: self.device_of(source, record).unwrap_or(endpoint),
                 dials_in: record.is_behind_nat && !self.nodes.is_behind_nat,
-                is_held_open: self.nodes.is_behind_nat,
+                is_held_open: self.nodes.is_behind_nat || awaits_handshake,
                 allowed_ips: allowed_ips.clone(),
                 protection,
                 node_index: node.index,
@@ -316,12 +318,6 @@ impl Model {
     pub fn has_cluster(&self, name: &str) -> Option<bool> {
         let peers = self.configured_peers.as_ref()?;
         Some(*name == *self.settings.cluster || peers.contains(name))
-    }
-
-    /// Nodes to which packets are encrypted, but whose hosts send in clear.
-    #[must_use]
-    pub fn hosts_in_clear(&self) -> Vec<String> {
-        self.names_of_nodes(|of| of.record.host_in_clear && self.is_covered(of.source, of.record))
     }
 
     /// Every other node that can be sent to, by cluster and name.
@@ -359,23 +355,28 @@ impl Model {
         };
         let has_range = |cidr: &IpNetwork| {
             let entry = self.wanted.ipcache.get(&tables::ipcache_key(*cidr));
-            self.settings.direct_routing && entry.is_some_and(|entry| entry.node_index == index)
+            self.accepts_directly(record) && entry.is_some_and(|entry| entry.node_index == index)
         };
         let addresses = record.underlay.iter().copied().filter(|ip| is_own(ip));
         let ranges = record.pod_cidrs.iter().copied().filter(|c| has_range(c));
         addresses.map(IpNetwork::from).chain(ranges).collect()
     }
 
-    /// Whether packets to the node must be encrypted. A NAT between the two lets nothing but WireGuard through, so
-    /// that the settings count only where one of the two has no device. The server may also take its own load balancer
-    /// for a NAT.
-    fn is_covered(&self, source: SourceId, record: &NodeRecord) -> bool {
-        let has_nat = record.is_behind_nat || self.nodes.is_behind_nat;
-        let have_devices = !self.wireguard.own_keys.is_empty() && !record.keys.is_empty();
+    /// Whether packets to the node must be encrypted.
+    pub(super) fn is_covered(&self, source: SourceId, record: &NodeRecord) -> bool {
         let (settings, cluster) = (&self.settings.encryption, self.sources.name(source));
-        (has_nat && have_devices)
-            || record.has_tunnel_address()
-            || settings.covers(cluster, source == OWN)
+        self.needs_wireguard(record) || settings.covers(cluster, source == OWN)
+    }
+
+    /// A NAT between two nodes lets nothing but WireGuard through, so the settings count only where one of the two has no
+    /// device. The server may also take its own load balancer for a NAT.
+    pub(super) fn needs_wireguard(&self, record: &NodeRecord) -> bool {
+        let has_nat = record.is_behind_nat || self.nodes.is_behind_nat;
+        (has_nat && self.have_devices(record)) || record.has_tunnel_address()
+    }
+
+    fn have_devices(&self, record: &NodeRecord) -> bool {
+        !self.wireguard.own_keys.is_empty() && !record.keys.is_empty()
     }
 
     /// This node is behind a NAT now, behind another one, or no longer: that concerns the ways to all others.
@@ -420,18 +421,28 @@ impl Model {
         record: &NodeRecord,
     ) -> Protection {
         let settings = &self.settings.encryption;
-        if !self.is_covered(source, record) {
+        let is_demanded = self.have_devices(record) && self.demands_encryption(source, record);
+        if !self.is_covered(source, record) && !is_demanded {
             return Protection::Clear;
         }
+        let is_usable = |key: &&NodeKey| self.is_holder(source, name, record, &key.key);
         let mut ready: Vec<(u32, PeerState)> = record
             .keys
             .iter()
-            .filter(|key| self.is_holder(source, name, record, &key.key))
+            .filter(is_usable)
             .filter_map(|key| Some((key.epoch, *self.wireguard.peers.get(&key.key)?)))
             .collect();
         ready.sort_unstable_by_key(|(epoch, _)| *epoch);
         // A new key is used once its owner has answered under it; until then the old one is as good as before.
         let answered = ready.iter().rfind(|(_, state)| state.has_answered);
+        // A node whose key another one has claimed can never answer, so that claim would keep the pair in clear.
+        if answered.is_none()
+            && !is_demanded
+            && self.may_await_handshake(source, record)
+            && record.keys.iter().any(|key| is_usable(&key))
+        {
+            return Protection::Clear;
+        }
         match answered.or(ready.first()) {
             Some((_, state)) => Protection::Encrypted {
                 ifindex: state.ifindex,

@@ -71,6 +71,10 @@ pub(super) struct Nodes {
     pub(super) own_zone: Zone,
     /// Another CNI plugin attaches this node's pods.
     pub(super) is_chained: bool,
+    /// This node has no eBPF programs.
+    pub(super) is_reduced: bool,
+    /// This node has `encryption.nodes`.
+    pub(super) encrypts_host: bool,
     /// This node has an overlay address, by its own record.
     has_overlay: bool,
     /// This node routes by SRv6.
@@ -100,6 +104,8 @@ impl Nodes {
     pub(super) fn begin_listing(&mut self) {
         *self = Self {
             is_chained: self.is_chained,
+            is_reduced: self.is_reduced,
+            encrypts_host: self.encrypts_host,
             srv6_block: self.srv6_block,
             own_pod_cidr: self.own_pod_cidr,
             local: Shared::new(self.local.without_records()),

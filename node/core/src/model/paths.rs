@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{
-    NODE_CLEAR_REFUSED, NODE_DIRECT, NODE_ENCRYPTED, NODE_GATEWAY, NODE_INDEX_LOCAL, NODE_LOCATOR,
-    NODE_MACHINE, NODE_NARROW, NODE_NATIVE, NODE_PRESENT, NODE_SRV6, NODE_WITHHELD, NodeValue,
+    NODE_DIRECT, NODE_DIRECT_ACCEPTED, NODE_ENCRYPTED, NODE_GATEWAY, NODE_INDEX_LOCAL,
+    NODE_LOCATOR, NODE_MACHINE, NODE_NARROW, NODE_NATIVE, NODE_PRESENT, NODE_SRV6, NODE_WITHHELD,
+    NodeValue,
 };
 
 use super::Model;
@@ -246,8 +247,10 @@ impl Model {
         let (endpoint, path) = by_srv6.or(self.path_to(record))?;
         let (mut flags, mapped_pods) = self.mapping_to(record);
         flags |= NODE_PRESENT;
-        if !record.has_stand_ins && self.settings.direct_routing && record.srv6_block.is_none() {
+        if self.sends_directly(record) {
             flags |= NODE_DIRECT;
+        } else if self.accepts_directly(record) {
+            flags |= NODE_DIRECT_ACCEPTED;
         }
         if record.machine_key.is_some() {
             flags |= NODE_MACHINE;
@@ -257,9 +260,7 @@ impl Model {
         }
         let (mut path_mtu_bytes, mut egress_ifindex) = (path.mtu_bytes, path.egress_ifindex);
         let protection = self.protection(source, name, record);
-        if protection != Protection::Clear && self.settings.encryption.strict {
-            flags |= NODE_CLEAR_REFUSED;
-        }
+        flags |= self.refusal_flags(source, record);
         let srv6_node = self.srv6_node(record);
         if srv6_node.is_some() {
             flags |= NODE_LOCATOR;
@@ -307,9 +308,8 @@ impl Model {
             (Some(ip), Some(path), _, _) | (_, _, Some(ip), Some(path)) => (*ip, path),
             _ => return None,
         };
-        // Nothing else knows stand-ins, so such packets take the tunnel. Direct routing leaves no room for it.
-        // A node with SRv6 takes no directly routed packets either.
-        if (record.has_stand_ins || record.srv6_block.is_some()) && self.settings.direct_routing {
+        // The MTU of direct routing leaves no room for the tunnel.
+        if self.settings.direct_routing && !self.sends_directly(record) {
             let tunnel_bytes = tunnel_bytes(endpoint);
             path.mtu_bytes = path.mtu_bytes.saturating_sub(tunnel_bytes);
             path.encrypted_mtu_bytes = path.encrypted_mtu_bytes.saturating_sub(tunnel_bytes);

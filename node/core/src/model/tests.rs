@@ -33,6 +33,7 @@ mod mesh_prefixes;
 mod nat64;
 mod nodes;
 mod own_traffic;
+mod pairs;
 mod paths;
 mod peers;
 mod pods;

@@ -19,7 +19,7 @@ use clustermesh_mesh::Reader;
 use clustermesh_mesh::allocate::{Plan, is_preempted};
 use clustermesh_mesh::claims::{
     ClaimError, NodeMemo, SyncProgress, is_connected, plan_delete_endpoint, plan_hello_from,
-    plan_readiness, plan_session, plan_sync, plan_upsert,
+    plan_readiness, plan_sending, plan_session, plan_sync, plan_upsert, sending_in_force,
 };
 use clustermesh_mesh::enrolment::{check_certificate, plan_take_name};
 use futures_util::StreamExt;
@@ -62,6 +62,8 @@ pub(super) struct SessionTask {
 struct Open {
     ttl: Duration,
     session: OpenSession,
+    /// An agent changes its settings only with a restart, so each session publishes them once.
+    has_published: bool,
     follows_membership: bool,
     /// The node's record as its claims are judged by it.
     memo: Arc<Mutex<NodeMemo>>,
@@ -173,6 +175,7 @@ impl SessionTask {
             session,
             follows_membership: hello.follows_membership,
             memo: Arc::default(),
+            has_published: false,
         };
         let (end, last_message) = self.converse(&mut open, requests).await;
         drop(open);
@@ -397,7 +400,11 @@ impl SessionTask {
     }
 
     /// Queues a claim; its answers come in the order of the claims.
-    async fn take(&self, open: &Open, message: Option<Asked>) -> Result<Option<Pending>, Status> {
+    async fn take(
+        &self,
+        open: &mut Open,
+        message: Option<Asked>,
+    ) -> Result<Option<Pending>, Status> {
         // The end of the responses does not stop a revoked machine from sending. Its name may be a node's by now.
         let store = &self.shared.store;
         let checked = store.read(|state| check_caller(&StateReader(state), &self.caller));
@@ -428,8 +435,20 @@ impl SessionTask {
                 Some(Box::pin(async move { Ok(vec![refusal]) }))
             }
             Some(Asked::ReportApplied(report)) => {
+                let sending = sending_in_force(&report).filter(|_| !open.has_published);
                 open.session.applied(report);
-                None
+                let Some(sending) = sending else {
+                    return Ok(None);
+                };
+                open.has_published = true;
+                let outcome = planner
+                    .submit(move |reader: &dyn Reader, _| {
+                        Ok::<_, Infallible>(plan_sending(reader, &settings.name, &node, &sending))
+                    })
+                    .await?;
+                Some(Box::pin(async move {
+                    outcome.await.map(|_| Vec::new()).map_err(Status::from)
+                }))
             }
             Some(Asked::ReportFlows(report)) => {
                 let left_out = self.shared.registry.traffic().take(report);

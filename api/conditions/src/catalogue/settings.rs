@@ -1,0 +1,27 @@
+//! Conditions of settings that members change one at a time.
+
+kinds! {
+    /// Two nodes that talked in clear text now have encryption on. They go on in clear until their first handshake.
+    ENCRYPTION_PENDING = "encryption-pending", Error, check "encryption", grace 30, wait UntilTimeout,
+    remedy "check that both agents reach their servers, and let WireGuard's UDP ports (51871 and 51872) pass between the nodes";
+
+    /// Strict mode is new, and a node's settings still allow clear text. Strict nodes accept that from it until they reboot.
+    STRICT_PENDING = "strict-pending", Error, check "encryption", grace 30,
+    remedy "give that node the same `mode` and `nodes` in [encryption]. On a VM, undo the edit of vm.toml, or upgrade an agent of 0.2.0 or earlier";
+
+    /// One node is strict and the other does not encrypt, so no traffic passes between them.
+    STRICT_CUTS_OFF = "strict-cuts-off", Critical, check "encryption", grace 10,
+    remedy "set `encryption.mode` on the node that lacks it, or remove `encryption.strict` until all have it";
+
+    /// A VM or connector cannot take some of the cluster's shared settings. It keeps the previous values, and tries again.
+    SHARED_SETTINGS_HELD = "shared-settings-held", Warning, check "settings", grace 30,
+    remedy "remove the cause, or give the machine a value of its own in /etc/clustermesh/vm.toml";
+
+    /// An edit of a VM's configuration overrides a shared setting, so the VM is protected less than its cluster wants.
+    SHARED_SETTINGS_OVERRIDDEN = "shared-settings-overridden", Warning, check "settings",
+    remedy "change that key in /etc/clustermesh/vm.toml to the cluster's value, and restart the agent";
+
+    /// Only one of two clusters has `relay` for the other. Nodes with a direct path talk, and nothing is relayed.
+    RELAY_ONE_SIDED = "relay-one-sided", Warning, check "relay", grace 30,
+    remedy "set `relay = true` for the peer in both clusters, or in neither";
+}

@@ -1,0 +1,225 @@
+//! How two nodes with different settings talk. Each derives that from its own settings and the other's record.
+//!
+//! A pair keeps its old way until the new one works. The node map remembers the old way, because it outlives the agent. That
+//! memory only ever delays a new protection, for one pair. No record can take back one that is in force, and after a reboot
+//! the node's own settings apply at once.
+
+use std::net::IpAddr;
+
+use clustermesh_ebpf_abi::{NODE_CLEAR_REFUSED, NODE_ENCRYPTED, NODE_HOST_CLEAR, NODE_WITHHELD};
+
+use super::Model;
+use super::nodes::RemoteNode;
+use super::sources::{OWN, SourceId};
+use crate::connector::CONNECTOR_LABEL;
+use crate::health::reachability::SMALL_MESH_NODES_MAX;
+use crate::kernel::tables;
+use crate::records::NodeRecord;
+use crate::settings::EncryptionSettings;
+
+/// Why this node's encryption settings do not work as written towards another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Mismatch {
+    /// The pair stays in clear until its first handshake.
+    AwaitsHandshake,
+    /// Strict mode still accepts that node's clear text, because its settings allow it to send some.
+    SendsClear,
+    /// Strict mode cuts that node off, because it has no key.
+    HasNoKey,
+    /// That node's strict mode cuts this one off, because this one has no key.
+    DemandsKey,
+}
+
+/// Encryption settings that this node might take.
+#[derive(Clone, Debug)]
+pub struct OwnProtection {
+    /// Mode and strictness.
+    pub settings: EncryptionSettings,
+    /// It has a WireGuard device.
+    pub has_key: bool,
+    /// It has `encryption.nodes`.
+    pub encrypts_host: bool,
+}
+
+/// No network knows mapped addresses, and a node with SRv6 takes no directly routed packets.
+fn is_routable(record: &NodeRecord) -> bool {
+    !record.has_stand_ins && record.srv6_block.is_none()
+}
+
+fn has_direct_routing(record: &NodeRecord) -> Option<bool> {
+    Some(record.sending.as_ref()?.direct_routing)
+}
+
+impl Model {
+    /// Says that this node has no eBPF programs. Call it before the first record.
+    pub const fn set_reduced(&mut self) {
+        self.nodes.is_reduced = true;
+    }
+
+    /// Says that this node has `encryption.nodes`. Call it before the first record.
+    pub const fn set_host_encrypted(&mut self) {
+        self.nodes.encrypts_host = true;
+    }
+
+    /// Every node accepts the tunnel, so a pair leaves it only if both ends want that. Cilium's nodes do not say.
+    pub(super) fn sends_directly(&self, record: &NodeRecord) -> bool {
+        self.settings.direct_routing
+            && is_routable(record)
+            && has_direct_routing(record) != Some(false)
+    }
+
+    /// The setting of either end is enough, so it does not matter when the other end hears of a change.
+    pub(super) fn accepts_directly(&self, record: &NodeRecord) -> bool {
+        let own = &self.nodes;
+        let can_check = !own.is_reduced && !own.is_chained && own.srv6_block.is_none();
+        is_routable(record)
+            && (self.settings.direct_routing
+                || (can_check && has_direct_routing(record) == Some(true)))
+    }
+
+    /// The node's settings, if they encrypt its traffic to this node.
+    fn covering_settings<'a>(
+        &self,
+        source: SourceId,
+        record: &'a NodeRecord,
+    ) -> Option<&'a EncryptionSettings> {
+        let settings = &record.sending.as_ref()?.encryption;
+        settings
+            .covers(&self.settings.cluster, source == OWN)
+            .then_some(settings)
+    }
+
+    /// Whether the node drops this node's clear text.
+    pub(super) fn demands_encryption(&self, source: SourceId, record: &NodeRecord) -> bool {
+        self.covering_settings(source, record)
+            .is_some_and(|settings| settings.strict)
+    }
+
+    /// The flags that the kernel has for a node with a key and with published settings.
+    fn flags_in_force(&self, source: SourceId, record: &NodeRecord) -> Option<u16> {
+        if record.sending.is_none() || record.keys.is_empty() {
+            return None;
+        }
+        let (endpoint, _) = self.path_to(record)?;
+        let (_, held) = self.actual.node_at(tables::address(endpoint))?;
+        (self.sources.cluster_id(source) == Some(held.cluster_id)).then_some(held.flags)
+    }
+
+    /// Whether a pair that must be encrypted may go on in clear until its first handshake. A large mesh cannot afford a
+    /// handshake for each pair.
+    pub(super) fn may_await_handshake(&self, source: SourceId, record: &NodeRecord) -> bool {
+        !self.settings.encryption.strict
+            && !self.needs_wireguard(record)
+            && self.actual.nodes.len() <= SMALL_MESH_NODES_MAX
+            && self
+                .flags_in_force(source, record)
+                .is_some_and(|flags| flags & (NODE_ENCRYPTED | NODE_WITHHELD) == 0)
+    }
+
+    /// The flags by which strict mode refuses a node's clear text.
+    pub(super) fn refusal_flags(&self, source: SourceId, record: &NodeRecord) -> u16 {
+        if !self.settings.encryption.strict || !self.is_covered(source, record) {
+            return 0;
+        }
+        let before = self
+            .flags_in_force(source, record)
+            .unwrap_or(NODE_CLEAR_REFUSED);
+        let accepted_pods = before & NODE_CLEAR_REFUSED == 0;
+        if accepted_pods
+            && !self.needs_wireguard(record)
+            && self.covering_settings(source, record).is_none()
+        {
+            return 0;
+        }
+        // Without `nodes` the flag has no effect. It is there for the next run, which may have that setting.
+        let accepted_host =
+            accepted_pods || before & NODE_HOST_CLEAR != 0 || !self.nodes.encrypts_host;
+        if accepted_host && record.host_in_clear && record.sending.is_some() {
+            return NODE_CLEAR_REFUSED | NODE_HOST_CLEAR;
+        }
+        NODE_CLEAR_REFUSED
+    }
+
+    fn mismatch(&self, node: RemoteNode<'_>) -> Option<Mismatch> {
+        let (source, record, is_strict) =
+            (node.source, node.record, self.settings.encryption.strict);
+        if self.wireguard.own_keys.is_empty() {
+            return self
+                .demands_encryption(source, record)
+                .then_some(Mismatch::DemandsKey);
+        }
+        if !self.is_covered(source, record) {
+            return None;
+        }
+        if record.keys.is_empty() {
+            return is_strict.then_some(Mismatch::HasNoKey);
+        }
+        let flags = self.wanted.nodes.get(&node.index)?.flags;
+        if flags & (NODE_ENCRYPTED | NODE_WITHHELD) == 0 {
+            return Some(Mismatch::AwaitsHandshake);
+        }
+        let accepts_host = self.nodes.encrypts_host && flags & NODE_HOST_CLEAR != 0;
+        (is_strict && (flags & NODE_CLEAR_REFUSED == 0 || accepts_host))
+            .then_some(Mismatch::SendsClear)
+    }
+
+    /// Cluster and name of each node that holds up this node's encryption settings, or does not fit them.
+    pub fn mismatches(&self) -> impl Iterator<Item = (Mismatch, &str, &str)> {
+        self.remote_nodes()
+            .filter_map(|node| Some((self.mismatch(node)?, node.cluster, node.name)))
+    }
+
+    /// Nodes to which packets are encrypted, but whose hosts send in clear, without an exemption.
+    #[must_use]
+    pub fn hosts_in_clear(&self) -> Vec<String> {
+        self.names_of_nodes(|node| {
+            node.record.host_in_clear
+                && self.is_covered(node.source, node.record)
+                && self.mismatch(*node) != Some(Mismatch::SendsClear)
+        })
+    }
+
+    /// A node of this cluster that this VM would lose by a change of its settings. Other VMs and peers do not count, because their
+    /// word must not keep this VM from strict mode.
+    #[must_use]
+    pub fn node_lost_by(&self, present: &OwnProtection, next: &OwnProtection) -> Option<&str> {
+        let is_cut_off = |own: &OwnProtection, record: &NodeRecord| {
+            if record.keys.is_empty() {
+                return own.settings.strict && own.settings.covers(&self.settings.cluster, true);
+            }
+            let sends_clear = !own.has_key || (!own.encrypts_host && !record.host_in_clear);
+            (sends_clear && self.demands_encryption(OWN, record))
+                || (!own.has_key && self.nodes.is_behind_nat)
+        };
+        let mut nodes = self
+            .remote_nodes()
+            .filter(|node| node.source == OWN && node.record.machine_key.is_none());
+        let lost =
+            nodes.find(|node| is_cut_off(next, node.record) && !is_cut_off(present, node.record));
+        lost.map(|node| node.name)
+    }
+
+    /// Name and endpoint of each node to which direct routing with these settings would send pods' packets unencrypted.
+    pub fn natively_routed(&self, own: &EncryptionSettings) -> Vec<(&str, IpAddr)> {
+        let native = self.remote_nodes().filter(|node| {
+            let is_encrypted =
+                !node.record.keys.is_empty() && own.covers(node.cluster, node.source == OWN);
+            is_routable(node.record) && !is_encrypted && !self.needs_wireguard(node.record)
+        });
+        native
+            .filter_map(|node| Some((node.name, self.path_to(node.record)?.0)))
+            .collect()
+    }
+
+    /// The number of this cluster's connectors whose names sort before this node's.
+    #[must_use]
+    pub fn connectors_before(&self) -> usize {
+        let before = self
+            .nodes
+            .of(OWN)
+            .take_while(|(name, _)| **name < *self.settings.node);
+        before
+            .filter(|(_, node)| node.record.labels.get(CONNECTOR_LABEL).is_some())
+            .count()
+    }
+}

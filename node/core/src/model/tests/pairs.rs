@@ -1,0 +1,211 @@
+//! Two nodes whose settings change one at a time.
+
+use clustermesh_api::records::NodeSending;
+use clustermesh_ebpf_abi::{
+    NODE_CLEAR_REFUSED, NODE_DIRECT, NODE_DIRECT_ACCEPTED, NODE_ENCRYPTED, NODE_HOST_CLEAR,
+    NODE_WITHHELD,
+};
+use proptest::prelude::*;
+
+use super::*;
+use crate::records::NodeKey;
+
+/// The configuration of one node.
+#[derive(Clone, Copy, Debug, Default)]
+struct File {
+    direct: bool,
+    mode: EncryptionMode,
+    strict: bool,
+    nodes: bool,
+}
+
+const ALL: File = File {
+    direct: false,
+    mode: EncryptionMode::All,
+    strict: false,
+    nodes: false,
+};
+const STRICT: File = File {
+    strict: true,
+    ..ALL
+};
+
+impl File {
+    fn protection(self) -> OwnProtection {
+        OwnProtection {
+            settings: EncryptionSettings {
+                mode: self.mode,
+                strict: self.strict,
+                ..EncryptionSettings::default()
+            },
+            has_key: self.mode != EncryptionMode::Off,
+            encrypts_host: self.nodes,
+        }
+    }
+}
+
+/// Starts an agent over the maps of its `last` run. It has the record of one `other` node.
+fn run(last: Option<&Model>, own: File, other: File, has_answered: bool) -> Model {
+    let settings = Settings {
+        direct_routing: own.direct,
+        encryption: own.protection().settings,
+        ..settings()
+    };
+    let mut model = Model::new(
+        settings,
+        last.map(|last| last.actual().clone()).unwrap_or_default(),
+    );
+    if own.nodes {
+        model.set_host_encrypted();
+    }
+    if own.protection().has_key {
+        model.set_wireguard(WireguardState {
+            own_keys: [[1; 32]].into(),
+            peers: [(
+                [2; 32],
+                PeerState {
+                    ifindex: 40,
+                    has_answered,
+                },
+            )]
+            .into_iter()
+            .collect(),
+            ..WireguardState::default()
+        });
+    }
+    let key = other.protection().has_key.then_some(NodeKey {
+        epoch: 0,
+        key: [2; 32],
+        port: 51_871,
+    });
+    let record = NodeRecord {
+        underlay: vec![parse("192.0.2.2")],
+        keys: Vec::from_iter(key),
+        host_in_clear: key.is_some() && !other.nodes,
+        sending: Some(NodeSending {
+            direct_routing: other.direct,
+            encryption: other.protection().settings,
+        }),
+        ..NodeRecord::default()
+    };
+    let change = Change::Node {
+        cluster: cluster("east"),
+        name: "e2".into(),
+        node: Some(Box::new(record)),
+    };
+    let mut model = list(model, vec![change]);
+    settle(&mut model);
+    model
+}
+
+fn has(model: &Model, flags: u16) -> bool {
+    model
+        .actual()
+        .nodes
+        .values()
+        .any(|node| node.flags & flags != 0)
+}
+
+fn passes(from: &Model, to: &Model) -> bool {
+    !has(from, NODE_WITHHELD)
+        && (has(from, NODE_ENCRYPTED) || !has(to, NODE_CLEAR_REFUSED))
+        && (!has(from, NODE_DIRECT) || has(to, NODE_DIRECT | NODE_DIRECT_ACCEPTED))
+}
+
+fn keyed() -> impl Strategy<Value = File> {
+    any::<[bool; 4]>().prop_map(|[direct, all, strict, nodes]| File {
+        direct,
+        mode: if all {
+            EncryptionMode::All
+        } else {
+            EncryptionMode::InterCluster
+        },
+        strict,
+        nodes,
+    })
+}
+
+proptest! {
+    #[test]
+    fn pods_talk_before_and_after_the_other_node_hears_of_a_change(
+        first in keyed(),
+        changes in prop::collection::vec((0..2_usize, keyed()), 1..8),
+    ) {
+        let mut files = [first; 2];
+        let mut nodes = files.map(|file| run(None, file, file, true));
+        for (changed, file) in changes {
+            files[changed] = file;
+            for own in [changed, 1 - changed] {
+                nodes[own] = run(Some(&nodes[own]), files[own], files[1 - own], true);
+                prop_assert!(passes(&nodes[0], &nodes[1]) && passes(&nodes[1], &nodes[0]));
+            }
+            prop_assert_eq!(has(&nodes[0], NODE_DIRECT), files[0].direct && files[1].direct);
+        }
+    }
+
+    #[test]
+    fn no_record_takes_a_protection_back(claims in prop::collection::vec((keyed(), any::<bool>()), 1..8)) {
+        for own in [ALL, File { nodes: true, ..STRICT }] {
+            let mut node = run(None, own, own, true);
+            for (claim, has_answered) in &claims {
+                node = run(Some(&node), own, *claim, *has_answered);
+                prop_assert!(has(&node, NODE_ENCRYPTED) && !has(&node, NODE_HOST_CLEAR));
+                prop_assert_eq!(has(&node, NODE_CLEAR_REFUSED), own.strict);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_node_that_cannot_follow_is_named_and_strict_mode_sends_it_no_clear_text() {
+    let (off, between) = (
+        File::default(),
+        File {
+            mode: EncryptionMode::InterCluster,
+            ..ALL
+        },
+    );
+    let clear = run(None, off, off, false);
+    for (own, other, expected) in [
+        (ALL, ALL, Mismatch::AwaitsHandshake),
+        (STRICT, between, Mismatch::SendsClear),
+        (
+            File {
+                nodes: true,
+                ..STRICT
+            },
+            STRICT,
+            Mismatch::SendsClear,
+        ),
+        (STRICT, off, Mismatch::HasNoKey),
+        (off, STRICT, Mismatch::DemandsKey),
+    ] {
+        let node = run(Some(&clear), own, other, false);
+        assert_eq!(
+            Vec::from_iter(node.mismatches()),
+            [(expected, "east", "e2")]
+        );
+        assert_eq!(has(&node, NODE_ENCRYPTED | NODE_WITHHELD), own.strict);
+    }
+    assert!(run(Some(&clear), ALL, ALL, false).wireguard_peers()[0].is_held_open);
+    assert_eq!(run(Some(&clear), ALL, ALL, true).mismatches().count(), 0);
+}
+
+#[test]
+fn a_vm_knows_which_change_would_cut_it_off() {
+    let off = File::default();
+    for (present, next, node, is_lost) in [
+        (off, STRICT, off, true),
+        (off, STRICT, ALL, false),
+        (STRICT, off, STRICT, true),
+        (STRICT, off, ALL, false),
+        (STRICT, STRICT, off, false),
+    ] {
+        let vm = run(None, present, node, true);
+        assert_eq!(
+            vm.node_lost_by(&present.protection(), &next.protection())
+                .is_some(),
+            is_lost
+        );
+    }
+}

@@ -1,0 +1,52 @@
+//! Names the nodes that hold up a change of the encryption settings.
+
+use std::collections::BTreeMap;
+
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::settings::{
+    ENCRYPTION_PENDING, STRICT_CUTS_OFF, STRICT_PENDING,
+};
+use clustermesh_node_core::Snapshot;
+use clustermesh_node_core::model::Mismatch;
+
+/// For each kind. Early in a rollout, all other nodes differ.
+const NAMED_MAX: usize = 4;
+
+pub(super) fn conditions(now: &Snapshot) -> Vec<Condition> {
+    let (mut counts, mut found) = (BTreeMap::new(), Vec::new());
+    for (mismatch, cluster, node) in now.mismatches() {
+        let count = counts.entry(mismatch).or_insert(0);
+        *count += 1;
+        if *count <= NAMED_MAX {
+            found.push(raise(mismatch, format!("node {cluster}/{node}")));
+        }
+    }
+    for (mismatch, count) in counts {
+        if count > NAMED_MAX {
+            found.push(raise(mismatch, "further nodes".to_owned()));
+        }
+    }
+    found
+}
+
+fn raise(mismatch: Mismatch, object: String) -> Condition {
+    let (kind, cause) = match mismatch {
+        Mismatch::AwaitsHandshake => (
+            &ENCRYPTION_PENDING,
+            "no WireGuard handshake yet, so the traffic is still unencrypted",
+        ),
+        Mismatch::SendsClear => (
+            &STRICT_PENDING,
+            "the settings there allow clear text, so strict mode still accepts it",
+        ),
+        Mismatch::HasNoKey => (
+            &STRICT_CUTS_OFF,
+            "encryption is off there, so strict mode drops the traffic",
+        ),
+        Mismatch::DemandsKey => (
+            &STRICT_CUTS_OFF,
+            "strict mode there drops the traffic, because encryption is off here",
+        ),
+    };
+    kind.raise(object, cause)
+}
