@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_conditions::mesh::{self, Progress};
 use clustermesh_conditions::{Condition, Conditions, Gauges, Now, Registry};
+use clustermesh_mesh::peering::relay;
 use clustermesh_mesh::services;
 use parking_lot::Mutex;
 
@@ -84,6 +85,12 @@ impl State {
         let found = &mut list.entries;
         found.extend(self.progress.update(status, now.monotonic));
         found.extend(self.trust.conditions());
+        let peers = status.peers.iter().map(|peer| peer.cluster.as_str());
+        found.extend(relay::conditions(
+            &LiveReader(store),
+            &status.cluster,
+            peers,
+        ));
         found.extend_from_slice(self.services(store, status));
         list
     }

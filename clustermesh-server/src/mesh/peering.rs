@@ -28,7 +28,7 @@ use std::time::Duration;
 use clustermesh_api::keys::RecordKey;
 use clustermesh_client::{ClientConfig, ClientError, Route};
 use clustermesh_mesh::peering::{
-    CidrOwners, CopyQuota, PeerCopyState, accept_config, aliases, forget,
+    CidrOwners, CopyQuota, PeerCopyState, accept_config, aliases, forget, relay,
 };
 use clustermesh_mesh::{ClusterSettings, Reader};
 use clustermesh_process::{Drain, TaskGroup, Tasks};
@@ -263,8 +263,9 @@ impl Peering {
                     return;
                 };
                 let chosen = aliases::stored(reader, &terms.settings, name);
+                let relayed = relay::entry(reader, &terms.settings, name);
                 let (value, mut ids) = (Some(&stored.value[..]), self.shared.ids.lock());
-                match accept_config(&terms.settings, name, value, &ids, chosen.as_ref()) {
+                match accept_config(&terms.settings, name, value, &ids, chosen.as_ref(), relayed) {
                     Ok(peer) => {
                         ids.insert(peer.cluster_id, name.clone());
                         // Only its claims matter here; what has to change is found again when the peer is connected.

@@ -5,12 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use clustermesh_api::keys::{Kind, RecordKey};
-use clustermesh_api::records::{AddressType, Addressing, ClusterConfig, Node};
+use clustermesh_api::keys::Kind;
+use clustermesh_api::records::{AddressType, Addressing, ClusterConfig, Node, Relayed};
 use clustermesh_api::stand_in::{Aliases, POOL_DEFAULT, StandIns};
 use ipnetwork::{IpNetwork, Ipv4Network};
 
 use super::config::ConfigRefused;
+use super::relay::{self, config_key, config_of, local_networks};
 use crate::address::{bounds, canonical, covers, overlaps};
 use crate::settings::{ClusterSettings, MAX_CIDRS_PER_CLUSTER};
 use crate::{Draft, Reader};
@@ -18,29 +19,22 @@ use crate::{Draft, Reader};
 /// One peer gets at most a /8 of mapped addresses, which is a quarter of the default pool.
 const MAPPED_ADDRESSES_MAX: u64 = 1 << 24;
 
-fn config_key(cluster: &str) -> Vec<u8> {
-    let cluster = cluster.to_owned();
-    RecordKey::ClusterConfig { cluster }.to_bytes()
-}
-
-fn config_of(reader: &dyn Reader, cluster: &str) -> Option<ClusterConfig> {
-    ClusterConfig::decode(&reader.get(&config_key(cluster))?.value).ok()
-}
-
 /// This cluster's facts for its configuration record, with the stored choices for the peers that it still has.
 #[must_use]
 pub fn published(reader: &dyn Reader, settings: &ClusterSettings) -> Option<Addressing> {
-    if settings.overlapping_peers.is_empty() && settings.relayed_peers.is_empty() {
+    // Any peer may give our nodes tunnel addresses. It then tells them from pods by our ranges.
+    if settings.overlapping_peers.is_empty() && settings.peer_ranges.is_empty() {
         return None;
     }
     let stored = config_of(reader, &settings.name).and_then(|own| own.extension?.addressing);
     let mut aliases = stored.unwrap_or_default().aliases;
     aliases.retain(|peer, _| settings.overlapping_peers.contains(peer));
+    let entry = |peer: &String| Some((peer.clone(), relay::entry(reader, settings, peer)?));
     Some(Addressing {
         pod_cidrs: settings.pod_cidrs.clone(),
         pod_networks: settings.pod_networks.clone(),
         aliases,
-        relays: None,
+        relays: Some(settings.relayed_peers.iter().filter_map(entry).collect()),
     })
 }
 
@@ -92,10 +86,12 @@ pub fn choose(
         .find(|id| !taken_ids.contains(id))
         .unwrap_or(theirs.id);
 
-    // Agents of earlier releases translate only to the fixed range.
+    let relayed = relay::entry(draft, settings, peer);
+    // Agents of earlier releases translate only to the fixed range. They know no relay.
     let both = settings.pod_cidrs.iter().chain(&facts.pod_cidrs).copied();
     let fixed = StandIns::fixed(both, settings.id, theirs.id).ok();
-    let fixed = fixed.filter(|_| id == theirs.id && settings.mapped_pool.is_none());
+    let fixed =
+        fixed.filter(|_| id == theirs.id && settings.mapped_pool.is_none() && relayed.is_none());
     let reserved = [
         &settings.pod_cidrs[..],
         &settings.service_cidrs,
@@ -104,7 +100,7 @@ pub fn choose(
     .concat();
     let space = Space {
         pool: settings.mapped_pool,
-        maps_all: settings.relayed_peers.contains(peer),
+        maps_all: relayed == Some(Relayed::Separate),
         used: used(draft, settings, peer, &ours.aliases),
         local: local_networks(draft, settings),
         reserved,
@@ -192,18 +188,6 @@ fn used(
         );
     }
     used
-}
-
-/// The networks to which our nodes are attached.
-fn local_networks(reader: &dyn Reader, settings: &ClusterSettings) -> Vec<IpNetwork> {
-    let nodes = reader.list(Kind::Nodes.state_prefix(&settings.name).as_bytes());
-    let extensions = nodes
-        .into_iter()
-        .filter_map(|kv| Node::decode(&kv.value).ok()?.extension);
-    extensions
-        .flat_map(|of| of.node_networks)
-        .map(|cidr| cidr.0)
-        .collect()
 }
 
 struct Space {

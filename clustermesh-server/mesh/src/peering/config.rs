@@ -5,10 +5,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use clustermesh_api::IdentitySplit;
 use clustermesh_api::keys::{Kind, Origin, RecordKey, Tree};
-use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode, Rewriting, SpiffeTrust};
+use clustermesh_api::records::{
+    ClusterConfig, EndpointSlicesExportMode, Relayed, Rewriting, SpiffeTrust,
+};
 use clustermesh_api::stand_in::{Aliases, NodeMapping, StandInError, StandIns};
 use clustermesh_api::validate::{ClusterError, check_cluster};
 
+use super::relay;
 use super::stand_in::Rewriter;
 use crate::settings::{AgreedRanges, ClusterSettings, MAX_CIDRS_PER_CLUSTER};
 use crate::spiffe::{BundleError, check_bundle};
@@ -154,7 +157,8 @@ pub enum ConfigRefused {
 
 /// Judges the value of `cilium/cluster-config/<name>` of a peer.
 ///
-/// `taken` maps the ids of all other peers to their names. `aliases` is [our choice](super::aliases::choose) for this one.
+/// `taken` maps the ids of all other peers to their names. `aliases` is [our choice](super::aliases::choose) for this one,
+/// and `relayed` [our entry](relay::entry).
 ///
 /// # Errors
 /// Nothing may be copied from the peer. The text says why and what to do.
@@ -164,6 +168,7 @@ pub fn accept_config(
     value: Option<&[u8]>,
     taken: &BTreeMap<u32, String>,
     aliases: Option<&Aliases>,
+    relayed: Option<Relayed>,
 ) -> Result<Peer, ConfigRefused> {
     let peer = || name.to_owned();
     if name == settings.name {
@@ -219,11 +224,13 @@ pub fn accept_config(
     let is_allowed_here = settings.overlapping_peers.contains(name);
     let overlap = match (is_allowed_here, config.allows_overlap(&settings.name)) {
         (false, false) => Overlap::Refused,
+        (true, true) => Overlap::Allowed,
+        // `relay` implies the setting, and has a condition of its own.
+        _ if relay::is_one_sided(&settings.name, relayed, &config) => Overlap::Refused,
         (true, false) => Overlap::OnlyHere,
         (false, true) => Overlap::OnlyThere,
-        (true, true) => Overlap::Allowed,
     };
-    let rewriting = rewriting(settings, name, &config, overlap, aliases);
+    let rewriting = rewriting(settings, relayed, &config, overlap, aliases);
     Ok(Peer {
         rewriting: rewriting.map_err(|reason| ConfigRefused::StandIn {
             peer: peer(),
@@ -245,7 +252,7 @@ pub fn accept_config(
 /// Both clusters come to the same result on whether packets are translated, because only translated ones leave native routing.
 fn rewriting(
     settings: &ClusterSettings,
-    name: &str,
+    relayed: Option<Relayed>,
     config: &ClusterConfig,
     overlap: Overlap,
     ours: Option<&Aliases>,
@@ -256,7 +263,7 @@ fn rewriting(
         real_id: config.id,
         ..Rewriting::default()
     };
-    let tunnel_addresses = settings.relayed_peers.contains(name);
+    let tunnel_addresses = relay::has_tunnel_addresses(&settings.name, relayed, config);
     if is_allowed && !tunnel_addresses && config.addressing().is_none() {
         how.pods = fixed(settings.id, config.id)?;
         return Ok(Some(how));
@@ -448,7 +455,7 @@ mod tests {
 
     fn judge(name: &str, json: &str) -> Result<Peer, ConfigRefused> {
         let taken = BTreeMap::from([(7, "c7".to_owned()), (2, "c2".to_owned())]);
-        accept_config(&example(), name, Some(json.as_bytes()), &taken, None)
+        accept_config(&example(), name, Some(json.as_bytes()), &taken, None, None)
     }
 
     #[test]
@@ -498,7 +505,7 @@ mod tests {
                 "{json}: {text}"
             );
         }
-        let missing = accept_config(&example(), "c2", None, &BTreeMap::new(), None)
+        let missing = accept_config(&example(), "c2", None, &BTreeMap::new(), None, None)
             .unwrap_err()
             .to_string();
         assert!(missing.contains("cilium/cluster-config/c2"), "{missing}");
@@ -547,6 +554,7 @@ mod tests {
                 Some(&config.encode()),
                 &BTreeMap::new(),
                 None,
+                None,
             );
             let peer = found.unwrap();
             assert_eq!(peer.rewriting.is_some(), here && there);
@@ -556,7 +564,7 @@ mod tests {
         }
         let far = br#"{"id":64,"capabilities":{},"clustermesh.io":{"overlaps":["c1"]}}"#;
         let refused =
-            accept_config(&settings, "c2", Some(far), &BTreeMap::new(), None).unwrap_err();
+            accept_config(&settings, "c2", Some(far), &BTreeMap::new(), None, None).unwrap_err();
         assert!(refused.to_string().contains("ids up to 63"), "{refused}");
     }
 

@@ -6,12 +6,15 @@ use std::ops::ControlFlow;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, Node};
 
+use super::relay::copy_has_tunnel_addresses;
 use crate::Reader;
 
-/// Whether `address` is that of a relayed peer's node with node encryption. Its IPv4 addresses are not known to the datapath.
+/// Whether `address` is that of a relayed peer's node with node encryption. With tunnel addresses, the datapath does not know
+/// its real IPv4 addresses.
 #[must_use]
 pub fn enters_wireguard(reader: &dyn Reader, peer: &str, address: IpAddr) -> bool {
-    if address.to_canonical().is_ipv4() {
+    let address = address.to_canonical();
+    if address.is_ipv4() && copy_has_tunnel_addresses(reader, peer) {
         return false;
     }
     let (text, mut is_found) = (address.to_string(), false);
@@ -40,13 +43,18 @@ mod tests {
         let mut store = MapReader::new();
         store.put(
             "cilium/cache/nodes/v1/c2/n1",
-            r#"{"IPAddresses":[{"Type":"InternalIP","IP":"fd00::11"}],"EncryptionKey":255}"#,
+            r#"{"IPAddresses":[{"Type":"InternalIP","IP":"fd00::11"},{"Type":"InternalIP","IP":"192.0.2.11"}],"EncryptionKey":255}"#,
         );
         store.put(
             "cilium/cache/nodes/v1/c2/n2",
             r#"{"IPAddresses":[{"Type":"InternalIP","IP":"fd00::2"}]}"#,
         );
-        for (address, loops) in [("fd00::11", true), ("fd00::1", false), ("fd00::2", false)] {
+        for (address, loops) in [
+            ("fd00::11", true),
+            ("::ffff:192.0.2.11", true),
+            ("fd00::1", false),
+            ("fd00::2", false),
+        ] {
             assert_eq!(
                 enters_wireguard(&store, "c2", address.parse().unwrap()),
                 loops

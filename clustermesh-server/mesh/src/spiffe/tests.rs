@@ -158,6 +158,7 @@ fn refusal(roots: &[Vec<u8>], key: JwtKey) -> Option<BundleError> {
         Some(&value),
         &BTreeMap::new(),
         None,
+        None,
     )
     .unwrap();
     assert_eq!(peer.warning().is_some(), peer.refused_bundle.is_some());

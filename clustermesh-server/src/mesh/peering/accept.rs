@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use clustermesh_api::records::ClusterConfig;
 use clustermesh_api::stand_in::Aliases;
 use clustermesh_mesh::allocate::Plan;
-use clustermesh_mesh::peering::{Overlap, Peer, accept_config, aliases};
+use clustermesh_mesh::peering::{Overlap, Peer, accept_config, aliases, relay};
 use clustermesh_mesh::{Draft, Reader};
 use tonic::Status;
 use tracing::warn;
@@ -13,7 +13,7 @@ use tracing::warn;
 use super::error::LinkError;
 use super::status::config_key;
 use super::{Shared, drain_copy};
-use crate::mesh::reader::StateReader;
+use crate::mesh::reader::{LiveReader, StateReader};
 
 /// Judges the configuration and reserves the peer's id.
 pub(super) async fn accept(
@@ -22,13 +22,16 @@ pub(super) async fn accept(
     config: Option<&[u8]>,
 ) -> Result<Peer, LinkError> {
     let chosen = choose(shared, name, config).await?;
+    let terms = shared.terms();
+    let relayed = relay::entry(&LiveReader(&shared.store), &terms.settings, name);
     let mut ids = shared.ids.lock();
     let peer = accept_config(
-        &shared.terms().settings,
+        &terms.settings,
         name,
         config,
         &ids,
         chosen.as_ref(),
+        relayed,
     )?;
     ids.retain(|id, holder| holder != name || *id == peer.cluster_id);
     ids.insert(peer.cluster_id, name.to_owned());
@@ -57,7 +60,7 @@ async fn choose(
     Ok(done.await.map_err(Status::from)?.result?)
 }
 
-/// Deletes the copy of a peer that has another id now, or another `allow_overlap`.
+/// Deletes the copy of a peer that has another id now, or whose pods get other addresses by `allow_overlap`.
 /// Returns true if the copy stays, but its records must be rewritten in another way.
 pub(super) async fn retire_copy(shared: &Shared, peer: &Peer) -> Result<bool, LinkError> {
     let stored = shared
@@ -67,7 +70,11 @@ pub(super) async fn retire_copy(shared: &Shared, peer: &Peer) -> Result<bool, Li
         return Ok(false);
     };
     let has_stand_ins = peer.overlap == Overlap::Allowed;
-    if stored.id == peer.cluster_id && stored.has_stand_ins() == has_stand_ins {
+    // Releases before 0.2.0 mapped every such copy, and stored neither addressing nor rewriting.
+    let is_fixed = stored.has_stand_ins() && stored.addressing().is_none();
+    let mut rewritings = stored.rewritten().into_iter().chain(&peer.rewriting);
+    let maps_pods = is_fixed || rewritings.any(|how| !how.pods.0.is_empty());
+    if stored.id == peer.cluster_id && (stored.has_stand_ins() == has_stand_ins || !maps_pods) {
         return Ok(stored.rewritten() != peer.rewriting.as_ref());
     }
     warn!(
