@@ -34,6 +34,8 @@ use crate::base::privileges;
 use crate::base::root_socket::listen_for_root;
 use crate::egress;
 use crate::kernel::reduced;
+use crate::settings::SettingsFeature;
+use crate::settings::restart::{self, Restart};
 pub use features::{FEATURES, config_help, load_config, parse_config};
 use handles::Handles;
 use main_loop::MainLoop;
@@ -46,10 +48,18 @@ const KERNEL_STEP: &str = "the eBPF programs";
 const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Runs until SIGTERM or SIGINT. Programs, maps and interfaces stay as they are, so traffic continues.
+/// On a machine, it replaces this process when the cluster's shared settings change.
 ///
 /// # Errors
 /// Returns an error that names the object and the remedy if the agent cannot start.
 pub async fn run(config: Config) -> anyhow::Result<()> {
+    let state_dir = config.state_dir.clone();
+    run_once(config)
+        .await
+        .map_err(|error| restart::after(error, &state_dir))
+}
+
+async fn run_once(config: Config) -> anyhow::Result<()> {
     if reduced::is_expected(&config) {
         reduced::check(&config)?;
     } else {
@@ -89,7 +99,11 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     if let Err(error) = notify_ready() {
         warn!(%error, "cannot notify the service manager (systemd) that the agent is ready");
     }
-    let ended = main_loop.follow(&ending).await;
+    let settings = handles.node.features.get::<SettingsFeature>()?;
+    let ended = tokio::select! {
+        ended = main_loop.follow(&ending) => ended,
+        () = settings.restart.notified() => Err(Restart.into()),
+    };
     drop(ending);
     drop(main_loop);
     if let Err(error) = notify_stopping() {

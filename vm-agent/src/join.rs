@@ -13,7 +13,7 @@ use clustermesh_api::v1::{AgentStatusResponse, EnrolResponse, Membership};
 use clustermesh_client::JoinToken;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol, key_sha256, validity};
 use clustermesh_node::agent;
-use clustermesh_node::base::config::Config;
+use clustermesh_node::base::config::{Config, shared};
 use clustermesh_node::control::{command, servers};
 use clustermesh_node::kernel::host::remove_tunnel_address;
 use clustermesh_node::kernel::reduced;
@@ -183,6 +183,7 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     };
     servers::store_joined(&config, &record)
         .with_context(|| format!("cannot write to {}", config.state_dir.display()))?;
+    shared::store_joined(&config.state_dir, &text)?;
     write(config_path, &text)?;
     let agent = service::start(config_path).await?;
     let status = wait_until_member(&config, agent).await?;
@@ -204,7 +205,7 @@ fn nat_needs_encryption(seen: &str) -> String {
     format!(
         "This machine seems to be behind a NAT: the server sees it as {seen}. Other nodes reach it only if encryption is on. \
          Set `mode = \"all\"` in [encryption] on all nodes and in the server's enrolment.agent_settings. Or, if that is a load \
-         balancer's address, name this machine's network in the servers' enrolment.machine_networks. Then run \
+         balancer's address, name this machine's network in the servers' enrolment.machine_networks, run \
          `clustermesh-vm leave` here, and join with a new token"
     )
 }

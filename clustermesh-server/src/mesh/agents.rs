@@ -20,5 +20,6 @@ mod records;
 pub mod registry;
 pub mod report;
 pub mod session;
+pub mod shared_settings;
 pub mod stream;
 pub mod traffic;

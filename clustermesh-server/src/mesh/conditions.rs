@@ -91,6 +91,7 @@ impl State {
             &status.cluster,
             peers,
         ));
+        found.extend(super::agents::shared_settings::conditions(store));
         found.extend_from_slice(self.services(store, status));
         list
     }

@@ -35,6 +35,7 @@ pub mod refused;
 pub mod runtime;
 pub mod settings;
 pub mod shared;
+pub mod shared_settings;
 pub mod spiffe;
 pub mod srv6;
 

@@ -27,6 +27,7 @@ mod help;
 mod inspect;
 pub mod relay;
 pub mod section;
+pub mod shared;
 pub mod srv6;
 
 use chaining::Chaining;
@@ -362,8 +363,13 @@ impl Config {
                 path.display()
             )
         })?;
-        let mut config =
-            Self::parse(&text, sections).with_context(|| format!("in {}", path.display()))?;
+        let parsed = shared::merged(&text).and_then(|merged| match merged {
+            Some(merged) => Self::parse(&merged, sections).context(
+                "together with the cluster's shared settings, which this file can override",
+            ),
+            None => Self::parse(&text, sections),
+        });
+        let mut config = parsed.with_context(|| format!("in {}", path.display()))?;
         config.find_certificates(path.parent().unwrap_or(Path::new("")));
         config.file = path.to_owned();
         Ok(config)
@@ -375,6 +381,11 @@ impl Config {
     /// As [`Config::load`].
     pub fn reload(&self) -> anyhow::Result<Self> {
         Self::load(&self.file, &self.sections.readers)
+    }
+
+    /// Checks the text of another configuration for the same program.
+    pub(crate) fn parse_other(&self, text: &str) -> anyhow::Result<Self> {
+        Self::parse(text, &self.sections.readers)
     }
 
     /// Returns the settings of a feature.

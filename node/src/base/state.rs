@@ -38,6 +38,8 @@ const DAMAGED_FILE: &str = "damaged";
 pub const SHARED_NETWORKS_FILE: &str = "shared-networks.json";
 /// The servers' addresses, as this member has learnt them.
 pub const MEMBERSHIP_FILE: &str = "membership.json";
+/// The first agent creates it, and nothing writes to it.
+pub(crate) const LOCK_FILE: &str = "lock";
 /// The files that belong to no feature.
 pub const FILES: [&str; 8] = [
     MEMBERSHIP_FILE,
@@ -214,7 +216,7 @@ impl StateFiles {
             .mode(0o700)
             .create(dir)
             .map_err(io_error("create", dir))?;
-        let path = dir.join("lock");
+        let path = dir.join(LOCK_FILE);
         let file = OpenOptions::new()
             .create(true)
             .truncate(false)

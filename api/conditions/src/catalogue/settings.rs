@@ -21,6 +21,10 @@ kinds! {
     SHARED_SETTINGS_OVERRIDDEN = "shared-settings-overridden", Warning, check "settings",
     remedy "change that key in /etc/clustermesh/vm.toml to the cluster's value, and restart the agent";
 
+    /// The replicas have different shared settings. VMs follow the file that changed last, but join with that of their replica.
+    SHARED_SETTINGS_DIFFER = "shared-settings-differ", Warning, check "settings", grace 300,
+    remedy "give all replicas the same file as `enrolment.agent_settings`, and restart them";
+
     /// Only one of two clusters has `relay` for the other. Nodes with a direct path talk, and nothing is relayed.
     RELAY_ONE_SIDED = "relay-one-sided", Warning, check "relay", grace 30,
     remedy "set `relay = true` for the peer in both clusters, or in neither";

@@ -23,10 +23,11 @@ pub fn publish(
 ) -> watch::Receiver<Membership> {
     let enrolment = config.enrolment.as_ref().zip(config.listen_enrolment);
     let url = enrolment.and_then(|(section, listen)| section.own_url(listen));
+    let agent_settings = super::shared_settings::publish(config, store, tasks);
     let (store, client_port) = (store.clone(), config.listen_client.port());
     let read = move || Membership {
-        agent_settings: None,
         trust_version: trust.version(),
+        agent_settings: agent_settings(),
         servers: server_urls(&store, url.as_deref(), client_port),
         enrolment_url: url.clone().unwrap_or_default(),
     };

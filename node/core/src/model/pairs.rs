@@ -194,8 +194,14 @@ impl Model {
         let mut nodes = self
             .remote_nodes()
             .filter(|node| node.source == OWN && node.record.machine_key.is_none());
-        let lost =
-            nodes.find(|node| is_cut_off(next, node.record) && !is_cut_off(present, node.record));
+        // Strict mode waits for no handshake, so it must follow the first one.
+        let becomes_strict = next.settings.strict && !present.settings.strict;
+        let lost = nodes.find(|node| {
+            let is_unproven =
+                !present.has_key || self.mismatch(*node) == Some(Mismatch::AwaitsHandshake);
+            ((becomes_strict && is_unproven) || is_cut_off(next, node.record))
+                && !is_cut_off(present, node.record)
+        });
         lost.map(|node| node.name)
     }
 

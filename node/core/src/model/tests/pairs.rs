@@ -195,8 +195,10 @@ fn a_node_that_cannot_follow_is_named_and_strict_mode_sends_it_no_clear_text() {
 fn a_vm_knows_which_change_would_cut_it_off() {
     let off = File::default();
     for (present, next, node, is_lost) in [
-        (off, STRICT, off, true),
-        (off, STRICT, ALL, false),
+        (ALL, STRICT, off, true),
+        (off, STRICT, ALL, true),
+        (ALL, STRICT, ALL, false),
+        (off, STRICT, STRICT, false),
         (STRICT, off, STRICT, true),
         (STRICT, off, ALL, false),
         (STRICT, STRICT, off, false),
