@@ -162,7 +162,7 @@ impl Cluster {
         self.restart_server().await
     }
 
-    /// Gives machines that join from now on these settings, as TOML. Restarts the server.
+    /// Gives machines these shared settings, as TOML. Restarts the server.
     ///
     /// # Errors
     /// When a replica does not end or get ready.
@@ -170,7 +170,7 @@ impl Cluster {
         let file = self.authority()?.join("machines.toml");
         std::fs::write(&file, settings)?;
         let setting = format!("agent_settings = \"{}\"\n", file.display());
-        self.edit_server_config(|config| config + &setting)?;
+        self.edit_server_config(|config| config.replace(&setting, "") + &setting)?;
         self.stop_server(Signal::SIGTERM).await?;
         self.restart_server().await
     }

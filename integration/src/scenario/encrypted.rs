@@ -352,6 +352,21 @@ impl Streams {
         Ok(())
     }
 
+    /// As [`Self::finish`], for a change that promises no outage. Only the last echoes may be missing, which are still on their way.
+    ///
+    /// # Errors
+    /// When more are.
+    pub async fn finish_without_outage(self) -> Result<()> {
+        const LOST_MAX: u64 = 10;
+        for (report, what) in self.reports(ECHO_MS_MAX).await? {
+            ensure!(
+                report["lost"].as_u64() <= Some(LOST_MAX),
+                "{what}: {report}"
+            );
+        }
+        Ok(())
+    }
+
     /// Ends them all after an outage. TCP waits about as long as the outage was before it tries again.
     ///
     /// # Errors

@@ -10,4 +10,5 @@ mod large_mesh;
 mod nodes;
 mod pods;
 mod removal;
+mod settings;
 mod wireguard;

@@ -12,4 +12,5 @@ mod policies;
 mod recorded;
 mod reports;
 mod services;
+mod settings;
 mod stores;

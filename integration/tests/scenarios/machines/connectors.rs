@@ -262,6 +262,22 @@ async fn two_clusters_without_agents_reach_each_other_through_the_relay() {
     import(b, "cart", "a").await;
     let seen = until_carried(|| b.node(1).traffic_command(), &of_b.import(), 1).await;
     assert_eq!(seen, BTreeSet::from([of_a.address.clone()]));
+
+    let shared = lab
+        .cluster_mut(0)
+        .set_agent_settings("encryption.port = 51999\n");
+    shared.await.unwrap();
+    until("the connector follows the shared settings", || async {
+        of_a.machine.paste("ss -uln | grep :51999").await.map(Some)
+    })
+    .await
+    .unwrap();
+    until_carried(
+        || lab.cluster(1).node(1).traffic_command(),
+        &of_b.import(),
+        1,
+    )
+    .await;
     nothing_in_clear(taps).await.unwrap();
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }
