@@ -181,7 +181,7 @@ pub struct PeerConfig {
     /// The peer may have the id or the IPv4 pod range of this cluster or of another peer. It then gets others
     /// here. The peer must say the same of this cluster. Default: as `relay`, because any host of ours may have an address of another network's pods.
     pub allow_overlap: Option<bool>,
-    /// The servers relay WireGuard between nodes of the two clusters that have no direct path. The peer must say the same.
+    /// The servers relay WireGuard between nodes of the two clusters that have no direct path, once the peer says the same.
     #[serde(default)]
     pub relay: bool,
     /// Both clusters only dial out, and meet at this other peer.
