@@ -73,9 +73,9 @@ kinds! {
     AGENT_OUTDATED = "agent-outdated", Warning, check "versions",
     remedy "upgrade these agents";
 
-    /// Nodes with different `routing` do not reach each other.
+    /// Two agents of 0.2.0 or earlier have different `routing`, so they do not reach each other.
     ROUTING_MIXED = "routing-mixed", Error, check "routing", grace 5,
-    remedy "give all nodes the same `routing`";
+    remedy "upgrade servers and agents, or give all nodes the same `routing`";
 
     /// Some nodes send clear text within the cluster, although others encrypt everything.
     ENCRYPTION_MIXED = "encryption-mixed", Error, check "encryption", grace 10,

@@ -150,7 +150,7 @@ impl PeerPath {
             plain.to_owned()
         };
         format!(
-            "between the nodes of both clusters, {step}. Check that they use the same `routing`. \
+            "between the nodes of both clusters, {step}. Up to 0.2.0, they also need the same `routing`. \
              Or use an entry point: docs/guides/entry-point.md"
         )
     }

@@ -9,9 +9,9 @@ use clustermesh_api::v1::{
 use crate::Condition;
 use crate::catalogue::mesh::{ENCRYPTION_MIXED, ROUTING_MIXED};
 
-/// A change of the chart's values does not reach VMs, so they are the usual cause.
-const ON_VMS: &str = "VMs keep the settings of their join: edit /etc/clustermesh/vm.toml there, and restart the agent. \
-                      New ones get the chart's `node.config`, or `enrolment.agent_settings`";
+/// Released agents follow no shared settings, so their VMs are the usual cause.
+const ON_VMS: &str = "VMs follow the chart's `node.config` or `enrolment.agent_settings`, unless /etc/clustermesh/vm.toml \
+                      is edited or their agent is of 0.2.0 or earlier";
 
 pub(super) fn find(status: &MeshStatusResponse) -> impl Iterator<Item = Condition> {
     [routing(status), encryption(status)].into_iter().flatten()
@@ -27,10 +27,14 @@ fn nodes(
     })
 }
 
-/// Only failed probes make a mixture a fault, since some kinds of nodes are reached in a way of their own.
+/// A mixture fails only between two agents up to 0.2.0, which report no conditions. Even then only failed probes make it a fault.
 fn routing(status: &MeshStatusResponse) -> Option<Condition> {
-    let direct = BTreeSet::from_iter(nodes(status, |of| of.routing == "direct").map(|of| &of.node));
-    let (tunnel, direct) = nodes(status, |of| of.routing == "tunnel").find_map(|node| {
+    let released = |routing: &'static str| {
+        nodes(status, move |sending| sending.routing == routing)
+            .filter(|node| node.conditions.is_none())
+    };
+    let direct = BTreeSet::from_iter(released("direct").map(|node| &node.node));
+    let (tunnel, direct) = released("tunnel").find_map(|node| {
         let dead = node.reachability.iter().flat_map(|of| &of.dead);
         let own = dead.filter(|of| of.cluster == status.cluster);
         let silent = own.flat_map(|of| &of.nodes).find(|of| direct.contains(of));
@@ -39,8 +43,7 @@ fn routing(status: &MeshStatusResponse) -> Option<Condition> {
     let found = format!(
         "{tunnel} has `routing = \"tunnel\"`, and gets no answers from {direct}, which has \"direct\""
     );
-    let remedy = format!("give all nodes the same `routing`. {ON_VMS}");
-    Some(ROUTING_MIXED.raise("nodes", found).with_remedy(remedy))
+    Some(ROUTING_MIXED.raise("nodes", found))
 }
 
 /// The sender decides, so the nodes that encrypt report nothing wrong.
@@ -110,6 +113,8 @@ mod tests {
                 ..DeadNodes::default()
             });
             assert_eq!(found(&status).contains("db-1 has"), is_named, "{routing}");
+            status.nodes[0].conditions = Some(Vec::new().into());
+            assert_eq!(found(&status), "");
         }
     }
 
