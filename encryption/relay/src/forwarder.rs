@@ -31,7 +31,7 @@ use clustermesh_process::{
 use nix::net::if_::if_nametoindex;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tokio::time::{interval, sleep};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 use tonic::{Status, Streaming};
 use tracing::{info, warn};
 
@@ -95,6 +95,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let (mut followed, mut signal) = (Box::pin(followed), Box::pin(shutdown_signal()));
     let (mut running, mut needless_seconds) = (None::<Running>, 0);
     let mut seconds = interval(Duration::from_secs(1));
+    // After a pause of the host, the missed ticks would keep the forwarder busy, and count as seconds without a device.
+    seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             never = &mut followed => match never {},
