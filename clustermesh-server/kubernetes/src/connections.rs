@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use clustermesh_api::v1::PeerStatus;
 use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::{ClientConfig, TlsPaths};
-use clustermesh_kubernetes_admin::certificates::{Pair, connection_key};
+use clustermesh_kubernetes_admin::certificates::{Pair, check_pair, connection_key, origin};
 use clustermesh_kubernetes_admin::cluster::{self, CONFIG, Said as _, facts, reason, write_peer};
 use clustermesh_kubernetes_admin::connections::{
     API_VERSION, ClusterConnection, Declared, Fault, KIND, Plan, plan, read, values,
@@ -20,7 +20,7 @@ use clustermesh_kubernetes_admin::replace::replace;
 use clustermesh_kubernetes_core::multicluster::api::MANAGER;
 use clustermesh_kubernetes_core::note::Note;
 use clustermesh_kubernetes_core::peers::{Facts, Peer};
-use clustermesh_process::{ClientTls, LastFault, TlsError};
+use clustermesh_process::{ClientTls, LastFault};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -57,7 +57,7 @@ pub struct Keeper {
     /// Namespace of the chart. Objects in others are ignored.
     pub namespace: String,
     /// The cluster's CA.
-    pub ca: Pair,
+    pub ca: watch::Receiver<Pair>,
     /// Folder for certificates while they are checked.
     pub folder: PathBuf,
     /// Become events while peers of the Helm values are refused.
@@ -115,11 +115,12 @@ impl Keeper {
             None => (Instant::now(), facts(&self.client, &self.namespace).await?),
         };
         let (_, own) = &*own.insert(facts);
-        let key = connection_key(&self.ca)?;
+        let ca = self.ca.borrow().clone();
         let mut declared = Vec::with_capacity(objects.len());
         for object in &objects {
             let name = object.metadata.name.clone().unwrap_or_default();
-            let peer = read(&own.name, &key, &name, &object.spec);
+            let peer = read(&own.name, "", &name, &object.spec);
+            let peer = peer.and_then(|peer| with_credentials(peer, known.get(&name), &ca));
             declared.push(Declared { name, peer });
         }
         let mut faults = Vec::new();
@@ -176,7 +177,7 @@ impl Keeper {
             Credentials::read(
                 &data,
                 &self.cluster,
-                &self.ca.certificate,
+                &self.ca.borrow().certificate,
                 known,
                 &self.folder,
             )
@@ -253,6 +254,36 @@ impl Keeper {
     }
 }
 
+/// Completes the peer of a ClusterConnection. While the object has the same certificates, their renewals and their key stay, also
+/// after a rotation of either cluster's CA.
+fn with_credentials(peer: Peer, known: Option<&Peer>, ca: &Pair) -> Result<Peer, Fault> {
+    if let Some(known) = known.filter(|known| origin(known) == origin(&peer)) {
+        let Peer {
+            ca,
+            certificate,
+            key,
+            renewed_from,
+            ..
+        } = known.clone();
+        return Ok(Peer {
+            ca,
+            certificate,
+            key,
+            renewed_from,
+            ..peer
+        });
+    }
+    match connection_key(ca, |key| check_pair(&peer.certificate, key).is_ok()) {
+        Ok(Some(key)) => Ok(Peer { key, ..peer }),
+        Ok(None) => Err(Fault::Invalid(
+            "certificate: it was made for another CA of this cluster; write the manifest anew with `clustermesh connect \
+             --declare`"
+                .to_owned(),
+        )),
+        Err(error) => Err(Fault::Invalid(format!("{error:#}"))),
+    }
+}
+
 /// A peer whose new values are refused stays as it was, but must not keep a certificate that expires.
 fn renew(plan: &mut Plan, known: &BTreeMap<String, Peer>, credentials: &Credentials) {
     for (name, peer) in known.iter().filter(|(_, peer)| peer.shared_ca) {
@@ -275,13 +306,6 @@ fn check(folder: &Path, peer: &Peer) -> Result<Result<(), Fault>> {
     replace(&tls.cert, peer.certificate.as_bytes(), 0o600)?;
     replace(&tls.key, peer.key.as_bytes(), 0o600)?;
     let loaded = ClientTls::load(tls.clone()).map(drop);
-    if let Err(TlsError::KeyMismatch { .. }) = loaded {
-        return Ok(Err(Fault::Invalid(
-            "certificate: it was made for another CA of this cluster; write the manifest anew with `clustermesh connect \
-             --declare`"
-                .to_owned(),
-        )));
-    }
     if peer.endpoints.is_empty() {
         return Ok(loaded.map_err(|error| Fault::Invalid(error.to_string())));
     }
@@ -432,7 +456,7 @@ mod tests {
         install_crypto_provider();
         let dir = tempfile::tempdir().unwrap();
         let [west, east, north] = ["west", "east", "north"].map(|name| create_ca(name).unwrap());
-        let key = connection_key(&east).unwrap();
+        let key = connection_key(&east, |_| true).unwrap().unwrap();
         let issued = issue_for_peer(&west, Some(&key), "east").unwrap();
         let good = Peer {
             endpoints: vec!["https://192.0.2.2:12379".to_owned()],
@@ -451,9 +475,21 @@ mod tests {
         assert!(error.contains("https://HOST:PORT"), "{error}");
         refused(|peer| peer.ca = "none".to_owned());
         // The cluster got another CA since its certificate was made.
-        let mut moved = good.clone();
-        moved.key = connection_key(&north).unwrap();
-        let error = check(dir.path(), &moved).unwrap().unwrap_err().to_string();
+        let declared = Peer {
+            key: String::new(),
+            ..good.clone()
+        };
+        assert!(with_credentials(declared.clone(), None, &east) == Ok(good.clone()));
+        let renewed = Peer {
+            certificate: "next".to_owned(),
+            renewed_from: Some(origin(&good)),
+            ..good.clone()
+        };
+        assert!(with_credentials(declared.clone(), Some(&renewed), &north) == Ok(renewed));
+        let error = with_credentials(declared, None, &north)
+            .err()
+            .unwrap()
+            .to_string();
         assert!(error.contains("another CA of this cluster"), "{error}");
     }
 }

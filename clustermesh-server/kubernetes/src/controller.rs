@@ -51,6 +51,8 @@ use crate::writer::{Change, Metrics, Store, Writer, follow_many, routing};
 const QUEUE: usize = 1024;
 /// Pause between looks for something that another pod makes.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the CA's Secret is read. A rotation keeps the old CA for twice as long.
+const CA_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Arguments of `controller`.
 #[derive(Clone, Debug, clap::Args)]
@@ -197,11 +199,11 @@ async fn lead(
         cert: args.out.join("controller.crt"),
         key: args.out.join("controller.key"),
     };
-    replace(&tls.ca, pair.certificate.as_bytes(), 0o600)?;
     issue_own(&pair, args, &tls)?;
+    let (changed_ca, ca) = tokio::sync::watch::channel(pair);
     tasks.spawn(
         "certificate",
-        keep_own_renewed(pair.clone(), args.clone(), tls.clone()),
+        keep_own_renewed(client.clone(), changed_ca, args.clone(), tls.clone()),
     );
     let store = Store::find(client.clone(), args.cluster.clone(), args.port, tls).await?;
     let (changes, queue) = mpsc::channel(QUEUE);
@@ -230,7 +232,7 @@ async fn lead(
         store: store.clone(),
         cluster: args.cluster.clone(),
         namespace: args.namespace.clone(),
-        ca: pair,
+        ca,
         folder: args.out.clone(),
         notes: Default::default(),
     };
@@ -372,19 +374,48 @@ async fn authority(client: &Client, namespace: &str) -> Pair {
 fn issue_own(authority: &Pair, args: &ControllerArgs, tls: &TlsPaths) -> Result<()> {
     let own = issue_for_pod(
         authority,
+        None,
         Subject::new(Profile::Operator, &args.cluster, &args.name),
     )?;
+    replace(&tls.ca, authority.certificate.as_bytes(), 0o600)?;
     replace(&tls.cert, own.certificate.as_bytes(), 0o600)?;
     replace(&tls.key, own.key.as_bytes(), 0o600)
 }
 
-async fn keep_own_renewed(authority: Pair, args: ControllerArgs, tls: TlsPaths) {
+async fn keep_own_renewed(
+    client: Client,
+    held: tokio::sync::watch::Sender<Pair>,
+    args: ControllerArgs,
+    tls: TlsPaths,
+) {
+    let (mut issued, mut last) = (
+        tokio::time::Instant::now(),
+        clustermesh_process::LastFault::default(),
+    );
     loop {
-        sleep(POD_RENEWED_AFTER).await;
+        sleep(CA_INTERVAL).await;
+        // The server's pods report a Secret that cannot be read. Renewal goes on with the last CA.
+        let read =
+            tokio::time::timeout(CA_INTERVAL, cluster::authority(&client, &args.namespace)).await;
+        let authority = match read {
+            Ok(Ok(Some(stored))) => stored,
+            _ => held.borrow().clone(),
+        };
+        if authority == *held.borrow() && issued.elapsed() < POD_RENEWED_AFTER {
+            continue;
+        }
         // The client reads changed files by itself.
-        if let Err(error) = issue_own(&authority, &args, &tls) {
-            let error = format!("{error:#}");
-            warn!(error, "cannot renew the controller's certificate");
+        match issue_own(&authority, &args, &tls) {
+            Ok(()) => {
+                issued = tokio::time::Instant::now();
+                held.send_replace(authority);
+                last.clear();
+            }
+            Err(error) if last.raise(&error) => warn!(
+                error = last.current(),
+                "cannot renew the controller's certificate"
+            ),
+            Err(_) => {}
         }
     }
 }

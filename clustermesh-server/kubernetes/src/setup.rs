@@ -14,6 +14,7 @@ mod homes;
 mod machines;
 mod node;
 mod peers;
+mod pod_certificates;
 mod pods;
 mod record;
 mod renewal;

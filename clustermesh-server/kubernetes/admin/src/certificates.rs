@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow};
-use clustermesh_ca::{Authority, CA_LIFE, DAY, Profile, Subject};
-use clustermesh_kubernetes_core::peers::shared_ca_name;
+use clustermesh_ca::{Authority, Bundle, CA_LIFE, Certificate, DAY, Profile, Subject};
+use clustermesh_kubernetes_core::peers::{Peer, shared_ca_name};
 use clustermesh_process::tls::certified_key;
 use rcgen::KeyPair;
 use ring::hkdf;
@@ -20,6 +20,8 @@ const ED25519_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 const ED25519_SECRET_BYTES: usize = 32;
+/// Connection keys that follow from one CA. Each revocation uses one up.
+const CONNECTION_KEYS_MAX: usize = 32;
 
 /// Makes the CA of a new cluster.
 ///
@@ -30,15 +32,16 @@ pub fn create_ca(cluster: &str) -> Result<Pair> {
     Ok(Authority::create(&name, SystemTime::now())?)
 }
 
-/// Makes a key and its certificate for a pod of the chart.
+/// Makes a certificate for a pod of the chart, for `key` or a new one.
 ///
 /// # Errors
 /// The CA cannot be read, or a name cannot stand in a certificate.
-pub fn issue_for_pod(ca: &Pair, subject: Subject<'_>) -> Result<Pair> {
-    Ok(Authority::load(ca)?.issue(None, subject, SystemTime::now(), POD_LIFE)?)
+pub fn issue_for_pod(ca: &Pair, key: Option<&str>, subject: Subject<'_>) -> Result<Pair> {
+    Ok(Authority::load(ca)?.issue(key, subject, SystemTime::now(), POD_LIFE)?)
 }
 
-/// Makes the certificate of the cluster `peer`, for `key` or a new one. It is never renewed, and allows only reading.
+/// Makes the certificate of the cluster `peer`, for `key` or a new one. It allows only reading. It lives
+/// long, because a peer of an earlier release cannot renew it. Others exchange it for a short-lived one.
 ///
 /// # Errors
 /// The CA cannot be read.
@@ -62,17 +65,43 @@ pub fn issue_by_shared_ca(ca: &Pair, cluster: &str) -> Result<Pair> {
 }
 
 /// Makes the key, PEM, by which a cluster shows itself to those that its manifests name. It follows from the key of the
-/// cluster's CA, so that no manifest has to contain one.
+/// cluster's CA, so that no manifest has to contain one. A sequence of keys does, and this returns the first wanted one.
 ///
 /// # Errors
 /// The key of the CA cannot be read.
-pub fn connection_key(ca: &Pair) -> Result<String> {
+pub fn connection_key(ca: &Pair, is_wanted: impl Fn(&str) -> bool) -> Result<Option<String>> {
+    let mut keys = (0..CONNECTION_KEYS_MAX).map(|generation| derive_key(ca, generation));
+    keys.find(|key| key.as_deref().map_or(true, &is_wanted))
+        .transpose()
+}
+
+/// Whether the CA file `ca` revokes `certificate`.
+#[must_use]
+pub fn is_revoked(ca: &str, certificate: &str) -> bool {
+    matches!((Bundle::parse(ca), Certificate::from_pem(certificate)),
+        (Ok(bundle), Ok(certificate)) if bundle.revoked().contains(&certificate.serial))
+}
+
+/// Identifies the CA and the certificate with which a peer was connected, also after their renewal.
+#[must_use]
+pub fn origin(peer: &Peer) -> String {
+    let present = || {
+        Pair {
+            certificate: [peer.ca.as_str(), &peer.certificate].concat(),
+            key: String::new(),
+        }
+        .digest()
+    };
+    peer.renewed_from.clone().unwrap_or_else(present)
+}
+
+fn derive_key(ca: &Pair, generation: usize) -> Result<String> {
     let secret = KeyPair::from_pem(&ca.key).context("the key of the cluster's CA")?;
     let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"clustermesh.io/connection-key/v1");
     let mut key = [0; ED25519_PREFIX.len() + ED25519_SECRET_BYTES];
     key[..ED25519_PREFIX.len()].copy_from_slice(&ED25519_PREFIX);
     salt.extract(secret.serialized_der())
-        .expand(&[b"ed25519"], hkdf::HKDF_SHA256)
+        .expand(&[b"ed25519", &vec![0; generation]], hkdf::HKDF_SHA256)
         .and_then(|made| made.fill(&mut key[ED25519_PREFIX.len()..]))
         .map_err(|_| anyhow!("cannot make a key from that of the cluster's CA"))?;
     Ok(KeyPair::try_from(key.as_slice())?.serialize_pem())
@@ -99,7 +128,13 @@ mod tests {
     #[test]
     fn a_cluster_has_one_connection_key_and_others_can_certify_it() {
         let [east, west] = ["east", "west"].map(|name| create_ca(name).unwrap());
+        let connection_key = |ca| connection_key(ca, |_| true).unwrap();
         let key = connection_key(&east).unwrap();
+        assert!(
+            super::connection_key(&east, |next| next != key)
+                .unwrap()
+                .is_some()
+        );
         assert_eq!(connection_key(&east).unwrap(), key);
         assert_ne!(connection_key(&west).unwrap(), key);
         let issued = issue_for_peer(&west, Some(&key), "east").unwrap();

@@ -26,6 +26,8 @@ pub const SERVER_CLUSTER_ID: &str = "clustermesh.io/server-cluster-id";
 pub const NODE_MARK: &str = "clustermesh.io/kubernetes";
 /// Secret and ConfigMap of the cluster's CA.
 pub const CA: &str = "clustermesh-ca";
+/// Secret in which another tool, such as cert-manager, provides the cluster's CA.
+pub const NEXT_CA: &str = "clustermesh-next-ca";
 /// Secret of what `clustermesh connect` has agreed with other clusters.
 pub const PEERS: &str = "clustermesh-peers";
 /// ConfigMap with the settings.
@@ -228,9 +230,75 @@ pub async fn authority(client: &Client, namespace: &str) -> Result<Option<Pair>>
 /// # Errors
 /// The API server does not answer or forbids it.
 pub async fn store_authority(client: &Client, namespace: &str, pair: &Pair) -> Result<()> {
-    let data = [(CERTIFICATE, &pair.certificate), (KEY, &pair.key)]
-        .map(|(key, text)| (key.to_owned(), ByteString(text.clone().into_bytes())));
-    create_secret(client, namespace, CA, data.into()).await
+    create_secret(client, namespace, CA, authority_data(pair)).await
+}
+
+fn authority_data(pair: &Pair) -> SecretData {
+    [(CERTIFICATE, &pair.certificate), (KEY, &pair.key)]
+        .map(|(key, text)| (key.to_owned(), ByteString(text.clone().into_bytes())))
+        .into()
+}
+
+/// Replaces the CA if its Secret still has `before`. Returns whether it had.
+///
+/// # Errors
+/// The API server does not answer or forbids it.
+pub async fn swap_authority(
+    client: &Client,
+    namespace: &str,
+    [before, after]: [&Pair; 2],
+) -> Result<bool> {
+    let before = authority_data(before);
+    let holds = |data: &SecretData| {
+        before
+            .iter()
+            .all(|(key, value)| data.get(key) == Some(value))
+    };
+    swap(client, namespace, CA, holds, authority_data(after)).await
+}
+
+/// The same for a peer, so that a renewal neither undoes a `connect` nor a `disconnect`.
+///
+/// # Errors
+/// The API server does not answer or forbids it.
+pub async fn swap_peer(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+    [before, after]: [&Peer; 2],
+) -> Result<bool> {
+    let holds = |data: &SecretData| {
+        let stored = data
+            .get(name)
+            .and_then(|entry| serde_json::from_slice::<Peer>(&entry.0).ok());
+        stored.as_ref() == Some(before)
+    };
+    let entry = (name.to_owned(), ByteString(serde_json::to_vec(after)?));
+    swap(client, namespace, PEERS, holds, [entry].into()).await
+}
+
+async fn swap(
+    client: &Client,
+    namespace: &str,
+    name: &str,
+    holds: impl Fn(&SecretData) -> bool,
+    data: SecretData,
+) -> Result<bool> {
+    let api = Api::<Secret>::namespaced(client.clone(), namespace);
+    let failed = || format!("cannot update Secret {namespace}/{name}");
+    let secret = api.get(name).await.said().with_context(failed)?;
+    if !holds(&secret.data.unwrap_or_default()) {
+        return Ok(false);
+    }
+    let patch =
+        json!({"metadata": {"resourceVersion": secret.metadata.resource_version}, "data": data});
+    match api
+        .patch(name, &PatchParams::default(), &Patch::Merge(patch))
+        .await
+    {
+        Err(Error::Api(status)) if status.code == CONFLICT => Ok(false),
+        outcome => outcome.map(|_| true).said().with_context(failed),
+    }
 }
 
 /// Stores all peers, unless their Secret exists.

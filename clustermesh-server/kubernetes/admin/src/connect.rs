@@ -17,7 +17,7 @@ use kube::{Api, Client};
 use serde_json::{Value, json};
 
 use crate::access::Installation;
-use crate::certificates::{Pair, connection_key, issue_for_peer};
+use crate::certificates::{Pair, connection_key, is_revoked, issue_for_peer};
 use crate::cluster::{self, PEERS, SERVER, Said as _, facts, unless_absent, write_peer};
 use crate::connections::{ClusterConnection, declaration, values};
 
@@ -130,7 +130,16 @@ pub async fn declare(
     let (a, b) = Side::open_both(a, b, options).await?;
     let declare = |side: &Side, other: &Side| {
         let name = &other.facts.name;
-        let key = connection_key(&side.ca)?;
+        let key = connection_key(&side.ca, |key| {
+            let trial = issue_for_peer(&other.ca, Some(key), &side.facts.name);
+            !trial.is_ok_and(|trial| is_revoked(&other.ca.certificate, &trial.certificate))
+        })?;
+        let key = key.with_context(|| {
+            format!(
+                "{name} has revoked all keys of {}; run `clustermesh ca rotate` in the latter",
+                side.facts.name
+            )
+        })?;
         let peer = side.view_of(other, allow_overlap, Some(&key))?;
         anyhow::Ok(Declaration {
             cluster: side.facts.name.clone(),
@@ -295,6 +304,7 @@ impl Side {
                 && peer.pod_cidrs == other.facts.pod_cidrs
                 && peer.endpoints == other.facts.endpoints
                 && peer.ca == other.ca.certificate
+                && !is_revoked(&peer.ca, &peer.certificate)
                 && earlier_names(&self.peers, &other.facts, &peer.ca).is_empty()
         })
     }
@@ -310,6 +320,7 @@ impl Side {
             ca: other.ca.certificate.clone(),
             certificate,
             key,
+            renewed_from: None,
             declared: false,
             shared_ca: false,
             relay: self.relay,

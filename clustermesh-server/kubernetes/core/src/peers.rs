@@ -22,6 +22,9 @@ pub struct Peer {
     pub certificate: String,
     /// Key of that certificate.
     pub key: String,
+    /// Set once the server has replaced `ca` or `certificate`: a digest of the first ones, which a ClusterConnection still has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renewed_from: Option<String>,
     /// A ClusterConnection declares it, so it goes when that object does.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub declared: bool,

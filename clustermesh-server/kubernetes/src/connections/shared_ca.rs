@@ -4,15 +4,25 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_ca::{Bundle, Certificate};
 use clustermesh_kubernetes_admin::certificates::{Pair, issue_by_shared_ca};
 use clustermesh_kubernetes_core::peers::{Peer, shared_ca_name};
+use clustermesh_process::clock::unix_seconds;
 use clustermesh_process::files::install;
 use clustermesh_process::{ServerTls, TlsPaths};
 use k8s_openapi::ByteString;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
+
+/// After a renewal of the CA, this cluster shows its old certificate so long. The chart has all clusters learn of it within a day.
+const OLD_CERTIFICATE_SECONDS: i64 = 3 * 86_400;
+/// It gives that certificate up this long before its end.
+const MARGIN_SECONDS: i64 = 3_600;
+/// It trusts the old CA so long, which outlasts the others' use of their old certificates.
+const OLD_CA_SECONDS: i64 = 7 * 86_400;
+/// In a peer's CA file, the time of the renewal and the old CA follow this.
+const RENEWED_AT: &str = "\n# renewed at ";
 
 /// The CA, and this cluster's certificate from it.
 pub(super) struct Credentials {
@@ -36,11 +46,15 @@ impl Credentials {
             String::from_utf8(bytes.0.clone()).with_context(|| format!("{key} is not PEM"))
         };
         let ca = text("ca.crt")?;
-        let own_ca = CertificateDer::from_pem_slice(own_ca.as_bytes())?;
+        let (own_ca, shared) = (
+            Bundle::parse(own_ca)?,
+            Bundle::parse(&ca).context("ca.crt")?,
+        );
         ensure!(
-            CertificateDer::pem_slice_iter(ca.as_bytes())
-                .flatten()
-                .all(|one| one != own_ca),
+            !own_ca
+                .authorities
+                .iter()
+                .any(|own| shared.trusts(&own.key_id)),
             "it has this cluster's own CA, with whose key a peer could pose as an operator here; create another CA"
         );
         let checked = |certificate: String, key: String| {
@@ -48,7 +62,13 @@ impl Credentials {
             Self { ca, own }.checked(cluster, folder)
         };
         if !secret.contains_key("ca.key") {
-            return checked(text("tls.crt")?, text("tls.key")?);
+            let given = checked(text("tls.crt")?, text("tls.key")?)?;
+            let held = known.values().find(|peer| peer.shared_ca);
+            let bridged =
+                held.and_then(|held| given.bridging(held, unix_seconds(SystemTime::now())));
+            return Ok(bridged
+                .and_then(|bridged| bridged.checked(cluster, folder).ok())
+                .unwrap_or(given));
         }
         // A new certificate at each look would rewrite every peer.
         let issued = known.values().find(|peer| peer.shared_ca && peer.ca == ca);
@@ -60,8 +80,43 @@ impl Credentials {
             key: text("ca.key")?,
         };
         let Pair { certificate, key } = issue_by_shared_ca(&authority, cluster)
-            .context("ca.key must be an unencrypted PKCS #8 key")?;
-        checked(certificate, key).context("ca.key must belong to the first certificate of ca.crt")
+            .context("ca.key must be the unencrypted PKCS #8 key of a certificate in ca.crt")?;
+        checked(certificate, key).context("ca.key must belong to a valid certificate of ca.crt")
+    }
+
+    /// cert-manager replaces a renewed CA at once, and in each cluster at another time. Returns credentials that work with the
+    /// clusters on both sides of that change; `None` if there was none lately. No peer has a say in this.
+    fn bridging(&self, held: &Peer, now: i64) -> Option<Self> {
+        let (last, earlier) = held.ca.split_once(RENEWED_AT).unwrap_or((&held.ca, ""));
+        let (before, after) = (Bundle::parse(last).ok()?, Bundle::parse(&self.ca).ok()?);
+        let is_renewal = before.authorities.iter().all(|old| {
+            !after.trusts(&old.key_id)
+                && after
+                    .authorities
+                    .iter()
+                    .any(|new| new.subject == old.subject)
+        });
+        let (since, old_ca) = if is_renewal {
+            (now, last)
+        } else {
+            // Any other change is the operator's, and ends the old CA at once.
+            let (since, old_ca) = earlier.split_once('\n').filter(|_| before == after)?;
+            (since.parse::<i64>().ok()?, old_ca)
+        };
+        let (age, shown) = (
+            now.saturating_sub(since),
+            Certificate::from_pem(&held.certificate).ok()?,
+        );
+        let own = if age < OLD_CERTIFICATE_SECONDS && now + MARGIN_SECONDS < shown.not_after {
+            Pair {
+                certificate: held.certificate.clone(),
+                key: held.key.clone(),
+            }
+        } else {
+            self.own.clone()
+        };
+        let ca = format!("{}{RENEWED_AT}{since}\n{old_ca}", self.ca);
+        (age < OLD_CA_SECONDS).then_some(Self { ca, own })
     }
 
     /// Checks them as the peers will.
@@ -123,6 +178,44 @@ mod tests {
     }
 
     #[test]
+    fn clusters_accept_each_other_while_a_renewed_ca_reaches_them_on_different_days() {
+        let [old, new, other] = ["mesh", "mesh", "other"].map(|name| {
+            let ca = create_ca(name).unwrap();
+            Credentials {
+                own: issue_by_shared_ca(&ca, "east").unwrap(),
+                ca: ca.certificate,
+            }
+        });
+        let (mut clusters, start) = (
+            [(); 2].map(|()| old.given_to(Peer::default())),
+            unix_seconds(SystemTime::now()),
+        );
+        assert!(other.bridging(&clusters[0], start).is_none());
+        for day in 0..11 {
+            for (held, renewed_on) in clusters.iter_mut().zip([1, 3]) {
+                let secret = if day < renewed_on { &old } else { &new };
+                let bridged = secret.bridging(held, start + day * 86_400);
+                *held = bridged.as_ref().unwrap_or(secret).given_to(Peer::default());
+            }
+            for (verifier, holder) in clusters.iter().zip(clusters.iter().rev()) {
+                let shown = Certificate::from_pem(&holder.certificate).unwrap();
+                assert!(
+                    Bundle::parse(&verifier.ca)
+                        .unwrap()
+                        .issuer_of(&shown)
+                        .is_some(),
+                    "day {day}"
+                );
+            }
+        }
+        assert!(
+            clusters
+                .iter()
+                .all(|held| *held == new.given_to(Peer::default()))
+        );
+    }
+
+    #[test]
     fn a_secret_that_peers_would_refuse_is_refused() {
         let [own, shared, other] = ["east", "shared", "other"].map(|name| create_ca(name).unwrap());
         let [east, west] = ["east", "west"].map(|name| issue_by_shared_ca(&shared, name).unwrap());
@@ -144,7 +237,7 @@ mod tests {
         }
         for (ca, key, expected) in [
             (&own, &own, "own CA"),
-            (&shared, &other, "first certificate"),
+            (&shared, &other, "no certificate in it belongs"),
         ] {
             let said = said(&[("ca.crt", &ca.certificate), ("ca.key", &key.key)]);
             assert!(said.contains(expected), "{said}");

@@ -1,21 +1,39 @@
-//! Creates the Secret of the cluster's CA at the first start, and restores it if it is deleted while a server runs.
+//! Keeps the Secret of the cluster's CA equal to the server's files: an edit of the Secret reaches them, and the server's rotations and
+//! revocations are saved. Also creates the Secret at the first start, and restores a deleted one.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use clustermesh_ca::Authority;
 use clustermesh_kubernetes_admin::certificates::{Pair, create_ca};
-use clustermesh_kubernetes_admin::cluster::{self, CA, LostSecret};
+use clustermesh_kubernetes_admin::cluster::{self, CA, LostSecret, NEXT_CA, Said as _};
 use clustermesh_process::LastFault;
-use kube::Client;
+use k8s_openapi::api::core::v1::Secret;
+use kube::{Api, Client};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::ServerArgs;
+use super::{ServerArgs, pod_certificates, replace, snapshots};
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The Secret that another tool provides is read once in so many looks.
+const NEXT_LOOKS: u64 = 5;
+/// The server's settings that name files of a CA, and those files in its folder.
+pub(super) const FILES: [(&str, &str); 4] = [
+    ("ca_cert", CERTIFICATE),
+    ("ca_key", KEY),
+    ("next_ca_cert", NEXT_CERTIFICATE),
+    ("next_ca_key", NEXT_KEY),
+];
+const CERTIFICATE: &str = "ca.crt";
+const KEY: &str = "ca.key";
+const NEXT_CERTIFICATE: &str = "next-ca.crt";
+const NEXT_KEY: &str = "next-ca.key";
+/// The digest of the CA when files and Secret were last equal. The server confirms a change only once it stands here.
+const STORED: &str = "ca.stored";
 
-/// Returns the CA, and publishes its certificate. A cluster that has published one never gets a new one.
+/// Returns the CA, writes its files, and publishes its certificate. A cluster that has published one never gets a new one.
 pub(super) async fn open(client: &Client, args: &ServerArgs) -> Result<Pair> {
     let namespace = &args.namespace;
     let mut stored = cluster::authority(client, namespace).await?;
@@ -26,20 +44,45 @@ pub(super) async fn open(client: &Client, args: &ServerArgs) -> Result<Pair> {
         stored = cluster::authority(client, namespace).await?;
     }
     let pair = stored.with_context(|| format!("Secret {namespace}/{CA} is gone again"))?;
-    cluster::publish_ca(client, namespace, &pair.certificate).await?;
+    write_files(args, &pair)?;
+    confirm(client, args, &pair).await?;
     Ok(pair)
 }
 
-/// Keeps a copy of the Secret in memory, and restores it from that. Does not end.
-pub(super) async fn keep(client: &Client, namespace: &str) {
+fn write_files(args: &ServerArgs, pair: &Pair) -> Result<()> {
+    Authority::load(pair).with_context(|| format!("Secret {}/{CA}", args.namespace))?;
+    replace(
+        &args.out.join(CERTIFICATE),
+        pair.certificate.as_bytes(),
+        0o644,
+    )?;
+    replace(&args.out.join(KEY), pair.key.as_bytes(), 0o600)
+}
+
+async fn confirm(client: &Client, args: &ServerArgs, pair: &Pair) -> Result<()> {
+    cluster::publish_ca(client, &args.namespace, &pair.certificate).await?;
+    replace(&args.out.join(STORED), pair.digest().as_bytes(), 0o600)
+}
+
+/// Does not end.
+pub(super) async fn keep(client: &Client, args: &ServerArgs) {
     let (mut held, mut last) = (None, LastFault::default());
-    loop {
-        let looked = timeout(LOOK_TIMEOUT, look(client, namespace, &mut held)).await;
+    for count in (0..NEXT_LOOKS).cycle() {
+        // After a fault it is read each time, so that the fault is logged once.
+        let reads_next = count == 0 || last.current().is_some();
+        let both = async {
+            look(client, args, &mut held).await?;
+            if reads_next {
+                fetch_next(client, args).await?;
+            }
+            anyhow::Ok(())
+        };
+        let looked = timeout(LOOK_TIMEOUT, both).await;
         match looked.context("the API server does not answer").flatten() {
             Ok(()) => _ = last.clear(),
             Err(error) if last.raise(&error) => warn!(
                 error = last.current(),
-                "cannot read the cluster's CA; trying again"
+                "cannot read or save the cluster's CA; trying again"
             ),
             Err(_) => {}
         }
@@ -47,9 +90,15 @@ pub(super) async fn keep(client: &Client, namespace: &str) {
     }
 }
 
-async fn look(client: &Client, namespace: &str, held: &mut Option<Pair>) -> Result<()> {
+async fn look(client: &Client, args: &ServerArgs, held: &mut Option<Pair>) -> Result<()> {
+    let namespace = &args.namespace;
     match cluster::authority(client, namespace).await {
-        Ok(pair) => *held = pair,
+        Ok(None) => *held = None,
+        Ok(Some(stored)) => {
+            let before = held.get_or_insert_with(|| stored.clone()).clone();
+            let after = held.insert(synchronise(client, args, stored).await?);
+            snapshots::follow_ca(args, [&before.certificate, &after.certificate])?;
+        }
         Err(error) => match (error.downcast_ref::<LostSecret>(), held) {
             // A pod that was cut off may hold a CA that has been replaced since.
             (Some(lost), Some(pair)) if lost.published == pair.certificate => {
@@ -58,6 +107,48 @@ async fn look(client: &Client, namespace: &str, held: &mut Option<Pair>) -> Resu
             }
             _ => return Err(error),
         },
+    }
+    Ok(())
+}
+
+/// Returns what the Secret has afterwards. If both sides have changed, the Secret wins, and the server repeats its change.
+async fn synchronise(client: &Client, args: &ServerArgs, stored: Pair) -> Result<Pair> {
+    let read = |name| std::fs::read_to_string(args.out.join(name)).unwrap_or_default();
+    let files = Pair {
+        certificate: read(CERTIFICATE),
+        key: read(KEY),
+    };
+    let agreed = if read(STORED) != stored.digest() {
+        write_files(args, &stored)?;
+        stored
+    } else if files != stored
+        && Authority::load(&files).is_ok()
+        && cluster::swap_authority(client, &args.namespace, [&stored, &files]).await?
+    {
+        files
+    } else {
+        return Ok(stored);
+    };
+    pod_certificates::issue(client, args, &agreed, pod_certificates::Keys::Keep).await?;
+    confirm(client, args, &agreed).await?;
+    info!(secret = CA, "the cluster's CA has changed");
+    Ok(agreed)
+}
+
+async fn fetch_next(client: &Client, args: &ServerArgs) -> Result<()> {
+    let secrets = Api::<Secret>::namespaced(client.clone(), &args.namespace);
+    let secret = secrets.get_opt(NEXT_CA).await.said();
+    let secret =
+        secret.with_context(|| format!("cannot read Secret {}/{NEXT_CA}", args.namespace))?;
+    let Some(data) = secret.and_then(|secret| secret.data) else {
+        // They are usually absent.
+        _ = [NEXT_CERTIFICATE, NEXT_KEY].map(|file| std::fs::remove_file(args.out.join(file)));
+        return Ok(());
+    };
+    for (entry, file) in [("tls.key", NEXT_KEY), ("tls.crt", NEXT_CERTIFICATE)] {
+        // The server reports a missing entry as a condition.
+        let bytes = data.get(entry).map_or(&[][..], |bytes| &bytes.0);
+        replace(&args.out.join(file), bytes, 0o600)?;
     }
     Ok(())
 }

@@ -7,7 +7,6 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Parser};
-use clustermesh_kubernetes_admin::certificates::Pair;
 use clustermesh_kubernetes_admin::cluster::{
     CONFIG, NODE, NODE_METRICS_PORT, SERVER, SERVER_METRICS_PORT, endpoint,
 };
@@ -243,11 +242,7 @@ fn check_server(args: &ServerArgs) -> Result<()> {
         encrypts: false,
         start: Start::First(first),
     };
-    let ca = Pair {
-        certificate: String::new(),
-        key: String::new(),
-    };
-    let mut table = complete(args, &ca, place)?;
+    let mut table = complete(args, place)?;
     // The operator's additions to a peer count once it is connected.
     let mut peers = BTreeMap::new();
     for entry in table

@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::v1::enrol_request::Proof;
+use clustermesh_ca::Certificate;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol};
-use clustermesh_kubernetes_admin::certificates::Pair;
 use clustermesh_kubernetes_admin::cluster::{
     self, AUDIENCE, FIRST_PAUSE, NODE, OPERATOR, PAGE, READER,
 };
@@ -25,8 +25,6 @@ pub(super) const RENEWED_AFTER: Duration = Duration::from_secs(86_400);
 const LIFE_SECONDS: i64 = 3 * 86_400;
 /// The kubelet gives each container the API server's CA and the pod's own token here.
 const ACCOUNT_FOLDER: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// Key of the cluster's CA, in the server's folder.
-const CA_KEY: &str = "ca.key";
 /// Longest pause between two attempts to get the first certificate.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 /// Time that a pod with a certificate waits for the next one at its start, before and after [`RENEWED_AFTER`].
@@ -102,13 +100,12 @@ pub(super) fn url(host: &str, port: u16) -> String {
 }
 
 /// Completes the server's configuration so that it signs with the cluster's CA.
-pub(super) fn serve(args: &ServerArgs, ca: &Pair, listen: &str, table: &mut Table) -> Result<()> {
+pub(super) fn serve(args: &ServerArgs, listen: &str, table: &mut Table) -> Result<()> {
     let giving = &args.giving;
-    replace(&args.out.join(CA_KEY), ca.key.as_bytes(), 0o600)?;
     let listen = format!("{listen}:{}", giving.enrolment_port);
     table.insert("listen_enrolment".to_owned(), listen.into());
     let enrolment = section(table, "enrolment")?;
-    for (key, file) in [("ca_cert", "ca.crt"), ("ca_key", CA_KEY)] {
+    for (key, file) in super::authority::FILES {
         enrolment.insert(key.to_owned(), path_value(&args.out.join(file)));
     }
     let Some(host) = &giving.api_host else {
@@ -137,10 +134,17 @@ pub(super) fn serve(args: &ServerArgs, ca: &Pair, listen: &str, table: &mut Tabl
     Ok(())
 }
 
-/// Time since the file was written; `None` if that cannot be known.
+/// Time since the certificate was issued; `None` if that cannot be known.
 pub(super) fn age(path: &Path) -> Option<Duration> {
     let written = std::fs::metadata(path).and_then(|found| found.modified());
-    SystemTime::now().duration_since(written.ok()?).ok()
+    let written = written.ok()?;
+    // A rotation of the CA rewrites the file, and keeps the certificate's dates.
+    let held = Certificate::from_pem(&std::fs::read_to_string(path).ok()?).ok();
+    let issued = held.and_then(|held| u64::try_from(held.issue_time()).ok());
+    let issued = issued.map_or(written, |seconds| {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
+    });
+    SystemTime::now().duration_since(written.min(issued)).ok()
 }
 
 /// A pod that gets its certificate from the server.

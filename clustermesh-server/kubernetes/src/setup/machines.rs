@@ -94,10 +94,7 @@ fn shared(agents: &Table, server_port: u16, enrolment_port: u16) -> Result<Table
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
     use clap::Parser as _;
-    use clustermesh_kubernetes_admin::certificates::Pair;
 
     use super::super::enrolment::serve;
     use super::*;
@@ -126,13 +123,9 @@ mod tests {
     }
 
     fn admitted(args: &ServerArgs) -> Table {
-        let ca = Pair {
-            certificate: "certificate".to_owned(),
-            key: "key".to_owned(),
-        };
         let mut table = Table::new();
         let address = "192.0.2.1".parse().unwrap();
-        serve(args, &ca, "0.0.0.0", &mut table).unwrap();
+        serve(args, "0.0.0.0", &mut table).unwrap();
         admit(args, address, false, &mut table).unwrap();
         table
     }
@@ -161,9 +154,7 @@ mod tests {
         assert_eq!(enrolment["url"].as_str(), Some("https://192.0.2.1:12381"));
         assert_eq!(enrolment["program"].as_str(), Some(PROGRAM));
         let key = Path::new(enrolment["ca_key"].as_str().unwrap());
-        assert_eq!(std::fs::read_to_string(key).unwrap(), "key");
-        let mode = std::fs::metadata(key).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o600);
+        assert_eq!(key, dir.path().join("out/ca.key"));
     }
 
     #[test]

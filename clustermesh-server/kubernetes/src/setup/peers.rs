@@ -1,10 +1,12 @@
 //! Keeps the server's `[[peers]]` equal to the Secret of peers. The server reloads them from its configuration file.
+//! The server renews the peers' certificates in their files, and this saves them in the Secret.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use clustermesh_kubernetes_admin::certificates::origin;
 use clustermesh_kubernetes_admin::cluster::{self, LostSecret, PEER_NAMES, PEERS, peer_names};
 use clustermesh_kubernetes_core::peers::{Peer, server_name, shared_ca_name};
 use clustermesh_process::LastFault;
@@ -25,15 +27,23 @@ const BASE: &str = "without-peers.toml";
 /// Writes the first configuration, and keeps `base` for later ones.
 pub(super) fn begin(args: &ServerArgs, base: &Table, peers: &BTreeMap<String, Peer>) -> Result<()> {
     replace(&args.out.join(BASE), base.to_string().as_bytes(), 0o600)?;
-    write(args, peers)
+    write(args, peers, None)
 }
 
-fn write(args: &ServerArgs, peers: &BTreeMap<String, Peer>) -> Result<()> {
+/// The files of a peer that is the same in `written` stay, because the server may just have renewed them.
+fn write(
+    args: &ServerArgs,
+    peers: &BTreeMap<String, Peer>,
+    written: Option<&BTreeMap<String, Peer>>,
+) -> Result<()> {
     let base = args.out.join(BASE);
     let text = std::fs::read_to_string(&base).with_context(|| base.display().to_string())?;
     let mut table: Table = text.parse()?;
     add_peers(args, &mut table, peers)?;
     for (name, peer) in peers {
+        if written.and_then(|written| written.get(name)) == Some(peer) {
+            continue;
+        }
         let file = |suffix: &str| file(args, name, peer, suffix);
         replace(&file("ca"), peer.ca.as_bytes(), 0o600)?;
         replace(&file("crt"), peer.certificate.as_bytes(), 0o600)?;
@@ -121,6 +131,28 @@ pub(super) async fn follow(client: &Client, args: &ServerArgs) {
     }
 }
 
+async fn save_renewed(
+    client: &Client,
+    args: &ServerArgs,
+    peers: &BTreeMap<String, Peer>,
+) -> Result<()> {
+    for (name, peer) in peers.iter().filter(|(_, peer)| !peer.shared_ca) {
+        let read = |suffix| std::fs::read_to_string(file(args, name, peer, suffix));
+        // The server writes the CA first, so this order never pairs a new certificate with an old CA.
+        let (certificate, ca) = (read("crt")?, read("ca")?);
+        if ca != peer.ca || certificate != peer.certificate {
+            let renewed = Peer {
+                ca,
+                certificate,
+                renewed_from: Some(origin(peer)),
+                ..peer.clone()
+            };
+            cluster::swap_peer(client, &args.namespace, name, [peer, &renewed]).await?;
+        }
+    }
+    Ok(())
+}
+
 async fn look(
     client: &Client,
     args: &ServerArgs,
@@ -128,11 +160,10 @@ async fn look(
 ) -> Result<()> {
     let namespace = &args.namespace;
     match cluster::peers(client, namespace).await {
-        Ok(peers) if written.as_ref() == Some(&peers) => {}
+        Ok(peers) if written.as_ref() == Some(&peers) => save_renewed(client, args, &peers).await?,
         Ok(peers) => {
-            write(args, &peers)?;
-            // If the next call fails, the earlier peers must count neither as written nor as worth restoring.
-            *written = None;
+            // If a call fails, the earlier peers must count neither as written nor as worth restoring.
+            write(args, &peers, written.take().as_ref())?;
             let names = [(PEER_NAMES, peer_names(&peers))];
             cluster::publish(client, namespace, "clustermesh-peers", &names).await?;
             info!(peers = ?Vec::from_iter(peers.keys()), "wrote the server's peers");

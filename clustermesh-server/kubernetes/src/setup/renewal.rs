@@ -22,6 +22,8 @@ use super::{NodeArgs, ServerArgs, UiArgs, node, peers, pods, server, snapshots, 
 
 /// Interval at which the certificate is checked, and the longest pause between two attempts to renew it.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
+/// Interval at which the page's pod looks for another CA. Agents hear of one in their session.
+const CA_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit of one attempt.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which the agent's file is compared without a change of a Node.
@@ -34,7 +36,17 @@ pub async fn renew_node(client: &Client, args: &NodeArgs) {
     let renewals = async {
         let published = || published_ca(client, &args.namespace);
         adopt_ca(&pod.files.ca, published, || pod.ask()).await;
-        keep_renewed(&pod.files.cert, RENEWED_AFTER, || pod.ask()).await;
+        // The agent follows a rotation by itself, but not a CA that was replaced without one.
+        let follow_ca = async {
+            loop {
+                sleep(LOOK_INTERVAL).await;
+                adopt_ca(&pod.files.ca, published, || pod.ask()).await;
+            }
+        };
+        tokio::join!(
+            follow_ca,
+            keep_renewed(&pod.files.cert, RENEWED_AFTER, || pod.ask())
+        );
     };
     tokio::join!(
         renewals,
@@ -78,7 +90,7 @@ pub async fn renew_server(client: &Client, args: &ServerArgs) {
     let renewals = keep_renewed(&path, POD_RENEWED_AFTER, || server::renew(client, args));
     tokio::join!(
         renewals,
-        super::authority::keep(client, &args.namespace),
+        super::authority::keep(client, args),
         snapshots::keep(args),
         peers::follow(client, args),
         super::forwarders::follow(client, args),
@@ -89,7 +101,21 @@ pub async fn renew_server(client: &Client, args: &ServerArgs) {
 /// Keeps the certificate of the page's pod valid. Does not end.
 pub async fn renew_ui(client: &Client, args: &UiArgs) {
     let pod = ui::pod(client, args);
-    keep_renewed(&pod.files.cert, RENEWED_AFTER, || pod.ask()).await;
+    let follow_ca = async {
+        loop {
+            sleep(CA_INTERVAL).await;
+            adopt_ca(
+                &pod.files.ca,
+                || published_ca(client, pod.namespace),
+                || pod.ask(),
+            )
+            .await;
+        }
+    };
+    tokio::join!(
+        follow_ca,
+        keep_renewed(&pod.files.cert, RENEWED_AFTER, || pod.ask())
+    );
 }
 
 /// An agent starts with its last certificate if no server answers. That is useless if the cluster has got another CA meanwhile.

@@ -4,19 +4,17 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
-use clustermesh_ca::{Profile, Subject};
-use clustermesh_kubernetes_admin::certificates::{Pair, issue_for_pod};
 use clustermesh_kubernetes_admin::cluster;
-use clustermesh_kubernetes_core::peers::server_name;
 use kube::Client;
 use toml::{Table, Value};
 use tracing::info;
 
 use super::enrolment::{self, GivingArgs};
 use super::machines::{self, MachineArgs};
+use super::pod_certificates::{self, Keys};
 use super::spiffe::SpiffeArgs;
 use super::{
-    authority, defaults, handover, path_value, peers, record, replace, replicas, section, settings,
+    authority, defaults, handover, path_value, peers, record, replicas, section, settings,
     succession,
 };
 
@@ -113,7 +111,7 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     let node = replicas::own_node(client, args).await?;
     let pair = authority::open(client, args).await?;
     let addresses = cluster::internal_addresses(&node);
-    write_certificates(args, &pair, &addresses)?;
+    pod_certificates::write(args, &pair, &addresses, Keys::New)?;
     handover::take(client, args).await?;
     succession::make_room(client, args, &node).await?;
     let node = replicas::take_node(client, args).await?;
@@ -133,7 +131,7 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
         encrypts,
         start,
     };
-    let table = complete(args, &pair, place)?;
+    let table = complete(args, place)?;
     super::spiffe::fetch(client, args).await;
     peers::begin(args, &table, &peers)?;
     info!(peers = peers.len(), "the server may start");
@@ -152,7 +150,7 @@ pub(super) struct Place {
 }
 
 /// Makes the whole configuration, apart from the peers.
-pub(super) fn complete(args: &ServerArgs, ca: &Pair, place: Place) -> Result<Table> {
+pub(super) fn complete(args: &ServerArgs, place: Place) -> Result<Table> {
     let Place {
         listen,
         address,
@@ -191,7 +189,7 @@ pub(super) fn complete(args: &ServerArgs, ca: &Pair, place: Place) -> Result<Tab
         }
     }
     section(&mut table, "replica")?.extend(replicas::section(args, listen, address, start));
-    enrolment::serve(args, ca, listen, &mut table)?;
+    enrolment::serve(args, listen, &mut table)?;
     machines::admit(args, address, encrypts, &mut table)?;
     super::spiffe::enable(args, &mut table)?;
     Ok(table)
@@ -205,38 +203,8 @@ pub(super) fn certificate_path(args: &ServerArgs) -> PathBuf {
 /// Issues the certificates of the server's pod anew.
 pub(super) async fn renew(client: &Client, args: &ServerArgs) -> Result<()> {
     let pair = cluster::authority(client, &args.namespace).await?;
-    let node = replicas::own_node(client, args).await?;
-    write_certificates(
-        args,
-        &pair.context("the Secret of the CA is gone")?,
-        &cluster::internal_addresses(&node),
-    )
-}
-
-fn write_certificates(args: &ServerArgs, ca: &Pair, addresses: &[IpAddr]) -> Result<()> {
-    let mut names = vec![
-        args.node.clone(),
-        "localhost".to_owned(),
-        "127.0.0.1".to_owned(),
-    ];
-    names.extend(addresses.iter().map(IpAddr::to_string));
-    names.extend(args.machines.machines_host.clone());
-    names.push(server_name(&args.cluster));
-    let subject = |profile| Subject::new(profile, &args.cluster, &args.node);
-    let server = Subject {
-        hosts: &names,
-        ..subject(Profile::Server)
-    };
-    let server = issue_for_pod(ca, server)?;
-    // For `clustermesh` in this pod.
-    let operator = issue_for_pod(ca, subject(Profile::Operator))?;
-    replace(&args.out.join("ca.crt"), ca.certificate.as_bytes(), 0o644)?;
-    for (name, pair) in [("server", server), ("operator", operator)] {
-        let file = |suffix: &str| args.out.join(format!("{name}.{suffix}"));
-        replace(&file("crt"), pair.certificate.as_bytes(), 0o644)?;
-        replace(&file("key"), pair.key.as_bytes(), 0o600)?;
-    }
-    Ok(())
+    let pair = pair.context("the Secret of the CA is gone")?;
+    pod_certificates::issue(client, args, &pair, Keys::New).await
 }
 
 /// The server's configuration file without the peers: ours and the operator's.
@@ -274,7 +242,7 @@ fn configuration(args: &ServerArgs, mut table: Table, listen: &str, is_new: bool
         // Nobody has to come back first.
         cluster.insert("settle_seconds".to_owned(), Value::Integer(0));
     }
-    // A peer's certificate lives as long as the CA, so forgetting the peer must end its access.
+    // A peer's certificate may live as long as the CA, so forgetting the peer must end its access.
     table.entry("only_listed_peers").or_insert(true.into());
     Ok(table)
 }

@@ -184,6 +184,26 @@ fn ca_mark(pem: &[u8]) -> Result<String> {
     Ok(hex::encode(&hash[..CA_BYTES]))
 }
 
+/// Renames this cluster's snapshots when its CA has changed, so that they are still found and pruned.
+pub(super) fn follow_ca(args: &ServerArgs, [before, after]: [&str; 2]) -> Result<()> {
+    if before == after {
+        return Ok(());
+    }
+    let Some(shelf) = Shelf::of(args)? else {
+        return Ok(());
+    };
+    let prefix = format!("{}{}-", shelf.earlier_prefix, ca_mark(before.as_bytes())?);
+    for (taken_unix_s, path) in shelf.files(&prefix, SUFFIX)? {
+        // Another replica may have been faster.
+        if let Err(error) = std::fs::rename(&path, shelf.path(taken_unix_s))
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            return Err(error).with_context(|| format!("cannot rename {}", path.display()));
+        }
+    }
+    Ok(())
+}
+
 /// Time of the last change of a file, or of anything in a folder, in seconds since 1970.
 fn written_unix_s(path: &Path) -> std::io::Result<u64> {
     let found = std::fs::symlink_metadata(path)?;

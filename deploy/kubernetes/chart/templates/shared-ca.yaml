@@ -9,6 +9,9 @@ spec:
   issuerRef: {{ .Values.sharedCA.issuerRef | toJson }}
   commonName: {{ .Values.cluster.name }}.peer.clustermesh.internal
   dnsNames: [{{ .Values.cluster.name }}.peer.clustermesh.internal]
+  # Daily, because cert-manager updates ca.crt only then. All clusters must know a renewed CA before the first one uses it.
+  duration: 2160h0m0s
+  renewBefore: 2136h0m0s
   usages: [digital signature, server auth, client auth]
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
 {{- end }}
