@@ -5,6 +5,7 @@
 
 mod agents;
 mod batches;
+mod bundles;
 mod clouds;
 mod flows;
 mod gateways;
@@ -49,7 +50,12 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 35] = [
+pub const TARGETS: [Target; 36] = [
+    Target {
+        name: "trust_bundle",
+        run: bundles::follow,
+        seeds: bundles::seeds,
+    },
     Target {
         name: "etcd_request",
         run: requests::grpc,

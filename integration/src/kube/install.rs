@@ -17,11 +17,12 @@ use crate::lab::process::Process;
 use crate::scenario::until;
 
 /// Rows that run only if `--only` names them. They take minutes, and later rows need the cluster as it was.
-pub(super) const ROWS: [&str; 7] = [
+pub(super) const ROWS: [&str; 8] = [
     "connectivity-faults",
     "foreign-pools",
     "proxy-replaced",
     "runtime-rollout",
+    "ca-rotation",
     "upgrade",
     "reinstall",
     "nodes-replaced",
@@ -233,6 +234,41 @@ pub async fn nodes_replaced(scene: &mut Scene) -> Result<Measured> {
         begun,
         "s until B's pods reach those of A's new node",
     ))
+}
+
+/// Rotates A's CA, and replaces the servers' pods, so that only the Secrets carry the result.
+pub async fn ca_rotation(scene: &mut Scene) -> Result<Measured> {
+    let (begun, tools, a) = (Instant::now(), &scene.tools, &scene.clusters[0]);
+    let before = json(tools, a, "ca status").await?;
+    let after = json(tools, a, "ca rotate").await?;
+    let measured = seconds(begun, "s for the rotation");
+    let (new, holders) = (
+        &after["authorities"][0]["id"],
+        after["holders"].as_array().context("holders")?,
+    );
+    ensure!(
+        *new != before["authorities"][0]["id"]
+            && after["authorities"][1].is_null()
+            && holders.iter().all(|holder| holder["issuer"] == *new),
+        "the old CA is still in use: {after}"
+    );
+    for cluster in &scene.clusters {
+        cluster
+            .wait(&format!(
+                "delete pod/clustermesh-server-0 --namespace={PRODUCT_NAMESPACE}"
+            ))
+            .await?;
+    }
+    for cluster in &scene.clusters {
+        run(cli(tools, cluster).args(["status", "--wait", "--timeout=120s"])).await?;
+    }
+    let restarted = json(tools, a, "ca status").await?;
+    ensure!(
+        restarted["authorities"] == after["authorities"],
+        "the new CA is lost: {restarted}"
+    );
+    until_shop_works(scene).await?;
+    Ok(measured)
 }
 
 async fn until_shop_works(scene: &mut Scene) -> Result<()> {

@@ -223,6 +223,10 @@ const ROWS: &[(&str, &str)] = &[
         "a machine outside Kubernetes joins A with one command, and answers a pod under an ordinary Service",
     ),
     (
+        "ca-rotation",
+        "`clustermesh ca rotate` in A: nodes and B follow, also after the servers' pods are replaced",
+    ),
+    (
         "upgrade",
         "`clustermesh upgrade` in A: wrong values are refused, a good one changes, the others stay, a deleted CRD returns; `disconnect` and `connect`",
     ),
@@ -431,6 +435,7 @@ impl Scene {
             "page" => page::page(self).await,
             "server-away" => rows::server_away(self).await,
             "machine" => outside::machine(self).await,
+            "ca-rotation" => install::ca_rotation(self).await,
             "upgrade" => install::upgrade(self).await,
             "reinstall" => install::reinstall(self).await,
             "nodes-replaced" => install::nodes_replaced(self).await,

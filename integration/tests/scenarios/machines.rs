@@ -1,6 +1,7 @@
 //! VMs and hosts outside Kubernetes.
 
 mod addresses;
+mod ca;
 mod connectors;
 mod dns;
 mod joining;

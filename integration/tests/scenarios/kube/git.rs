@@ -1,8 +1,10 @@
-//! The chart's values connect two clusters and part them again, without a command. The test plays their API servers.
+//! The chart's values connect two clusters and part them again, without a command. Their CAs change. The test plays their API servers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::SystemTime;
 
+use clustermesh_ca::{Authority, Bundle, CA_LIFE, Certificate, Profile, Subject};
 use clustermesh_integration::kube::fake::serve;
 use clustermesh_integration::kube::git::shared_ca;
 use clustermesh_integration::lab::cluster::Cluster;
@@ -10,6 +12,7 @@ use clustermesh_integration::lab::host::run;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::until;
+use nix::sys::signal::Signal;
 use rcgen::{CertificateParams, Issuer, KeyPair};
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -168,4 +171,97 @@ async fn values_connect_two_clusters_and_remove_only_their_own_peers() {
     b.until_peers(&[("a", false)]).await;
     drop(processes);
     assert_eq!(lab.remove().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rotations_and_renewals_reach_the_secrets_and_outlast_the_pods() -> anyhow::Result<()> {
+    let lab = Lab::build(LabConfig::two_by_two()?).await?;
+    let [a, b] = [0, 1].map(|place| Site::new(lab.cluster(place)));
+    let now = SystemTime::now();
+    for (site, other) in [(&a, &b), (&b, &a)] {
+        let ca = Authority::create("first", now)?;
+        site.put_secret(
+            "clustermesh-ca",
+            &[("ca.crt", &ca.certificate), ("ca.key", &ca.key)],
+        )
+        .await;
+        site.apply(site.cluster.name(), &json!({})).await;
+        // As `clustermesh connect` writes it.
+        let (name, entry) = (other.cluster.name(), site.entry());
+        let issued = Authority::load(&ca)?.issue(
+            None,
+            Subject::new(Profile::Peer, name, name),
+            now,
+            CA_LIFE,
+        )?;
+        let peer = json!({
+            "id": entry["clusterID"], "podCidrs": entry["podCIDRs"], "endpoints": entry["endpoints"],
+            "ca": ca.certificate, "certificate": issued.certificate, "key": issued.key
+        });
+        other
+            .put_secret(
+                "clustermesh-peers",
+                &[(site.cluster.name(), &peer.to_string())],
+            )
+            .await;
+    }
+    let (of_a, of_b) = tokio::join!(a.start(), b.start());
+    let file =
+        |site: &Site<'_>, name: &str| std::fs::read_to_string(site.machine.folder.join(name));
+    let until_all_trust_only = async |ca: &str| {
+        let wanted = [Certificate::from_pem(ca)?];
+        until("all have only the new CA", || async {
+            let map = a.objects.below(&format!("{OWN}/configmaps/clustermesh-ca"));
+            let published = map[0]["data"]["ca.crt"].as_str().unwrap().to_owned();
+            for text in [
+                published,
+                file(&a, "controller/ca.crt")?,
+                file(&b, "out/peer-a.ca")?,
+            ] {
+                anyhow::ensure!(Bundle::parse(&text)?.authorities == wanted, "{text}");
+            }
+            let status: Value =
+                serde_json::from_str(&a.machine.cli(&["ca", "status", "-o", "json"]).await?)?;
+            Ok((status["stage"] == "none"
+                && status["holders"][1]["issuer"] == status["authorities"][0]["id"])
+                .then_some(()))
+        })
+        .await
+    };
+
+    // By the command, by an edit of the Secret, and by cert-manager.
+    a.machine.cli(&["ca", "rotate", "--timeout=60s"]).await?;
+    until_all_trust_only(&file(&a, "out/ca.crt")?).await?;
+    for (secret, certificate, key) in [
+        ("clustermesh-ca", "ca.crt", "ca.key"),
+        ("clustermesh-next-ca", "tls.crt", "tls.key"),
+    ] {
+        // A renewal keeps the subject.
+        let subject = Certificate::from_pem(&file(&a, "out/ca.crt")?)?.subject;
+        let ca = Authority::create(subject.trim_start_matches("CN="), now)?;
+        a.put_secret(secret, &[(certificate, &ca.certificate), (key, &ca.key)])
+            .await;
+        until_all_trust_only(&ca.certificate).await?;
+    }
+
+    let last = Certificate::from_pem(&file(&a, "out/ca.crt")?)?;
+    for process in of_a.into_iter().chain(of_b) {
+        process.stop(Signal::SIGKILL).await?;
+    }
+    for site in [&a, &b] {
+        std::fs::remove_dir_all(site.machine.folder.join("out"))?;
+    }
+    let of_b = b.start().await;
+    assert!(Certificate::from_pem(&file(&b, "out/peer-a.crt")?)?.is_signed_by(&last));
+    let of_a = a.start().await;
+    a.until_peers(&[("b", true)]).await;
+    b.until_peers(&[("a", true)]).await;
+
+    a.machine.cli(&["ca", "revoke", "peer", "b"]).await?;
+    let map = a.objects.below(&format!("{OWN}/configmaps/clustermesh-ca"));
+    assert!(map[0].to_string().contains("X509 CRL"));
+    b.until_peers(&[("a", false)]).await;
+    drop((of_a, of_b));
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
 }

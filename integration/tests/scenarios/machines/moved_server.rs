@@ -15,14 +15,14 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 const STATE: &str = "/var/lib/clustermesh/vm";
-const STOP: &str = "pid=$(cat /run/clustermesh-vm.pid); kill $pid; while [ -e /proc/$pid/exe ]; do sleep 0.05; done";
-/// They close the nodes, except for a server on them, and the VMs.
+pub(super) const STOP: &str = "pid=$(cat /run/clustermesh-vm.pid); kill $pid; while [ -e /proc/$pid/exe ]; do sleep 0.05; done";
+/// They close the node, except for a server on it, and the VMs.
 const POLICIES: &str = "
 apiVersion: cilium.io/v2
 kind: CiliumClusterwideNetworkPolicy
 metadata: {name: nodes}
 spec:
-  nodeSelector: {}
+  nodeSelector: {matchLabels: {kubernetes.io/hostname: n1}}
   ingress: [{fromEntities: [all], toPorts: [{ports: [{port: '2379', protocol: TCP}]}]}]
 ---
 apiVersion: networking.k8s.io/v1
@@ -66,6 +66,10 @@ async fn nodes_and_vms_find_a_server_that_has_moved_to_another_node() {
     };
     let mut lab = Lab::running(config).await.unwrap();
     let a = lab.cluster_mut(0);
+    let node = a.node_mut(0);
+    node.stop_agent(Signal::SIGTERM).await.unwrap();
+    node.edit_config(|config| format!("host_firewall = true\n{config}"));
+    node.start_agent().await.unwrap();
     a.open_enrolment().await.unwrap();
     a.apply(&workload("web-0", "web")).await.unwrap();
     let join = async |a: &Cluster, place, name| {
