@@ -17,7 +17,7 @@ use clustermesh_api::v1::{EnrolRequest, EnrolResponse, RenewRequest};
 use clustermesh_process::clock::unix_seconds;
 use clustermesh_process::files::install;
 use clustermesh_process::tls::strangers::stranger_config;
-use clustermesh_process::{KnownAuthority, TlsPaths};
+use clustermesh_process::{KnownAuthority, LastFault, TlsPaths};
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData as _};
@@ -46,6 +46,8 @@ const UNABLE_FOR: Duration = Duration::from_secs(5);
 const ASK_AGAIN_PAUSE_MS_MAX: u64 = 3_000;
 /// Longest pause after a renewal that failed.
 const RENEWAL_RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The same after the certificate has expired. The machine then gets no records, and cannot use the relay.
+const EXPIRED_RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Pause after the server has refused to take the machine back: it counts such attempts as guesses, for all machines behind one
 /// NAT together.
 const REFUSED_RETRY_PAUSE: Duration = Duration::from_secs(600);
@@ -306,6 +308,7 @@ pub async fn keep_renewed<F: Future<Output = Servers>>(
 ) {
     let spread = RandomState::new().hash_one(()) % (SPREAD_PERCENT_MAX + 1);
     let spread_percent = i64::try_from(spread).unwrap_or_default();
+    let mut fault = LastFault::default();
     loop {
         let now = SystemTime::now();
         let (pause, left) = match time_to_renewal(&files.cert, now, spread_percent) {
@@ -331,6 +334,7 @@ pub async fn keep_renewed<F: Future<Output = Servers>>(
         match renewed {
             Ok(answer) => {
                 info!(has_ended, "certificate renewed");
+                fault.clear();
                 let now = unix_seconds(SystemTime::now());
                 let is_valid = |(from, until): (i64, i64)| (from..=until).contains(&now);
                 if validity(&files.cert).is_ok_and(is_valid) {
@@ -348,10 +352,14 @@ pub async fn keep_renewed<F: Future<Output = Servers>>(
             Err(error) => {
                 let retry_pause = if has_ended && is_refusal(&error) {
                     REFUSED_RETRY_PAUSE
+                } else if has_ended {
+                    EXPIRED_RETRY_PAUSE.min(left / RENEWAL_ATTEMPTS_MIN)
                 } else {
                     (left / RENEWAL_ATTEMPTS_MIN).min(RENEWAL_RETRY_PAUSE_MAX)
                 };
-                warn!(%error, retry_seconds = retry_pause.as_secs(), "the certificate was not renewed; trying again");
+                if fault.raise(&error) {
+                    warn!(%error, retry_seconds = retry_pause.as_secs(), "the certificate was not renewed; trying again");
+                }
                 sleep(retry_pause).await;
             }
         }
