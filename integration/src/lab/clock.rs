@@ -1,4 +1,4 @@
-//! Clocks of single processes: a wall clock that can be moved while the process runs.
+//! Clocks of single processes: they can be set wrong, or skip time, while the process runs.
 
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ impl WallClock {
             .arg(SOURCE);
         run(&mut rustc).await?;
         let step = folder.join(format!("{name}-clock.step"));
-        std::fs::write(&step, 0_i64.to_ne_bytes()).with_context(|| step.display().to_string())?;
+        std::fs::write(&step, [0; 16]).with_context(|| step.display().to_string())?;
         Ok(Self { library, step })
     }
 
@@ -49,7 +49,8 @@ impl WallClock {
         self.give(|name, value| node.set_variable(name, value));
     }
 
-    fn give(&self, mut set_variable: impl FnMut(&str, &Path)) {
+    /// Names the environment variables that give this clock to a process.
+    pub fn give(&self, mut set_variable: impl FnMut(&str, &Path)) {
         set_variable("LD_PRELOAD", &self.library);
         set_variable("CLOCK_STEP_FILE", &self.step);
     }
@@ -59,9 +60,21 @@ impl WallClock {
     /// # Errors
     /// When the file cannot be written.
     pub fn set_ahead_seconds(&self, seconds: i64) -> Result<()> {
+        self.write(seconds, 0)
+    }
+
+    /// Sets how much time has been skipped in all. This also moves the monotonic clock, so it must never decrease.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn set_skipped_seconds(&self, seconds: u32) -> Result<()> {
+        self.write(seconds.into(), 8)
+    }
+
+    fn write(&self, seconds: i64, offset: u64) -> Result<()> {
         // Written in place, because the process has the file mapped.
         let file = std::fs::File::options().write(true).open(&self.step)?;
-        file.write_all_at(&seconds.to_ne_bytes(), 0)?;
+        file.write_all_at(&seconds.to_ne_bytes(), offset)?;
         Ok(())
     }
 }
