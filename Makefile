@@ -16,7 +16,7 @@ SYNCED := deploy/synced.sh
 CARGO := $(SYNCED) cargo
 
 .PHONY: help setup setup-demo setup-test setup-fabric setup-kafka setup-package references http-clients peers older build layout-next check scenario demo-programs test-programs reference lint test test-changed test-loaded test-all \
-	promises differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui site image release try-release cli-from-git \
+	promises year differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui site image release try-release cli-from-git \
 	kernels count-policies bench bench-figures bench-docs bench-store bench-kube bench-encryption bench-mesh bench-scale bench-vm bench-proxy bench-runtime bench-fabric soak clean
 
 # Targets with a text after `##`, in the order of this file; `#!` instead puts one at the top.
@@ -229,7 +229,12 @@ test-%: setup-test references http-clients layout-next build
 promises: setup-test build ## Every promised time, alone on the machine: median and worst of 20 trials (TRIALS=n)
 	@integration/promises.sh $(or $(TRIALS),20) $(BUILT)/clustermesh-demo '$(NEXTEST) $(WORKSPACE) --profile promises'
 
-test-all: test $(AREAS:%=test-%) test-loaded promises ## The gate, all areas, the gate under load, promises, then new seeds and longer runs
+year: setup-test older-0.2.0 ## Three clusters and two VMs through 400 days of events (SEED=n DAYS=n ONLY=KINDS EVENTS=LIST FAILURES=n; RELEASED=1: on 0.2.0)
+	$(STEP) "building the programs" $(CARGO) build $(WORKSPACE) $(addprefix --bin ,clustermesh $(addprefix clustermesh-,server node cni wireguard vm year) $(LAB))
+	$(STEP) "running the year" $(CARGO_TARGET_DIR)/debug/clustermesh-year $(SEED:%=--seed %) $(DAYS:%=--days %) $(ONLY:%=--only %) $(FAILURES:%=--failures %) \
+		$(if $(EVENTS),--events "$(EVENTS)") $(if $(filter 1,$(RELEASED)),--programs "$$(integration/older/build.sh 0.2.0)")
+
+test-all: test $(AREAS:%=test-%) test-loaded promises year ## The gate, all areas, the gate under load, promises, a year, then new seeds and longer runs
 	$(STEP) "examples in the documentation" $(CARGO) test --quiet $(WORKSPACE) --doc
 	$(STEP) "property tests with new seeds" env -u PROPTEST_RNG_SEED $(CARGO) test --quiet $(WORKSPACE) --lib
 	$(STEP) "a million Jobs" $(CARGO) test --quiet $(WORKSPACE) --lib a_million_jobs -- --ignored

@@ -12,3 +12,4 @@ pub mod promise;
 pub mod scenario;
 pub mod traffic;
 mod wait;
+pub mod year;

@@ -159,6 +159,13 @@ impl Default for Dice {
 }
 
 impl Dice {
+    /// Numbers from this seed.
+    #[must_use]
+    pub const fn new(seed: u64) -> Self {
+        // xorshift stays at zero, and begins badly with a small state.
+        Self((seed << 1 | 1).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+    }
+
     /// A number below `limit` (xorshift64*; Vigna, 2016).
     pub fn below(&mut self, limit: u64) -> u64 {
         self.0 ^= self.0 >> 12;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use clustermesh_integration::traffic::{
-    dial, forge, forward, health, http, lookup, names, probe, reach, requests, resolver, serve,
-    spin, spread, stream, udp,
+    dial, forge, forward, health, http, lookup, names, probe, reach, requests, resident, resolver,
+    serve, spin, spread, stream, udp,
 };
 use serde::Serialize;
 
@@ -29,6 +29,8 @@ enum Tool {
         #[arg(long)]
         udp: Vec<u16>,
     },
+    /// The workload of `make year`: answers each order on standard input with a report
+    Resident { name: String },
     /// An HTTP server that tells what it got, until SIGTERM
     Http {
         #[arg(long)]
@@ -212,6 +214,7 @@ enum Tool {
 async fn main() -> Result<()> {
     match Arguments::parse().tool {
         Tool::Serve { name, tcp, udp } => serve::serve(name, tcp, udp).await,
+        Tool::Resident { name } => resident::run(name).await,
         Tool::Http { port, name } => http::serve((Ipv6Addr::UNSPECIFIED, port).into(), &name).await,
         Tool::Site { name, addresses } => requests::site(&name, &addresses).await,
         Tool::Requests {

@@ -46,15 +46,20 @@ pub async fn nft(cluster: &Cluster, commands: &str) -> Result<()> {
 
 /// Puts each cluster behind a NAT that admits only what the chain `entry` translates.
 pub(crate) async fn hide(lab: &Lab) -> Result<()> {
+    for cluster in lab.clusters() {
+        hide_cluster(cluster).await?;
+    }
+    Ok(())
+}
+
+/// The same for one cluster.
+pub(crate) async fn hide_cluster(cluster: &Cluster) -> Result<()> {
     let nat = "table inet edge {
         chain entry { type nat hook prerouting priority -100; }
         chain leave { type nat hook postrouting priority 100; oifname wan0 masquerade fully-random; }
         chain pass { type filter hook forward priority 0; ct status dnat accept; iifname wan0 ct state != established drop; }
     }";
-    for cluster in lab.clusters() {
-        nft(cluster, nat).await?;
-    }
-    Ok(())
+    nft(cluster, nat).await
 }
 
 /// Makes the first router a load balancer for its cluster's servers.

@@ -13,6 +13,7 @@ pub mod names;
 pub mod probe;
 pub mod reach;
 pub mod requests;
+pub mod resident;
 pub mod resolver;
 pub mod serve;
 pub mod spin;

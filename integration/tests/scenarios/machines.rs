@@ -11,3 +11,4 @@ mod nat;
 mod reduced;
 mod spiffe;
 mod systemd;
+mod year;
