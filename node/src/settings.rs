@@ -3,6 +3,7 @@
 mod follow;
 mod mismatches;
 pub mod restart;
+pub mod strict;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,7 +37,7 @@ impl Lifecycle for SettingsFeature {
     }
 
     fn paths(config: &Config) -> Vec<PathBuf> {
-        vec![config.state_dir.join(shared::FILE)]
+        vec![config.state_dir.join(shared::FILE), strict::path(config)]
     }
 }
 

@@ -423,6 +423,9 @@ impl MainLoop {
         if self.is_reduced() {
             model.set_reduced();
         }
+        if !crate::settings::strict::note_change(&self.node.config) {
+            model.set_strict_settled();
+        }
         let fails_closed = encryption.strict || encryption.nodes;
         model.guard_local_networks(self.node.files.local_facts()?, fails_closed);
         model.set_vpn_routes(self.vpn.routes.clone());

@@ -5,7 +5,7 @@ kinds! {
     ENCRYPTION_PENDING = "encryption-pending", Error, check "encryption", grace 30, wait UntilTimeout,
     remedy "check that both agents reach their servers, and let WireGuard's UDP ports (51871 and 51872) pass between the nodes";
 
-    /// Strict mode is new, and a node's settings still allow clear text. Strict nodes accept that from it until they reboot.
+    /// Strict mode is new, and a node's settings still allow clear text. Strict nodes accept that from it until their agents restart.
     STRICT_PENDING = "strict-pending", Error, check "encryption", grace 30,
     remedy "give that node the same `mode` and `nodes` in [encryption]. On a VM, undo the edit of vm.toml, or upgrade an agent of 0.2.0 or earlier";
 

@@ -164,8 +164,11 @@ async fn a_strict_cluster_encrypts_more_and_then_less_node_by_node() -> Result<(
         until_named(lab.cluster(0), "strict-pending", Some("a/n2")).await?;
         until_traffic(lab.cluster(0).node(1), "encrypted", 1).await?;
         let taps = Capture::everywhere(lab, PODS_IN_CLEAR).await?;
-        encrypt(lab, 1, ALL_STRICT).await?;
+        // A restart ends the wait.
+        encrypt(lab, 0, ALL_STRICT).await?;
+        lab.cluster(0).wait_converged().await?;
         until_named(lab.cluster(0), "strict-pending", None).await?;
+        encrypt(lab, 1, ALL_STRICT).await?;
         for (place, awaited) in [(0, Some("a/n2")), (1, None)] {
             encrypt(lab, place, &format!("{ALL_STRICT}\nnodes = true")).await?;
             until_named(lab.cluster(0), "strict-pending", awaited).await?;

@@ -75,6 +75,8 @@ pub(super) struct Nodes {
     pub(super) is_reduced: bool,
     /// This node has `encryption.nodes`.
     pub(super) encrypts_host: bool,
+    /// The agent's last run had the same strict settings.
+    pub(super) is_strict_settled: bool,
     /// This node has an overlay address, by its own record.
     has_overlay: bool,
     /// This node routes by SRv6.
@@ -105,6 +107,7 @@ impl Nodes {
         *self = Self {
             is_chained: self.is_chained,
             is_reduced: self.is_reduced,
+            is_strict_settled: self.is_strict_settled,
             encrypts_host: self.encrypts_host,
             srv6_block: self.srv6_block,
             own_pod_cidr: self.own_pod_cidr,

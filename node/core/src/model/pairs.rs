@@ -61,6 +61,11 @@ impl Model {
         self.nodes.encrypts_host = true;
     }
 
+    /// Says that the strict settings are not new, so that they wait for no node any more. Call it before the first record.
+    pub const fn set_strict_settled(&mut self) {
+        self.nodes.is_strict_settled = true;
+    }
+
     /// Every node accepts the tunnel, so a pair leaves it only if both ends want that. Cilium's nodes do not say.
     pub(super) fn sends_directly(&self, record: &NodeRecord) -> bool {
         self.settings.direct_routing
@@ -123,6 +128,7 @@ impl Model {
         }
         let before = self
             .flags_in_force(source, record)
+            .filter(|_| !self.nodes.is_strict_settled)
             .unwrap_or(NODE_CLEAR_REFUSED);
         let accepted_pods = before & NODE_CLEAR_REFUSED == 0;
         if accepted_pods
