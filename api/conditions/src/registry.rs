@@ -44,6 +44,8 @@ pub struct Registry {
     counts: BTreeMap<[(&'static str, &'static str); 2], i64>,
     /// The present minute, and its lines.
     lines: (u64, usize),
+    /// The codes that were logged as pending in that minute.
+    logged_pending: BTreeSet<&'static str>,
 }
 
 impl Registry {
@@ -65,6 +67,7 @@ impl Registry {
         let minute = now.monotonic.as_secs() / 60;
         if self.lines.0 != minute {
             self.lines = (minute, 0);
+            self.logged_pending.clear();
         }
         // A series that once existed falls to zero, so that graphs show the end.
         self.counts.values_mut().for_each(|count| *count = 0);
@@ -81,6 +84,10 @@ impl Registry {
                 let lasted = now.monotonic.saturating_sub(track.start.monotonic);
                 entry.pending = lasted.as_secs() < kind.grace_seconds;
                 entry.since_unix_ms = track.start.unix_ms;
+                // A fault that keeps coming and going may never outlast its grace period.
+                if entry.pending && self.logged_pending.insert(kind.code) {
+                    info!(condition = kind.code, "pending: {entry}");
+                }
             }
             if entry.pending {
                 continue;
