@@ -20,10 +20,12 @@ use tracing::{info, warn};
 use super::enrolment::{RENEWED_AFTER, age};
 use super::{NodeArgs, ServerArgs, UiArgs, node, peers, pods, server, snapshots, spiffe, ui};
 
-/// Interval at which the certificate is checked, and the longest pause between two attempts to renew it.
+/// Interval at which the certificate is checked.
 const LOOK_INTERVAL: Duration = Duration::from_secs(600);
 /// Interval at which the page's pod looks for another CA. Agents hear of one in their session.
 const CA_INTERVAL: Duration = Duration::from_secs(5);
+/// Longest pause between two attempts. After a long outage, the node is locked out until the next one.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Time limit of one attempt.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which the agent's file is compared without a change of a Node.
@@ -153,7 +155,7 @@ async fn keep_renewed<F>(path: &Path, after: Duration, renew: impl Fn() -> F)
 where
     F: Future<Output = Result<()>>,
 {
-    let mut backoff = Backoff::new(FIRST_PAUSE, LOOK_INTERVAL);
+    let mut backoff = Backoff::new(FIRST_PAUSE, RETRY_PAUSE_MAX);
     loop {
         let mut pause = LOOK_INTERVAL;
         if age(path).is_none_or(|age| age >= after) {
@@ -255,6 +257,17 @@ mod tests {
             .await;
             assert_eq!(attempts.get(), expected, "{ca}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_renewal_is_retried_each_minute_however_long_it_has_failed() {
+        let last = Cell::new(tokio::time::Instant::now());
+        let renew = || async {
+            assert!(last.replace(tokio::time::Instant::now()).elapsed() < Duration::from_mins(1));
+            Err(anyhow::anyhow!("no server"))
+        };
+        let kept = keep_renewed(Path::new("/nonexistent"), RENEWED_AFTER, renew);
+        let _ = timeout(Duration::from_hours(1), kept).await;
     }
 
     #[tokio::test(start_paused = true)]
