@@ -331,10 +331,10 @@ impl Model {
     ) {
         if source == OWN && name == self.settings.node {
             let own = node.as_deref();
-            self.set_behind_nat(
-                own.is_some_and(|of| of.is_behind_nat),
-                own.and_then(|of| of.nat_address),
-            );
+            // A revoked VM loses its record but not its NAT, so it must go on encrypting.
+            if let Some(own) = own {
+                self.set_behind_nat(own.is_behind_nat, own.nat_address);
+            }
             self.follow_own_record(own);
             self.follow_own_networks(own);
             self.follow_own_pod_cidr(own);

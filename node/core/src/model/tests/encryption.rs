@@ -250,6 +250,13 @@ fn a_machine_behind_a_nat_dials_in_and_is_sent_to_encrypted_whatever_the_mode() 
     assert_eq!(path(&model, "192.0.2.2"), ENCRYPTED);
     let from_inside = ["e2", "vm", "w1"].map(|name| of(name, false, true));
     assert_eq!(ways(&model), from_inside);
+    model.apply(Change::Node {
+        cluster: cluster("east"),
+        name: "e1".into(),
+        node: None,
+    });
+    settle(&mut model);
+    assert_eq!(path(&model, "192.0.2.2"), ENCRYPTED, "after its revocation");
     model.apply(machine("e1", "192.0.2.1", 1, false));
     settle(&mut model);
     assert_eq!(path(&model, "192.0.2.2"), CLEAR);
