@@ -127,7 +127,11 @@ fn a_peer_is_answered_from_the_address_that_it_speaks_to() {
     talk();
 
     let spoken_to = SocketAddr::from((OTHER, PORT));
-    talkers.meet_at(spoken_to);
+    // A late packet of the two crossing handshakes may still come from the usual address, and move the endpoint back.
+    for _ in 0..AGAIN_MAX {
+        talkers.meet_at(spoken_to);
+        talk();
+    }
     for _ in 0..3 {
         talk();
         assert_eq!(endpoint(&devices[0]), spoken_to);
