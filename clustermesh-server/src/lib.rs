@@ -21,6 +21,7 @@ pub mod connections;
 pub mod disk;
 pub mod enrolment;
 pub mod etcd;
+mod generation;
 pub mod history;
 mod inspection;
 pub mod mesh;

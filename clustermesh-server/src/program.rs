@@ -14,6 +14,7 @@ use tracing::{error, warn};
 
 use crate::check_data::{self, Form};
 use crate::config::Config;
+use crate::generation;
 use crate::history::survey;
 use crate::server::Server;
 
@@ -263,14 +264,22 @@ async fn ask_for_time() -> Infallible {
     }
 }
 
+/// Does not unwind: a log whose disk has failed cannot be closed, and sled panics when it tries.
+fn exit_with(failure: &anyhow::Error) -> ! {
+    error!("{failure}");
+    std::process::exit(EXIT_FAILED)
+}
+
 async fn run(config: &Config, force_new_cluster: bool) -> anyhow::Result<()> {
     if force_new_cluster {
         crate::server::force_new_cluster(config).await?;
     }
+    let own = generation::enter(config).await?;
     // Before the start, so that a signal during it is not lost.
     let mut signal = tokio::spawn(shutdown_signal());
     let mut server = tokio::select! {
         server = Server::start(config) => server?,
+        reason = generation::ended(config, own.as_ref()) => exit_with(&reason),
         never = ask_for_time() => match never {},
         _ = &mut signal => return Ok(()),
     };
@@ -283,15 +292,15 @@ async fn run(config: &Config, force_new_cluster: bool) -> anyhow::Result<()> {
             None
         }
         failure = server.failed() => Some(failure),
+        // Without a drain, during which the old group would take further writes.
+        reason = generation::ended(config, own.as_ref()) => exit_with(&reason),
     };
     if let Err(error) = notify_stopping() {
         warn!(%error, "cannot notify the service manager (systemd) that the server is stopping");
     }
     server.drain().await;
     if let Some(failure) = failed {
-        error!("{failure}");
-        // Not by returning: a log whose disk has failed cannot be closed, and sled panics when it tries.
-        std::process::exit(EXIT_FAILED);
+        exit_with(&failure);
     }
     server.shutdown().await;
     Ok(())

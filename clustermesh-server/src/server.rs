@@ -309,7 +309,7 @@ impl Server {
 }
 
 /// How this replica is reached.
-fn own_node(config: &Config) -> Node {
+pub(crate) fn own_node(config: &Config) -> Node {
     let cluster = config.cluster.as_ref();
     let listen = config.listen_client;
     let client_url = match &config.replica {

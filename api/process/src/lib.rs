@@ -9,6 +9,7 @@ pub mod errors;
 #[cfg(target_os = "linux")]
 pub mod feed;
 pub mod files;
+pub mod generation;
 pub mod heartbeat;
 pub mod identity;
 pub mod inspect;

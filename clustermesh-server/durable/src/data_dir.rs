@@ -26,6 +26,8 @@ const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshots";
 /// Prefix of the names of folders with older data.
 const ASIDE: &str = "before-";
+/// Prefix of the files in which the server notes generations. They may precede the data.
+const GENERATION: &str = "generation";
 /// Exists from a restore until a server first opens the folder. So the set-up on Kubernetes knows data that was chosen
 /// from data that was left behind.
 const RESTORED: &str = "before-first-start";
@@ -205,7 +207,8 @@ impl NewDataDir {
             // An interrupted creation leaves a temporary identity, which can be ignored. The folder may also contain
             // older data that was set aside.
             let is_aside = name.to_string_lossy().starts_with(ASIDE);
-            let is_known = name == LOCK || name == "lost+found" || is_aside;
+            let is_note = name.to_string_lossy().starts_with(GENERATION);
+            let is_known = name == LOCK || name == "lost+found" || is_aside || is_note;
             if !is_known && name != temporary(IDENTITY).as_str() {
                 return Err(DurableError::NotEmpty {
                     path: path.to_owned(),

@@ -159,6 +159,8 @@ impl Writer {
                     None => return,
                 },
                 _ = compare.tick() => {
+                    // A server whose Node was deleted may keep answering.
+                    self.calls.store.look_again().await;
                     self.is_comparison_due = true;
                     self.sweep.begin(&mut self.objects);
                 }

@@ -139,7 +139,7 @@ async fn open(
         .map_err(|error| format!("TLS handshake: {error}"))?;
     check(&stream.peer_subject()?, cluster)
         .inspect_err(|reason| warn!(reason, "closed a connection on the replicas' port: its certificate is of no replica of this cluster"))?;
-    Ok(stream)
+    stream.fenced().map_err(|error| error.to_string())
 }
 
 async fn serve_one(stream: TlsConnection, routes: Routes) -> Result<(), String> {

@@ -41,7 +41,8 @@ pub const MEMBERSHIP_FILE: &str = "membership.json";
 /// The first agent creates it, and nothing writes to it.
 pub(crate) const LOCK_FILE: &str = "lock";
 /// The files that belong to no feature.
-pub const FILES: [&str; 8] = [
+pub const FILES: [&str; 9] = [
+    clustermesh_process::generation::FENCES_FILE,
     MEMBERSHIP_FILE,
     DAMAGED_FILE,
     LEDGER_FILE,

@@ -11,7 +11,7 @@ use clustermesh_client::enrolment::Servers;
 use clustermesh_client::{Client, ClientConfig};
 use clustermesh_node_core::membership::Learnt;
 use clustermesh_process::files::{PRIVATE, install};
-use clustermesh_process::{Backoff, LastFault};
+use clustermesh_process::{Backoff, LastFault, generation};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -25,6 +25,8 @@ use search::{Search, probe};
 
 /// Pauses before each round of a search. A server that only restarts is back before the first one.
 const SEARCH_PAUSES: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(8));
+/// Interval at which a node probes its seeds while it is connected to another server.
+const SEEDS_INTERVAL: Duration = Duration::from_secs(10);
 /// VMs that joined with 0.2.0 or earlier have their enrolment URL in this state file.
 const RELEASED_URL_FILE: &str = "enrolment.url";
 
@@ -76,6 +78,7 @@ pub async fn find(config: &Config) -> Servers {
 
 /// Applies the last run's choice. The agent calls it before anything connects.
 pub(crate) fn restore(node: &Node, client: &Client) {
+    generation::remember_in(&node.config.state_dir);
     let learnt = load(&node.config, &node.config.server.endpoints);
     use_endpoints(node, client, learnt.endpoints());
 }
@@ -109,6 +112,7 @@ impl Follower {
         let mut has_new_record = false;
         loop {
             let is_connected = *connected.borrow_and_update();
+            let configured = seeds.borrow().clone();
             // Each event cancels running probes, whose result would be outdated.
             tokio::select! {
                 Ok(()) = seeds.changed() => {
@@ -124,6 +128,7 @@ impl Follower {
                     self.learnt.choose(&answering);
                     has_new_record = false;
                 }
+                () = self.probe_seeds(&configured), if is_connected => {}
                 moved = self.search(), if !is_connected => self.learnt = moved,
             }
             self.apply();
@@ -140,6 +145,16 @@ impl Follower {
         }
         answering.push(current);
         answering
+    }
+
+    /// Kubernetes takes a server off the seeds when its Node is deleted, but that server may keep running. A handshake with a later
+    /// [`generation`] ends the session with it.
+    async fn probe_seeds(&self, seeds: &[String]) {
+        sleep(SEEDS_INTERVAL).await;
+        let config = &self.node.config;
+        if config.machine.is_none() && !seeds.contains(&self.client.endpoint()) {
+            probe(config, seeds).await;
+        }
     }
 
     /// Returns the next state once the servers are found at other endpoints.

@@ -1,8 +1,10 @@
 //! TLS connections that end when the other side's certificate is revoked. Every long-lived connection must be one of these,
-//! because the verifiers see a certificate only during the handshake.
+//! because the verifiers see a certificate only during the handshake. A connection to a server also ends when its
+//! [generation](crate::generation) is replaced.
 
 use std::fmt::Debug;
 use std::io::{self, IoSlice};
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -19,6 +21,7 @@ use super::read_ahead::ReadAhead;
 use super::revoked::Revoked;
 use super::{ClientTls, Reloading, ServerTls};
 use crate::CertificateSubject;
+use crate::generation::{Certified, Superseded};
 
 /// An idle connection ends within five seconds of the change of the CA file.
 const REVOKED_CHECK_INTERVAL: Duration = Duration::from_secs(4);
@@ -28,11 +31,16 @@ const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The source of the current revocation lists, for either side.
 trait Lists: Debug + Send + Sync {
     fn latest(&self) -> Arc<Revoked>;
+    fn ca_file(&self) -> &Path;
 }
 
 impl<T: Send + Sync> Lists for Reloading<T> {
     fn latest(&self) -> Arc<Revoked> {
         self.revoked(BUSY_CHECK_INTERVAL)
+    }
+
+    fn ca_file(&self) -> &Path {
+        &self.paths.ca
     }
 }
 
@@ -46,6 +54,8 @@ pub struct TlsConnection<S = TcpStream> {
     checked_at: Instant,
     next_check: Pin<Box<Sleep>>,
     is_revoked: bool,
+    generation: Option<Box<Certified>>,
+    superseded: Option<Superseded>,
 }
 
 impl ServerTls {
@@ -79,7 +89,7 @@ impl ClientTls {
     {
         let connector = TlsConnector::from(self.config());
         let stream = connector.connect(name, ReadAhead::new(stream)).await?;
-        TlsConnection::new(stream.into(), self.0.clone())
+        TlsConnection::new(stream.into(), self.0.clone())?.fenced()
     }
 }
 
@@ -92,10 +102,25 @@ impl<S> TlsConnection<S> {
             checked_at: Instant::now(),
             next_check: Box::pin(sleep(REVOKED_CHECK_INTERVAL)),
             is_revoked: false,
+            generation: None,
+            superseded: None,
         };
         // The lists may have changed during the handshake.
         connection.check();
         connection.status().map(|()| connection)
+    }
+
+    /// Ends this connection once the other side's generation is replaced. A port may use it if it trusts only its own cluster's CA.
+    ///
+    /// # Errors
+    /// It is replaced already.
+    pub fn fenced(mut self) -> io::Result<Self> {
+        let leaf = self.peer_certificate();
+        self.generation = leaf
+            .and_then(|leaf| Certified::of(self.lists.ca_file(), leaf))
+            .map(Box::new);
+        self.check();
+        self.status().map(|()| self)
     }
 
     /// The other side's leaf certificate.
@@ -121,6 +146,10 @@ impl<S> TlsConnection<S> {
 
     fn check(&mut self) {
         self.checked_at = Instant::now();
+        self.superseded = self
+            .generation
+            .as_ref()
+            .and_then(|shown| shown.admit().err());
         let lists = self.lists.latest();
         let checked = self.checked.as_ref();
         if checked.is_some_and(|checked| Arc::ptr_eq(checked, &lists)) {
@@ -138,6 +167,9 @@ impl<S> TlsConnection<S> {
     }
 
     fn status(&self) -> io::Result<()> {
+        if let Some(superseded) = self.superseded {
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, superseded));
+        }
         if self.is_revoked {
             let reason = "the other side's certificate was revoked";
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
