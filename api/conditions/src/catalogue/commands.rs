@@ -17,6 +17,10 @@ kinds! {
     SERVER_POD_UNREADY = "server-pod-unready", Warning, check "replicas",
     remedy "`kubectl describe` the pod; a drain of another server's node waits for it";
 
+    /// Two clusters know each other only by addresses of nodes. They lose each other if those are all replaced at once, as after scaling to zero.
+    NO_STABLE_ADDRESS = "no-stable-address", Warning, check "connection",
+    remedy "run `clustermesh upgrade --set entryPoint.type=LoadBalancer` for one of them, or set `entryPoint.address`; then connect them again";
+
     /// Agents run a later release than the server.
     AGENT_TOO_NEW = "agent-too-new", Error, check "versions",
     remedy "upgrade the servers: they come before the agents";

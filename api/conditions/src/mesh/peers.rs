@@ -46,7 +46,7 @@ const PEER_REMEDIES: &[(&str, &str)] = &[
     ),
     (
         "timed out",
-        "let the port of the peer's server through firewalls between the clusters",
+        "let the port of the peer's server through firewalls between the clusters. If all its nodes were replaced, connect the clusters again",
     ),
 ];
 
