@@ -52,7 +52,10 @@ pub(super) async fn check(
         output::note(&text);
         paths[name_of(from)] = json!(path.paths);
         verified &= path.passing > 0 && path.cut_off.is_empty();
-        encrypted = encrypted.map(|so_far| so_far && path.encrypts);
+        encrypted = match (encrypted, path.encrypts) {
+            (Some(false), _) | (_, Some(false)) => Some(false),
+            (so_far, here) => so_far.and(here),
+        };
     }
     let mut entry_points = Vec::new();
     let mut way = "from node to node".to_owned();
@@ -90,6 +93,8 @@ async fn settled(
         let found: Result<PeerPath> = status.and_then(|status| Ok(PeerPath::of(&status?, peer)));
         let patience = match &found {
             Ok(path) if path.is_faulty() => CUT_OFF_WAIT,
+            // The agents are still starting.
+            Ok(path) if path.encrypts.is_none() => CUT_OFF_WAIT,
             // The report of the path can follow that of the first answer.
             Ok(path) if connected.relay && path.paths.is_empty() => UNDECIDED_WAIT,
             Ok(path) if path.passing > 0 && path.undecided == 0 => Duration::ZERO,

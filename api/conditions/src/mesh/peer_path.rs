@@ -27,8 +27,8 @@ pub struct PeerPath {
     pub cut_off: Vec<String>,
     /// Nodes that probe, but have neither result. Older agents report only dead nodes.
     pub undecided: usize,
-    /// All nodes that have reported encrypt to the peer, if that has keys.
-    pub encrypts: bool,
+    /// All nodes that have reported encrypt to the peer, if that has keys. `None`: no node has reported yet.
+    pub encrypts: Option<bool>,
     /// WireGuard's paths, by name.
     pub paths: BTreeMap<String, PathUse>,
     cluster: String,
@@ -57,7 +57,7 @@ impl PeerPath {
             cluster: status.cluster.clone(),
             peer: peer.to_owned(),
             relay: status.peers.iter().any(|of| of.cluster == peer && of.relay),
-            encrypts: settings().next().is_some() && settings().all(|of| encrypts(of, peer)),
+            encrypts: settings().map(|sending| encrypts(sending, peer)).min(),
             is_routed: settings().any(|of| of.routing != "tunnel"),
             ..Self::default()
         };
@@ -125,7 +125,8 @@ impl PeerPath {
                 sum.pairs
             )
         });
-        let plaintext = (!self.encrypts).then(|| "; NOT encrypted on all nodes".to_owned());
+        let plaintext =
+            (self.encrypts == Some(false)).then(|| "; NOT encrypted on all nodes".to_owned());
         paths.chain(plaintext).collect()
     }
 
@@ -141,7 +142,7 @@ impl PeerPath {
         } else {
             "open UDP 8472 (`tunnel_port`)"
         };
-        let step = if self.encrypts {
+        let step = if self.encrypts == Some(true) {
             format!(
                 "open UDP 51871 and 51872 (`encryption.port`); if {} does not encrypt, {plain}",
                 self.peer
@@ -231,6 +232,8 @@ mod tests {
             "{text}"
         );
         assert!(path("west", 0, "off").finding().contains("NOT encrypted"));
+        let starting = PeerPath::of(&MeshStatusResponse::default(), "west");
+        assert_eq!(starting.encrypts, None);
     }
 
     #[test]
