@@ -2,6 +2,7 @@
 
 mod cluster;
 mod reload;
+mod trim;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use clustermesh_api::v1::inspection_server::InspectionServer;
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_process::{
     AdminPages, AdminServer, ClientTls, DrainEnd, DrainTrigger, ServerTls, Startup, TaskGroup,
-    Tasks, drain, install_crypto_provider, memory,
+    Tasks, drain, install_crypto_provider,
 };
 use clustermesh_raft::{
     Data, NoTransport, Node, Replica, ReplicaConfig, ReplicaHandler, Transport,
@@ -222,7 +223,7 @@ impl Server {
         if let Some(address) = clear_address {
             warn!(%address, "listen_client_clear: every process of this machine may read and write everything");
         }
-        tokio::task::spawn_blocking(memory::give_back);
+        tasks.spawn("trim", trim::run(drain.clone()));
         tasks.spawn(
             "disk",
             disk::watch(store.clone(), config.data_dir.clone(), drain.clone()),

@@ -8,7 +8,7 @@
 /// later.
 ///
 /// glibc does so by itself only at the end of its heaps. It keeps what was freed between objects that stay. With a
-/// million keys, a server would hold the allocator's lock for 30 to 190 ms, so it calls this only before it serves.
+/// million keys, a server holds the allocator's lock for 30 to 190 ms, so it calls this only once a day.
 pub fn give_back() -> bool {
     #[cfg(target_env = "gnu")]
     {
