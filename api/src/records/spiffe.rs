@@ -28,6 +28,10 @@ pub struct SpiffeTrust {
     /// As this cluster's operator has named them. Nodes follow only their own cluster's, so no peer chooses its domain here.
     #[serde(skip_serializing_if = "is_default")]
     pub domains: TrustDomains,
+    /// Our proxies refuse an expired SVID only if it has ended before this time, or if there is none. Running servers keep it in
+    /// the future. So it stands still exactly while a verifier hears of no renewal and no revocation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expiry_cutoff_unix_ms: Option<i64>,
 }
 
 /// The trust domains that differ from their clusters' names, by cluster. Each has a dot, which no cluster's name has.

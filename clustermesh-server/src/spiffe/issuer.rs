@@ -137,6 +137,7 @@ impl Issuer {
             roots: self.x509.lock().signers.keys(),
             jwt_keys: self.jwt.lock().signers.keys(),
             life_ms: i64::from(section.svid_life_seconds.max(jwt_seconds)) * 1_000,
+            x509_life_ms: i64::from(section.svid_life_seconds) * 1_000,
             publish_ms: self.publish_ms(),
         }
     }

@@ -62,7 +62,7 @@ use crate::records::{
 use crate::refused::{Item, Reason, Refused};
 use crate::settings::Settings;
 use crate::shared::{Shared, SharedMap};
-use crate::spiffe::{Bundles, Roots};
+use crate::spiffe::{Bundles, Cutoffs, Roots};
 
 use absence::Absence;
 use addresses::Addresses;
@@ -107,6 +107,7 @@ pub struct Model {
     sources: Shared<Sources>,
     spiffe_bundles: Shared<Bundles>,
     jwt_bundles: Shared<Bundles>,
+    expiry_cutoffs: Shared<Cutoffs>,
     /// As each cluster has configured them.
     trust_domains: Shared<BTreeMap<String, TrustDomains>>,
     nodes: Nodes,
@@ -171,6 +172,7 @@ impl Model {
             sources: Shared::new(Sources::new(settings.cluster.clone(), settings.cluster_id)),
             spiffe_bundles: Shared::default(),
             jwt_bundles: Shared::default(),
+            expiry_cutoffs: Shared::default(),
             trust_domains: Shared::default(),
             nodes: Nodes::default(),
             addresses: Addresses::default(),
@@ -227,6 +229,7 @@ impl Model {
         ));
         self.spiffe_bundles.clear();
         self.jwt_bundles.clear();
+        self.expiry_cutoffs.clear();
         self.trust_domains.clear();
         self.nodes.begin_listing();
         self.addresses = Addresses::default();
@@ -524,6 +527,12 @@ impl Model {
         &self.spiffe_bundles
     }
 
+    /// Their cutoffs for expired SVIDs.
+    #[must_use]
+    pub fn expiry_cutoffs(&self) -> &Cutoffs {
+        &self.expiry_cutoffs
+    }
+
     /// The JWKS documents of those that issue JWT SVIDs.
     #[must_use]
     pub fn jwt_bundles(&self) -> &Bundles {
@@ -555,6 +564,10 @@ impl Model {
                 .trust_domains
                 .insert(cluster.to_owned(), roots.domains.clone()),
             None => self.trust_domains.remove(cluster),
+        };
+        match roots.as_ref().and_then(|roots| roots.cutoff_seconds) {
+            Some(seconds) => self.expiry_cutoffs.insert(cluster.to_owned(), seconds),
+            None => self.expiry_cutoffs.remove(cluster),
         };
         let (x509, jwt) = roots.map_or((None, None), |roots| (Some(roots.x509), roots.jwt));
         for (bundles, keys) in [

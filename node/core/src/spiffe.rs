@@ -48,12 +48,18 @@ impl<'de> Deserialize<'de> for Der {
 /// Concatenated roots by cluster in the model, and by trust domain in the [`Cache`].
 pub type Bundles = BTreeMap<String, Der>;
 
-/// Files each cluster's keys under its trust domain.
+/// Likewise [`SpiffeTrust::expiry_cutoff_unix_ms`], in seconds.
+pub type Cutoffs = BTreeMap<String, u64>;
+
+/// Files each cluster's entry under its trust domain.
 #[must_use]
-pub fn by_domain(bundles: &Bundles, domains: &TrustDomains) -> Bundles {
-    bundles
+pub fn by_domain<T: Clone>(
+    entries: &BTreeMap<String, T>,
+    domains: &TrustDomains,
+) -> BTreeMap<String, T> {
+    entries
         .iter()
-        .map(|(cluster, keys)| (domains.of(cluster).to_owned(), keys.clone()))
+        .map(|(cluster, entry)| (domains.of(cluster).to_owned(), entry.clone()))
         .collect()
 }
 
@@ -66,6 +72,8 @@ pub struct Roots {
     pub jwt: Option<Der>,
     /// As that cluster has configured them.
     pub domains: TrustDomains,
+    /// See [`Cutoffs`].
+    pub cutoff_seconds: Option<u64>,
 }
 
 impl Roots {
@@ -76,6 +84,9 @@ impl Roots {
         let document = || serde_json::json!({ "keys": keys }).to_string().into_bytes();
         Self {
             domains: trust.domains.clone(),
+            cutoff_seconds: trust
+                .expiry_cutoff_unix_ms
+                .and_then(|ms| u64::try_from(ms / 1_000).ok()),
             x509: Der(trust.roots.iter().flat_map(|root| root.key.der()).collect()),
             jwt: (!keys.is_empty()).then(|| Der(document().into())),
         }
@@ -141,6 +152,8 @@ struct Entry {
     /// The security identity includes the service account, so its change may mean another SPIFFE ID.
     identity: u32,
     svid: Option<Svid>,
+    /// The last SVID, from its expiry until the server answers. No application gets it.
+    expired: Option<Svid>,
     /// No request is due from the first time until the second. A clock that is set back ends the wait.
     rests_ms: (u64, u64),
     /// Counts invalidations, so that an answer in flight does not hide one.
@@ -179,6 +192,8 @@ pub struct Cache {
     bundles: Bundles,
     #[serde(default)]
     jwt_bundles: Bundles,
+    #[serde(default)]
+    cutoffs: Cutoffs,
     entries: BTreeMap<u32, Entry>,
     #[serde(skip)]
     version: u64,
@@ -207,6 +222,18 @@ impl Cache {
     pub fn set_domains(&mut self, domains: TrustDomains) -> bool {
         let is_new = std::mem::replace(&mut self.domains, domains) != self.domains;
         self.note(is_new)
+    }
+
+    /// Takes the published cutoffs. Returns whether anything changed.
+    pub fn set_cutoffs(&mut self, cutoffs: Cutoffs) -> bool {
+        let is_new = std::mem::replace(&mut self.cutoffs, cutoffs) != self.cutoffs;
+        self.note(is_new)
+    }
+
+    /// Returns the cutoff of a trust domain.
+    #[must_use]
+    pub fn cutoff_seconds(&self, domain: &str) -> Option<u64> {
+        self.cutoffs.get(domain).copied()
     }
 
     /// Returns the ID in the SVIDs of a workload that policies know as `spiffe://CLUSTER/PATH`.
@@ -282,12 +309,14 @@ impl Cache {
         self.note(is_new || !before.is_empty())
     }
 
-    /// Drops expired SVIDs. Returns whether there were any.
+    /// Withdraws expired SVIDs from applications. Returns whether there were any.
     pub fn expire(&mut self, now_ms: u64) -> bool {
-        let entries = self.entries.values_mut();
-        let expired =
-            entries.filter_map(|entry| entry.svid.take_if(|svid| svid.expires_ms <= now_ms));
-        let any = expired.count() > 0;
+        let mut any = false;
+        for entry in self.entries.values_mut() {
+            if let Some(svid) = entry.svid.take_if(|svid| svid.expires_ms <= now_ms) {
+                (entry.expired, any) = (Some(svid), true);
+            }
+        }
         self.note(any)
     }
 
@@ -330,6 +359,7 @@ impl Cache {
             Ok(svid) => {
                 let half_ms = svid.expires_ms.saturating_sub(now_ms) / 2;
                 (entry.svid, entry.fault, entry.failures) = (Some(svid), None, 0);
+                entry.expired = None;
                 (half_ms.max(RETRY_FIRST_MS), true)
             }
             Err(fault) => {
@@ -341,7 +371,9 @@ impl Cache {
                 };
                 let pause_ms = (RETRY_FIRST_MS << entry.failures.min(16)).min(max_ms);
                 (entry.fault, entry.failures) = (Some(fault), entry.failures.saturating_add(1));
-                (pause_ms, entry.svid.take_if(|_| is_denied).is_some())
+                let withdrawn = [&mut entry.svid, &mut entry.expired]
+                    .map(|svid| svid.take_if(|_| is_denied).is_some());
+                (pause_ms, withdrawn.contains(&true))
             }
         };
         if entry.generation == due.generation {
@@ -358,6 +390,14 @@ impl Cache {
         let entry = self.entries.get(&holder.ifindex);
         let entry = entry.filter(|entry| entry.holder == *holder);
         entry.ok_or(Missing::Gone)?.svid()
+    }
+
+    /// Returns the SVID for a holder's mTLS tunnels. It may have expired, which the other proxy judges by its cutoff.
+    #[must_use]
+    pub fn svid_for_tunnels(&self, holder: &Holder) -> Option<&Svid> {
+        let entry = self.entries.get(&holder.ifindex);
+        let entry = entry.filter(|entry| entry.holder == *holder)?;
+        entry.svid.as_ref().or(entry.expired.as_ref())
     }
 
     /// Returns whether the last request for this holder failed in the same way.

@@ -199,10 +199,17 @@ impl State {
                     next.workloads
                         .extend(addresses.map(|address| (*address, Arc::clone(&local))));
                 }
-                mtls::Item::Bundle { domain, roots } => {
+                mtls::Item::Bundle {
+                    domain,
+                    roots,
+                    cutoff_seconds,
+                } => {
                     let known = self.bundles.get(domain).filter(|of| of.der == *roots);
                     let bundle = known.cloned().or_else(|| Bundle::new(domain, roots));
-                    bundles.extend(bundle.map(|bundle| (domain.clone(), bundle)));
+                    if let Some(bundle) = bundle {
+                        bundle.set_cutoff(*cutoff_seconds);
+                        bundles.insert(domain.clone(), bundle);
+                    }
                 }
                 mtls::Item::Member { identity, id } => {
                     next.members.insert(*identity, id.as_str().into());
@@ -221,7 +228,8 @@ impl State {
                 .members
                 .get(&identity)
                 .is_some_and(|id| **id == peer.id)
-            && tls::now_seconds() <= peer.expires_seconds
+            && (tls::now_seconds() <= peer.expires_seconds
+                || peer.bundle.spares(peer.expires_seconds))
     }
 }
 

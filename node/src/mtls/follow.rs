@@ -102,7 +102,7 @@ impl MtlsFeature {
                 ifindex: holder.ifindex,
                 identity: pod.identity,
                 addresses,
-                svid: cache.svid(&holder).ok().map(|svid| Svid {
+                svid: cache.svid_for_tunnels(&holder).map(|svid| Svid {
                     id: svid.id.clone(),
                     chain: svid.certificate.0.to_vec(),
                     key: svid.key.0.to_vec(),
@@ -116,7 +116,15 @@ impl MtlsFeature {
         for (domain, roots) in cache.bundles() {
             let (key, domain) = (format!("bundle/{domain}"), domain.clone());
             let roots = roots.0.to_vec();
-            put(key, mtls::Item::Bundle { domain, roots });
+            let cutoff_seconds = cache.cutoff_seconds(&domain);
+            put(
+                key,
+                mtls::Item::Bundle {
+                    domain,
+                    roots,
+                    cutoff_seconds,
+                },
+            );
         }
         for (&identity, id) in members.spiffe_ids.iter() {
             let id = cache.issued_id(id);
@@ -144,8 +152,16 @@ impl MtlsFeature {
             .filter_map(|pod| Some((pod.workload(), cache.svid(&holder(pod)).err()?)));
         let (pod, reason) = missing.next()?;
         let count = missing.count() + 1;
+        let effect = if own
+            .iter()
+            .all(|pod| cache.svid_for_tunnels(&holder(pod)).is_some())
+        {
+            "They use their expired ones, which fail at nodes that still hear from this cluster's servers"
+        } else {
+            "Their connections with mTLS fail"
+        };
         Some(format!(
-            "workloads with mTLS and without an SVID: {count}, such as {pod}. Their connections with mTLS fail: {reason}"
+            "workloads with mTLS and without an SVID: {count}, such as {pod}. {effect}: {reason}"
         ))
     }
 }

@@ -28,13 +28,18 @@ pub(super) async fn follow(node: Node, cache: watch::Sender<Cache>, mut input: I
         let pass = input.begin();
         let bundles = node.reconciler.read(|model| {
             let domains = model.trust_domains();
-            (by_domain(model.spiffe_bundles(), &domains), domains)
+            let cutoffs = by_domain(model.expiry_cutoffs(), &domains);
+            (
+                by_domain(model.spiffe_bundles(), &domains),
+                cutoffs,
+                domains,
+            )
         });
         let is_listed = bundles.is_some();
         let present = pods.borrow_and_update().clone();
         cache.send_if_modified(|cache| {
-            let has_new_bundles = bundles.is_some_and(|(bundles, domains)| {
-                cache.set_domains(domains) | cache.set_bundles(bundles)
+            let has_new_bundles = bundles.is_some_and(|(bundles, cutoffs, domains)| {
+                cache.set_domains(domains) | cache.set_bundles(bundles) | cache.set_cutoffs(cutoffs)
             });
             cache.set_holders(present.iter().map(|pod| (holder(pod), pod.identity)))
                 || has_new_bundles
@@ -49,7 +54,7 @@ pub(super) async fn follow(node: Node, cache: watch::Sender<Cache>, mut input: I
     }
 }
 
-/// Requests the SVIDs that are due, one at a time, and drops expired ones.
+/// Requests the SVIDs that are due, one at a time, and withdraws expired ones.
 pub(super) async fn renew(
     node: Node,
     cache: watch::Sender<Cache>,

@@ -15,6 +15,7 @@ use clustermesh_api::keys::{CLUSTER_CONFIG_PREFIX, RecordKey};
 use clustermesh_api::limits::MAX_SPIFFE_ROOTS;
 use clustermesh_api::records::{ClusterConfig, JwtKey, Published, SpiffeRoot, SpiffeTrust};
 
+use crate::downtime::Downtime;
 use crate::draft::Draft;
 use crate::keys;
 use crate::reader::Reader;
@@ -28,6 +29,10 @@ const EXTENSION_MIN_MS: i64 = 3_000;
 const EXPIRY_MARGIN_MS: i64 = 600_000;
 /// The times in certificates and tokens are whole seconds.
 const LIFE_MIN_MS: i64 = 1_000;
+/// After an outage, nodes have at most this long to replace their expired SVIDs.
+const CATCH_UP_MAX_MS: i64 = 600_000;
+/// More than a quarter of the longest life that any replica may have. A later cutoff comes from a wrong clock.
+const CUTOFF_LEAD_MAX_MS: i64 = 48 * 3_600_000;
 
 /// The public keys that one replica has, and its settings.
 #[derive(Clone, Debug, Default)]
@@ -38,6 +43,8 @@ pub struct Holdings {
     pub jwt_keys: Vec<JwtKey>,
     /// The longest life of any SVID.
     pub life_ms: i64,
+    /// The life of an X.509 SVID.
+    pub x509_life_ms: i64,
     /// Time for nodes and workloads to receive a new key.
     pub publish_ms: i64,
 }
@@ -76,8 +83,26 @@ pub fn peers(reader: &dyn Reader, own: &str) -> BTreeMap<String, SpiffeTrust> {
 pub fn advanced(draft: &mut Draft<'_>, cluster: &str, held: &Holdings, now_ms: i64) -> SpiffeTrust {
     draft.guard(config_key(cluster));
     let mut own = trust(draft, cluster);
+    let roots = own.roots.clone();
     advance(&mut own, cluster, held, &peers(draft, cluster), now_ms);
+    // A replica of 0.2.0 erases the cutoff, and the two must not rewrite the record in turns.
+    if own.expiry_cutoff_unix_ms.is_some() || own.roots != roots {
+        let cutoff_ms = expiry_cutoff(draft, own.expiry_cutoff_unix_ms, held.x509_life_ms, now_ms);
+        own.expiry_cutoff_unix_ms = Some(cutoff_ms);
+    }
     own
+}
+
+/// Keeps the cutoff up to a quarter of a life ahead. Nodes renew at half time, so all SVIDs in use end after it.
+fn expiry_cutoff(reader: &dyn Reader, stored_ms: Option<i64>, life_ms: i64, now_ms: i64) -> i64 {
+    let extension_ms = (life_ms / EXTENSION_PART).max(EXTENSION_MIN_MS);
+    let stays = |&cutoff_ms: &i64| {
+        if cutoff_ms > now_ms {
+            return (extension_ms..CUTOFF_LEAD_MAX_MS).contains(&(cutoff_ms - now_ms));
+        }
+        Downtime::read(reader, now_ms).uptime_ms_since(cutoff_ms) < CATCH_UP_MAX_MS.min(life_ms / 2)
+    };
+    stored_ms.filter(stays).unwrap_or(now_ms + 2 * extension_ms)
 }
 
 /// Applies [`advance`] to the cluster's record, if that exists yet.

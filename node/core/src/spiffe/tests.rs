@@ -125,3 +125,17 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn only_tunnels_keep_an_expired_svid_and_a_denial_withdraws_it() {
+    let ((mut cache, pod), now_ms) = (signed(), 1_000 * HOUR_MS);
+    assert!(cache.set_cutoffs([("east".to_owned(), 7)].into()) && cache.expire(now_ms));
+    let mut cache: Cache = serde_json::from_slice(&serde_json::to_vec(&cache).unwrap()).unwrap();
+    let due = cache.due(now_ms).unwrap();
+    cache.answered(&due, Err(Missing::Failed("down".to_owned())), now_ms);
+    assert!(cache.svid(&pod).is_err());
+    assert_eq!(cache.svid_for_tunnels(&pod), Some(&svid(&pod, HOUR_MS)));
+    assert_eq!(cache.cutoff_seconds("east"), Some(7));
+    cache.answered(&due, Err(Missing::Denied("moved".to_owned())), now_ms);
+    assert_eq!(cache.svid_for_tunnels(&pod), None);
+}

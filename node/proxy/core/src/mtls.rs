@@ -22,6 +22,8 @@ pub enum Item {
         domain: String,
         /// Concatenated DER.
         roots: Vec<u8>,
+        /// SVIDs that end at this time or later do not expire. It stands still while the domain's servers are out of reach.
+        cutoff_seconds: Option<u64>,
     },
     /// An identity that uses mTLS, in any cluster.
     Member {
@@ -41,7 +43,7 @@ pub struct Workload {
     pub identity: u32,
     /// Its addresses.
     pub addresses: BTreeSet<IpAddr>,
-    /// `None` while it has no valid one.
+    /// `None` while it has none. It may have expired.
     pub svid: Option<Svid>,
 }
 
@@ -66,7 +68,7 @@ impl fmt::Debug for Svid {
 /// Why a connection of mTLS has failed. The texts are labels of the agent's metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The node's own workload has no valid SVID.
+    /// The node's own workload has no SVID.
     #[error("no-svid")]
     NoSvid,
     /// The peer's identity has no label for mTLS, and no rule of this cluster pairs it.

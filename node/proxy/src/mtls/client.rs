@@ -256,9 +256,11 @@ impl Call<'_> {
         };
         let handshake = handshake.await.map_err(|error| self.failed(error));
         let ((handle, witness, (sender, connection)), peer) = verifier.conclude(handshake)?;
-        // Half of the remaining time leaves room for clocks that differ.
+        // Half of the remaining time leaves room for clocks that differ. A tunnel with an expired SVID ends by the cutoff.
         let expires_seconds = peer.expires_seconds.min(own.expires_seconds);
-        let usable = Duration::from_secs(expires_seconds.saturating_sub(now_seconds())) / 2;
+        let usable = expires_seconds
+            .checked_sub(now_seconds())
+            .map_or(USED_FOR_MAX, |left| Duration::from_secs(left) / 2);
         let tunnel = Tunnel {
             sender,
             ends: Arc::new(Ends {

@@ -86,6 +86,7 @@ struct Side {
     mtls: Mtls,
     workload: Workload,
     bundles: HashMap<&'static str, Vec<u8>>,
+    cutoff_seconds: Option<u64>,
     members: HashMap<u32, &'static str>,
     events: mpsc::Receiver<Event>,
 }
@@ -100,6 +101,7 @@ impl Side {
                 .map(|(domain, roots)| mtls::Item::Bundle {
                     domain: (*domain).to_owned(),
                     roots: roots.clone(),
+                    cutoff_seconds: self.cutoff_seconds,
                 }),
         );
         items.extend(
@@ -176,6 +178,7 @@ impl Pair {
                     svid: Some(authorities[own].issue(IDS[own])),
                 },
                 bundles: bundles.into(),
+                cutoff_seconds: None,
                 members: IDENTITIES.into_iter().zip(IDS).collect(),
                 events: queued,
             };
@@ -435,5 +438,29 @@ async fn open_connections_end_with_their_pod_or_their_peers_trust_domain() {
         pair.sides[own].change(|side| drop(side.bundles.remove(DOMAINS[1 - own])));
         assert_reset(&mut client).await;
         assert_reset(&mut server).await;
+    }
+}
+
+#[tokio::test]
+async fn an_expired_svid_counts_until_the_cutoff_passes_it() {
+    let end = date_time_ymd(2001, 1, 1);
+    let end_seconds = end.unix_timestamp().cast_unsigned();
+    for own in [CLIENT, SERVER] {
+        let (mut pair, other) = (Pair::start().await, 1 - own);
+        let expired =
+            pair.authorities[other].issue_with(IDS[other], |params| params.not_after = end);
+        pair.sides[other].change(|side| side.workload.svid = Some(expired));
+        for cutoff_seconds in [end_seconds - 1, end_seconds] {
+            pair.sides[own].change(|side| side.cutoff_seconds = Some(cutoff_seconds));
+            pair.connect().await.unwrap();
+            pair.sides[own].outcome().await.unwrap();
+        }
+        assert_eq!(pair.tunnels(), 1);
+        pair.sides[own].change(|side| side.cutoff_seconds = Some(end_seconds + 1));
+        pair.connect().await.unwrap_err();
+        assert_eq!(
+            pair.sides[own].outcome().await,
+            Err(Refusal::Expired.to_string())
+        );
     }
 }

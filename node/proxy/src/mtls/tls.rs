@@ -1,7 +1,9 @@
 //! SVIDs in TLS 1.3. A peer's certificate must come from the trust domain of its own ID, and that ID must be the expected one.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_proxy_core::mtls::{Refusal, Svid, trust_domain};
@@ -35,6 +37,8 @@ pub(super) struct Bundle {
     pub der: Vec<u8>,
     roots: Arc<RootCertStore>,
     of_clients: Arc<dyn ClientCertVerifier>,
+    /// It changes in place, because another bundle would replace all tunnels.
+    cutoff_seconds: AtomicU64,
 }
 
 impl Bundle {
@@ -51,7 +55,18 @@ impl Bundle {
             der: der.to_vec(),
             roots,
             of_clients: of_clients.ok()?,
+            cutoff_seconds: u64::MAX.into(),
         }))
+    }
+
+    pub fn set_cutoff(&self, seconds: Option<u64>) {
+        self.cutoff_seconds
+            .store(seconds.unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// Whether an SVID counts past its end, because its issuer was last heard of well before that.
+    pub fn spares(&self, expires_seconds: u64) -> bool {
+        expires_seconds >= self.cutoff_seconds.load(Relaxed)
     }
 }
 
@@ -165,13 +180,19 @@ impl Verifier {
     fn verify(
         &self,
         leaf: &CertificateDer<'_>,
-        has_chain: impl FnOnce(&Bundle) -> Result<(), Error>,
+        now: UnixTime,
+        has_chain: impl FnOnce(&Bundle, UnixTime) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let outcome = self.outcome.get_or_init(|| {
             let (id, expires_seconds) = read_svid(leaf).ok_or(Refusal::Invalid)?;
             let bundle = trust_domain(&id).and_then(|domain| self.bundles.get(domain));
             let bundle = Arc::clone(bundle.ok_or(Refusal::UnknownDomain)?);
-            has_chain(&bundle).map_err(|error| match error {
+            let time = if bundle.spares(expires_seconds) {
+                UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs().min(expires_seconds)))
+            } else {
+                now
+            };
+            has_chain(&bundle, time).map_err(|error| match error {
                 Error::InvalidCertificate(
                     CertificateError::Expired
                     | CertificateError::ExpiredContext { .. }
@@ -237,10 +258,10 @@ impl ServerCertVerifier for Verifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verify(leaf, |bundle| {
+        self.verify(leaf, now, |bundle, time| {
             let (leaf, roots) = (ParsedCertificate::try_from(leaf)?, &bundle.roots);
             let algorithms = PROVIDER.signature_verification_algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, algorithms)
+            verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, time, algorithms)
         })?;
         Ok(ServerCertVerified::assertion())
     }
@@ -259,10 +280,10 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(leaf, |bundle| {
+        self.verify(leaf, now, |bundle, time| {
             let verified = bundle
                 .of_clients
-                .verify_client_cert(leaf, intermediates, now);
+                .verify_client_cert(leaf, intermediates, time);
             verified.map(drop)
         })?;
         Ok(ClientCertVerified::assertion())

@@ -1,6 +1,8 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::MapReader;
+use crate::downtime::tests::beat_at;
 
 const MINUTE_MS: i64 = 60_000;
 const LIFE_MS: i64 = 120 * MINUTE_MS;
@@ -22,6 +24,7 @@ fn holdings(roots: Vec<SpiffeRoot>) -> Holdings {
         roots,
         jwt_keys: Vec::new(),
         life_ms: LIFE_MS,
+        x509_life_ms: LIFE_MS,
         publish_ms: MINUTE_MS,
     }
 }
@@ -211,4 +214,30 @@ proptest! {
             }
         }
     }
+}
+
+proptest! {
+    #[test]
+    fn the_cutoff_spares_expired_svids_only_in_an_outage_and_ten_minutes_after(uptime in 1..120_i64, outage in 60..500_000_i64) {
+        let (mut reader, mut stored_ms, back) = (MapReader::default(), None, uptime + outage);
+        for minute in (0..uptime).chain(back..back + 30) {
+            let now_ms = minute * MINUTE_MS;
+            let cutoff_ms = expiry_cutoff(&reader, stored_ms, LIFE_MS, now_ms);
+            if (back..back + 10).contains(&minute) {
+                prop_assert_eq!(Some(cutoff_ms), stored_ms);
+            } else {
+                prop_assert!((now_ms + MINUTE_MS..now_ms + LIFE_MS / 2).contains(&cutoff_ms));
+            }
+            stored_ms = Some(cutoff_ms);
+            beat_at(&mut reader, [now_ms]);
+        }
+    }
+}
+
+#[test]
+fn the_cutoff_of_a_clock_that_was_far_ahead_is_replaced() {
+    assert_eq!(
+        expiry_cutoff(&MapReader::default(), Some(1_000 * LIFE_MS), LIFE_MS, 0),
+        LIFE_MS / 4
+    );
 }

@@ -132,24 +132,53 @@ async fn pods_and_a_vm_of_two_clusters_keep_talking_while_svids_and_roots_change
     let has_passed = report["ok"] == report["attempts"] && report["ok"].as_u64() > Some(20);
     assert!(has_passed, "{report}{}", diagnosis(&lab).await);
 
-    // Without its server, the client's SVID expires.
+    // Without its server, the client's SVID expires, and the other cluster still accepts it.
     lab.cluster_mut(0)
         .stop_server(Signal::SIGKILL)
         .await
         .unwrap();
-    let (node, order) = (lab.cluster(0).node(0), url(&api, false, "/").unwrap());
+    until("the agent reports the expiry", || async {
+        let status = lab.cluster(0).node(0).agent_status().await?;
+        let faults = status["policy_faults"].to_string();
+        Ok(faults
+            .contains("without an SVID: 1, such as shop/web")
+            .then_some(()))
+    })
+    .await
+    .unwrap();
+    // The agent gives an SVID up a second early, so this lasts past the real expiry.
+    let probe = [
+        "probe",
+        "--patient",
+        "--every-ms",
+        "100",
+        "--attempts",
+        "40",
+        "--to",
+        &to,
+    ];
+    let report = web.traffic(&probe).await.unwrap();
+    assert_eq!(report["ok"], 40, "{report}");
+
+    // The server returns without that node, and so ends the SVID.
+    let a = lab.cluster_mut(0);
+    a.node_mut(0).stop_agent(Signal::SIGKILL).await.unwrap();
+    a.restart_server().await.unwrap();
+    let (node, order) = (lab.cluster(1).node(0), url(&api, false, "/").unwrap());
     until("the connection is refused", || async {
         let has_failed = web.curl(&[&order]).await.is_err();
-        let is_counted = node.metrics().await?.contains(r#"result="no-svid""#);
+        let is_counted = node.metrics().await?.contains(r#"result="expired-svid""#);
         Ok((has_failed && is_counted).then_some(()))
     })
     .await
     .unwrap();
-    let faults = node.agent_status().await.unwrap()["policy_faults"].to_string();
-    assert!(
-        faults.contains("without an SVID: 1, such as shop/web"),
-        "{faults}"
-    );
+    lab.cluster_mut(0).node_mut(0).start_agent().await.unwrap();
+    until("the SVID is renewed", || async {
+        web.curl(&[&order]).await.map(Some)
+    })
+    .await
+    .unwrap();
+    reaches(&lab, &web, &order).await;
     vm.kill().await.unwrap();
 }
 
