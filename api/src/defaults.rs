@@ -28,6 +28,8 @@ pub enum ChangedDefault {
     ChainedProxy,
     /// Connections to a silent node are reset, also if their Service does not ask for it.
     ConnectionResets,
+    /// A VM that is not revoked returns by its key, however long it was away.
+    UnlimitedVmReturn,
 }
 
 impl ChangedDefault {
@@ -43,6 +45,7 @@ impl ChangedDefault {
         Self::HostPolicyExemptions,
         Self::ChainedProxy,
         Self::ConnectionResets,
+        Self::UnlimitedVmReturn,
     ];
 
     /// Its key in the server's `[cluster.defaults]`, and its name in the store.
@@ -59,6 +62,7 @@ impl ChangedDefault {
             Self::HostPolicyExemptions => "host_policy_exemptions",
             Self::ChainedProxy => "chained_proxy",
             Self::ConnectionResets => "connection_resets",
+            Self::UnlimitedVmReturn => "unlimited_vm_return",
         }
     }
 
@@ -88,6 +92,9 @@ impl ChangedDefault {
             }
             Self::ConnectionResets => {
                 "established connections to a dead node hang until their clients give up, unless their Service asks for resets"
+            }
+            Self::UnlimitedVmReturn => {
+                "a VM needs a new token seven days after its certificate has expired, unless enrolment.return_seconds is set"
             }
             Self::NginxRouting => {
                 "routes normalise paths and refuse %2F, wildcard hosts serve other hosts' missing paths, and ssl-client-* headers pass"

@@ -10,7 +10,7 @@ use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::prefix_end;
 use clustermesh_api::manifest::{EXPORT_ANNOTATION, ManifestKind, StoredService};
 use clustermesh_api::records::ClusterConfig;
-use clustermesh_api::v1::MeshStatusResponse;
+use clustermesh_api::v1::{MeshStatusResponse, machine};
 use clustermesh_client::Client;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -108,6 +108,15 @@ async fn dependents(
             .map(|service| service.object.metadata)
             .map(|service| format!("Service {}/{}", service.namespace, service.name))
             .collect()),
+        ChangedDefault::UnlimitedVmReturn => match client.machines().await {
+            // The cluster admits no VMs.
+            Err(error) if error.is_unimplemented() => Ok(Vec::new()),
+            listed => Ok(listed?
+                .iter()
+                .filter(|vm| vm.state() == machine::State::Stale)
+                .map(|vm| format!("absent VM {}", vm.name))
+                .collect()),
+        },
         ChangedDefault::LocalExports => {
             Ok(services(client).await?
                 .map(|service| service.object.metadata)

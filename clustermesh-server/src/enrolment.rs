@@ -56,7 +56,7 @@ struct Shared {
     trust: Arc<Trust>,
     certificate_life: Duration,
     /// How long a machine may be away after its certificate has ended.
-    return_ms: i64,
+    return_seconds: Option<u32>,
     /// Most machines that may wait for the operator.
     requests_max: usize,
     issuers: Issuers,
@@ -102,7 +102,7 @@ pub async fn start(
         planner: planner.clone(),
         trust: Arc::clone(trust),
         certificate_life: Duration::from_secs(section.certificate_life_seconds.into()),
-        return_ms: i64::from(section.return_seconds) * 1_000,
+        return_seconds: section.return_seconds,
         requests_max: usize::try_from(section.requests_max).unwrap_or(usize::MAX),
         issuers: Issuers::new(&config.issuers, config.proxy().as_ref())
             .map_err(anyhow::Error::msg)?,

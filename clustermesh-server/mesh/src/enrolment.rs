@@ -16,10 +16,13 @@ mod signed;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use clustermesh_api::defaults::ChangedDefault;
+use clustermesh_api::keys::RecordKey;
 use clustermesh_api::manifest::{
     API_VERSION, KIND_WORKLOAD, Manifest, Metadata, WorkloadManifest, WorkloadSpec,
 };
 use clustermesh_api::names::check_dns_subdomain;
+use clustermesh_api::records::ClusterConfig;
 use serde::{Deserialize, Serialize};
 
 use crate::allocate::Plan;
@@ -32,6 +35,7 @@ use crate::members::{MACHINES_PREFIX, is_displaced, is_never, machine_key, membe
 use crate::reader::{Kv, Reader};
 use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
+use crate::trust::is_barred;
 
 pub use crate::members::{MachineRecord, machine};
 pub use ending::{
@@ -60,6 +64,8 @@ pub const MAX_TOKEN_TTL_SECONDS: u32 = 30 * 24 * 3600;
 const EXPIRED_TOKEN_KEPT_MS: i64 = 24 * 3600 * 1000;
 /// A machine that was let in and has never had a session is revoked after this time, if its certificate has ended by then.
 pub const JOINING_KEPT_SECONDS: u32 = 24 * 3600;
+/// The default of `enrolment.return_seconds` up to 0.2.0.
+const OLD_RETURN_SECONDS: u32 = 7 * 24 * 3600;
 
 /// A token as it is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -444,11 +450,25 @@ pub fn plan_renew(
     })
 }
 
+/// Returns the limit for [`plan_return`]: the configured one, or else the cluster's default.
+#[must_use]
+pub fn away_ms_max(reader: &dyn Reader, cluster: &str, return_seconds: Option<u32>) -> i64 {
+    let cluster = cluster.to_owned();
+    let stored = reader.get(&keys::bytes(&RecordKey::ClusterConfig { cluster }));
+    let config = stored.and_then(|kv| ClusterConfig::decode(&kv.value).ok());
+    let is_unlimited =
+        config.is_some_and(|config| config.has_default(ChangedDefault::UnlimitedVmReturn));
+    match return_seconds {
+        None if is_unlimited => i64::MAX,
+        seconds => i64::from(seconds.unwrap_or(OLD_RETURN_SECONDS)) * 1_000,
+    }
+}
+
 /// Plans a certificate for a machine whose last one expired while it was off. It must use the same key. `away_ms_max`
 /// is the longest time since the last certificate ended, without the outages of the servers.
 ///
 /// # Errors
-/// The machine is unknown or revoked, has another key, or was away for longer.
+/// The machine is unknown or revoked, has another key, was away for longer, or has missed a forced rotation of the CA.
 pub fn plan_return(
     reader: &dyn Reader,
     node: &str,
@@ -462,7 +482,7 @@ pub fn plan_return(
             Downtime::read(reader, now_unix_ms).uptime_ms_since(known.certificate_expires_unix_ms);
         !known.revoked && known.key_sha256 == key_sha256 && away_ms < away_ms_max
     });
-    if !may_return {
+    if !may_return || is_barred(reader, node, key_sha256) {
         return Err(EnrolmentError::NoWayBack(node.to_owned()));
     }
     plan_renew(reader, node, key_sha256, certificate_expires_unix_ms)

@@ -220,6 +220,13 @@ pub fn is_member(reader: &dyn Reader, node: &str) -> bool {
     reader.get(&keys::session(node)).is_some()
 }
 
+/// Whether this key of a VM has missed a forced rotation. That includes a key without a record, whose VM has been off since 0.2.0.
+pub(crate) fn is_barred(reader: &dyn Reader, node: &str, key_id: &str) -> bool {
+    let barred = orders(reader).barred;
+    let has_followed = |seen: &Seen| seen.key_id == key_id && !barred.contains(&seen.issuer);
+    !barred.is_empty() && !keys_of(reader, Kind::Node, node).iter().any(has_followed)
+}
+
 /// Facts that are not in the records.
 #[derive(Clone, Debug, Default)]
 pub struct Roster {

@@ -39,9 +39,8 @@ pub struct EnrolmentSection {
     #[serde(default = "default_certificate_life_seconds")]
     pub certificate_life_seconds: u32,
     /// A machine that was off until its certificate ended gets another one by its key for so long; 0: it must join
-    /// anew.
-    #[serde(default = "default_return_seconds")]
-    pub return_seconds: u32,
+    /// anew. Default: unlimited, or seven days in a cluster without the default `unlimited_vm_return`.
+    pub return_seconds: Option<u32>,
     /// Networks of machines that this server sees under another address, such as a load balancer's. Their own addresses count all
     /// the same.
     #[serde(default)]
@@ -130,10 +129,6 @@ fn default_requests_max() -> u32 {
     100
 }
 
-fn default_return_seconds() -> u32 {
-    7 * 24 * 3600
-}
-
 fn default_certificate_life_seconds() -> u32 {
     24 * 3600
 }
@@ -171,13 +166,12 @@ impl EnrolmentSection {
                 "next_ca_cert and next_ca_key come together",
             ));
         }
-        if self.return_seconds > RETURN_SECONDS_MAX {
+        if let Some(seconds) = self.return_seconds
+            && seconds > RETURN_SECONDS_MAX
+        {
             return Err(fault(
                 "enrolment.return_seconds",
-                format!(
-                    "{} is more than {RETURN_SECONDS_MAX}, which is a year",
-                    self.return_seconds
-                ),
+                format!("{seconds} is more than {RETURN_SECONDS_MAX}, which is a year"),
             ));
         }
         if self.requests_max > REQUESTS_MAX {

@@ -13,8 +13,8 @@ use clustermesh_client::JoinToken;
 use clustermesh_mesh::Reader;
 use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::enrolment::{
-    Asking, EnrolmentError, Grant, Redemption, SignedProof, is_waiting, network_of, plan_ask,
-    plan_join_signed, plan_redeem, plan_renew, plan_return,
+    Asking, EnrolmentError, Grant, Redemption, SignedProof, away_ms_max, is_waiting, network_of,
+    plan_ask, plan_join_signed, plan_redeem, plan_renew, plan_return,
 };
 use clustermesh_mesh::services::CONNECTOR_LABEL;
 use clustermesh_process::clock::since_epoch;
@@ -99,6 +99,17 @@ impl EnrolmentService {
     /// When a machine's certificate of now ends, ms since 1970.
     fn expiry(&self, now: SystemTime) -> i64 {
         unix_ms(now + self.shared.certificate_life)
+    }
+
+    fn away_ms_max(&self) -> i64 {
+        let shared = &self.shared;
+        shared.store.read(|state| {
+            away_ms_max(
+                &StateReader(state),
+                &shared.settings.name,
+                shared.return_seconds,
+            )
+        })
     }
 
     fn of_machines(&self) -> Terms {
@@ -213,11 +224,8 @@ impl EnrolmentService {
         node: String,
         request: &SigningRequest,
     ) -> Result<Admitted, EnrolmentRefusal> {
-        if self.shared.trust.is_barred(&node, &key_sha256(request)) {
-            return Err(EnrolmentError::NoWayBack(node).into());
-        }
         let (name, key) = (node.clone(), key_sha256(request));
-        let (expires, return_ms) = (self.expiry(SystemTime::now()), self.shared.return_ms);
+        let (expires, return_ms) = (self.expiry(SystemTime::now()), self.away_ms_max());
         let plan = move |reader: &dyn Reader, now| {
             plan_return(reader, &name, &key, expires, return_ms, now)
         };
@@ -262,7 +270,7 @@ impl EnrolmentService {
             from,
             certificate_expires_unix_ms: self.expiry(SystemTime::now()),
             requests_max: shared.requests_max,
-            away_ms_max: shared.return_ms,
+            away_ms_max: self.away_ms_max(),
         };
         let waits = || {
             let now = clustermesh_raft::wall_clock();

@@ -180,17 +180,6 @@ impl Trust {
         }
     }
 
-    /// Whether a forced rotation has retired the CA of the last certificate for this key of a VM.
-    #[must_use]
-    pub fn is_barred(&self, node: &str, key_id: &str) -> bool {
-        let (keys, barred) = (
-            self.read(|reader| keys_of(reader, Kind::Node, node)),
-            self.read(orders).barred,
-        );
-        keys.iter()
-            .any(|known| known.key_id == key_id && barred.contains(&known.issuer))
-    }
-
     /// The longest life of a successor. `None`: successors end when this certificate does.
     fn life_max(&self, named: &Named, certificate: &Certificate) -> Option<i64> {
         match named.kind {

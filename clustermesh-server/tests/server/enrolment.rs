@@ -11,6 +11,7 @@ use clustermesh_api::v1::session_response::Message as Answer;
 use clustermesh_api::v1::{CreateTokenRequest, CreateTokenResponse, Heartbeat, Hello, machine};
 use clustermesh_client::enrolment::{EnrolError, Enrolling, Servers, enrol, keep_renewed, renew};
 use clustermesh_client::{Client, ClientConfig, JoinToken, probe_servers};
+use clustermesh_mesh::enrolment::MachineRecord;
 use clustermesh_process::tls::strangers::stranger_config;
 use clustermesh_process::{KnownAuthority, ServerTls, TlsPaths};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
@@ -19,7 +20,7 @@ use tokio::task::JoinHandle;
 use tonic::Code;
 
 use crate::group::{Group, free_port};
-use crate::support::{Cluster, Pki, shake_hands, soon};
+use crate::support::{Cluster, Pki, put, shake_hands, soon};
 
 async fn cluster(pki: &Pki, id: u32) -> Cluster {
     cluster_with(pki, id, "").await
@@ -546,4 +547,25 @@ async fn the_program_is_there_to_fetch_and_nothing_else() {
         "{program}"
     );
     assert!(get("/metrics").await.starts_with("HTTP/1.1 404"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_machine_returns_after_years_unless_a_setting_limits_that() {
+    const RECORD: &str = "clustermesh.io/alloc/enrolment/machines/db-1";
+    for setting in ["", "return_seconds = 604800\n"] {
+        let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
+        let cluster = cluster_with(&pki, 1, setting).await;
+        let (operator, db) = (cluster.operator(&pki), files(&folder, "db-1"));
+        let mut asks = asking(&token(&operator, 1).await, "db-1");
+        enrol(&asks, &db).await.unwrap();
+        let stored = operator.get(RECORD).await.unwrap().unwrap().value;
+        let mut record: MachineRecord = serde_json::from_slice(&stored).unwrap();
+        record.certificate_expires_unix_ms = 1;
+        operator
+            .put(put(RECORD, serde_json::to_string(&record).unwrap()))
+            .await
+            .unwrap();
+        asks.proof = Proof::KnownKey(true);
+        assert_eq!(enrol(&asks, &db).await.is_ok(), setting.is_empty());
+    }
 }

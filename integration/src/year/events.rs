@@ -13,7 +13,6 @@ pub const DAY: u32 = 24 * HOUR;
 
 /// Only a check lies between beginning and end.
 const BRIEF: &[u32] = &[0];
-/// A VM that stays away for more than a week needs a new token.
 const UP_TO_DAYS: &[u32] = &[20 * MINUTE, 2 * DAY, 5 * DAY];
 const UP_TO_WEEKS: &[u32] = &[20 * MINUTE, 9 * HOUR, 4 * DAY, 12 * DAY, 23 * DAY];
 const WEEKS: &[u32] = &[15 * DAY, 60 * DAY];
@@ -133,9 +132,9 @@ impl Kind {
             Self::Partition       => row(2, &CLUSTERS,   UP_TO_WEEKS, &[Fact::Partitioned], always),
             Self::ClusterOff      => row(1, &CLUSTERS,   UP_TO_WEEKS, &[Fact::ServerDown, Fact::Off], is_whole),
             Self::NodeOff         => row(1, &NODES,      UP_TO_WEEKS, &[Fact::Off], has_power),
-            Self::VmOff           => row(1, &VMS,        UP_TO_DAYS,  &[Fact::Off], has_server),
+            Self::VmOff           => row(1, &VMS,        UP_TO_WEEKS, &[Fact::Off], has_server),
             Self::NodeCut         => row(2, &NODES,      UP_TO_WEEKS, &[Fact::CutFromServer], has_power),
-            Self::VmCut           => row(1, &VMS,        UP_TO_DAYS,  &[Fact::CutFromServer], has_server),
+            Self::VmCut           => row(1, &VMS,        UP_TO_WEEKS, &[Fact::CutFromServer], has_server),
             Self::AgentDown       => row(1, &NODES,      UP_TO_DAYS,  &[Fact::AgentDown], has_power),
             Self::NodeReplaced    => row(1, &["a2"],     BRIEF,       &[Fact::Off, Fact::Removed], has_server),
             Self::VmRevoked       => row(1, &VMS,        &[2 * DAY],  &[Fact::Removed], has_server),

@@ -1,3 +1,4 @@
+use clustermesh_api::defaults::NewDefaults;
 use clustermesh_api::manifest::StoredWorkload;
 use clustermesh_api::records::SessionState;
 
@@ -389,4 +390,46 @@ fn a_token_whose_labels_no_workload_could_have_is_not_made() {
     wrong.labels = BTreeMap::from([("app".to_owned(), "not a value!".to_owned())]);
     let error = plan_create_token(&lab.reader, "t1", &wrong, 0).unwrap_err();
     assert!(matches!(error, EnrolmentError::Invalid(_)), "{error}");
+}
+
+#[test]
+fn only_a_setting_or_an_old_default_limits_the_time_for_a_return() {
+    const WEEK_MS: i64 = 168 * HOUR_MS;
+    for (is_upgraded, setting, away_ms, may_return) in [
+        (false, None, 200 * WEEK_MS, true),
+        (false, Some(604_800), WEEK_MS, false),
+        (false, Some(0), 0, false),
+        (true, None, WEEK_MS - 1, true),
+        (true, None, WEEK_MS, false),
+    ] {
+        let (mut lab, machine) = (lab(1), asked("db-1", "k1"));
+        join(&mut lab, &machine).unwrap();
+        let mut config = ClusterConfig {
+            id: 1,
+            ..ClusterConfig::default()
+        };
+        config.set_new_defaults(NewDefaults::resolve(
+            is_upgraded.then(NewDefaults::default),
+            &BTreeMap::new(),
+        ));
+        let (mut store, cluster) = (Draft::new(&lab.reader), "c1".to_owned());
+        store.put(
+            keys::bytes(&RecordKey::ClusterConfig { cluster }),
+            config.encode(),
+        );
+        let now = machine.certificate_expires_unix_ms + away_ms;
+        let back = plan_return(
+            &store,
+            "db-1",
+            "k1",
+            now,
+            away_ms_max(&store, "c1", setting),
+            now,
+        );
+        assert_eq!(
+            back.is_ok(),
+            may_return,
+            "{is_upgraded} {setting:?} {away_ms}"
+        );
+    }
 }

@@ -296,7 +296,10 @@ async fn configurations_that_the_documents_showed_are_taken() {
         command.arg("dev-ca").args(arguments.split(' '));
         run(command.current_dir(folder)).await.unwrap();
     }
-    let keys = reference(&read_to_string(top().join("docs/reference/server.md")).unwrap());
+    let mut keys = reference(&read_to_string(top().join("docs/reference/server.md")).unwrap());
+    // Upgraded clusters keep this value as an old default, which the tests of `away_ms_max` check.
+    assert!(keys.remove("`enrolment.return_seconds` = none"));
+    keys.insert("`enrolment.return_seconds` = `604800`".to_owned());
     for version in older::RELEASES {
         let files = std::fs::read_dir(older::recorded(version).join("configurations"));
         let files: Vec<_> = files.unwrap().map(Result::unwrap).collect();
