@@ -52,6 +52,8 @@ pub struct Caller {
     is_machine: bool,
     is_replica: bool,
     is_of_shared_ca: bool,
+    /// Its certificate was verified after so many removals of CAs.
+    pub(crate) ca_removals: u64,
     certificate: Option<Arc<clustermesh_ca::Certificate>>,
     is_lapsed: bool,
     /// Address that the connection comes from.
@@ -162,6 +164,7 @@ impl Caller {
             is_replica: identity.organisation == Organisation::Server
                 && cluster == Some(identity.cluster.as_str()),
             is_of_shared_ca: false,
+            ca_removals: 0,
             certificate: None,
             is_lapsed: false,
             address: None,
@@ -182,6 +185,7 @@ impl Caller {
             is_machine: false,
             is_replica: false,
             is_of_shared_ca: false,
+            ca_removals: 0,
             certificate: None,
             is_lapsed: false,
             address: None,
@@ -206,6 +210,7 @@ impl Caller {
             is_machine: false,
             is_replica: false,
             is_of_shared_ca: false,
+            ca_removals: 0,
             certificate: None,
             is_lapsed: false,
             address: None,

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant, SystemTime};
 use rustls::client::{
     WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
 };
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, InconsistentKeys, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::{self, PemObject};
@@ -393,17 +394,21 @@ fn stamp(paths: &TlsPaths) -> Stamp {
     })
 }
 
-fn server_config(paths: &TlsPaths) -> Result<ServerConfig, TlsError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(
+fn client_verifier(paths: &TlsPaths) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+    WebPkiClientVerifier::builder_with_provider(
         Arc::new(roots(&paths.ca)?),
-        Arc::clone(&provider),
+        Arc::new(rustls::crypto::ring::default_provider()),
     )
     .build()
     .map_err(|error| TlsError::Verifier {
         ca: paths.ca.display().to_string(),
         reason: error.to_string(),
-    })?;
+    })
+}
+
+fn server_config(paths: &TlsPaths) -> Result<ServerConfig, TlsError> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = client_verifier(paths)?;
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| material(paths, source))?

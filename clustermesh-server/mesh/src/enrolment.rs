@@ -251,6 +251,16 @@ pub fn plan_revoke_token(reader: &dyn Reader, id: &str) -> Result<Plan<()>, Enro
     })
 }
 
+/// Deletes all tokens and approvals. Machines that joined with them stay.
+pub fn revoke_tokens_and_approvals(draft: &mut Draft<'_>) {
+    for prefix in [TOKENS_PREFIX, requests::APPROVALS_PREFIX] {
+        draft.guard_prefix(prefix);
+        for kv in draft.list(prefix.as_bytes()) {
+            draft.delete(kv.key);
+        }
+    }
+}
+
 /// Plans the joining of a machine: one use of the token, the machine's record and its Workload. The result is the
 /// Workload's namespace. A machine may repeat the request with the same token and key if the answer was lost. This
 /// takes no second use.

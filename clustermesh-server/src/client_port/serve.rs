@@ -254,7 +254,7 @@ async fn shake_hands(
         };
         let shared_ca = shared_ca.filter(|ca| ca.is_asked_for(hello.server_name.as_deref()));
         let (caller, tls) = if let Some(ca) = shared_ca {
-            let tls = ca.tls().accept(stream).await?;
+            let tls = ca.tls().accept(stream).await?.ending_with_client_ca();
             (
                 ca.caller(tls.peer_certificate()).with_address(remote.ip()),
                 tls,
@@ -270,7 +270,14 @@ async fn shake_hands(
             (caller(shared, known, true, remote), tls)
         } else {
             let tls = shared.tls.accept(stream).await?;
-            (caller(shared, leaf(&tls)?, false, remote), tls)
+            let removals = shared.trust.removals();
+            // The handshake has used an earlier reading of the CA file, and a client can draw it out.
+            if removals > 0 && tls.has_lost_client_ca() {
+                return Err(std::io::Error::other("the client's CA was removed"));
+            }
+            let mut caller = caller(shared, leaf(&tls)?, false, remote);
+            caller.ca_removals = removals;
+            (caller, tls)
         };
         Ok::<_, std::io::Error>((tls, Arc::new(caller)))
     };
@@ -442,7 +449,12 @@ fn caller(
 async fn distrusted(shared: &Shared, caller: &Caller) {
     match caller.certificate() {
         _ if caller.is_lapsed() => tokio::time::sleep(LAPSED_CONNECTION_LIFE).await,
-        Some(certificate) => shared.trust.distrusted(certificate).await,
+        Some(certificate) => {
+            shared
+                .trust
+                .distrusted(certificate, caller.ca_removals)
+                .await
+        }
         None => std::future::pending().await,
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! Everything here comes from a certificate that a server has verified. Holders say nothing about themselves.
 
-use std::future::pending;
 use std::sync::Arc;
 
 use clustermesh_ca::{Authority, Certificate};
@@ -275,30 +274,32 @@ impl Trust {
         Ok(chain)
     }
 
-    /// Returns when a removed CA leaves the connection of `certificate` without trust. A connection stays if its key has a
-    /// certificate of a trusted CA by then, so that a rotation interrupts no relayed traffic.
-    pub async fn distrusted(&self, certificate: &Certificate) {
+    /// Counts the removals of CAs since the server's start.
+    #[must_use]
+    pub fn removals(&self) -> u64 {
+        self.files.view().removals
+    }
+
+    /// Returns when a removed CA or a peer's revocation leaves the new connection of `certificate` without trust. A connection
+    /// stays if its key has a certificate of a trusted CA by then, so that a rotation interrupts no relayed traffic.
+    /// `removals` are those that the certificate was verified after.
+    pub async fn distrusted(&self, certificate: &Certificate, mut removals: u64) {
         let mut views = self.files.views.subscribe();
-        let mut before = Arc::clone(&views.borrow_and_update());
-        while views.changed().await.is_ok() {
-            let after = Arc::clone(&views.borrow_and_update());
-            let bundle = &after.bundle;
-            if before
-                .bundle
-                .authorities
-                .iter()
-                .any(|ca| !bundle.trusts(&ca.key_id))
-                && bundle.issuer_of(certificate).is_none()
+        loop {
+            let view = Arc::clone(&views.borrow_and_update());
+            if std::mem::replace(&mut removals, view.removals) != view.removals
+                && view.bundle.issuer_of(certificate).is_none()
             {
                 let known = self
                     .named(certificate)
                     .and_then(|named| self.on_record(&named, certificate));
-                if !known.is_some_and(|known| bundle.trusts(&known.issuer)) {
+                if !known.is_some_and(|known| view.bundle.trusts(&known.issuer)) {
                     return;
                 }
             }
-            before = after;
+            if views.changed().await.is_err() || self.check_not_revoked(certificate).is_err() {
+                return;
+            }
         }
-        pending().await
     }
 }

@@ -29,6 +29,8 @@ pub(super) struct View {
     pub revoked: BTreeSet<String>,
     pub signer: Option<Arc<Authority>>,
     pub version: String,
+    /// Counts the changes that have removed a CA.
+    pub removals: u64,
 }
 
 /// Reads and changes the files.
@@ -202,11 +204,17 @@ impl Files {
         let version = hex::encode(&version.finalize()[..8]);
         if version != held.version {
             let revoked = bundle.revoked();
+            let has_lost = held
+                .bundle
+                .authorities
+                .iter()
+                .any(|ca| !bundle.trusts(&ca.key_id));
             self.views.send_replace(Arc::new(View {
                 bundle,
                 revoked,
                 signer: signer.clone(),
                 version,
+                removals: held.removals + u64::from(has_lost),
             }));
         }
         if let Some(fault) = fault {

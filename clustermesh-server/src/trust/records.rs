@@ -7,12 +7,13 @@ use std::time::Duration;
 use anyhow::Result;
 use clustermesh_ca::{Authority, CaError, Certificate, Pair};
 use clustermesh_client::trust::read;
-use clustermesh_mesh::Reader;
 use clustermesh_mesh::allocate::Plan;
+use clustermesh_mesh::enrolment::revoke_tokens_and_approvals;
 use clustermesh_mesh::trust::{
     Kind, Rotation, Seen, Skip, Stage, holders, keys_of, orders, plan_forget, plan_orders,
     plan_seen,
 };
+use clustermesh_mesh::{Draft, Reader};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tracing::{debug, info};
@@ -22,6 +23,8 @@ use crate::mesh::planner::Planner;
 use crate::mesh::reader::LiveReader;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// Longest wait for the first record of a replica that has just started.
+const FIRST_RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 const FORGET_INTERVAL: Duration = Duration::from_secs(600);
 /// Records in one transaction.
 const BATCH: usize = 100;
@@ -65,7 +68,11 @@ impl Trust {
         let mut forgotten = Instant::now();
         loop {
             let stored = self.read(orders);
-            self.files.progress.lock().orders = Some(stored);
+            let before = self.files.progress.lock().orders.replace(stored.clone());
+            // Open connections check their certificates again, also those that no revocation list names.
+            self.files.views.send_if_modified(|_| {
+                before.is_some_and(|before| before.revoked_before != stored.revoked_before)
+            });
             if self.store.check_leader().is_ok()
                 && let Err(error) = self.write_records(&planner, &mut forgotten).await
             {
@@ -145,22 +152,43 @@ impl Trust {
         if after == before {
             return Ok(());
         }
+        let ends_forced = after.rotation.is_none()
+            && before
+                .rotation
+                .as_ref()
+                .is_some_and(|rotation| rotation.skip == Skip::Everybody);
         if after.rotation != before.rotation {
             let next = after.rotation.as_ref().map(|rotation| rotation.stage);
             info!(?next, "the CA's rotation has finished a stage");
         }
         commit(planner, move |reader, _| {
-            plan_orders(reader, |orders| {
-                if *orders == before {
-                    orders.clone_from(&after);
+            let mut draft = Draft::new(reader);
+            if orders(reader) == before {
+                draft.absorb(plan_orders(reader, |orders| orders.clone_from(&after)).txn);
+                // Until now, the holder of a leaked key could create them.
+                if ends_forced {
+                    revoke_tokens_and_approvals(&mut draft);
                 }
-            })
+            }
+            Plan {
+                txn: draft.into_txn(),
+                result: (),
+            }
         })
         .await
     }
 
+    /// Waits until [`Self::check_replicas`] passes, or returns its refusal.
+    pub(super) async fn until_replicas_can_rotate(&self) -> Result<()> {
+        let begun = Instant::now();
+        while self.check_replicas().is_err() && begun.elapsed() < FIRST_RECORD_TIMEOUT {
+            sleep(LOOK_INTERVAL).await;
+        }
+        self.check_replicas()
+    }
+
     /// Refuses a rotation that some replica could not carry out.
-    pub(super) fn check_replicas(&self) -> Result<()> {
+    fn check_replicas(&self) -> Result<()> {
         for member in self.store.members() {
             let keys = self.read(|reader| keys_of(reader, Kind::Server, &replica_name(member.id)));
             anyhow::ensure!(

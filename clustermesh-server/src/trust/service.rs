@@ -1,7 +1,7 @@
 //! `clustermesh.v1.Trust`.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use clustermesh_api::v1::{
     CaStatus, DescribeCaRequest, RefreshRequest, RefreshResponse, RevokeHolderRequest,
@@ -22,8 +22,6 @@ use crate::auth::Caller;
 use crate::mesh::planner::Planner;
 use crate::mesh::reader::LiveReader;
 
-/// A replica that has just started needs this long for its record.
-const FIRST_RECORD_WAIT: Duration = Duration::from_secs(3);
 /// Letters of a CA's hash that people see.
 const ID_LETTERS: usize = 12;
 
@@ -173,9 +171,6 @@ impl trust_server::Trust for TrustService {
         request: Request<RotateCaRequest>,
     ) -> Result<Response<CaStatus>, Status> {
         let by = self.permit(&request, Access::Write).await?;
-        if self.trust.check_replicas().is_err() {
-            tokio::time::sleep(FIRST_RECORD_WAIT).await;
-        }
         let (trust, signer) = (&self.trust, self.trust.signer()?);
         let skip = match request.get_ref() {
             RotateCaRequest { force: true, .. } => Skip::Everybody,
@@ -196,7 +191,7 @@ impl trust_server::Trust for TrustService {
                 rotation(&signer, &signer, skip).map_err(failed)?
             }
             None => {
-                trust.check_replicas().map_err(failed)?;
+                trust.until_replicas_can_rotate().await.map_err(failed)?;
                 trust.check_ca_is_not_a_peers(&signer).map_err(failed)?;
                 let config = trust.config();
                 let cluster = config.cluster.as_ref().map_or("", |cluster| &cluster.name);

@@ -29,4 +29,5 @@ mod spiffe;
 mod strangers;
 mod support;
 mod traffic;
+mod trust;
 mod tunnel;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use rustls_pki_types::{CertificateDer, ServerName};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
@@ -19,7 +19,7 @@ use tracing::info;
 
 use super::read_ahead::ReadAhead;
 use super::revoked::Revoked;
-use super::{ClientTls, Reloading, ServerTls};
+use super::{ClientTls, Reloading, ServerTls, TlsPaths, client_verifier};
 use crate::CertificateSubject;
 use crate::generation::{Certified, Superseded};
 
@@ -31,12 +31,17 @@ const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The source of the current revocation lists, for either side.
 trait Lists: Debug + Send + Sync {
     fn latest(&self) -> Arc<Revoked>;
+    fn paths(&self) -> &TlsPaths;
     fn ca_file(&self) -> &Path;
 }
 
 impl<T: Send + Sync> Lists for Reloading<T> {
     fn latest(&self) -> Arc<Revoked> {
         self.revoked(BUSY_CHECK_INTERVAL)
+    }
+
+    fn paths(&self) -> &TlsPaths {
+        &self.paths
     }
 
     fn ca_file(&self) -> &Path {
@@ -54,6 +59,8 @@ pub struct TlsConnection<S = TcpStream> {
     checked_at: Instant,
     next_check: Pin<Box<Sleep>>,
     is_revoked: bool,
+    opened: UnixTime,
+    ends_with_ca: bool,
     generation: Option<Box<Certified>>,
     superseded: Option<Superseded>,
 }
@@ -102,6 +109,8 @@ impl<S> TlsConnection<S> {
             checked_at: Instant::now(),
             next_check: Box::pin(sleep(REVOKED_CHECK_INTERVAL)),
             is_revoked: false,
+            opened: UnixTime::now(),
+            ends_with_ca: false,
             generation: None,
             superseded: None,
         };
@@ -121,6 +130,28 @@ impl<S> TlsConnection<S> {
             .map(Box::new);
         self.check();
         self.status().map(|()| self)
+    }
+
+    /// Whether the CA file has ceased to vouch for the client. An expiry since the handshake does not count, nor does a damaged file.
+    #[must_use]
+    pub fn has_lost_client_ca(&self) -> bool {
+        let chain = self.stream.get_ref().1.peer_certificates();
+        let (Some([leaf, intermediates @ ..]), Ok(verifier)) =
+            (chain, client_verifier(self.lists.paths()))
+        else {
+            return false;
+        };
+        verifier
+            .verify_client_cert(leaf, intermediates, self.opened)
+            .is_err()
+    }
+
+    /// Makes the removal of the client's CA count as a revocation, also one during the handshake.
+    #[must_use]
+    pub fn ending_with_client_ca(mut self) -> Self {
+        (self.ends_with_ca, self.checked) = (true, None);
+        self.check();
+        self
     }
 
     /// The other side's leaf certificate.
@@ -155,7 +186,9 @@ impl<S> TlsConnection<S> {
         if checked.is_some_and(|checked| Arc::ptr_eq(checked, &lists)) {
             return;
         }
-        if self.peer_certificate().is_some_and(|leaf| lists.has(leaf)) {
+        if self.peer_certificate().is_some_and(|leaf| lists.has(leaf))
+            || (self.ends_with_ca && self.has_lost_client_ca())
+        {
             let subject = self.peer_subject().ok();
             info!(
                 ?subject,

@@ -19,7 +19,7 @@ use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
 
 const REQUESTS_PREFIX: &str = "clustermesh.io/alloc/enrolment/requests/";
-const APPROVALS_PREFIX: &str = "clustermesh.io/alloc/enrolment/approvals/";
+pub(super) const APPROVALS_PREFIX: &str = "clustermesh.io/alloc/enrolment/approvals/";
 
 /// A request is forgotten after this time, and so is a refusal.
 pub const REQUEST_KEPT_MS: i64 = 24 * 3600 * 1000;

@@ -162,3 +162,28 @@ async fn all_peers_of_the_shared_ca_need_the_same_files_and_their_own_name() {
         assert!(error.contains(key), "{error}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_outlasts_the_addition_of_a_shared_ca_and_not_the_removal_of_its_own() {
+    let [pki, old, new] = [Pki::new(), Pki::new(), Pki::new()];
+    let [old_ca, file] = [&old, &new].map(|pki| pki.dir.path().join("ca.crt"));
+    let [old_ca, new_ca] = [&old_ca, &file].map(|path| std::fs::read_to_string(path).unwrap());
+    let one = first(&pki, &new).await;
+    let [of_old, of_new] = [&old, &new].map(|shared| {
+        let tls = TlsPaths {
+            ca: file.clone(),
+            ..issue(shared, ("peer", "c2"), &["c2"])
+        };
+        client(one.address(), tls, &shared_ca_name("c1"))
+    });
+    for (trusted, reads) in [(old_ca + &new_ca, true), (new_ca, false)] {
+        std::fs::write(&file, trusted).unwrap();
+        crate::support::soon("the change", async {
+            while of_old.get(EXPORTED).await.is_ok() != reads {
+                of_new.get(EXPORTED).await.unwrap();
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        })
+        .await;
+    }
+}

@@ -1,0 +1,166 @@
+//! Checks that a removed CA, a revocation and a forced rotation leave no way in.
+
+use std::fs;
+use std::time::Duration;
+
+use clustermesh_api::v1::ca_status::Stage;
+use clustermesh_api::v1::enrol_request::Proof;
+use clustermesh_api::v1::{RevokeHolderRequest, RotateCaRequest};
+use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol};
+use clustermesh_client::trust::Follower;
+use clustermesh_process::{ClientTls, KnownAuthority, TlsPaths};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::sleep;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tonic::Code;
+
+use crate::enrolment::{asking, cluster_with, code, files, token};
+use crate::support::{Cluster, Pki, soon, tls_stream};
+
+const PAUSE: Duration = Duration::from_millis(100);
+
+async fn is_served(stream: &mut TlsStream<TcpStream>) -> bool {
+    let asked = async {
+        stream
+            .write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n")
+            .await?;
+        stream.read(&mut [0; 4_096]).await
+    };
+    asked.await.is_ok_and(|bytes| bytes > 0)
+}
+
+/// Keeps the connection busy, so that no idle timeout closes it.
+async fn until_closed(stream: &mut TlsStream<TcpStream>) {
+    soon("the end of the connection", async {
+        while is_served(stream).await {
+            sleep(PAUSE).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_handshake_that_outlasts_its_ca_opens_no_connection() {
+    let (pki, other) = (Pki::new(), Pki::new());
+    let [ca, other_ca] = [&pki, &other].map(|pki| pki.dir.path().join("ca.crt"));
+    let own = fs::read_to_string(&ca).unwrap();
+    fs::write(&ca, own.clone() + &fs::read_to_string(other_ca).unwrap()).unwrap();
+    let cluster = Cluster::start(&pki, 1, &[]).await;
+    let (address, user) = (
+        cluster.address(),
+        TlsPaths {
+            ca: ca.clone(),
+            ..other.issue("operator", "c1", "admin")
+        },
+    );
+    let mut earlier = tls_stream(address, &user, b"http/1.1").await;
+    assert!(is_served(&mut earlier).await);
+
+    // The server has answered the ClientHello, and waits for the client's certificate.
+    let (socket, mut hello) = (TcpStream::connect(address).await.unwrap(), Vec::new());
+    let connector = TlsConnector::from(ClientTls::load(user).unwrap().config());
+    let mut handshake = connector.connect_with(address.ip().into(), socket, |tls| {
+        tls.write_tls(&mut hello).unwrap();
+    });
+    let socket = handshake.get_mut().unwrap();
+    socket.write_all(&hello).await.unwrap();
+    socket.peek(&mut [0]).await.unwrap();
+    fs::write(&ca, own).unwrap();
+    until_closed(&mut earlier).await;
+    assert!(!is_served(&mut handshake.await.unwrap()).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peers_revocation_also_ends_connections_whose_certificates_are_not_on_record() {
+    let pki = Pki::new();
+    let cluster = cluster_with(&pki, 1, "").await;
+    let mut streams = Vec::new();
+    // The record has room for eight keys.
+    for _ in 0..9 {
+        let peer = pki.issue("peer", "c2", "remote-c2");
+        let mut stream = tls_stream(cluster.address(), &peer, b"http/1.1").await;
+        assert!(is_served(&mut stream).await);
+        streams.push(stream);
+    }
+    let request = RevokeHolderRequest {
+        kind: "peer".to_owned(),
+        name: "c2".to_owned(),
+        serial: String::new(),
+    };
+    assert_eq!(
+        cluster
+            .operator(&pki)
+            .revoke_holder(request)
+            .await
+            .unwrap()
+            .len(),
+        8
+    );
+    for stream in &mut streams {
+        until_closed(stream).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forced_rotation_ends_tokens_and_the_return_of_absent_machines() {
+    let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
+    let cluster = cluster_with(&pki, 1, "").await;
+    let (admin, ca) = (
+        pki.issue("operator", "c1", "admin"),
+        pki.dir.path().join("ca.crt"),
+    );
+    let admin = TlsPaths {
+        ca: folder.path().join("admin.ca"),
+        ..admin
+    };
+    fs::copy(&ca, &admin.ca).unwrap();
+    let (operator, mut follower) = (cluster.client(admin.clone()), Follower::new(admin));
+    let made = token(&operator, 3).await;
+    let join = async |node: &str, proof: Proof| {
+        let authority = KnownAuthority::File(ca.clone());
+        enrol(
+            &Enrolling {
+                authority,
+                proof,
+                ..asking(&made, node)
+            },
+            &files(&folder, node),
+        )
+        .await
+    };
+    let by_token = || Proof::Token(made.token.clone());
+    join("absent", by_token()).await.unwrap();
+    join("present", by_token()).await.unwrap();
+    let forced = RotateCaRequest {
+        force: true,
+        skip_absent: false,
+    };
+    operator.rotate_ca(forced).await.unwrap();
+    soon("the rotation", async {
+        while !operator
+            .ca_status()
+            .await
+            .is_ok_and(|status| status.stage() == Stage::None)
+        {
+            follower
+                .look(&operator, operator.trust_version().await.as_deref())
+                .await;
+            _ = join("present", Proof::KnownKey(true)).await;
+            sleep(5 * PAUSE).await;
+        }
+    })
+    .await;
+    join("present", Proof::KnownKey(true)).await.unwrap();
+    for (node, proof) in [("new", by_token()), ("absent", Proof::KnownKey(true))] {
+        let error = join(node, proof).await.unwrap_err();
+        assert_eq!(
+            code(&error),
+            Some(Code::PermissionDenied),
+            "{node}: {error}"
+        );
+    }
+    let asked = join("absent", Proof::Approval(true)).await;
+    assert!(matches!(asked, Err(EnrolError::Waiting)), "{asked:?}");
+}
