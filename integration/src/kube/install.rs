@@ -249,6 +249,9 @@ pub async fn ca_rotation(scene: &mut Scene) -> Result<Measured> {
     ensure!(
         *new != before["authorities"][0]["id"]
             && after["authorities"][1].is_null()
+            && ["server", "node", "peer"]
+                .iter()
+                .all(|kind| holders.iter().any(|holder| holder["kind"] == *kind))
             && holders.iter().all(|holder| holder["issuer"] == *new),
         "the old CA is still in use: {after}"
     );
@@ -260,6 +263,16 @@ pub async fn ca_rotation(scene: &mut Scene) -> Result<Measured> {
             .await?;
     }
     for cluster in &scene.clusters {
+        cluster.wait(&format!("wait --for=condition=Ready pod/clustermesh-server-0 --namespace={PRODUCT_NAMESPACE}")).await?;
+    }
+    for cluster in &scene.clusters {
+        // Traffic would also pass by the cached records.
+        until("the cluster reads its peer", || async {
+            let status = json(tools, cluster, "status").await?;
+            ensure!(status["peers"][0]["state"] == "synced", "{status}");
+            Ok(Some(()))
+        })
+        .await?;
         run(cli(tools, cluster).args(["status", "--wait", "--timeout=120s"])).await?;
     }
     let restarted = json(tools, a, "ca status").await?;
