@@ -79,6 +79,7 @@ pub async fn main() -> ExitCode {
     if global::wants_yaml(&matches) {
         output::use_yaml();
     }
+    clustermesh_client::on_warning(|text| output::note(&format!("warning: {text}")));
     match run(&global, command).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

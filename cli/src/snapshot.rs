@@ -206,6 +206,11 @@ async fn restore(args: &RestoreArgs, form: Output) -> Result<()> {
             "the store is restored without its change history: {error}"
         ));
     }
+    if !args.cluster.is_empty() {
+        output::note(
+            "warning: VMs and tokens that were revoked after this snapshot are valid again; repeat those revocations",
+        );
+    }
     match form {
         Output::Table => {
             let mut text = format!(

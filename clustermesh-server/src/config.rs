@@ -9,6 +9,7 @@ mod issuers;
 mod limits;
 mod replica;
 mod spiffe;
+mod store_copy;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -29,6 +30,7 @@ pub use issuers::IssuerSection;
 pub use limits::LimitsConfig;
 pub use replica::ReplicaSection;
 pub use spiffe::SpiffeSection;
+pub use store_copy::StoreCopySection;
 
 /// Endpoints given for one peer.
 pub const MAX_ENDPOINTS_PER_PEER: usize = 16;
@@ -97,6 +99,8 @@ pub struct Config {
     pub issuers: Vec<IssuerSection>,
     /// The CA that signs the SVIDs of workloads. Absent: the cluster has no Workload API.
     pub spiffe: Option<SpiffeSection>,
+    /// The Kubernetes namespace that keeps a copy of the records. Absent: there is none.
+    pub store_copy: Option<StoreCopySection>,
     /// Clusters to copy from.
     #[serde(default)]
     pub peers: Vec<PeerConfig>,

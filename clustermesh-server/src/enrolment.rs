@@ -33,6 +33,7 @@ use crate::config::Config;
 use crate::connections::ports::not_bound;
 use crate::mesh::agents::registry::Registry;
 use crate::mesh::planner::Planner;
+use crate::mesh::store_copy::StoreCopy;
 use crate::metrics::EnrolmentMetrics;
 use crate::store::Store;
 use crate::trust::Trust;
@@ -54,6 +55,7 @@ struct Shared {
     settings: Arc<ClusterSettings>,
     planner: Planner,
     trust: Arc<Trust>,
+    copy: StoreCopy,
     certificate_life: Duration,
     /// How long a machine may be away after its certificate has ended.
     return_seconds: Option<u32>,
@@ -85,6 +87,7 @@ pub async fn start(
     config: &Config,
     (store, planner, settings, sessions): (&Store, &Planner, &Arc<ClusterSettings>, &Registry),
     trust: &Arc<Trust>,
+    copy: &StoreCopy,
     client_port: &mut RoutesBuilder,
     metrics: &EnrolmentMetrics,
 ) -> anyhow::Result<Option<EnrolmentPort>> {
@@ -101,6 +104,7 @@ pub async fn start(
         settings: Arc::clone(settings),
         planner: planner.clone(),
         trust: Arc::clone(trust),
+        copy: copy.clone(),
         certificate_life: Duration::from_secs(section.certificate_life_seconds.into()),
         return_seconds: section.return_seconds,
         requests_max: usize::try_from(section.requests_max).unwrap_or(usize::MAX),

@@ -9,6 +9,7 @@
 //! | how machines outside Kubernetes get a certificate | [`enrolment`] |
 //! | how certificates are renewed, and the CA is replaced | [`trust`] |
 //! | how workloads get a SPIFFE certificate | [`spiffe`] |
+//! | how the records outlive all replicas on Kubernetes | [`mesh::store_copy`] |
 //! | who changed what | [`history`] |
 //! | the Raft replica as the others use it | [`store`], [`replication`], [`disk`] |
 

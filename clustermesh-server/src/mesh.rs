@@ -9,4 +9,5 @@ pub mod peering;
 pub mod planner;
 pub mod reader;
 pub mod relay;
+pub mod store_copy;
 pub mod tunnel;

@@ -229,6 +229,8 @@ metrics! {
     pub struct ControllerMetrics in "clustermesh_server_controllers" {
         /// Records written to merge the services of all clusters
         service_writes as "clustermesh_server_controllers_service_records_written": Counter,
+        /// Size of the store's copy in Kubernetes, compressed. The limit is 6,000,000
+        store_copy_bytes: Gauge,
         /// Failed runs, by controller
         failures: Family<ControllerLabels, Counter>,
     }

@@ -37,6 +37,7 @@ use crate::history::{self, Events, History};
 use crate::inspection::InspectionService;
 use crate::mesh::conditions::Monitor;
 use crate::mesh::gossip::Gossip;
+use crate::mesh::store_copy::StoreCopy;
 use crate::metrics::{Metrics, ReplicaPortMetrics};
 use crate::replication::{GrpcTransport, ReplicaPort};
 use crate::response_budget::ResponseBudget;
@@ -118,6 +119,7 @@ impl Server {
         let store = Store::new(replica, config.auth_token_ttl_seconds, compacts);
         tasks.spawn("space", store.clone().keep_space());
         metrics.register_store(&mut registry, store.clone());
+        let copy = StoreCopy::start(config, &store, &metrics.controllers, &mut tasks).await;
 
         let trust = Trust::new(
             ca_files,
@@ -151,7 +153,11 @@ impl Server {
         }));
         history::start(history.as_ref(), config, &store, &mut routes, &mut tasks);
         let recorded = settings.as_ref().filter(|_| history.is_some());
-        let monitor = Monitor::new(metrics.health.conditions.clone(), Arc::clone(&trust));
+        let monitor = Monitor::new(
+            metrics.health.conditions.clone(),
+            Arc::clone(&trust),
+            copy.clone(),
+        );
         let events = recorded.map(|cluster| {
             Events::new(
                 store.clone(),
@@ -167,6 +173,7 @@ impl Server {
                     current,
                     store: &store,
                     trust: &trust,
+                    copy: &copy,
                     metrics: &metrics,
                     drain: &drain,
                 };
@@ -209,6 +216,7 @@ impl Server {
                     budget.clone(),
                     reading_peers,
                     statuses,
+                    copy,
                 ),
                 gateway: Gateway::new(budget, config.limits.request_timeout())?,
                 pages: Pages::new(store.clone(), pages),

@@ -75,6 +75,26 @@ rules:
     resources: [secrets]
     resourceNames: [clustermesh-handover]
     verbs: [delete, get]
+  # The copy of the store, and the further parts of a large one
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames:
+      - clustermesh-store
+      - clustermesh-store-a1
+      - clustermesh-store-a2
+      - clustermesh-store-a3
+      - clustermesh-store-a4
+      - clustermesh-store-a5
+      - clustermesh-store-a6
+      - clustermesh-store-a7
+      - clustermesh-store-b1
+      - clustermesh-store-b2
+      - clustermesh-store-b3
+      - clustermesh-store-b4
+      - clustermesh-store-b5
+      - clustermesh-store-b6
+      - clustermesh-store-b7
+    verbs: [get, patch]
   # Rights to create cannot be limited to names.
   - apiGroups: [""]
     resources: [configmaps, secrets]

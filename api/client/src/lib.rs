@@ -26,6 +26,7 @@ mod session;
 mod svids;
 pub mod trust;
 pub mod tunnel;
+mod warnings;
 mod watch;
 
 use std::error::Error;
@@ -45,6 +46,7 @@ pub use reports::ReportPacer;
 pub use route::{Opening, Route, Transport};
 pub use session::{AgentWatch, NodeSession, SessionSender};
 pub use svids::SvidKey;
+pub use warnings::{WARNING_METADATA, on_warning};
 pub use watch::WatchStream;
 
 use connector::Connector;

@@ -9,7 +9,7 @@ use clustermesh_api::v1::{
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::{Client, ClientError, kv::timed};
+use crate::{Client, ClientError, kv::timed, warnings};
 
 impl Client {
     fn machines_api(&self) -> MachinesClient<Channel> {
@@ -26,7 +26,7 @@ impl Client {
     ) -> Result<CreateTokenResponse, ClientError> {
         let answer = self.machines_api().create_token(timed(request)).await;
         answer
-            .map(tonic::Response::into_inner)
+            .map(warnings::report)
             .map_err(|status| self.fault(status))
     }
 
@@ -49,7 +49,10 @@ impl Client {
     pub async fn revoke_token(&self, id: String) -> Result<(), ClientError> {
         let request = timed(RevokeTokenRequest { id });
         let answer = self.machines_api().revoke_token(request).await;
-        answer.map(drop).map_err(|status| self.fault(status))
+        answer
+            .map(warnings::report)
+            .map(drop)
+            .map_err(|status| self.fault(status))
     }
 
     /// Machines that ask to join, and those that are approved and have not joined yet.
@@ -74,7 +77,7 @@ impl Client {
     ) -> Result<String, ClientError> {
         let answer = self.machines_api().approve_machine(timed(request)).await;
         answer
-            .map(|answer| answer.into_inner().key_sha256)
+            .map(|answer| warnings::report(answer).key_sha256)
             .map_err(|status| self.fault(status))
     }
 
@@ -84,7 +87,10 @@ impl Client {
     /// The call failed, or no such machine asks.
     pub async fn deny_machine(&self, request: DenyMachineRequest) -> Result<(), ClientError> {
         let answer = self.machines_api().deny_machine(timed(request)).await;
-        answer.map(drop).map_err(|status| self.fault(status))
+        answer
+            .map(warnings::report)
+            .map(drop)
+            .map_err(|status| self.fault(status))
     }
 
     /// All machines that joined.
@@ -131,6 +137,9 @@ impl Client {
 
     async fn revoke(&self, request: RevokeMachineRequest) -> Result<(), ClientError> {
         let answer = self.machines_api().revoke_machine(timed(request)).await;
-        answer.map(drop).map_err(|status| self.fault(status))
+        answer
+            .map(warnings::report)
+            .map(drop)
+            .map_err(|status| self.fault(status))
     }
 }

@@ -13,7 +13,7 @@ use clustermesh_api::{
 };
 use tonic::transport::Channel;
 
-use crate::{Client, ClientError, Messages, kv::timed};
+use crate::{Client, ClientError, Messages, kv::timed, warnings};
 
 impl Client {
     fn mesh(&self) -> MeshClient<Channel> {
@@ -46,7 +46,7 @@ impl Client {
     pub async fn apply_request(&self, request: ApplyRequest) -> Result<ApplyResponse, ClientError> {
         let answer = self.mesh().apply(timed(request)).await;
         answer
-            .map(tonic::Response::into_inner)
+            .map(warnings::report)
             .map_err(|status| self.fault(status))
     }
 
@@ -57,7 +57,7 @@ impl Client {
     pub async fn delete(&self, objects: Vec<ObjectRef>) -> Result<DeleteResponse, ClientError> {
         let answer = self.mesh().delete(timed(DeleteRequest { objects })).await;
         answer
-            .map(tonic::Response::into_inner)
+            .map(warnings::report)
             .map_err(|status| self.fault(status))
     }
 

@@ -331,14 +331,14 @@ impl Client {
         let late = |_| tonic::Status::unavailable("no answer in time");
         let answer = timeout(CALL_TIMEOUT, call).await.map_err(late).flatten();
         let answer = answer.map_err(|status| ClientError::from_status(self.endpoint(), status));
-        answer.map(tonic::Response::into_inner)
+        answer.map(crate::warnings::report)
     }
 
     /// Returns the argument for [`Follower::look`].
     pub async fn trust_version(&self) -> Option<String> {
         let mut service = TrustClient::new(self.channel());
         match self
-            .answer(service.version(timed(TrustVersionRequest {})))
+            .answer(service.version(timed(TrustVersionRequest::default())))
             .await
         {
             Ok(answer) => Some(answer.version),
@@ -363,6 +363,21 @@ impl Client {
     pub async fn rotate_ca(&self, request: RotateCaRequest) -> Result<CaStatus, ClientError> {
         let mut service = TrustClient::new(self.channel());
         self.answer(service.rotate(timed(request))).await
+    }
+
+    /// Asks a peer whether a server of the caller's own cluster answers it.
+    ///
+    /// # Errors
+    /// The call failed.
+    pub async fn reaches_own_cluster(&self) -> Result<bool, ClientError> {
+        let mut service = TrustClient::new(self.channel());
+        let request = timed(TrustVersionRequest {
+            probe_own_cluster: true,
+        });
+        Ok(self
+            .answer(service.version(request))
+            .await?
+            .own_cluster_answers)
     }
 
     /// Revokes a holder's certificates. Returns the serial numbers that the servers knew.

@@ -37,6 +37,7 @@ pub mod mesh;
 #[cfg(test)]
 mod runbook;
 pub mod settings;
+pub mod store_copy;
 pub mod wireguard;
 
 /// The catalogue's parts, with their headings in the runbook.
@@ -47,6 +48,7 @@ pub const SECTIONS: &[(&str, &[Kind])] = &[
     ("Encryption and relays", wireguard::ALL),
     ("Certificates", certificates::ALL),
     ("Settings that change", settings::ALL),
+    ("The store's copy in Kubernetes", store_copy::ALL),
     ("Features of nodes", features::ALL),
     ("Findings of `clustermesh-vm doctor`", doctor::ALL),
     ("Findings of `clustermesh`", commands::ALL),
@@ -66,7 +68,7 @@ pub fn kind_of(condition: &Condition) -> &'static Kind {
 
 /// The same for a node's report, which must not pass for a finding of the server or a command.
 pub(crate) fn reported_kind(condition: &Condition) -> &'static Kind {
-    let mut reserved = mesh::ALL.iter().chain(commands::ALL);
+    let mut reserved = mesh::ALL.iter().chain(commands::ALL).chain(store_copy::ALL);
     match reserved.any(|kind| kind.matches(condition)) {
         true => &agent::OTHER,
         false => kind_of(condition),

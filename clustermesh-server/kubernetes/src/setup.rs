@@ -4,6 +4,7 @@
 mod authority;
 mod chaining;
 mod check;
+mod copy;
 mod defaults;
 mod enrolment;
 mod former_cni;

@@ -21,18 +21,19 @@ use crate::draft::Draft;
 use crate::reader::Reader;
 use crate::txn::Txn;
 
-pub(crate) use identity::unlink;
 pub use identity::{IDENTITIES_PER_RELEASE, Released, identity, plan_identity, plan_release};
+pub(crate) use identity::{link, unlink};
 pub use pod_cidr::{
     NodePodCidrs, assign_pod_cidrs, is_preempted, plan_pod_cidrs, pod_cidr_usage, pod_cidrs,
     release_pod_cidrs,
 };
-pub(crate) use pod_cidr::{preempt_pod_cidrs, reserve_pod_cidr};
+pub(crate) use pod_cidr::{block_holder, preempt_pod_cidrs, reserve_pod_cidr};
 pub use reserved::{
     Lost, RESERVATION_BINDS_MS, RESERVATION_LASTS_MS, RESERVATIONS_MAX, Reservations,
     lost_allocations, plan_reserve,
 };
 pub use restart::{Settling, Start, connected_nodes, plan_start};
+pub(crate) use virtual_address::hold;
 pub use virtual_address::{
     VIRTUAL_ADDRESS_QUARANTINE_MS, VirtualAddressRequest, release_virtual_addresses,
     virtual_addresses,

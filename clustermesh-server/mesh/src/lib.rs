@@ -25,6 +25,7 @@ pub mod policy_agents;
 pub mod services;
 pub mod settings;
 pub mod spiffe;
+pub mod store_copy;
 pub mod trust;
 
 mod draft;

@@ -46,7 +46,7 @@ impl Kind {
         }
     }
 
-    fn prefix(self) -> String {
+    pub(crate) fn prefix(self) -> String {
         format!("{HOLDERS_PREFIX}{}/", self.as_str())
     }
 }

@@ -26,6 +26,7 @@ use crate::auth::{Caller, ReadingPeers, SharedCa};
 use crate::etcd::{KvService, Unary};
 use crate::mesh::peering::PeerStatuses;
 use crate::mesh::reader::StateReader;
+use crate::mesh::store_copy::StoreCopy;
 use crate::response_budget::ResponseBudget;
 use crate::store::Store;
 
@@ -41,6 +42,7 @@ pub struct Services {
     store: Store,
     peers: ReadingPeers,
     statuses: PeerStatuses,
+    copy: StoreCopy,
     open: OpenCalls,
 }
 
@@ -53,6 +55,7 @@ impl Services {
         budget: ResponseBudget,
         peers: ReadingPeers,
         statuses: PeerStatuses,
+        copy: StoreCopy,
     ) -> Self {
         Self {
             routes: routes.prepare(),
@@ -61,6 +64,7 @@ impl Services {
             store,
             peers,
             statuses,
+            copy,
         }
     }
 
@@ -94,6 +98,8 @@ impl Services {
             by = caller.map(|of| of.describe(None)),
             "received a call"
         );
+        let is_command =
+            caller.is_some_and(|caller| StoreCopy::is_command(request.uri().path(), caller));
         let mut conditions = Conditions {
             needs_leader: needs_leader(request.headers()),
             node: caller.cloned().filter(|caller| caller.node().is_some()),
@@ -119,13 +125,16 @@ impl Services {
         }
         let request = request.map(Body::new);
         let unary = Unary::of(request.uri().path());
-        let response = match unary {
+        let mut response = match unary {
             Some(unary) => unary.answer(&self.kv, request).await,
             None => match self.routes.clone().oneshot(request).await {
                 Ok(response) => response,
                 Err(never) => match never {},
             },
         };
+        if is_command {
+            Box::pin(self.copy.confirm(response.headers_mut())).await;
+        }
         if conditions.can_end() {
             response.map(|body| {
                 let call = Arc::new((conditions, self.store.clone()));

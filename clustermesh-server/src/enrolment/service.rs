@@ -527,6 +527,8 @@ impl Enrolment for EnrolmentService {
         };
         match admitted {
             Ok(admitted) => {
+                // The proof must stay used after a loss of all replicas. A pending copy is the operator's condition.
+                self.shared.copy.flush().await;
                 let mut response = self.certificate(&request, admitted, self.of_machines(), how)?;
                 response.get_mut().seen_address = from.to_canonical().to_string();
                 Ok(response)

@@ -11,6 +11,7 @@ use clustermesh_mesh::services;
 use parking_lot::Mutex;
 
 use super::reader::LiveReader;
+use crate::mesh::store_copy::StoreCopy;
 use crate::store::Store;
 use crate::trust::Trust;
 
@@ -35,6 +36,7 @@ struct State {
     registry: Registry,
     progress: Progress,
     trust: Arc<Trust>,
+    copy: StoreCopy,
     of_services: Vec<Condition>,
     services_revision: i64,
     services_due: Instant,
@@ -43,12 +45,13 @@ struct State {
 impl Monitor {
     /// Starts without conditions.
     #[must_use]
-    pub fn new(gauges: Gauges, trust: Arc<Trust>) -> Self {
+    pub fn new(gauges: Gauges, trust: Arc<Trust>, copy: StoreCopy) -> Self {
         let state = State {
             started: Instant::now(),
             registry: Registry::new(gauges),
             progress: Progress::default(),
             trust,
+            copy,
             of_services: Vec::new(),
             services_revision: 0,
             services_due: Instant::now(),
@@ -85,6 +88,7 @@ impl State {
         let found = &mut list.entries;
         found.extend(self.progress.update(status, now.monotonic));
         found.extend(self.trust.conditions());
+        found.extend(self.copy.conditions(now.unix_ms));
         let peers = status.peers.iter().map(|peer| peer.cluster.as_str());
         found.extend(relay::conditions(
             &LiveReader(store),

@@ -34,6 +34,7 @@ use crate::mesh::gossip::Gossip;
 use crate::mesh::peering::Peering;
 use crate::mesh::planner::Planner;
 use crate::mesh::relay::RelayService;
+use crate::mesh::store_copy::StoreCopy;
 use crate::mesh::tunnel::TunnelService;
 use crate::metrics::Metrics;
 use crate::spiffe::{Issuer, SvidService};
@@ -64,6 +65,7 @@ pub(super) struct Base<'a> {
     pub current: watch::Receiver<Arc<Config>>,
     pub store: &'a Store,
     pub trust: &'a Arc<Trust>,
+    pub copy: &'a StoreCopy,
     pub metrics: &'a Metrics,
     pub drain: &'a Drain,
 }
@@ -84,6 +86,7 @@ pub(super) async fn start(
         current,
         store,
         trust,
+        copy,
         metrics,
         drain,
     } = base;
@@ -149,7 +152,7 @@ pub(super) async fn start(
     let sessions = &parts.gossip.sessions;
     let of = (store, &parts.planner, &parts.settings, sessions);
     trust.start(&parts.planner, routes, tasks);
-    let port = enrolment::start(config, of, trust, routes, &metrics.enrolment).await?;
+    let port = enrolment::start(config, of, trust, copy, routes, &metrics.enrolment).await?;
     let mut enrolment_address = None;
     if let Some(port) = port {
         let address = port.local_addr()?;

@@ -9,6 +9,7 @@ use clustermesh_ca::{Authority, CaError, Certificate, Pair};
 use clustermesh_client::trust::read;
 use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::enrolment::revoke_tokens_and_approvals;
+use clustermesh_mesh::store_copy::awaits_nodes;
 use clustermesh_mesh::trust::{
     Kind, Rotation, Seen, Skip, Stage, holders, keys_of, orders, plan_forget, plan_orders,
     plan_seen,
@@ -136,7 +137,10 @@ impl Trust {
 
     async fn advance(&self, planner: &Planner) -> Result<(), Status> {
         let (before, now_ms) = (self.read(orders), clustermesh_raft::wall_clock());
-        if !before.is_pending() {
+        // A rotation waits only for the nodes that the store knows.
+        let lacks_nodes =
+            before.rotation.is_some() && awaits_nodes(&LiveReader(&self.store), now_ms);
+        if !before.is_pending() || lacks_nodes {
             return Ok(());
         }
         let (mut after, signer) = (before.clone(), self.signer()?);

@@ -115,7 +115,20 @@ impl trust_server::Trust for TrustService {
         if let Some(held) = caller.certificate() {
             self.trust.observe_key(held);
         }
+        let own_cluster_answers = match caller
+            .peer()
+            .filter(|_| request.get_ref().probe_own_cluster)
+        {
+            Some(peer) => self
+                .trust
+                .peers
+                .present_revision(&self.trust.store, peer)
+                .await
+                .is_ok(),
+            None => false,
+        };
         Ok(Response::new(TrustVersion {
+            own_cluster_answers,
             version: self.trust.version(),
         }))
     }

@@ -3,4 +3,5 @@
 mod api_server;
 mod chart_servers;
 mod git;
+mod store_copy;
 mod values;

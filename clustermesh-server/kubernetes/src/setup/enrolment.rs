@@ -24,7 +24,7 @@ use super::{ServerArgs, path_value, replace, section};
 pub(super) const RENEWED_AFTER: Duration = Duration::from_secs(86_400);
 const LIFE_SECONDS: i64 = 3 * 86_400;
 /// The kubelet gives each container the API server's CA and the pod's own token here.
-const ACCOUNT_FOLDER: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+pub(super) const ACCOUNT_FOLDER: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Longest pause between two attempts to get the first certificate.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 /// Time that a pod with a certificate waits for the next one at its start, before and after [`RENEWED_AFTER`].

@@ -62,6 +62,15 @@ fn file(args: &ServerArgs, name: &str, peer: &Peer, suffix: &str) -> PathBuf {
     }
 }
 
+/// The name in the certificate of the peer's servers, unless that is the dialled host.
+pub(super) fn expected_name(name: &str, peer: &Peer) -> Option<String> {
+    if peer.shared_ca {
+        Some(shared_ca_name(name))
+    } else {
+        peer.relay.then(|| server_name(name))
+    }
+}
+
 /// Adds the peers to the server's configuration.
 pub(super) fn add_peers(
     args: &ServerArgs,
@@ -92,12 +101,7 @@ pub(super) fn add_peers(
         let shared = peer
             .shared_ca
             .then_some(("shared_ca", Value::Boolean(true)));
-        let expected = if peer.shared_ca {
-            Some(shared_ca_name(name))
-        } else {
-            peer.relay.then(|| server_name(name))
-        };
-        let expected = expected.map(|name| ("server_name", Value::String(name)));
+        let expected = expected_name(name, peer).map(|name| ("server_name", Value::String(name)));
         let via = peer.via.clone().map(|via| ("via", Value::String(via)));
         let optional = [overlap, relay, shared, expected, via];
         let entry = entry.into_iter().chain(optional.into_iter().flatten());

@@ -112,6 +112,7 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     let pair = authority::open(client, args).await?;
     let addresses = cluster::internal_addresses(&node);
     pod_certificates::write(args, &pair, &addresses, Keys::New)?;
+    super::copy::check_original(client, args).await?;
     handover::take(client, args).await?;
     succession::make_room(client, args, &node).await?;
     let node = replicas::take_node(client, args).await?;
@@ -131,7 +132,8 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
         encrypts,
         start,
     };
-    let table = complete(args, place)?;
+    let mut table = complete(args, place)?;
+    super::copy::configure(client, args, generation.number, &mut table).await?;
     super::spiffe::fetch(client, args).await;
     peers::begin(args, &table, &peers)?;
     info!(peers = peers.len(), "the server may start");

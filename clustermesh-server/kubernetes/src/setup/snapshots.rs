@@ -32,6 +32,8 @@ const HOUR_S: u64 = 3600;
 const CA_BYTES: usize = 6;
 /// Exists in the data folder while a snapshot is restored. The server ignores names with this beginning.
 const MARK: &str = "before-restore";
+/// `clustermesh snapshot restore` leaves this file empty, until the server starts.
+const RESTORED: &str = "before-first-start";
 /// The last file of a restore, as `clustermesh-durable` names it.
 const IDENTITY: &str = "identity";
 
@@ -311,12 +313,21 @@ pub(super) async fn restore(args: &ServerArgs, snapshot: &Path) -> Result<()> {
     })
 }
 
+/// Whether an operator has chosen the data's snapshot, rather than [`restore`].
+pub(super) fn is_restored_by_operator(data_dir: &Path) -> bool {
+    data_dir.join(IDENTITY).exists()
+        && std::fs::read(data_dir.join(RESTORED)).is_ok_and(|text| text.is_empty())
+}
+
 /// Removes files of a restore that was cut off. No server starts with them, and no other restore would.
 pub(super) fn clear_unfinished(data_dir: &Path) -> Result<()> {
     let clear = || -> std::io::Result<()> {
         let mark = data_dir.join(MARK);
         if !mark.try_exists()? {
             return Ok(());
+        }
+        if data_dir.join(RESTORED).try_exists()? {
+            std::fs::write(data_dir.join(RESTORED), "automatic")?;
         }
         if !data_dir.join(IDENTITY).try_exists()? {
             for entry in std::fs::read_dir(data_dir)? {

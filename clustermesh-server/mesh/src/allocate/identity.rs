@@ -84,9 +84,18 @@ pub fn identity(
     draft.note_allocation();
     end_quarantine(draft, id)?;
     draft.guard(schema::identity(id));
-    draft.put(schema::identity(id), labels.encode());
-    draft.put(label_key, write_json(&LabelSet { id, labels: text }));
+    link(draft, labels, id);
     Ok(id)
+}
+
+/// Records `id` as the number of these labels.
+pub(crate) fn link(draft: &mut Draft<'_>, labels: &Identity, id: u32) {
+    draft.put(schema::identity(id), labels.encode());
+    let labels = labels.to_string();
+    draft.put(
+        keys::label_set(&labels),
+        write_json(&LabelSet { id, labels }),
+    );
 }
 
 /// Makes [`identity`] give these labels another number than `id`.

@@ -53,6 +53,12 @@ struct Block {
     node: String,
 }
 
+/// The node of a block's record; `None` for other records.
+pub(crate) fn block_holder(key: &str, value: &str) -> Option<String> {
+    key.strip_prefix(keys::POD_CIDRS)?;
+    Some(serde_json::from_str::<Block>(value).ok()?.node)
+}
+
 /// All blocks given out, with their nodes.
 fn blocks(reader: &dyn Reader) -> Result<Vec<(IpNetwork, String)>, AllocateError> {
     reader

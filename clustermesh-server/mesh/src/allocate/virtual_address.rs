@@ -112,7 +112,7 @@ fn address(
     Ok(chosen)
 }
 
-fn hold(draft: &mut Draft<'_>, service: &str, address: IpAddr) {
+pub(crate) fn hold(draft: &mut Draft<'_>, service: &str, address: IpAddr) {
     let key = keys::virtual_address(address);
     draft.guard(key.clone());
     draft.put(

@@ -114,7 +114,9 @@ pub fn plan_leave(
 ) -> Result<Plan<bool>, EnrolmentError> {
     let session = reader.get(&keys::session(node));
     let session = session.and_then(|kv| Session::decode(&kv.value).ok());
-    let is_own = session.is_none_or(|session| session.instance_id == instance_id);
+    // A session from the store's copy names no agent.
+    let is_own =
+        session.is_none_or(|session| ["", instance_id].contains(&session.instance_id.as_str()));
     plan_revoke_if(is_own, reader, settings, node)
 }
 

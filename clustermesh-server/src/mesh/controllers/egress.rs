@@ -12,6 +12,7 @@ use clustermesh_api::limits::EGRESS_FENCE_SECONDS;
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_core::KeyRange;
 use clustermesh_mesh::egress::{Followed, plan_gateways};
+use clustermesh_mesh::store_copy::awaits_nodes;
 use clustermesh_mesh::{ClusterSettings, Reader, prefix_end};
 use clustermesh_process::Drain;
 use clustermesh_raft::{WatchItem, WatchSpec};
@@ -21,6 +22,7 @@ use tracing::{info, warn};
 use crate::mesh::agents::dead::{Evidence, NodeName};
 use crate::mesh::agents::registry::Registry;
 use crate::mesh::planner::Planner;
+use crate::mesh::reader::LiveReader;
 use crate::metrics::ControllerMetrics;
 use crate::store::{Store, TokioWatcher};
 
@@ -89,7 +91,7 @@ pub async fn follow_nodes(
         if !store.is_leader() {
             // Once this replica leads, it does what the leader before it left undone.
             is_due = true;
-        } else if is_due {
+        } else if is_due && !awaits_nodes(&LiveReader(&store), clustermesh_raft::wall_clock()) {
             is_due = match bring_up_to_date(&planner, &settings, &dead).await {
                 Ok(followed) => {
                     let mut news = followed.left_out.difference(&left_out);

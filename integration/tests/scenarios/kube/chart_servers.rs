@@ -119,7 +119,8 @@ fn merge(into: &mut Value, new: Value) {
     match (into, new) {
         (Value::Object(into), Value::Object(new)) => {
             for (key, value) in new {
-                merge(into.entry(key).or_insert(Value::Null), value);
+                // RFC 7386 also drops the nulls of an object that is new.
+                merge(into.entry(key).or_insert_with(|| json!({})), value);
             }
             into.retain(|_, value| !value.is_null());
         }

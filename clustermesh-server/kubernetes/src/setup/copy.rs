@@ -1,0 +1,175 @@
+//! The set-up's part in the store's copy, which the server itself writes and restores: its settings, and the checks before a start.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, bail};
+use clustermesh_client::{ClientConfig, TlsPaths, probe_servers};
+use clustermesh_kubernetes_admin::cluster::{self, Said as _};
+use clustermesh_kubernetes_core::peers::Peer;
+use futures_util::future::join_all;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{Patch, PatchParams};
+use kube::{Api, Client, ResourceExt as _};
+use serde::Deserialize;
+use serde_json::json;
+use toml::Table;
+
+use super::enrolment::{ACCOUNT_FOLDER, url};
+use super::{ServerArgs, peers, replace, section, snapshots};
+
+const SECRET: &str = "clustermesh-store";
+/// The annotation with the [`Header`].
+const HEADER: &str = "clustermesh.io/copy";
+/// Holds a restored cluster back until an operator removes it. Otherwise that cluster would take over at the original's next restart.
+const ORIGINAL: &str = "clustermesh.io/original-seen";
+
+/// The part of the server's description of the copy that counts here.
+#[derive(Deserialize)]
+struct Header {
+    stamp: serde_json::Value,
+    lacks: Vec<String>,
+    servers: Vec<String>,
+    /// The Secret's UID when the server wrote it.
+    uid: String,
+}
+
+async fn read(client: &Client, args: &ServerArgs) -> Result<Option<(Secret, Header)>> {
+    let secrets = Api::<Secret>::namespaced(client.clone(), &args.namespace);
+    let secret = secrets.get_opt(SECRET).await.said();
+    let secret =
+        secret.with_context(|| format!("cannot read Secret {}/{SECRET}", args.namespace))?;
+    Ok(secret.and_then(|secret| {
+        let header = serde_json::from_str(secret.annotations().get(HEADER)?).ok()?;
+        Some((secret, header))
+    }))
+}
+
+/// Says what a store would lose that starts from the copy alone; `None` if the copy is complete.
+pub(super) async fn lacks(client: &Client, args: &ServerArgs) -> Result<Option<String>> {
+    let name = format!("Secret {}/{SECRET}", args.namespace);
+    Ok(match read(client, args).await? {
+        None => Some(format!("there is no copy of the store in {name}")),
+        Some((_, header)) if header.lacks.is_empty() => None,
+        Some((_, header)) => Some(format!(
+            "the copy in {name} lacks {}",
+            header.lacks.join(" and ")
+        )),
+    })
+}
+
+/// Completes the server's configuration so that it keeps the copy.
+pub(super) async fn configure(
+    client: &Client,
+    args: &ServerArgs,
+    generation: u64,
+    table: &mut Table,
+) -> Result<()> {
+    let url = match &args.giving.api_host {
+        Some(host) => url(host, args.giving.api_port),
+        None => kube::Config::infer().await?.cluster_url.to_string(),
+    };
+    let settings: [(&str, toml::Value); 3] = [
+        ("url", url.into()),
+        ("namespace", args.namespace.as_str().into()),
+        ("account_dir", ACCOUNT_FOLDER.into()),
+    ];
+    let section = section(table, "store_copy")?;
+    // Beside a complete copy, a snapshot can only be meant to undo changes. Otherwise it supplies what the copy lacks.
+    if snapshots::is_restored_by_operator(&args.data_dir) && lacks(client, args).await?.is_none() {
+        section.insert(
+            "snapshot_generation".to_owned(),
+            i64::try_from(generation)?.into(),
+        );
+    }
+    section.extend(settings.map(|(key, value)| (key.to_owned(), value)));
+    Ok(())
+}
+
+/// Refuses to start from a backup whose cluster still runs. Peers could not tell the two apart, because both have the same keys.
+pub(super) async fn check_original(client: &Client, args: &ServerArgs) -> Result<()> {
+    let copy = read(client, args).await?;
+    // The server would overwrite another cluster's copy.
+    if let Some(before) = copy
+        .as_ref()
+        .and_then(|(_, header)| header.stamp["writer"]["cluster"].as_str())
+        && before != format!("{}-{}", args.cluster, args.cluster_id)
+    {
+        return super::record::check_replaces(args, before);
+    }
+    let Some((secret, header)) =
+        copy.filter(|(secret, header)| secret.uid().unwrap_or_default() != header.uid)
+    else {
+        return Ok(());
+    };
+    let namespace = &args.namespace;
+    let evidence = match secret.annotations().get(ORIGINAL) {
+        Some(evidence) => evidence.clone(),
+        None => {
+            let peers = cluster::peers(client, namespace).await?;
+            let Some(evidence) = find_original(args, &header.servers, &peers).await? else {
+                return Ok(());
+            };
+            // This fails if a server of this very cluster has answered, because that has written the Secret first.
+            let patch = json!({"metadata": {"resourceVersion": secret.resource_version(), "annotations": {ORIGINAL: evidence}}});
+            let secrets = Api::<Secret>::namespaced(client.clone(), namespace);
+            let noted = secrets
+                .patch(SECRET, &PatchParams::default(), &Patch::Merge(patch))
+                .await;
+            noted
+                .said()
+                .with_context(|| format!("cannot annotate Secret {namespace}/{SECRET}"))?;
+            evidence
+        }
+    };
+    bail!(
+        "this cluster was restored from a backup, but the original cluster is still running: {evidence}. Once it is shut down for good, run \
+         `kubectl -n {namespace} annotate secret {SECRET} {ORIGINAL}-`"
+    )
+}
+
+async fn find_original(
+    args: &ServerArgs,
+    servers: &[String],
+    peers: &BTreeMap<String, Peer>,
+) -> Result<Option<String>> {
+    let config = ClientConfig {
+        endpoints: servers.to_vec(),
+        tls: Some(TlsPaths {
+            ca: args.out.join("ca.crt"),
+            cert: args.out.join("operator.crt"),
+            key: args.out.join("operator.key"),
+        }),
+        server_name: None,
+    };
+    let asked = peers.iter().map(|(name, peer)| async move {
+        // A peer that cannot be reached is no evidence. It may be lost, too.
+        let reaches = reaches_original(args, name, peer).await.unwrap_or(false);
+        reaches.then(|| format!("peer {name} has reached it"))
+    });
+    let (answering, by_peers) = tokio::join!(
+        probe_servers(&config, &args.cluster, servers),
+        join_all(asked)
+    );
+    let direct = answering?
+        .pop()
+        .map(|url| format!("its server has answered at {url}"));
+    Ok(direct.or(by_peers.into_iter().flatten().next()))
+}
+
+async fn reaches_original(args: &ServerArgs, name: &str, peer: &Peer) -> Result<bool> {
+    let folder = tempfile::tempdir_in(&args.out)?;
+    let file = |name: &str, pem: &str| {
+        let path = folder.path().join(name);
+        replace(&path, pem.as_bytes(), 0o600).map(|()| path)
+    };
+    let client = clustermesh_client::Client::new(&ClientConfig {
+        endpoints: peer.endpoints.clone(),
+        tls: Some(TlsPaths {
+            ca: file("ca", &peer.ca)?,
+            cert: file("crt", &peer.certificate)?,
+            key: file("key", &peer.key)?,
+        }),
+        server_name: peers::expected_name(name, peer),
+    })?;
+    Ok(client.reaches_own_cluster().await?)
+}

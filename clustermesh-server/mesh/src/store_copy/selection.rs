@@ -1,0 +1,137 @@
+//! Selects the records that only the store has. The controller, the agents and the peers send all others again.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use clustermesh_api::keys::{
+    ALLOC_PREFIX, CLUSTER_CONFIG_PREFIX, OWN_PREFIX, SECRETS_PREFIX, SESSIONS_PREFIX,
+};
+use clustermesh_api::manifest::ManifestKind;
+use serde::Deserialize;
+
+use crate::allocate::block_holder;
+use crate::members::machine_key;
+use crate::trust;
+
+/// Values by key. The copy is this map as JSON.
+pub type Records = BTreeMap<String, String>;
+
+/// The `metadata.owner` of the controller's manifests.
+const KUBERNETES: &str = "kubernetes";
+
+/// Bookkeeping that is left out. All other keys below [`ALLOC_PREFIX`] are copied, so that a new kind is safe by default.
+const LEFT_OUT: [&str; 13] = [
+    // A restore derives these from the manifests.
+    "labels/",
+    "vips/",
+    // The nodes' ledgers and claims replace these.
+    "cursor/",
+    "endpoints/",
+    "identities/",
+    "reservations",
+    "reserved-",
+    // These describe one group, or records that are not copied.
+    "agent-settings",
+    "copy/",
+    "history/",
+    "peer-heartbeats/",
+    "trust/holders/server/",
+    // Strangers cause these, and a waiting VM asks again.
+    "enrolment/requests/",
+];
+
+/// Kinds that are copied even if Kubernetes has them. They hold addresses that the server has chosen and outside systems know, or
+/// they must be in force before the first peer connects.
+const ALWAYS_COPIED: [ManifestKind; 6] = [
+    ManifestKind::EgressGatewayPolicy,
+    ManifestKind::EgressIpPool,
+    ManifestKind::Evacuation,
+    ManifestKind::LoadBalancerIp,
+    ManifestKind::LoadBalancerPool,
+    ManifestKind::PeerView,
+];
+
+#[derive(Deserialize)]
+struct Owned {
+    metadata: Ownership,
+}
+
+#[derive(Deserialize)]
+struct Ownership {
+    owner: String,
+}
+
+/// Follows the store's changes, so that a new copy needs no pass over the pods' records.
+#[derive(Debug)]
+pub struct Selection {
+    config_key: String,
+    /// Also has the records of nodes, of which only those of VMs are copied.
+    candidates: BTreeMap<Bytes, Bytes>,
+}
+
+impl Selection {
+    /// All records that it may select lie below these.
+    pub const PREFIXES: [&str; 3] = [CLUSTER_CONFIG_PREFIX, OWN_PREFIX, SECRETS_PREFIX];
+
+    /// That of an empty store.
+    #[must_use]
+    pub fn new(cluster: &str) -> Self {
+        Self {
+            config_key: format!("{CLUSTER_CONFIG_PREFIX}{cluster}"),
+            candidates: BTreeMap::new(),
+        }
+    }
+
+    /// Takes a put, or with `None` a deletion. Returns whether the copy may have changed.
+    pub fn apply(&mut self, key: &[u8], value: Option<Bytes>) -> bool {
+        match value.and_then(|value| self.copied(key, value)) {
+            Some(value) => {
+                self.candidates
+                    .insert(Bytes::copy_from_slice(key), value.clone())
+                    != Some(value)
+            }
+            None => self.candidates.remove(key).is_some(),
+        }
+    }
+
+    fn copied(&self, key: &[u8], value: Bytes) -> Option<Bytes> {
+        let key = str::from_utf8(key).ok()?;
+        if key.starts_with(SESSIONS_PREFIX) {
+            // It only matters that the VM has had a session.
+            return Some(Bytes::new());
+        }
+        if let Some(path) = key.strip_prefix(ALLOC_PREFIX) {
+            return (!LEFT_OUT.iter().any(|prefix| path.starts_with(prefix))).then_some(value);
+        }
+        let is_copied = match ManifestKind::ALL
+            .iter()
+            .find(|kind| key.starts_with(kind.prefix()))
+        {
+            None => key == self.config_key,
+            // The cloud knows each node's block.
+            Some(ManifestKind::CloudNode) => false,
+            Some(kind) => {
+                ALWAYS_COPIED.contains(kind)
+                    || !serde_json::from_slice::<Owned>(&value)
+                        .is_ok_and(|object| object.metadata.owner == KUBERNETES)
+            }
+        };
+        is_copied.then_some(value)
+    }
+
+    /// The copy: [`Records`] as JSON.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let certificates = trust::Kind::Node.prefix();
+        let records = self.candidates.iter().filter_map(|(key, value)| {
+            let (key, value) = (str::from_utf8(key).ok()?, str::from_utf8(value).ok()?);
+            let node = key
+                .strip_prefix(SESSIONS_PREFIX)
+                .or_else(|| key.strip_prefix(&certificates));
+            let node = node.map(str::to_owned).or_else(|| block_holder(key, value));
+            node.is_none_or(|node| self.candidates.contains_key(&machine_key(&node)))
+                .then_some((key, value))
+        });
+        super::json(&BTreeMap::from_iter(records))
+    }
+}

@@ -1,0 +1,288 @@
+use bytes::Bytes;
+use clustermesh_api::ledger::{PREFIXES, allocations};
+use proptest::prelude::*;
+
+use super::*;
+use crate::MapReader;
+use crate::allocate::pod_cidrs;
+use crate::enrolment::{
+    Redemption, TokenRecord, machines_to_forget, plan_create_token, plan_leave, plan_redeem,
+    plan_revoke_machine, tokens,
+};
+use crate::test_support::{Lab, commit, is_cut_off, service, with, workload};
+
+const DAY_MS: i64 = 86_400_000;
+
+fn writer(store_id: u64) -> Writer {
+    Writer {
+        cluster: "c1-1".to_owned(),
+        store_id,
+        generation: 0,
+    }
+}
+
+fn select(reader: &MapReader) -> Records {
+    let mut selection = Selection::new("c1");
+    for kv in Selection::PREFIXES
+        .iter()
+        .flat_map(|prefix| reader.list(prefix.as_bytes()))
+    {
+        selection.apply(&kv.key, Some(kv.value));
+    }
+    serde_json::from_slice(&selection.encode()).unwrap()
+}
+
+fn apply(reader: &mut MapReader, txn: &Txn) {
+    assert!(txn.holds(reader));
+    reader.apply(txn.writes().clone());
+}
+
+fn stamp(reader: &mut MapReader, store_id: u64, before: Option<&Stamp>) -> Stamp {
+    let (stamp, txn) = Position::read(reader, &writer(store_id)).plan_stamp(before, DAY_MS);
+    apply(reader, &txn);
+    stamp
+}
+
+fn steps(reader: &MapReader, records: &Records, stamp: &Stamp) -> Vec<Txn> {
+    let restored = Restored {
+        stamp: stamp.clone(),
+        is_backup: false,
+        unix_ms: DAY_MS,
+    };
+    plan_restore(reader, "c1", records.clone(), &restored)
+}
+
+fn restore(reader: &mut MapReader, records: &Records, stamp: &Stamp) {
+    for step in steps(reader, records, stamp) {
+        apply(reader, &step);
+    }
+}
+
+fn with_token() -> Lab {
+    let mut lab = Lab::new();
+    let token = TokenRecord {
+        secret_sha256: "5ec1".to_owned(),
+        cluster: "c1".to_owned(),
+        namespace: "shop".to_owned(),
+        labels: [("app".to_owned(), "db".to_owned())].into(),
+        service_account: None,
+        expires_unix_ms: 2 * DAY_MS,
+        uses: 2,
+        uses_left: 2,
+        forget_after_seconds: 100,
+    };
+    let plan = plan_create_token(&lab.reader, "t1", &token, 0).unwrap();
+    commit(&mut lab.reader, plan);
+    lab
+}
+
+fn join(lab: &mut Lab, node: &str, address: &str) {
+    let asked = Redemption {
+        cluster: "c1".to_owned(),
+        token: "t1".to_owned(),
+        secret_sha256: "5ec1".to_owned(),
+        node: node.to_owned(),
+        key_sha256: node.to_owned(),
+        certificate_expires_unix_ms: DAY_MS,
+    };
+    let plan = plan_redeem(&lab.reader, &lab.settings, &asked, 0).unwrap();
+    commit(&mut lab.reader, plan);
+    lab.node(node, address);
+    lab.connect(node);
+}
+
+#[test]
+fn nodes_and_objects_of_kubernetes_do_not_change_the_copy() {
+    let mut lab = with_token();
+    let before = select(&lab.reader);
+    let owned = |manifest: Bytes| with(&manifest, "/metadata/owner", "kubernetes".into());
+    lab.apply(
+        &[
+            workload("web", &[("app", "web")]),
+            service("web", &[("app", "web")], &[]),
+        ]
+        .map(owned),
+    );
+    lab.node("n1", "192.168.0.1");
+    lab.connect("n1");
+    let block = pod_cidrs(&lab.reader, "n1").unwrap().v4.unwrap();
+    lab.endpoint("n1", "web", &block.iter().nth(9).unwrap().to_string());
+    lab.reserve("n1", [("70000".to_owned(), 7)].into());
+    stamp(&mut lab.reader, 1, None);
+    assert_eq!(select(&lab.reader), before);
+    lab.apply(&[workload("own", &[("owner", "kubernetes")])]);
+    assert_eq!(select(&lab.reader).len(), before.len() + 1);
+}
+
+#[test]
+fn an_empty_store_gets_the_same_numbers_and_gives_vms_time_to_return() {
+    let mut lab = with_token();
+    join(&mut lab, "db-1", "192.168.0.1");
+    lab.apply(&[
+        workload("web", &[("app", "web")]),
+        service("web", &[("app", "web")], &[]),
+    ]);
+    let mut new = Lab::new();
+    restore(
+        &mut new.reader,
+        &select(&lab.reader),
+        &stamp(&mut lab.reader, 1, None),
+    );
+    assert_eq!(select(&new.reader), select(&lab.reader));
+    assert!(machines_to_forget(&new.reader, DAY_MS + 99_000).is_empty());
+    assert_eq!(machines_to_forget(&new.reader, DAY_MS + 100_000).len(), 1);
+    assert!(
+        plan_leave(&new.reader, &new.settings, "db-1", "run")
+            .unwrap()
+            .result
+    );
+    assert!(warning(&new.reader, DAY_MS).is_none());
+
+    new.node("db-1", "192.168.0.1");
+    let numbers = |lab: &mut Lab| {
+        lab.apply(&[
+            workload("twin", &[("app", "web")]),
+            service("next", &[("app", "web")], &[]),
+        ]);
+        let records = PREFIXES
+            .iter()
+            .flat_map(|prefix| lab.reader.list(prefix.as_bytes()));
+        Vec::from_iter(records.map(|kv| allocations(&kv.key, &kv.value)))
+    };
+    assert_eq!(numbers(&mut new), numbers(&mut lab));
+}
+
+#[test]
+fn an_older_store_revives_no_vm_and_no_token_and_keeps_other_programs_keys() {
+    let mut lab = with_token();
+    join(&mut lab, "db-1", "192.168.0.1");
+    let kept = [
+        "/registry/a",
+        "cilium/state/identities/v1/value/a",
+        "cilium/cache/nodes/v1/c2/n1",
+    ];
+    for key in kept {
+        lab.reader.put(key, "");
+    }
+    let mut survivor = lab.reader.clone();
+    join(&mut lab, "db-2", "192.168.0.2");
+    let plan = plan_revoke_machine(&lab.reader, &lab.settings, "db-1").unwrap();
+    commit(&mut lab.reader, plan);
+    restore(&mut survivor, &select(&lab.reader), &Stamp::default());
+    assert!(is_cut_off(&survivor, "db-1", "db-1") && !is_cut_off(&survivor, "db-2", "db-2"));
+    assert!(survivor.get(&crate::keys::node("c1", "db-1")).is_none());
+    assert_eq!(tokens(&survivor)[0].1.uses_left, 0);
+    assert!(
+        kept.iter()
+            .all(|key| survivor.get(key.as_bytes()).is_some())
+    );
+}
+
+#[test]
+fn a_restore_that_is_cut_off_begins_again() {
+    let records = Records::from_iter(
+        (0..3_000).map(|number| (format!("clustermesh.io/alloc/x/{number}"), String::new())),
+    );
+    let (copy, mut reader) = (stamp(&mut MapReader::new(), 1, None), MapReader::new());
+    let verdict =
+        |reader: &MapReader| Position::read(reader, &writer(2)).judge(&copy, false, false);
+    let steps = steps(&reader, &records, &copy);
+    assert_eq!(steps.len(), 3);
+    for step in steps {
+        assert_eq!(verdict(&reader), Verdict::Restore);
+        apply(&mut reader, &step);
+    }
+    assert_eq!(
+        (verdict(&reader), select(&reader)),
+        (Verdict::Write, records)
+    );
+}
+
+#[test]
+fn a_newer_copy_wins_except_against_a_running_store_or_an_operators_choice() {
+    use Verdict::{Restore, Superseded, Write};
+    let copy = Stamp {
+        writer: Writer {
+            generation: 5,
+            ..writer(1)
+        },
+        sequence: 9,
+        revision: 9,
+        unix_ms: 0,
+    };
+    let earlier = Writer {
+        generation: 4,
+        ..writer(2)
+    };
+    let renamed = Writer {
+        cluster: "c2-2".to_owned(),
+        ..writer(2)
+    };
+    for (case, own, has_written, is_backup, is_chosen, expected) in [
+        (
+            "backup, new cluster",
+            earlier.clone(),
+            false,
+            true,
+            false,
+            Restore,
+        ),
+        (
+            "backup, running cluster",
+            writer(2),
+            true,
+            true,
+            false,
+            Write,
+        ),
+        ("stalled founder", earlier, false, false, false, Superseded),
+        ("replaced group", writer(2), true, false, true, Superseded),
+        ("rolled-back disk", writer(1), true, false, true, Restore),
+        ("operator's snapshot", writer(2), false, false, true, Write),
+        ("renamed cluster", renamed, false, false, false, Write),
+    ] {
+        let position = Position {
+            has_written,
+            ..Position::read(&MapReader::new(), &own)
+        };
+        assert_eq!(
+            position.judge(&copy, is_backup, is_chosen),
+            expected,
+            "{case}"
+        );
+    }
+}
+
+proptest! {
+    /// Groups begin from any earlier state of any group, the old ones keep running, and writes to Kubernetes fail.
+    #[test]
+    fn the_copy_never_loses_a_change(events in prop::collection::vec((0..4_u8, any::<usize>()), 0..80)) {
+        let (mut groups, mut disks) = (vec![MapReader::new()], vec![MapReader::new()]);
+        let (mut head, mut copied) = (None::<Stamp>, Records::new());
+        for (number, (event, choice)) in events.into_iter().enumerate() {
+            if event == 0 {
+                groups.push(disks[choice % disks.len()].clone());
+                continue;
+            }
+            let place = choice % groups.len();
+            let (store, id) = (&mut groups[place], place as u64 + 1);
+            let position = Position::read(store, &writer(id));
+            if position.has_written {
+                store.put(format!("clustermesh.io/alloc/revoked/{number}"), "");
+            }
+            match head.as_ref().map(|copy| (position.judge(copy, false, false), copy)) {
+                Some((Verdict::Superseded, copy)) => prop_assert_ne!(copy.writer.store_id, id),
+                Some((Verdict::Restore, copy)) => restore(store, &copied, copy),
+                Some((Verdict::Write, _)) | None => {
+                    let (records, next) = (select(store), stamp(store, id, head.as_ref()));
+                    prop_assert!(copied.keys().all(|key| records.contains_key(key)));
+                    if event != 1 {
+                        (head, copied) = (Some(next), records);
+                        apply(store, &position.plan_written());
+                    }
+                }
+            }
+            disks.push(store.clone());
+        }
+    }
+}

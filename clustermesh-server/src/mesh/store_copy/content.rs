@@ -1,0 +1,188 @@
+//! Takes the copy's content from the replica's state, and compresses it. All of this blocks.
+
+use std::collections::BTreeSet;
+use std::io::Read as _;
+
+use bytes::Bytes;
+use clustermesh_api::keys::{CILIUM_PREFIX, OWN_PREFIX, SECRETS_PREFIX};
+use clustermesh_core::{EventKind, KeyRange, State};
+use clustermesh_mesh::store_copy::{Position, Records, Selection, Writer};
+use clustermesh_mesh::{Reader as _, prefix_end};
+use flate2::Compression;
+use flate2::read::{GzDecoder, GzEncoder};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use super::CopyError;
+use super::secrets::BYTES_MAX;
+use crate::mesh::reader::StateReader;
+use crate::store::Store;
+
+/// Limit of the records before compression.
+const PLAIN_BYTES_MAX: u64 = 128 << 20;
+
+/// A copy with an equal summary needs no write.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Summary {
+    /// Of the records before compression.
+    sha256: String,
+    /// The kinds of data that the store has and the copy has not.
+    pub lacks: BTreeSet<String>,
+    /// The replicas' client URLs. A restored cluster looks for its original there.
+    servers: BTreeSet<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct Content {
+    cluster: String,
+    selection: Selection,
+    /// 0 before the first listing.
+    revision: i64,
+    sha256: String,
+}
+
+impl Content {
+    pub fn new(cluster: &str) -> Self {
+        Self {
+            cluster: cluster.to_owned(),
+            selection: Selection::new(cluster),
+            revision: 0,
+            sha256: String::new(),
+        }
+    }
+
+    /// Advances to the store's present revision. Records are decoded outside the state's lock.
+    pub fn catch_up(&mut self, store: &Store, writer: &Writer) -> (Position, Summary) {
+        let (position, lacks, changes) = store.read(|state| {
+            let reader = StateReader(state);
+            let events = (self.revision > 0).then(|| state.history(self.revision, usize::MAX).ok());
+            let changes = events
+                .flatten()
+                .ok_or_else(|| Selection::PREFIXES.map(|prefix| reader.list(prefix.as_bytes())));
+            (
+                Position::read(&reader, writer),
+                lacks(state, &self.cluster),
+                changes,
+            )
+        });
+        let mut has_changed = changes.is_err();
+        match changes {
+            Ok(groups) => {
+                for event in groups.iter().flat_map(|group| &group.events) {
+                    let value = (event.kind() == EventKind::Put).then(|| event.kv().value());
+                    has_changed |= self.selection.apply(event.key(), value);
+                }
+            }
+            Err(listings) => {
+                self.selection = Selection::new(&self.cluster);
+                for kv in listings.into_iter().flatten() {
+                    self.selection.apply(&kv.key, Some(kv.value));
+                }
+            }
+        }
+        self.revision = position.revision;
+        if has_changed {
+            self.sha256 = hex::encode(Sha256::digest(self.selection.encode()));
+        }
+        let members = store.replica().status().members.into_iter();
+        let summary = Summary {
+            sha256: self.sha256.clone(),
+            lacks,
+            servers: members.flat_map(|member| member.node.client_urls).collect(),
+        };
+        (position, summary)
+    }
+
+    /// Returns `None` if the records are too large.
+    pub fn pack(&self) -> Option<Vec<u8>> {
+        let (plain, mut packed) = (self.selection.encode(), Vec::new());
+        GzEncoder::new(plain.as_slice(), Compression::new(3))
+            .read_to_end(&mut packed)
+            .ok()?;
+        (packed.len() <= BYTES_MAX && plain.len() as u64 <= PLAIN_BYTES_MAX).then_some(packed)
+    }
+}
+
+pub(super) fn unpack(packed: &[u8], summary: &Summary) -> Result<Records, CopyError> {
+    let mut plain = Vec::new();
+    let read = GzDecoder::new(packed)
+        .take(PLAIN_BYTES_MAX)
+        .read_to_end(&mut plain);
+    if read.is_err() || hex::encode(Sha256::digest(&plain)) != summary.sha256 {
+        return Err(CopyError::Damaged("its checksum is wrong".to_owned()));
+    }
+    serde_json::from_slice(&plain).map_err(|error| CopyError::Damaged(error.to_string()))
+}
+
+fn lacks(state: &State, cluster: &str) -> BTreeSet<String> {
+    let (mut gaps, mut start) = (Vec::new(), Bytes::from_static(&[0]));
+    for prefix in [CILIUM_PREFIX, OWN_PREFIX, SECRETS_PREFIX] {
+        gaps.push(KeyRange::Between(start, prefix.into()));
+        start = prefix_end(prefix.as_bytes());
+    }
+    gaps.push(KeyRange::From(start));
+    let has_keys = gaps.iter().any(|gap| state.versions(gap).next().is_some());
+    let seeded = crate::auth::seed(cluster).users;
+    let has_users = state
+        .auth()
+        .users()
+        .any(|name| !seeded.iter().any(|user| user.name == name));
+    let found = [
+        has_keys.then_some("other programs' keys"),
+        has_users.then_some("etcd users"),
+    ];
+    found.into_iter().flatten().map(str::to_owned).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+    use serde_json::json;
+
+    use super::*;
+
+    /// Each VM has a record, a Workload, two blocks and a certificate of 500 bytes, of which 250 are random.
+    #[test]
+    fn five_thousand_vms_fit_and_damage_is_noticed() {
+        let mut content = Content::new("east");
+        for number in 0..5_000 {
+            let node = format!("vm-{number}");
+            let random =
+                Vec::from_iter((0..8).flat_map(|round| Sha256::digest(format!("{node}/{round}"))));
+            let key = hex::encode(&random[..32]);
+            let certificate = STANDARD.encode([&random[..250], &[7; 250][..]].concat());
+            for (path, value) in [
+                (
+                    "alloc/enrolment/machines/",
+                    json!({"keySha256": key, "joinedUnixMs": number * 7_919}),
+                ),
+                (
+                    "alloc/trust/holders/node/",
+                    json!([{"certificate": certificate, "key_id": key, "serial": hex::encode(&random[32..52])}]),
+                ),
+                ("alloc/podcidrs/4", json!({"node": node})),
+                ("alloc/podcidrs/6", json!({"node": node})),
+                (
+                    "workloads/v1/shop/",
+                    json!({"metadata": {"name": node}, "spec": {"node": node}}),
+                ),
+            ] {
+                content.selection.apply(
+                    format!("{OWN_PREFIX}{path}{node}").as_bytes(),
+                    Some(value.to_string().into()),
+                );
+            }
+        }
+        let packed = content.pack().unwrap();
+        assert!(packed.len() < BYTES_MAX / 2, "{}", packed.len());
+        let summary = Summary {
+            sha256: hex::encode(Sha256::digest(content.selection.encode())),
+            ..Summary::default()
+        };
+        assert_eq!(unpack(&packed, &summary).unwrap().len(), 25_000);
+        assert!(unpack(&packed[..1_000], &summary).is_err());
+        assert!(unpack(&Content::new("east").pack().unwrap(), &summary).is_err());
+    }
+}

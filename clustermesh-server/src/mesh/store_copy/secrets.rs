@@ -1,0 +1,285 @@
+//! The Secrets that hold the copy.
+//!
+//! The *head* has a [`Header`] and the first part of the compressed records. Further parts go to one of two *slots* in turn. The
+//! head is written last, by compare-and-swap, so a crash or a backup at any moment finds a complete copy.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use clustermesh_https::{Client, Limits};
+use clustermesh_mesh::store_copy::Stamp;
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
+use http::{Method, Request, StatusCode};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::CopyError;
+use super::content::Summary;
+use crate::config::StoreCopySection;
+
+pub(super) const HEAD: &str = "clustermesh-store";
+/// Even in base64, a part stays below Kubernetes' limit of 1 MiB.
+const PART_BYTES: usize = 750_000;
+/// The chart's Role names the Secrets of eight parts.
+pub(super) const BYTES_MAX: usize = 8 * PART_BYTES;
+const DATA_KEY: &str = "records.json.gz";
+/// The annotation with the [`Header`]. The chart's set-up reads it too.
+const HEADER: &str = "clustermesh.io/copy";
+/// The annotation that ties the parts to one write.
+const WRITE: &str = "clustermesh.io/write";
+/// The set-up puts this annotation on a backup whose original runs.
+const ORIGINAL: &str = "clustermesh.io/original-seen";
+const JSON: &str = "application/json";
+const METADATA_ONLY: &str =
+    "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
+const LIMITS: Limits = Limits {
+    connect_timeout: Duration::from_secs(3),
+    answer_timeout: Duration::from_secs(15),
+    answer_bytes_max: 3 << 20,
+};
+
+/// Describes the copy.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Header {
+    pub stamp: Stamp,
+    #[serde(flatten)]
+    pub summary: Summary,
+    /// Of the compressed records.
+    pub bytes: usize,
+    slot: char,
+    /// The head's UID when it was written. A restore from a backup changes the UID.
+    uid: String,
+}
+
+impl Header {
+    fn further_parts(&self) -> impl Iterator<Item = String> + use<> {
+        let slot = self.slot;
+        (1..self.bytes.min(BYTES_MAX).div_ceil(PART_BYTES))
+            .map(move |number| format!("{HEAD}-{slot}{number}"))
+    }
+
+    fn write_id(&self) -> String {
+        format!("{:x}-{}", self.stamp.writer.store_id, self.stamp.revision)
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Secret {
+    metadata: Metadata,
+    data: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Metadata {
+    name: String,
+    uid: String,
+    resource_version: String,
+    annotations: BTreeMap<String, String>,
+}
+
+/// One version of the head.
+#[derive(Debug)]
+pub(super) struct Head {
+    metadata: Metadata,
+    /// `None`: there is no copy.
+    pub header: Option<Header>,
+}
+
+impl Head {
+    pub fn is_backup(&self) -> bool {
+        self.header
+            .as_ref()
+            .is_some_and(|header| header.uid != self.metadata.uid)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Secrets(pub StoreCopySection);
+
+fn api_error(error: impl std::fmt::Display) -> CopyError {
+    CopyError::Api(error.to_string())
+}
+
+impl Secrets {
+    /// Returns `None` if the Secret does not exist.
+    async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        accept: &str,
+        body: Option<Value>,
+    ) -> Result<Option<Secret>, CopyError> {
+        let StoreCopySection {
+            url,
+            namespace,
+            account_dir,
+            ..
+        } = &self.0;
+        let content_type = if method == Method::PATCH {
+            "application/merge-patch+json"
+        } else {
+            JSON
+        };
+        let mut request = Request::builder()
+            .method(method)
+            .uri(format!(
+                "{}/api/v1/namespaces/{namespace}/secrets{path}",
+                url.trim_end_matches('/')
+            ))
+            .header(ACCEPT, accept)
+            .header(CONTENT_TYPE, content_type);
+        // The kubelet replaces token and CA, so each call reads them.
+        if url.starts_with("https://") {
+            let path = account_dir.join("token");
+            let token = tokio::fs::read_to_string(&path).await;
+            let token = token.map_err(|error| api_error(format!("{}: {error}", path.display())))?;
+            request = request.header(AUTHORIZATION, format!("Bearer {}", token.trim()));
+        }
+        let body = body.map_or_else(Bytes::new, |body| body.to_string().into());
+        let request = request.body(body).map_err(api_error)?;
+        let client = Client::new(account_dir.join("ca.crt"), None, LIMITS);
+        let answer = client.send(request).await.map_err(api_error)?;
+        match answer.status() {
+            StatusCode::NOT_FOUND if !path.is_empty() => Ok(None),
+            StatusCode::CONFLICT => Err(CopyError::Conflict),
+            status if status.is_success() => {
+                serde_json::from_slice(answer.body()).map_err(api_error)
+            }
+            status => {
+                let refusal: Value = serde_json::from_slice(answer.body()).unwrap_or_default();
+                let message = refusal["message"].as_str().unwrap_or_default();
+                Err(api_error(format!("{status}: {message:.300}")))
+            }
+        }
+    }
+
+    /// Creates the Secret if it is missing.
+    async fn open(&self, name: &str) -> Result<Metadata, CopyError> {
+        let mut found = self
+            .call(Method::GET, &format!("/{name}"), METADATA_ONLY, None)
+            .await?;
+        if found.is_none() {
+            let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name, "labels": {"app.kubernetes.io/part-of": "clustermesh"}}});
+            found = self.call(Method::POST, "", JSON, Some(secret)).await?;
+        }
+        Ok(found.ok_or(CopyError::Conflict)?.metadata)
+    }
+
+    /// Changes the Secret, unless it has changed since it was `seen`.
+    async fn swap(
+        &self,
+        seen: &Metadata,
+        annotations: Value,
+        part: Option<&[u8]>,
+    ) -> Result<Metadata, CopyError> {
+        let mut patch = json!({"metadata": {"resourceVersion": seen.resource_version, "annotations": annotations}});
+        if let Some(part) = part {
+            patch["data"] = json!({DATA_KEY: STANDARD.encode(part)});
+        }
+        let changed = self
+            .call(Method::PATCH, &format!("/{}", seen.name), JSON, Some(patch))
+            .await?;
+        Ok(changed.ok_or(CopyError::Conflict)?.metadata)
+    }
+
+    pub async fn head(&self) -> Result<Head, CopyError> {
+        let metadata = self.open(HEAD).await?;
+        let header = metadata
+            .annotations
+            .get(HEADER)
+            .map(|text| serde_json::from_str(text));
+        let header = header
+            .transpose()
+            .map_err(|error| CopyError::Damaged(format!("annotation {HEADER}: {error}")))?;
+        Ok(Head { metadata, header })
+    }
+
+    /// Whether none of the further parts was deleted or replaced.
+    pub async fn has_parts(&self, header: &Header) -> Result<bool, CopyError> {
+        for name in header.further_parts() {
+            if self.open(&name).await?.annotations.get(WRITE) != Some(&header.write_id()) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the compressed records.
+    pub async fn read(&self, header: &Header) -> Result<Vec<u8>, CopyError> {
+        let mut packed = Vec::new();
+        for name in [HEAD.to_owned()].into_iter().chain(header.further_parts()) {
+            let secret = self
+                .call(Method::GET, &format!("/{name}"), JSON, None)
+                .await?;
+            let part = secret.and_then(|secret| STANDARD.decode(secret.data.get(DATA_KEY)?).ok());
+            packed.extend(
+                part.ok_or_else(|| {
+                    CopyError::Damaged(format!("Secret {name} is missing or empty"))
+                })?,
+            );
+        }
+        Ok(packed)
+    }
+
+    /// Notes that the copy is incomplete, so that no empty store starts from it without consent.
+    pub async fn note_lack(&self, head: Head, lack: &str) -> Result<(), CopyError> {
+        if let Some(mut header) = head.header
+            && header.summary.lacks.insert(lack.to_owned())
+        {
+            self.swap(
+                &head.metadata,
+                json!({HEADER: json!(header).to_string()}),
+                None,
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the copy that `head` describes.
+    pub async fn write(
+        &self,
+        head: Head,
+        stamp: Stamp,
+        summary: Summary,
+        packed: &[u8],
+    ) -> Result<(), CopyError> {
+        let Head {
+            mut metadata,
+            header: before,
+        } = head;
+        let header = Header {
+            stamp,
+            summary,
+            bytes: packed.len(),
+            slot: if before.is_some_and(|before| before.slot == 'a') {
+                'b'
+            } else {
+                'a'
+            },
+            uid: metadata.uid.clone(),
+        };
+        let (mut parts, write) = (Vec::new(), json!({WRITE: header.write_id()}));
+        for name in header.further_parts() {
+            parts.push(self.open(&name).await?);
+        }
+        // Two writers may want the same slot. Each reads the parts' versions, and then claims the head. The earlier one can then
+        // neither commit, nor overwrite a part that the later one has written.
+        if !parts.is_empty() {
+            metadata = self.swap(&metadata, write.clone(), None).await?;
+        }
+        let mut chunks = packed.chunks(PART_BYTES);
+        let first = chunks.next();
+        for (part, chunk) in parts.iter().zip(chunks) {
+            self.swap(part, write.clone(), Some(chunk)).await?;
+        }
+        let annotations = json!({HEADER: json!(header).to_string(), WRITE: null, ORIGINAL: null});
+        self.swap(&metadata, annotations, first).await.map(drop)
+    }
+}

@@ -1,0 +1,392 @@
+//! The store's copy in Secrets, of an API server that the test plays.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::time::SystemTime;
+
+use anyhow::{Result, ensure};
+use clustermesh_ca::{Authority, CA_LIFE, Profile, Subject};
+use clustermesh_integration::kube::fake::{ApiServer, failure, serve};
+use clustermesh_integration::lab::cluster::Cluster;
+use clustermesh_integration::lab::host::run;
+use clustermesh_integration::lab::machine::Machine as Vm;
+use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::scenario::encrypted::{self, Streams};
+use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use nix::sys::signal::Signal;
+use rand::distr::{Alphanumeric, SampleString as _};
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use super::chart_servers::{Machine, Objects};
+
+const MESH: &str = "/api/v1/namespaces/mesh";
+const HEAD: &str = "/api/v1/namespaces/mesh/secrets/clustermesh-store";
+const HEADER: &str = "clustermesh.io/copy";
+
+struct Api {
+    objects: Objects,
+    is_down: AtomicBool,
+    /// Refuses the last call of a write.
+    refuses_commits: AtomicBool,
+    writes: AtomicUsize,
+}
+
+impl ApiServer for Api {
+    async fn answer(&self, method: &str, url: &str, body: &[u8]) -> Option<(u16, Value)> {
+        if self.is_down.load(SeqCst)
+            || (self.refuses_commits.load(SeqCst) && String::from_utf8_lossy(body).contains(HEADER))
+        {
+            return Some(failure(503));
+        }
+        self.writes.fetch_add((method != "GET").into(), SeqCst);
+        self.objects.answer(method, url, body).await
+    }
+}
+
+fn header(objects: &Objects) -> Value {
+    let head = objects.below(HEAD).remove(0);
+    serde_json::from_str(head["metadata"]["annotations"][HEADER].as_str().unwrap()).unwrap()
+}
+
+/// Restarts the servers with a copy, as an upgrade does.
+async fn enable(cluster: &mut Cluster) -> Result<Arc<Api>> {
+    let api = Arc::new(Api {
+        objects: Objects::of(&[]),
+        is_down: false.into(),
+        refuses_commits: false.into(),
+        writes: 0.into(),
+    });
+    let address: SocketAddr = "172.30.1.1:8001".parse()?;
+    serve(cluster.router_netns(), address, Arc::clone(&api))?;
+    cluster.edit_server_config(|config| {
+        let config = config.replace("settle_seconds = 0\n", "");
+        format!("{config}\n[store_copy]\nurl = 'http://{address}'\nnamespace = 'mesh'\naccount_dir = ''\n")
+    })?;
+    cluster.open_enrolment().await?;
+    Ok(api)
+}
+
+async fn lose_all_replicas(cluster: &mut Cluster) -> Result<()> {
+    cluster.stop_server(Signal::SIGKILL).await?;
+    for replica in cluster.replicas() {
+        std::fs::remove_dir_all(replica.data())?;
+    }
+    Ok(())
+}
+
+/// The controller's manifest of a pod.
+fn pod(name: &str) -> String {
+    workload(name, name).replace("metadata:\n", "metadata:\n  owner: kubernetes\n")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn vms_revocations_and_traffic_outlast_an_empty_store_and_an_older_one() -> Result<()> {
+    let mut lab = Lab::running(LabConfig {
+        agents_per_cluster: 2,
+        ..LabConfig::one_cluster(4)?
+    })
+    .await?;
+    let snapshot = lab.folder().join("older.db").display().to_string();
+    let a = lab.cluster_mut(0);
+    let of_controller = pod("web-0") + &pod("web-1");
+    a.apply(&(workload("own", "own") + &of_controller)).await?;
+    let api = enable(a).await?;
+    let (mut pods, mut servers, mut vms) = (Vec::new(), Vec::new(), Vec::new());
+    let line = a
+        .run_cli(&[
+            "vm", "token", "create", "-n", NAMESPACE, "--labels", "app=db", "--uses", "2",
+        ])
+        .await?;
+    for place in 0..2 {
+        pods.push(
+            a.node(place)
+                .add_pod(NAMESPACE, &format!("web-{place}"))
+                .await?,
+        );
+        servers.push(encrypted::serve(&pods[place], "serve").await?);
+        vms.push(Vm::boot(a.node(2 + place), &format!("db-{place}")).await?);
+        vms[place].paste(line.trim()).await?;
+        if place == 0 {
+            a.run_cli(&["snapshot", "save", &snapshot]).await?;
+        }
+    }
+    a.wait_converged().await?;
+    let streams = Streams::begin(&pods).await?;
+    a.run_cli(&["vm", "revoke", "db-0"]).await?;
+    let state = async |a: &Cluster| {
+        let workloads = a.store()?.list("clustermesh.io/workloads/").await?;
+        let workloads = Vec::from_iter(workloads.into_iter().map(|kv| kv.value));
+        anyhow::Ok((
+            a.machines().await?,
+            a.run_cli(&["vm", "token", "list", "-o", "json"]).await?,
+            workloads,
+        ))
+    };
+    let before = state(a).await?;
+
+    for has_snapshot in [false, true] {
+        lose_all_replicas(a).await?;
+        if has_snapshot {
+            let data = a.replica(0).data().display().to_string();
+            a.run_cli(&[
+                "snapshot",
+                "restore",
+                &snapshot,
+                "--data-dir",
+                &data,
+                "--name",
+                "r1",
+                "--cluster",
+                "a",
+            ])
+            .await?;
+        }
+        a.restart_server().await?;
+        assert_eq!(a.machines().await?[0]["state"], "revoked");
+        until("all is as before", || async {
+            a.apply(&of_controller).await?;
+            let now = state(a).await?;
+            ensure!(now == before, "{now:?}, not {before:?}");
+            Ok(Some(()))
+        })
+        .await?;
+        a.wait_converged().await?;
+        pods[0]
+            .ping(before.0[1]["addresses"][0].as_str().unwrap())
+            .await?;
+    }
+    streams.finish_without_outage().await?;
+    assert_eq!(header(&api.objects)["lacks"], json!([]));
+    drop((servers, vms));
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_copy_stays_whole_and_commands_say_when_it_is_pending() -> Result<()> {
+    let mut lab = Lab::running(LabConfig {
+        agents_per_cluster: 0,
+        replicas: 3,
+        ..LabConfig::one_cluster(1)?
+    })
+    .await?;
+    let a = lab.cluster_mut(0);
+    let api = enable(a).await?;
+    let warning = async |a: &Cluster| {
+        let output = a.try_cli(&["vm", "token", "create"]).await?;
+        ensure!(output.status.success(), "{output:?}");
+        Ok(String::from_utf8(output.stderr)?.contains("is pending"))
+    };
+    let until_copied = async |a: &Cluster| {
+        until("a command is confirmed", || async {
+            Ok((!warning(a).await?).then_some(()))
+        })
+        .await
+    };
+    let tokens = async |a: &Cluster| a.run_cli(&["vm", "token", "list", "-o", "json"]).await;
+    until_copied(a).await?;
+    let writes = api.writes.load(SeqCst);
+    a.apply(&pod("web-0")).await?;
+    assert_eq!(api.writes.load(SeqCst), writes);
+
+    api.is_down.store(true, SeqCst);
+    a.stop_server(Signal::SIGKILL).await?;
+    a.restart_server().await?;
+    assert!(warning(a).await?);
+    until("status names the copy", || async {
+        let output = a.try_cli(&["status", "-o", "json"]).await?;
+        Ok(String::from_utf8(output.stdout)?
+            .contains("store-copy-pending")
+            .then_some(()))
+    })
+    .await?;
+    api.is_down.store(false, SeqCst);
+
+    let large = (0..6).map(|number| {
+        let noise = Alphanumeric.sample_string(&mut rand::rng(), 190_000);
+        workload(&format!("large-{number}"), "large").replace(
+            "metadata:\n",
+            &format!("metadata:\n  annotations: {{noise: x{noise}}}\n"),
+        )
+    });
+    a.apply(&String::from_iter(large)).await?;
+    a.store()?.put("/registry/other", "").await?;
+    until_copied(a).await?;
+    assert!(api.objects.below(HEAD).len() > 1);
+    assert_eq!(
+        header(&api.objects)["lacks"],
+        json!(["other programs' keys"])
+    );
+
+    // The replicas are lost between the parts of a write and its head.
+    let confirmed = tokens(a).await?;
+    api.refuses_commits.store(true, SeqCst);
+    assert!(warning(a).await?);
+    lose_all_replicas(a).await?;
+    api.refuses_commits.store(false, SeqCst);
+    a.restart_server().await?;
+    assert_eq!(tokens(a).await?, confirmed);
+    assert_eq!(a.store()?.list("clustermesh.io/workloads/").await?.len(), 6);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
+}
+
+/// A Kubernetes cluster of one node.
+fn site(cluster: &Cluster, place: usize) -> Result<(Arc<Objects>, Machine<'_>)> {
+    let (name, id) = (cluster.name(), cluster.id());
+    let address: SocketAddr = format!("172.30.{id}.1:800{place}").parse()?;
+    let objects = Arc::new(Objects::of(&cluster.nodes()[place..=place]));
+    serve(cluster.router_netns(), address, Arc::clone(&objects))?;
+    let flags = format!("--cluster {name} --cluster-id {id} --pod-cidr 10.{id}.0.0/16");
+    Ok((objects, Machine::new(cluster.node(place), address, &flags)))
+}
+
+async fn create(objects: &Objects, kind: &str, object: Value) {
+    let answer = objects
+        .answer(
+            "POST",
+            &format!("{MESH}/{kind}"),
+            object.to_string().as_bytes(),
+        )
+        .await;
+    assert_eq!(answer.unwrap().0, 201);
+}
+
+async fn create_secret(objects: &Objects, name: &str, entries: &[(&str, &str)]) -> Result<()> {
+    let (mut data, file) = (json!({}), tempfile::NamedTempFile::new()?);
+    for (key, text) in entries {
+        std::fs::write(&file, text)?;
+        let encoded = run(Command::new("base64").arg("--wrap=0").arg(file.path())).await?;
+        data[*key] = String::from_utf8(encoded.stdout)?.into();
+    }
+    create(
+        objects,
+        "secrets",
+        json!({"metadata": {"name": name}, "data": data}),
+    )
+    .await;
+    Ok(())
+}
+
+async fn until_synced(machine: &Machine<'_>) -> Result<()> {
+    until("the peer is synced", || async {
+        machine.cli(&["status", "--wait"]).await.map(|_| Some(()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_of_objects_starts_in_a_new_cluster_but_not_beside_its_original() -> Result<()> {
+    let lab = Lab::build(LabConfig::two_by_two()?).await?;
+    let (a, b) = (lab.cluster(0), lab.cluster(1));
+    let [(of_original, original), (of_new, new), (of_peer, peer)] =
+        [site(a, 0)?, site(a, 1)?, site(b, 0)?];
+    for (cluster, objects, other, of_other) in [
+        (a, &of_original, "b", &of_peer),
+        (b, &of_peer, "a", &of_original),
+    ] {
+        let (id, now) = (cluster.id(), SystemTime::now());
+        let ca = Authority::create(cluster.name(), now)?;
+        create_secret(
+            objects,
+            "clustermesh-ca",
+            &[("ca.crt", &ca.certificate), ("ca.key", &ca.key)],
+        )
+        .await?;
+        let issued = Authority::load(&ca)?.issue(
+            None,
+            Subject::new(Profile::Peer, other, other),
+            now,
+            CA_LIFE,
+        )?;
+        let entry = json!({
+            "id": id, "podCidrs": [format!("10.{id}.0.0/16")], "endpoints": [format!("https://{}:12379", cluster.node(0).underlay_addresses().0)],
+            "ca": ca.certificate, "certificate": issued.certificate, "key": issued.key
+        });
+        create_secret(
+            of_other,
+            "clustermesh-peers",
+            &[(cluster.name(), &entry.to_string())],
+        )
+        .await?;
+    }
+    let (server, peer_server) = tokio::join!(original.start(), peer.start());
+    until_synced(&peer).await?;
+    let manifest = lab.folder().join("kept.yaml");
+    std::fs::write(&manifest, workload("kept", "kept"))?;
+    let snapshot = lab.folder().join("empty.db").display().to_string();
+    original.cli(&["snapshot", "save", &snapshot]).await?;
+    original
+        .cli(&["apply", "-f", manifest.to_str().unwrap()])
+        .await?;
+    for kind in ["secrets", "configmaps"] {
+        for mut object in of_original.below(&format!("{MESH}/{kind}/")) {
+            let path = format!(
+                "{MESH}/{kind}/{}",
+                object["metadata"]["name"].as_str().unwrap()
+            );
+            object["metadata"]["uid"] = "restored".into();
+            of_new.put(&path, object);
+        }
+    }
+
+    let is_refused = async |evidence: &str| {
+        let error = format!("{:#}", run(&mut new.of_pod("setup")).await.unwrap_err());
+        assert!(
+            error.contains("still running") && error.contains(evidence),
+            "{error}"
+        );
+    };
+    is_refused("its server has answered").await;
+    // Behind NAT, only the peer reaches the original.
+    let mut hidden = header(&of_new);
+    hidden["servers"] = json!(["https://127.0.0.1:1"]);
+    let retry = json!({"metadata": {"annotations": {HEADER: hidden.to_string(), "clustermesh.io/original-seen": null}}}).to_string();
+    of_new.answer("PATCH", HEAD, retry.as_bytes()).await;
+    is_refused("peer b").await;
+    server.stop(Signal::SIGKILL).await?;
+    is_refused("peer b").await;
+
+    of_new.answer("PATCH", HEAD, retry.as_bytes()).await;
+    let server = new.start().await;
+    assert!(new.cli(&["get", "identities"]).await?.contains("kept"));
+    until_synced(&new).await?;
+    until_synced(&peer).await?;
+    assert!(
+        new.cli(&["status"])
+            .await?
+            .contains("later revocations must be repeated")
+    );
+
+    // An operator undoes the change with a snapshot.
+    server.stop(Signal::SIGKILL).await?;
+    let data = new.folder.join("data").display().to_string();
+    std::fs::remove_dir_all(&data)?;
+    new.cli(&[
+        "snapshot",
+        "restore",
+        &snapshot,
+        "--data-dir",
+        &data,
+        "--name",
+        "n2",
+        "--cluster",
+        "a",
+    ])
+    .await?;
+    let server = new.start().await;
+    assert!(!new.cli(&["get", "identities"]).await?.contains("kept"));
+    until("the snapshot raises the warning", || async {
+        Ok(new
+            .cli(&["status"])
+            .await?
+            .contains("store-restored")
+            .then_some(()))
+    })
+    .await?;
+    drop((server, peer_server));
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
+}
