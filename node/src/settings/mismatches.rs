@@ -35,6 +35,11 @@ fn raise(mismatch: Mismatch, object: String) -> Condition {
             &ENCRYPTION_PENDING,
             "no WireGuard handshake yet, so the traffic is still unencrypted",
         ),
+        Mismatch::AwaitsKey => {
+            let cause = "encryption is off there, so strict mode waits and the traffic is still unencrypted";
+            let remedy = "set `encryption.mode` on that node. To cut it off instead, restart the strict agents once more";
+            return ENCRYPTION_PENDING.raise(object, cause).with_remedy(remedy);
+        }
         Mismatch::SendsClear => (
             &STRICT_PENDING,
             "the settings there allow clear text, so strict mode still accepts it",

@@ -1,7 +1,7 @@
 //! Conditions of settings that members change one at a time.
 
 kinds! {
-    /// Two nodes that talked in clear text now have encryption on. They go on in clear until their first handshake.
+    /// Two nodes that talked in clear text must now encrypt. They go on in clear until both have a key and have shaken hands.
     ENCRYPTION_PENDING = "encryption-pending", Error, check "encryption", grace 30, wait UntilTimeout,
     remedy "check that both agents reach their servers, and let WireGuard's UDP ports (51871 and 51872) pass between the nodes";
 

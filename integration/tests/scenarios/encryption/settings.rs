@@ -146,6 +146,39 @@ async fn encryption_waits_for_a_node_behind_a_firewall_and_names_it() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn strict_mode_waits_for_a_node_without_a_key_but_never_twice() -> Result<()> {
+    Lab::within(LabConfig::one_cluster(2)?, async |lab| {
+        lab.start().await?;
+        let (pods, _servers) = pods(lab).await?;
+        let streams = Streams::begin(&pods).await?;
+        encrypt(lab, 0, ALL_STRICT).await?;
+        until_named(lab.cluster(0), "encryption-pending", Some("a/n2")).await?;
+        all_reach_all(&pods).await?;
+        streams.finish_without_outage().await?;
+
+        let streams = Streams::begin(&pods).await?;
+        encrypt(lab, 1, ALL).await?;
+        until_named(lab.cluster(0), "encryption-pending", None).await?;
+        all_reach_all(&pods).await?;
+        streams.finish().await?;
+
+        let (strict, _) = lab.cluster(0).node(0).underlay_addresses();
+        let taps =
+            Capture::everywhere(lab, &format!("src host {strict} and udp port 8472")).await?;
+        encrypt(lab, 1, "mode = \"off\"").await?;
+        until_named(lab.cluster(0), "strict-cuts-off", Some("a/n2")).await?;
+        ensure!(
+            pods[0]
+                .ping_within(pods[1].address(false)?, 1)
+                .await
+                .is_err()
+        );
+        nothing_in_clear(taps).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_strict_cluster_encrypts_more_and_then_less_node_by_node() -> Result<()> {
     let config = LabConfig {
         encryption: BETWEEN_STRICT,

@@ -447,6 +447,7 @@ impl Model {
             Some((_, state)) => Protection::Encrypted {
                 ifindex: state.ifindex,
             },
+            None if self.may_await_key(source, record) => Protection::Clear,
             // It has a key that our devices do not know yet, or no longer, or that others claim too: it encrypts.
             None if settings.strict || record.has_tunnel_address() || !record.keys.is_empty() => {
                 Protection::Withheld

@@ -22,6 +22,8 @@ use crate::settings::EncryptionSettings;
 pub enum Mismatch {
     /// The pair stays in clear until its first handshake.
     AwaitsHandshake,
+    /// Strict mode is new, and the pair stays in clear until that node has a key.
+    AwaitsKey,
     /// Strict mode still accepts that node's clear text, because its settings allow it to send some.
     SendsClear,
     /// Strict mode cuts that node off, because it has no key.
@@ -100,14 +102,32 @@ impl Model {
             .is_some_and(|settings| settings.strict)
     }
 
-    /// The flags that the kernel has for a node with a key and with published settings.
+    /// The flags that the kernel has for a node.
+    pub(super) fn kernel_flags(&self, source: SourceId, record: &NodeRecord) -> Option<u16> {
+        let (endpoint, _) = self.path_to(record)?;
+        let (_, held) = self.actual.node_at(tables::address(endpoint))?;
+        (self.sources.cluster_id(source) == Some(held.cluster_id)).then_some(held.flags)
+    }
+
+    /// The same, only for a node with a key and with published settings.
     fn flags_in_force(&self, source: SourceId, record: &NodeRecord) -> Option<u16> {
         if record.sending.is_none() || record.keys.is_empty() {
             return None;
         }
-        let (endpoint, _) = self.path_to(record)?;
-        let (_, held) = self.actual.node_at(tables::address(endpoint))?;
-        (self.sources.cluster_id(source) == Some(held.cluster_id)).then_some(held.flags)
+        self.kernel_flags(source, record)
+    }
+
+    /// Whether new strict settings wait for a node without a key. The kernel must still talk to it in clear, so a node gains
+    /// nothing by giving up its key.
+    pub(super) fn may_await_key(&self, source: SourceId, record: &NodeRecord) -> bool {
+        const PROTECTED: u16 = NODE_ENCRYPTED | NODE_WITHHELD | NODE_CLEAR_REFUSED;
+        record.keys.is_empty()
+            && record.sending.is_some()
+            && !self.nodes.is_strict_settled
+            && !self.needs_wireguard(record)
+            && self
+                .kernel_flags(source, record)
+                .is_some_and(|flags| flags & PROTECTED == 0)
     }
 
     /// Whether a pair that must be encrypted may go on in clear until its first handshake. A large mesh cannot afford a
@@ -123,7 +143,10 @@ impl Model {
 
     /// The flags by which strict mode refuses a node's clear text.
     pub(super) fn refusal_flags(&self, source: SourceId, record: &NodeRecord) -> u16 {
-        if !self.settings.encryption.strict || !self.is_covered(source, record) {
+        if !self.settings.encryption.strict
+            || !self.is_covered(source, record)
+            || self.may_await_key(source, record)
+        {
             return 0;
         }
         let before = self
@@ -150,12 +173,16 @@ impl Model {
         let (source, record, is_strict) =
             (node.source, node.record, self.settings.encryption.strict);
         if self.wireguard.own_keys.is_empty() {
-            return self
-                .demands_encryption(source, record)
-                .then_some(Mismatch::DemandsKey);
+            // While that node answers, its strict mode waits for this one.
+            return (self.demands_encryption(source, record)
+                && self.nodes.dead.contains(&node.index))
+            .then_some(Mismatch::DemandsKey);
         }
         if !self.is_covered(source, record) {
             return None;
+        }
+        if self.may_await_key(source, record) {
+            return is_strict.then_some(Mismatch::AwaitsKey);
         }
         if record.keys.is_empty() {
             return is_strict.then_some(Mismatch::HasNoKey);

@@ -46,6 +46,10 @@ impl File {
 
 /// Starts an agent over the maps of its `last` run. It has the record of one `other` node.
 fn run(last: Option<&Model>, own: File, other: File, has_answered: bool) -> Model {
+    hear(start(last, own, has_answered), other)
+}
+
+fn start(last: Option<&Model>, own: File, has_answered: bool) -> Model {
     let settings = Settings {
         direct_routing: own.direct,
         encryption: own.protection().settings,
@@ -73,6 +77,10 @@ fn run(last: Option<&Model>, own: File, other: File, has_answered: bool) -> Mode
             ..WireguardState::default()
         });
     }
+    model
+}
+
+fn hear(model: Model, other: File) -> Model {
     let key = other.protection().has_key.then_some(NodeKey {
         epoch: 0,
         key: [2; 32],
@@ -144,6 +152,31 @@ proptest! {
     }
 
     #[test]
+    fn strict_mode_waits_for_a_key_only_while_the_pair_has_always_been_in_clear(
+        is_rebooted in any::<bool>(),
+        steps in prop::collection::vec((prop::option::weighted(0.3, keyed()), prop::bool::weighted(0.2)), 1..8),
+    ) {
+        let off = File::default();
+        let mut last = (!is_rebooted).then(|| run(None, ALL, off, true));
+        let mut is_enforced = is_rebooted;
+        for (claim, is_settled) in steps {
+            let mut node = start(last.as_ref(), STRICT, true);
+            if is_settled {
+                node.set_strict_settled();
+            }
+            let node = hear(node, claim.unwrap_or(off));
+            is_enforced |= is_settled || claim.is_some();
+            prop_assert_eq!(has(&node, NODE_ENCRYPTED | NODE_WITHHELD), is_enforced);
+            if claim.is_none() {
+                prop_assert_eq!(has(&node, NODE_CLEAR_REFUSED), is_enforced);
+                let expected = if is_enforced { Mismatch::HasNoKey } else { Mismatch::AwaitsKey };
+                prop_assert_eq!(Vec::from_iter(node.mismatches()), [(expected, "east", "e2")]);
+            }
+            last = Some(node);
+        }
+    }
+
+    #[test]
     fn no_record_takes_a_protection_back(claims in prop::collection::vec((keyed(), any::<bool>()), 1..8)) {
         for own in [ALL, File { nodes: true, ..STRICT }] {
             let mut node = run(None, own, own, true);
@@ -177,8 +210,6 @@ fn a_node_that_cannot_follow_is_named_and_strict_mode_sends_it_no_clear_text() {
             STRICT,
             Mismatch::SendsClear,
         ),
-        (STRICT, off, Mismatch::HasNoKey),
-        (off, STRICT, Mismatch::DemandsKey),
     ] {
         let node = run(Some(&clear), own, other, false);
         assert_eq!(
@@ -187,6 +218,14 @@ fn a_node_that_cannot_follow_is_named_and_strict_mode_sends_it_no_clear_text() {
         );
         assert_eq!(has(&node, NODE_ENCRYPTED | NODE_WITHHELD), own.strict);
     }
+    let mut keyless = run(Some(&clear), off, STRICT, false);
+    assert_eq!(keyless.mismatches().count(), 0);
+    let index = keyless.remote_node("east", "e2").unwrap().index;
+    keyless.nodes.dead.insert(index);
+    assert_eq!(
+        Vec::from_iter(keyless.mismatches()),
+        [(Mismatch::DemandsKey, "east", "e2")]
+    );
     assert!(run(Some(&clear), ALL, ALL, false).wireguard_peers()[0].is_held_open);
     assert_eq!(run(Some(&clear), ALL, ALL, true).mismatches().count(), 0);
 }
