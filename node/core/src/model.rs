@@ -256,6 +256,9 @@ impl Model {
 
     /// The listing is complete.
     pub fn end_listing(&mut self) {
+        self.set_unlisted(
+            self.nodes.is_machine && self.nodes.get(sources::OWN, &self.settings.node).is_none(),
+        );
         self.settle_services();
         self.refuse_unplaced_node_addresses();
         self.compare_all();

@@ -420,6 +420,9 @@ impl MainLoop {
         if encryption.nodes {
             model.set_host_encrypted();
         }
+        if self.node.config.machine.is_some() {
+            model.set_machine();
+        }
         if self.is_reduced() {
             model.set_reduced();
         }

@@ -389,6 +389,17 @@ impl Model {
         }
     }
 
+    /// Says that this node is a VM or connector. Call it before the first record.
+    pub const fn set_machine(&mut self) {
+        self.nodes.is_machine = true;
+    }
+
+    pub(super) fn set_unlisted(&mut self, is_unlisted: bool) {
+        if std::mem::replace(&mut self.nodes.is_unlisted, is_unlisted) != is_unlisted {
+            self.renew_nodes(|_| true);
+        }
+    }
+
     /// Returns the address at which this node looks for the device of another one, if both are behind a NAT. In the
     /// same network, that is the other node's address there. Otherwise both begin at the outside address of the other's
     /// NAT, and many NATs let answers in. An address that belongs to a node is no NAT's: that node only passes on
@@ -421,7 +432,9 @@ impl Model {
         record: &NodeRecord,
     ) -> Protection {
         let settings = &self.settings.encryption;
-        let is_demanded = self.have_devices(record) && self.demands_encryption(source, record);
+        // A revoked VM may be behind a NAT, where its clear text would cross the internet.
+        let is_demanded = self.have_devices(record)
+            && (self.nodes.is_unlisted || self.demands_encryption(source, record));
         if !self.is_covered(source, record) && !is_demanded {
             return Protection::Clear;
         }

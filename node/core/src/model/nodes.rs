@@ -71,6 +71,10 @@ pub(super) struct Nodes {
     pub(super) own_zone: Zone,
     /// Another CNI plugin attaches this node's pods.
     pub(super) is_chained: bool,
+    /// This node is a VM or connector.
+    pub(super) is_machine: bool,
+    /// It is one, and has had no record of its own since the last listing began. So it cannot know whether it is behind a NAT.
+    pub(super) is_unlisted: bool,
     /// This node has no eBPF programs.
     pub(super) is_reduced: bool,
     /// This node has `encryption.nodes`.
@@ -106,6 +110,7 @@ impl Nodes {
     pub(super) fn begin_listing(&mut self) {
         *self = Self {
             is_chained: self.is_chained,
+            is_machine: self.is_machine,
             is_reduced: self.is_reduced,
             is_strict_settled: self.is_strict_settled,
             encrypts_host: self.encrypts_host,
@@ -334,6 +339,7 @@ impl Model {
             // A revoked VM loses its record but not its NAT, so it must go on encrypting.
             if let Some(own) = own {
                 self.set_behind_nat(own.is_behind_nat, own.nat_address);
+                self.set_unlisted(false);
             }
             self.follow_own_record(own);
             self.follow_own_networks(own);

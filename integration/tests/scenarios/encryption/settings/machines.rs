@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use clustermesh_integration::lab::capture::{Capture, PODS_IN_CLEAR};
 use clustermesh_integration::lab::machine::{ENCRYPTED, Machine, START};
+use clustermesh_integration::lab::nat::{Nat, Ports};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::{PORT, nothing_in_clear, serve, until_traffic};
@@ -156,5 +157,56 @@ async fn an_edit_wins_and_a_vm_reverts_settings_with_which_it_cannot_start() -> 
             .await
             .map(drop)
     })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revoked_vm_behind_nat_sends_no_clear_text_after_a_reboot() -> Result<()> {
+    let encryption = "mode = \"inter-cluster\"";
+    Lab::within(
+        LabConfig {
+            encryption,
+            ..config(1)?
+        },
+        async |lab| {
+            lab.start().await?;
+            lab.cluster_mut(0).open_enrolment().await?;
+            lab.cluster_mut(0)
+                .set_agent_settings(&format!("[encryption]\n{encryption}\n"))
+                .await?;
+            let a = lab.cluster(0);
+            let _nat = Nat::before(lab, a.node(1), Ports::Changed).await?;
+            a.apply(&workload("web", "web")).await?;
+            let web = a.node(0).add_pod(NAMESPACE, "web").await?;
+            let ping = format!("ping -c1 -W1 {}", web.address(false)?);
+            let vm = join(lab, 1, "env").await?;
+            until("the VM reaches the pod", || async {
+                vm.paste(&ping).await.map(Some)
+            })
+            .await?;
+
+            let taps = Capture::everywhere(lab, PODS_IN_CLEAR).await?;
+            a.run_cli(&["vm", "revoke", "db-1"]).await?;
+            until("the VM is cut off", || async {
+                Ok(vm.paste(&ping).await.err())
+            })
+            .await?;
+            // Only an agent with empty maps, as after a reboot, reads its cached records.
+            vm.paste(&format!("{STOP}; rm -r /sys/fs/bpf/clustermesh*"))
+                .await?;
+            vm.paste(START).await?;
+            until("the agent uses its cache", || async {
+                Ok(vm
+                    .agent_log()
+                    .contains("records of the last run")
+                    .then_some(()))
+            })
+            .await?;
+            for _ in 0..3 {
+                ensure!(vm.paste(&ping).await.is_err());
+            }
+            nothing_in_clear(taps).await
+        },
+    )
     .await
 }

@@ -177,6 +177,20 @@ proptest! {
     }
 
     #[test]
+    fn a_vm_without_its_record_sends_no_clear_text(own in keyed(), other in keyed(), has_answered in any::<bool>()) {
+        let mut vm = start(None, own, has_answered);
+        vm.set_machine();
+        for _ in 0..2 {
+            vm.begin_listing();
+            vm = hear(vm, other);
+            prop_assert!(has(&vm, NODE_ENCRYPTED));
+        }
+        vm.apply(node("east", "e1", "192.0.2.1", "10.1.0.1"));
+        settle(&mut vm);
+        prop_assert_eq!(has(&vm, NODE_ENCRYPTED), has(&run(None, own, other, has_answered), NODE_ENCRYPTED));
+    }
+
+    #[test]
     fn no_record_takes_a_protection_back(claims in prop::collection::vec((keyed(), any::<bool>()), 1..8)) {
         for own in [ALL, File { nodes: true, ..STRICT }] {
             let mut node = run(None, own, own, true);
