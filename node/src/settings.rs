@@ -2,6 +2,7 @@
 
 mod follow;
 mod mismatches;
+mod native_routes;
 pub mod restart;
 pub mod strict;
 
@@ -12,14 +13,16 @@ use clustermesh_api::v1::{Condition, Hello};
 use clustermesh_process::Drain;
 use tokio::sync::{Notify, watch};
 
-use crate::base::config::{Config, shared};
+use crate::base::config::{Config, Routing, shared};
 use crate::contract::feature::Feature;
+use crate::contract::findings::Findings;
 use crate::contract::lifecycle::{Lifecycle, Setup};
 use crate::contract::node::Node;
 
 /// Publishes this node's settings, and reports what holds a change up. On a machine it also follows the shared settings.
 pub struct SettingsFeature {
     node: Node,
+    awaited_routes: Findings,
     /// The conditions of the shared settings.
     found: watch::Sender<Vec<Condition>>,
     /// New settings are stored, and need a new run of the agent.
@@ -31,6 +34,7 @@ impl Lifecycle for SettingsFeature {
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
         Ok(Self {
             node: setup.node.clone(),
+            awaited_routes: Findings::new(&setup.node.inputs),
             found: watch::Sender::default(),
             restart: Notify::new(),
         })
@@ -43,6 +47,14 @@ impl Lifecycle for SettingsFeature {
 
 impl Feature for SettingsFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
+        if self.node.config.routing == Routing::Direct {
+            let probes = native_routes::run(
+                self.node.clone(),
+                self.awaited_routes.clone(),
+                drain.clone(),
+            );
+            drain.spawn("native-routes", probes);
+        }
         if self.node.config.machine.is_some() {
             restart::confirm(&self.node.config.state_dir)?;
             let ending = drain.clone();
@@ -68,6 +80,7 @@ impl Feature for SettingsFeature {
     fn conditions(&self, found: &mut Vec<Condition>) {
         let of_pairs = self.node.reconciler.read(mismatches::conditions);
         found.extend(of_pairs.unwrap_or_default());
+        self.awaited_routes.add_to(found);
         found.extend_from_slice(&self.found.borrow());
     }
 }

@@ -54,6 +54,13 @@ pub const NODE_LOCATOR: u16 = 1 << 14;
 /// [`NodeValue::flags`]: pods' packets go to the SIDs of that locator. Other packets take the tunnel.
 pub const NODE_SRV6: u16 = 1 << 15;
 
+/// Size of the echo that tries native routing to a node with [`NODE_DIRECT_ACCEPTED`], IP header included.
+///
+/// Unlike a mark, size and sequence number are also in the reply. So the probe tries both directions, and needs no tunnel.
+pub const NATIVE_PROBE_BYTES: u16 = 131;
+/// Its sequence number.
+pub const NATIVE_PROBE_SEQUENCE: u16 = 0xd1ec;
+
 /// A node, by its index (array map).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

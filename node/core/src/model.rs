@@ -24,6 +24,7 @@ mod local_networks;
 mod mapped;
 mod members;
 mod mesh_prefixes;
+mod native_routes;
 mod nodes;
 mod observe;
 mod pairs;

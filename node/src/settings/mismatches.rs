@@ -10,7 +10,9 @@ use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::model::Mismatch;
 
 /// For each kind. Early in a rollout, all other nodes differ.
-const NAMED_MAX: usize = 4;
+pub(super) const NAMED_MAX: usize = 4;
+/// The object that stands for the rest.
+pub(super) const FURTHER_NODES: &str = "further nodes";
 
 pub(super) fn conditions(now: &Snapshot) -> Vec<Condition> {
     let (mut counts, mut found) = (BTreeMap::new(), Vec::new());
@@ -23,7 +25,7 @@ pub(super) fn conditions(now: &Snapshot) -> Vec<Condition> {
     }
     for (mismatch, count) in counts {
         if count > NAMED_MAX {
-            found.push(raise(mismatch, "further nodes".to_owned()));
+            found.push(raise(mismatch, FURTHER_NODES.to_owned()));
         }
     }
     found

@@ -13,6 +13,10 @@ kinds! {
     STRICT_CUTS_OFF = "strict-cuts-off", Critical, check "encryption", grace 10,
     remedy "set `encryption.mode` on the node that lacks it, or remove `encryption.strict` until all have it";
 
+    /// Two nodes now have `routing = "direct"`, but a natively routed probe gets no answer. They go on using the tunnel.
+    ROUTING_PENDING = "routing-pending", Error, check "settings", grace 30, wait UntilTimeout,
+    remedy "give the network routes to both nodes' pod CIDRs, and let ICMP echo pass between those. Do so before a node reboots or joins";
+
     /// A VM or connector cannot take some of the cluster's shared settings. It keeps the previous values, and tries again.
     SHARED_SETTINGS_HELD = "shared-settings-held", Warning, check "settings", grace 30,
     remedy "remove the cause, or give the machine a value of its own in /etc/clustermesh/vm.toml";

@@ -8,9 +8,10 @@ use aya_ebpf::helpers::generated::{
     bpf_redirect, bpf_redirect_neigh, bpf_redirect_peer, bpf_skb_change_type,
 };
 use clustermesh_ebpf_abi::{
-    CONFIG_BY_SOURCE, DropReason, ENDPOINT_QUEUED, EndpointValue, MARK_MASK, NODE_DIRECT,
-    NODE_ENCRYPTED, NODE_NARROW, NODE_PRESENT, NODE_WITHHELD, NodeConfig, NodeValue, PROBE_MARK,
-    TUNNEL_MAC_SOURCE, TrafficPath, WireTraffic,
+    CONFIG_BY_SOURCE, DropReason, ENDPOINT_QUEUED, EndpointValue, MARK_MASK, NATIVE_PROBE_BYTES,
+    NATIVE_PROBE_SEQUENCE, NODE_DIRECT, NODE_DIRECT_ACCEPTED, NODE_ENCRYPTED, NODE_NARROW,
+    NODE_PRESENT, NODE_WITHHELD, NodeConfig, NodeValue, PROBE_MARK, TUNNEL_MAC_SOURCE, TrafficPath,
+    WireTraffic,
 };
 
 use crate::features;
@@ -21,7 +22,7 @@ use crate::nat::mapped;
 use crate::packet::encap::{TUNNEL_BYTES, UDP_BYTES, encapsulate, forget_segments};
 use crate::packet::frame::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame, IPV4_BYTES, IPV6_BYTES};
 use crate::packet::mss;
-use crate::packet::parse::{Family, PROTOCOL_UDP, Packet, Words};
+use crate::packet::parse::{Family, PROTOCOL_ICMP, PROTOCOL_ICMPV6, PROTOCOL_UDP, Packet, Words};
 use crate::packet::transport::TCP_LENGTH_OFFSET;
 use crate::scratch::{Seen, stage};
 use crate::verdict::{Action, count_sent, count_wire, is_guarded};
@@ -268,7 +269,7 @@ pub fn send(
     if node.egress_ifindex == 0 {
         return Err(DropReason::NoRoute);
     }
-    if !tunnelled && is_direct(node, packet.family) {
+    if !tunnelled && (is_direct(node, packet.family) || is_native_probe(frame, node, packet)) {
         if node.flags & NODE_ENCRYPTED == 0 {
             // A mask, unlike a branch, does not double the verifier's paths.
             let by_source = (config.flags / CONFIG_BY_SOURCE) & 1;
@@ -314,6 +315,20 @@ fn is_direct(node: &NodeValue, family: Family) -> bool {
         && (family == Family::V4
             || node.flags & NODE_ENCRYPTED != 0
             || !Words::from_value(&node.endpoint).is_mapped())
+}
+
+/// True for the agent's probe of native routing, and for its reply. A pod that imitates one risks only that packet.
+#[inline(always)]
+fn is_native_probe(frame: Frame, node: &NodeValue, packet: &Packet) -> bool {
+    const SEQUENCE_OFFSET: u32 = 6;
+    let mut sequence = 0_u16;
+    node.flags & NODE_DIRECT_ACCEPTED != 0
+        && packet.length_bytes == u32::from(NATIVE_PROBE_BYTES)
+        && matches!(packet.protocol, PROTOCOL_ICMP | PROTOCOL_ICMPV6)
+        && frame
+            .load(packet.transport_offset + SEQUENCE_OFFSET, &mut sequence)
+            .is_ok()
+        && sequence == NATIVE_PROBE_SEQUENCE.to_be()
 }
 
 /// Sends a tunnel packet by its outer header.

@@ -99,6 +99,7 @@ async fn routing_changes_node_by_node_also_towards_a_cluster_without_its_server(
         for node in [(1, 0), (0, 1), (1, 1)] {
             route(lab, node, ["tunnel", "direct"]).await?;
         }
+        until_named(lab.cluster(0), "routing-pending", None).await?;
         ensure!(is_native(lab).await?, "two direct nodes use the tunnel");
         // The nodes of b never hear of the way back.
         lab.cluster_mut(1).stop_server(Signal::SIGTERM).await?;
@@ -107,6 +108,37 @@ async fn routing_changes_node_by_node_also_towards_a_cluster_without_its_server(
         }
         streams.finish_without_outage().await?;
         nothing_in_clear(taps).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn direct_routing_waits_in_the_tunnel_until_the_network_has_routes() -> Result<()> {
+    let config = LabConfig {
+        encryption: "",
+        ..behind_nat::config(1)?
+    };
+    Lab::within(config, async |lab| {
+        lab.start().await?;
+        let (pods, _servers) = pods(lab).await?;
+        // Only one direction has its route.
+        lab.cluster(0).route_to_pods().await?;
+        let streams = Streams::begin(&pods).await?;
+        for cluster in [0, 1, 0] {
+            let edit = |node: &mut Node| node.edit_config(|text| text.replace("\"tunnel\"", "\"direct\""));
+            change(lab.cluster_mut(cluster).node_mut(0), edit).await?;
+        }
+        let (a, b) = (lab.cluster(0), lab.cluster(1));
+        until_named(a, "routing-pending", Some("b/n1")).await?;
+        until_named(b, "routing-pending", Some("a/n1")).await?;
+        all_reach_all(&pods).await?;
+        b.route_to_pods().await?;
+        for cluster in [a, b] {
+            until_named(cluster, "routing-pending", None).await?;
+        }
+        streams.finish_without_outage().await?;
+        nft(a, "table inet closed { chain pass { type filter hook forward priority 0; udp dport 8472 drop; }; }").await?;
+        pods[0].ping(pods[1].address(false)?).await.map(drop)
     })
     .await
 }

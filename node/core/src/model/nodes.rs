@@ -21,6 +21,7 @@ use super::claims::Claims;
 use super::encryption::KeyHolders;
 use super::places::Places;
 use super::sources::{OWN, SourceId};
+use crate::health::reachability::NodeName;
 use crate::kernel::tables;
 use crate::records::{ClusterConfig, ClusterName, NodeRecord, Zone};
 use crate::refused::{Item, Reason};
@@ -81,6 +82,8 @@ pub(super) struct Nodes {
     pub(super) encrypts_host: bool,
     /// The agent's last run had the same strict settings.
     pub(super) is_strict_settled: bool,
+    /// The nodes that have just answered a natively routed probe.
+    pub(super) proven_routes: Shared<BTreeSet<NodeName>>,
     /// This node has an overlay address, by its own record.
     has_overlay: bool,
     /// This node routes by SRv6.

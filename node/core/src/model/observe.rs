@@ -69,6 +69,8 @@ pub enum Observation {
     Wireguard(WireguardState),
     /// The MTU of the path to a node, bytes; `None` if the node is gone.
     PathMtu(NodeName, Option<u16>),
+    /// The nodes that have just answered a natively routed probe.
+    ProvenRoutes(BTreeSet<NodeName>),
 
     /// The nodes that no longer answer.
     DeadNodes(DeadNodes),
@@ -126,6 +128,7 @@ impl Model {
             Observation::ForeignHosts(addresses) => {
                 self.local_facts().is_none_or(|of| of.foreign == *addresses)
             }
+            Observation::ProvenRoutes(nodes) => *self.nodes.proven_routes == *nodes,
             Observation::Wireguard(state) => *self.wireguard == *state,
             Observation::DeadNodes(dead) => *self.dead_nodes == *dead,
             Observation::ProbeTime(now_ms) => self.ended_turns(*now_ms).is_empty(),
@@ -174,6 +177,7 @@ impl Model {
                 self.set_path_mtu(&to.cluster, &to.node, bytes)
             }
             Observation::PathMtu(to, None) => self.forget_path_mtu(&to.cluster, &to.node),
+            Observation::ProvenRoutes(nodes) => self.set_proven_routes(nodes),
             Observation::DeadNodes(dead) => _ = self.set_dead_nodes(&dead),
             Observation::ProbeTime(now_ms) => self.take_turns(now_ms),
             Observation::DrillStarted(order) => self.drills.is_new &= self.drill() != Some(&order),

@@ -69,7 +69,7 @@ impl Model {
     }
 
     /// Every node accepts the tunnel, so a pair leaves it only if both ends want that. Cilium's nodes do not say.
-    pub(super) fn sends_directly(&self, record: &NodeRecord) -> bool {
+    pub(super) fn agrees_on_direct(&self, record: &NodeRecord) -> bool {
         self.settings.direct_routing
             && is_routable(record)
             && has_direct_routing(record) != Some(false)

@@ -152,7 +152,8 @@ impl Model {
     /// Largest packet that the devices towards a node take, bytes; `None` if nothing is sent there.
     fn device_mtu(&self, source: SourceId, name: &str, record: &NodeRecord) -> Option<u16> {
         let by_srv6 = self.srv6_path(source, name, record);
-        let (_, path) = by_srv6.or(self.path_to(record))?;
+        let (_, path) =
+            by_srv6.or(self.sized_path(record, self.sends_directly(source, name, record)))?;
         match self.protection(source, name, record) {
             Protection::Clear => Some(path.mtu_bytes),
             Protection::Withheld => None,
@@ -244,10 +245,11 @@ impl Model {
     ) -> Option<NodeValue> {
         let cluster_id = self.sources.cluster_id(source)?;
         let by_srv6 = self.srv6_path(source, name, record);
-        let (endpoint, path) = by_srv6.or(self.path_to(record))?;
+        let is_direct = self.sends_directly(source, name, record);
+        let (endpoint, path) = by_srv6.or(self.sized_path(record, is_direct))?;
         let (mut flags, mapped_pods) = self.mapping_to(record);
         flags |= NODE_PRESENT;
-        if self.sends_directly(record) {
+        if is_direct {
             flags |= NODE_DIRECT;
         } else if self.accepts_directly(record) {
             flags |= NODE_DIRECT_ACCEPTED;
@@ -295,7 +297,7 @@ impl Model {
         })
     }
 
-    /// The address by which a node is reached, and how.
+    /// The address by which a node is reached, and the underlay of its family.
     pub(super) fn path_to(&self, record: &NodeRecord) -> Option<(IpAddr, UnderlayPath)> {
         let v4 = record.underlay.iter().find(|ip| ip.is_ipv4());
         let v6 = record.underlay.iter().find(|ip| ip.is_ipv6());
@@ -304,17 +306,22 @@ impl Model {
             path_v4 = path_v4.filter(|_| self.nodes.only_ipv4 != Some(false));
             path_v6 = path_v6.filter(|_| self.nodes.only_ipv4 != Some(true));
         }
-        let (endpoint, mut path) = match (v4, path_v4, v6, path_v6) {
-            (Some(ip), Some(path), _, _) | (_, _, Some(ip), Some(path)) => (*ip, path),
-            _ => return None,
-        };
+        match (v4, path_v4, v6, path_v6) {
+            (Some(ip), Some(path), _, _) | (_, _, Some(ip), Some(path)) => Some((*ip, path)),
+            _ => None,
+        }
+    }
+
+    /// The same, with the device and the MTUs for that node.
+    fn sized_path(&self, record: &NodeRecord, is_direct: bool) -> Option<(IpAddr, UnderlayPath)> {
+        let (endpoint, mut path) = self.path_to(record)?;
         // The MTU of direct routing leaves no room for the tunnel.
-        if self.settings.direct_routing && !self.sends_directly(record) {
+        if self.settings.direct_routing && !is_direct {
             let tunnel_bytes = tunnel_bytes(endpoint);
             path.mtu_bytes = path.mtu_bytes.saturating_sub(tunnel_bytes);
             path.encrypted_mtu_bytes = path.encrypted_mtu_bytes.saturating_sub(tunnel_bytes);
         }
-        if let Some(device) = self.nodes.vpn_routes.get(&endpoint) {
+        if let Some(device) = self.nodes.vpn_routes.get(&endpoint).filter(|_| !is_direct) {
             path.egress_ifindex = device.ifindex;
             path.mtu_bytes = path
                 .mtu_bytes

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clustermesh_conditions::catalogue::agent::{UNDERLAY_DIFFERS, UNDERLAY_UNUSABLE};
-use clustermesh_ebpf::abi::{NODE_ENCRYPTED, NODE_PRESENT, is_v4_mapped};
+use clustermesh_ebpf::abi::{NODE_DIRECT, NODE_ENCRYPTED, NODE_PRESENT, is_v4_mapped};
 use clustermesh_node_core::Observation;
 use clustermesh_node_core::kernel::tables::ip;
 use tracing::info;
@@ -125,7 +125,11 @@ impl MainLoop {
             // Encrypted nodes are reached by a WireGuard device.
             let is_on_underlay = node.flags & (NODE_PRESENT | NODE_ENCRYPTED) == NODE_PRESENT;
             path.filter(|_| is_on_underlay).is_some_and(|path| {
-                let vpn = self.vpn.routes.get(&ip(&node.endpoint));
+                let vpn = self
+                    .vpn
+                    .routes
+                    .get(&ip(&node.endpoint))
+                    .filter(|_| node.flags & NODE_DIRECT == 0);
                 let device = vpn.map_or(path.egress_ifindex, |of| of.ifindex);
                 std::mem::replace(&mut node.egress_ifindex, device) != device
             })

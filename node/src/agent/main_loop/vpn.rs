@@ -49,7 +49,7 @@ impl MainLoop {
 
     /// Returns whether they have changed.
     pub(super) async fn find_vpn_routes(&mut self) -> anyhow::Result<bool> {
-        if self.node.config.routing != Routing::Tunnel || self.is_reduced() {
+        if self.node.config.routing == Routing::Srv6 || self.is_reduced() {
             return Ok(false);
         }
         let handle = &self.handles.netlink;

@@ -88,6 +88,7 @@ fn hear(model: Model, other: File) -> Model {
     });
     let record = NodeRecord {
         underlay: vec![parse("192.0.2.2")],
+        routers: vec![parse("10.1.1.1")],
         keys: Vec::from_iter(key),
         host_in_clear: key.is_some() && !other.nodes,
         sending: Some(NodeSending {
@@ -104,6 +105,13 @@ fn hear(model: Model, other: File) -> Model {
     let mut model = list(model, vec![change]);
     settle(&mut model);
     model
+}
+
+/// Answers its probes of native routing.
+fn prove_routes(model: &mut Model) {
+    let awaited = model.awaited_routes().into_iter().map(|(name, _)| name);
+    model.observe(Observation::ProvenRoutes(awaited.collect()));
+    settle(model);
 }
 
 fn has(model: &Model, flags: u16) -> bool {
@@ -147,6 +155,7 @@ proptest! {
                 nodes[own] = run(Some(&nodes[own]), files[own], files[1 - own], true);
                 prop_assert!(passes(&nodes[0], &nodes[1]) && passes(&nodes[1], &nodes[0]));
             }
+            prove_routes(&mut nodes[0]);
             prop_assert_eq!(has(&nodes[0], NODE_DIRECT), files[0].direct && files[1].direct);
         }
     }
@@ -188,6 +197,30 @@ proptest! {
         vm.apply(node("east", "e1", "192.0.2.1", "10.1.0.1"));
         settle(&mut vm);
         prop_assert_eq!(has(&vm, NODE_ENCRYPTED), has(&run(None, own, other, has_answered), NODE_ENCRYPTED));
+    }
+
+    #[test]
+    fn no_change_sends_pods_packets_into_a_network_without_routes(
+        changes in prop::collection::vec((keyed(), keyed()), 1..8),
+    ) {
+        let mut node = run(None, File::default(), File::default(), true);
+        for (own, other) in changes {
+            node = run(Some(&node), own, other, true);
+            let is_held = own.direct && other.direct && !has(&node, NODE_ENCRYPTED);
+            prop_assert!(has(&node, NODE_ENCRYPTED) || !has(&node, NODE_DIRECT));
+            prop_assert_eq!(node.awaited_routes().len(), usize::from(is_held));
+            if is_held {
+                let mut by_vpn = node.clone();
+                by_vpn.set_vpn_routes([(parse("192.0.2.2"), crate::VpnDevice { ifindex: 9, mtu_bytes: 1_280 })].into());
+                prove_routes(&mut by_vpn);
+                prop_assert!(!has(&by_vpn, NODE_DIRECT));
+                let mut routed = node.clone();
+                prove_routes(&mut routed);
+                let restarted = run(Some(&routed), own, other, true);
+                prop_assert!(has(&node, NODE_DIRECT_ACCEPTED) && has(&restarted, NODE_DIRECT));
+                prop_assert_eq!([&node, &restarted].map(|model| model.path_targets()[0].usable_bytes), [1400, 1450]);
+            }
+        }
     }
 
     #[test]
