@@ -88,7 +88,7 @@ pub struct Addressing {
 pub enum Relayed {
     /// By their real addresses, which they keep.
     Routed,
-    /// By addresses of its own nodes' networks. They get tunnel addresses once both clusters have `relay`.
+    /// By addresses of its own nodes' networks, where none had answered. They get tunnel addresses once both clusters have `relay`.
     Overlapping,
     /// Not at all, or by tunnel addresses. The peer counts as another network.
     #[serde(other)]

@@ -164,6 +164,9 @@ pub struct NodeExtension {
     /// The networks in which its own policies believe the further addresses of other nodes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub node_networks: Vec<Cidr>,
+    /// The peers whose nodes have answered in one of those networks, and so really share it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub adjacent_peers: Vec<String>,
     /// The places at which it cannot answer ARP and NDP; `None` = there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub l2_gaps: Option<Box<NodeL2Gaps>>,

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clustermesh_api::v1::{AgentStatusResponse, ReportApplied};
+use clustermesh_api::v1::{AgentStatusResponse, Hello, ReportApplied};
 use clustermesh_conditions::{Condition, node_state};
 use clustermesh_process::Drain;
 
@@ -91,6 +91,14 @@ impl Feature for HealthFeature {
             );
         }
         Ok(())
+    }
+
+    fn hello(&self, hello: &mut Hello) {
+        if let Some(now) = self.node.reconciler.snapshot()
+            && let Some(facts) = now.local_facts()
+        {
+            hello.adjacent_peers = facts.adjacent_peers();
+        }
     }
 
     fn report(&self, report: &mut ReportApplied) {

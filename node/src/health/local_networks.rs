@@ -68,6 +68,7 @@ async fn follow(node: &Node, shown: &Findings) {
             if stored.as_ref() != Some(&facts) {
                 node.files.write_behind(SHARED_NETWORKS_FILE, facts.clone());
                 stored = Some(facts);
+                node.signals.hello_changes.send_replace(());
             }
             let found = node
                 .reconciler

@@ -7,9 +7,9 @@ use clustermesh_api::address::{Cidr, parse_address, parse_cidr};
 use clustermesh_api::keys::Kind;
 use clustermesh_api::limits::{
     MAX_EGRESS_FAULT_CHARACTERS, MAX_EGRESS_FAULTS, MAX_L2_GAPS, MAX_LABELS_PER_OBJECT,
-    MAX_OTHER_ADDRESSES_PER_NODE,
+    MAX_OTHER_ADDRESSES_PER_NODE, MAX_PEERS,
 };
-use clustermesh_api::names::check_dns_subdomain;
+use clustermesh_api::names::{check_cluster_name, check_dns_subdomain};
 use clustermesh_api::records::{
     AddressType, NextWireguardKey, Node, NodeAddress, NodeEgress, NodeExtension, NodeL2Gaps,
     NodeWireguard, Session, SessionState, WIREGUARD_ENCRYPTION_KEY,
@@ -150,6 +150,11 @@ pub fn plan_hello_from(
                 .take(MAX_OTHER_ADDRESSES_PER_NODE);
             let believed = believed.filter_map(|text| parse_cidr(text).ok());
             extension.node_networks = believed.map(Cidr).collect();
+            let adjacent = hello.adjacent_peers.iter().take(MAX_PEERS);
+            extension.adjacent_peers = adjacent
+                .filter(|peer| check_cluster_name(peer).is_ok())
+                .cloned()
+                .collect();
             let networks = settings.pod_networks_of(hello).iter();
             extension.pod_networks = networks.copied().map(Cidr).collect();
             extension.srv6_block = super::srv6::accepted_block(settings, &hello.srv6_block);

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use clustermesh_api::keys::{Kind, RecordKey};
-use clustermesh_api::records::{AddressType, ClusterConfig, Node, Relayed};
+use clustermesh_api::records::{AddressType, ClusterConfig, Node, NodeExtension, Relayed};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::settings::RELAY_ONE_SIDED;
 use ipnetwork::IpNetwork;
@@ -25,11 +25,20 @@ pub(super) fn config_key(cluster: &str) -> Vec<u8> {
 
 /// The networks to which our nodes are attached.
 pub(super) fn local_networks(reader: &dyn Reader, settings: &ClusterSettings) -> Vec<IpNetwork> {
+    networks_of(reader, settings, |_| true)
+}
+
+fn networks_of(
+    reader: &dyn Reader,
+    settings: &ClusterSettings,
+    is_meant: impl Fn(&NodeExtension) -> bool,
+) -> Vec<IpNetwork> {
     let nodes = reader.list(Kind::Nodes.state_prefix(&settings.name).as_bytes());
     let extensions = nodes
         .into_iter()
         .filter_map(|kv| Node::decode(&kv.value).ok()?.extension);
     extensions
+        .filter(is_meant)
         .flat_map(|extension| extension.node_networks)
         .map(|cidr| cidr.0)
         .collect()
@@ -76,10 +85,17 @@ fn by_copy(reader: &dyn Reader, settings: &ClusterSettings, peer: &str) -> Relay
     if addresses.is_empty() || copy_has_tunnel_addresses(reader, peer) {
         return Relayed::Separate;
     }
-    let local = BTreeSet::from_iter(local_networks(reader, settings));
+    // Equal numbers may be one network or two. Only our own nodes' probes can tell.
+    let shared = networks_of(reader, settings, |node| {
+        node.adjacent_peers.iter().any(|name| name == peer)
+    });
+    let [local, shared] = [local_networks(reader, settings), shared].map(BTreeSet::from_iter);
+    let has = |networks: &BTreeSet<IpNetwork>, address| {
+        networks.iter().any(|network| network.contains(address))
+    };
     if addresses
-        .iter()
-        .any(|address| local.iter().any(|network| network.contains(*address)))
+        .into_iter()
+        .any(|address| has(&local, address) && !has(&shared, address))
     {
         Relayed::Overlapping
     } else {
@@ -182,7 +198,13 @@ mod tests {
         assert_eq!(entry(&store, &settings, "c2"), None);
         settings.relayed_peers.insert("c2".to_owned());
         assert_eq!(entry(&store, &settings, "c2"), Some(Separate));
-        for (address, expected) in [("192.0.2.9", Overlapping), ("198.51.100.9", Routed)] {
+        for (address, adjacent, expected) in [
+            ("192.0.2.9", "c3", Overlapping),
+            ("192.0.2.9", "c2", Routed),
+            ("198.51.100.9", "c3", Routed),
+        ] {
+            own.extension.get_or_insert_default().adjacent_peers = vec![adjacent.to_owned()];
+            store.put("cilium/state/nodes/v1/c1/n2", own.encode());
             let node = format!(r#"{{"IPAddresses":[{{"Type":"InternalIP","IP":"{address}"}}]}}"#);
             store.put(format!("{}n1", Kind::Nodes.cache_prefix("c2")), node);
             assert_eq!(entry(&store, &settings, "c2"), Some(expected));

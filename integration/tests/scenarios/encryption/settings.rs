@@ -5,6 +5,7 @@ mod machines;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use clustermesh_api::stand_in::tunnel_address;
 use clustermesh_integration::lab::capture::{Capture, PODS_IN_CLEAR};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::run;
@@ -255,12 +256,28 @@ async fn a_strict_cluster_encrypts_more_and_then_less_node_by_node() -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn routed_clusters_add_and_remove_the_relay_one_at_a_time() -> Result<()> {
+    add_and_remove_the_relay("[]").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clusters_in_one_network_add_and_remove_the_relay_one_at_a_time() -> Result<()> {
+    add_and_remove_the_relay("[\"172.30.0.0/16\"]").await
+}
+
+async fn add_and_remove_the_relay(node_networks: &str) -> Result<()> {
     Lab::within(behind_nat::config(1)?, async |lab| {
+        for cluster in [0, 1] {
+            let node = lab.cluster_mut(cluster).node_mut(0);
+            node.edit_config(|text| format!("node_networks = {node_networks}\n{text}"));
+        }
         lab.start().await?;
         let (pods, _servers) = pods(lab).await?;
         all_reach_all(&pods).await?;
         let taps = Capture::everywhere(lab, PODS_IN_CLEAR).await?;
         let (a, b) = (lab.cluster(0), lab.cluster(1));
+        for cluster in [a, b] {
+            until_named(cluster, "local-address-conflict", None).await?;
+        }
         let edit_both = async |from: &str, to: &str| {
             let streams = Streams::begin(&pods).await?;
             for (cluster, named) in [(a, Some("peer")), (b, None)] {
@@ -276,6 +293,9 @@ async fn routed_clusters_add_and_remove_the_relay_one_at_a_time() -> Result<()> 
             streams.finish_without_outage().await
         };
         edit_both("[[peers]]\n", "[[peers]]\nrelay = true\n").await?;
+        let nodes = a.run_cli(&["get", "nodes"]).await?;
+        let hidden = tunnel_address("b", b.node(0).underlay_addresses().0.parse()?);
+        ensure!(!nodes.contains(&hidden.to_string()), "{nodes}");
 
         let closed = "table inet closed { chain pass { type filter hook forward priority 0; iifname wan0 meta l4proto udp drop; }; }";
         let streams = Streams::begin(&pods).await?;

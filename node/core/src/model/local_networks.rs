@@ -32,6 +32,16 @@ pub struct LocalFacts {
     pub(super) foreign: BTreeSet<IpAddr>,
 }
 
+impl LocalFacts {
+    /// The peers that have answered in a network of this node, sorted.
+    #[must_use]
+    pub fn adjacent_peers(&self) -> Vec<String> {
+        let mut peers = Vec::from_iter(self.shared.iter().map(|(peer, _)| peer.to_string()));
+        peers.dedup();
+        peers
+    }
+}
+
 /// An address of a peer's node, in a network of this node in which that peer has not answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnprovenAddress {
