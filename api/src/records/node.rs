@@ -266,6 +266,9 @@ pub struct NodeWireguard {
     pub port: u16,
     /// Number of the key. Two nodes pair their keys by these numbers.
     pub epoch: u32,
+    /// Changes when the key gets a new device, as after a reboot; 0 up to release 0.2.0.
+    #[serde(skip_serializing_if = "is_default")]
+    pub device_id: u32,
     /// The next key, while keys are being changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<NextWireguardKey>,
@@ -284,6 +287,9 @@ pub struct NextWireguardKey {
     pub port: u16,
     /// Its epoch.
     pub epoch: u32,
+    /// As [`NodeWireguard::device_id`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub device_id: u32,
 }
 
 impl Node {

@@ -233,7 +233,7 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
 
 /// Leaves out keys that are not valid. A node without a valid key counts as one that does not encrypt.
 fn node_keys(node: &records::Node) -> Vec<NodeKey> {
-    let key = |text: &str, port: u16, epoch: u32| {
+    let key = |text: &str, port: u16, epoch: u32, device_id: u32| {
         let bytes = base64::engine::general_purpose::STANDARD.decode(text);
         let key: WireguardKey = bytes.ok()?.try_into().ok()?;
         let port = if port == 0 {
@@ -241,7 +241,12 @@ fn node_keys(node: &records::Node) -> Vec<NodeKey> {
         } else {
             port
         };
-        Some(NodeKey { epoch, key, port })
+        Some(NodeKey {
+            epoch,
+            key,
+            port,
+            device_id,
+        })
     };
     let more = node
         .extension
@@ -250,13 +255,18 @@ fn node_keys(node: &records::Node) -> Vec<NodeKey> {
     let current = match more {
         // A node that counts epochs must name one. With `EPOCH_ANY` two keys of the node would be on one device.
         Some(more) if more.epoch == EPOCH_ANY => None,
-        Some(more) => key(&node.wireguard_pub_key, more.port, more.epoch),
-        None => key(&node.wireguard_pub_key, 0, EPOCH_ANY),
+        Some(more) => key(
+            &node.wireguard_pub_key,
+            more.port,
+            more.epoch,
+            more.device_id,
+        ),
+        None => key(&node.wireguard_pub_key, 0, EPOCH_ANY, 0),
     };
     let next = more
         .and_then(|more| more.next.as_ref())
         .filter(|next| next.epoch != EPOCH_ANY)
-        .and_then(|next| key(&next.pub_key, next.port, next.epoch));
+        .and_then(|next| key(&next.pub_key, next.port, next.epoch, next.device_id));
     // A next key has a device only beside a present one, and only if its key and epoch are others.
     let next = next.filter(|next| {
         current.is_some_and(|current| current.epoch != next.epoch && current.key != next.key)

@@ -194,6 +194,8 @@ pub struct NodeKey {
     pub key: WireguardKey,
     /// UDP port.
     pub port: u16,
+    /// Changes when the key gets a new device; 0 if the node's agent or server is of release 0.2.0 or earlier.
+    pub device_id: u32,
 }
 
 /// Identity and node behind an address.

@@ -49,6 +49,7 @@ fn node(cluster: &str, name: &str, underlay: &str, router: &str, key: u8) -> Cha
                 epoch: 1,
                 key: [key; 32],
                 port: 51_871,
+                device_id: 0,
             }],
             ..NodeRecord::default()
         })),

@@ -274,11 +274,18 @@ impl Encryption {
 
     /// Returns the keys to announce.
     pub fn announcement(&self) -> WireguardKeys {
+        let boot_id =
+            std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let boot = boot_id
+            .get(..8)
+            .and_then(|digits| u32::from_str_radix(digits, 16).ok());
         let inner = self.lock();
         let mut keys = inner.devices.iter().map(|device| KeyMessage {
             public_key: device.key.private.public().to_string(),
             port: device.port.into(),
             epoch: device.key.epoch,
+            // The kernel reuses no index within one boot.
+            device_id: (boot.unwrap_or(0) ^ device.ifindex).max(1),
         });
         WireguardKeys {
             current: keys.next(),

@@ -102,6 +102,7 @@ mod tests {
                 epoch: 0,
                 key: [1; 32],
                 port: 51_871,
+                device_id: 0,
             },
             endpoint: [192, 0, 2, 1].into(),
             dials_in: false,

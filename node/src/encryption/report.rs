@@ -476,6 +476,7 @@ mod tests {
                 epoch: key.into(),
                 key: [key; 32],
                 port: 51_871,
+                device_id: 0,
             },
             endpoint: [192, 0, 2, key].into(),
             dials_in: false,

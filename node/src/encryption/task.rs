@@ -11,7 +11,7 @@ use clustermesh_conditions::catalogue::wireguard::{
 use clustermesh_encryption::DeviceError;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::encryption::census::Census;
-use clustermesh_node_core::encryption::lockout::Lockouts;
+use clustermesh_node_core::encryption::lockout::{Lockouts, Restarts};
 use clustermesh_node_core::health::reachability::SMALL_MESH_NODES_MAX;
 use clustermesh_node_core::{Observation, Snapshot, WireguardPeer};
 use clustermesh_process::clock::Stopwatch;
@@ -67,6 +67,7 @@ pub async fn run(
         reported_at: Instant::now(),
         silent: None,
         lockouts: Lockouts::default(),
+        restarts: Restarts::default(),
         clock: Stopwatch::start(),
     };
     loop {
@@ -103,6 +104,7 @@ struct Task {
     give_back_at: Option<Instant>,
     change: KeyChange,
     lockouts: Lockouts,
+    restarts: Restarts,
     clock: Stopwatch,
     has_failed: bool,
     reported: EncryptionReport,
@@ -178,7 +180,8 @@ impl Task {
     /// Without `checks`, it only passes on changed peers.
     async fn round(&mut self, input: &mut Input, checks: bool) -> anyhow::Result<()> {
         let pass = input.begin();
-        let polls = checks && (!self.is_large || Instant::now() >= self.poll_at);
+        let polls = checks
+            && (!self.is_large || self.restarts.has_suspects() || Instant::now() >= self.poll_at);
         if checks {
             self.revive(polls || self.has_failed).await?;
         }
@@ -253,6 +256,8 @@ impl Task {
         if let Some([old, new]) = seen.and_then(|seen| now.wireguard_nodes_since(&seen)) {
             self.encryption
                 .change_peers(&old.peers, &new.peers, is_settled)?;
+            self.encryption
+                .note_restarts(&mut self.restarts, Some(&old.peers), &new.peers);
             let census = &mut self.encryption.lock().report.census;
             census.count(&old, &config.cluster, false);
             census.count(&new, &config.cluster, true);
@@ -264,6 +269,8 @@ impl Task {
         (self.is_large, self.watched) = (now.is_large_mesh(), watched);
         let (nodes, mut census) = (now.wireguard_nodes(), Census::default());
         self.configure(&nodes.peers, is_settled)?;
+        self.encryption
+            .note_restarts(&mut self.restarts, None, &nodes.peers);
         census.count(&nodes, &config.cluster, true);
         let report = &mut self.encryption.lock().report;
         report.census = census;
@@ -306,9 +313,11 @@ impl Task {
         if large.is_some() {
             self.encryption.greet_next()?;
         }
-        let ended = self
-            .encryption
-            .end_lockouts(&mut self.lockouts, self.clock.now_ms());
+        let ended = self.encryption.end_lockouts(
+            &mut self.lockouts,
+            &mut self.restarts,
+            self.clock.now_ms(),
+        );
         // A peer may be missing now.
         ended.inspect_err(|_| self.configured = None)?;
         Ok(())

@@ -246,6 +246,7 @@ mod tests {
                 epoch: 0,
                 key: [2; 32],
                 port: 51_871,
+                device_id: 0,
             }],
             endpoint: Some("192.0.2.9".parse().unwrap()),
         }
@@ -348,6 +349,7 @@ mod tests {
             epoch: 1,
             key: [3; 32],
             port: 51_872,
+            device_id: 0,
         });
         let [one, other] = [2, 3].map(|number| PublicKey([number; 32]));
         let before = Counters::from([(one, counted(100, 50))]);

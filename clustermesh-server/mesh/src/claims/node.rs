@@ -263,11 +263,14 @@ fn wireguard(object: &str, hello: &Hello) -> Result<Option<Wireguard>, ClaimErro
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/'));
         match u16::try_from(key.port) {
-            Ok(port) if is_key && port > 0 => Ok((key.public_key.clone(), port, key.epoch)),
+            Ok(port) if is_key && port > 0 => {
+                Ok((key.public_key.clone(), port, key.epoch, key.device_id))
+            }
             _ => Err(malformed()),
         }
     };
-    let (public_key, port, epoch) = checked(keys.current.as_ref().ok_or_else(malformed)?)?;
+    let (public_key, port, epoch, device_id) =
+        checked(keys.current.as_ref().ok_or_else(malformed)?)?;
     let next = keys.next.as_ref().map(checked).transpose()?;
     Ok(Some(Wireguard {
         public_key,
@@ -279,10 +282,12 @@ fn wireguard(object: &str, hello: &Hello) -> Result<Option<Wireguard>, ClaimErro
         more: NodeWireguard {
             port,
             epoch,
-            next: next.map(|(pub_key, port, epoch)| NextWireguardKey {
+            device_id,
+            next: next.map(|(pub_key, port, epoch, device_id)| NextWireguardKey {
                 pub_key,
                 port,
                 epoch,
+                device_id,
             }),
             ..Default::default()
         },

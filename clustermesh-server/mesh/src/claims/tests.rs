@@ -114,6 +114,7 @@ fn wireguard_keys_stand_in_the_node_record_and_bad_ones_are_refused() {
         public_key: text.to_owned(),
         port,
         epoch,
+        device_id: 0,
     };
     let good = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=";
     let mut asks = hello("n3", "192.0.2.3");
@@ -308,6 +309,7 @@ fn addresses_of_a_node_with_a_wireguard_key_say_so_as_cilium_reads_it() {
             public_key: "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=".to_owned(),
             port: 51_871,
             epoch: 0,
+            device_id: 0,
         }),
         ..Default::default()
     });

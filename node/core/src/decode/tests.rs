@@ -49,6 +49,7 @@ fn wireguard_keys_of_a_node_are_read_as_cilium_and_as_we_write_them() {
         epoch,
         key: [number; 32],
         port,
+        device_id: 0,
     };
     let current = format!("\"WireguardPubKey\":\"{one}\"");
     assert_eq!(keys(&current), [key(1, 51_871, EPOCH_ANY)]);

@@ -1,11 +1,13 @@
-//! Finds the peers behind NAT that the kernel's WireGuard may have locked out.
+//! Finds the peers that the kernel's WireGuard may have locked out.
 //!
 //! It silently refuses a handshake with an earlier timestamp than the peer's last, as after that one's clock was set back. A
 //! handshake from our side needs no clock, but cannot find a peer with a new NAT mapping. Only removing the peer clears the timestamp.
+//!
+//! [`Restarts`] acts within seconds, by the peer's record. [`Lockouts`] needs no record, but must wait until the session is dead.
 
 use std::collections::BTreeMap;
 
-use crate::records::WireguardKey;
+use crate::records::{NodeKey, WireguardKey};
 
 /// No session outlasts this silence.
 const SILENT_MS_MAX: u64 = 190_000;
@@ -13,6 +15,64 @@ const SILENT_MS_MAX: u64 = 190_000;
 const UNANSWERED_MS_MAX: u64 = 20_000;
 /// Fewer bytes may be a response and a keepalive, which get no answer.
 const ASKING_BYTES_MIN: u64 = 148;
+/// A new device that is heard within this time is not locked out. One that is repeats its handshake every five seconds.
+const UNHEARD_MS_MAX: u64 = 1_500;
+
+/// The peers whose records name a new device.
+#[derive(Debug, Default)]
+pub struct Restarts {
+    device_ids: BTreeMap<WireguardKey, u32>,
+    /// With the time of the first reading since, and the bytes from the peer then.
+    suspects: BTreeMap<WireguardKey, Option<(u64, Option<u64>)>>,
+}
+
+impl Restarts {
+    /// Takes the keys of records, in place of the `old` ones; `None` = of all. Only a peer that `has_answered` has left a timestamp.
+    pub fn note(
+        &mut self,
+        old: Option<&[NodeKey]>,
+        new: &[NodeKey],
+        has_answered: impl Fn(&WireguardKey) -> bool,
+    ) {
+        let before = match old {
+            Some(old) => old
+                .iter()
+                .filter_map(|key| self.device_ids.remove_entry(&key.key))
+                .collect(),
+            None => std::mem::take(&mut self.device_ids),
+        };
+        for key in new.iter().filter(|key| key.device_id != 0) {
+            self.device_ids.insert(key.key, key.device_id);
+            if before.get(&key.key).is_some_and(|id| *id != key.device_id) && has_answered(&key.key)
+            {
+                self.suspects.insert(key.key, None);
+            }
+        }
+    }
+
+    /// Whether a decision waits for readings.
+    #[must_use]
+    pub fn has_suspects(&self) -> bool {
+        !self.suspects.is_empty()
+    }
+
+    /// Returns the peers to remove and add again. A large mesh does not know the `received_bytes` of a peer without a session.
+    pub fn due(
+        &mut self,
+        now_ms: u64,
+        received_bytes: impl Fn(&WireguardKey) -> Option<u64>,
+    ) -> Vec<WireguardKey> {
+        let mut due = Vec::new();
+        self.suspects.retain(|key, first| {
+            let bytes = received_bytes(key);
+            let (first_ms, first_bytes) = *first.get_or_insert((now_ms, bytes));
+            let (is_silent, is_late) = (bytes <= first_bytes, now_ms >= first_ms + UNHEARD_MS_MAX);
+            due.extend((is_silent && is_late).then_some(*key));
+            is_silent && !is_late
+        });
+        due
+    }
+}
 
 /// One reading of a peer behind NAT.
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +126,30 @@ impl Lockouts {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+
+    proptest! {
+        #[test]
+        fn only_a_new_device_that_is_not_heard_is_reset_and_within_three_seconds(
+            ids in [0..3_u32, 0..3_u32],
+            [is_delta, has_answered, is_heard] in any::<[bool; 3]>(),
+            bytes in prop::option::of(0..1_000_u64),
+        ) {
+            let [old, new] = ids.map(|device_id| [NodeKey { epoch: 0, key: [1; 32], port: 1, device_id }]);
+            let (mut restarts, mut resets) = (Restarts::default(), Vec::new());
+            restarts.note(None, &old, |_| has_answered);
+            for second in 0..30 {
+                restarts.note(is_delta.then_some(&old[..]), &new, |_| has_answered);
+                let read = if is_heard && second > 0 { Some(1_000 + second) } else { bytes };
+                resets.extend(restarts.due(second * 1_000, |_| read).iter().map(|_| second));
+            }
+            let is_locked_out = ids[0] != ids[1] && !ids.contains(&0) && has_answered && !is_heard;
+            prop_assert_eq!(resets, Vec::from_iter(is_locked_out.then_some(2)));
+            prop_assert!(!restarts.has_suspects());
+        }
+    }
 
     #[test]
     fn a_peer_is_reset_once_and_only_after_its_session_is_dead() {

@@ -4,22 +4,51 @@ use std::collections::HashSet;
 
 use clustermesh_encryption::{Backend, DeviceError};
 use clustermesh_encryption_core::config::{Change, PeerChange};
-use clustermesh_node_core::encryption::lockout::{Lockouts, Reading};
+use clustermesh_node_core::WireguardPeer;
+use clustermesh_node_core::encryption::lockout::{Lockouts, Reading, Restarts};
 
 use super::Encryption;
 use crate::encryption::peers::GREETING_SECONDS;
 
 impl Encryption {
-    /// Makes the kernel forget the timestamps of silent peers behind NAT. Our own device answers an outdated one by itself.
+    /// Looks for new devices among peers that replace the `old` ones; `None` = all.
+    pub(in crate::encryption) fn note_restarts(
+        &self,
+        restarts: &mut Restarts,
+        old: Option<&[WireguardPeer]>,
+        new: &[WireguardPeer],
+    ) {
+        if self.backend == Backend::Kernel {
+            let keys = |peers: &[WireguardPeer]| Vec::from_iter(peers.iter().map(|peer| peer.key));
+            let known = self.state().peers;
+            restarts.note(old.map(keys).as_deref(), &keys(new), |key| {
+                known.get(key).is_some_and(|peer| peer.has_answered)
+            });
+        }
+    }
+
+    /// Makes the kernel forget the timestamps of peers that may be locked out. Our own device answers an outdated one by itself.
     pub(in crate::encryption) fn end_lockouts(
         &self,
         lockouts: &mut Lockouts,
+        restarts: &mut Restarts,
         now_ms: u64,
     ) -> Result<(), DeviceError> {
         if self.backend != Backend::Kernel {
             return Ok(());
         }
-        let due = lockouts.due(now_ms, &self.peers_behind_nat());
+        let mut due = lockouts.due(now_ms, &self.peers_behind_nat());
+        due.extend(restarts.due(now_ms, |key| {
+            let inner = self.lock();
+            let mut peers = inner
+                .report
+                .devices
+                .iter()
+                .flat_map(|device| &device.status.peers);
+            peers
+                .find(|(peer, _)| peer.0 == *key)
+                .map(|(_, status)| status.rx_bytes)
+        }));
         if due.is_empty() {
             return Ok(());
         }

@@ -17,6 +17,7 @@ fn naming(node: &str, current: &str, next: Option<&str>) -> Hello {
         public_key: text.to_owned(),
         port: 51_871,
         epoch,
+        device_id: 0,
     };
     let host = node.bytes().map(u32::from).sum::<u32>() % 250;
     Hello {

@@ -95,6 +95,7 @@ async fn open(client: &Client, shared: &Shared, number: u32) -> Result<NodeSessi
         public_key: BASE64_STANDARD.encode(rand::random::<[u8; 32]>()),
         port: 51_871,
         epoch: 0,
+        device_id: 0,
     };
     let mut session = client
         .node_session(Hello {

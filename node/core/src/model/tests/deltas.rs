@@ -27,6 +27,7 @@ fn west(number: u16, place: Option<u16>) -> Change {
             epoch: 0,
             key: [byte; 32],
             port: 51_871,
+            device_id: 0,
         })),
         ..NodeRecord::default()
     };
@@ -176,6 +177,7 @@ fn this_nodes_next_key_concerns_only_the_nodes_that_claim_it() {
                 epoch: 0,
                 key: [*byte; 32],
                 port: 51_871,
+                device_id: 0,
             }));
         }
         change

@@ -21,6 +21,7 @@ fn twin(name: &str, range: u8, key: u8) -> Change {
                 epoch: 0,
                 key: [key; 32],
                 port: 51_871,
+                device_id: 0,
             }],
             ..NodeRecord::default()
         })),

@@ -19,6 +19,7 @@ fn key(number: u8, epoch: u32) -> NodeKey {
         epoch,
         key: [number; 32],
         port: 51_871,
+        device_id: 0,
     }
 }
 

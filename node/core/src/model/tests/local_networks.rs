@@ -21,6 +21,7 @@ fn ours(mut change: Change) -> Change {
             epoch: 0,
             key: [address(node.underlay[0])[15]; 32],
             port: 51_871,
+            device_id: 0,
         }];
     }
     change

@@ -85,6 +85,7 @@ fn hear(model: Model, other: File) -> Model {
         epoch: 0,
         key: [2; 32],
         port: 51_871,
+        device_id: 0,
     });
     let record = NodeRecord {
         underlay: vec![parse("192.0.2.2")],
