@@ -240,7 +240,7 @@ impl KeyChange {
         let next = epochs.get(1).copied();
         let mut awaited = Vec::new();
         if let Some(next) = next {
-            let clusters = census.clusters_at(&[current, next.saturating_sub(1)]);
+            let clusters = census.awaited_clusters(current, next);
             awaited.extend(clusters.iter().map(|name| format!("cluster {name}")));
             awaited.extend(self.living_laggards(current, &clusters)?);
         }
@@ -262,7 +262,7 @@ impl KeyChange {
         };
         self.unreached = names_of(is_unreached);
         if next.is_some() && own.since_ms >= OVERDUE_MS {
-            let mut sending = names_of(holds_old_key);
+            let mut sending = names_of(|own, peer| holds_old_key(own, peer) || own.yields_to(peer));
             sending.retain(|name| !awaited.contains(name));
             self.overdue = [awaited, sending].concat();
         }
@@ -321,7 +321,7 @@ impl KeyChange {
 
     /// Returns how far each other node has come, with its cluster and name, by the last reading of the devices.
     fn peer_keys(&mut self, epochs: &[u32]) -> Vec<(String, PeerKeys)> {
-        let report = self.encryption.report();
+        let (report, talking) = (self.encryption.report(), self.encryption.talking());
         let now = Instant::now();
         let heard = &mut self.turn.heard;
         if let Some(device) = report.devices.first() {
@@ -366,6 +366,8 @@ impl KeyChange {
                     silent_ms,
                     has_spoken: heard.is_some_and(|heard| heard.has_spoken),
                     asked_ms: asked.map_or(0, millis),
+                    has_session: keys.iter().any(|key| talking.contains(&PublicKey(key.key))),
+                    needs_equal_epochs: keys.iter().any(|key| key.device_id == 0),
                 };
                 Some((format!("{cluster}/{node}"), keys))
             })

@@ -26,8 +26,8 @@ pub struct Census {
     pub encrypted: u32,
     /// By whether they are of this cluster, and by their oldest and newest epoch.
     epochs: SharedMap<(bool, u32, u32), u32>,
-    /// Those of other clusters, by cluster and newest epoch.
-    clusters: SharedMap<(Box<str>, u32), u32>,
+    /// Those of other clusters, by cluster, newest epoch and oldest epoch.
+    clusters: SharedMap<(Box<str>, [u32; 2]), u32>,
 }
 
 impl Census {
@@ -43,7 +43,8 @@ impl Census {
                 let is_own = **cluster == *own_cluster;
                 self.epochs.count((is_own, oldest, newest), is_added);
                 if !is_own {
-                    self.clusters.count((cluster.clone(), newest), is_added);
+                    self.clusters
+                        .count((cluster.clone(), [newest, oldest]), is_added);
                 }
             }
         }
@@ -67,13 +68,16 @@ impl Census {
             .sum()
     }
 
-    /// Returns the other clusters whose most advanced node is at one of these epochs.
+    /// Returns the other clusters that a rotation from `current` to `next` waits for: their most advanced node has yet to follow.
     #[must_use]
-    pub fn clusters_at(&self, epochs: &[u32]) -> Vec<String> {
+    pub fn awaited_clusters(&self, current: u32, next: u32) -> Vec<String> {
         // The keys are sorted, so each cluster's newest epoch replaces its earlier ones.
         let mut newest = BTreeMap::new();
         newest.extend(self.clusters.keys().cloned());
-        newest.retain(|_, newest| epochs.contains(newest));
+        // A lower rival waits for us.
+        newest.retain(|_, &mut [newest, oldest]| {
+            newest == current || (newest == next.saturating_sub(1) && oldest != current)
+        });
         newest.into_keys().map(String::from).collect()
     }
 
@@ -90,9 +94,10 @@ impl Census {
             return Vec::new();
         }
         talking.retain(|peer| {
-            own.next.is_some_and(|next| {
-                !peer.has_answered && (peer.newest < next || peer.asked_ms >= HANDSHAKE_MS)
-            })
+            own.yields_to(peer)
+                || own.next.is_some_and(|next| {
+                    !peer.has_answered && (peer.newest < next || peer.asked_ms >= HANDSHAKE_MS)
+                })
         });
         let has_spread = calm_ms.min(own.since_ms) >= SPREAD_MS || own.since_ms >= SILENCE_MS_MAX;
         for (&(is_own, oldest, newest), count) in &self.epochs {
@@ -105,6 +110,8 @@ impl Census {
                 silent_ms: u64::MAX,
                 has_spoken: false,
                 asked_ms: 0,
+                has_session: false,
+                needs_equal_epochs: false,
             };
             talking.extend(std::iter::repeat_n(idle, *count as usize));
         }
@@ -121,9 +128,11 @@ mod tests {
     fn a_cluster_is_as_far_as_its_most_advanced_node() {
         let mut census = Census::default();
         for (cluster, epoch) in [("b", 5), ("b", 4), ("c", 4), ("c", 1), ("d", 3)] {
-            census.clusters.count((cluster.into(), epoch), true);
+            census.clusters.count((cluster.into(), [epoch; 2]), true);
         }
-        assert_eq!(census.clusters_at(&[4]), ["c"]);
+        census.clusters.count(("rival".into(), [5, 4]), true);
+        assert_eq!(census.awaited_clusters(4, 5), ["c"]);
+        assert_eq!(census.awaited_clusters(4, 6), ["b", "c"]);
     }
 
     #[test]
@@ -147,6 +156,8 @@ mod tests {
                 silent_ms: 0,
                 has_spoken: true,
                 asked_ms,
+                has_session: true,
+                needs_equal_epochs: false,
             };
             decide(
                 own,

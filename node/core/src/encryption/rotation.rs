@@ -64,6 +64,13 @@ impl OwnKeys {
     const fn has_rival(&self, peer: &PeerKeys) -> bool {
         peer.oldest == self.current && peer.newest > self.current
     }
+
+    /// Whether a living peer rotates from our present epoch to a later one than we do. It must finish first: otherwise our next
+    /// key would pair with its old one, and packets would be lost until it has our record.
+    #[must_use]
+    pub fn yields_to(&self, peer: &PeerKeys) -> bool {
+        peer.has_session && self.has_rival(peer) && self.next.is_some_and(|next| peer.newest > next)
+    }
 }
 
 /// Another node that has a key.
@@ -83,6 +90,10 @@ pub struct PeerKeys {
     pub has_spoken: bool,
     /// How long it has been asked for an answer under our next key.
     pub asked_ms: u64,
+    /// It has a session under any key, so its device lives.
+    pub has_session: bool,
+    /// It may run release 0.2.0 or earlier, which answers only under keys of equal epochs.
+    pub needs_equal_epochs: bool,
 }
 
 impl PeerKeys {
@@ -127,8 +138,9 @@ pub fn decide(own: OwnKeys, peers: &[PeerKeys], every_ms: u64, is_asked: bool) -
         let is_through = |peer: &PeerKeys| {
             let has_switched = peer.has_answered && peer.silent_ms >= UNUSED_MS_MIN;
             if own.has_rival(peer) && peer.newest != next {
-                // Agents up to release 0.2.0 never answer under another epoch.
-                let is_stuck = peer.asked_ms >= ANSWER_MS_MAX && own.since_ms >= SILENCE_MS_MAX;
+                let is_stuck = peer.needs_equal_epochs
+                    && peer.asked_ms >= ANSWER_MS_MAX
+                    && own.since_ms >= SILENCE_MS_MAX;
                 // The higher rotation ends first, because only then the pair of the two new keys stays.
                 return is_stuck || (has_switched && peer.newest < next);
             }
@@ -140,12 +152,14 @@ pub fn decide(own: OwnKeys, peers: &[PeerKeys], every_ms: u64, is_asked: bool) -
         // Up to release 0.2.0, an agent goes on after a day, and talks only to keys of its own epochs. Then a wait for a
         // third cluster would cut this node off from a healthy one.
         let is_refused = own.since_ms >= RELEASED_WAIT_MS
-            && peers
-                .iter()
-                .any(|peer| own.is_behind(peer) && peer.asked_ms >= ANSWER_MS_MAX);
+            && peers.iter().any(|peer| {
+                peer.needs_equal_epochs && own.is_behind(peer) && peer.asked_ms >= ANSWER_MS_MAX
+            });
+        let may_yield = !may_wait_in_circle(own, peers);
         // A peer that still sends is not silent, only cut off from the records: traffic goes on without them.
         let is_lost = |peer: &PeerKeys| {
-            own.since_ms.min(peer.silent_ms) >= SILENCE_MS_MAX
+            (own.since_ms.min(peer.silent_ms) >= SILENCE_MS_MAX
+                && !(may_yield && own.yields_to(peer)))
                 || (is_refused && !peer.is_own)
                 || (is_over && !peer.has_spoken && own.since_ms >= ANSWER_MS_MAX)
         };
@@ -169,6 +183,18 @@ pub fn decide(own: OwnKeys, peers: &[PeerKeys], every_ms: u64, is_asked: bool) -
         None if is_old || is_asked => Decision::Begin { epoch: following },
         None => Decision::Wait,
     }
+}
+
+/// Whether a third rotation may wait for this node, while a higher rival waits for that one. Except between rivals, a rotation
+/// waits only for lower ones, so none waits for the highest.
+fn may_wait_in_circle(own: OwnKeys, peers: &[PeerKeys]) -> bool {
+    let rotating = || {
+        peers
+            .iter()
+            .filter(|peer| peer.oldest < peer.newest && (peer.has_session || peer.has_answered))
+    };
+    let highest = rotating().map(|peer| peer.newest).max();
+    rotating().any(|peer| !own.has_rival(peer) && Some(peer.newest) != highest)
 }
 
 /// Whether a peer has its next key, still sends by the old one, and gives no answer under the next. A change of keys

@@ -27,6 +27,8 @@ fn peer(newest: u32) -> PeerKeys {
         silent_ms: SILENCE_MS_MAX,
         has_spoken: true,
         asked_ms: 0,
+        has_session: false,
+        needs_equal_epochs: true,
     }
 }
 
@@ -417,6 +419,27 @@ fn a_released_agents_rotation_is_joined_and_a_rival_one_ends() {
     );
     let done = Decision::Finish { left_behind: 0 };
     assert_eq!(decide(rival(SILENCE_MS_MAX), &[released], 0, false), done);
+}
+
+#[test]
+fn a_higher_rival_is_awaited_as_long_as_it_lives() {
+    let lower = OwnKeys {
+        next: Some(5),
+        since_ms: 400 * DAY_MS,
+        ..own(4, 400 * DAY_MS)
+    };
+    for (has_session, expected) in [
+        (true, Decision::Wait),
+        (false, Decision::Finish { left_behind: 1 }),
+    ] {
+        let rival = PeerKeys {
+            oldest: 4,
+            has_answered: true,
+            has_session,
+            ..foreign(9)
+        };
+        assert_eq!(decide(lower, &[rival], 0, false), expected);
+    }
 }
 
 #[test]

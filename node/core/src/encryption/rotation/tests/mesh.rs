@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::DAY_MS;
 use crate::encryption::pairing::partner;
-use crate::encryption::rotation::{Decision, OwnKeys, PeerKeys, UNUSED_MS_MIN, decide};
+use crate::encryption::rotation::{Decision, OwnKeys, PeerKeys, decide};
 
 const NODES: usize = 4;
 
@@ -18,8 +18,6 @@ struct Mesh {
     /// `views[node][other]` has the epochs of `other`, as `node` has last heard of them.
     views: Vec<Vec<Vec<u32>>>,
     handshakes: BTreeSet<(usize, usize, Pair)>,
-    /// The silence on a key that is out of use.
-    silent_ms: u64,
 }
 
 fn links() -> impl Iterator<Item = (usize, usize)> {
@@ -35,7 +33,6 @@ impl Mesh {
         Self {
             views: vec![epochs; NODES],
             handshakes: BTreeSet::new(),
-            silent_ms: 365 * DAY_MS,
         }
     }
 
@@ -102,9 +99,15 @@ impl Mesh {
                 oldest: known[0],
                 newest: known[known.len() - 1],
                 has_answered: own.next.is_some_and(has_handshake),
-                silent_ms: if uses_old_key { 0 } else { self.silent_ms },
+                silent_ms: if uses_old_key { 0 } else { year_ms },
                 has_spoken: true,
-                asked_ms: 0,
+                asked_ms: if own.next.is_some_and(has_handshake) {
+                    0
+                } else {
+                    year_ms
+                },
+                has_session: true,
+                needs_equal_epochs: false,
             }
         });
         match decide(own, &Vec::from_iter(peers), 0, is_asked) {
@@ -138,7 +141,6 @@ proptest! {
         steps in prop::collection::vec((0..NODES, 0..NODES, 0_u8..4), 1..400),
     ) {
         let mut mesh = Mesh::new(vec![vec![1, 2], vec![1, higher], vec![1, 2], vec![1, higher]]);
-        mesh.silent_ms = UNUSED_MS_MIN;
         for (node, other, action) in steps {
             match action {
                 0 => mesh.deliver_record(node, other),
