@@ -66,6 +66,16 @@ impl KernelDevice {
         Ok((device, Origin::Started))
     }
 
+    /// Returns the device if the kernel has it. It creates none.
+    #[must_use]
+    pub fn find(name: &str) -> Option<Self> {
+        let device = Self {
+            name: name.to_owned(),
+            interface: name.parse().ok()?,
+        };
+        (link::exists(name) && device.ask().is_ok()).then_some(device)
+    }
+
     /// The kernel reports the keys with everything else. Erases the library's copies of them.
     fn ask(&self) -> io::Result<Description> {
         let backend = wireguard_control::Backend::Kernel;

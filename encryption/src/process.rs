@@ -85,6 +85,16 @@ impl ProcessDevice {
         Ok((device, Origin::Started))
     }
 
+    /// Returns the device if it runs and answers. It starts none.
+    #[must_use]
+    pub fn find(name: &str, socket_dir: &Path) -> Option<Self> {
+        let device = Self {
+            name: name.to_owned(),
+            socket: socket_of(socket_dir, name),
+        };
+        device.read_status().is_ok().then_some(device)
+    }
+
     /// Path of its control socket.
     #[must_use]
     pub fn socket(&self) -> &Path {

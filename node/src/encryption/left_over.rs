@@ -4,13 +4,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_process::Drain;
+use clustermesh_encryption::kernel::KernelDevice;
+use clustermesh_encryption::process::ProcessDevice;
+use clustermesh_encryption::{Device, DeviceError};
+use clustermesh_encryption_core::config::Change;
+use clustermesh_process::{Drain, LastFault};
 use nix::net::if_::if_nametoindex;
 use rtnetlink::Handle;
 use tracing::{info, warn};
 
 use super::EncryptionFeature;
 use super::devices::{DEVICE_NAMES, remove_devices};
+use crate::contract::inputs::Topic;
+use crate::contract::node::Node;
 
 /// Longer than the default interval of path probes, which also a node without traffic sends.
 const IDLE_FOR: Duration = Duration::from_secs(20);
@@ -46,6 +52,45 @@ async fn until_idle() {
     }
 }
 
+/// Removes the WireGuard peers that no record names. A revoked VM would keep its session, and keep the device in use.
+fn remove_strangers(node: &Node) -> Result<(), DeviceError> {
+    let Some(now) = node.reconciler.snapshot().filter(|now| now.is_trusted()) else {
+        return Ok(());
+    };
+    let prune = |device: &dyn Device| {
+        let keys = device.status()?.peers.into_iter().map(|(key, _)| key);
+        let strangers = keys.filter(|key| now.holders_of(&key.0).next().is_none());
+        let removals = Vec::from_iter(strangers.map(Change::RemovePeer));
+        if removals.is_empty() {
+            Ok(())
+        } else {
+            device.apply(&removals)
+        }
+    };
+    for name in DEVICE_NAMES {
+        if let Some(device) = ProcessDevice::find(name, &node.config.encryption.socket_dir) {
+            prune(&device)?;
+        } else if let Some(device) = KernelDevice::find(name) {
+            prune(&device)?;
+        }
+    }
+    Ok(())
+}
+
+async fn follow_records(node: &Node) {
+    let (mut changes, mut last) = (node.inputs.subscribe(&[Topic::Nodes]), LastFault::default());
+    loop {
+        // A node that turns encryption off sends under its key a little longer than its record has it.
+        tokio::time::sleep(2 * READ_EVERY).await;
+        if let Err(error) = tokio::task::block_in_place(|| remove_strangers(node))
+            && last.raise(&error)
+        {
+            warn!(%error, "cannot remove former nodes from the WireGuard devices of an earlier run; retrying");
+        }
+        let _ = tokio::time::timeout(IDLE_FOR, changes.changed()).await;
+    }
+}
+
 /// Removes the devices when no node uses them any more.
 pub async fn remove(feature: Arc<EncryptionFeature>, netlink: Handle, drain: Drain) {
     let node = &feature.node;
@@ -61,6 +106,7 @@ pub async fn remove(feature: Arc<EncryptionFeature>, netlink: Handle, drain: Dra
     };
     tokio::select! {
         () = until_unused => {}
+        () = follow_records(node) => return,
         () = drain.draining() => return,
     }
     match remove_devices(&netlink).await {

@@ -255,6 +255,37 @@ async fn a_strict_cluster_encrypts_more_and_then_less_node_by_node() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_node_does_not_keep_a_former_wireguard_device_in_use() -> Result<()> {
+    let config = LabConfig {
+        encryption: ALL,
+        ..LabConfig::one_cluster(2)?
+    };
+    Lab::within(config, async |lab| {
+        lab.start().await?;
+        let (pods, _servers) = pods(lab).await?;
+        let _streams = Streams::begin(&pods).await?;
+        // Without its agent, the first node goes on encrypting.
+        lab.cluster_mut(0)
+            .node_mut(0)
+            .stop_agent(Signal::SIGTERM)
+            .await?;
+        encrypt(lab, 1, "mode = \"off\"").await?;
+        all_reach_all(&pods).await?;
+        let a = lab.cluster(0);
+        until("its session has ended", || async {
+            a.run_cli(&["delete", "node", "n1"]).await.map(Some)
+        })
+        .await?;
+        until("the device is removed", || async {
+            let links = run(a.node(1).command(Path::new("ip")).arg("link")).await?;
+            Ok((!String::from_utf8_lossy(&links.stdout).contains("cm_wg")).then_some(()))
+        })
+        .await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn routed_clusters_add_and_remove_the_relay_one_at_a_time() -> Result<()> {
     add_and_remove_the_relay("[]").await
 }
