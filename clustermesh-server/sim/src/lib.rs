@@ -5,6 +5,7 @@ pub mod access_changes;
 pub mod chaos;
 pub mod client;
 pub mod copies;
+pub mod generations;
 pub mod history;
 mod lives;
 pub mod member;

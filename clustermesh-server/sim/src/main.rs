@@ -8,6 +8,7 @@ use std::{
 };
 
 use clap::Parser;
+use clustermesh_sim::generations;
 use clustermesh_sim::run::{Options, run};
 use parking_lot::Mutex;
 
@@ -90,17 +91,19 @@ fn run_one(args: &Args, seed: u64, totals: &Mutex<Totals>) {
         seed,
         steps: args.steps,
     };
-    let run = catch_unwind(AssertUnwindSafe(|| run(options)));
+    let run = catch_unwind(AssertUnwindSafe(|| {
+        (run(options), generations::run(options, None))
+    }));
     let mut totals = totals.lock();
     let faults = match run {
-        Ok(report) => {
+        Ok((report, on_kubernetes)) => {
             totals.operations += report.operations;
             totals.revisions += report.revisions;
             totals.blows += report.blows.values().sum::<u64>();
             if args.verbose {
                 println!("seed {seed}: {report:?}");
             }
-            report.faults
+            [report.faults, on_kubernetes].concat()
         }
         Err(_) => vec!["a task has panicked, see above".to_owned()],
     };

@@ -5,6 +5,7 @@ mod bounded;
 use std::collections::BTreeSet;
 
 use bounded::{SEEDS, STEPS};
+use clustermesh_sim::generations::{self, Safeguard};
 use clustermesh_sim::run::{Options, run};
 
 /// Seeds that are run twice. There are several, because not every seed shows a dependency on the
@@ -52,4 +53,34 @@ fn guarantees_hold_through_more_chaos() {
 #[test]
 fn what_was_mended_stays_mended() {
     all_hold(MENDED);
+}
+
+fn faults_on_kubernetes(without: Option<Safeguard>) -> impl Iterator<Item = (u64, String)> {
+    // The single seeds once found groups that never healed.
+    (1..=100)
+        .chain([274, 606, 1157, 2322])
+        .flat_map(move |seed| {
+            let faults = generations::run(Options { seed, steps: STEPS }, without);
+            faults.into_iter().map(move |fault| (seed, fault))
+        })
+}
+
+#[test]
+fn generations_heal_any_loss_and_never_serve_a_client_in_turns() {
+    assert_eq!(faults_on_kubernetes(None).next(), None);
+}
+
+#[test]
+fn generations_fail_without_the_fence_or_the_compare_and_swap() {
+    for (without, expected) in [
+        (Safeguard::Fence, "returned to a replaced group"),
+        (Safeguard::Fence, "do not become one group"),
+        (Safeguard::CompareAndSwap, "the same generation"),
+    ] {
+        let mut faults = faults_on_kubernetes(Some(without));
+        assert!(
+            faults.any(|(_, fault)| fault.contains(expected)),
+            "no seed says {expected:?}"
+        );
+    }
 }

@@ -2,6 +2,7 @@
 
 mod api_server;
 mod chart_servers;
+pub(crate) mod generations;
 mod git;
 mod store_copy;
 mod values;

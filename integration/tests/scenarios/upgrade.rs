@@ -4,6 +4,7 @@
 mod agents;
 mod chaining;
 mod daemons;
+mod generations;
 mod interfaces;
 mod nat;
 mod node_ports;

@@ -56,7 +56,7 @@ const KEY: &str = "ca.key";
 /// Key of the [`peer_names`] in the CA's ConfigMap.
 pub const PEER_NAMES: &str = "peerNames";
 /// Key of the replicas that the server began with.
-const REPLICAS: &str = "replicas";
+pub const REPLICAS: &str = "replicas";
 /// Time limit for listing the server's nodes. Pods wait for the list, and the connection may be dead.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first pause after a failed call to the API server or the store.
@@ -368,7 +368,7 @@ pub async fn published_ca(client: &Client, namespace: &str) -> Result<Option<Str
     Ok(published(client, namespace).await?.remove(CERTIFICATE))
 }
 
-/// The replicas that the server began with: names and URLs. `None`: it never ran. The list is empty once a replica of a group has moved.
+/// The replicas that the server's present group began with: names and URLs. `None`: it never ran.
 ///
 /// # Errors
 /// The API server does not answer, or the ConfigMap is damaged.
@@ -380,27 +380,6 @@ pub async fn first_replicas(
     text.map(|text| serde_json::from_str(&text))
         .transpose()
         .with_context(|| format!("{REPLICAS} in ConfigMap {namespace}/{CA}"))
-}
-
-/// Notes the first replicas for those that start later. All that begin together note the same.
-///
-/// # Errors
-/// The API server does not answer or forbids it.
-pub async fn record_first_replicas(
-    client: &Client,
-    namespace: &str,
-    replicas: &BTreeMap<String, String>,
-) -> Result<()> {
-    let data = [(REPLICAS, serde_json::to_string(replicas)?)];
-    publish(client, namespace, "clustermesh-replicas", &data).await
-}
-
-/// Forgets the first replicas: the cluster has another name or number now, and begins with a new store.
-///
-/// # Errors
-/// The API server does not answer or forbids it.
-pub async fn forget_first_replicas(client: &Client, namespace: &str) -> Result<()> {
-    publish(client, namespace, "clustermesh-replicas", &[]).await
 }
 
 /// Each manager writes its own keys.

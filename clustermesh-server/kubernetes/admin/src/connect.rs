@@ -150,7 +150,7 @@ pub async fn declare(
     Ok([declare(&a, &b)?, declare(&b, &a)?])
 }
 
-/// Checks that the server has started far enough to be connected: it has its CA, and all replicas have their nodes.
+/// Checks that the server has started far enough to be connected: it has its CA, and its first replica has a node.
 ///
 /// # Errors
 /// [`NotReady`](crate::access::NotReady) if it has not, or the API server refuses.

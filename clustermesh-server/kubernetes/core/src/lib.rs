@@ -8,6 +8,7 @@ pub mod check;
 pub mod custom;
 pub mod fabric;
 pub mod gateway;
+pub mod group;
 mod key;
 pub mod labels;
 pub mod load_balancer;

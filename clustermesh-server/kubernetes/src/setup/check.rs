@@ -21,7 +21,7 @@ use super::defaults;
 use super::machines::AGENT_SETTINGS;
 use super::peers::add_peers;
 use super::record::{KEYS, Record, cidrs};
-use super::replicas::{Start, Urls};
+use super::replicas::Start;
 use super::server::{Place, complete};
 use super::{NodeArgs, ServerArgs, chaining, replace, settings};
 
@@ -233,14 +233,13 @@ fn check_controller(workload: &Value, server: &ServerArgs) -> Result<()> {
 }
 
 fn check_server(args: &ServerArgs) -> Result<()> {
-    let first = Urls::from([(args.node.clone(), endpoint(ADDRESS, args.peer_port))]);
     let place = Place {
         listen: "0.0.0.0",
         address: ADDRESS,
         pod_cidrs: blocks(args),
         is_new: false,
         encrypts: false,
-        start: Start::First(first),
+        start: Start::Alone,
     };
     let mut table = complete(args, place)?;
     // The operator's additions to a peer count once it is connected.

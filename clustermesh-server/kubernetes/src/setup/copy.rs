@@ -44,6 +44,10 @@ async fn read(client: &Client, args: &ServerArgs) -> Result<Option<(Secret, Head
     }))
 }
 
+pub(super) async fn exists(client: &Client, args: &ServerArgs) -> Result<bool> {
+    Ok(read(client, args).await?.is_some())
+}
+
 /// Says what a store would lose that starts from the copy alone; `None` if the copy is complete.
 pub(super) async fn lacks(client: &Client, args: &ServerArgs) -> Result<Option<String>> {
     let name = format!("Secret {}/{SECRET}", args.namespace);

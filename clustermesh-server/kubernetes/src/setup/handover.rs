@@ -1,15 +1,15 @@
-//! A single server takes its data along when its node is drained.
+//! A single server takes its data along when its node is drained. Unlike the copy, that includes the history and other programs' keys.
 //!
 //! The pod that ends puts a last snapshot into a Secret. The next pod restores it on its own node, and deletes the Secret
-//! before the server starts. So the Secret exists only while no server runs, and is never older than the data on a node.
+//! before the server starts.
 
 use std::io::{Read as _, Write as _};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_kubernetes_admin::cluster::{self, Said as _, unless_absent};
+use clustermesh_kubernetes_core::group::{Disk, State};
 use clustermesh_kubernetes_core::placement::is_leaving;
-use clustermesh_process::clock::unix_seconds;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
@@ -20,13 +20,15 @@ use kube::{Api, Client, ResourceExt as _};
 use tokio::time::timeout;
 use tracing::info;
 
-use super::{ServerArgs, replace, replicas, snapshots};
+use super::{ServerArgs, data_dir, pod_certificates, replace, seats, snapshots};
 
 const SECRET: &str = "clustermesh-handover";
 const SNAPSHOT: &str = "snapshot.gz";
 /// Annotations of the Secret: the node that is left, and the cluster's name and id.
 const FROM: &str = "clustermesh.io/from-node";
 const CLUSTER: &str = "clustermesh.io/cluster";
+/// A pod that is deleted by force may write the Secret after the next generation has started.
+const GENERATION: &str = "clustermesh.io/generation";
 /// Kubernetes' limit for a Secret.
 const SECRET_BYTES_MAX: usize = 1 << 20;
 /// Sizes of the change history that are tried until the snapshot fits. Entries compress well.
@@ -78,7 +80,12 @@ pub async fn hand_over(client: &Client, args: &ServerArgs) -> Result<()> {
         ..Secret::default()
     };
     secret.metadata.name = Some(SECRET.to_owned());
-    let notes = [(FROM, args.node.clone()), (CLUSTER, cluster_mark(args))];
+    let generation = pod_certificates::generation(args).map(|own| own.number.to_string());
+    let notes = [
+        (GENERATION, generation.unwrap_or_default()),
+        (FROM, args.node.clone()),
+        (CLUSTER, cluster_mark(args)),
+    ];
     secret.metadata.annotations = Some(notes.map(|(key, text)| (key.to_owned(), text)).into());
     let secrets = Api::<Secret>::namespaced(client.clone(), &args.namespace);
     let created = secrets.create(&PostParams::default(), &secret).await.said();
@@ -86,12 +93,12 @@ pub async fn hand_over(client: &Client, args: &ServerArgs) -> Result<()> {
     Ok(())
 }
 
-/// Makes this node the server's home if the last pod has handed its data over. Each step can be repeated after a crash.
-pub(super) async fn take(client: &Client, args: &ServerArgs) -> Result<()> {
+/// Restores the data that the last pod has handed over, unless this node has it. Returns whether it did.
+pub(super) async fn unpack(client: &Client, args: &ServerArgs) -> Result<bool> {
     let secrets = Api::<Secret>::namespaced(client.clone(), &args.namespace);
     let shown = || format!("Secret {}/{SECRET}", args.namespace);
     let Some(secret) = secrets.get_opt(SECRET).await.said().with_context(shown)? else {
-        return Ok(());
+        return Ok(false);
     };
     if let Some(before) = secret.annotations().get(CLUSTER)
         && *before != cluster_mark(args)
@@ -102,20 +109,40 @@ pub(super) async fn take(client: &Client, args: &ServerArgs) -> Result<()> {
     let is_ours =
         args.replicas == 1 && secret.annotations().get(CLUSTER) == Some(&cluster_mark(args));
     let from = secret.annotations().get(FROM);
-    // A new machine may have the name of the old one.
-    let is_needed = |from: &&String| **from != args.node || !replicas::has_data(&args.data_dir);
-    if let Some(from) = from.filter(is_needed).filter(|_| is_ours) {
-        restore(args, &secret).await.with_context(shown)?;
-        let here = replicas::label(client, args, &args.node).await?;
-        let first = replicas::urls(&[here], args.peer_port);
-        cluster::record_first_replicas(client, &args.namespace, &first).await?;
-        if *from != args.node {
-            replicas::unlabel(client, from).await?;
-        }
-        info!(from, "the server has moved to this node with its data");
+    let group = seats::stored(&cluster::published(client, &args.namespace).await?)?;
+    let generation = secret
+        .annotations()
+        .get(GENERATION)
+        .and_then(|text| text.parse::<u64>().ok());
+    if let Some((group, generation)) = group.as_ref().zip(generation)
+        && group.generation > generation
+        && group
+            .seats
+            .values()
+            .all(|seat| seat.state != State::Founding)
+    {
+        return Ok(false);
     }
+    // A new machine may have the name of the old one. Or a pod elsewhere has taken the seat, and has failed before its server started.
+    let is_home = group.is_none_or(|group| group.is_home(&args.node))
+        && matches!(data_dir::inspect(&args.data_dir), Disk::Replica(_));
+    let is_needed = |from: &&String| **from != args.node || !is_home;
+    let Some(from) = from.filter(is_needed).filter(|_| is_ours) else {
+        return Ok(false);
+    };
+    restore(args, &secret).await.with_context(shown)?;
+    info!(from, "the server moves to this node with its data");
+    Ok(true)
+}
+
+/// Deletes the Secret, which the server's start makes outdated.
+pub(super) async fn discard(client: &Client, args: &ServerArgs) -> Result<()> {
+    let secrets = Api::<Secret>::namespaced(client.clone(), &args.namespace);
     let deleted = unless_absent(secrets.delete(SECRET, &DeleteParams::default())).await;
-    deleted.said().map(drop).with_context(shown)
+    deleted
+        .said()
+        .map(drop)
+        .with_context(|| format!("cannot delete Secret {}/{SECRET}", args.namespace))
 }
 
 async fn restore(args: &ServerArgs, secret: &Secret) -> Result<()> {
@@ -126,9 +153,7 @@ async fn restore(args: &ServerArgs, secret: &Secret) -> Result<()> {
     unpacked.context("its snapshot is damaged; delete it")?;
     let path = args.out.join("handover.db");
     replace(&path, &snapshot, 0o600)?;
-    snapshots::clear_unfinished(&args.data_dir)?;
-    let now = unix_seconds(SystemTime::now());
-    replicas::put_aside(&args.data_dir, &format!("handover-{now}"))?;
+    data_dir::clear(&args.data_dir, "handover")?;
     snapshots::restore(args, &path).await?;
     Ok(std::fs::remove_file(&path)?)
 }

@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex};
 use clap::Parser as _;
 use clustermesh_kubernetes_admin::cluster::SERVER_LABEL;
 use http::{Method, Request, Response};
+use kube::Client;
 use kube::client::Body;
-use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
 
 use super::ServerArgs;
 use super::record::{KEYS, Record};
-use super::replicas::{start, take_node};
+use super::replicas::{Entered, Start, enter};
 
 /// URL of the only replica that the cluster began with, on node `n1`.
 const FIRST: &str = "https://192.0.2.1:12380";
@@ -22,6 +22,8 @@ const FIRST: &str = "https://192.0.2.1:12380";
 /// Everything that the API server knows.
 struct Kubernetes {
     nodes: BTreeMap<String, Value>,
+    /// The CA's ConfigMap.
+    map: Value,
     /// Paths of objects that were deleted.
     deleted: Vec<String>,
 }
@@ -39,6 +41,7 @@ impl Kubernetes {
         });
         Arc::new(Mutex::new(Self {
             nodes: nodes.collect(),
+            map: json!({"metadata": {}, "data": {"replicas": json!({"n1": FIRST}).to_string()}}),
             deleted: Vec::new(),
         }))
     }
@@ -58,8 +61,17 @@ impl Kubernetes {
             return (200, list);
         }
         if path.ends_with("/configmaps/clustermesh-ca") {
-            let replicas = json!({"n1": FIRST}).to_string();
-            return (200, json!({"metadata": {}, "data": {"replicas": replicas}}));
+            let patch: Value = serde_json::from_slice(body).unwrap_or_default();
+            for (key, value) in patch["data"].as_object().into_iter().flatten() {
+                self.map["data"][key] = value.clone();
+            }
+            return (200, self.map.clone());
+        }
+        if path.ends_with("/pods/clustermesh-server-0") {
+            return (
+                200,
+                json!({"metadata": {}, "spec": {"nodeName": "n2", "containers": []}}),
+            );
         }
         let name = path.rsplit('/').next().unwrap_or_default();
         let Some(node) = self.nodes.get_mut(name) else {
@@ -68,7 +80,11 @@ impl Kubernetes {
         };
         if *method == Method::PATCH {
             let patch: Value = serde_json::from_slice(body).unwrap();
-            node["metadata"]["labels"] = patch["metadata"]["labels"].clone();
+            for key in ["labels", "annotations"] {
+                let mut entries = patch["metadata"][key].as_object().unwrap().clone();
+                entries.retain(|_, value| !value.is_null());
+                node["metadata"][key] = entries.into();
+            }
         }
         (200, node.clone())
     }
@@ -112,42 +128,72 @@ fn args(node: &str, replicas: &str, data_dir: &Path) -> ServerArgs {
     Arguments::parse_from(std::iter::once("x").chain(flags.into_iter().flatten())).server
 }
 
-#[tokio::test]
-async fn a_replica_gets_another_node_once_its_own_is_deleted() {
-    let dir = tempfile::tempdir().unwrap();
-    let kubernetes = Kubernetes::new(&["n1", "n2", "n3"], &["n4"]);
-    let client = client(&kubernetes);
-    let args = args("n4", "3", dir.path());
-    // Its machine may come back with the data.
-    let error = take_node(&client, &args).await.unwrap_err().to_string();
-    assert!(error.contains("kubectl delete node"), "{error}");
-    kubernetes.lock().unwrap().nodes.remove("n3");
-    let node = take_node(&client, &args).await.unwrap();
-    assert_eq!(node.labels()[SERVER_LABEL], "east");
+async fn set_up(client: &Client, args: &ServerArgs) -> anyhow::Result<Entered> {
+    let out = tempfile::tempdir()?;
+    let args = ServerArgs {
+        out: out.path().to_owned(),
+        ..args.clone()
+    };
+    enter(client, &args, "192.0.2.2".parse()?).await
 }
 
-#[tokio::test]
-async fn a_single_server_without_its_data_names_the_command_that_restores_it() {
+#[tokio::test(start_paused = true)]
+async fn a_released_store_without_a_copy_starts_anew_only_without_its_nodes_and_with_consent() {
+    for homes in [&["n1"][..], &["n1", "n3", "n4"]] {
+        let dir = tempfile::tempdir().unwrap();
+        let kubernetes = Kubernetes::new(homes, &["n2"]);
+        let (client, args) = (
+            client(&kubernetes),
+            args("n2", &homes.len().to_string(), dir.path()),
+        );
+        for home in homes {
+            // Its machine may come back with the data.
+            let error = set_up(&client, &args).await.unwrap_err().to_string();
+            assert!(error.contains("kubectl delete node"), "{error}");
+            kubernetes.lock().unwrap().nodes.remove(*home);
+        }
+        let error = set_up(&client, &args).await.unwrap_err().to_string();
+        assert!(
+            error.contains("clustermesh snapshot restore") && error.contains("accept-data-loss=0`"),
+            "{error}"
+        );
+        kubernetes.lock().unwrap().map["metadata"]["annotations"] =
+            json!({"clustermesh.io/accept-data-loss": "0"});
+        let entered = set_up(&client, &args).await.unwrap();
+        assert_eq!((entered.start, entered.is_new), (Start::Alone, false));
+        assert_eq!(
+            kubernetes.lock().unwrap().nodes["n2"]["metadata"]["labels"][SERVER_LABEL],
+            "east"
+        );
+        // The consent does not cover the next loss.
+        set_up(&client, &args).await.unwrap_err();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_record_is_rebuilt_and_the_data_stays() {
     let dir = tempfile::tempdir().unwrap();
     let kubernetes = Kubernetes::new(&[], &["n2"]);
-    let client = client(&kubernetes);
-    let args = args("n2", "1", dir.path());
-    take_node(&client, &args).await.unwrap();
-    let known = BTreeMap::from([("n1".to_owned(), FIRST.to_owned())]);
-    let address = "192.0.2.2".parse().unwrap();
-    let started = start(&client, &args, address, Some(known)).await;
-    let error = started.unwrap_err().to_string();
-    assert!(error.contains("clustermesh snapshot restore"), "{error}");
+    let (client, args) = (client(&kubernetes), args("n2", "1", dir.path()));
+    let (data, mut generations) = (dir.path().join("identity"), Vec::new());
+    for uid in ["first", "second"] {
+        kubernetes.lock().unwrap().map = json!({"metadata": {"uid": uid}});
+        generations.push(set_up(&client, &args).await.unwrap().generation);
+        assert_eq!(data.exists(), uid == "second");
+        std::fs::write(&data, "").unwrap();
+    }
+    assert_eq!(generations[0], generations[1]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_single_server_returns_to_its_node_even_if_that_has_registered_anew() {
     let dir = tempfile::tempdir().unwrap();
     let kubernetes = Kubernetes::new(&[], &["n1", "n2"]);
-    let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+    // It has no network without a server.
+    let ready = json!({"conditions": [{"type": "Ready", "status": "False"}]});
     kubernetes.lock().unwrap().nodes.get_mut("n1").unwrap()["status"] = ready;
     let args = args("n2", "1", dir.path());
-    let error = take_node(&client(&kubernetes), &args).await.unwrap_err();
+    let error = set_up(&client(&kubernetes), &args).await.unwrap_err();
     assert!(error.to_string().contains("it starts there instead"));
     let pod = "/api/v1/namespaces/mesh/pods/clustermesh-server-0";
     assert_eq!(kubernetes.lock().unwrap().deleted, [pod]);
@@ -180,7 +226,7 @@ async fn lost_values_start_no_empty_store_on_any_node() {
     }
     let asked = renamed("n1", Some("east-unknown"));
     super::record::check_name(&client, &asked).await.unwrap();
-    take_node(&client, &asked).await.unwrap();
+    assert!(set_up(&client, &asked).await.unwrap().is_new);
     assert!(dir.path().join("before-east-unknown/identity").exists());
 }
 

@@ -187,7 +187,7 @@ async fn configure(client: &Client, args: &NodeArgs, path: &Path, is_known: bool
         Ok(other.is_none().then_some(()))
     })
     .await?;
-    // The agent knows only the replicas that are listed below. All of them have their nodes by then.
+    // Until then, labelled nodes may be those of an earlier installation.
     wait("the server's replicas", || {
         cluster::first_replicas(client, &args.namespace)
     })

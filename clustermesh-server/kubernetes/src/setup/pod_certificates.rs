@@ -2,14 +2,15 @@
 
 use std::net::IpAddr;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use clustermesh_ca::{Profile, Subject};
 use clustermesh_kubernetes_admin::certificates::{Pair, issue_for_pod};
 use clustermesh_kubernetes_admin::cluster;
 use clustermesh_kubernetes_core::peers::server_name;
+use clustermesh_process::generation::Generation;
 use kube::Client;
 
-use super::{ServerArgs, replace, replicas};
+use super::{ServerArgs, replace, seats};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Keys {
@@ -19,11 +20,47 @@ pub(super) enum Keys {
 }
 
 pub(super) async fn issue(client: &Client, args: &ServerArgs, ca: &Pair, keys: Keys) -> Result<()> {
-    let node = replicas::own_node(client, args).await?;
-    write(args, ca, &cluster::internal_addresses(&node), keys)
+    let node = seats::own_node(client, args).await?;
+    write(
+        args,
+        ca,
+        &cluster::internal_addresses(&node),
+        keys,
+        generation(args),
+    )
 }
 
-pub(super) fn write(args: &ServerArgs, ca: &Pair, addresses: &[IpAddr], keys: Keys) -> Result<()> {
+/// The generation in the server's certificate.
+pub(super) fn generation(args: &ServerArgs) -> Option<Generation> {
+    Generation::of_file(&args.out.join("server.crt"))
+}
+
+/// Changes that generation.
+pub(super) async fn enter(
+    client: &Client,
+    args: &ServerArgs,
+    generation: Generation,
+) -> Result<()> {
+    let node = seats::own_node(client, args).await?;
+    let ca = cluster::authority(client, &args.namespace)
+        .await?
+        .context("the Secret of the CA is gone")?;
+    write(
+        args,
+        &ca,
+        &cluster::internal_addresses(&node),
+        Keys::Keep,
+        Some(generation),
+    )
+}
+
+pub(super) fn write(
+    args: &ServerArgs,
+    ca: &Pair,
+    addresses: &[IpAddr],
+    keys: Keys,
+    generation: Option<Generation>,
+) -> Result<()> {
     let mut names = vec![
         args.node.clone(),
         "localhost".to_owned(),
@@ -32,6 +69,7 @@ pub(super) fn write(args: &ServerArgs, ca: &Pair, addresses: &[IpAddr], keys: Ke
     names.extend(addresses.iter().map(IpAddr::to_string));
     names.extend(args.machines.machines_host.clone());
     names.push(server_name(&args.cluster));
+    names.extend(generation.map(Generation::host_name));
     let subject = |profile| Subject::new(profile, &args.cluster, &args.node);
     let server = Subject {
         hosts: &names,

@@ -93,6 +93,7 @@ pub async fn renew_server(client: &Client, args: &ServerArgs) {
     tokio::join!(
         renewals,
         super::authority::keep(client, args),
+        super::succession::keep(client, args),
         snapshots::keep(args),
         peers::follow(client, args),
         super::forwarders::follow(client, args),

@@ -1,361 +1,306 @@
-//! The server's replicas: one on each node with [`SERVER_LABEL`], where its data lies.
+//! Gets a pod its place in the server's group. [`Group::set_up`] decides; this module acts.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use clustermesh_client::{ClientConfig, TlsPaths};
-use clustermesh_kubernetes_admin::cluster::{
-    self, SERVER_CLUSTER_ID, SERVER_LABEL, Said as _, earlier_cluster, endpoint, unless_absent,
-};
-use clustermesh_kubernetes_core::placement::is_leaving;
-use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
-use kube::{Api, Client, ResourceExt};
-use serde_json::json;
-use tokio::time::sleep;
+use anyhow::{Context as _, Result, bail, ensure};
+use clustermesh_kubernetes_admin::cluster::{CA, endpoint};
+use clustermesh_kubernetes_core::group::{Disk, Group, Source, Step, Wait};
+use clustermesh_process::LastFault;
+use clustermesh_process::generation::{EMPTIED_FILE, Generation};
+use kube::Client;
+use tokio::time::{Instant, sleep, timeout};
 use toml::{Table, Value};
-use tracing::info;
+use tracing::{info, warn};
 
+use super::seats::{self, Seats};
 use super::snapshots::{self, Shelf};
-use super::{ServerArgs, wait};
+use super::{ServerArgs, copy, data_dir, handover, record, replace};
 
-/// Prefix of folders with older data. The server leaves them alone.
-const ASIDE: &str = "before-";
-/// Left in the data folder by a restore that was refused, as `clustermesh-durable` names them.
-const UNUSED: [&str; 2] = ["LOCK", "identity.tmp"];
-/// Exists in the data folder from a restore until the server starts, as `clustermesh-durable` names it.
-const RESTORED: &str = "before-first-start";
-/// Pause before a pod that is on the wrong node is deleted.
+/// Annotation of the CA's ConfigMap. Its value is the lost generation, so an agreement counts once.
+const CONSENT: &str = "clustermesh.io/accept-data-loss";
+/// The file with the reason for which the set-up has last exited.
+const REPORTED: &str = "waiting";
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Failed calls are reported after this time.
+const FAULT_PATIENCE: Duration = Duration::from_secs(30);
+/// A waiting set-up starts over after this time, with new certificates. The kubelet has reset its back-off by then.
+const WAIT_MAX: Duration = Duration::from_mins(15);
+/// If the other node has no room, a deleted pod comes back here. This pause slows such a loop down.
 const MOVE_PAUSE: Duration = Duration::from_secs(5);
-
-/// `https://HOST:PORT` of replicas, by their names, which are those of their nodes.
-pub(super) type Urls = BTreeMap<String, String>;
+/// Replicas that join the first generation within this time belong to the installation.
+const INSTALLATION_S: u64 = 300;
 
 /// How a replica finds the others.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Start {
-    /// The group begins with these, and this one is among them.
-    First(Urls),
-    /// The group is older than this replica.
+    /// There are none.
+    Alone,
+    /// At these URLs.
     Join(Vec<String>),
 }
 
-pub(super) async fn own_node(client: &Client, args: &ServerArgs) -> Result<Node> {
-    let node = Api::<Node>::all(client.clone())
-        .get(&args.node)
-        .await
-        .said();
-    node.with_context(|| format!("cannot read node {}", args.node))
+/// The outcome of [`enter`].
+#[derive(Debug)]
+pub(super) struct Entered {
+    pub start: Start,
+    pub generation: Generation,
+    /// No node can hold addresses or identities of an earlier store.
+    pub is_new: bool,
 }
 
-/// The data lies in a folder of the node. The node gets a label, by which the pod returns to it and agents find it.
-pub(super) async fn take_node(client: &Client, args: &ServerArgs) -> Result<Node> {
+enum Progress {
+    /// The server may start, from this snapshot if there is one.
+    Done(Entered, Option<std::path::PathBuf>),
+    /// The record has changed.
+    Again,
+    Waiting,
+    /// An operator may have to act.
+    Blocked(String),
+}
+
+/// Waits until this node has a seat, and prepares the data directory for it.
+///
+/// `clustermesh status` shows why a set-up has last failed, but each failure doubles the kubelet's back-off, up to five minutes.
+/// So this fails once for each reason, and then waits.
+pub(super) async fn enter(client: &Client, args: &ServerArgs, address: IpAddr) -> Result<Entered> {
     snapshots::clear_unfinished(&args.data_dir)?;
-    let here = own_node(client, args).await?;
-    if let Some(before) = earlier_cluster(&here, &args.cluster, args.cluster_id.into()) {
-        let allowed = super::record::check_replaces(args, &before);
-        allowed.with_context(|| format!("node {} has the label {SERVER_LABEL}", args.node))?;
-        let folder = put_aside(&args.data_dir, &before)?;
-        cluster::forget_first_replicas(client, &args.namespace).await?;
-        info!(folder = %folder.display(), "the cluster was called {before} and begins with a new store; the old one's data is put aside");
-    }
-    let mut taken = labelled(client, args).await?;
-    if taken.is_empty() {
-        taken.extend(forgotten_home(client, args).await?);
-    }
-    let names: Vec<_> = taken.iter().map(ResourceExt::name_any).collect();
-    if !names.contains(&args.node) && names.len() >= args.replicas {
-        let occupied = occupied(client, args).await?;
-        taken.retain(|node| !occupied.contains(&node.name_any()));
-        ensure!(
-            !taken.is_empty(),
-            "all {} replicas run on other nodes. Scale the StatefulSet only by the Helm value server.replicas",
-            args.replicas
-        );
-        if let Some(home) = taken
-            .iter()
-            .find(|node| is_ready(node) && !is_leaving(node))
-        {
-            return Err(move_to(client, args, &home.name_any()).await);
+    let is_handed_over = handover::unpack(client, args).await?;
+    let (url, reported) = (endpoint(address, args.peer_port), args.out.join(REPORTED));
+    let (begun, mut answered, mut last) = (Instant::now(), Instant::now(), LastFault::default());
+    loop {
+        let progress = timeout(LOOK_TIMEOUT, step(client, args, &url, is_handed_over)).await;
+        let progress = progress
+            .context("the API server or the store does not answer")
+            .flatten();
+        if progress.is_ok() {
+            answered = Instant::now();
         }
-        let names = Vec::from_iter(taken.iter().map(ResourceExt::name_any));
-        let (here, others) = (&args.node, names.join(" and "));
-        bail!(
-            "the server's data is on {others}, and no quorum of other replicas can copy it to {here}. Uncordon {others} or bring it \
-             back: this pod then starts there. If its machine is gone for good, delete it with `kubectl delete node`"
-        );
-    }
-    label(client, args, &args.node).await
-}
-
-pub(super) async fn label(client: &Client, args: &ServerArgs, node: &str) -> Result<Node> {
-    let patch = json!({"metadata": {
-        "labels": {SERVER_LABEL: args.cluster},
-        "annotations": {SERVER_CLUSTER_ID: args.cluster_id.to_string()}
-    }});
-    Api::<Node>::all(client.clone())
-        .patch(node, &PatchParams::default(), &Patch::Merge(patch))
-        .await
-        .said()
-        .with_context(|| format!("cannot label node {node}"))
-}
-
-pub(super) async fn unlabel(client: &Client, node: &str) -> Result<()> {
-    let patch = json!({"metadata": {"labels": {SERVER_LABEL: null}, "annotations": {SERVER_CLUSTER_ID: null}}});
-    let (nodes, params) = (Api::<Node>::all(client.clone()), PatchParams::default());
-    let unlabelled = unless_absent(nodes.patch(node, &params, &Patch::Merge(patch))).await;
-    unlabelled
-        .said()
-        .map(drop)
-        .with_context(|| format!("cannot remove the label of node {node}"))
-}
-
-/// The nodes that have a pod of the server, in any state.
-pub(super) async fn occupied(client: &Client, args: &ServerArgs) -> Result<BTreeSet<String>> {
-    let pods = Api::<Pod>::namespaced(client.clone(), &args.namespace);
-    let mut nodes = BTreeSet::new();
-    for number in 0..args.replicas {
-        let name = format!("{}-{number}", cluster::SERVER);
-        let pod = pods.get_opt(&name).await.said();
-        let pod = pod.with_context(|| format!("cannot read pod {name}"))?;
-        nodes.extend(pod.and_then(|pod| pod.spec?.node_name));
-    }
-    Ok(nodes)
-}
-
-/// Moves data of an earlier name into a folder beside the new data. A move that was cut off goes on.
-pub(super) fn put_aside(data_dir: &Path, before: &str) -> Result<PathBuf> {
-    let folder = data_dir.join(format!("{ASIDE}{before}"));
-    let entries = match std::fs::read_dir(data_dir) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(folder),
-        entries => entries.with_context(|| data_dir.display().to_string())?,
-    };
-    for entry in entries {
-        let name = entry?.file_name();
-        if is_data(&name.to_string_lossy()) {
-            std::fs::create_dir_all(&folder)?;
-            std::fs::rename(data_dir.join(&name), folder.join(&name))
-                .with_context(|| format!("cannot put {} aside", folder.join(&name).display()))?;
+        let (reason, is_lasting) = match progress {
+            Ok(Progress::Done(entered, snapshot)) => {
+                if let Some(snapshot) = snapshot {
+                    snapshots::restore(args, &snapshot).await?;
+                }
+                handover::discard(client, args).await?;
+                // They are usually absent.
+                _ = [&reported, &args.out.join(EMPTIED_FILE)].map(std::fs::remove_file);
+                return Ok(entered);
+            }
+            Ok(Progress::Again) if begun.elapsed() < WAIT_MAX => continue,
+            Ok(Progress::Again | Progress::Waiting) => {
+                ("the other replicas have no quorum yet".to_owned(), false)
+            }
+            Ok(Progress::Blocked(reason)) => (reason, true),
+            Err(error) => (format!("{error:#}"), answered.elapsed() >= FAULT_PATIENCE),
+        };
+        if is_lasting && !std::fs::read_to_string(&reported).is_ok_and(|before| before == reason) {
+            replace(&reported, reason.as_bytes(), 0o600)?;
+            bail!(reason);
         }
-    }
-    Ok(folder)
-}
-
-pub(super) fn has_data(data_dir: &Path) -> bool {
-    let mut entries = std::fs::read_dir(data_dir).into_iter().flatten().flatten();
-    entries.any(|entry| is_record(&entry.file_name().to_string_lossy()))
-}
-
-/// Whether somebody has restored a snapshot here, and no server has started from it yet.
-pub(super) fn is_restored(data_dir: &Path) -> bool {
-    has_data(data_dir) && data_dir.join(RESTORED).exists()
-}
-
-/// Whether an entry of the data folder shows that a server has worked there.
-pub(super) fn is_record(name: &str) -> bool {
-    is_data(name) && !UNUSED.contains(&name)
-}
-
-/// Whether an entry of the data folder is the server's; the folder may be a disk of its own.
-pub(super) fn is_data(name: &str) -> bool {
-    !name.starts_with(ASIDE) && name != "lost+found"
-}
-
-/// The node of a single server whose Node was deleted and has registered again: it has the data, and its label is lost.
-async fn forgotten_home(client: &Client, args: &ServerArgs) -> Result<Option<Node>> {
-    let first = cluster::first_replicas(client, &args.namespace).await?;
-    let Some(name) = last_home(first.unwrap_or_default(), args) else {
-        return Ok(None);
-    };
-    let node = Api::<Node>::all(client.clone()).get_opt(&name).await;
-    let node = node
-        .said()
-        .with_context(|| format!("cannot read node {name}"))?;
-    match node {
-        Some(_) => label(client, args, &name).await.map(Some),
-        None => Ok(None),
+        ensure!(begun.elapsed() < WAIT_MAX, reason);
+        if last.raise(&reason) {
+            info!("waiting: {reason}");
+        }
+        sleep(LOOK_INTERVAL).await;
     }
 }
 
-/// The other node on which a single server last ran. Data on this node is older then, unless somebody has restored it.
-fn last_home(first: Urls, args: &ServerArgs) -> Option<String> {
-    // Of several first replicas, any may have been the last one.
-    let may_be_here = first.len() > 1 && has_data(&args.data_dir);
-    if args.replicas != 1
-        || first.contains_key(&args.node)
-        || may_be_here
-        || is_restored(&args.data_dir)
-    {
-        return None;
-    }
-    first.into_keys().next()
-}
-
-fn is_ready(node: &Node) -> bool {
-    let conditions = node.status.iter().flat_map(|status| &status.conditions);
-    let mut conditions = conditions.flatten();
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
-}
-
-/// Deletes this pod: Kubernetes makes it anew and prefers the node with the label. Returns the error to report.
-async fn move_to(client: &Client, args: &ServerArgs, home: &str) -> anyhow::Error {
-    let advice = format!(
-        "{home} has the server's data, and this pod is on {}. It must tolerate that node's taints, or wait until that Node is deleted",
-        args.node
-    );
-    let Some(pod) = &args.pod else {
-        return anyhow!("{advice}. Delete this pod, which then starts there");
-    };
-    // If that node has no room, the pod comes back here. The pause slows such a loop down.
-    sleep(MOVE_PAUSE).await;
-    let pods = Api::<Pod>::namespaced(client.clone(), &args.namespace);
-    match pods.delete(pod, &DeleteParams::default()).await.said() {
-        Ok(_) => anyhow!("{advice}. If it can, it starts there instead"),
-        Err(error) => error.context(format!("{advice}. It cannot be deleted")),
-    }
-}
-
-pub(super) async fn labelled(client: &Client, args: &ServerArgs) -> Result<Vec<Node>> {
-    let params = ListParams::default().labels(&format!("{SERVER_LABEL}={}", args.cluster));
-    let nodes = Api::<Node>::all(client.clone()).list(&params).await;
-    Ok(nodes.said().context("cannot list nodes")?.items)
-}
-
-pub(super) fn urls(nodes: &[Node], port: u16) -> Urls {
-    let url = |node: &Node| {
-        let address = cluster::internal_addresses(node).into_iter().next()?;
-        Some((node.name_any(), endpoint(address, port)))
-    };
-    nodes.iter().filter_map(url).collect()
-}
-
-/// Finds the other replicas. The first ones wait for each other, so that all begin with the same list; `known` is that
-/// list once it exists.
-pub(super) async fn start(
+async fn step(
     client: &Client,
     args: &ServerArgs,
-    address: IpAddr,
-    known: Option<Urls>,
-) -> Result<Start> {
-    let Some(first) = known else {
-        let found = wait("the nodes of the other replicas", || async {
-            let found = urls(&labelled(client, args).await?, args.peer_port);
-            Ok((found.len() >= args.replicas).then_some(found))
-        });
-        let first = found.await?;
-        cluster::record_first_replicas(client, &args.namespace, &first).await?;
-        return Ok(Start::First(first));
+    url: &str,
+    is_handed_over: bool,
+) -> Result<Progress> {
+    let Some(mut seats) = Seats::read(client, args).await? else {
+        return Ok(Progress::Again);
     };
-    let mut others = urls(&labelled(client, args).await?, args.peer_port);
-    others.remove(&args.node);
-    let is_first = first.contains_key(&args.node);
-    // A replica with data needs no other one to start: all machines may boot at once.
-    let has_data = if others.is_empty() && args.replicas == 1 {
-        recovered(args, is_first).await?
+    if let Some(before) = &seats.renamed_from {
+        record::check_replaces(args, before)?;
+        let folder = data_dir::put_aside(&args.data_dir, before)?;
+        info!(folder = %folder.display(), "the cluster was called {before} and begins with a new store; the old one's data is put aside");
+    }
+    let (view, store) = seats.view(url).await?;
+    let store = store.context("the other replicas have no quorum");
+    let disk = if is_handed_over {
+        Disk::HandedOver
     } else {
-        has_data(&args.data_dir)
+        data_dir::inspect(&args.data_dir)
     };
-    if !is_first && others.is_empty() {
-        if has_data {
-            // A snapshot was restored here.
-            let own = endpoint(address, args.peer_port);
-            let first = Urls::from([(args.node.clone(), own)]);
-            cluster::record_first_replicas(client, &args.namespace, &first).await?;
-            return Ok(Start::First(first));
+    let is_new = match seats.group.set_up(&view, disk, args.replicas) {
+        Step::Save(next) => return seats.swap(next).await.map(|_| Progress::Again),
+        Step::Remove(next, members) => {
+            if seats.swap(next).await? {
+                remove(&store?, members).await?;
+            }
+            return Ok(Progress::Again);
         }
-        bail!(
-            "the node that had the server's data is gone. Restore a snapshot on this one with `clustermesh snapshot restore FILE \
-             --data-dir {} --name {} --cluster {}`. To begin without one, run `kubectl -n {} delete configmap {}`",
+        Step::Found(next, Source::Backup) => {
+            return found_without_data(client, args, seats, next).await;
+        }
+        Step::Found(next, Source::Disk) => {
+            if !seats
+                .swap(Group {
+                    has_run: true,
+                    is_first: false,
+                    ..next
+                })
+                .await?
+            {
+                return Ok(Progress::Again);
+            }
+            let generation = seats.group.generation;
+            // Other data may name further members, which the server must drop.
+            data_dir::note(&args.data_dir, if is_handed_over { generation } else { 0 })?;
+            info!(
+                generation,
+                "starting a new generation from the data on this node"
+            );
+            false
+        }
+        Step::Join(next) => {
+            data_dir::clear(&args.data_dir, "return")?;
+            if !seats.swap(next).await? {
+                return Ok(Progress::Again);
+            }
+            data_dir::note(&args.data_dir, seats.group.generation)?;
+            store?.add_member(url.to_owned(), false).await?;
+            seats.group.is_first
+                && view.now_unix_s.saturating_sub(seats.group.generation) < INSTALLATION_S
+        }
+        Step::Resume => {
+            if disk == Disk::Replica(None) {
+                data_dir::note(&args.data_dir, seats.group.generation)?;
+            }
+            false
+        }
+        Step::Move(home) => {
+            sleep(MOVE_PAUSE).await;
+            // Pods that start together get their nodes one after the other.
+            if !seats.occupied().await?.contains(&home) {
+                seats::delete_own_pod(client, args).await?;
+                return Ok(Progress::Blocked(format!(
+                    "{home} has the server's data, and this pod is on {}. If it tolerates that node's taints, it starts there instead",
+                    args.node
+                )));
+            }
+            return Ok(Progress::Again);
+        }
+        Step::Wait(reason) => return Ok(explain(args, reason)),
+    };
+    Ok(Progress::Done(entered(args, &seats, is_new), None))
+}
+
+fn entered(args: &ServerArgs, seats: &Seats<'_>, is_new: bool) -> Entered {
+    let others = seats
+        .group
+        .seats
+        .iter()
+        .filter(|(node, seat)| **node != args.node && !seat.url.is_empty());
+    let others = Vec::from_iter(others.map(|(_, seat)| seat.url.clone()));
+    Entered {
+        start: if others.is_empty() {
+            Start::Alone
+        } else {
+            Start::Join(others)
+        },
+        generation: seats::generation(&seats.group),
+        is_new,
+    }
+}
+
+/// Raft refuses a removal that would cost the quorum, so one may succeed only after another.
+async fn remove(store: &clustermesh_client::Client, members: Vec<u64>) -> Result<()> {
+    let mut outcome = Ok(());
+    for id in members {
+        match store.remove_member(id).await {
+            Ok(()) => info!(
+                replica = format!("{id:016x}"),
+                "removed a replica that has lost its node, data or pod"
+            ),
+            failed => outcome = failed,
+        }
+    }
+    outcome.context("cannot remove a former replica")
+}
+
+async fn found_without_data(
+    client: &Client,
+    args: &ServerArgs,
+    mut seats: Seats<'_>,
+    next: Group,
+) -> Result<Progress> {
+    // The server writes its copy before the sidecar notes that it has run. The copy also outlasts a deleted record.
+    let has_run =
+        next.has_run || (seats.renamed_from.is_none() && copy::exists(client, args).await?);
+    let snapshot = match Shelf::of(args)? {
+        Some(shelf) if has_run => shelf.newest()?,
+        _ => None,
+    };
+    let lost = seats.group.generation.to_string();
+    if has_run
+        && snapshot.is_none()
+        && seats.annotation(CONSENT) != Some(&lost)
+        && let Some(lack) = copy::lacks(client, args).await?
+    {
+        return Ok(Progress::Blocked(format!(
+            "all replicas have lost their data, and {lack}. Restore a snapshot on this node with `clustermesh snapshot restore FILE \
+             --data-dir {} --name {} --cluster {}`. To start without that data, run \
+             `kubectl -n {} annotate --overwrite configmap {CA} {CONSENT}={lost}`",
             args.data_dir.display(),
             args.node,
             args.cluster,
             args.namespace,
-            cluster::CA,
+        )));
+    }
+    data_dir::clear(
+        &args.data_dir,
+        if snapshot.is_some() {
+            "snapshot"
+        } else {
+            "return"
+        },
+    )?;
+    if !seats
+        .swap(Group {
+            has_run,
+            is_first: !has_run,
+            ..next
+        })
+        .await?
+    {
+        return Ok(Progress::Again);
+    }
+    let generation = seats.group.generation;
+    data_dir::note(&args.data_dir, generation)?;
+    if has_run {
+        let source = snapshot.as_ref().map_or_else(
+            || "the copy in Kubernetes".to_owned(),
+            |path| path.display().to_string(),
+        );
+        warn!(
+            generation,
+            "all replicas have lost their Nodes or disks; starting a new generation from {source}"
         );
     }
-    if !has_data && !others.is_empty() {
-        match join(client, args, address).await {
-            Ok(()) => return Ok(Start::Join(others.into_values().collect())),
-            // The group has never begun. A sole first replica would begin a second one, beside the others.
-            Err(error) if is_first && first.len() > 1 => {
-                info!(error = format!("{error:#}"), "no group to join")
-            }
-            Err(error) => return Err(error),
+    Ok(Progress::Done(entered(args, &seats, !has_run), snapshot))
+}
+
+fn explain(args: &ServerArgs, reason: Wait) -> Progress {
+    Progress::Blocked(match reason {
+        Wait::Quorum => return Progress::Waiting,
+        Wait::Full => format!(
+            "all {} replicas run on other nodes. Scale the StatefulSet only by the Helm value server.replicas",
+            args.replicas
+        ),
+        Wait::Nodes(nodes) => {
+            let (here, others) = (&args.node, nodes.join(" and "));
+            format!(
+                "the server's data is on {others}, and no quorum of other replicas can copy it to {here}. Uncordon {others} or bring it \
+                 back. If its machine is gone for good, delete it with `kubectl delete node`"
+            )
         }
-    }
-    Ok(if is_first {
-        Start::First(first)
-    } else {
-        Start::Join(others.into_values().collect())
     })
-}
-
-/// Lets a single server begin with the newest snapshot if its data is lost, with its node or with its disk. Returns whether there
-/// is data now.
-async fn recovered(args: &ServerArgs, is_first: bool) -> Result<bool> {
-    let mut has_data = has_data(&args.data_dir);
-    let Some(shelf) = Shelf::of(args)? else {
-        return Ok(has_data);
-    };
-    // The server was here long ago, and then on another node, which is gone now.
-    if has_data
-        && !is_first
-        && !is_restored(&args.data_dir)
-        && let Some(taken_unix_s) = shelf.newer_than(&args.data_dir)?
-    {
-        let folder = put_aside(&args.data_dir, &format!("snapshot-{taken_unix_s}"))?;
-        info!(folder = %folder.display(), "the data on this node is older than the newest snapshot; it is put aside");
-        has_data = false;
-    }
-    if !has_data && let Some(newest) = shelf.newest()? {
-        snapshots::restore(args, &newest).await?;
-        has_data = true;
-        let snapshot = newest.display();
-        info!(%snapshot, "the server's data was gone; it begins with the newest snapshot");
-    }
-    Ok(has_data)
-}
-
-/// Takes the place of a replica whose node no longer exists, or whose data is lost.
-async fn join(client: &Client, args: &ServerArgs, address: IpAddr) -> Result<()> {
-    let own = endpoint(address, args.peer_port);
-    let nodes = Api::<Node>::all(client.clone());
-    let nodes = nodes.list(&ListParams::default()).await;
-    let nodes = nodes.said().context("cannot list nodes")?.items;
-    let all = urls(&nodes, args.peer_port);
-    let mut endpoints = cluster::server_endpoints(client, &args.cluster, args.port).await?;
-    endpoints.retain(|url| *url != endpoint(address, args.port));
-    let store = store_at(args, endpoints)?;
-    let is_gone = |url: &String| *url == own || !all.values().any(|known| known == url);
-    for member in store.members().await? {
-        if member.peer_ur_ls.iter().all(is_gone) {
-            store.remove_member(member.id).await?;
-            info!(
-                name = member.name,
-                "removed a replica whose node or data is lost"
-            );
-        }
-    }
-    store.add_member(own.clone(), false).await?;
-    Ok(())
-}
-
-pub(super) fn store_at(
-    args: &ServerArgs,
-    endpoints: Vec<String>,
-) -> Result<clustermesh_client::Client> {
-    Ok(clustermesh_client::Client::new(&ClientConfig {
-        endpoints,
-        tls: Some(TlsPaths {
-            ca: args.out.join("ca.crt"),
-            cert: args.out.join("operator.crt"),
-            key: args.out.join("operator.key"),
-        }),
-        server_name: None,
-    })?)
 }
 
 /// `[replica]` of this node's server.
@@ -363,10 +308,14 @@ pub(super) fn section(args: &ServerArgs, listen: &str, address: IpAddr, start: S
     let text = |text: String| Value::String(text);
     let list = |texts: Vec<String>| Value::Array(texts.into_iter().map(Value::String).collect());
     let (key, replicas) = match start {
-        Start::First(first) => {
-            let entry = |(name, url): (String, String)| format!("{name}={url}");
-            ("initial_cluster", first.into_iter().map(entry).collect())
-        }
+        Start::Alone => (
+            "initial_cluster",
+            vec![format!(
+                "{}={}",
+                args.node,
+                endpoint(address, args.peer_port)
+            )],
+        ),
         Start::Join(urls) => ("join", urls),
     };
     let url = |port: u16| endpoint(address, port);
@@ -383,31 +332,9 @@ pub(super) fn section(args: &ServerArgs, listen: &str, address: IpAddr, start: S
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser as _;
-
-    use super::*;
-
-    #[derive(clap::Parser)]
-    struct Arguments {
-        #[command(flatten)]
-        server: ServerArgs,
-    }
-
-    fn args(cluster: &str, id: &str) -> ServerArgs {
-        let flags = [
-            "--cluster",
-            cluster,
-            "--cluster-id",
-            id,
-            "--pod-cidr",
-            "10.1.0.0/16",
-            "--namespace",
-            "mesh",
-            "--node",
-            "n1",
-        ];
-        Arguments::parse_from(std::iter::once("x").chain(flags)).server
-    }
+    use clustermesh_kubernetes_admin::cluster::{SERVER_CLUSTER_ID, SERVER_LABEL, earlier_cluster};
+    use k8s_openapi::api::core::v1::Node;
+    use serde_json::json;
 
     #[test]
     fn a_cluster_with_another_name_or_number_is_another_one() {
@@ -428,49 +355,5 @@ mod tests {
             "east-unknown"
         );
         assert_eq!(earlier_cluster(&Node::default(), "east", 1), None);
-    }
-
-    #[test]
-    fn a_server_returns_to_its_last_node_unless_a_snapshot_was_restored_here() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut args = args("east", "1");
-        args.data_dir = dir.path().to_owned();
-        let first = |names: &[&str]| -> Urls {
-            let url = |name: &&str| ((*name).to_owned(), String::new());
-            names.iter().map(url).collect()
-        };
-        let n2 = Some("n2".to_owned());
-        // Left from a restore that was refused.
-        std::fs::write(dir.path().join(RESTORED), "").unwrap();
-        assert_eq!(last_home(first(&["n2"]), &args), n2);
-        assert_eq!(last_home(first(&["n2", "n3"]), &args), n2);
-        assert_eq!(last_home(first(&["n1"]), &args), None);
-        assert_eq!(last_home(first(&[]), &args), None);
-        std::fs::write(dir.path().join("identity"), "").unwrap();
-        assert_eq!(last_home(first(&["n2"]), &args), None);
-        std::fs::remove_file(dir.path().join(RESTORED)).unwrap();
-        assert_eq!(last_home(first(&["n2"]), &args), n2);
-        assert_eq!(last_home(first(&["n2", "n3"]), &args), None);
-        args.replicas = 3;
-        assert_eq!(last_home(first(&["n2"]), &args), None);
-    }
-
-    #[test]
-    fn data_of_an_earlier_name_is_kept_aside() {
-        let dir = tempfile::tempdir().unwrap();
-        let data = dir.path().join("server");
-        assert!(!has_data(&data));
-        put_aside(&data, "east-1").unwrap();
-        std::fs::create_dir_all(data.join("lost+found")).unwrap();
-        std::fs::write(data.join("LOCK"), "").unwrap();
-        assert!(!has_data(&data));
-        for (name, before) in [("identity", "east-1"), ("log", "west-2")] {
-            std::fs::write(data.join(name), name).unwrap();
-            assert!(has_data(&data));
-            let folder = put_aside(&data, before).unwrap();
-            assert!(!has_data(&data));
-            assert_eq!(std::fs::read_to_string(folder.join(name)).unwrap(), name);
-        }
-        assert_eq!(std::fs::read_dir(&data).unwrap().count(), 3);
     }
 }

@@ -13,10 +13,7 @@ use super::enrolment::{self, GivingArgs};
 use super::machines::{self, MachineArgs};
 use super::pod_certificates::{self, Keys};
 use super::spiffe::SpiffeArgs;
-use super::{
-    authority, defaults, handover, path_value, peers, record, replicas, section, settings,
-    succession,
-};
+use super::{authority, defaults, path_value, peers, record, replicas, seats, section, settings};
 
 /// Arguments of `setup server`.
 #[derive(Clone, Debug, clap::Args)]
@@ -77,7 +74,7 @@ pub struct ServerArgs {
         default_value = "/var/lib/clustermesh/server"
     )]
     pub data_dir: PathBuf,
-    /// Directory for snapshots of the data, on a volume that outlives the node. A single server whose data is gone begins
+    /// Directory for snapshots of the data, on a volume that outlives the node. A store whose replicas are all lost begins
     /// with the newest one
     #[arg(long, value_name = "DIR")]
     pub snapshots: Option<PathBuf>,
@@ -108,18 +105,28 @@ pub struct ServerArgs {
 pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     record::check_name(client, args).await?;
     let encrypts = defaults::decide(client, args).await?;
-    let node = replicas::own_node(client, args).await?;
+    let node = seats::own_node(client, args).await?;
     let pair = authority::open(client, args).await?;
     let addresses = cluster::internal_addresses(&node);
-    pod_certificates::write(args, &pair, &addresses, Keys::New)?;
+    pod_certificates::write(
+        args,
+        &pair,
+        &addresses,
+        Keys::New,
+        pod_certificates::generation(args),
+    )?;
     super::copy::check_original(client, args).await?;
-    handover::take(client, args).await?;
-    succession::make_room(client, args, &node).await?;
-    let node = replicas::take_node(client, args).await?;
+    // A deleted Secret must stop this pod before it starts a generation.
+    cluster::peers(client, &args.namespace).await?;
     let address = addresses.first().context("this node has no InternalIP")?;
-    let known = cluster::first_replicas(client, &args.namespace).await?;
-    let is_new = known.is_none();
-    let start = replicas::start(client, args, *address, known).await?;
+    let replicas::Entered {
+        start,
+        generation,
+        is_new,
+    } = replicas::enter(client, args, *address).await?;
+    // The CA may have been rotated while this pod waited.
+    let pair = authority::open(client, args).await?;
+    pod_certificates::write(args, &pair, &addresses, Keys::Keep, Some(generation))?;
     record::write(client, args, &node).await?;
     let peers = cluster::peers(client, &args.namespace).await?;
     let has_ipv6 = addresses.iter().any(IpAddr::is_ipv6);
@@ -299,8 +306,7 @@ mod tests {
         add_peers(&args, &mut alone, &BTreeMap::new()).unwrap();
         assert_eq!(alone["peers"].as_array().unwrap().len(), 0);
         add_peers(&args, &mut table, &peers).unwrap();
-        let first = replicas::Urls::from([("n1".to_owned(), "https://[fd00::1]:12380".to_owned())]);
-        let start = replicas::Start::First(first);
+        let start = replicas::Start::Alone;
         let replica = replicas::section(&args, "[::]", "fd00::1".parse().unwrap(), start);
         section(&mut table, "replica").unwrap().extend(replica);
         // The written file must be readable.

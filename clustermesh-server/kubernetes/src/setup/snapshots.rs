@@ -1,5 +1,5 @@
-//! Snapshots of the server's data in a folder that outlives its node. They are taken while the server runs. A single
-//! server whose data is lost begins with the newest one.
+//! Snapshots of the server's data in a folder that outlives its node. They are taken while the server runs. A store
+//! whose replicas are all lost begins with the newest one.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::ServerArgs;
-use super::replicas::{is_data, is_record};
+use super::data_dir::{IDENTITY, RESTORED, is_data};
 
 /// The operator's command, which is in the same image.
 const PROGRAM: &str = "clustermesh";
@@ -32,10 +32,6 @@ const HOUR_S: u64 = 3600;
 const CA_BYTES: usize = 6;
 /// Exists in the data folder while a snapshot is restored. The server ignores names with this beginning.
 const MARK: &str = "before-restore";
-/// `clustermesh snapshot restore` leaves this file empty, until the server starts.
-const RESTORED: &str = "before-first-start";
-/// The last file of a restore, as `clustermesh-durable` names it.
-const IDENTITY: &str = "identity";
 
 /// The snapshots of one cluster. The folder may have those of others, too.
 #[derive(Debug)]
@@ -114,27 +110,6 @@ impl Shelf {
         Ok(self.last()?.map(|(_, path)| path))
     }
 
-    /// Time of the newest snapshot, if nothing was written in the data folder since. Then the server has worked elsewhere.
-    ///
-    /// # Errors
-    /// A folder cannot be read.
-    pub(super) fn newer_than(&self, data_dir: &Path) -> Result<Option<u64>> {
-        let written = || -> std::io::Result<u64> {
-            let mut newest_unix_s = 0;
-            for entry in std::fs::read_dir(data_dir)? {
-                let entry = entry?;
-                if is_record(&entry.file_name().to_string_lossy()) {
-                    newest_unix_s = newest_unix_s.max(written_unix_s(&entry.path())?);
-                }
-            }
-            Ok(newest_unix_s)
-        };
-        let written_unix_s =
-            written().with_context(|| format!("cannot read the data in {}", data_dir.display()))?;
-        let newest = self.last()?.map(|(taken_unix_s, _)| taken_unix_s);
-        Ok(newest.filter(|taken_unix_s| *taken_unix_s > written_unix_s))
-    }
-
     /// Calls `save` if the newest snapshot is old enough. Then removes the oldest ones past the limit.
     async fn take_if_due<F>(
         &self,
@@ -204,18 +179,6 @@ pub(super) fn follow_ca(args: &ServerArgs, [before, after]: [&str; 2]) -> Result
         }
     }
     Ok(())
-}
-
-/// Time of the last change of a file, or of anything in a folder, in seconds since 1970.
-fn written_unix_s(path: &Path) -> std::io::Result<u64> {
-    let found = std::fs::symlink_metadata(path)?;
-    let mut newest_unix_s = since_epoch(found.modified()?).as_secs();
-    if found.is_dir() {
-        for entry in std::fs::read_dir(path)? {
-            newest_unix_s = newest_unix_s.max(written_unix_s(&entry?.path())?);
-        }
-    }
-    Ok(newest_unix_s)
 }
 
 /// Another replica may have removed it.
@@ -470,28 +433,6 @@ mod tests {
         assert_ne!(one, other);
         assert_eq!(one.len(), 2 * CA_BYTES);
         assert!(ca_mark(b"nothing").is_err());
-    }
-
-    #[test]
-    fn data_that_was_left_before_the_newest_snapshot_is_outdated() {
-        let (volume, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let shelf = shelf(volume.path());
-        let log = data.path().join("log");
-        std::fs::create_dir(&log).unwrap();
-        for (path, day) in [(log.join("1"), 5), (log, 3)] {
-            let file = std::fs::File::open(&path).or_else(|_| std::fs::File::create(&path));
-            let then = SystemTime::UNIX_EPOCH + Duration::from_secs(day * DAY_S);
-            file.unwrap().set_modified(then).unwrap();
-        }
-        // Neither what was put aside nor a refused restore says anything.
-        for name in ["before-east-1", "LOCK"] {
-            std::fs::write(data.path().join(name), "").unwrap();
-        }
-        assert_eq!(shelf.newer_than(data.path()).unwrap(), None);
-        for (day, expected) in [(4, None), (5, None), (6, Some(6 * DAY_S))] {
-            std::fs::write(shelf.path(day * DAY_S), "").unwrap();
-            assert_eq!(shelf.newer_than(data.path()).unwrap(), expected, "{day}");
-        }
     }
 
     #[test]

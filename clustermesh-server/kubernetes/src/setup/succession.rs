@@ -1,109 +1,169 @@
-//! A pod on a new node succeeds the replica that has lost its pod, usually to a drain.
-//!
-//! The old replica leaves the group before its node loses the label, so each step can be repeated after a crash. Raft refuses
-//! a removal that would cost the quorum. The pod then finds a free place, and joins as it does after a Node's deletion.
+//! The sidecar's part in the group: it notes who votes, starts a new generation from a survivor, and stops replaced replicas.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
-use clustermesh_api::etcd::rpc::Member;
-use clustermesh_kubernetes_admin::cluster::{self, endpoint, internal_addresses};
-use clustermesh_kubernetes_core::placement::to_retire;
-use clustermesh_process::clock::unix_seconds;
-use k8s_openapi::api::core::v1::Node;
-use kube::{Client, ResourceExt as _};
-use tokio::time::timeout;
-use tracing::info;
+use clustermesh_client::probe_servers;
+use clustermesh_kubernetes_admin::cluster::{self, CA, Said as _};
+use clustermesh_kubernetes_core::group::{State, Upkeep};
+use clustermesh_process::LastFault;
+use clustermesh_process::clock::since_epoch;
+use clustermesh_process::generation::EMPTIED_FILE;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::PostParams;
+use kube::{Api, Client};
+use tokio::time::{sleep, timeout};
+use tracing::warn;
 
-use super::ServerArgs;
-use super::replicas::{self, Urls};
+use super::seats::{self, Seats};
+use super::{ServerArgs, pod_certificates, settings};
 
-/// A replica that only restarts waits no longer for the others, which may need it for their quorum.
-const RESTART_WAIT: Duration = Duration::from_secs(3);
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// A voter with a quorum lists the Nodes once in so many looks, because that is expensive in a large cluster.
+const QUIET_LOOKS: u32 = 60;
+const FENCE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Frees a place in the group for the node `here`, unless that has one. It changes nothing without a quorum.
-pub(super) async fn make_room(client: &Client, args: &ServerArgs, here: &Node) -> Result<()> {
-    if args.replicas == 1 {
-        return Ok(());
-    }
-    if let Some(cluster) = here.labels().get(cluster::SERVER_LABEL) {
-        if *cluster == args.cluster
-            && replicas::has_data(&args.data_dir)
-            && !replicas::is_restored(&args.data_dir)
-            && let Ok(Ok(members)) = timeout(RESTART_WAIT, members_by_others(client, args)).await
-        {
-            // A successor may have removed this replica, and failed before it took the label.
-            put_aside_if_removed(args, here, &members)?;
-        }
-        return Ok(());
-    }
-    let homes = replicas::labelled(client, args).await?;
-    let occupied = replicas::occupied(client, args).await?;
-    let retiring = to_retire(&homes, &occupied, args.replicas);
-    let has_data = replicas::has_data(&args.data_dir);
-    let mut running = replicas::urls(&homes, args.port);
-    running.retain(|name, _| occupied.contains(name));
-    if running.is_empty() || (retiring.is_empty() && !has_data) {
-        return Ok(());
-    }
-    let store = replicas::store_at(args, running.into_values().collect())?;
-    let members = match store.members().await {
-        Ok(members) => members,
-        // The quorum may need the data on this node, whose Node has lost its label by registering again.
-        Err(error) => {
-            info!(%error, "the other replicas have no quorum, so all replicas keep their places");
-            return Ok(());
+/// Does not end.
+pub(super) async fn keep(client: &Client, args: &ServerArgs) {
+    let looks = async {
+        let (mut quiet, mut last) = (Quiet::default(), LastFault::default());
+        for count in (0..QUIET_LOOKS).cycle() {
+            let looked = async {
+                if quiet.check(client, args).await? && count != 0 {
+                    return Ok(());
+                }
+                look(client, args).await
+            };
+            match timeout(LOOK_TIMEOUT, looked)
+                .await
+                .context("the API server does not answer")
+                .flatten()
+            {
+                Ok(()) => _ = last.clear(),
+                Err(error) if last.raise(&error) => warn!(
+                    error = last.current(),
+                    "cannot check the server's group; trying again"
+                ),
+                Err(_) => {}
+            }
+            sleep(LOOK_INTERVAL).await;
         }
     };
-    let member_on = |node: &Node| {
-        members
-            .iter()
-            .find(|member| is_on(member, node, args.peer_port))
-    };
-    if has_data {
-        put_aside_if_removed(args, here, &members)?;
-    }
-    // The group has begun. One of its first nodes that returns must join it, and never try to begin it again.
-    cluster::record_first_replicas(client, &args.namespace, &Urls::new()).await?;
-    for home in retiring {
-        let from = home.name_any();
-        if let Some(member) = member_on(home) {
-            let removed = store.remove_member(member.id).await;
-            removed.with_context(|| {
-                format!("cannot remove the replica of node {from}; this pod tries again")
-            })?;
+    let fences = async {
+        loop {
+            // The looks report an unreadable record.
+            _ = timeout(LOOK_TIMEOUT, fence(client, args)).await;
+            sleep(FENCE_INTERVAL).await;
         }
-        replicas::unlabel(client, &from).await?;
-        info!(from, "removed a replica whose pod has left its node");
+    };
+    tokio::join!(looks, fences);
+}
+
+/// Shows this server's certificate to the replicas of earlier generations, which then stop. They may no longer reach Kubernetes.
+async fn fence(client: &Client, args: &ServerArgs) -> Result<()> {
+    let group = seats::stored(&cluster::published(client, &args.namespace).await?)?;
+    let former = group
+        .unwrap_or_default()
+        .to_fence(since_epoch(SystemTime::now()).as_secs());
+    if !former.is_empty() {
+        probe_servers(
+            &seats::client_config(args, "server", Vec::new()),
+            &args.cluster,
+            &former,
+        )
+        .await?;
     }
     Ok(())
 }
 
-async fn members_by_others(client: &Client, args: &ServerArgs) -> Result<Vec<Member>> {
-    let mut others = replicas::urls(&replicas::labelled(client, args).await?, args.port);
-    others.remove(&args.node);
-    let store = replicas::store_at(args, others.into_values().collect())?;
-    Ok(store.members().await?)
+/// The state of the cheap check.
+#[derive(Default)]
+struct Quiet {
+    /// The connection to this pod's server.
+    local: Option<clustermesh_client::Client>,
+    /// The ConfigMap's data, if the last check found all well. Older data could bring a replaced generation back.
+    held: Option<BTreeMap<String, String>>,
 }
 
-/// A server refuses to start with the data of a removed replica.
-fn put_aside_if_removed(args: &ServerArgs, here: &Node, members: &[Member]) -> Result<()> {
-    if !members
-        .iter()
-        .any(|member| is_on(member, here, args.peer_port))
-    {
-        let now = unix_seconds(SystemTime::now());
-        let folder = replicas::put_aside(&args.data_dir, &format!("return-{now}"))?;
-        info!(folder = %folder.display(), "the data on this node is that of a former replica; it is put aside");
+impl Quiet {
+    /// Whether all seats vote, and this server has a quorum in the recorded generation. Also restores a deleted ConfigMap,
+    /// without which a later loss could not be counted.
+    async fn check(&mut self, client: &Client, args: &ServerArgs) -> Result<bool> {
+        let (held, namespace) = (self.held.take(), &args.namespace);
+        let data = cluster::published(client, namespace).await?;
+        if data.is_empty() && held.is_some() {
+            let mut map = ConfigMap {
+                data: held,
+                ..ConfigMap::default()
+            };
+            map.metadata.name = Some(CA.to_owned());
+            let created = Api::namespaced(client.clone(), namespace)
+                .create(&PostParams::default(), &map)
+                .await;
+            created
+                .said()
+                .with_context(|| format!("cannot restore ConfigMap {namespace}/{CA}"))?;
+            warn!("ConfigMap {namespace}/{CA} was deleted; restored it");
+        }
+        let group = seats::stored(&data)?.unwrap_or_default();
+        let store = match &mut self.local {
+            Some(store) => store,
+            none => none.insert(seats::store_at(
+                args,
+                vec![format!("https://127.0.0.1:{}", args.port)],
+            )?),
+        };
+        let is_quiet = pod_certificates::generation(args) == Some(seats::generation(&group))
+            && group.seats.values().all(|seat| seat.state == State::Voter)
+            && matches!(
+                timeout(seats::QUORUM_WAIT, store.members()).await,
+                Ok(Ok(_))
+            );
+        self.held = is_quiet.then_some(data);
+        Ok(is_quiet)
     }
-    Ok(())
 }
 
-/// A member has no name until it first runs, and a node's address can change.
-fn is_on(member: &Member, node: &Node, peer_port: u16) -> bool {
-    if !member.name.is_empty() {
-        return member.name == node.name_any();
+async fn look(client: &Client, args: &ServerArgs) -> Result<()> {
+    let own = pod_certificates::generation(args)
+        .context("the server's certificate names no generation")?;
+    // Only the set-up gets the Raft port as a flag.
+    let config = settings(&args.out.join("server.toml"))?;
+    let url = config
+        .get("replica")
+        .and_then(|replica| replica.get("peer_url")?.as_str());
+    let url = url.context("server.toml lacks replica.peer_url")?;
+    let args = &ServerArgs {
+        peer_port: url.rsplit(':').next().unwrap_or_default().parse()?,
+        ..args.clone()
+    };
+    let Some(mut seats) = Seats::read(client, args).await? else {
+        return Ok(());
+    };
+    let (view, _) = seats.view(url).await?;
+    let step = if args.out.join(EMPTIED_FILE).exists() {
+        Upkeep::Replace
+    } else {
+        seats.group.keep(&view, own.number)
+    };
+    match step {
+        Upkeep::Stay => Ok(()),
+        Upkeep::Save(next) => seats.swap(next).await.map(drop),
+        Upkeep::Promote => {
+            let generation = seats::generation(&seats.group);
+            warn!(
+                generation = generation.number,
+                "a majority of the replicas has lost its Nodes or disks; starting a new generation from this replica"
+            );
+            pod_certificates::enter(client, args, generation).await
+        }
+        Upkeep::Replace => {
+            warn!(
+                "this replica is no longer a member of the store; deleting its pod, whose successor joins again"
+            );
+            seats::delete_own_pod(client, args).await
+        }
     }
-    let mut addresses = internal_addresses(node).into_iter();
-    addresses.any(|address| member.peer_ur_ls.contains(&endpoint(address, peer_port)))
 }

@@ -20,10 +20,10 @@ use tokio::process::Command;
 
 /// Label of nodes with the server's data.
 const LABEL: &str = "clustermesh.io/server";
-const NODES: &str = "/api/v1/nodes";
-const MESH: &str = "/api/v1/namespaces/mesh";
+pub(super) const NODES: &str = "/api/v1/nodes";
+pub(super) const MESH: &str = "/api/v1/namespaces/mesh";
 /// An object that the store must keep.
-const POLICY: &str = "\
+pub(super) const POLICY: &str = "\
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: kept, namespace: shop}
@@ -56,22 +56,22 @@ impl Objects {
         found.map(|(_, object)| object.clone()).collect()
     }
 
-    fn delete(&self, path: &str) -> Value {
+    pub fn delete(&self, path: &str) -> Value {
         self.0.lock().unwrap().remove(path).unwrap()
     }
 
-    fn cordon(&self, node: &Node, is_cordoned: bool) {
+    pub fn cordon(&self, node: &Node, is_cordoned: bool) {
         let path = format!("{NODES}/{}", node.name());
         self.0.lock().unwrap().get_mut(&path).unwrap()["spec"] =
             json!({"unschedulable": is_cordoned});
     }
 
-    fn schedule(&self, replica: usize, node: &Node) {
+    pub fn schedule(&self, replica: usize, node: &Node) {
         let pod = json!({"metadata": {}, "spec": {"nodeName": node.name(), "containers": []}});
         self.put(&format!("{MESH}/pods/clustermesh-server-{replica}"), pod);
     }
 
-    fn list_nodes(&self, with_data: bool) -> Value {
+    pub fn list_nodes(&self, with_data: bool) -> Value {
         let objects = self.0.lock().unwrap();
         let nodes = objects.iter().filter(|(path, node)| {
             let is_wanted = !with_data || node["metadata"]["labels"][LABEL].is_string();
@@ -96,9 +96,18 @@ impl ApiServer for Objects {
             let found = objects.get(path).cloned();
             return Some(found.map_or_else(|| failure(404), |object| (200, object)));
         }
+        if method == "DELETE" {
+            return Some(
+                objects
+                    .remove(path)
+                    .map_or_else(|| failure(404), |object| (200, object)),
+            );
+        }
+        let uid = format!("{:x}", rand::random::<u64>());
         let mut given: Value = serde_json::from_slice(body).ok()?;
         if method == "POST" {
             given["metadata"]["resourceVersion"] = "1".into();
+            given["metadata"]["uid"] = uid.into();
             let generated = objects.len().to_string();
             let name = given["metadata"]["name"].as_str().unwrap_or(&generated);
             let path = format!("{path}/{name}");
@@ -108,9 +117,25 @@ impl ApiServer for Objects {
             objects.insert(path, given.clone());
             return Some((201, given));
         }
+        // Only a server-side apply creates an object.
+        if !objects.contains_key(path) && !query.contains("fieldManager") {
+            return Some(failure(404));
+        }
+        let object = objects
+            .entry(path.to_owned())
+            .or_insert_with(|| json!({"metadata": {"uid": uid}}));
+        let before = object.clone();
+        let [held, expected] =
+            [&before, &given].map(|object| object["metadata"]["resourceVersion"].as_str());
+        if expected.is_some() && expected != held {
+            return Some(failure(409));
+        }
+        let next = held.map_or(1, |version| version.parse::<u64>().unwrap() + 1);
         // No two managers write the same key here.
-        let object = objects.entry(path.to_owned()).or_default();
         merge(object, given);
+        if *object != before {
+            object["metadata"]["resourceVersion"] = next.to_string().into();
+        }
         Some((200, object.clone()))
     }
 }
@@ -130,8 +155,9 @@ fn merge(into: &mut Value, new: Value) {
 
 /// A machine with a pod of the server.
 pub(super) struct Machine<'a> {
-    node: &'a Node,
+    pub node: &'a Node,
     pub folder: PathBuf,
+    pub programs: PathBuf,
     kubeconfig: PathBuf,
     /// Those of `setup server` that describe the cluster.
     flags: String,
@@ -146,23 +172,27 @@ impl<'a> Machine<'a> {
         Self {
             node,
             folder,
+            programs: node.binaries().to_owned(),
             kubeconfig: path,
             flags: flags.to_owned(),
         }
     }
 
     pub fn command(&self, program: &str) -> Command {
-        let program = self.node.binaries().join(program);
+        let program = self.programs.join(program);
         let mut command = command_in(self.node.netns(), None, &program);
         command.env("KUBECONFIG", &self.kubeconfig);
+        let path = std::env::var("PATH").unwrap();
+        command.env("PATH", format!("{}:{path}", self.programs.display()));
         command
     }
 
-    /// `setup` or `renew`.
+    /// `setup`, `renew` or `hand-over`.
     pub fn of_pod(&self, verb: &str) -> Command {
         let mut command = self.command("clustermesh-kubernetes");
         command
-            .args([verb, "server"])
+            .arg(verb)
+            .args((verb != "hand-over").then_some("server"))
             .args(self.flags.split(' '))
             .args(["--namespace", "mesh", "--node", self.node.name()])
             .arg("--settings")
@@ -174,6 +204,14 @@ impl<'a> Machine<'a> {
         command
     }
 
+    pub fn server(&self) -> Command {
+        let mut server = self.command("clustermesh-server");
+        server
+            .arg("--config")
+            .arg(self.folder.join("out/server.toml"));
+        server
+    }
+
     /// Starts a pod: its set-up, then the server. Returns when the server's group has a leader.
     pub async fn start(&self) -> Process {
         // Kubernetes tries again, too: the group may have no leader for a moment.
@@ -182,11 +220,7 @@ impl<'a> Machine<'a> {
         })
         .await
         .unwrap();
-        let mut server = self.command("clustermesh-server");
-        server
-            .arg("--config")
-            .arg(self.folder.join("out/server.toml"));
-        Process::start_ready("server", &mut server, &self.folder.join("log"))
+        Process::start_ready("server", &mut self.server(), &self.folder.join("log"))
             .await
             .unwrap()
     }
@@ -205,7 +239,7 @@ impl<'a> Machine<'a> {
         Ok(String::from_utf8(run(&mut command).await?.stdout)?)
     }
 
-    async fn until_voters(&self, machines: &[&Self]) {
+    pub async fn until_voters(&self, machines: &[&Self]) {
         let wanted: Vec<&str> = machines.iter().map(|machine| machine.node.name()).collect();
         until("the replicas vote", || async {
             let members: Vec<Value> =
@@ -260,7 +294,7 @@ async fn three_servers_start_at_once_and_another_machine_replaces_a_lost_one() {
 }
 
 /// Plays the API server of the lab's cluster, and returns its machines.
-fn kubernetes(lab: &Lab, replicas: usize) -> (Arc<Objects>, Vec<Machine<'_>>) {
+pub(super) fn kubernetes(lab: &Lab, replicas: usize) -> (Arc<Objects>, Vec<Machine<'_>>) {
     let cluster = lab.cluster(0);
     let address: SocketAddr = "172.30.1.1:8001".parse().unwrap();
     let objects = Arc::new(Objects::of(cluster.nodes()));
@@ -284,6 +318,7 @@ async fn replicas_leave_drained_nodes_whose_objects_stay_and_can_return_to_them(
         objects.cordon(home.node, true);
     }
     let mut servers = start(&homes).await;
+    homes[0].until_voters(&homes).await;
     let manifest = lab.folder().join("kept.yaml");
     std::fs::write(&manifest, POLICY)?;
     homes[0]
