@@ -77,7 +77,7 @@ pub(super) fn find(
         let cause = format!("probes of {witnesses} get no answer from its nodes {dead}");
         let remedy = format!("check that these nodes run. If they do: {}", path.remedy());
         found.push(PEER_NODES_DEAD.raise(object, cause).with_remedy(remedy));
-    } else if path.passing == 0 {
+    } else if path.passing == 0 && !status.stale {
         found.push(PEER_UNVERIFIED.raise(object, path.finding()));
     }
     found

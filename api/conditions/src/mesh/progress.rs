@@ -53,7 +53,9 @@ impl Progress {
         // The server has no copy of such a peer yet.
         targets.retain(|_, (_, revision)| *revision > 0);
         let (before, mut stuck) = (std::mem::take(&mut self.0), Vec::new());
-        let is_connected = |node: &&NodeStatus| node.state() == node_status::State::Connected;
+        // Without a quorum, sessions stay on record although no agent can report.
+        let is_connected =
+            |node: &&NodeStatus| !status.stale && node.state() == node_status::State::Connected;
         for node in status.nodes.iter().filter(is_connected) {
             let mut clusters = Vec::new();
             for (cluster, revision, missing) in applied(node, &targets) {

@@ -155,6 +155,19 @@ fn a_node_that_moves_on_is_busy_and_one_that_does_not_is_behind() {
 }
 
 #[test]
+fn reports_that_a_lost_quorum_withholds_are_no_faults_of_their_own() {
+    let (mut status, mut progress) = (healthy(), Progress::default());
+    (status.stale, status.revision) = (true, 100);
+    for node in &mut status.nodes {
+        node.reachability = None;
+    }
+    assert_eq!(find(&status).entries, [no_quorum()]);
+    for seconds in [0, 60] {
+        assert_eq!(progress.update(&status, Duration::from_secs(seconds)), []);
+    }
+}
+
+#[test]
 fn a_condition_is_raised_after_its_grace_period_whatever_the_wall_clock_does() {
     let gauges = Gauges::default();
     let mut registry = Registry::new(gauges.clone());
