@@ -5,7 +5,9 @@ use std::time::Duration;
 use anyhow::Result;
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::{Client, ClientError};
-use clustermesh_conditions::catalogue::commands::{AGENT_TOO_NEW, SERVER_POD_UNREADY, STATUS};
+use clustermesh_conditions::catalogue::commands::{
+    AGENT_TOO_NEW, NO_STABLE_ADDRESS, SERVER_POD_UNREADY, STATUS,
+};
 use clustermesh_conditions::list::{LIST_BYTES_MAX, bounded, merged};
 use clustermesh_conditions::{Condition, Conditions, mesh};
 use clustermesh_process::release::numbers;
@@ -84,6 +86,12 @@ impl Overview {
                 .map(|error| STATUS.raise("server", error.to_string())),
         );
         found.extend(status.into_iter().flat_map(newer_agents));
+        let peers = status.into_iter().flat_map(|status| &status.peers);
+        found.extend(
+            peers
+                .filter(|peer| peer.lacks_stable_address)
+                .map(|peer| no_stable_address(&peer.cluster)),
+        );
         found.extend(self.replicas.iter().flat_map(Replica::conditions));
         found.extend(self.unenforced.iter().flatten().map(Unenforced::condition));
         found.extend(
@@ -97,6 +105,11 @@ impl Overview {
         found.extend(unready.map(|reason| SERVER_POD_UNREADY.raise("server", reason)));
         bounded(list, LIST_BYTES_MAX)
     }
+}
+
+pub fn no_stable_address(peer: &str) -> Condition {
+    let cause = "neither cluster is dialled at a stable address, so they can lose each other if all their nodes are replaced at once";
+    NO_STABLE_ADDRESS.raise(format!("peer {peer}"), cause)
 }
 
 /// Agents may be older than the server, never newer.

@@ -279,6 +279,13 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
             "each cluster maps the other's id and pod CIDRs where they are taken: docs/guides/cluster-mesh.md",
         );
     }
+    if connected.lacks_stable_address {
+        let warning = crate::overview::no_stable_address(name_of(&other));
+        output::note(&format!(
+            "warning: {}. To get one, {}",
+            warning.cause, warning.remedy
+        ));
+    }
     for cluster in [&one, &other] {
         let unread = crate::unenforced::of_first_plugin(cluster).await;
         if let Some(warning) = unread.as_ref().and_then(crate::unenforced::bypassed) {
@@ -337,7 +344,8 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
     match form {
         Output::Table => output::print(&format!("{a} and {b}: {action}\n")),
         Output::Json => output::json(
-            &json!({"clusters": connected.clusters, "action": action, "admittingPolicies": policies, "packets": packets}),
+            &json!({"clusters": connected.clusters, "action": action, "admittingPolicies": policies, "packets": packets,
+                "lacksStableAddress": connected.lacks_stable_address}),
         ),
     }
 }

@@ -1,6 +1,7 @@
 //! The server's configuration file: TOML, unknown keys refused, checked once as a whole.
 
 mod address;
+mod advertise;
 mod cluster;
 mod compaction;
 mod enrolment;
@@ -22,6 +23,8 @@ use clustermesh_process::TlsPaths;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
+pub use advertise::AdvertiseSection;
+pub(crate) use advertise::url_of;
 pub use cluster::ClusterConfig;
 pub use compaction::{CompactionConfig, CompactionMode, Retention};
 pub use enrolment::{EnrolmentSection, KubernetesSection};
@@ -104,6 +107,9 @@ pub struct Config {
     /// Clusters to copy from.
     #[serde(default)]
     pub peers: Vec<PeerConfig>,
+    /// The addresses that this cluster names to them.
+    #[serde(default)]
+    pub advertise: AdvertiseSection,
     /// Other clusters also learn of flows between them and services that are not shared.
     #[serde(default)]
     pub peers_see_all_flows: bool,
@@ -594,6 +600,15 @@ impl Config {
                 "peers",
                 format!("{} peers; the limit is {MAX_PEERS}", self.peers.len()),
             ));
+        }
+        if self.advertise.endpoints.len() > MAX_ENDPOINTS_PER_PEER {
+            return Err(fault(
+                "advertise.endpoints",
+                format!("give at most {MAX_ENDPOINTS_PER_PEER} host:port"),
+            ));
+        }
+        for endpoint in &self.advertise.endpoints {
+            check_endpoint(endpoint).map_err(|reason| fault("advertise.endpoints", reason))?;
         }
         let mut names = BTreeSet::new();
         for (index, peer) in self.peers.iter().enumerate() {

@@ -1,6 +1,7 @@
 //! Prepares the chart's pods before their program starts: writes certificates and settings, made from what Kubernetes
 //! knows.
 
+mod advertise;
 mod authority;
 mod chaining;
 mod check;

@@ -238,6 +238,7 @@ fn keys_of<T: serde::de::DeserializeOwned + std::fmt::Debug>(section: &str) -> V
 #[test]
 fn the_reference_lists_every_key_and_no_other() {
     let sections = [
+        "advertise",
         "cluster",
         "tls",
         "replica",
@@ -252,6 +253,7 @@ fn the_reference_lists_every_key_and_no_other() {
     ];
     let mut keys = keys_of::<Config>("");
     keys.retain(|key| !sections.contains(&key.as_str()));
+    keys.extend(keys_of::<AdvertiseSection>("advertise."));
     keys.extend(keys_of::<ClusterConfig>("cluster."));
     keys.extend(keys_of::<TlsConfig>("tls."));
     keys.extend(keys_of::<ReplicaSection>("replica."));

@@ -50,6 +50,7 @@ impl Gossip {
         if let Some(leading) = told.leading.take() {
             self.peers.take_from_leader(leading);
         }
+        self.peers.take_told_hints(std::mem::take(&mut told.hints));
         if let Some(traffic) = told.traffic.take() {
             let held = self.sessions.traffic();
             held.take_from(from, told.epoch, traffic);
@@ -99,6 +100,7 @@ impl Gossip {
                 if !more && peers_told.is_none_or(|told| told.elapsed() >= TELL_INTERVAL) {
                     peers_told = Some(Instant::now());
                     message.leading = store.leading_term().map(|term| self.peers.to_tell(term));
+                    message.hints = self.peers.hints_to_tell();
                 }
                 if !more && traffic_told.is_none_or(|told| told.elapsed() >= TRAFFIC_INTERVAL) {
                     traffic_told = Some(Instant::now());

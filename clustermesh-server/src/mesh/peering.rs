@@ -4,6 +4,7 @@ mod accept;
 mod addresses;
 mod batch;
 mod credentials;
+mod discovery;
 mod error;
 mod history;
 mod link;
@@ -37,7 +38,7 @@ use tokio::sync::watch;
 use tokio::task::block_in_place;
 use tracing::{info, warn};
 
-use crate::config::{Config, PeerConfig};
+use crate::config::{Config, PeerConfig, url_of};
 use crate::mesh::peering::writer::Writer;
 use crate::mesh::planner::Planner;
 use crate::mesh::reader::LiveReader;
@@ -45,6 +46,7 @@ use crate::metrics::{ClusterLabels, PeeringMetrics};
 use crate::store::Store;
 
 pub use addresses::AddressBook;
+pub use discovery::DiscoveryService;
 pub use reverse::ReverseTunnelService;
 pub use status::PeerStatuses;
 
@@ -185,11 +187,22 @@ impl Peering {
         }
     }
 
+    /// The service by which peers exchange their addresses.
+    #[must_use]
+    pub fn discovery(&self, current: watch::Receiver<Arc<Config>>) -> DiscoveryService {
+        DiscoveryService {
+            store: self.shared.store.clone(),
+            statuses: self.shared.statuses.clone(),
+            current,
+        }
+    }
+
     /// Copies until the drain begins, and follows the peers of `current`. Links of unchanged peers are not touched.
     pub async fn run(self, mut current: watch::Receiver<Arc<Config>>, drain: Drain) {
         // Ours come first; what changes while the stored copies are taken up is seen by the follower.
         drop(own_nodes::take_up(&self.shared).await);
         self.take_up_stored().await;
+        let discovery = self.discovery(current.clone());
         let Self { shared, mut links } = self;
         let (mut tasks, mut forgetting) = (drain.group(), drain.group());
         tasks.spawn("own-nodes", own_nodes::follow(Arc::clone(&shared)));
@@ -208,7 +221,7 @@ impl Peering {
                 let follow =
                     credentials::follow(Arc::clone(&shared), current.clone(), peer.clone());
                 group.spawn("peer-credentials", follow);
-                group.spawn("peer-link", link.run());
+                group.spawn("peer-link", link.run(discovery.clone()));
                 running.push((peer, group));
             }
             tokio::select! {
@@ -286,14 +299,10 @@ impl Peering {
 }
 
 pub(crate) fn client_config(config: &Config, peer: &PeerConfig) -> ClientConfig {
-    let url = |endpoint: &String| match endpoint.strip_prefix("https://") {
-        Some(_) => endpoint.clone(),
-        None => format!("https://{endpoint}"),
-    };
     ClientConfig {
         endpoints: match peer.endpoints.as_slice() {
             [] => vec![reverse::ENDPOINT.to_owned()],
-            listed => listed.iter().map(url).collect(),
+            listed => listed.iter().map(|endpoint| url_of(endpoint)).collect(),
         },
         tls: Some(config.peer_tls_paths(peer)),
         server_name: peer.server_name.clone(),

@@ -10,6 +10,7 @@ use clustermesh_api::v1::Membership;
 use clustermesh_api::v1::agent_tunnel_server::AgentTunnelServer;
 use clustermesh_api::v1::mesh_server::MeshServer;
 use clustermesh_api::v1::node_session_server::NodeSessionServer;
+use clustermesh_api::v1::peer_discovery_server::PeerDiscoveryServer;
 use clustermesh_api::v1::reverse_tunnel_server::ReverseTunnelServer;
 use clustermesh_client::tunnel::MESSAGE_BYTES_MAX;
 use clustermesh_mesh::ClusterSettings;
@@ -31,7 +32,7 @@ use crate::mesh::controllers::{
     allocations, drills, egress, machines, own_records, services, sessions,
 };
 use crate::mesh::gossip::Gossip;
-use crate::mesh::peering::Peering;
+use crate::mesh::peering::{DiscoveryService, Peering};
 use crate::mesh::planner::Planner;
 use crate::mesh::relay::RelayService;
 use crate::mesh::store_copy::StoreCopy;
@@ -185,6 +186,8 @@ pub(super) async fn start(
     routes.add_service(
         ReverseTunnelServer::new(tunnels).max_decoding_message_size(2 * MESSAGE_BYTES_MAX),
     );
+    let discovery = PeerDiscoveryServer::new(peering.discovery(parts.current.clone()));
+    routes.add_service(discovery.max_decoding_message_size(DiscoveryService::MESSAGE_BYTES_MAX));
     tasks.spawn("peering", peering.run(parts.current.clone(), drain.clone()));
     tasks.spawn("own-overlaps", tell_overlaps(store.clone(), parts));
     Ok(enrolment_address)

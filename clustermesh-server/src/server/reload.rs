@@ -1,4 +1,4 @@
-//! Follows `[[peers]]`, `only_listed_peers` and `meeting_point` in the configuration file, so that connecting a cluster restarts no server.
+//! Follows `[[peers]]`, `[advertise]`, `only_listed_peers` and `meeting_point` in the configuration file, so that connecting a cluster restarts no server.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -82,6 +82,7 @@ fn changed(running: &Config, read: Config) -> Result<Option<Config>> {
     let new = Config {
         peers: read.peers.clone(),
         only_listed_peers: read.only_listed_peers,
+        advertise: read.advertise.clone(),
         meeting_point: read.meeting_point,
         ..running.clone()
     };

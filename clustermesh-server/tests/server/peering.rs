@@ -2,6 +2,7 @@
 
 mod bad_peers;
 mod claims;
+mod discovery;
 mod export_mode;
 mod overlap;
 mod reborn;

@@ -289,7 +289,7 @@ impl Cluster {
 
 /// A link that can be cut: forwards a port while it is open.
 pub struct Gate {
-    port: u16,
+    pub port: u16,
     open: tokio::sync::watch::Sender<bool>,
 }
 

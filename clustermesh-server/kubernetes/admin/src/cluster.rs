@@ -118,6 +118,22 @@ pub fn internal_addresses(node: &Node) -> Vec<IpAddr> {
         .collect()
 }
 
+/// The address in the Node's annotation, or else its ExternalIPs.
+#[must_use]
+pub fn public_addresses(node: &Node) -> Vec<&String> {
+    if let Some(given) = node.annotations().get("clustermesh.io/public-address") {
+        return vec![given];
+    }
+    let addresses = node
+        .status
+        .iter()
+        .flat_map(|status| status.addresses.iter().flatten());
+    addresses
+        .filter(|entry| entry.type_ == "ExternalIP")
+        .map(|entry| &entry.address)
+        .collect()
+}
+
 /// Ranges that Kubernetes gave the node for its pods.
 #[must_use]
 pub fn pod_cidrs(node: &Node) -> Vec<String> {

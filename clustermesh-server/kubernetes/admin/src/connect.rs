@@ -20,6 +20,7 @@ use crate::access::Installation;
 use crate::certificates::{Pair, connection_key, is_revoked, issue_for_peer};
 use crate::cluster::{self, PEERS, SERVER, Said as _, facts, unless_absent, write_peer};
 use crate::connections::{ClusterConnection, declaration, values};
+pub use entry_point::advertised;
 
 /// How two clusters are connected.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +46,8 @@ pub struct Connected {
     pub relay: bool,
     /// Their servers map the ids and pod CIDRs that are taken.
     pub allow_overlap: bool,
+    /// Neither is dialled at an address that outlives its nodes.
+    pub lacks_stable_address: bool,
 }
 
 /// A cluster that can be reached.
@@ -73,6 +76,9 @@ pub async fn connect(
     options: Options<'_>,
     is_dry_run: bool,
 ) -> Result<Connected> {
+    let is_stable = |cluster: &Installation| entry_point::is_stable(|key| cluster.setting(key));
+    let lacks_stable_address =
+        options.via.is_none() && (options.is_direct || !(is_stable(a) || is_stable(b)));
     let (a, b) = Side::open_both(a, b, options).await?;
     let allow_overlap = options.allow_overlap || a.needs_aliases(&b) || b.needs_aliases(&a);
     if allow_overlap && !(a.has_aliases && b.has_aliases) {
@@ -102,6 +108,7 @@ pub async fn connect(
         is_changed,
         endpoints: [a.facts.endpoints, b.facts.endpoints],
         relay: a.relay,
+        lacks_stable_address,
         allow_overlap,
     })
 }

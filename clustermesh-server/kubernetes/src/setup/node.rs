@@ -391,14 +391,7 @@ pub(super) fn configuration(
 
 /// Returns the address in the Node's annotation, or its first ExternalIP.
 fn public_address(node: &Node) -> Option<std::net::IpAddr> {
-    let annotations = node.metadata.annotations.as_ref();
-    let given = annotations.and_then(|all| all.get("clustermesh.io/public-address"));
-    let addresses = node
-        .status
-        .iter()
-        .flat_map(|of| of.addresses.iter().flatten());
-    let external = addresses.filter(|of| of.type_ == "ExternalIP");
-    let address = given.or(external.map(|of| &of.address).next())?;
+    let address = *cluster::public_addresses(node).first()?;
     let parsed = address.parse().ok();
     if parsed.is_none() {
         warn!(

@@ -21,8 +21,10 @@ use super::{ServerArgs, path_value, replace};
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit of one look.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The section that `advertise.rs` writes.
+pub(super) const ADVERTISE: &str = "advertise";
 /// The configuration before the Secret's peers are added.
-const BASE: &str = "without-peers.toml";
+pub(super) const BASE: &str = "without-peers.toml";
 
 /// Writes the first configuration, and keeps `base` for later ones.
 pub(super) fn begin(args: &ServerArgs, base: &Table, peers: &BTreeMap<String, Peer>) -> Result<()> {
@@ -50,6 +52,9 @@ fn write(
         replace(&file("key"), peer.key.as_bytes(), 0o600)?;
     }
     let path = args.out.join("server.toml");
+    if let Some(section) = super::settings(&path)?.remove(ADVERTISE) {
+        table.entry(ADVERTISE).or_insert(section);
+    }
     replace(&path, table.to_string().as_bytes(), 0o600)
 }
 

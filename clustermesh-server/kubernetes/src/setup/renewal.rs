@@ -96,6 +96,7 @@ pub async fn renew_server(client: &Client, args: &ServerArgs) {
         super::succession::keep(client, args),
         snapshots::keep(args),
         peers::follow(client, args),
+        super::advertise::follow(client, args),
         super::forwarders::follow(client, args),
         spiffe::follow(client, args)
     );

@@ -1,16 +1,19 @@
 //! The task of one peer: connect, copy, and again after a pause when something broke.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::{Client, ClientConfig, ClientError, Route};
 use clustermesh_mesh::peering::PeerCopyState;
+use clustermesh_mesh::peering::addresses::PeerAddresses;
 use clustermesh_process::Backoff;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use super::Shared;
+use super::discovery::DiscoveryService;
 use super::error::LinkError;
 use super::moved::{self, Search};
 use super::sync::{CopySession, Limits};
@@ -96,11 +99,11 @@ impl Link {
     }
 
     /// Until it is dropped.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(mut self, discovery: DiscoveryService) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut warnings = Warnings::default();
         loop {
-            let is_direct = self.load_addresses();
+            let known = self.load_addresses();
             let Some(term) = self.shared.store.leading_term() else {
                 self.copy = None;
                 self.shared.statuses.not_leading(&self.name);
@@ -113,7 +116,7 @@ impl Link {
             }
             let mut synced = false;
             let begun = Instant::now();
-            let error = match self.connection(is_direct, &mut synced).await {
+            let error = match self.connection(&discovery, known, &mut synced).await {
                 Ok(never) => match never {},
                 Err(error) => error,
             };
@@ -165,10 +168,10 @@ impl Link {
         }
     }
 
-    /// Returns whether the peer is dialled at its replicas' own addresses.
-    fn load_addresses(&mut self) -> bool {
+    /// Returns `None` for a peer that is not dialled.
+    fn load_addresses(&mut self) -> Option<PeerAddresses> {
         if self.seeds.is_empty() {
-            return false;
+            return None;
         }
         let statuses = &self.shared.statuses;
         let known = statuses
@@ -177,23 +180,25 @@ impl Link {
         if statuses.addresses.refresh(&self.name, &mut self.client) {
             statuses.set_endpoints(&self.name, known.endpoints());
         }
-        known.is_direct()
+        Some(known)
     }
 
     async fn connection(
         &mut self,
-        is_direct: bool,
+        discovery: &DiscoveryService,
+        known: Option<PeerAddresses>,
         synced: &mut bool,
     ) -> Result<std::convert::Infallible, LinkError> {
         let (store, statuses) = (&self.shared.store, &self.shared.statuses);
-        let candidates = || {
-            let caller = statuses
-                .caller(&self.name)
-                .filter(|_| is_direct || self.search.tries_nodes);
-            let found = self
-                .search
-                .candidates(store, &self.name, &self.client, caller);
-            [found, self.seeds.clone()].concat()
+        let candidates = async {
+            match &known {
+                Some(known) => {
+                    self.search
+                        .candidates(store, statuses, &self.name, known)
+                        .await
+                }
+                None => BTreeSet::new(),
+            }
         };
         let client = moved::connect(&self.client, self.route.clone(), candidates).await?;
         self.shared.statuses.connected(&self.name, client.clone());
@@ -206,12 +211,10 @@ impl Link {
             &mut self.limits,
         )
         .await?;
-        let followed = statuses
-            .addresses
-            .follow(store, &self.name, &self.seeds, &client);
+        let followed = discovery.follow(&self.name, &self.seeds, self.search.tries_nodes, &client);
         tokio::select! {
             ended = sync.run(synced) => ended,
-            never = followed, if !self.seeds.is_empty() => match never {},
+            never = followed => match never {},
         }
     }
 }

@@ -1,17 +1,25 @@
 //! Finds a peer's server after it has moved without announcing that.
 //!
-//! The copy of the peer names its nodes, and outlives restarts. A node that is newer than the copy is known by the source address
-//! of the peer's own calls. Both only say where to try: the server must still show a certificate of the peer's CA for that address.
+//! The server may be on a node that we know, or such a node may refer us to it. The peer may also have called us, and named its
+//! addresses. All these only say where to try: the server must still show a certificate of the peer's CA.
 
+use std::collections::BTreeSet;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, Node};
 use clustermesh_client::{Client, ClientConfig, ClientError, Route};
 use clustermesh_mesh::Reader;
-use futures_util::future::select_ok;
+use clustermesh_mesh::peering::addresses::{PeerAddresses, usable};
+use clustermesh_process::dial;
+use futures_util::future::{join_all, select_ok};
+use tokio::io::AsyncReadExt as _;
+use tokio::time::timeout;
 
+use super::status::PeerStatuses;
 use crate::config::MAX_ENDPOINTS_PER_PEER;
 use crate::mesh::reader::StateReader;
 use crate::store::Store;
@@ -21,6 +29,13 @@ const KUBERNETES_LABEL: &str = "clustermesh.io/kubernetes";
 const SERVER_LABEL: &str = "clustermesh.io/server";
 /// Nodes without the server's label that one attempt tries.
 const OTHERS_PER_ATTEMPT: usize = 32;
+/// Agents name their servers at this TCP port, one URL a line.
+const REFERRAL_PORT: u16 = 4247;
+#[cfg(test)]
+const _: () = assert!(REFERRAL_PORT == clustermesh_ebpf_abi::REFERRAL_PORT);
+const REFERRED_MAX: usize = 5;
+const REFERRAL_BYTES_MAX: u64 = 8 << 10;
+const REFERRAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of the search for one peer.
 #[derive(Debug)]
@@ -39,44 +54,89 @@ impl Search {
         }
     }
 
-    /// Returns the URLs for one attempt. `caller` is the source of the peer's last call.
-    pub(super) fn candidates(
+    /// Returns the URLs for one attempt.
+    pub(super) async fn candidates(
         &mut self,
         store: &Store,
+        statuses: &PeerStatuses,
         peer: &str,
-        config: &ClientConfig,
-        caller: Option<IpAddr>,
-    ) -> Vec<String> {
-        let (mut urls, others) = if self.tries_nodes {
-            nodes(store, peer, config)
-        } else {
-            Default::default()
-        };
-        urls.truncate(MAX_ENDPOINTS_PER_PEER);
-        // A single server has moved before the copy could show its new label.
-        self.next = self.next.checked_rem(others.len()).unwrap_or(0);
-        let batch = others.iter().cycle().skip(self.next);
-        urls.extend(batch.take(OTHERS_PER_ATTEMPT.min(others.len())).cloned());
-        self.next += OTHERS_PER_ATTEMPT;
-        let source = caller.and_then(|address| endpoint(config, address));
-        let source = source.filter(|url| !urls.contains(url));
-        urls.extend(source);
+        known: &PeerAddresses,
+    ) -> BTreeSet<String> {
+        let (endpoints, hint) = (known.endpoints(), statuses.hint(peer).unwrap_or_default());
+        let told = hint.addresses.unwrap_or_default();
+        let mut named = vec![told.advertised];
+        // Behind NAT, the same port of the new public address may lead to the peer.
+        let mut hosts = Vec::from_iter(hint.source.parse::<IpAddr>());
+        if known.is_direct() || self.tries_nodes {
+            named.push(told.replicas);
+            // Earlier releases send no hint, nor can a peer whose certificate has lapsed.
+            hosts.extend(statuses.caller(peer));
+        }
+        if self.tries_nodes {
+            let nodes = self.next_nodes(nodes(store, peer), known);
+            let asked = Vec::from_iter(
+                nodes
+                    .iter()
+                    .map(|node| timeout(REFERRAL_TIMEOUT, referral(*node))),
+            );
+            let answers = join_all(asked).await.into_iter().flatten().flatten();
+            named.extend(answers);
+            hosts.extend(nodes);
+        }
+        let first = endpoints.first().map_or("", String::as_str);
+        let mut urls = BTreeSet::from_iter(known.fallbacks());
+        urls.extend(named.iter().flat_map(|urls| usable(first, urls)));
+        urls.extend(
+            hosts
+                .into_iter()
+                .filter_map(|host| endpoint(&endpoints, host)),
+        );
         urls
     }
+
+    fn next_nodes(
+        &mut self,
+        [mut homes, mut others]: [Vec<IpAddr>; 2],
+        known: &PeerAddresses,
+    ) -> Vec<IpAddr> {
+        if homes.is_empty() && others.is_empty() {
+            others.extend(known.nodes());
+        }
+        homes.truncate(MAX_ENDPOINTS_PER_PEER);
+        self.next = self.next.checked_rem(others.len()).unwrap_or(0);
+        let batch = others.iter().cycle().skip(self.next);
+        homes.extend(batch.take(OTHERS_PER_ATTEMPT.min(others.len())));
+        self.next += OTHERS_PER_ATTEMPT;
+        homes
+    }
+}
+
+async fn referral(node: IpAddr) -> io::Result<Vec<String>> {
+    let stream = dial::connect(SocketAddr::new(node, REFERRAL_PORT)).await?;
+    let mut answer = String::new();
+    stream
+        .take(REFERRAL_BYTES_MAX)
+        .read_to_string(&mut answer)
+        .await?;
+    Ok(answer
+        .lines()
+        .take(REFERRED_MAX)
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Connects to an endpoint of `config`, or else to the first of `candidates` that answers.
 pub(super) async fn connect(
     config: &ClientConfig,
     route: Option<Arc<dyn Route>>,
-    candidates: impl FnOnce() -> Vec<String>,
+    candidates: impl Future<Output = BTreeSet<String>>,
 ) -> Result<Client, ClientError> {
     let error = match Client::connect_through(config, route.clone()).await {
         Ok(client) => return Ok(client),
         Err(error) => error,
     };
     let mut attempts = Vec::new();
-    for url in candidates() {
+    for url in candidates.await {
         if !config.endpoints.contains(&url) {
             let (config, route) = (
                 ClientConfig {
@@ -96,26 +156,25 @@ pub(super) async fn connect(
     Ok(select_ok(attempts).await.map_err(|_| error)?.0)
 }
 
-/// Endpoints on the peer's Kubernetes nodes with the server's label, and on the others.
-fn nodes(store: &Store, peer: &str, config: &ClientConfig) -> (Vec<String>, Vec<String>) {
+/// Addresses of the peer's Kubernetes nodes with the server's label, and on the others.
+pub(super) fn nodes(store: &Store, peer: &str) -> [Vec<IpAddr>; 2] {
     let (mut homes, mut others) = (Vec::new(), Vec::new());
     let prefix = Kind::Nodes.cache_prefix(peer);
     let records = store.read(|state| StateReader(state).list(prefix.as_bytes()));
     for node in records.iter().filter_map(|kv| Node::decode(&kv.value).ok()) {
         let addresses = node.addresses_of(&AddressType::InternalIP);
-        let urls = addresses.filter_map(|address| endpoint(config, address));
         if node.labels.contains_key(SERVER_LABEL) {
-            homes.extend(urls);
+            homes.extend(addresses);
         } else if node.labels.contains_key(KUBERNETES_LABEL) {
-            others.extend(urls);
+            others.extend(addresses);
         }
     }
-    (homes, others)
+    [homes, others]
 }
 
 /// The server has the same port on every node.
-fn endpoint(config: &ClientConfig, address: IpAddr) -> Option<String> {
+fn endpoint(known: &[String], address: IpAddr) -> Option<String> {
     let port = |url: &String| url.rsplit_once(':')?.1.parse::<u16>().ok();
-    let port = config.endpoints.iter().find_map(port)?;
+    let port = known.iter().find_map(port)?;
     Some(format!("https://{}", SocketAddr::new(address, port)))
 }

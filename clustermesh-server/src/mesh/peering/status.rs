@@ -15,11 +15,13 @@ use tokio::time::timeout;
 
 use super::addresses::AddressBook;
 use crate::config::PeerConfig;
-use crate::mesh::gossip::wire::{Leading, SILENCE_MAX};
+use crate::mesh::gossip::wire::{Hint, Leading, SILENCE_MAX};
 use crate::store::Store;
 
 /// A peer must say its present revision by then.
 const REVISION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Two rounds of gossip.
+const HINT_TOLD_FOR: Duration = Duration::from_secs(1);
 /// Most bytes that are kept of an error's text. The peer may have written it.
 const MAX_ERROR_BYTES: usize = 1024;
 /// Status at a replica that does not lead and has heard nothing from the leader.
@@ -48,6 +50,10 @@ struct Peer {
     reached: Option<String>,
     /// Source address of the peer's last call to this replica.
     caller: Option<IpAddr>,
+    /// The last one that any replica has got.
+    hint: Option<Hint>,
+    /// Its time, if this replica has got it.
+    hinted_here: Option<Instant>,
     /// Without what stands in the store: revisions and counts.
     status: PeerStatus,
 }
@@ -104,6 +110,8 @@ impl PeerStatuses {
             asked: Client::new_through(config, route)?,
             reached: None,
             caller: None,
+            hint: None,
+            hinted_here: None,
             status: begun(&peer.name, peer.relay),
         };
         self.addresses.remove(&peer.name);
@@ -125,6 +133,40 @@ impl PeerStatuses {
 
     pub(super) fn caller(&self, name: &str) -> Option<IpAddr> {
         self.inner.lock().peers.get(name)?.caller
+    }
+
+    pub(super) fn take_hint(&self, hint: Hint) {
+        self.note_hint(hint, Some(Instant::now()));
+    }
+
+    pub(crate) fn take_told_hints(&self, hints: Vec<Hint>) {
+        hints
+            .into_iter()
+            .for_each(|hint| self.note_hint(hint, None));
+    }
+
+    fn note_hint(&self, hint: Hint, hinted_here: Option<Instant>) {
+        if let Some(peer) = self.inner.lock().peers.get_mut(&hint.peer) {
+            (peer.hint, peer.hinted_here) = (Some(hint), hinted_here);
+        }
+    }
+
+    pub(crate) fn hints_to_tell(&self) -> Vec<Hint> {
+        let inner = self.inner.lock();
+        let is_fresh = |peer: &&Peer| {
+            peer.hinted_here
+                .is_some_and(|at| at.elapsed() < HINT_TOLD_FOR)
+        };
+        inner
+            .peers
+            .values()
+            .filter(is_fresh)
+            .filter_map(|peer| peer.hint.clone())
+            .collect()
+    }
+
+    pub(super) fn hint(&self, name: &str) -> Option<Hint> {
+        self.inner.lock().peers.get(name)?.hint.clone()
     }
 
     /// Points the own client of a peer at its present servers.

@@ -50,6 +50,11 @@ rules:
     resources: [configmaps]
     resourceNames: [clustermesh-ca]
     verbs: [get, patch]
+  # It tells peers where the entry point is.
+  - apiGroups: [""]
+    resources: [configmaps, services]
+    resourceNames: [clustermesh-config, clustermesh-entry-point]
+    verbs: [get]
   {{- if .Values.spiffe.enabled }}
   - apiGroups: [""]
     resources: [secrets]

@@ -3,7 +3,8 @@
 //! Kubernetes can move a server to a node so new that no VM has heard of it. Nodes learn of that from Kubernetes, and VMs still
 //! reach them through the mesh. A referral is only a hint: the member verifies the server at that address as any other.
 //!
-//! A node listens at its router addresses, so the underlay needs no further open port. It sends one URL a line, and closes.
+//! A node listens at its router addresses, so VMs need no further open port. A Kubernetes node also listens at its own addresses,
+//! because a peer's new server has no way into the mesh yet. It sends one URL a line, and closes.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -27,23 +28,37 @@ use crate::contract::node::Node;
 use crate::kernel::host::ipam_of;
 use crate::kernel::mesh_echo::leads_into_the_mesh;
 
+const KUBERNETES_LABEL: &str = "clustermesh.io/kubernetes";
 const NODES_PER_ROUND: usize = 4;
 const ANSWER_BYTES_MAX: u64 = 8 << 10;
 const CLIENTS_MAX: u16 = 64;
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Answers on the nodes of a cluster with enrolment. Never returns.
+/// Answers on the nodes of a cluster with enrolment or Kubernetes. Never returns.
 pub(crate) async fn serve(node: Node) {
     let (mut record, mut facts) = (
         node.signals.membership.subscribe(),
         node.signals.facts.subscribe(),
     );
-    let is_needed =
-        |record: &Membership| node.config.machine.is_none() && !record.enrolment_url.is_empty();
+    let is_kubernetes = node.config.labels.contains_key(KUBERNETES_LABEL);
+    let is_needed = |record: &Membership| {
+        node.config.machine.is_none() && (is_kubernetes || !record.enrolment_url.is_empty())
+    };
     // `node` keeps both senders, so no wait fails.
     drop(record.wait_for(is_needed).await);
     let routers_of = |facts: &Option<NodeFacts>| {
-        Vec::from_iter(facts.iter().flat_map(|facts| ipam_of(facts).routers()))
+        let own = node
+            .config
+            .node_ips
+            .iter()
+            .copied()
+            .filter(|_| is_kubernetes);
+        Vec::from_iter(
+            facts
+                .iter()
+                .flat_map(|facts| ipam_of(facts).routers())
+                .chain(own),
+        )
     };
     loop {
         let routers = routers_of(&facts.borrow());
@@ -67,7 +82,7 @@ async fn serve_at(router: IpAddr, record: watch::Receiver<Membership>) {
     let socket = match listen(router) {
         Ok(socket) => socket,
         Err(error) => {
-            warn!(%error, %router, port = REFERRAL_PORT, "cannot listen, so this node tells no VM of a moved server; free the port and restart the agent");
+            warn!(%error, %router, port = REFERRAL_PORT, "cannot listen, so this node tells no VM or peer of a moved server; free the port and restart the agent");
             return;
         }
     };

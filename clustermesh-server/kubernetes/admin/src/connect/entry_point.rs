@@ -1,14 +1,16 @@
 //! Finds the TCP address at which clusters of other networks reach a cluster's servers.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use k8s_openapi::api::core::v1::{Node, Service};
-use kube::Api;
 use kube::api::ListParams;
+use kube::{Api, Client};
 
 use crate::access::Installation;
-use crate::cluster::Said as _;
+use crate::cluster::{SERVER_LABEL, Said as _, public_addresses};
 use crate::settings::{apply_defaults, encrypts_by_default, parse};
 
 const SERVICE: &str = "clustermesh-entry-point";
@@ -17,6 +19,7 @@ const TYPE: &str = "entryPointType";
 const ADDRESS: &str = "entryPointAddress";
 /// A server tries them in turn, each for three seconds.
 const ENDPOINTS_MAX: usize = 8;
+const PAGE_NODES: u32 = 50;
 
 /// Returns the URLs of the cluster's entry point; none if it has none.
 pub(super) async fn endpoints(cluster: &Installation) -> Result<Vec<String>> {
@@ -40,13 +43,79 @@ pub(super) async fn endpoints(cluster: &Installation) -> Result<Vec<String>> {
         return of_load_balancer(&service)
             .ok_or_else(|| cluster.pending("the entry point", &reason).into());
     }
-    let api = Api::<Node>::all(cluster.client().clone());
-    let nodes = api.list(&ListParams::default()).await.said();
-    of_node_port(&service, &nodes.context("cannot list nodes")?.items).with_context(|| {
+    of_node_port(&service, &public_nodes(cluster.client(), true).await?).with_context(|| {
         format!(
             "no node of {cluster} has an ExternalIP. Set entryPoint.address to a HOST:PORT that leads to the node port of {SERVICE}"
         )
     })
+}
+
+/// Whether the entry point's address outlives the nodes. `setting` reads the chart's ConfigMap.
+pub(super) fn is_stable<'a>(setting: impl Fn(&str) -> Option<&'a str>) -> bool {
+    setting(ADDRESS).is_some_and(|address| !address.is_empty())
+        || setting(TYPE) == Some("LoadBalancer")
+}
+
+/// Returns the URLs that lead to the servers from other networks now, and whether they outlive the nodes.
+/// `settings` is the chart's ConfigMap. Without an entry point, the URLs have the servers' own `port`.
+///
+/// # Errors
+/// The API server does not answer or refuses.
+pub async fn advertised(
+    client: &Client,
+    namespace: &str,
+    settings: &BTreeMap<String, String>,
+    port: u16,
+) -> Result<(Vec<String>, bool)> {
+    let setting = |key: &str| {
+        settings
+            .get(key)
+            .map(String::as_str)
+            .filter(|text| !text.is_empty())
+    };
+    let found = match (setting(ADDRESS), setting(TYPE)) {
+        (Some(address), _) => given(address).map(|url| vec![url]),
+        (None, None) => of_nodes(&public_nodes(client, false).await?, port.into()),
+        (None, Some(kind)) => {
+            let service = Api::<Service>::namespaced(client.clone(), namespace)
+                .get(SERVICE)
+                .await
+                .said();
+            let service =
+                service.with_context(|| format!("cannot read Service {namespace}/{SERVICE}"))?;
+            match kind {
+                "LoadBalancer" => of_load_balancer(&service),
+                _ => of_node_port(&service, &public_nodes(client, true).await?),
+            }
+        }
+    };
+    Ok((found.unwrap_or_default(), is_stable(setting)))
+}
+
+/// The servers' nodes with a public address, and `with_others` enough further ones. A disruption budget guards the former.
+async fn public_nodes(client: &Client, with_others: bool) -> Result<Vec<Node>> {
+    let (api, mut nodes) = (Api::<Node>::all(client.clone()), Vec::new());
+    let others = with_others.then(|| format!("!{SERVER_LABEL}"));
+    for selector in std::iter::once(SERVER_LABEL.to_owned()).chain(others) {
+        let mut params = ListParams::default().labels(&selector).limit(PAGE_NODES);
+        while nodes.len() < ENDPOINTS_MAX {
+            let page = api
+                .list(&params)
+                .await
+                .said()
+                .context("cannot list nodes")?;
+            nodes.extend(
+                page.items
+                    .into_iter()
+                    .filter(|node| !public_addresses(node).is_empty()),
+            );
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                break;
+            }
+        }
+    }
+    Ok(nodes)
 }
 
 /// A server would not start with a malformed endpoint.
@@ -70,11 +139,16 @@ fn of_load_balancer(service: &Service) -> Option<Vec<String>> {
 
 fn of_node_port(service: &Service, nodes: &[Node]) -> Option<Vec<String>> {
     let port = service.spec.as_ref()?.ports.as_ref()?.first()?.node_port?;
-    let addresses = nodes
-        .iter()
-        .filter_map(|node| node.status.as_ref()?.addresses.as_ref());
-    let external = addresses.flatten().filter(|of| of.type_ == "ExternalIP");
-    urls(external.map(|of| &of.address), port)
+    of_nodes(nodes, port)
+}
+
+fn of_nodes(nodes: &[Node], port: i32) -> Option<Vec<String>> {
+    let addresses = nodes.iter().flat_map(public_addresses);
+    let found = urls(
+        addresses.filter(|address| address.parse::<IpAddr>().is_ok()),
+        port,
+    )?;
+    Some(Vec::from_iter(BTreeSet::from_iter(found)))
 }
 
 fn urls<'a>(hosts: impl Iterator<Item = &'a String>, port: i32) -> Option<Vec<String>> {

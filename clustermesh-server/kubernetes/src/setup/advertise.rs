@@ -1,0 +1,69 @@
+//! Keeps the server's `[advertise]` equal to the addresses of the entry point, so that peers follow them.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use clustermesh_kubernetes_admin::cluster::{CONFIG, Said as _};
+use clustermesh_kubernetes_admin::connect::advertised;
+use clustermesh_process::LastFault;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::{Api, Client};
+use tokio::time::{Instant, sleep, timeout};
+use toml::{Table, Value};
+use tracing::warn;
+
+use super::peers::{ADVERTISE, BASE};
+use super::{ServerArgs, replace, settings};
+
+const LOOK_INTERVAL: Duration = Duration::from_secs(5);
+/// A look that has listed many Nodes is followed by a pause this many times as long.
+const PAUSE_FACTOR: u32 = 30;
+const PAUSE_MAX: Duration = Duration::from_secs(120);
+const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Does not end.
+pub(super) async fn follow(client: &Client, args: &ServerArgs) {
+    let mut last = LastFault::default();
+    loop {
+        let begun = Instant::now();
+        let looked = timeout(LOOK_TIMEOUT, look(client, args)).await;
+        let mut pause = LOOK_INTERVAL;
+        match looked.context("the API server does not answer").flatten() {
+            Ok(()) => {
+                last.clear();
+                pause = (begun.elapsed() * PAUSE_FACTOR).clamp(pause, PAUSE_MAX);
+            }
+            Err(error) if last.raise(&error) => warn!(
+                error = last.current(),
+                "cannot find the entry point's addresses, so peers keep the last ones; trying again"
+            ),
+            Err(_) => {}
+        }
+        sleep(pause).await;
+    }
+}
+
+async fn look(client: &Client, args: &ServerArgs) -> Result<()> {
+    let path = args.out.join("server.toml");
+    let has_no_peer = settings(&path)?
+        .get("peers")
+        .and_then(Value::as_array)
+        .is_none_or(Vec::is_empty);
+    // The operator's own section wins.
+    if has_no_peer || settings(&args.out.join(BASE))?.contains_key(ADVERTISE) {
+        return Ok(());
+    }
+    let maps = Api::<ConfigMap>::namespaced(client.clone(), &args.namespace);
+    let chart = maps.get(CONFIG).await.said()?.data.unwrap_or_default();
+    let (endpoints, is_stable) = advertised(client, &args.namespace, &chart, args.port).await?;
+    let section = Value::Table(Table::from_iter([
+        ("endpoints".to_owned(), endpoints.into()),
+        ("ephemeral".to_owned(), (!is_stable).into()),
+    ]));
+    // The file's other writer runs in the same task, so nothing may be awaited from here on.
+    let mut table = settings(&path)?;
+    if table.insert(ADVERTISE.to_owned(), section.clone()) != Some(section) {
+        replace(&path, table.to_string().as_bytes(), 0o600)?;
+    }
+    Ok(())
+}
