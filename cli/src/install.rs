@@ -10,7 +10,6 @@ use clap::Args;
 use clustermesh_api::v1::{EncryptionReport, Machine, NodeStatus};
 use clustermesh_kubernetes_admin::access::{Installation, Target};
 use clustermesh_kubernetes_admin::install::{self, Applied, Removal, Request};
-use clustermesh_process::release::VERSION;
 use clustermesh_process::shutdown_signal;
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -175,8 +174,8 @@ pub async fn upgrade(global: &GlobalArgs, args: &ChartArgs) -> Result<()> {
     let upgrade = async {
         // An upgrade may be the remedy for servers that do not answer.
         let pause = timeout(ASK_WITHIN, encryption_pause(global, args)).await;
-        let pause = pause.ok().and_then(Result::ok).flatten();
-        if let Some(note) = &pause {
+        let pause = pause.ok().and_then(Result::ok).unwrap_or_default();
+        for note in &pause {
             output::note(&format!("note: {note}"));
         }
         let mut applied = install::upgrade(&request, output::note).await?;
@@ -186,20 +185,22 @@ pub async fn upgrade(global: &GlobalArgs, args: &ChartArgs) -> Result<()> {
     args.report(global, &interruptible(upgrade).await?, "upgraded")
 }
 
-/// A note if the upgrade may replace pods in which WireGuard devices run.
-async fn encryption_pause(global: &GlobalArgs, args: &ChartArgs) -> Result<Option<String>> {
+/// Notes if the upgrade interrupts encrypted traffic.
+async fn encryption_pause(global: &GlobalArgs, args: &ChartArgs) -> Result<Vec<String>> {
     let cluster = Installation::find(&target(global, args.namespace.as_ref())).await?;
-    let keeps_image = cluster.setting("version") == Some(VERSION)
-        && (args.image.is_none() || args.image.as_deref() == cluster.setting("image"));
-    if keeps_image && install::has_wireguard_pods(&cluster).await? {
-        return Ok(None);
-    }
     let mut global = global.of_context(cluster.context_name());
     global.chart_namespace = Some(cluster.namespace().to_owned());
     let client = connect(&global).await?;
     let (status, machines) = tokio::join!(client.mesh_status(), client.machines());
-    // A server without enrolment has no list of machines.
-    Ok(pause_note(&status?.nodes, &machines.unwrap_or_default()))
+    let (status, mut notes) = (status?, Vec::new());
+    if !install::has_wireguard_pods(&cluster).await? {
+        // A server without enrolment has no list of machines.
+        notes.extend(pause_note(&status.nodes, &machines.unwrap_or_default()));
+    }
+    if status.peers.iter().any(|peer| peer.relay) && client.known_members().await?.len() == 1 {
+        notes.push("relayed traffic pauses while the only server restarts. With server.replicas=3 it does not".to_owned());
+    }
+    Ok(notes)
 }
 
 fn pause_note(nodes: &[NodeStatus], machines: &[Machine]) -> Option<String> {
@@ -212,7 +213,7 @@ fn pause_note(nodes: &[NodeStatus], machines: &[Machine]) -> Option<String> {
     let first = &affected.next()?.node;
     Some(format!(
         "nodes with user-space WireGuard: {}, such as {first}. The encrypted traffic of each pauses while the device's pod is \
-         replaced. Kernel WireGuard never pauses; with encryption.backend=userspace, only a new image replaces that pod",
+         replaced. From this release on, an agent's device moves to the new pod instead",
         affected.count() + 1
     ))
 }

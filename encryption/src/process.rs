@@ -163,21 +163,30 @@ fn by_launcher(socket_dir: &Path, request: &str) -> bool {
 }
 
 pub(crate) fn start_here(name: &str, options: &ProcessOptions) -> Result<(), DeviceError> {
-    let follows = options.follows.iter().flat_map(|old| ["--follows", old]);
-    let status = Command::new(&options.program)
+    let mut flags = vec![format!("--mtu={}", options.mtu)];
+    flags.extend(options.follows.iter().map(|old| format!("--follows={old}")));
+    run_program(&options.program, name, &options.socket_dir, &flags)
+}
+
+/// Returns when the device is ready.
+pub(crate) fn run_program(
+    program: &Path,
+    name: &str,
+    socket_dir: &Path,
+    flags: &[String],
+) -> Result<(), DeviceError> {
+    let status = Command::new(program)
         .arg0(PROGRAM)
         .arg(name)
         .arg("--socket-dir")
-        .arg(&options.socket_dir)
-        .arg("--mtu")
-        .arg(options.mtu.to_string())
-        .args(follows)
+        .arg(socket_dir)
+        .args(flags)
         .env(KEEP_OUTPUT_VARIABLE, "1")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .status();
     let not_started = |detail: String| DeviceError::NotStarted {
-        program: options.program.display().to_string(),
+        program: program.display().to_string(),
         device: name.to_owned(),
         detail,
     };
@@ -296,7 +305,7 @@ impl Device for ProcessDevice {
 }
 
 /// Whether nobody listens on the socket.
-fn is_unserved(error: &io::Error) -> bool {
+pub(crate) fn is_unserved(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused

@@ -23,6 +23,7 @@ use crate::close_range::close_inherited;
 use crate::launcher;
 use crate::process::{KEEP_OUTPUT_VARIABLE, OWN_FILE, PROGRAM};
 use crate::userspace::control_socket::{ControlSocket, SOCKET_DIR};
+use crate::userspace::takeover::Predecessor;
 use crate::userspace::{Options, UserspaceDevice, WORKERS_MAX};
 
 /// Longest start of a device in the background.
@@ -57,6 +58,9 @@ struct Arguments {
     /// sent what it had, for 0.2 s at most.
     #[arg(long, value_name = "NAME")]
     follows: Option<String>,
+    /// Take the running device from its process: the launcher does that.
+    #[arg(long, hide = true)]
+    take_over: bool,
     /// Leave the terminal's session: this is the process in the background.
     #[arg(long, hide = true)]
     detached: bool,
@@ -154,6 +158,33 @@ fn block_signals() -> Result<SigSet> {
     Ok(signals)
 }
 
+fn open(
+    name: &str,
+    options: &Options,
+    socket_dir: &Path,
+    takes_over: bool,
+) -> Result<(UserspaceDevice, ControlSocket)> {
+    let mut inherited = None;
+    let device = if takes_over {
+        let predecessor = Predecessor::ask(&ControlSocket::path_of(socket_dir, name));
+        let predecessor = predecessor
+            .with_context(|| format!("the process of device {name} cannot hand it over"))?;
+        UserspaceDevice::open_with(name, options, || {
+            let (listener, configuration) = predecessor.end()?;
+            inherited = Some(listener);
+            Ok(configuration)
+        })?
+    } else {
+        UserspaceDevice::open(name, options)?
+    };
+    let (events, shared) = (device.events(), device.shared());
+    let socket = match inherited {
+        Some(listener) => ControlSocket::serve_on(listener, socket_dir, name, events, shared),
+        None => ControlSocket::serve(socket_dir, name, events, shared),
+    };
+    Ok((device, socket.context("control socket")?))
+}
+
 fn run(name: &str, arguments: &Arguments) -> Result<()> {
     // The kernel names a process after its file, and the agent ends a hung device only if it has this name.
     nix::sys::prctl::set_name(&CString::new(PROGRAM)?).context("name of the process")?;
@@ -179,9 +210,7 @@ fn run(name: &str, arguments: &Arguments) -> Result<()> {
             .as_ref()
             .map(|name| ControlSocket::path_of(&socket_dir, name)),
     };
-    let device = UserspaceDevice::open(name, &options)?;
-    let socket = ControlSocket::serve(&socket_dir, name, device.events(), device.shared())
-        .context("control socket")?;
+    let (device, socket) = open(name, &options, &socket_dir, arguments.take_over)?;
     tracing::info!(device = %name, socket = %socket.path().display(), "WireGuard device is ready");
     let process = format!("wireguard-{name}");
     let _inspection = inspect::serve(&socket_dir, &process, inspect::flags::<Arguments>());

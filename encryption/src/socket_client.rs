@@ -1,8 +1,9 @@
-//! The client side of a control socket. No call waits without a limit.
+//! Creates and asks control sockets. No call waits without a limit.
 
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::net::UnixStream;
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -20,6 +21,17 @@ const READ_BYTES: usize = 8_192;
 #[must_use]
 pub(crate) fn socket_of(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{name}.sock"))
+}
+
+/// Listens at `path`, for this user only. A client finds either the socket that was there or this one, and never none.
+pub(crate) fn replace_socket(path: &Path) -> io::Result<UnixListener> {
+    let next = path.with_extension("next");
+    // If it remains, `bind` says so.
+    let _ = std::fs::remove_file(&next);
+    let listener = UnixListener::bind(&next)?;
+    std::fs::set_permissions(&next, std::fs::Permissions::from_mode(0o600))?;
+    std::fs::rename(&next, path)?;
+    Ok(listener)
 }
 
 /// Connects without waiting. If the server's queue is full, the server hangs.
@@ -45,7 +57,15 @@ pub(crate) fn time_left(deadline: Instant) -> io::Result<Option<Duration>> {
 
 /// Sends one request and reads its answer up to the empty line, before the deadline.
 pub(crate) fn ask(socket: &Path, request: &[u8], deadline: Instant) -> io::Result<SecretText> {
-    let mut stream = connect_now(socket)?;
+    ask_on(&connect_now(socket)?, request, deadline)
+}
+
+/// The same on an open connection.
+pub(crate) fn ask_on(
+    mut stream: &UnixStream,
+    request: &[u8],
+    deadline: Instant,
+) -> io::Result<SecretText> {
     let mut rest = request;
     while !rest.is_empty() {
         stream.set_write_timeout(time_left(deadline)?)?;

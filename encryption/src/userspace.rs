@@ -40,6 +40,7 @@ mod outbound;
 pub mod peer;
 mod release;
 pub mod shared;
+pub mod takeover;
 pub mod tun;
 pub mod tunnel;
 pub mod tunnels;
@@ -54,6 +55,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
+use clustermesh_encryption_core::config::Change;
 use clustermesh_process::tasks::panic_if_asked;
 
 use crate::link;
@@ -121,6 +123,18 @@ impl UserspaceDevice {
     /// # Errors
     /// When the device, the sockets or the threads cannot be created.
     pub fn open(name: &str, options: &Options) -> Result<Self, OpenError> {
+        Self::open_with(name, options, || Ok(Vec::new()))
+    }
+
+    /// The same with a first configuration. It is asked for when the queues are attached, and before any packet is read.
+    ///
+    /// # Errors
+    /// As [`Self::open`], or that of `configuration`.
+    pub fn open_with(
+        name: &str,
+        options: &Options,
+        configuration: impl FnOnce() -> io::Result<Vec<Change>>,
+    ) -> Result<Self, OpenError> {
         let failed = |source| OpenError::Tun {
             name: name.to_owned(),
             source,
@@ -141,7 +155,8 @@ impl UserspaceDevice {
             .map_err(|error| OpenError::Threads(error.into()))?;
         let shared = Arc::new(shared);
         let (events, queue) = Events::queue();
-        let control = Control::new(name, count, &shared, tunnels, events.clone())?;
+        let mut control = Control::new(name, count, &shared, tunnels, events.clone())?;
+        control.inherit(&configuration().map_err(failed)?)?;
         let mut device = Self {
             shared,
             events,

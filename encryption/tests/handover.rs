@@ -4,10 +4,13 @@
 
 mod machines;
 
+use std::os::unix::fs::MetadataExt as _;
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use clustermesh_encryption::process::ProcessDevice;
 use clustermesh_encryption::userspace::handover::HOLD_MS_MAX;
+use clustermesh_encryption::{Device as _, launcher};
 use clustermesh_encryption_core::key::PrivateKey;
 use machines::{Machines, PATIENCE, run, shake_hands};
 use nix::sys::signal::{Signal, kill};
@@ -198,4 +201,76 @@ fn an_old_device_that_hangs_is_not_waited_for_and_nothing_is_lost() {
     assert!(waited >= least, "held for {waited:?} only");
     numbers.sort_unstable();
     assert_eq!(numbers, in_order());
+}
+
+/// A launcher in a PID namespace of its own. Its devices end with it, as in a container.
+struct Launcher(Child);
+
+impl Launcher {
+    fn start(pairs: &Pairs) -> Self {
+        let mut command = Command::new("unshare");
+        command.args([
+            "--pid",
+            "--mount-proc",
+            "--kill-child",
+            env!("CARGO_BIN_EXE_clustermesh-wireguard"),
+        ]);
+        command
+            .args(["--launcher", "--socket-dir"])
+            .arg(pairs.dir.path());
+        let inode = || {
+            pairs
+                .dir
+                .path()
+                .join("launcher")
+                .metadata()
+                .ok()
+                .map(|found| found.ino())
+        };
+        let (before, begun) = (inode(), Instant::now());
+        let launcher = pairs.machines.within(0, || Self(command.spawn().unwrap()));
+        while inode() == before || launcher::ping(pairs.dir.path()).is_err() {
+            assert!(
+                begun.elapsed() < PATIENCE,
+                "the launcher does not get ready"
+            );
+            std::thread::park_timeout(Duration::from_millis(10));
+        }
+        launcher
+    }
+}
+
+impl Drop for Launcher {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn devices_move_from_launcher_to_launcher_without_an_agent() {
+    let pairs = Pairs::start('t');
+    pairs.route(false);
+    let device = pairs.device(0, false);
+    let before = device.describe().unwrap().config;
+    let sockets = [0, 1].map(|side| pairs.machines.socket(side));
+    let mut running = None;
+    for round in 0..3 {
+        drop(running.replace(Launcher::start(&pairs)));
+        // The route would have gone with the interface.
+        for (from, to) in [(0, 1), (1, 0)] {
+            sockets[from]
+                .send_to(&[round], sockets[to].local_addr().unwrap())
+                .unwrap();
+            let mut room = [u8::MAX];
+            sockets[to].recv(&mut room).unwrap();
+            assert_eq!(room, [round]);
+        }
+        assert_eq!(device.describe().unwrap().config, before);
+    }
+    drop(running);
+    let begun = Instant::now();
+    while device.status().is_ok() {
+        assert!(begun.elapsed() < PATIENCE, "the device has never moved");
+    }
 }

@@ -29,6 +29,7 @@ mod spiffe;
 mod succession;
 mod ui;
 mod uninstall;
+mod wireguard_pods;
 
 use std::path::Path;
 use std::time::Duration;

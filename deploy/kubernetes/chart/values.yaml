@@ -155,7 +155,7 @@ encryption:
   # Resources of the forwarder's pod
   forwarderResources: {requests: {cpu: 50m, memory: 24Mi}}
   # WireGuard implementation: kernel, or userspace (also called boringtun). Empty: the kernel's if there is one, otherwise userspace.
-  # With userspace set here, the device has a pod of its own, so traffic continues while the agent restarts.
+  # A user-space device has a pod of its own, so traffic continues during upgrades.
   backend: ""
   # Resources of the device's pod
   backendResources: {requests: {cpu: 100m, memory: 24Mi}}

@@ -2,6 +2,9 @@
 //!
 //! WireGuard knows nothing of relays: a relayed node's endpoint is an *alias*, a loopback address of the forwarder.
 //! The forwarder chooses paths, and the agent gives the devices their endpoints. It has no WireGuard key, and outlives the agent.
+//!
+//! On Kubernetes, a new forwarder starts beside the old one. Servers send to a node's newest stream, and devices answer where they
+//! last heard a peer, so traffic moves over by itself. The new one is ready once it has its paths, and the old one then ends.
 
 pub mod feed;
 mod ipv6_checksum;
@@ -17,7 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::v1::RelayMessage;
 use clustermesh_client::relay::{Queue, keep, receive};
 use clustermesh_client::{ClientConfig, TlsPaths};
@@ -48,6 +51,8 @@ const QUEUED_BYTES_MAX: usize = 64 << 20;
 const QUEUED_EVENTS_MAX: usize = 1_024;
 /// A forwarder that the agent has started ends after so long without a relayed peer or a WireGuard device.
 const NEEDLESS_SECONDS_MAX: u32 = 5;
+/// A successor is ready after so long even without all paths, because some nodes may be down.
+const SEARCH_SECONDS_MAX: u32 = 10;
 
 type Shared = Arc<Mutex<Table>>;
 
@@ -77,7 +82,11 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let socket = arguments.run_dir.join(SOCKET);
     let path = arguments.run_dir.join(LOCK);
     let lock = File::create(&path).with_context(|| path.display().to_string())?;
-    lock.try_lock().context("another forwarder is running")?;
+    let mut has_predecessor = lock.try_lock().is_err();
+    ensure!(
+        !has_predecessor || arguments.ready_socket.is_some(),
+        "another forwarder is running"
+    );
     let _inspection = inspect::serve(
         &arguments.run_dir.join("forwarder"),
         "forwarder",
@@ -85,6 +94,8 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     );
     let ((_trigger, tasks), startup) = (drain(), Startup::new());
     let mut unconfigured = Some(startup.token("the agent's settings"));
+    let mut pathless = has_predecessor.then(|| startup.token("paths to the nodes of peers"));
+    let mut searched_seconds = 0;
     tasks.spawn("ready", readiness::serve(arguments.ready_socket, startup));
     let (events, queued) = mpsc::channel(QUEUED_EVENTS_MAX);
     let (changes, mut changed) = mpsc::channel::<Change<Item>>(1);
@@ -110,7 +121,17 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                 running = apply(running.take(), &change, &events, &tasks)?;
                 drop(unconfigured.take());
             }
-            _ = seconds.tick(), if arguments.detached => {
+            _ = seconds.tick(), if arguments.detached || has_predecessor => {
+                if has_predecessor {
+                    has_predecessor = lock.try_lock().is_err();
+                    searched_seconds += u32::from(unconfigured.is_none());
+                    // The predecessor hears no relayed answers any more, and has told the agent so.
+                    let has_paths = running.as_ref().is_some_and(|running| running.table.lock().report_again());
+                    if has_paths || !has_predecessor || searched_seconds > SEARCH_SECONDS_MAX {
+                        drop(pathless.take());
+                    }
+                    continue;
+                }
                 let is_needed = running.as_ref().is_some_and(Running::has_device);
                 needless_seconds = if is_needed { 0 } else { needless_seconds + 1 };
                 if needless_seconds > NEEDLESS_SECONDS_MAX {

@@ -38,6 +38,9 @@ const HANDSHAKES_PER_SECOND_MAX: u64 = 200;
 /// How often the device's MTU is checked.
 const LOOK_AROUND: Duration = Duration::from_secs(1);
 
+/// Longest wait for a predecessor's port.
+const PORT_WAIT: Duration = Duration::from_secs(10);
+
 /// The control thread's state.
 pub struct Control {
     name: String,
@@ -100,6 +103,25 @@ impl Control {
         control.listen(0)?;
         control.publish();
         Ok(control)
+    }
+
+    /// Takes the configuration of a predecessor, whose process may still hold the port, and sends the first handshakes.
+    ///
+    /// # Errors
+    /// When the port stays taken.
+    pub fn inherit(&mut self, changes: &[Change]) -> Result<(), ApplyError> {
+        let deadline = Instant::now() + PORT_WAIT;
+        for change in changes {
+            while let Err(error) = self.step(change) {
+                if !matches!(error, ApplyError::Port { .. }) || Instant::now() >= deadline {
+                    return Err(error);
+                }
+                std::thread::park_timeout(Duration::from_millis(1));
+            }
+        }
+        self.publish();
+        self.tick();
+        Ok(())
     }
 
     /// Works until the device is closed.

@@ -1,7 +1,6 @@
 //! The cross-platform control socket (www.wireguard.com/xplatform), which `wg` uses to control a device.
 
 use std::io::{self, Read, Write};
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,6 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use clustermesh_encryption_core::control::{EINVAL, EIO, REQUEST_BYTES_MAX, Request, parse_with};
+use clustermesh_encryption_core::control_client::GET;
 use clustermesh_encryption_core::secret_text::SecretText;
 use clustermesh_process::tasks::panic_if_asked;
 use nix::net::if_::if_nametoindex;
@@ -19,7 +19,8 @@ use zeroize::Zeroizing;
 use super::events::{ApplyError, Event, Events};
 use super::handover::HOLD_MS_MAX;
 use super::shared::Shared;
-use crate::socket_client::socket_of;
+use super::takeover::{COMMIT, PREPARE};
+use crate::socket_client::{replace_socket, socket_of};
 
 /// Folder in which `wg` looks for sockets.
 pub const SOCKET_DIR: &str = "/var/run/wireguard";
@@ -29,6 +30,8 @@ const CLIENTS_MAX: usize = 16;
 const READ_BYTES: usize = 8_192;
 /// A client may be silent for this long.
 const CLIENT_SILENCE: Duration = Duration::from_secs(30);
+/// Before a takeover, requests that are under way get this long.
+const OTHER_CLIENTS_WAIT: Duration = Duration::from_secs(1);
 /// Pause after a client could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -55,12 +58,22 @@ impl ControlSocket {
             );
             return Err(failed(taken));
         }
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
-            _ => {}
-        }
-        let listener = UnixListener::bind(&path).map_err(failed)?;
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).map_err(failed)?;
+        let listener = replace_socket(&path).map_err(failed)?;
+        Self::serve_on(listener, dir, name, events, shared)
+    }
+
+    /// The same with a socket that listens there already.
+    ///
+    /// # Errors
+    /// When its thread cannot start.
+    pub fn serve_on(
+        listener: UnixListener,
+        dir: &Path,
+        name: &str,
+        events: Events,
+        shared: Arc<Shared>,
+    ) -> io::Result<Self> {
+        let path = socket_of(dir, name);
         let clients = Arc::new(AtomicUsize::new(0));
         std::thread::Builder::new()
             .name(format!("{name}-socket"))
@@ -134,7 +147,7 @@ fn serve_client(
     let count = Arc::clone(clients);
     let spawned = std::thread::Builder::new().spawn(move || {
         // It is no fault of the device if a client goes away or is silent.
-        let _ = talk(&stream, &events, &shared);
+        let _ = talk(&stream, &events, &shared, &count);
         count.fetch_sub(1, Ordering::AcqRel);
     });
     if spawned.is_err() {
@@ -142,14 +155,31 @@ fn serve_client(
     }
 }
 
-fn talk(stream: &UnixStream, events: &Events, shared: &Shared) -> io::Result<()> {
+fn talk(
+    stream: &UnixStream,
+    events: &Events,
+    shared: &Shared,
+    clients: &AtomicUsize,
+) -> io::Result<()> {
     stream.set_read_timeout(Some(CLIENT_SILENCE))?;
     stream.set_write_timeout(Some(CLIENT_SILENCE))?;
     let mut requests = Requests::new(stream);
     let mut writer = stream;
     while requests.read()? {
-        let text = answer(requests.request(), events, shared);
-        writer.write_all(text.as_bytes())?;
+        match requests.request() {
+            PREPARE => writer.write_all(b"errno=0\n\n")?,
+            COMMIT => {
+                let deadline = Instant::now() + OTHER_CLIENTS_WAIT;
+                while clients.load(Ordering::Acquire) > 1 && Instant::now() < deadline {
+                    std::thread::park_timeout(Duration::from_millis(1));
+                }
+                writer.write_all(answer(GET, events, shared).as_bytes())?;
+                shared.pass_fence(Instant::now() + Duration::from_millis(HOLD_MS_MAX));
+                // The socket's file is the successor's now, so nothing may be cleaned up.
+                std::process::exit(0);
+            }
+            request => writer.write_all(answer(request, events, shared).as_bytes())?,
+        }
     }
     Ok(())
 }

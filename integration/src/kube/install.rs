@@ -100,15 +100,9 @@ pub async fn upgrade(scene: &mut Scene) -> Result<Measured> {
     wrong_values_are_refused(tools, a).await?;
     let crd = "crd/peerviews.clustermesh.io";
     a.kubectl(&format!("delete {crd}")).await?;
-    let status = json(tools, a, "status").await?;
-    let nodes = status["nodes"].as_array().context("no nodes")?;
-    let pauses = nodes.iter().any(|node| {
-        let report = &node["encryption"];
-        report["backend"] == "userspace" && report["encrypted"] != 0
-    });
     let upgrade = "upgrade --set controller.resources.requests.memory=65Mi";
     let notes = json(tools, a, upgrade).await?["notes"].to_string();
-    ensure!(notes.contains("user-space WireGuard") == pauses, "{notes}");
+    ensure!(notes == "[]", "{notes}");
     a.wait(&format!("wait --for=create {crd}")).await?;
     let controller = a
         .kubectl(&format!(

@@ -22,6 +22,8 @@ use crate::certificates::Pair;
 pub const SERVER_LABEL: &str = "clustermesh.io/server";
 /// Annotation of that node: the cluster's number.
 pub const SERVER_CLUSTER_ID: &str = "clustermesh.io/server-cluster-id";
+/// Label of the nodes whose WireGuard device runs in user space, and so needs a pod.
+pub const USERSPACE_LABEL: &str = "clustermesh.io/userspace-wireguard";
 /// Label in the mesh of nodes that Kubernetes has.
 pub const NODE_MARK: &str = "clustermesh.io/kubernetes";
 /// Secret and ConfigMap of the cluster's CA.

@@ -381,6 +381,10 @@ pub(super) fn configuration(
     // Nodes reach the server without encryption, so that they can learn each other's keys. So do its replicas: nobody learns a key
     // before most of them have found each other.
     let encryption = section(&mut table, "encryption")?;
+    // The device's own pod looks for it there.
+    encryption
+        .entry("socket_dir")
+        .or_insert("/run/clustermesh/wireguard".into());
     let ports = [args.port, args.peer_port];
     super::enrolment::add_control_port(encryption, &ports, args.asking.enrolment_port)?;
     if let Some(address) = public_address(node) {

@@ -97,6 +97,7 @@ pub async fn renew_server(client: &Client, args: &ServerArgs) {
         snapshots::keep(args),
         peers::follow(client, args),
         super::advertise::follow(client, args),
+        super::wireguard_pods::follow(client, args),
         super::forwarders::follow(client, args),
         spiffe::follow(client, args)
     );

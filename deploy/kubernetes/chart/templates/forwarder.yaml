@@ -12,8 +12,9 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: clustermesh-forwarder
+  # The new pod takes the traffic over before the old one ends.
   updateStrategy:
-    rollingUpdate: {maxUnavailable: 2%}
+    rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
   template:
     metadata:
       labels:

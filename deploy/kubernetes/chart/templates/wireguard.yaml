@@ -1,4 +1,5 @@
-{{- if eq (toString .Values.encryption.backend) "userspace" "boringtun" }}
+{{- if not .Values.connector.enabled }}
+{{- if eq (toString .Values.encryption.backend) "" "auto" "userspace" "boringtun" }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -10,8 +11,9 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: clustermesh-wireguard
+  # The new pod takes the traffic over before the old one ends.
   updateStrategy:
-    rollingUpdate: {maxUnavailable: 2%}
+    rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
   template:
     metadata:
       labels:
@@ -35,6 +37,10 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
               - matchExpressions:
+                  {{- if eq (toString .Values.encryption.backend) "" "auto" }}
+                  # The server sets this label on nodes that run WireGuard in user space.
+                  - {key: clustermesh.io/userspace-wireguard, operator: Exists}
+                  {{- end }}
                   - {key: eks.amazonaws.com/compute-type, operator: NotIn, values: [fargate]}
                   - {key: type, operator: NotIn, values: [virtual-kubelet]}
       tolerations: {{ .Values.node.tolerations | toJson }}
@@ -62,4 +68,5 @@ spec:
       volumes:
         - name: sockets
           hostPath: {path: /run/clustermesh/wireguard, type: DirectoryOrCreate}
+{{- end }}
 {{- end }}

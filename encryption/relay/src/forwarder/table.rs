@@ -204,6 +204,16 @@ impl Table {
         }
     }
 
+    /// Reports all paths anew. Returns whether each device has one.
+    pub fn report_again(&mut self) -> bool {
+        self.remotes
+            .values_mut()
+            .for_each(|remote| remote.reported = None);
+        self.remotes
+            .values()
+            .all(|remote| remote.chooser.working().is_some())
+    }
+
     /// Call this after a change of streams or links.
     pub fn renew_paths(&mut self) {
         let now = self.now();

@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_integration::lab::host::{ip_batch, run};
 use clustermesh_integration::lab::pod::Pod;
+use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::behind_nat::{
     ENTRY, add_paths, balance, config, freeze_each_relay, move_to, nft, start, until_path,
@@ -81,6 +82,59 @@ async fn nodes_move_up_and_down_under_traffic_and_all_features_hold_on_every_pat
             move_to(lab, path).await?;
             until_first_reaches_all(&pods).await?;
         }
+        streams.finish().await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_forwarder_and_a_new_device_take_over_without_the_agent() -> Result<()> {
+    Lab::within(config(1)?, async |lab| {
+        start(lab).await?;
+        let (pods, _servers) = pods(lab).await?;
+        let streams = Streams::begin(&pods).await?;
+        let node = lab.cluster_mut(0).node_mut(0);
+        let (old, run_dir) = (node.forwarder_pid()?, node.folder().join("run"));
+        let ready = run_dir.join("ready.sock");
+        let mut command = node.command(&node.binaries().join("clustermesh-node"));
+        command
+            .args(["forwarder", "--run-dir"])
+            .arg(&run_dir)
+            .arg("--ready-socket")
+            .arg(&ready);
+        let _forwarder = Process::start(
+            "forwarder",
+            &mut command,
+            &node.folder().join("forwarder.log"),
+        )?;
+        until("the new forwarder is ready", || async {
+            let pending = clustermesh_process::readiness::pending(&ready).await?;
+            Ok(pending.is_empty().then_some(()))
+        })
+        .await?;
+        node.stop_agent(Signal::SIGTERM).await?;
+        nix::sys::signal::kill(old, Signal::SIGTERM)?;
+        until_first_reaches_all(&pods).await?;
+
+        let old = node.wireguard_pids()?;
+        let mut command = node.command(&node.binaries().join("clustermesh-wireguard"));
+        command
+            .args(["--launcher", "--socket-dir"])
+            .arg(run_dir.join("wireguard"));
+        let _launcher = Process::start(
+            "launcher",
+            &mut command,
+            &node.folder().join("launcher.log"),
+        )?;
+        until("the old device has ended", || async {
+            Ok(node
+                .wireguard_pids()?
+                .iter()
+                .all(|pid| !old.contains(pid))
+                .then_some(()))
+        })
+        .await?;
+        until_first_reaches_all(&pods).await?;
         streams.finish().await
     })
     .await
