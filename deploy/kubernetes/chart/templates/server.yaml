@@ -56,6 +56,14 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector: {matchLabels: {app.kubernetes.io/name: clustermesh-server}}
+      {{- if eq (toString .Values.server.replicas) "3" "5" }}
+      # With a skew of 1, an empty zone would attract a pod as strongly as the node with its data.
+      topologySpreadConstraints:
+        - maxSkew: 2
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app.kubernetes.io/name: clustermesh-server}}
+      {{- end }}
       initContainers:
         - name: setup
           image: {{ .Values.image | quote }}
