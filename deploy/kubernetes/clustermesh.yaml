@@ -65,6 +65,11 @@ rules:
     resources: [configmaps]
     resourceNames: [clustermesh-ca]
     verbs: [get, patch]
+  # It tells peers where the entry point is.
+  - apiGroups: [""]
+    resources: [configmaps, services]
+    resourceNames: [clustermesh-config, clustermesh-entry-point]
+    verbs: [get]
   # A pod that is not where the data lies deletes itself, and starts there.
   - apiGroups: [""]
     resources: [pods]
@@ -807,6 +812,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: CLUSTER_ID
               value: "1"
+            - {name: DEFER_CNI, value: "true"}
             - name: PEER_PORT
               value: "12380"
           securityContext:
@@ -868,6 +874,7 @@ spec:
             - {name: settings, mountPath: /etc/clustermesh}
             - {name: state, mountPath: /var/lib/clustermesh/node}
             - {name: token, mountPath: /var/run/secrets/clustermesh.io, readOnly: true}
+            - {name: cni-conf, mountPath: /host/etc/cni/net.d}
       volumes:
         - name: token
           projected:
@@ -901,8 +908,9 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: clustermesh-forwarder
+  # The new pod takes the traffic over before the old one ends.
   updateStrategy:
-    rollingUpdate: {maxUnavailable: 2%}
+    rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
   template:
     metadata:
       labels:
@@ -964,3 +972,61 @@ spec:
           hostPath: {path: /run/clustermesh/forwarder, type: DirectoryOrCreate}
         - name: tls
           hostPath: {path: /var/lib/clustermesh/node/tls, type: DirectoryOrCreate}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: clustermesh-wireguard
+  namespace: clustermesh
+  labels:
+    app.kubernetes.io/name: clustermesh-wireguard
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: clustermesh-wireguard
+  # The new pod takes the traffic over before the old one ends.
+  updateStrategy:
+    rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: clustermesh-wireguard
+      annotations: {}
+    spec:
+      automountServiceAccountToken: false
+      hostNetwork: true
+      dnsPolicy: Default
+      priorityClassName: system-node-critical
+      imagePullSecrets: []
+      nodeSelector: {"kubernetes.io/os":"linux"}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions:
+                  # The server sets this label on nodes that run WireGuard in user space.
+                  - {key: clustermesh.io/userspace-wireguard, operator: Exists}
+                  - {key: eks.amazonaws.com/compute-type, operator: NotIn, values: [fargate]}
+                  - {key: type, operator: NotIn, values: [virtual-kubelet]}
+      tolerations: [{"operator":"Exists"}]
+      securityContext:
+        seLinuxOptions: {"level":"s0","type":"spc_t"}
+      containers:
+        - name: wireguard
+          image: "clustermesh:0.2.0"
+          imagePullPolicy: IfNotPresent
+          command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard]
+          readinessProbe:
+            exec: {command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard, --check-ready]}
+            periodSeconds: 10
+            timeoutSeconds: 10
+          securityContext:
+            # Some runtimes deny /dev/net/tun to other containers.
+            privileged: true
+            readOnlyRootFilesystem: true
+          resources: {"requests":{"cpu":"100m","memory":"24Mi"}}
+          volumeMounts:
+            - {name: sockets, mountPath: /run/clustermesh/wireguard}
+      volumes:
+        - name: sockets
+          hostPath: {path: /run/clustermesh/wireguard, type: DirectoryOrCreate}

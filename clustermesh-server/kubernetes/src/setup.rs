@@ -5,6 +5,7 @@ mod advertise;
 mod authority;
 mod chaining;
 mod check;
+mod cni_activation;
 mod copy;
 mod data_dir;
 mod defaults;

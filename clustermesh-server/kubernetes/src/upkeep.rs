@@ -1,22 +1,20 @@
 //! Work in the chart's pods that Helm cannot do: CRDs that upgrade, nodes that accept pods, and metrics for Prometheus.
 
+mod node_condition;
+
 use std::future::pending;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clustermesh_kubernetes_admin::chart::FILES;
-use clustermesh_kubernetes_admin::cluster::{BACKOFF, Said as _, unless_absent};
+use clustermesh_kubernetes_admin::cluster::{BACKOFF, Said as _};
 use clustermesh_kubernetes_core::fabric::FabricArgs;
 use clustermesh_process::{Drain, LastFault, Listener};
-use futures_util::{StreamExt as _, TryStreamExt as _};
-use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
-use kube::runtime::watcher::{Config, Event, watcher};
 use kube::{Api, Client, ResourceExt as _};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
@@ -24,7 +22,6 @@ use tracing::{info, warn};
 
 use crate::crds::cilium;
 
-const NETWORK_UNAVAILABLE: &str = "NetworkUnavailable";
 /// Time limit for applying all CRDs, and for one scrape.
 const WORK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Scrapes at a time; others wait.
@@ -39,7 +36,7 @@ pub struct UpkeepArgs {
     /// Create the CRDs of Cilium's kinds at the start, where they are missing
     #[arg(long)]
     cilium_crds: bool,
-    /// Clear the nodes' condition NetworkUnavailable, which keeps pods off them
+    /// Clear the nodes' condition NetworkUnavailable, which keeps pods off them, and set it while their agent is down
     #[arg(long)]
     clear_network_unavailable: bool,
 }
@@ -64,10 +61,10 @@ pub fn start(client: &Client, args: &UpkeepArgs, fabric: &FabricArgs, drain: &Dr
     if args.clear_network_unavailable {
         let client = client.clone();
         drain.spawn("node-conditions", async move {
-            let clear = || clear_network_unavailable(&client);
+            let keep = || node_condition::keep(&client);
             until_done(
-                "cannot clear the nodes' condition NetworkUnavailable",
-                clear,
+                "cannot update the nodes' condition NetworkUnavailable",
+                keep,
             )
             .await;
         });
@@ -134,45 +131,6 @@ async fn update_crds(client: &Client) -> Result<()> {
         outcome = outcome.and(applied.map(drop).context(name));
     }
     outcome
-}
-
-/// Ends only with an error.
-async fn clear_network_unavailable(client: &Client) -> Result<()> {
-    let nodes = Api::<Node>::all(client.clone());
-    let mut events = watcher(nodes.clone(), Config::default()).boxed();
-    while let Some(event) = events.try_next().await? {
-        let (Event::Apply(node) | Event::InitApply(node)) = event else {
-            continue;
-        };
-        // The agent runs on Linux only.
-        let is_ours = node
-            .labels()
-            .get("kubernetes.io/os")
-            .is_none_or(|os| os == "linux");
-        if !is_ours || !is_network_unavailable(&node) {
-            continue;
-        }
-        let (name, now) = (node.name_any(), format!("{:.0}", Timestamp::now()));
-        let patch = json!({"status": {"conditions": [{
-            "type": NETWORK_UNAVAILABLE, "status": "False", "reason": "ClustermeshIsUp",
-            "message": "Clustermesh provides the pod network", "lastHeartbeatTime": now, "lastTransitionTime": now,
-        }]}});
-        let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
-        unless_absent(nodes.patch_status(&name, &params, &patch))
-            .await
-            .said()?;
-        info!(node = name, "cleared the condition NetworkUnavailable");
-    }
-    anyhow::bail!("the watch of nodes has ended")
-}
-
-fn is_network_unavailable(node: &Node) -> bool {
-    let mut conditions = node
-        .status
-        .iter()
-        .flat_map(|status| &status.conditions)
-        .flatten();
-    conditions.any(|condition| condition.type_ == NETWORK_UNAVAILABLE && condition.status == "True")
 }
 
 /// Serves a loopback port of metrics at `address` too, if there is one. Does not end.

@@ -23,15 +23,14 @@ use tokio::time::timeout;
 use toml::{Table, Value};
 use tracing::{info, warn};
 
+use super::cni_activation::{CONFLIST, PENDING, activate};
 use super::enrolment::{AskingArgs, Pod};
-use super::{chaining, former_cni, path_value, replace, section, wait};
+use super::{chaining, path_value, replace, section, wait};
 
 /// If Kubernetes does not answer for so long, the files of an earlier start are used.
 const ANSWER_WAIT: Duration = Duration::from_secs(20);
 /// A new node waits for the server, which may still be starting.
 const FIRST_WAIT: Duration = Duration::from_secs(300);
-/// The first file in its folder is the one that runtimes use.
-const CONFLIST: &str = "05-clustermesh.conflist";
 /// Labels of a node that say where it stands.
 const PLACE: &str = "topology.kubernetes.io/";
 /// Labels that nobody chooses: the node's name and its kind of machine.
@@ -93,6 +92,9 @@ pub struct NodeArgs {
     /// Directory of the node's CNI configuration
     #[arg(long, value_name = "DIR", default_value = "/host/etc/cni/net.d")]
     pub cni_conf: PathBuf,
+    /// On a new node, let `renew node` activate the CNI configuration once the agent is ready
+    #[arg(long, env = "DEFER_CNI")]
+    pub defer_cni: bool,
     /// cgroup hierarchy of the node
     #[arg(long, value_name = "DIR", default_value = "/host/cgroup")]
     pub cgroup: PathBuf,
@@ -118,13 +120,14 @@ pub struct RemoveArgs {
 /// # Errors
 /// The file cannot be removed.
 pub fn remove_cni(args: &RemoveArgs) -> Result<()> {
-    let path = args.cni_conf.join(CONFLIST);
-    match std::fs::remove_file(&path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot remove {}", path.display()))
+    for path in [PENDING, CONFLIST].map(|name| args.cni_conf.join(name)) {
+        if let Err(error) = std::fs::remove_file(&path)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            return Err(error).with_context(|| format!("cannot remove {}", path.display()));
         }
-        _ => Ok(()),
     }
+    Ok(())
 }
 
 /// Makes the files of the agent and installs the CNI plugin.
@@ -487,8 +490,16 @@ fn install_plugin(args: &NodeArgs, replaces_kube_proxy: bool) -> Result<()> {
     let held = std::fs::read(&path).unwrap_or_default();
     // An entry without its program would keep all pods from starting.
     keep_followers(&mut list, &held, |kind| args.cni_bin.join(kind).is_file());
-    replace(&path, list.to_string().as_bytes(), 0o644)?;
-    former_cni::put_aside(&args.cni_conf, CONFLIST)
+    replace(
+        &args.cni_conf.join(PENDING),
+        list.to_string().as_bytes(),
+        0o644,
+    )?;
+    // An agent that has had its server starts pods without it.
+    if args.defer_cni && held.is_empty() && !args.state_dir.join(FACTS).exists() {
+        return Ok(());
+    }
+    activate(&args.cni_conf)
 }
 
 fn conflist(has_portmap: bool, opens_ports: bool) -> serde_json::Value {
@@ -519,6 +530,7 @@ mod tests {
             plugin: dir.join("plugin"),
             cni_bin: dir.join("bin"),
             cni_conf: dir.join("conf"),
+            defer_cni: false,
             cgroup: dir.join("cgroup"),
             bpffs: "/sys/fs/bpf".into(),
             asking: AskingArgs {
@@ -589,6 +601,21 @@ mod tests {
             assert!(!args.cni_conf.join(CONFLIST).exists() && other.exists());
             assert!(args.cni_bin.join("clustermesh-cni").exists());
         }
+    }
+
+    #[test]
+    fn only_a_new_node_waits_for_its_cni_configuration() {
+        let dir = tempfile::tempdir().unwrap();
+        let args = NodeArgs {
+            defer_cni: true,
+            ..args(dir.path())
+        };
+        std::fs::write(&args.plugin, "program").unwrap();
+        install_plugin(&args, false).unwrap();
+        assert!(!args.cni_conf.join(CONFLIST).exists());
+        activate(&args.cni_conf).unwrap();
+        install_plugin(&args, false).unwrap();
+        assert!(args.cni_conf.join(CONFLIST).exists() && !args.cni_conf.join(PENDING).exists());
     }
 
     #[test]

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clustermesh_kubernetes_admin::certificates::POD_RENEWED_AFTER;
-use clustermesh_kubernetes_admin::cluster::{BACKOFF, FIRST_PAUSE, SERVER_LABEL, published_ca};
+use clustermesh_kubernetes_admin::cluster::{
+    BACKOFF, FIRST_PAUSE, NODE_METRICS_PORT, SERVER_LABEL, published_ca,
+};
 use clustermesh_process::{Backoff, LastFault};
 use futures_util::StreamExt as _;
 use futures_util::stream::select;
@@ -52,6 +54,7 @@ pub async fn renew_node(client: &Client, args: &NodeArgs) {
     };
     tokio::join!(
         renewals,
+        super::cni_activation::when_ready(&args.cni_conf, NODE_METRICS_PORT),
         follow_nodes(client, args),
         pods::tell(client, args)
     );

@@ -114,6 +114,7 @@ spec:
             {{- end }}
             - name: CLUSTER_ID
               value: {{ .Values.cluster.id | quote }}
+            - {name: DEFER_CNI, value: "true"}
             - name: PEER_PORT
               value: {{ .Values.server.peerPort | quote }}
           securityContext:
@@ -208,6 +209,9 @@ spec:
             - {name: settings, mountPath: /etc/clustermesh}
             - {name: state, mountPath: /var/lib/clustermesh/node}
             - {name: token, mountPath: /var/run/secrets/clustermesh.io, readOnly: true}
+            {{- if not .Values.cni.chaining }}
+            - {name: cni-conf, mountPath: /host/etc/cni/net.d}
+            {{- end }}
       volumes:
         - name: token
           projected:
