@@ -128,7 +128,22 @@ impl Helm {
         let mut words = self.words("upgrade", "chart", request, chosen)?;
         words.extend(["--install".into(), "--reset-then-reuse-values".into()]);
         words.extend(flags.iter().map(OsString::from));
+        // A field that `kubectl scale` or `edit` has taken would stop Helm 4 halfway. Helm 3 overwrites it, too.
+        if self.applies_on_server().await {
+            words.push("--force-conflicts".into());
+        }
         self.run(words).await
+    }
+
+    /// False with Helm 3, and for its releases. Helm refuses `--force-conflicts` for those.
+    async fn applies_on_server(&self) -> bool {
+        let words = ["get", "metadata", &self.release, "--output=json"];
+        // It fails before the first installation.
+        let printed = self
+            .run(words.map(OsString::from).into())
+            .await
+            .unwrap_or_default();
+        serde_json::from_str::<Value>(&printed).is_ok_and(|release| release["applyMethod"] == "ssa")
     }
 
     /// Helm 4 would overwrite these, or fail on them. The controller updates those that are ours.
