@@ -1,5 +1,6 @@
 //! `connect`: introduces two Kubernetes clusters to each other. `disconnect` undoes that.
 
+mod namesake;
 mod packets;
 
 use std::fs;
@@ -58,6 +59,9 @@ pub struct ConnectArgs {
     /// Meet at this third cluster, to whose entry point both are connected
     #[arg(long, value_name = "CLUSTER", conflicts_with = "direct")]
     pub via: Option<String>,
+    /// Replace a known peer that has the same name and another CA, even if it still runs
+    #[arg(long)]
+    pub replace: bool,
     /// Check both clusters, change nothing
     #[arg(long)]
     pub dry_run: bool,
@@ -269,6 +273,13 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
     // A load balancer may have no address yet.
     let check = || connect(&one, &other, options, true);
     let mut connected = wait_until_ready(args.timeout, output::note, check).await?;
+    let (sides, mut replaced) = ([(&one, &other), (&other, &one)], Vec::new());
+    for ((cluster, peer), replaces) in sides.into_iter().zip(connected.replaces) {
+        if replaces {
+            namesake::check(cluster, peer, args.replace).await?;
+            replaced.push(name_of(peer));
+        }
+    }
     if connected.relay && connected.is_changed {
         output::note(
             "the clusters meet at an entry point, in place of any direct connection; --direct uses none",
@@ -310,7 +321,6 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
         }
         return Ok(());
     }
-    let sides = [(&one, &other), (&other, &one)];
     let mut policies = Map::new();
     for (cluster, peer) in sides.iter().filter(|_| connected.is_changed) {
         match admitting_in(cluster, peer).await {
@@ -345,7 +355,7 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
         Output::Table => output::print(&format!("{a} and {b}: {action}\n")),
         Output::Json => output::json(
             &json!({"clusters": connected.clusters, "action": action, "admittingPolicies": policies, "packets": packets,
-                "lacksStableAddress": connected.lacks_stable_address}),
+                "replacedPeers": replaced, "lacksStableAddress": connected.lacks_stable_address}),
         ),
     }
 }

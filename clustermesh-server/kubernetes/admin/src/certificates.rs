@@ -82,6 +82,17 @@ pub fn is_revoked(ca: &str, certificate: &str) -> bool {
         (Ok(bundle), Ok(certificate)) if bundle.revoked().contains(&certificate.serial))
 }
 
+/// Whether the CA file `present` has a CA of `known`, or has followed from one by rotation.
+#[must_use]
+pub fn continues(known: &str, present: &str) -> bool {
+    let (Ok(known), Ok(present)) = (Bundle::parse(known), Bundle::parse(present)) else {
+        return false;
+    };
+    known.authorities.iter().any(|ca| {
+        present.trusts(&ca.key_id) || present.cross.iter().any(|next| next.is_signed_by(ca))
+    })
+}
+
 /// Identifies the CA and the certificate with which a peer was connected, also after their renewal.
 #[must_use]
 pub fn origin(peer: &Peer) -> String {
@@ -124,6 +135,13 @@ mod tests {
     use rustls::pki_types::pem::PemObject as _;
 
     use super::*;
+
+    #[test]
+    fn a_ca_with_the_same_name_is_another_one() {
+        let [blue, green] = ["east"; 2].map(|name| create_ca(name).unwrap().certificate);
+        assert!(continues(&blue, &blue) && continues(&blue, &format!("{green}{blue}")));
+        assert!(!continues(&blue, &green) && !continues("", &green));
+    }
 
     #[test]
     fn a_cluster_has_one_connection_key_and_others_can_certify_it() {

@@ -17,7 +17,7 @@ use kube::{Api, Client};
 use serde_json::{Value, json};
 
 use crate::access::Installation;
-use crate::certificates::{Pair, connection_key, is_revoked, issue_for_peer};
+use crate::certificates::{Pair, connection_key, continues, is_revoked, issue_for_peer};
 use crate::cluster::{self, PEERS, SERVER, Said as _, facts, unless_absent, write_peer};
 use crate::connections::{ClusterConnection, declaration, values};
 pub use entry_point::advertised;
@@ -48,6 +48,8 @@ pub struct Connected {
     pub allow_overlap: bool,
     /// Neither is dialled at an address that outlives its nodes.
     pub lacks_stable_address: bool,
+    /// For each cluster: it knows a peer with the other's name but another CA, which this connection replaces.
+    pub replaces: [bool; 2],
 }
 
 /// A cluster that can be reached.
@@ -104,6 +106,7 @@ pub async fn connect(
         b.learn(&a, allow_overlap).await?;
     }
     Ok(Connected {
+        replaces: [a.knows_namesake(&b), b.knows_namesake(&a)],
         clusters: [a.facts.name, b.facts.name],
         is_changed,
         endpoints: [a.facts.endpoints, b.facts.endpoints],
@@ -300,6 +303,11 @@ impl Side {
                 .with_context(|| format!("--allow-overlap is not possible for {}", one.name))?;
         }
         Ok(())
+    }
+
+    fn knows_namesake(&self, other: &Self) -> bool {
+        let known = self.peers.get(&other.facts.name);
+        known.is_some_and(|peer| !peer.shared_ca && !continues(&peer.ca, &other.ca.certificate))
     }
 
     fn knows(&self, other: &Self, allow_overlap: bool) -> bool {
