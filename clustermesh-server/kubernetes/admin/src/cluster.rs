@@ -52,6 +52,8 @@ pub const SERVER_METRICS_PORT: u16 = 9962;
 pub const NODE_METRICS_PORT: u16 = 9964;
 /// Key and value of the label that tells our CRDs from Cilium's. The value is also their field manager.
 pub const CRD_MARK: (&str, &str) = ("clustermesh.io/defined-by", "clustermesh");
+/// Label of the Secrets that no chart owns. Without one, they look like leftovers.
+const PART_OF: &str = "app.kubernetes.io/part-of";
 /// Keys of a certificate and its key.
 pub const CERTIFICATE: &str = "ca.crt";
 const KEY: &str = "ca.key";
@@ -346,6 +348,9 @@ async fn create_secret(
         ..Secret::default()
     };
     secret.metadata.name = Some(name.to_owned());
+    secret
+        .labels_mut()
+        .insert(PART_OF.to_owned(), "clustermesh".to_owned());
     let api = Api::<Secret>::namespaced(client.clone(), namespace);
     match api.create(&PostParams::default(), &secret).await {
         Err(Error::Api(status)) if status.code == CONFLICT => Ok(()),
@@ -512,7 +517,7 @@ pub async fn write_peer(
     let (params, patch) = match peer {
         Some(peer) => {
             let data = json!({name: ByteString(serde_json::to_vec(peer)?)});
-            let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": PEERS}, "data": data});
+            let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": PEERS, "labels": {PART_OF: "clustermesh"}}, "data": data});
             // Each peer has a manager of its own, so that none takes away another's entry.
             let manager = PatchParams::apply(&format!("clustermesh-connect-{name}")).force();
             (manager, Patch::Apply(secret))
