@@ -12,6 +12,7 @@ use super::manifests::NAMESPACE;
 use super::{Tools, family};
 use crate::lab::cluster::Cluster;
 use crate::lab::host::{command_in, ip_batch, patience, run};
+use crate::lab::node::Node;
 
 /// Seconds that one `kubectl` waits.
 const WAIT_SECONDS: u32 = 60;
@@ -37,6 +38,8 @@ pub struct KubeCluster {
     machines: Vec<Machine>,
     /// For machines that are added later.
     images: Vec<PathBuf>,
+    /// The lab's first machine that has never been a node.
+    next_machine: usize,
 }
 
 impl KubeCluster {
@@ -76,6 +79,7 @@ impl KubeCluster {
             control_plane,
             machines,
             images: images.to_vec(),
+            next_machine: nodes,
         })
     }
 
@@ -84,15 +88,62 @@ impl KubeCluster {
     /// # Errors
     /// When it does not get ready.
     pub async fn add_node(&mut self, tools: &Tools, cluster: &Cluster, lab: &str) -> Result<()> {
-        let node = cluster.node(self.machines.len());
-        family::prepare(cluster, self.machines.len() + 1).await?;
+        let name = self.boot_node(tools, cluster, lab).await?.name();
+        self.wait(&format!("wait --for=create node/{name}")).await?;
+        self.wait(&format!("wait --for=condition=Ready node/{name}"))
+            .await
+    }
+
+    /// The same without waiting.
+    pub(super) async fn boot_node<'a>(
+        &mut self,
+        tools: &Tools,
+        cluster: &'a Cluster,
+        lab: &str,
+    ) -> Result<&'a Node> {
+        let node = cluster.node(self.next_machine);
+        self.next_machine += 1;
+        family::prepare(cluster, self.next_machine).await?;
         let cgroup = format!("{lab}/{}-{}", cluster.name(), node.name());
         let machine = Machine::start(tools, node, &cgroup, self.kubeconfig(), &self.images, None)?;
         self.machines.push(machine);
-        self.wait(&format!("wait --for=create node/{}", node.name()))
-            .await?;
-        self.wait(&format!("wait --for=condition=Ready node/{}", node.name()))
-            .await
+        Ok(node)
+    }
+
+    /// The oldest nodes vanish with their disks. Their Nodes are deleted, as by a cloud's controller.
+    pub(super) async fn lose_nodes(&mut self, cluster: &Cluster, count: usize) -> Result<()> {
+        for name in self.unplug(cluster, count).await? {
+            self.kubectl(&format!("delete node {name}")).await?;
+        }
+        Ok(())
+    }
+
+    /// The cable goes first, so that no connection is closed.
+    async fn unplug(&mut self, cluster: &Cluster, count: usize) -> Result<Vec<String>> {
+        let names = Vec::from_iter(self.nodes().take(count).map(str::to_owned));
+        let lines = Vec::from_iter(names.iter().map(|name| format!("link set {name} down\n")));
+        ip_batch(Some(cluster.router_netns()), &lines.concat()).await?;
+        for machine in self.machines.drain(..names.len()) {
+            machine.stop().await;
+        }
+        Ok(names)
+    }
+
+    /// Destroys the cluster, and returns a new one without nodes or objects.
+    pub(super) async fn rebuild(
+        mut self,
+        tools: &Tools,
+        cluster: &Cluster,
+        lab: &str,
+    ) -> Result<Self> {
+        self.unplug(cluster, usize::MAX).await?;
+        self.control_plane.stop().await;
+        std::fs::remove_dir_all(&self.folder)?;
+        let new = Self::start(tools, cluster, 0, lab, &self.images).await?;
+        Ok(Self {
+            next_machine: self.next_machine,
+            ..new
+        })
     }
 
     /// Drains the oldest node, switches it off and deletes it, as an autoscaler does.

@@ -23,6 +23,7 @@ mod http;
 mod images;
 mod install;
 mod laptop;
+mod lifecycle;
 mod load_balancer;
 pub mod machine;
 mod manifests;
@@ -317,7 +318,7 @@ const DAMAGING: [&str; 2] = ["node-lost", "unchained"];
 
 /// Names of all rows.
 pub fn row_ids() -> impl Iterator<Item = &'static str> {
-    ROWS.iter().map(|(id, _)| *id)
+    ROWS.iter().chain(&lifecycle::ROWS).map(|(id, _)| *id)
 }
 
 impl Scene {
@@ -337,6 +338,9 @@ impl Scene {
             if clusters > 2 {
                 config.agents_per_cluster = 1;
             }
+        }
+        if lifecycle::is_named(only) {
+            (config.nodes_per_cluster, config.agents_per_cluster) = (lifecycle::MACHINES, 1);
         }
         Self::build_as(config, tools).await
     }
@@ -370,6 +374,9 @@ impl Scene {
         only: &[String],
         progress: impl Fn(&str),
     ) -> Vec<Row> {
+        if lifecycle::is_named(only) {
+            return Box::pin(lifecycle::check(self, until, only, progress)).await;
+        }
         let mut rows: Vec<Row> = Vec::with_capacity(ROWS.len());
         for &(id, text) in ROWS.iter().filter(|(id, _)| chaining::has_row(id)) {
             let is_optional = install::ROWS.contains(&id) || modes::clusters_for(&[id]).is_some();
