@@ -108,6 +108,7 @@ pub fn main() -> ExitCode {
         let checked = connector::check(settings);
         return checked.map_or_else(|error| failed(&error), |()| ExitCode::SUCCESS);
     }
+    clustermesh_process::memory::keep_little();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
