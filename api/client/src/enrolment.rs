@@ -326,10 +326,15 @@ pub async fn keep_renewed<F: Future<Output = Servers>>(
         let now = unix_seconds(SystemTime::now());
         // A damaged certificate opens no connection either.
         let has_ended = !validity(&files.cert).is_ok_and(|(_, until)| now <= until);
+        let is_early = validity(&files.cert).is_ok_and(|(from, _)| now < from);
         let renewed = if has_ended {
             servers.enrol_again(node, files).await
         } else {
-            servers.renew(files).await
+            match servers.renew(files).await {
+                // The server's clock was ahead when it signed, and now it refuses the certificate, too.
+                Err(_) if is_early => servers.enrol_again(node, files).await,
+                renewed => renewed,
+            }
         };
         match renewed {
             Ok(answer) => {
@@ -350,9 +355,9 @@ pub async fn keep_renewed<F: Future<Output = Servers>>(
                 }
             }
             Err(error) => {
-                let retry_pause = if has_ended && is_refusal(&error) {
+                let retry_pause = if (has_ended || is_early) && is_refusal(&error) {
                     REFUSED_RETRY_PAUSE
-                } else if has_ended {
+                } else if has_ended || is_early {
                     EXPIRED_RETRY_PAUSE.min(left / RENEWAL_ATTEMPTS_MIN)
                 } else {
                     (left / RENEWAL_ATTEMPTS_MIN).min(RENEWAL_RETRY_PAUSE_MAX)

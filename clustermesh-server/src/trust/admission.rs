@@ -259,7 +259,9 @@ impl Trust {
             Some(valid) => valid,
             None if seen.issuer != signer.certificate().key_id => held.not_before..held.not_after,
             // Another replica of the peer has renewed it.
-            None if is_lapsed => return Ok(signer.chain(held.pem())),
+            None if is_lapsed && held.not_before <= now_seconds() => {
+                return Ok(signer.chain(held.pem()));
+            }
             None => return Ok(String::new()),
         };
         let chain = signer.renew(held, valid);

@@ -9,6 +9,7 @@ use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_api::v1::session_request::Message as Asked;
 use clustermesh_api::v1::session_response::Message as Answer;
 use clustermesh_api::v1::{CreateTokenRequest, CreateTokenResponse, Heartbeat, Hello, machine};
+use clustermesh_ca::{Authority, Certificate, Pair};
 use clustermesh_client::enrolment::{EnrolError, Enrolling, Servers, enrol, keep_renewed, renew};
 use clustermesh_client::{Client, ClientConfig, JoinToken, probe_servers};
 use clustermesh_mesh::enrolment::MachineRecord;
@@ -568,4 +569,34 @@ async fn a_machine_returns_after_years_unless_a_setting_limits_that() {
         asks.proof = Proof::KnownKey(true);
         assert_eq!(enrol(&asks, &db).await.is_ok(), setting.is_empty());
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_machine_replaces_a_certificate_from_a_clock_that_was_ahead() {
+    let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
+    let cluster = cluster(&pki, 1).await;
+    let (made, db) = (
+        token(&cluster.operator(&pki), 1).await,
+        files(&folder, "db-1"),
+    );
+    let first = enrol(&asking(&made, "db-1"), &db).await.unwrap();
+    let [certificate, key] = ["ca.crt", "ca.key"]
+        .map(|name| std::fs::read_to_string(pki.dir.path().join(name)).unwrap());
+    let ca = Authority::load(&Pair { certificate, key }).unwrap();
+    let held = Certificate::from_pem(&first.certificate).unwrap();
+    std::fs::write(
+        &db.cert,
+        ca.renew(&held, held.not_after..held.not_after + 86_400)
+            .unwrap(),
+    )
+    .unwrap();
+    let renewals = spawn_renewals(&cluster, db.clone(), vec![first.url]);
+    let client = cluster.client(db);
+    soon("the machine's return", async {
+        while client.agent_watch(0, 0).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    renewals.abort();
 }
