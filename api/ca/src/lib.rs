@@ -176,7 +176,7 @@ impl Authority {
     /// Makes a revocation list, PEM, with one serial number.
     ///
     /// # Errors
-    /// The clock is wrong, or the CA may not sign such lists.
+    /// The clock is wrong.
     pub fn revoke(&self, serial: &[u8], now: SystemTime) -> Result<String, CaError> {
         let list = CertificateRevocationListParams {
             this_update: now.into(),
@@ -191,8 +191,16 @@ impl Authority {
             }],
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        let signed = list.signed_by(&self.issuer).and_then(|list| list.pem());
-        signed.map_err(CaError::Sign)
+        let signed = match (list.signed_by(&self.issuer), self.certificate.name()) {
+            // cert-manager leaves this usage out by default. Our programs trust a list for standing in the CA file.
+            (Err(rcgen::Error::IssuerNotCrlSigner), Some(name)) => {
+                let mut params = CertificateParams::default();
+                params.distinguished_name = name;
+                list.signed_by(&Issuer::new(params, self.issuer.key()))
+            }
+            (signed, _) => signed,
+        };
+        signed.and_then(|list| list.pem()).map_err(CaError::Sign)
     }
 
     fn certify(

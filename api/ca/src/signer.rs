@@ -45,6 +45,24 @@ impl Certificate {
         is_due.then_some(start..start + life)
     }
 
+    /// Its subject for rcgen, which keeps one value of each attribute.
+    pub(crate) fn name(&self) -> Option<DistinguishedName> {
+        let (parsed, mut name) = (self.parsed().ok()?, DistinguishedName::new());
+        for attribute in parsed.subject().iter_attributes() {
+            let text = attribute.as_str().ok()?;
+            let value = match attribute.attr_value().tag() {
+                Tag::PrintableString => DnValue::PrintableString(text.try_into().ok()?),
+                Tag::Ia5String => DnValue::Ia5String(text.try_into().ok()?),
+                _ => text.into(),
+            };
+            name.push(
+                DnType::from_oid(&Vec::from_iter(attribute.attr_type().iter()?)),
+                value,
+            );
+        }
+        Some(name)
+    }
+
     /// When it was signed, if that was done here.
     #[must_use]
     pub fn issue_time(&self) -> i64 {
@@ -64,6 +82,15 @@ impl Authority {
         let (bundle, key_id) = (Bundle::parse(&ca.certificate)?, sha256(key.der_bytes()));
         let own = bundle.authorities.iter().find(|ca| ca.key_id == key_id);
         let certificate = own.ok_or(CaError::OtherKey)?.clone();
+        if certificate
+            .parsed()?
+            .subject()
+            .iter()
+            .any(|part| part.iter().count() != 1)
+        {
+            let fault = "has several values in one part of its subject, such as two organizations; issue it with one";
+            return Err(CaError::Unfit(certificate.subject.clone(), fault));
+        }
         let issuer = Issuer::from_ca_cert_der(&certificate.der.as_slice().into(), key);
         Ok(Self {
             issuer: issuer.map_err(CaError::Certificate)?,
@@ -140,19 +167,7 @@ impl Authority {
         params.not_after = time(valid.end).into();
         params.serial_number = Some(parsed.raw_serial().to_vec().into());
         params.use_authority_key_identifier_extension = true;
-        params.distinguished_name = DistinguishedName::new();
-        for attribute in parsed.subject().iter_attributes() {
-            let text = attribute.as_str().map_err(|_| unfit())?;
-            let value = match attribute.attr_value().tag() {
-                Tag::PrintableString => text.try_into().map(DnValue::PrintableString),
-                Tag::Ia5String => text.try_into().map(DnValue::Ia5String),
-                _ => Ok(text.into()),
-            };
-            let kind = DnType::from_oid(&arcs(attribute.attr_type())?);
-            params
-                .distinguished_name
-                .push(kind, value.map_err(CaError::Sign)?);
-        }
+        params.distinguished_name = held.name().ok_or_else(unfit)?;
         for extension in parsed.extensions() {
             let oid = arcs(&extension.oid)?;
             let is_path_length = oid == BASIC_CONSTRAINTS && parsed.is_ca();
@@ -245,6 +260,24 @@ mod tests {
             .issue(None, subject, SystemTime::now(), DAY * 300)
             .unwrap();
         Certificate::from_pem(&pair.certificate).unwrap()
+    }
+
+    #[test]
+    fn a_ca_without_the_usage_for_lists_still_revokes() {
+        let (mut params, key) = (
+            CertificateParams::default(),
+            rcgen::KeyPair::generate().unwrap(),
+        );
+        params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
+        let pair = Pair {
+            certificate: params.self_signed(&key).unwrap().pem(),
+            key: key.serialize_pem(),
+        };
+        let list = Authority::load(&pair)
+            .unwrap()
+            .revoke(&[7], SystemTime::now())
+            .unwrap();
+        assert!(Bundle::parse(&list).unwrap().revoked().contains("07"));
     }
 
     #[test]
