@@ -22,7 +22,7 @@ use std::sync::Arc;
 use clustermesh_api::v1::peer_status::State;
 use clustermesh_api::v1::trust_server::TrustServer;
 use clustermesh_mesh::Reader;
-use clustermesh_mesh::trust::{Kind, Roster, Seen};
+use clustermesh_mesh::trust::{Kind, Roster, Seen, keys_of};
 use clustermesh_process::{ServerTls, TaskGroup};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -121,6 +121,17 @@ impl Trust {
 
     fn read<T>(&self, read: impl FnOnce(&dyn Reader) -> T) -> T {
         self.store.read(|state| read(&StateReader(state)))
+    }
+
+    /// The listed peers whose certificates in use all match.
+    fn peers_with_only(&self, matches: impl Fn(&Seen) -> bool) -> Vec<String> {
+        let config = self.config();
+        let peers = config.peers.iter().filter(|peer| {
+            let mut keys = self.read(|reader| keys_of(reader, Kind::Peer, &peer.name));
+            keys.retain(|seen| !seen.is_replaced);
+            !peer.shared_ca && !keys.is_empty() && keys.iter().all(&matches)
+        });
+        peers.map(|peer| peer.name.clone()).collect()
     }
 
     fn roster(&self) -> Roster {

@@ -154,6 +154,18 @@ impl Bundle {
         self.authorities.iter().any(|ca| ca.key_id == key_id)
     }
 
+    /// Whether the holders of this CA are trusted, or may catch up.
+    #[must_use]
+    pub fn remembers(&self, key_id: &str) -> bool {
+        self.trusts(key_id) || self.former.iter().any(|ca| ca.key_id == key_id)
+    }
+
+    /// The former CA whose holders the next rotation locks out.
+    #[must_use]
+    pub fn next_forgotten(&self) -> Option<&Certificate> {
+        self.former.get(CROSS_MAX - 1)
+    }
+
     /// The trusted CA that has signed `certificate` itself.
     #[must_use]
     pub fn issuer_of(&self, certificate: &Certificate) -> Option<&Certificate> {

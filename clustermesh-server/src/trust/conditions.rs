@@ -1,8 +1,10 @@
-//! Coming expiries, unusable CA files and stalled rotations.
+//! Coming expiries, unusable CA files, locked-out peers and stalled rotations.
 
 use clustermesh_client::trust::expiry_condition;
 use clustermesh_conditions::Condition;
-use clustermesh_conditions::catalogue::certificates::{CA_UNUSABLE, ROTATION_STALLED};
+use clustermesh_conditions::catalogue::certificates::{
+    CA_UNUSABLE, PEER_LOCKED_OUT, ROTATION_STALLED,
+};
 use clustermesh_mesh::trust::orders;
 
 use super::Trust;
@@ -30,6 +32,11 @@ impl Trust {
         let fault = self.files.progress.lock().fault.clone();
         let fault = fault.or_else(|| self.next_fault.lock().clone());
         found.extend(fault.map(|cause| CA_UNUSABLE.raise("CA", cause)));
+        let view = self.files.view();
+        for peer in self.peers_with_only(|seen| view.locks_out(seen)) {
+            let cause = "its certificate is revoked, or is of a removed CA";
+            found.push(PEER_LOCKED_OUT.raise(format!("peer {peer}"), cause));
+        }
         if self.read(orders).is_pending() {
             let mut blocking = self.status().holders;
             blocking.retain(|holder| holder.blocks);

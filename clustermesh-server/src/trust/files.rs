@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_ca::{Authority, Bundle, Certificate, Pair};
 use clustermesh_client::trust::{check_replaceable, read, replace, replace_certificate};
-use clustermesh_mesh::trust::{Orders, Rotation, Skip, Stage};
+use clustermesh_mesh::trust::{Orders, Rotation, Seen, Skip, Stage};
 use clustermesh_process::{LastFault, TlsPaths};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
@@ -31,6 +31,14 @@ pub(super) struct View {
     pub version: String,
     /// Counts the changes that have removed a CA.
     pub removals: u64,
+}
+
+impl View {
+    /// Whether this certificate neither opens a connection nor can be renewed.
+    pub fn locks_out(&self, seen: &Seen) -> bool {
+        self.revoked.contains(&seen.serial)
+            || !(seen.issuer.is_empty() || self.bundle.remembers(&seen.issuer))
+    }
 }
 
 /// Reads and changes the files.

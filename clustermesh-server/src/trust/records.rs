@@ -275,6 +275,16 @@ impl Trust {
         self.check_ca_is_not_a_peers(&signer)?;
         self.check_replicas()?;
         // Nobody is there to decide about those who are off.
+        let view = self.files.view();
+        if let Some(oldest) = view.bundle.next_forgotten().filter(|_| !is_extension) {
+            let absent =
+                self.peers_with_only(|seen| seen.issuer == oldest.key_id && !view.locks_out(seen));
+            anyhow::ensure!(
+                absent.is_empty(),
+                "another rotation would lock out the absent peer {}; it begins once that is back, revoked or disconnected",
+                absent.join(", ")
+            );
+        }
         Ok(Some(rotation(&signer, &next, Skip::Absent)?))
     }
 }

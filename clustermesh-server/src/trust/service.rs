@@ -58,7 +58,7 @@ impl Trust {
                 issuer: shown.map(|seen| short(&seen.issuer)).unwrap_or_default(),
                 expires_unix_seconds: shown.map_or(0, |seen| seen.not_after),
                 serials: holder.keys.iter().map(|seen| seen.serial.clone()).collect(),
-                renews: holder.renews(),
+                renews: holder.renews() && !holder.in_use().all(|seen| view.locks_out(seen)),
                 blocks: orders.waits_for(holder, now_ms),
             }
         };

@@ -1,11 +1,12 @@
 //! Checks that a removed CA, a revocation and a forced rotation leave no way in.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clustermesh_api::v1::ca_status::Stage;
 use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_api::v1::{RevokeHolderRequest, RotateCaRequest};
+use clustermesh_ca::{Authority, Bundle, Certificate};
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol};
 use clustermesh_client::trust::Follower;
 use clustermesh_process::{ClientTls, KnownAuthority, TlsPaths};
@@ -17,7 +18,7 @@ use tokio_rustls::client::TlsStream;
 use tonic::Code;
 
 use crate::enrolment::{asking, cluster_with, code, files, token};
-use crate::support::{Cluster, Pki, soon, tls_stream};
+use crate::support::{Cluster, Pki, put, soon, tls_stream};
 
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -163,4 +164,49 @@ async fn a_forced_rotation_ends_tokens_and_the_return_of_absent_machines() {
     }
     let asked = join("absent", Proof::Approval(true)).await;
     assert!(matches!(asked, Err(EnrolError::Waiting)), "{asked:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_automatic_rotation_locks_no_peer_out_and_a_locked_out_one_is_named() {
+    let (pki, next) = (Pki::new(), Pki::new());
+    let (ca, provided) = (pki.dir.path().join("ca.crt"), pki.dir.path().join("next"));
+    let mut bundle = Bundle::parse(&fs::read_to_string(&ca).unwrap()).unwrap();
+    for _ in 0..4 {
+        let former = Authority::create("former", SystemTime::now()).unwrap();
+        bundle
+            .former
+            .push(Certificate::from_pem(&former.certificate).unwrap());
+    }
+    fs::write(&ca, bundle.pem()).unwrap();
+    let peer_ca = pki.dir.path().join("peer.ca");
+    fs::copy(&ca, &peer_ca).unwrap();
+    let settings = format!(
+        "next_ca_cert = '{0}/ca.crt'\nnext_ca_key = '{0}/ca.key'\n\
+         [[peers]]\nname = 'c2'\nendpoints = []\nrelay = true\nserver_name = 'c2'\nca = '{1}'\n",
+        provided.display(),
+        peer_ca.display()
+    );
+    let cluster = cluster_with(&pki, 1, &settings).await;
+    let operator = cluster.operator(&pki);
+    let record = async |issuer: &str| {
+        let keys = serde_json::json!([{"issuer": issuer}]).to_string();
+        operator
+            .put(put("clustermesh.io/alloc/trust/holders/peer/c2", keys))
+            .await
+            .unwrap();
+    };
+    let until_reported = async |text: &str| {
+        soon(text, async {
+            while !format!("{:?}", operator.known_mesh_status().await).contains(text) {
+                sleep(PAUSE).await;
+            }
+        })
+        .await;
+    };
+    record("a removed CA").await;
+    until_reported("peer-locked-out").await;
+    record(&bundle.former[3].key_id).await;
+    std::os::unix::fs::symlink(next.dir.path(), provided).unwrap();
+    until_reported("would lock out the absent peer c2").await;
+    assert_eq!(operator.ca_status().await.unwrap().stage(), Stage::None);
 }

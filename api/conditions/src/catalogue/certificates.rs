@@ -13,6 +13,10 @@ kinds! {
     ROTATION_STALLED = "ca-rotation-stalled", Warning, check "certificate", grace 600,
     remedy "`clustermesh ca status` lists who holds it up; start or upgrade them, or run `clustermesh ca rotate --skip-absent`";
 
+    /// A listed peer cannot read this cluster. Its certificate is revoked, or its CA was removed for good.
+    PEER_LOCKED_OUT = "peer-locked-out", Warning, check "certificate",
+    remedy "run `clustermesh connect` again, or give the peer our `ca.crt` and a new certificate; otherwise disconnect it";
+
     /// A server cannot read or update the CA's files. It keeps the last usable ones, but renewals and rotations may stop.
     CA_UNUSABLE = "ca-unusable", Warning, check "certificate", grace 30,
     remedy "correct the file, and let the server's user write to its directory";

@@ -10,11 +10,15 @@ use crate::catalogue::mesh::{
     PEER_SYNCING, PEER_UNVERIFIED,
 };
 
+const REVOKED_REMEDY: &str = "the peer has revoked our certificate: connect the clusters again, from a machine whose clock is past the revocation";
+
 /// The remedies for connections of servers to peers, by what their errors contain.
 const PEER_REMEDIES: &[(&str, &str)] = &[
+    ("CertificateRevoked", REVOKED_REMEDY),
+    ("is revoked", REVOKED_REMEDY),
     (
         "UnknownIssuer",
-        "`ca` in this server's [[peers]] must name the CA of the peer's server",
+        "`ca` in this server's [[peers]] must name the CA of the peer's server. After a forced rotation there, connect the clusters again",
     ),
     (
         "not valid for name",

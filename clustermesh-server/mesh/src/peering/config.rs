@@ -68,7 +68,8 @@ pub enum ConfigRefused {
     /// The peer's server does not let us read it: it serves its own configuration only.
     #[error(
         "peer {0}: its server does not let us read cilium/cluster-config/{0}: check that the peer's cluster name is \
-         really {0}, that our certificate for it has the role of a peer, and that {0} is connected with this cluster, too"
+         really {0}, that our certificate for it has the role of a peer and was issued after any revocation there, \
+         and that {0} is connected with this cluster, too"
     )]
     Denied(String),
     /// The record cannot be read.
