@@ -1,7 +1,7 @@
 //! Plain HTTP pages of the client port, with etcd's paths, parameters and texts: version, health, liveness, readiness,
 //! metrics.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use clustermesh_api::etcd::rpc::AlarmType;
@@ -250,12 +250,24 @@ fn typed(status: StatusCode, content_type: &'static str, body: String) -> Respon
     response
         .headers_mut()
         .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    // `troubleshoot` compares clocks by this header. hyper's own stands still after the clock has gone back.
+    if let Ok(date) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())) {
+        response.headers_mut().insert(header::DATE, date);
+    }
     response
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_page_carries_its_own_date() {
+        let before = SystemTime::now() - Duration::from_secs(1);
+        let page = text(StatusCode::OK, String::new());
+        let date = httpdate::parse_http_date(page.headers()[header::DATE].to_str().unwrap());
+        assert!((before..=SystemTime::now()).contains(&date.unwrap()));
+    }
 
     #[test]
     fn queries_are_read_with_and_without_values() {
