@@ -2,8 +2,6 @@
 
 mod backfill;
 mod events;
-#[cfg(target_env = "gnu")]
-mod mallopt;
 mod service;
 pub mod survey;
 
@@ -51,7 +49,7 @@ impl History {
     pub fn new(config: &Config, metrics: HistoryMetrics) -> Option<Self> {
         (config.history.enabled && config.cluster.is_some()).then(|| {
             #[cfg(target_env = "gnu")]
-            mallopt::map_large_allocations();
+            crate::mallopt::map_large_allocations();
             let mut journal = Journal::new(
                 config.data_dir.join(DIRECTORY),
                 config.history.limits(),

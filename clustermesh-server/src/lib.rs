@@ -25,6 +25,8 @@ pub mod etcd;
 mod generation;
 pub mod history;
 mod inspection;
+#[cfg(target_env = "gnu")]
+mod mallopt;
 pub mod mesh;
 pub mod metrics;
 pub mod program;

@@ -213,6 +213,8 @@ fn serve(arguments: &RunArguments) -> ExitCode {
         println!("{}: the configuration is good", arguments.config.display());
         return ExitCode::SUCCESS;
     }
+    #[cfg(target_env = "gnu")]
+    crate::mallopt::limit_arenas();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
