@@ -8,6 +8,7 @@ use clustermesh_encryption_core::control::PeerStatus;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_encryption_core::timers::REJECT_AFTER_TIME;
 use clustermesh_node_core::WireguardPeer;
+use clustermesh_relay::forwarder::feed::is_alias;
 
 /// Interval of keepalives in a greeting, seconds. Only the first one matters.
 pub const GREETING_SECONDS: u16 = 25;
@@ -32,8 +33,8 @@ pub fn has_moved(
         (None, _) => true,
         (Some(_), Some(told)) => told != recorded,
         // An earlier run gave the device an address. A peer with a session was heard at its present one, perhaps behind
-        // a NAT.
-        (Some(known), None) => !has_session(known, now),
+        // a NAT. The forwarder outlives the agent, and a handshake that bypasses it is lost for five seconds.
+        (Some(known), None) => !has_session(known, now) && !known.endpoint.is_some_and(is_alias),
     }
 }
 
@@ -127,7 +128,14 @@ mod tests {
             ..PeerStatus::default()
         };
         let (live, over) = (heard(170), heard(181));
+        let [forwarded, through_agent] =
+            [[127_u8, 64, 0, 1], [127, 0, 0, 1]].map(|address| PeerStatus {
+                endpoint: Some(SocketAddr::from((address, 1))),
+                ..PeerStatus::default()
+            });
         for (told, known, expected) in [
+            (None, Some(&forwarded), false),
+            (None, Some(&through_agent), true),
             (None, None, true),
             (None, Some(&live), false),
             (None, Some(&over), true),

@@ -18,6 +18,16 @@ pub const SETTINGS: &str = "settings";
 pub const NARROW_MTU_BYTES: u16 = 1_290;
 const _: () = assert!(NARROW_MTU_BYTES as usize + 32 + 70 == NARROW_BYTES);
 
+/// Each device has an alias in 127.64.0.0/10.
+pub(super) const ALIASES: u32 = 0x7f40_0000;
+pub(super) const ALIAS_MASK: u32 = 0x003f_ffff;
+
+/// Returns whether this endpoint leads to a forwarder.
+#[must_use]
+pub fn is_alias(endpoint: SocketAddr) -> bool {
+    matches!(endpoint.ip().to_canonical(), IpAddr::V4(address) if address.to_bits() & !ALIAS_MASK == ALIASES)
+}
+
 /// One entry.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Item {

@@ -12,13 +12,10 @@ use clustermesh_relay_core::probe::{Probe, Sender, sender_of};
 use clustermesh_relay_core::wire::runs;
 use tokio::sync::mpsc;
 
-use super::feed::{Chosen, Counts, Device, Event};
+use super::feed::{ALIAS_MASK, ALIASES, Chosen, Counts, Device, Event};
 use super::network::Network;
 use crate::udp::{Batch, Flow, Socket};
 
-/// Each device has an alias in 127.64.0.0/10.
-const ALIASES: u32 = 0x7f40_0000;
-const ALIAS_MASK: u32 = 0x003f_ffff;
 /// Probes to idle devices in one tick. It spreads the first search in a large mesh.
 const IDLE_PROBES_MAX: usize = 64;
 /// Interval of reports that change no path.
