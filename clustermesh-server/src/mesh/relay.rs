@@ -9,6 +9,7 @@ mod udp;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clustermesh_api::v1::RelayMessage;
 use clustermesh_client::ClientConfig;
@@ -40,6 +41,8 @@ const STREAMS_MAX: usize = 16_384;
 const STREAMS_OF_ONE_MAX: usize = 16;
 /// Memory for queued datagrams.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
+/// A replica that stops relays data for so long. Nodes leave it within 0.7 s and two round trips.
+const DRAIN_FOR: Duration = Duration::from_secs(2);
 
 /// The service. Clones share the streams.
 #[derive(Clone)]
@@ -100,9 +103,23 @@ impl RelayService {
             }
             drop(before);
             tokio::select! {
-                () = self.drain.draining() => return,
+                () = self.drain.draining() => break,
                 Ok(()) = self.config.changed() => {}
             }
+        }
+        if listening.is_some() {
+            self.drained().await;
+        }
+    }
+
+    /// Waits until this replica stops, and the nodes of both clusters have had time to move to another.
+    ///
+    /// Even a short loss is costly in an upgrade: a new WireGuard device repeats a lost handshake only after five seconds.
+    async fn drained(&self) {
+        self.drain.draining().await;
+        if self.store.members().len() > 1 {
+            self.streams.lock().drain();
+            tokio::time::sleep(DRAIN_FOR).await;
         }
     }
 
@@ -271,14 +288,14 @@ impl RelayService {
         let incoming = request.into_inner();
         // Either direction may outlive the other, and each holds memory.
         let permit = Arc::new(permit);
-        let (reading, drain) = (Arc::clone(&permit), self.drain.clone());
+        let reading = Arc::clone(&permit);
         self.drain.spawn_finite("relay-stream", async move {
             let _permit = reading;
             let served = open.serve(incoming, Some(&caller));
             tokio::select! {
                 status = served => debug!(?party, reason = status.message(), "a relay stream has ended"),
                 () = open.relay.disconnected(&caller) => {}
-                () = drain.draining() => {}
+                () = open.relay.drained() => {}
             }
         });
         let responses = queued.map(move |message| {

@@ -123,7 +123,10 @@ pub async fn move_to(lab: &Lab, path: &str) -> Result<()> {
 }
 
 /// Waits until each replica of the second cluster has links to two of the first.
-async fn until_two_links(lab: &Lab) -> Result<()> {
+///
+/// # Errors
+/// When one has not.
+pub async fn until_two_links(lab: &Lab) -> Result<()> {
     for replica in lab.cluster(1).replicas() {
         until("two links", || async {
             let mut curl = command_in(replica.netns(), None, Path::new("curl"));

@@ -96,6 +96,10 @@ impl Streams {
         }
     }
 
+    pub fn drain(&mut self) {
+        self.switch.drain();
+    }
+
     /// Changed links go to a node with its heartbeat, so a peer that flaps causes one list a second. Peers get none.
     pub fn heartbeat(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else {

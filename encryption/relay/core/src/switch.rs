@@ -36,7 +36,7 @@ pub enum Dropped {
     /// They are neither WireGuard's nor probes, or too long.
     #[error("malformed")]
     Malformed,
-    /// The receiver has no stream to this replica.
+    /// The receiver has no stream to this replica, or they are probes and the replica drains.
     #[error("no-route")]
     NoRoute,
     /// The receiver's queue is full.
@@ -60,6 +60,7 @@ pub struct Switch {
     /// By peer, direction and whether they count probes. Otherwise a path would seem down whenever it is full.
     buckets: BTreeMap<(String, bool, bool), Bucket>,
     mbits_per_peer: u32,
+    is_draining: bool,
 }
 
 impl Switch {
@@ -95,6 +96,11 @@ impl Switch {
         }
     }
 
+    /// From now on data passes, but probes do not. So nodes choose another path before this one ends.
+    pub fn drain(&mut self) {
+        self.is_draining = true;
+    }
+
     /// Writes the true sender into a batch from `stream`, and returns the stream that gets it.
     ///
     /// # Errors
@@ -107,6 +113,16 @@ impl Switch {
     ) -> Result<StreamId, Dropped> {
         if !is_well_formed(batch) {
             return Err(Dropped::Malformed);
+        }
+        // GRO may have joined several probes.
+        let segment = batch.segment as usize;
+        if self.is_draining
+            && batch
+                .data
+                .chunks(segment)
+                .all(|one| sender_of(one).is_some())
+        {
+            return Err(Dropped::NoRoute);
         }
         let (receiver, is_inbound) = match self.parties.get(&stream).ok_or(Dropped::NoRoute)? {
             Party::Node(name) => {
@@ -181,6 +197,25 @@ mod tests {
         assert_eq!(passed(west, PING, 0), 101);
         assert_eq!(passed(north, 4, 0), 101);
         assert_eq!(passed(west, 4, 50), 50);
+    }
+
+    #[test]
+    fn a_draining_replica_passes_handshakes_and_data_but_no_probes() {
+        let mut switch = Switch::new(8);
+        let node = switch.open(Party::Node("n1".into()));
+        let link = switch.open(Party::Peer("west".into()));
+        switch.drain();
+        for (from, segment) in [(node, 1_000), (link, 1_000), (link, 500)] {
+            for kind in [1, 2, 4, PING] {
+                let mut sent = RelayDatagram {
+                    link,
+                    segment,
+                    ..batch(kind, "n1")
+                };
+                let routed = switch.route(from, &mut sent, Duration::ZERO);
+                assert_eq!(routed.err(), (kind == PING).then_some(Dropped::NoRoute));
+            }
+        }
     }
 
     #[test]

@@ -1,5 +1,8 @@
 //! Clusters whose nodes reach each other only through the servers' relay.
 
+use std::collections::BTreeSet;
+use std::path::Path;
+
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_integration::lab::host::{ip_batch, run};
 use clustermesh_integration::lab::pod::Pod;
@@ -7,7 +10,7 @@ use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::behind_nat::{
     ENTRY, add_paths, balance, config, freeze_each_relay, move_to, nft, start, until_path,
-    wan_hides_pings,
+    until_two_links, wan_hides_pings,
 };
 use clustermesh_integration::scenario::encrypted::{
     PORT, Streams, all_backends_answer, all_reach_all, pods, serve, until_epoch,
@@ -138,6 +141,64 @@ async fn a_new_forwarder_and_a_new_device_take_over_without_the_agent() -> Resul
         streams.finish().await
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolling_restart_of_replicas_and_agents_loses_no_relayed_packet() -> Result<()> {
+    let config = LabConfig {
+        replicas: 3,
+        ..config(1)?
+    };
+    Lab::within(config, async |lab| {
+        start(lab).await?;
+        let (pods, _servers) = pods(lab).await?;
+        all_reach_all(&pods).await?;
+        let (mut command, log) = (pods[0].ping_command(), lab.folder().join("ping.log"));
+        command.args(["-n", "-i", "0.05", pods[1].address(false)?]);
+        let _ping = Process::start("ping", &mut command, &log)?;
+        for place in [0, 1] {
+            lab.cluster_mut(place)
+                .node_mut(0)
+                .stop_agent(Signal::SIGTERM)
+                .await?;
+            for number in 0..3 {
+                until_two_links(lab).await?;
+                let replica = lab.cluster_mut(place).replica_mut(number);
+                replica.stop(Signal::SIGTERM).await?;
+                replica.start().await?;
+            }
+            lab.cluster_mut(place).node_mut(0).start_agent().await?;
+            until_path(lab, "relay-tcp").await?;
+        }
+        let last = answered_pings(&log)?.pop_last().context("no answer")? + 20;
+        let answered = until("later pings are answered", || async {
+            let answered = answered_pings(&log)?;
+            Ok((answered.last() > Some(&(last + 20))).then_some(answered))
+        })
+        .await?;
+        let lost = Vec::from_iter((1..last).filter(|number| !answered.contains(number)));
+        ensure!(
+            lost.is_empty(),
+            "of {last} pings, these were lost: {lost:?}"
+        );
+        Ok(())
+    })
+    .await
+}
+
+fn answered_pings(log: &Path) -> Result<BTreeSet<u32>> {
+    let number = |line: &str| -> Option<u32> {
+        line.split_once("icmp_seq=")?
+            .1
+            .split_once(" ttl=")?
+            .0
+            .parse()
+            .ok()
+    };
+    Ok(std::fs::read_to_string(log)?
+        .lines()
+        .filter_map(number)
+        .collect())
 }
 
 #[tokio::test(flavor = "multi_thread")]
