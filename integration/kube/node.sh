@@ -65,6 +65,13 @@ mount_kernel() {
                 mount -t cgroup -o "$controllers" cgroup "$hierarchy"
             fi
         done </proc/self/cgroup
+        # As systemd's system.slice. Otherwise each thread of kubelet, containerd and runc weighs as much as a processor's worth of pods.
+        # Kubelet wants the same group in both hierarchies.
+        for hierarchy in /sys/fs/cgroup/{cpu,cpu\,cpuacct,memory}; do
+            [ -d "$hierarchy" ] || continue
+            mkdir -p "$hierarchy/machine"
+            echo $$ >"$hierarchy/machine/cgroup.procs"
+        done
     fi
     # Kubelet sets these for the whole machine that the lab runs on. It is shown that they are set.
     mkdir -p "$folder/sys"

@@ -1,6 +1,7 @@
 //! Upgrades, lost nodes and a restore, with a peer, a VM and traffic. Nobody repairs anything. The rows share one pair of clusters.
 
 mod mesh;
+mod rollout;
 
 use std::cell::Cell;
 use std::time::Instant;
@@ -110,7 +111,8 @@ async fn under_traffic<T>(
     calls: &[(Caller<'_>, String)],
     work: impl Future<Output = Result<T>>,
 ) -> Result<(T, u64)> {
-    const BATCH: u64 = 50;
+    // Each batch costs a `kubectl exec`. One in which all requests time out must still end within the limit for commands.
+    const BATCH: u64 = 70;
     let (is_done, asked, begun) = (&Cell::new(false), &Cell::new(0), Instant::now());
     let traffic = join_all(calls.iter().map(|(caller, to)| async move {
         let mut failures = Vec::new();
@@ -159,7 +161,11 @@ async fn rolling_upgrade(scene: &Scene, mesh: &Mesh) -> Result<Measured> {
         })
         .await
     };
-    let ((), asked) = under_traffic(&mesh.calls(scene).await?, upgrade).await?;
+    rollout::weigh_clusters_equally(scene)?;
+    let asked = match under_traffic(&mesh.calls(scene).await?, upgrade).await {
+        Ok(((), asked)) => asked,
+        Err(error) => anyhow::bail!("{error:#}\n{}", rollout::timeline(a).await),
+    };
     mesh.until_whole(scene, Instant::now()).await?;
     Ok(seconds(
         begun,

@@ -29,6 +29,8 @@ use anyhow::Result;
 use serde::Serialize;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+const FAILURE_TIMES_MAX: usize = 30;
+
 /// The signal that ends a tool and makes it report.
 ///
 /// # Errors
@@ -48,6 +50,9 @@ pub struct Counts {
     pub failed: u64,
     /// Failures by cause.
     pub errors: BTreeMap<String, u64>,
+    /// When the first failures ended, as UTC times of day.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failed_at: Vec<String>,
     /// Successes by the name that answered.
     pub by_name: BTreeMap<String, u64>,
     /// Longest time between two successes.
@@ -82,6 +87,14 @@ impl Counts {
     pub fn failure(&mut self, cause: &str) {
         self.attempts += 1;
         self.failed += 1;
+        if self.failed_at.len() < FAILURE_TIMES_MAX {
+            let ms = dial::now_ms();
+            let (hour, minute, second) = (ms / 3_600_000 % 24, ms / 60_000 % 60, ms / 1_000 % 60);
+            self.failed_at.push(format!(
+                "{hour:02}:{minute:02}:{second:02}.{:03}",
+                ms % 1_000
+            ));
+        }
         *self.errors.entry(cause.to_owned()).or_default() += 1;
     }
 
