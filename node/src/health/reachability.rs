@@ -372,6 +372,18 @@ impl Task {
                  check these machines and the network between them and this one"
             );
         }
+        let (back, removed): (Vec<_>, Vec<_>) = back.into_iter().partition(|&(cluster, node)| {
+            self.core.has_target(&NodeName {
+                cluster: cluster.into(),
+                node: node.into(),
+            })
+        });
+        if !removed.is_empty() {
+            info!(
+                nodes = names(&removed),
+                "dead nodes have no record any more, and are no longer probed"
+            );
+        }
         if !back.is_empty() {
             info!(nodes = names(&back), "nodes answer again");
         }

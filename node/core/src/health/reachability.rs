@@ -576,6 +576,12 @@ impl Reachability {
         all.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         all
     }
+
+    /// Whether this node is among the targets.
+    #[must_use]
+    pub fn has_target(&self, name: &NodeName) -> bool {
+        self.nodes.contains_key(name)
+    }
 }
 
 /// Forgets a request to a node. Sequence numbers begin anew after 65,536 requests, so another node's may have this one.
