@@ -18,7 +18,7 @@ use crate::lab::host::{run, run_unchecked};
 use mesh::{Caller, Mesh, REPLICAS};
 
 /// The first row sets the clusters up. Naming it runs all.
-pub(super) const ROWS: [(&str, &str); 6] = [
+pub(super) const ROWS: [(&str, &str); 7] = [
     (
         "lifecycle",
         "A has three replicas behind node ports, and a VM; B has one behind a stable address; the relay carries their traffic",
@@ -33,11 +33,15 @@ pub(super) const ROWS: [(&str, &str); 6] = [
     ),
     (
         "all-lost",
-        "A scales to zero, and returns on new nodes: B and the VM find it, and its store has lost nothing",
+        "all nodes of A vanish, and it returns on new ones: B and the VM find it, and its store has lost nothing",
     ),
     (
         "only-server-lost",
         "B's only node vanishes: its server returns on a new one",
+    ),
+    (
+        "scaled-to-zero",
+        "B has no node until Kubernetes has collected its pods: its server returns on a new one",
     ),
     (
         "restored",
@@ -46,6 +50,13 @@ pub(super) const ROWS: [(&str, &str); 6] = [
 ];
 /// Machines of each cluster: all nodes that A ever has, and two VMs.
 pub(super) const MACHINES: usize = 13;
+/// Arguments of `kubectl` after a failure. The usual report has only the last lines of each log.
+const DIAGNOSIS: [&str; 4] = [
+    "get configmap clustermesh-ca --output=jsonpath={.data.group}",
+    "get secret clustermesh-store --output=jsonpath={.metadata.annotations}",
+    "logs --selector=app.kubernetes.io/name --all-containers --prefix --tail=200 --ignore-errors",
+    "logs --selector=app.kubernetes.io/name=clustermesh-server --all-containers --prefix --tail=20 --ignore-errors --previous",
+];
 
 pub(super) fn is_named(only: &[String]) -> bool {
     ROWS.iter().any(|(id, _)| only.iter().any(|row| row == id))
@@ -82,6 +93,7 @@ pub(super) async fn check(
             "rolling-upgrade" => rolling_upgrade(scene, &mesh).await,
             "majority-lost" => majority_lost(scene, &mesh).await,
             "all-lost" => replace(scene, &mesh, 0, REPLICAS).await,
+            "scaled-to-zero" => scale_to_zero(scene, &mesh).await,
             "only-server-lost" => replace(scene, &mesh, 1, 1).await,
             _ => restored(scene, &mesh).await,
         };
@@ -99,6 +111,21 @@ pub(super) async fn check(
 async fn state(scene: &Scene, mesh: &Mesh) -> String {
     let mut text = scene.report().await;
     for cluster in &scene.clusters {
+        for line in DIAGNOSIS {
+            let said = cluster
+                .kubectl(&format!(
+                    "{line} -n {PRODUCT_NAMESPACE} --request-timeout=10s"
+                ))
+                .await;
+            text += &format!("{}: kubectl {line}\n", cluster.name());
+            let said = said.unwrap_or_else(|error| format!("{error:#}"));
+            for line in said
+                .lines()
+                .filter(|line| !line.contains(": connected endpoint="))
+            {
+                text.extend([line, "\n"]);
+            }
+        }
         if let Ok(status) = run_unchecked(install::cli(&scene.tools, cluster).arg("status")).await {
             text += &String::from_utf8_lossy(&[status.stdout, status.stderr].concat());
         }
@@ -151,7 +178,8 @@ async fn rolling_upgrade(scene: &Scene, mesh: &Mesh) -> Result<Measured> {
             "rollout status statefulsets,daemonsets,deployments -n {PRODUCT_NAMESPACE}"
         ))
         .await?;
-        mesh::within("all old pods are gone", Instant::now(), || async {
+        let rolled_out = Instant::now();
+        mesh::within("all old pods are gone", rolled_out, || async {
             let now = a.kubectl(&list).await?;
             ensure!(
                 !before.split(' ').any(|uid| now.contains(uid)),
@@ -159,7 +187,8 @@ async fn rolling_upgrade(scene: &Scene, mesh: &Mesh) -> Result<Measured> {
             );
             Ok(())
         })
-        .await
+        .await?;
+        mesh::check_in_time(rolled_out)
     };
     rollout::weigh_clusters_equally(scene)?;
     let asked = match under_traffic(&mesh.calls(scene).await?, upgrade).await {
@@ -193,6 +222,27 @@ async fn replace(scene: &mut Scene, mesh: &Mesh, place: usize, count: usize) -> 
     scene.clusters[place]
         .lose_nodes(scene.lab.cluster(place), count)
         .await?;
+    heal(scene, mesh, place, count).await
+}
+
+/// Unlike in the other rows, Kubernetes has collected the lost pods before new nodes come, as it has after a night.
+async fn scale_to_zero(scene: &mut Scene, mesh: &Mesh) -> Result<Measured> {
+    scene.clusters[1]
+        .lose_nodes(scene.lab.cluster(1), 1)
+        .await?;
+    let [_, b] = clusters(scene)?;
+    mesh::within("the lost pods are collected", Instant::now(), || async {
+        let nodes = b
+            .kubectl("get pods --all-namespaces --output=jsonpath={.items[*].spec.nodeName}")
+            .await?;
+        ensure!(nodes.trim().is_empty(), "pods are left on {nodes}");
+        Ok(())
+    })
+    .await?;
+    heal(scene, mesh, 1, 1).await
+}
+
+async fn heal(scene: &mut Scene, mesh: &Mesh, place: usize, count: usize) -> Result<Measured> {
     mesh.add_nodes(scene, place, count).await?;
     let begun = Instant::now();
     mesh.until_whole(scene, begun).await?;

@@ -21,6 +21,7 @@ use crate::scenario::behind_nat::nft;
 pub(super) const REPLICAS: usize = 3;
 /// The promised time from new nodes until the mesh is whole.
 const HEAL_SECONDS_MAX: u64 = 120;
+const OVERTIME_SECONDS: u64 = 60;
 /// B's router forwards it to B's node.
 const STABLE_ADDRESS: &str = "172.30.0.2";
 /// The VMs' name for A's servers.
@@ -172,10 +173,14 @@ impl Mesh {
                 "annotate node {name} clustermesh.io/public-address={address}"
             ))
             .await?;
+        // The name leads to all nodes, because any of them may get the first replica.
+        let machines = scene.lab.cluster(place).nodes().iter();
+        let nodes = machines.filter(|machine| cluster.nodes().any(|node| node == machine.name()));
+        let addresses = Vec::from_iter(nodes.map(family::node)).join(" ");
         for machine in [&self.vm, &self.revoked] {
             machine
                 .paste(&format!(
-                    "echo 'hosts: files' >/etc/nsswitch.conf; echo {address} {HOST} >/etc/hosts"
+                    "echo 'hosts: files' >/etc/nsswitch.conf; echo multi on >/etc/host.conf; printf '%s {HOST}\\n' {addresses} >/etc/hosts"
                 ))
                 .await?;
         }
@@ -231,26 +236,28 @@ impl Mesh {
             )
             .await?;
         }
-        for cluster in &scene.clusters {
-            within(
-                &format!("{} has its peer and all agents", cluster.name()),
-                begun,
-                || async {
-                    let status =
-                        install::json(&scene.tools, cluster, "status --wait --timeout=10s").await?;
-                    ensure!(status["peers"][0]["state"] == "synced", "{status}");
-                    Ok(())
-                },
-            )
-            .await?;
-        }
-        let calls = self.calls(scene).await?;
-        within("all reach each other", begun, || async {
-            try_join_all(calls.iter().map(|(caller, to)| caller.ask(to, 10)))
-                .await
-                .map(drop)
-        })
-        .await?;
+        // On a busy machine each check takes ten seconds. One after the other, they would use up the promised time.
+        let statuses = try_join_all(scene.clusters.iter().map(|cluster| async move {
+            let what = format!("{} has its peer and all agents", cluster.name());
+            within(&what, begun, || async {
+                let status =
+                    install::json(&scene.tools, cluster, "status --wait --timeout=10s").await?;
+                ensure!(status["peers"][0]["state"] == "synced", "{status}");
+                Ok(())
+            })
+            .await
+        }));
+        let traffic = async {
+            let calls = self.calls(scene).await?;
+            within("all reach each other", begun, || async {
+                try_join_all(calls.iter().map(|(caller, to)| caller.ask(to, 10)))
+                    .await
+                    .map(drop)
+            })
+            .await
+        };
+        tokio::try_join!(statuses, traffic)?;
+        check_in_time(begun)?;
         let now = stored(scene).await?;
         ensure!(
             now == self.stored,
@@ -261,7 +268,16 @@ impl Mesh {
     }
 }
 
-/// Repeats `check` until it passes, within the promised time since `begun`.
+pub(super) fn check_in_time(begun: Instant) -> Result<()> {
+    let taken = begun.elapsed();
+    ensure!(
+        taken < patience(HEAL_SECONDS_MAX),
+        "done, but only after {taken:.0?}"
+    );
+    Ok(())
+}
+
+/// Repeats `check` until it passes, also past the promised time: a slow recovery must not look like none.
 pub(super) async fn within<F: Future<Output = Result<()>>>(
     what: &str,
     begun: Instant,
@@ -269,16 +285,11 @@ pub(super) async fn within<F: Future<Output = Result<()>>>(
 ) -> Result<()> {
     while let Err(error) = check().await {
         ensure!(
-            begun.elapsed() < patience(HEAL_SECONDS_MAX),
+            begun.elapsed() < patience(HEAL_SECONDS_MAX + OVERTIME_SECONDS),
             "not in time: {what}: {error:#}"
         );
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
-    ensure!(
-        begun.elapsed() < patience(HEAL_SECONDS_MAX),
-        "too late, after {:.0?}: {what}",
-        begun.elapsed()
-    );
     eprintln!("          after {:.0?}: {what}", begun.elapsed());
     Ok(())
 }
