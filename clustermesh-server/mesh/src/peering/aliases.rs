@@ -347,6 +347,24 @@ mod tests {
     }
 
     #[test]
+    fn the_copy_of_the_store_has_the_choices() {
+        let mut hub = Hub::new();
+        hub.shown("first", 1, "10.1.0.0/16");
+        let before = hub.shown("second", 1, "10.1.0.0/16");
+        let mut selection = crate::store_copy::Selection::new("c1");
+        for kv in hub.0.list(b"c") {
+            selection.apply(&kv.key, Some(kv.value));
+        }
+        let records: crate::store_copy::Records =
+            serde_json::from_slice(&selection.encode()).unwrap();
+        hub.0 = MapReader::new();
+        for (key, value) in records {
+            hub.0.put(key, value);
+        }
+        assert_eq!(hub.shown("second", 1, "10.1.0.0/16"), before);
+    }
+
+    #[test]
     fn pod_networks_are_mapped_like_pod_cidrs_within_what_the_operator_agreed() {
         let mut hub = Hub::new();
         hub.1.pod_networks = vec!["192.168.0.0/16".parse().unwrap()];

@@ -297,20 +297,23 @@ async fn a_removed_replica_that_starts_without_a_quorum_joins_once_there_is_one(
 async fn other_programs_keys_move_with_a_drain_and_are_given_up_only_with_consent() -> Result<()> {
     let lab = Lab::build(LabConfig::one_cluster(3)?).await?;
     let (objects, machines) = kubernetes(&lab, 1);
-    let etcd = async |machine: &Machine<'_>, call: &str| {
+    let etcd = async |machine: &Machine<'_>, call: &str, body: &str| {
         let mut curl = machine.node.command(Path::new("curl"));
         curl.current_dir(machine.folder.join("out"))
             .args(
                 "--fail --noproxy * --cacert ca.crt --cert operator.crt --key operator.key"
                     .split(' '),
             )
-            .args(["--data", r#"{"key": "b3RoZXI="}"#])
-            .arg(format!("https://127.0.0.1:12379/v3/kv/{call}"));
+            .args(["--data", body])
+            .arg(format!("https://127.0.0.1:12379/v3/{call}"));
         anyhow::Ok(String::from_utf8(run(&mut curl).await?.stdout)?)
     };
     let pod = kubelet(&objects, 0, &machines[0]);
     apply(&machines[0], "kept").await?;
-    etcd(&machines[0], "put").await?;
+    let key = r#"{"key": "b3RoZXI="}"#;
+    etcd(&machines[0], "kv/put", key).await?;
+    let user = r#"{"name": "alice", "options": {"no_password": true}}"#;
+    etcd(&machines[0], "auth/user/add", user).await?;
     objects.cordon(machines[0].node, true);
     let evicted = json!({"metadata": {"deletionTimestamp": "2020-01-01T00:00:00Z"}});
     objects.put(&format!("{MESH}/pods/clustermesh-server-0"), evicted);
@@ -321,13 +324,17 @@ async fn other_programs_keys_move_with_a_drain_and_are_given_up_only_with_consen
     drop(pod);
     let pod = kubelet(&objects, 0, &machines[1]);
     let generation = until_healed(&objects, &machines[1..2]).await?;
-    assert!(etcd(&machines[1], "range").await?.contains("b3RoZXI="));
+    assert!(
+        etcd(&machines[1], "kv/range", key)
+            .await?
+            .contains("b3RoZXI=")
+    );
 
     drop(pod);
     objects.delete(&node_path(&machines[1]));
     let pod = kubelet(&objects, 0, &machines[2]);
     until_said(&machines[2], "waiting: all replicas have lost their data").await?;
-    assert!(log(&machines[2]).contains("lacks other programs' keys"));
+    assert!(log(&machines[2]).contains("lacks etcd users and other programs' keys"));
     let consent = json!({"metadata": {"annotations": {"clustermesh.io/accept-data-loss": generation.to_string()}}});
     objects
         .answer("PATCH", MAP, consent.to_string().as_bytes())
