@@ -1,5 +1,6 @@
 //! Writes to the cluster's server what differs, by the same calls as `clustermesh apply` and `delete`.
 
+mod applied;
 mod intake;
 pub(crate) mod routing;
 mod sweep;
@@ -67,6 +68,7 @@ pub struct Writer {
     cluster: String,
     objects: Objects,
     sweep: sweep::Sweep,
+    applied: applied::Applied,
     /// All kinds but Workloads are to be read again.
     is_comparison_due: bool,
     notes: watch::Sender<BTreeSet<Note>>,
@@ -106,6 +108,7 @@ impl Writer {
             cluster,
             objects: Objects::new(served),
             sweep: sweep::Sweep::default(),
+            applied: applied::Applied::default(),
             is_comparison_due: false,
             notes: watch::Sender::default(),
             claims: Vec::new(),
@@ -200,6 +203,7 @@ impl Writer {
             self.is_comparison_due = true;
             self.write_difference().await?;
         }
+        self.applied.finish(&self.calls, &self.objects).await;
         Ok(())
     }
 
@@ -211,9 +215,13 @@ impl Writer {
         self.sweep
             .step(&self.calls.store.client, &mut self.objects)
             .await?;
-        let with_pods = self.objects.needs_stored();
-        let is_compared_anew = std::mem::take(&mut self.is_comparison_due) || with_pods;
+        let is_compared_anew =
+            std::mem::take(&mut self.is_comparison_due) || self.objects.needs_stored();
         if is_compared_anew {
+            self.applied
+                .begin(&self.calls.store.client, &mut self.objects)
+                .await?;
+            let with_pods = self.objects.needs_stored();
             let kept = self.old_defaults().await?;
             self.objects.set_old_defaults(kept);
             let stored = self.stored(with_pods).await?;

@@ -3,6 +3,7 @@
 //! A replica selects the records, commits a [`Stamp`] to the store, and only then writes both to Kubernetes. So a store with that
 //! stamp, or a later one, has everything that the copy has. This also holds for a snapshot or a survivor of that store.
 
+mod awaited;
 mod restore;
 mod selection;
 #[cfg(test)]
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Draft, Reader, Txn};
 
+pub use awaited::{Recovery, awaited_nodes, plan_awaited};
 pub use restore::{Restored, awaits_nodes, plan_restore, warning};
 pub use selection::{Records, Selection};
 

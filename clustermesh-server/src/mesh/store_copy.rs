@@ -3,6 +3,7 @@
 //! [`clustermesh_mesh::store_copy`] decides. Any replica may write, because each write is a compare-and-swap: the one that answers
 //! a command does so at once, and the leader copies all other changes.
 
+mod awaited;
 mod content;
 mod copier;
 mod secrets;
@@ -142,6 +143,10 @@ impl StoreCopy {
         tasks.spawn(
             "store-copy",
             keep(Arc::clone(&shared), copier, metrics.clone()),
+        );
+        tasks.spawn(
+            "awaited-nodes",
+            awaited::publish(store.clone(), metrics.clone()),
         );
         Self(Some(shared))
     }

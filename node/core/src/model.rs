@@ -232,6 +232,7 @@ impl Model {
         self.jwt_bundles.clear();
         self.expiry_cutoffs.clear();
         self.trust_domains.clear();
+        self.absence.begin_listing(&self.nodes.names);
         self.nodes.begin_listing();
         self.addresses = Addresses::default();
         self.pods = Pods::default();
@@ -248,7 +249,6 @@ impl Model {
         self.cloud = cloud::Cloud::default();
         self.wanted = Tables::default();
         self.handled = Vector::default();
-        self.absence.begin_listing();
         self.refused = Refused::default();
         self.enforcement.begin_listing();
         self.listing = true;

@@ -38,6 +38,8 @@ const ANSWER_WAIT: Duration = Duration::from_secs(10);
 const ANSWER_WAIT_AT_BOOT: Duration = Duration::from_secs(2);
 /// Interval at which a quiet stream shows that it is alive.
 const BEAT_EVERY: Duration = Duration::from_secs(5);
+/// Value: the id of a store and the nodes that it awaits, separated by spaces. The server's `store_copy::awaited` writes it.
+const AWAITED_KEY: &str = "clustermesh.io/awaited-nodes";
 
 /// Follows the server's records.
 pub struct Follower {
@@ -270,7 +272,7 @@ impl Follower {
                 entries = kept,
                 store_id = format!("{:x}", self.store_id),
                 "the server has a new store that does not list these kernel entries; keeping other clusters' until their copy is \
-                 complete or they are removed from the server's configuration, and own ones for {} s",
+                 complete or they are removed from the server's configuration, and own ones for up to {} s",
                 ABSENCE_GRACE_MS / 1000
             );
         }
@@ -334,6 +336,13 @@ impl Follower {
                     value: kv.value.to_vec().into(),
                     ..*kv
                 });
+            }
+            // A store that was rolled back keeps its id, so its record may be from before the loss.
+            if is_put
+                && kv.key == AWAITED_KEY.as_bytes()
+                && self.held_store.is_some_and(|id| id != 0)
+            {
+                pending.extend(awaited_nodes(&kv.value, self.store_id));
             }
             match self
                 .decoder
@@ -447,6 +456,13 @@ impl Follower {
         }
         Ok(())
     }
+}
+
+/// Returns `None` for a record that the store has inherited from another one.
+fn awaited_nodes(value: &[u8], store_id: u64) -> Option<Observation> {
+    let mut words = str::from_utf8(value).ok()?.split_whitespace();
+    (words.next()? == store_id.to_string())
+        .then(|| Observation::AwaitedNodes(words.map(str::to_owned).collect()))
 }
 
 fn progress(watermark: Watermark) -> Observation {

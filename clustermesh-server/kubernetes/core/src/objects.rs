@@ -222,6 +222,26 @@ impl Objects {
             .all(|kind| self.listed.contains(kind) || self.hidden.contains(kind))
     }
 
+    /// The Nodes whose agents had no record when the store was last read. `None` while some pods or Services may be unknown.
+    #[must_use]
+    pub fn unregistered_nodes(&self) -> Option<BTreeSet<String>> {
+        let stored = self.stored.as_ref()?;
+        let is_known = [
+            Node::KIND,
+            Pod::KIND,
+            Namespace::KIND,
+            Service::KIND,
+            EndpointSlice::KIND,
+        ]
+        .iter()
+        .all(|kind| self.listed.contains(kind))
+            && !self.awaits_imports();
+        let unregistered = self.nodes.iter().filter(|name| {
+            self.connectors.is_none() && !stored.contains_key(&Key::new(KIND_NODE, name))
+        });
+        is_known.then(|| unregistered.map(|(_, name)| name.clone()).collect())
+    }
+
     /// Returns the differences since the last call. They count as written.
     pub fn take_difference(&mut self) -> Difference {
         let mut difference = Difference::default();

@@ -20,7 +20,6 @@ const PAGE_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Sweep {
     /// The first key of the next page, and its time.
     next: Option<(Bytes, Instant)>,
-    store_id: Option<u64>,
 }
 
 impl Sweep {
@@ -58,16 +57,6 @@ impl Sweep {
                 ..RangeRequest::default()
             })
             .await?;
-        let store_id = page.header.map_or(0, |header| header.cluster_id);
-        // A restored store may lack many, and their pods should not wait for the sweep's end.
-        if self
-            .store_id
-            .replace(store_id)
-            .is_some_and(|before| before != store_id)
-        {
-            objects.forget_stored();
-            return Ok(());
-        }
         let found = page
             .kvs
             .iter()

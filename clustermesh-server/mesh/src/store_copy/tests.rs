@@ -179,6 +179,52 @@ fn an_older_store_revives_no_vm_and_no_token_and_keeps_other_programs_keys() {
 }
 
 #[test]
+fn a_new_store_awaits_the_controller_and_then_nodes_pods_and_vms() {
+    let mut old = with_token();
+    join(&mut old, "db-1", "192.168.0.9");
+    assert_eq!(Recovery::read(&old.reader, 1), Recovery::Unknown);
+    old.reader.put(awaited::APPLIED_KEY, "1");
+    let mut lab = Lab::new();
+    restore(&mut lab.reader, &select(&old.reader), &Stamp::default());
+    assert_eq!(Recovery::read(&lab.reader, 2), Recovery::AwaitsController);
+    assert_eq!(awaited_nodes(&lab.reader, 2), None);
+
+    let publish = |lab: &mut Lab| {
+        let nodes = awaited_nodes(&lab.reader, 2).unwrap();
+        let txn = plan_awaited(&lab.reader, 2, nodes.clone());
+        apply(&mut lab.reader, &txn);
+        Vec::from_iter(nodes)
+    };
+    let pod = |name: &str| {
+        with(
+            &workload(name, &[("app", "web")]),
+            "/spec/node",
+            "n1".into(),
+        )
+    };
+    lab.apply(&[pod("web")]);
+    lab.reader.put(awaited::APPLIED_KEY, "2 n1 n2");
+    assert_eq!(publish(&mut lab), ["db-1", "n1", "n2"]);
+    for (node, address) in [("n1", "192.168.0.1"), ("n2", "192.168.0.2")] {
+        lab.node(node, address);
+        lab.connect(node);
+    }
+    assert_eq!(publish(&mut lab), ["db-1", "n1"]);
+    let block = pod_cidrs(&lab.reader, "n1").unwrap().v4.unwrap();
+    lab.endpoint("n1", "web", &block.iter().nth(9).unwrap().to_string());
+    assert_eq!(publish(&mut lab), ["db-1"]);
+    assert_eq!(Recovery::read(&lab.reader, 2), Recovery::AwaitsNodes);
+
+    let plan = plan_revoke_machine(&lab.reader, &lab.settings, "db-1").unwrap();
+    commit(&mut lab.reader, plan);
+    lab.apply(&[pod("later")]);
+    publish(&mut lab);
+    assert_eq!(Recovery::read(&lab.reader, 2), Recovery::Complete);
+    lab.apply(&[workload("anywhere", &[("app", "web")])]);
+    assert_eq!(awaited_nodes(&lab.reader, 2), None);
+}
+
+#[test]
 fn a_restore_that_is_cut_off_begins_again() {
     let records = Records::from_iter(
         (0..3_000).map(|number| (format!("clustermesh.io/alloc/x/{number}"), String::new())),

@@ -14,19 +14,24 @@ use clustermesh_mesh::ClusterSettings;
 use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::peering::aliases;
 use clustermesh_mesh::spiffe::rotation;
+use clustermesh_mesh::store_copy::Recovery;
 use clustermesh_mesh::{Draft, Reader};
 use clustermesh_mesh::{contradictions, downtime, evacuation};
 use clustermesh_process::Drain;
+use tokio::time::Instant;
 use tonic::Status;
 use tracing::warn;
 
 use crate::mesh::planner::Planner;
+use crate::mesh::reader::LiveReader;
 use crate::metrics::ControllerMetrics;
 use crate::spiffe::Issuer;
 use crate::store::Store;
 
 /// Pause before canaries that could not be written are tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// Peers wait no longer for a controller that does not return.
+const CONTROLLER_WAIT_MAX: Duration = Duration::from_mins(10);
 
 /// Writes the configuration where it is missing or differs, then the first heartbeat.
 ///
@@ -94,6 +99,9 @@ pub fn are_there(store: &Store, settings: &ClusterSettings) -> bool {
 /// A store outlives its server, so one that has its canaries needs nothing more. A store made anew does not know what
 /// its predecessor held: its agents come back within their sessions' time to live and tell. Until `settle` has passed
 /// since the server's start, peers keep what they copied from the predecessor.
+///
+/// On Kubernetes, agents can claim their pods only after the controller has applied them. So `settle` begins then, and ends early once
+/// all are back.
 pub async fn announce(
     store: Store,
     planner: Planner,
@@ -106,7 +114,8 @@ pub async fn announce(
         .into_iter()
         .map(|kind| canary(&settings.name, kind).to_bytes())
         .collect();
-    let mut pause = settle;
+    let started = Instant::now();
+    let (mut pause, mut due) = (settle.min(RETRY_PAUSE), started + settle);
     loop {
         let complete = store.read(|state| keys.iter().all(|key| state.get(key).is_some()));
         if complete {
@@ -117,7 +126,15 @@ pub async fn announce(
             () = drain.draining() => return,
         }
         pause = RETRY_PAUSE;
-        if !store.is_leader() {
+        let now = Instant::now();
+        match Recovery::read(&LiveReader(&store), store.cluster_id()) {
+            Recovery::AwaitsController if started.elapsed() < CONTROLLER_WAIT_MAX => {
+                due = now + settle
+            }
+            Recovery::Complete => due = now,
+            _ => {}
+        }
+        if now < due || !store.is_leader() {
             continue;
         }
         let missing = keys.clone();

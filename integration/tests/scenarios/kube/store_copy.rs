@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use super::chart_servers::{Machine, Objects};
+use crate::old_defaults::keep_old_default;
 
 const MESH: &str = "/api/v1/namespaces/mesh";
 const HEAD: &str = "/api/v1/namespaces/mesh/secrets/clustermesh-store";
@@ -160,6 +161,75 @@ async fn vms_revocations_and_traffic_outlast_an_empty_store_and_an_older_one() -
     streams.finish_without_outage().await?;
     assert_eq!(header(&api.objects)["lacks"], json!([]));
     drop((servers, vms));
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vanished_node_is_dropped_and_evacuations_and_defaults_stay() -> Result<()> {
+    let mut lab = Lab::running(LabConfig::one_cluster(3)?).await?;
+    let a = lab.cluster_mut(0);
+    let of_controller = pod("web-0") + &pod("web-1");
+    a.apply(&of_controller).await?;
+    let (mut pods, mut servers) = (Vec::new(), Vec::new());
+    for place in 0..2 {
+        pods.push(
+            a.node(place)
+                .add_pod(NAMESPACE, &format!("web-{place}"))
+                .await?,
+        );
+        servers.push(encrypted::serve(&pods[place], "serve").await?);
+    }
+    keep_old_default(a, "strict_policy_peers").await?;
+    a.edit_server_config(|text| text.replace("defaults.strict_policy_peers = false\n", ""))?;
+    let api = enable(a).await?;
+    let report_applied = async |a: &Cluster, unregistered: &str| {
+        let value = format!(
+            "{} {unregistered}",
+            header(&api.objects)["stamp"]["writer"]["storeId"]
+        );
+        a.store()?
+            .put("clustermesh.io/alloc/kubernetes-applied", value)
+            .await
+    };
+    let choices = async |a: &Cluster| {
+        let status: Value =
+            serde_json::from_slice(&a.try_cli(&["status", "-o", "json"]).await?.stdout)?;
+        ensure!(
+            status["evacuations"][0].is_object()
+                && status["oldDefaults"]
+                    .to_string()
+                    .contains("strict_policy_peers"),
+            "{status}"
+        );
+        Ok(status["evacuations"].clone())
+    };
+    a.run_cli(&["evacuate", "a"]).await?;
+    a.wait_converged().await?;
+    let before = choices(a).await?;
+    let streams = Streams::begin(&pods).await?;
+
+    lose_all_replicas(a).await?;
+    a.node_mut(2).stop_agent(Signal::SIGKILL).await?;
+    a.restart_server().await?;
+    a.apply(&of_controller).await?;
+    report_applied(a, "n1 n2 n3").await?;
+    until("only the third node is awaited", || async {
+        let record = a.store()?.get("clustermesh.io/awaited-nodes").await?;
+        let record = String::from_utf8(record.unwrap_or_default())?;
+        Ok(record.split(' ').skip(1).eq(["n3"]).then_some(()))
+    })
+    .await?;
+    a.until_wait_fails("retained").await?;
+    // Its Node is deleted.
+    report_applied(a, "").await?;
+    until("nothing is retained", || async {
+        a.wait_converged().await.map(Some)
+    })
+    .await?;
+    assert_eq!(choices(a).await?, before);
+    streams.finish_without_outage().await?;
+    drop(servers);
     assert_eq!(lab.remove().await, Vec::<String>::new());
     Ok(())
 }

@@ -95,13 +95,17 @@ impl Tables {
     /// The cluster of the node that an entry is about; `None` without an entry or its node, and for services.
     #[must_use]
     pub fn cluster_of(&self, key: &Key) -> Option<u16> {
-        let node_index = match key {
-            Key::Node(key) => *key,
-            Key::NodeAddress(key) => self.node_addresses.get(key)?.node_index,
-            Key::Ipcache(key) => self.ipcache.get(key)?.node_index,
-            Key::Frontend(_) | Key::List(_) => return None,
-        };
-        Some(self.nodes.get(&node_index)?.cluster_id)
+        Some(self.nodes.get(&self.node_index_of(key)?)?.cluster_id)
+    }
+
+    /// The index of that node.
+    pub(crate) fn node_index_of(&self, key: &Key) -> Option<u32> {
+        match key {
+            Key::Node(key) => Some(*key),
+            Key::NodeAddress(key) => Some(self.node_addresses.get(key)?.node_index),
+            Key::Ipcache(key) => Some(self.ipcache.get(key)?.node_index),
+            Key::Frontend(_) | Key::List(_) => None,
+        }
     }
 
     /// True if nothing is in any map.

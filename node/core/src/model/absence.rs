@@ -5,20 +5,21 @@
 //! * Entries of a peer stay until the new store's copy of that peer is complete. They go earlier if the new server is
 //!   not configured with the peer, or no longer has its configuration.
 //! * Own entries stay until [`ABSENCE_GRACE_MS`] has passed. In that time every node opens a session and claims its own
-//!   again.
+//!   again. On Kubernetes the store soon knows which nodes it still awaits, and then only their entries stay. Policies always get the
+//!   whole grace: an operator who restores a cluster may create them last.
 //!
 //! Records that the new store has named once are deleted like any others.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use clustermesh_ebpf_abi::{BackendValue, FRONTEND_STANDBY, FrontendKey};
+use clustermesh_ebpf_abi::{BackendValue, FRONTEND_STANDBY, FrontendKey, NODE_INDEX_LOCAL};
 
 use super::Model;
 use crate::change::Change;
 use crate::kernel::tables::{Key, ip};
 use crate::policy::{PolicyRef, Retained, Rules};
 use crate::records::ClusterName;
-use crate::shared::Shared;
+use crate::shared::{Shared, SharedMap};
 
 /// Own entries that a new store lacks stay so long, milliseconds.
 pub const ABSENCE_GRACE_MS: u64 = 600_000;
@@ -30,6 +31,10 @@ pub(super) struct Absence {
     keys: Shared<HashSet<Key>>,
     /// Frontends, each with the backends that the store has not named for it.
     frontends: Shared<HashMap<FrontendKey, HashSet<BackendValue>>>,
+    /// The nodes' names before the listing, by index. The kernel has none.
+    names: SharedMap<u32, Box<str>>,
+    /// The nodes that the store awaits, until the entries of all others are given up.
+    pub(super) awaited: Option<BTreeSet<String>>,
     own_until_ms: Option<u64>,
     /// The kernel's entries are from another store, and this one may not have everything yet.
     distrusted: bool,
@@ -37,7 +42,14 @@ pub(super) struct Absence {
 
 impl Absence {
     /// Another listing decides anew; a grace that runs goes on.
-    pub(super) fn begin_listing(&mut self) {
+    pub(super) fn begin_listing(&mut self, names: &SharedMap<u32, Box<str>>) {
+        let earlier = std::mem::replace(&mut self.names, names.clone());
+        for (index, name) in &earlier {
+            if self.keys.contains(&Key::Node(*index)) {
+                self.names.get_or_insert_with(*index, || name.clone());
+            }
+        }
+        self.awaited = None;
         self.keys = Shared::default();
         self.frontends.clear();
     }
@@ -202,12 +214,39 @@ impl Model {
     /// Time goes on: own entries that the store still does not name are given up when their grace is over.
     pub fn pass_time(&mut self, now_ms: u64) {
         self.refused.pass_time(now_ms);
+        if !self.listing
+            && let Some(awaited) = self.absence.awaited.take()
+        {
+            self.give_up_own(&self.indexes_of_awaited(&awaited));
+        }
         if self.listing || self.absence.own_until_ms.is_none_or(|until| now_ms < until) {
             return;
         }
         self.absence.own_until_ms = None;
         self.end_disputes();
-        self.give_up(self.settings.cluster_id);
+        self.give_up_own(&HashSet::new());
+    }
+
+    /// After a restart of the agent, a retained node has no name, and could be any of the awaited ones.
+    fn indexes_of_awaited(&self, awaited: &BTreeSet<String>) -> HashSet<u32> {
+        let is_awaited = |index: &u32| {
+            if *index == NODE_INDEX_LOCAL {
+                return awaited.contains(&*self.settings.node);
+            }
+            let name = self
+                .nodes
+                .names
+                .get(index)
+                .or_else(|| self.absence.names.get(index));
+            name.map_or(!awaited.is_empty(), |name| awaited.contains(&**name))
+        };
+        let indexes = self.actual.nodes.keys().copied().chain([NODE_INDEX_LOCAL]);
+        indexes.filter(is_awaited).collect()
+    }
+
+    /// Gives up the services that the store lacks, and own entries except those of the nodes with the `spared` indexes.
+    fn give_up_own(&mut self, spared: &HashSet<u32>) {
+        self.give_up_except(self.settings.cluster_id, spared);
         self.absence.frontends.retain(|key, missing| {
             let is_named = self.wanted.frontends.contains_key(key);
             if !is_named {
@@ -221,15 +260,30 @@ impl Model {
 
     /// The store has listed this cluster completely: entries that it lacks are given up.
     pub(super) fn give_up(&mut self, cluster_id: u16) {
+        self.give_up_except(cluster_id, &HashSet::new());
+    }
+
+    fn give_up_except(&mut self, cluster_id: u16, spared: &HashSet<u32>) {
+        let is_spared = |backend: &BackendValue| {
+            !spared.is_empty()
+                && self
+                    .actual
+                    .owner_of(ip(&backend.address))
+                    .is_some_and(|owner| spared.contains(&owner.node_index))
+        };
         let is_given_up = |key: &Key| {
             let owner = self.actual.cluster_of(key);
             owner.is_none_or(|owner| owner == cluster_id)
+                && self
+                    .actual
+                    .node_index_of(key)
+                    .is_none_or(|index| !spared.contains(&index))
         };
         let given_up = self.absence.keys.extract_if(is_given_up);
         self.dirty.extend(given_up);
         for (key, missing) in self.absence.frontends.iter_mut() {
             let before = missing.len();
-            missing.retain(|backend| backend.cluster_id != cluster_id);
+            missing.retain(|backend| backend.cluster_id != cluster_id || is_spared(backend));
             if missing.len() != before {
                 self.services.mark_frontend(key);
             }

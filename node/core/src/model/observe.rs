@@ -43,6 +43,8 @@ pub enum Observation {
     NewStore(u64),
     /// The running listing continues the history that this node has followed last, so its records are newer than the kernel.
     SameHistory,
+    /// The new store has all records of this cluster, except perhaps those of these nodes.
+    AwaitedNodes(BTreeSet<String>),
     /// The listing is complete.
     ListingEnds,
     /// A record has changed.
@@ -154,6 +156,7 @@ impl Model {
             Observation::RemotePods(held) => self.set_remote_pods(held),
             Observation::SameHistory => self.addresses.are_newer = true,
             Observation::NewStore(now_ms) => self.distrust_absence(now_ms),
+            Observation::AwaitedNodes(nodes) => self.absence.awaited = Some(nodes),
             Observation::ListingEnds => self.end_listing(),
             Observation::Record(change) => self.apply(change),
             Observation::Refused(key, refusal) => self.set_undecodable(&key, refusal),

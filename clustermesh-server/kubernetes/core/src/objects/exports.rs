@@ -38,6 +38,15 @@ impl Objects {
         lacks_them
     }
 
+    /// Whether a Service serves an import, while imports or exports are not listed yet.
+    pub(super) fn awaits_imports(&self) -> bool {
+        !(self.listed.contains(ServiceImport::KIND) && self.listed.contains(ServiceExport::KIND))
+            && self
+                .services
+                .values()
+                .any(|service| import_of(service).is_some())
+    }
+
     /// Something more was listed.
     pub(super) fn look_at_waiting(&mut self) {
         self.changed.append(&mut self.exports.waiting);

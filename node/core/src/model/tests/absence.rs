@@ -191,3 +191,55 @@ fn empty_maps_are_not_filled_from_a_new_store_before_it_can_have_everything() {
     settle(&mut model);
     assert!(model.is_trusted());
 }
+
+fn await_only(model: &mut Model, nodes: &[&str]) {
+    let nodes = nodes.iter().map(|node| (*node).to_owned());
+    model.observe(crate::Observation::AwaitedNodes(nodes.collect()));
+    model.pass_time(2_000);
+    settle(model);
+}
+
+#[test]
+fn only_awaited_nodes_and_unsynced_peers_keep_their_entries() {
+    for (awaited, has_restarted, stays) in [
+        (&["e2"][..], false, true),
+        (&["other"][..], false, false),
+        (&["other"][..], true, true),
+        (&[][..], true, false),
+    ] {
+        let mut model = listed(two_clusters(), Tables::default());
+        settle(&mut model);
+        if has_restarted {
+            model = model_of(model.actual().clone());
+        }
+        // The names outlast a second listing.
+        for _ in 0..2 {
+            model.begin_listing();
+            model.distrust_absence(1_000);
+            model.apply(node("east", "e1", "192.0.2.1", "10.1.0.1"));
+            model.apply(service("172.20.0.1", Affinity::None));
+            model.end_listing();
+            settle(&mut model);
+        }
+        await_only(&mut model, awaited);
+        let expected = &["10.1.1.4", "10.2.0.4"][usize::from(!stays)..];
+        assert_eq!(backends(&model, "172.20.0.1"), expected, "{awaited:?}");
+        assert_eq!(
+            model
+                .actual()
+                .ipcache
+                .contains_key(&host_key(parse("10.1.1.4"))),
+            stays
+        );
+    }
+}
+
+#[test]
+fn a_complete_store_ends_the_retention_of_entries_but_not_of_policies() {
+    let mut model = over_a_new_store(vec![config("west", 2)]);
+    model.progress(&cluster("west"), at(9, 1));
+    await_only(&mut model, &[]);
+    assert!(model.actual().frontends.keys().next().is_none());
+    assert_eq!(model.kept_entries(), 0);
+    assert!(model.is_distrusted());
+}
