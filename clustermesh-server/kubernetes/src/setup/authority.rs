@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clustermesh_ca::Authority;
 use clustermesh_kubernetes_admin::certificates::{Pair, create_ca};
 use clustermesh_kubernetes_admin::cluster::{self, CA, LostSecret, NEXT_CA, Said as _};
@@ -13,7 +13,7 @@ use kube::{Api, Client};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::{ServerArgs, pod_certificates, replace, snapshots};
+use super::{ServerArgs, copy, pod_certificates, replace, snapshots};
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,6 +32,21 @@ const NEXT_CERTIFICATE: &str = "next-ca.crt";
 const NEXT_KEY: &str = "next-ca.key";
 /// The digest of the CA when files and Secret were last equal. The server confirms a change only once it stands here.
 const STORED: &str = "ca.stored";
+
+/// Fails if only the store's copy shows that this cluster had a CA. Call it before any step creates the ConfigMap anew.
+pub(super) async fn check_not_pruned(client: &Client, args: &ServerArgs) -> Result<()> {
+    let namespace = &args.namespace;
+    // In this order, because another pod of a new cluster writes the ConfigMap before the copy.
+    let is_pruned = cluster::authority(client, namespace).await?.is_none()
+        && copy::exists(client, args).await?
+        && cluster::published(client, namespace).await?.is_empty();
+    ensure!(
+        !is_pruned,
+        "Secret {namespace}/{CA} was deleted, and so was its ConfigMap. Restore them from a backup. A new CA cuts off all agents, VMs \
+         and peers; to create one, run `kubectl -n {namespace} create configmap {CA} --from-literal={CERTIFICATE}=`"
+    );
+    Ok(())
+}
 
 /// Returns the CA, writes its files, and publishes its certificate. A cluster that has published one never gets a new one.
 pub(super) async fn open(client: &Client, args: &ServerArgs) -> Result<Pair> {
@@ -93,7 +108,8 @@ pub(super) async fn keep(client: &Client, args: &ServerArgs) {
 async fn look(client: &Client, args: &ServerArgs, held: &mut Option<Pair>) -> Result<()> {
     let namespace = &args.namespace;
     match cluster::authority(client, namespace).await {
-        Ok(None) => *held = None,
+        // The ConfigMap may be deleted too. Once that is restored, the Secret counts as lost.
+        Ok(None) => {}
         Ok(Some(stored)) => {
             let before = held.get_or_insert_with(|| stored.clone()).clone();
             let after = held.insert(synchronise(client, args, stored).await?);

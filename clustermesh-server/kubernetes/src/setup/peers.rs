@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clustermesh_kubernetes_admin::certificates::origin;
-use clustermesh_kubernetes_admin::cluster::{self, LostSecret, PEER_NAMES, PEERS, peer_names};
+use clustermesh_kubernetes_admin::cluster::{
+    self, LostSecret, PEER_NAMES, PEERS, Said as _, peer_names,
+};
 use clustermesh_kubernetes_core::peers::{Peer, server_name, shared_ca_name};
 use clustermesh_process::LastFault;
-use kube::Client;
+use k8s_openapi::api::core::v1::Secret;
+use kube::{Api, Client};
 use tokio::time::{sleep, timeout};
 use toml::{Table, Value};
 use tracing::{info, warn};
@@ -162,6 +165,23 @@ async fn save_renewed(
     Ok(())
 }
 
+/// Without the CA's ConfigMap, a deleted Secret reads like that of a cluster without peers. `disconnect` leaves an empty one.
+async fn check_disconnected(client: &Client, namespace: &str) -> Result<()> {
+    let secrets = Api::<Secret>::namespaced(client.clone(), namespace);
+    let is_disconnected = match secrets.get_opt(PEERS).await.said()? {
+        Some(secret) => secret.data.unwrap_or_default().is_empty(),
+        None => cluster::published(client, namespace)
+            .await?
+            .get(PEER_NAMES)
+            .is_some_and(String::is_empty),
+    };
+    ensure!(
+        is_disconnected,
+        "Secret {namespace}/{PEERS} was deleted; the server keeps its peers"
+    );
+    Ok(())
+}
+
 async fn look(
     client: &Client,
     args: &ServerArgs,
@@ -171,6 +191,9 @@ async fn look(
     match cluster::peers(client, namespace).await {
         Ok(peers) if written.as_ref() == Some(&peers) => save_renewed(client, args, &peers).await?,
         Ok(peers) => {
+            if peers.is_empty() && written.is_some() {
+                check_disconnected(client, namespace).await?;
+            }
             // If a call fails, the earlier peers must count neither as written nor as worth restoring.
             write(args, &peers, written.take().as_ref())?;
             let names = [(PEER_NAMES, peer_names(&peers))];

@@ -103,6 +103,7 @@ pub struct ServerArgs {
 /// # Errors
 /// The API server does not answer, another node has the data, or a file cannot be written.
 pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
+    authority::check_not_pruned(client, args).await?;
     record::check_name(client, args).await?;
     let encrypts = defaults::decide(client, args).await?;
     let node = seats::own_node(client, args).await?;

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::PostParams;
 use kube::{Api, Client};
 use tokio::time::{sleep, timeout};
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::seats::{self, Seats};
 use super::{ServerArgs, pod_certificates, settings};
@@ -93,6 +93,7 @@ impl Quiet {
     async fn check(&mut self, client: &Client, args: &ServerArgs) -> Result<bool> {
         let (held, namespace) = (self.held.take(), &args.namespace);
         let data = cluster::published(client, namespace).await?;
+        let is_changed = held.as_ref() != Some(&data);
         if data.is_empty() && held.is_some() {
             let mut map = ConfigMap {
                 data: held,
@@ -121,6 +122,13 @@ impl Quiet {
                 timeout(seats::QUORUM_WAIT, store.members()).await,
                 Ok(Ok(_))
             );
+        if is_quiet && is_changed {
+            info!(
+                "generation {} has a quorum; voters: {}",
+                group.generation,
+                group.seats.len()
+            );
+        }
         self.held = is_quiet.then_some(data);
         Ok(is_quiet)
     }

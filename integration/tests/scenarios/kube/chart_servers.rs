@@ -409,6 +409,19 @@ async fn a_deleted_secret_is_restored_or_stops_the_next_pod_but_is_never_made_an
         })
         .await?;
     }
+    // A pruning tool deletes the ConfigMap too. No server runs here, so the test restores that.
+    let [record, ..] = [&map, &ca, &peers].map(|path| objects.delete(path));
+    until("the sidecar misses the peers", || async {
+        Ok(sidecar.log_tail().contains("keeps its peers").then_some(()))
+    })
+    .await?;
+    objects.put(&map, record);
+    for path in [&peers, &ca] {
+        until("the Secret is back", || async {
+            Ok(objects.below(path).pop())
+        })
+        .await?;
+    }
     sidecar.stop(Signal::SIGTERM).await?;
 
     for (path, remedy) in [

@@ -175,16 +175,17 @@ async fn a_survivor_replaces_two_deleted_replicas_that_keep_their_quorum() -> Re
     let second = until_healed(&objects, homes).await?;
     assert!(second > first && log(&homes[0]).contains("new group from this replica's data"));
 
+    // A sidecar restores only a record that it has seen with all voters.
+    for home in homes {
+        until_said(
+            home,
+            &format!("generation {second} has a quorum; voters: 3"),
+        )
+        .await?;
+    }
+    objects.delete(MAP);
     until("the deleted ConfigMap is restored", || async {
-        let map = objects.delete(MAP);
-        sleep(Duration::from_secs(3)).await;
-        // A sidecar restores only a record that it has seen with all voters.
-        if objects.below(MAP).is_empty() {
-            objects.put(MAP, map);
-            sleep(Duration::from_secs(3)).await;
-            return Ok(None);
-        }
-        Ok(Some(()))
+        Ok(objects.below(MAP).pop())
     })
     .await?;
 
@@ -253,7 +254,15 @@ pub(crate) async fn lose_all(replicas: usize, released: Option<&Path>) -> Result
     }
     let pods = kubelets(&objects, new);
     assert!(first < second && second < until_healed(&objects, new).await?);
-    drop(pods);
+
+    // The copy alone shows that this is no first start.
+    for mut pod in pods {
+        pod.shutdown().await;
+    }
+    objects.delete(MAP);
+    objects.delete(&format!("{MESH}/secrets/clustermesh-ca"));
+    let error = run(&mut new[0].of_pod("setup")).await.unwrap_err();
+    assert!(format!("{error:#}").contains("was deleted"), "{error:#}");
     assert_eq!(lab.remove().await, Vec::<String>::new());
     Ok(())
 }
