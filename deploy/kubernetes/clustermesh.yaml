@@ -179,7 +179,7 @@ rules:
       - serviceexports.multicluster.x-k8s.io
       - serviceimports.multicluster.x-k8s.io
     verbs: [create, get, patch]
-  # It clears the condition NetworkUnavailable, which clouds and former CNI plugins set.
+  # The condition NetworkUnavailable keeps pods off a node whose agent is down.
   - apiGroups: [""]
     resources: [nodes/status]
     verbs: [patch]

@@ -39,6 +39,9 @@ pub struct UpkeepArgs {
     /// Clear the nodes' condition NetworkUnavailable, which keeps pods off them, and set it while their agent is down
     #[arg(long)]
     clear_network_unavailable: bool,
+    /// Set that condition while a node's agent is down, but leave it alone where another program has set it
+    #[arg(long, env = "SET_NETWORK_UNAVAILABLE")]
+    set_network_unavailable: bool,
 }
 
 /// Starts the work that `args` asks for. Both controllers do it, because it can be repeated.
@@ -58,10 +61,10 @@ pub fn start(client: &Client, args: &UpkeepArgs, fabric: &FabricArgs, drain: &Dr
             until_done("cannot update the chart's CRDs", update).await;
         });
     }
-    if args.clear_network_unavailable {
-        let client = client.clone();
+    if args.clear_network_unavailable || args.set_network_unavailable {
+        let (client, is_chained) = (client.clone(), !args.clear_network_unavailable);
         drain.spawn("node-conditions", async move {
-            let keep = || node_condition::keep(&client);
+            let keep = || node_condition::keep(&client, is_chained);
             until_done(
                 "cannot update the nodes' condition NetworkUnavailable",
                 keep,

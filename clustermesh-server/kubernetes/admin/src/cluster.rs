@@ -67,7 +67,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 pub const FIRST_PAUSE: Duration = Duration::from_millis(250);
 /// The usual backoff for such calls.
 pub const BACKOFF: Backoff = Backoff::new(FIRST_PAUSE, Duration::from_secs(15));
-const PAGE_NODES: u32 = 500;
+pub(crate) const PAGE_NODES: u32 = 500;
 /// HTTP status of an object that is there already, or has changed since it was read.
 pub const CONFLICT: u16 = 409;
 const NOT_FOUND: u16 = 404;

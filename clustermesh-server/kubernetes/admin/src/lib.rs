@@ -15,5 +15,6 @@ pub mod connections;
 pub mod connectivity;
 pub mod coredns;
 pub mod install;
+pub mod node_condition;
 pub mod replace;
 pub mod settings;

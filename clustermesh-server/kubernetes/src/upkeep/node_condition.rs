@@ -1,36 +1,40 @@
-//! Keeps the nodes' condition NetworkUnavailable true to their agents. It keeps new pods off a node, and evicts none.
+//! Keeps the nodes' condition NetworkUnavailable true to their agents.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use clustermesh_kubernetes_admin::cluster::{NODE, Said as _, unless_absent};
+use clustermesh_kubernetes_admin::cluster::{NODE, Said as _};
+use clustermesh_kubernetes_admin::node_condition::{CONDITION, Network, set};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Patch, PatchParams};
 use kube::runtime::watcher::{Config, Event, watcher};
 use kube::{Api, Client, ResourceExt as _};
-use serde_json::json;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
 
-const CONDITION: &str = "NetworkUnavailable";
 /// An agent that only restarts is back sooner.
 const DOWN_SECONDS: i64 = 30;
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One fact about each node that has it, from a watch.
-#[derive(Default)]
 struct Facts<T> {
     by_node: BTreeMap<String, T>,
     is_listed: bool,
 }
 
 impl<T> Facts<T> {
+    const fn new() -> Self {
+        Self {
+            by_node: BTreeMap::new(),
+            is_listed: false,
+        }
+    }
+
     fn take<K>(&mut self, event: Event<K>, read: impl Fn(&K) -> (String, Option<T>)) {
         match event {
-            Event::Init => (self.by_node, self.is_listed) = (BTreeMap::new(), false),
+            Event::Init => *self = Self::new(),
             Event::InitDone => self.is_listed = true,
             Event::Delete(object) => drop(self.by_node.remove(&read(&object).0)),
             Event::Apply(object) | Event::InitApply(object) => match read(&object) {
@@ -41,37 +45,51 @@ impl<T> Facts<T> {
     }
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Host {
+    network: Network,
+    is_ready: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Agent {
+    /// Even if it is not ready: it starts pods without its server.
+    Runs,
+    /// Its pod has not been ready since this Unix time.
+    InSetup(i64),
+    Down(i64),
+}
+
 /// Ends only with an error.
-pub(super) async fn keep(client: &Client) -> Result<()> {
+pub(super) async fn keep(client: &Client, is_chained: bool) -> Result<()> {
     let api = Api::<Node>::all(client.clone());
-    let agents = Config::default().labels(&format!("app.kubernetes.io/name={NODE}"));
+    let selector = Config::default().labels(&format!("app.kubernetes.io/name={NODE}"));
     // Pods of other namespaces may have any label.
-    let mut pods = watcher(Api::<Pod>::default_namespaced(client.clone()), agents).boxed();
+    let mut pods = watcher(Api::<Pod>::default_namespaced(client.clone()), selector).boxed();
     let mut nodes = watcher(api.clone(), Config::default()).boxed();
-    let (mut unavailable, mut down) = (Facts::<bool>::default(), Facts::<i64>::default());
-    let mut running = Facts::<()>::default();
+    let (mut hosts, mut agents) = (Facts::<Host>::new(), Facts::<Agent>::new());
     let mut looks = interval(LOOK_INTERVAL);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             event = nodes.try_next() => {
                 let event = event?.context("the watch of nodes has ended")?;
-                unavailable.take(event, |node| (node.name_any(), is_unavailable(node)));
+                hosts.take(event, |node| (node.name_any(), host(node)));
             }
             event = pods.try_next() => {
                 let event = event?.context("the watch of agents has ended")?;
-                running.take(event.clone(), |pod| (node_of(pod).unwrap_or_default(), has_started(pod).filter(|has| *has).map(drop)));
-                down.take(event, |pod| (node_of(pod).unwrap_or_default(), down_since(pod)));
+                agents.take(event, |pod| (node_of(pod).unwrap_or_default(), agent(pod)));
             }
-            _ = looks.tick(), if down.is_listed => {
-                let limit = Timestamp::now().as_second() - DOWN_SECONDS;
-                for (node, is_set) in &mut unavailable.by_node {
-                    // Both controllers do this, and their clocks may differ, so time never clears it.
-                    let is_down = down.by_node.get(node).is_some_and(|since| *is_set || *since <= limit);
-                    // If no agent runs, no other node is better, and the chart may be about to be removed.
-                    let is_down = is_down && !running.by_node.is_empty();
-                    if std::mem::replace(is_set, is_down) != is_down {
-                        set(&api, node, is_down).await?;
+            _ = looks.tick(), if agents.is_listed => {
+                // If no agent runs, no other node is better, and the chart may be about to be removed.
+                let any_runs = agents.by_node.values().any(|agent| *agent == Agent::Runs);
+                for (node, host) in &mut hosts.by_node {
+                    let agent = agents.by_node.get(node).copied().filter(|_| any_runs);
+                    let network = wanted(*host, agent, is_chained, Timestamp::now().as_second());
+                    if std::mem::replace(&mut host.network, network) != network {
+                        let is_down = network == Network::AgentDown;
+                        set(&api, node, is_down).await.said()?;
+                        info!(node = node.as_str(), status = is_down, "changed the condition {CONDITION}");
                     }
                 }
             }
@@ -79,32 +97,27 @@ pub(super) async fn keep(client: &Client) -> Result<()> {
     }
 }
 
-async fn set(api: &Api<Node>, node: &str, is_down: bool) -> Result<()> {
-    let (status, reason, message) = match is_down {
-        true => (
-            "True",
-            "ClustermeshIsDown",
-            "The Clustermesh agent is not running, so no pod can start",
-        ),
-        false => (
-            "False",
-            "ClustermeshIsUp",
-            "Clustermesh provides the pod network",
-        ),
+fn wanted(host: Host, agent: Option<Agent>, is_chained: bool, now_unix_s: i64) -> Network {
+    let since = match agent {
+        Some(Agent::Down(since)) => Some(since),
+        // A new node's set-up may wait for a server, whose pod need not tolerate the condition's taint.
+        // Such a node is not ready, or starts pods by its first plugin.
+        Some(Agent::InSetup(since)) if host.is_ready && !is_chained => Some(since),
+        _ => None,
     };
-    let now = format!("{:.0}", Timestamp::now());
-    let patch = Patch::Strategic(json!({"status": {"conditions": [{
-        "type": CONDITION, "status": status, "reason": reason, "message": message, "lastHeartbeatTime": now, "lastTransitionTime": now,
-    }]}}));
-    unless_absent(api.patch_status(node, &PatchParams::default(), &patch))
-        .await
-        .said()?;
-    info!(node, status, "changed the condition {CONDITION}");
-    Ok(())
+    match (host.network, since) {
+        (Network::Unavailable, _) if is_chained => Network::Unavailable,
+        (_, None) => Network::Available,
+        (Network::Available, Some(since)) if since <= now_unix_s - DOWN_SECONDS => {
+            Network::AgentDown
+        }
+        // Both controllers do this, and their clocks may differ, so time never clears it.
+        (network, Some(_)) => network,
+    }
 }
 
 /// `None` for a node that cannot have an agent.
-fn is_unavailable(node: &Node) -> Option<bool> {
+fn host(node: &Node) -> Option<Host> {
     let mut conditions = node
         .status
         .iter()
@@ -114,8 +127,10 @@ fn is_unavailable(node: &Node) -> Option<bool> {
         .labels()
         .get("kubernetes.io/os")
         .is_none_or(|os| os == "linux");
-    is_linux.then(|| {
-        conditions.any(|condition| condition.type_ == CONDITION && condition.status == "True")
+    is_linux.then(|| Host {
+        network: Network::of(node),
+        is_ready: conditions
+            .any(|condition| condition.type_ == "Ready" && condition.status == "True"),
     })
 }
 
@@ -123,25 +138,21 @@ fn node_of(pod: &Pod) -> Option<String> {
     pod.spec.as_ref()?.node_name.clone()
 }
 
-fn has_started(pod: &Pod) -> Option<bool> {
-    let mut containers = pod.status.as_ref()?.container_statuses.iter().flatten();
-    Some(
-        containers
-            .find(|container| container.name == "agent")?
-            .started
-            == Some(true),
-    )
-}
-
-/// Seconds since 1970. An agent that runs is not down, even if it is not ready: it starts pods without its server.
-fn down_since(pod: &Pod) -> Option<i64> {
+fn agent(pod: &Pod) -> Option<Agent> {
     let status = pod.status.as_ref()?;
+    let mut containers = status.container_statuses.iter().flatten();
+    if containers
+        .find(|container| container.name == "agent")?
+        .started
+        == Some(true)
+    {
+        return Some(Agent::Runs);
+    }
     let unready = status
         .conditions
         .iter()
         .flatten()
         .find(|condition| condition.type_ == "Ready" && condition.status != "True")?;
-    // The set-up may wait for a server, whose pod need not tolerate the condition's taint.
     let is_in_setup = status
         .init_container_statuses
         .iter()
@@ -153,26 +164,68 @@ fn down_since(pod: &Pod) -> Option<i64> {
                 .and_then(|state| state.waiting.as_ref()?.reason.as_ref());
             !setup.ready && !reason.is_some_and(|reason| reason.contains("Image"))
         });
-    let is_down = !has_started(pod)? && !is_in_setup && pod.metadata.deletion_timestamp.is_none();
-    is_down.then_some(unready.last_transition_time.as_ref()?.0.as_second())
+    let since = unready.last_transition_time.as_ref()?.0.as_second();
+    let agent = if is_in_setup {
+        Agent::InSetup(since)
+    } else {
+        Agent::Down(since)
+    };
+    pod.metadata.deletion_timestamp.is_none().then_some(agent)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn a_node_without_its_agent_is_marked_and_a_first_plugins_mark_stays() {
+        use Network::{AgentDown, Available, Unavailable};
+        for (network, is_ready, agent, alone, chained) in [
+            (Available, true, Agent::Down(0), AgentDown, AgentDown),
+            (Available, true, Agent::Down(1), Available, Available),
+            (AgentDown, true, Agent::Down(1), AgentDown, AgentDown),
+            (AgentDown, true, Agent::Runs, Available, Available),
+            (Unavailable, true, Agent::Runs, Available, Unavailable),
+            (Unavailable, true, Agent::Down(0), Unavailable, Unavailable),
+            (Available, true, Agent::InSetup(0), AgentDown, Available),
+            (
+                Unavailable,
+                false,
+                Agent::InSetup(0),
+                Available,
+                Unavailable,
+            ),
+        ] {
+            let host = Host { network, is_ready };
+            let found =
+                [false, true].map(|is_chained| wanted(host, Some(agent), is_chained, DOWN_SECONDS));
+            assert_eq!(found, [alone, chained], "{host:?} {agent:?}");
+        }
+    }
+
+    #[test]
+    fn the_controller_of_a_chained_cluster_may_set_the_condition() {
+        let chart =
+            clustermesh_kubernetes_admin::chart::render("mesh", "cni: {chaining: true}", &[])
+                .unwrap();
+        assert!(chart.contains("nodes/status") && chart.contains("SET_NETWORK_UNAVAILABLE"));
+        assert!(!chart.contains("--clear-network-unavailable"));
+    }
 
     #[test]
     fn only_an_agent_that_does_not_run_is_down() {
         for (has_started, ready, expected) in [
-            (true, "True", None),
-            (true, "False", None),
-            (false, "False", Some(60)),
+            (true, "True", Agent::Runs),
+            (true, "False", Agent::Runs),
+            (false, "False", Agent::Down(60)),
         ] {
             let pod = json!({"status": {
                 "conditions": [{"type": "Ready", "status": ready, "lastTransitionTime": "1970-01-01T00:01:00Z"}],
                 "containerStatuses": [{"name": "certificate", "started": true}, {"name": "agent", "started": has_started}],
             }});
-            assert_eq!(down_since(&serde_json::from_value(pod).unwrap()), expected);
+            assert_eq!(agent(&serde_json::from_value(pod).unwrap()), Some(expected));
         }
     }
 }

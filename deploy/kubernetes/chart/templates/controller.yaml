@@ -106,6 +106,9 @@ spec:
             {{- if .Values.logLevel }}
             - {name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }
             {{- end }}
+            {{- if .Values.cni.chaining }}
+            - {name: SET_NETWORK_UNAVAILABLE, value: "true"}
+            {{- end }}
             {{- if .Values.identityLabels }}
             - name: IDENTITY_LABELS
               value: {{ .Values.identityLabels | quote }}

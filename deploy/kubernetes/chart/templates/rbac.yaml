@@ -201,8 +201,8 @@ rules:
       {{- end }}
       {{- end }}
     verbs: [create, get, patch]
-  {{- if not .Values.cni.chaining }}
-  # It clears the condition NetworkUnavailable, which clouds and former CNI plugins set.
+  {{- if not .Values.connector.enabled }}
+  # The condition NetworkUnavailable keeps pods off a node whose agent is down.
   - apiGroups: [""]
     resources: [nodes/status]
     verbs: [patch]

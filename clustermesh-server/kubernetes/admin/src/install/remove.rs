@@ -20,8 +20,9 @@ use super::helm::Helm;
 use super::rollout::{NAME_LABEL, first_trouble, pending};
 use super::{RELEASE, check_may, find};
 use crate::access::{ApiError, Context, Installation, Target, USUAL_NAMESPACE, wait_until_ready};
-use crate::cluster::{self, NODE, unless_absent};
+use crate::cluster::{self, NODE, PAGE_NODES, unless_absent};
 use crate::coredns::restore_coredns;
+use crate::node_condition::{self, CONDITION, Network};
 
 const COREDNS_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP: &str = "clustermesh-cleanup";
@@ -138,6 +139,9 @@ impl Removal {
                 CONNECTOR_MANAGER
             ));
         }
+        if let Err(error) = release_nodes(cluster).await {
+            notes.push(format!("A node whose agent was down may still have the condition {CONDITION}, which keeps pods off it: {error}"));
+        }
         let restored = timeout(COREDNS_TIMEOUT, restore_coredns(cluster.client())).await;
         if let Err(error) = restored.context("the API server does not answer").flatten() {
             notes.push(format!(
@@ -163,6 +167,36 @@ impl Removal {
         };
         notes.extend(peers.keys().map(advice));
         Ok(notes)
+    }
+}
+
+/// Clears the conditions that the controller has set. It has lost its role with the chart, so it can neither clear nor set one.
+async fn release_nodes(cluster: &Installation) -> Result<(), ApiError> {
+    let (context, nodes) = (
+        cluster.context(),
+        Api::<Node>::all(cluster.client().clone()),
+    );
+    let mut params = ListParams::default().limit(PAGE_NODES);
+    loop {
+        let page = context
+            .call("list nodes", None, nodes.list(&params))
+            .await?;
+        for node in &page.items {
+            if Network::of(node) == Network::AgentDown {
+                let name = node.name_any();
+                context
+                    .call(
+                        "patch nodes/status",
+                        None,
+                        node_condition::set(&nodes, &name, false),
+                    )
+                    .await?;
+            }
+        }
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() {
+            return Ok(());
+        }
     }
 }
 
