@@ -1,5 +1,7 @@
 //! The agent's pod: the node's certificate and settings, and the CNI plugin on the node.
 
+mod plugin;
+
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
@@ -9,7 +11,6 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::bgp::DRAIN_LABEL;
 use clustermesh_api::limits::MAX_LABELS_PER_OBJECT;
-use clustermesh_cni_core::chain::keep_followers;
 use clustermesh_kubernetes_admin::cluster::{self, Said as _};
 use clustermesh_kubernetes_admin::settings::{
     apply_defaults, encrypts_by_default, overridden, settings,
@@ -17,15 +18,15 @@ use clustermesh_kubernetes_admin::settings::{
 use clustermesh_process::TlsPaths;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt as _};
-use serde_json::json;
 use tokio::process::Command;
 use tokio::time::timeout;
 use toml::{Table, Value};
 use tracing::{info, warn};
 
-use super::cni_activation::{CONFLIST, PENDING, activate};
 use super::enrolment::{AskingArgs, Pod};
 use super::{chaining, path_value, replace, section, wait};
+use plugin::install_plugin;
+pub use plugin::{RemoveArgs, remove_cni};
 
 /// If Kubernetes does not answer for so long, the files of an earlier start are used.
 const ANSWER_WAIT: Duration = Duration::from_secs(20);
@@ -41,9 +42,6 @@ const PLATFORM: [&str; 2] = ["kubernetes.io/arch", "kubernetes.io/os"];
 const AGENT: &str = "clustermesh-node";
 const FACTS: &str = "node.json";
 const PODS: &str = "endpoints.json";
-/// With a newer version, container runtimes ask the agent for its state and call the whole node not ready while it is
-/// away.
-const CNI_VERSION: &str = "1.0.0";
 
 /// Arguments of `setup node`.
 #[derive(Clone, Debug, clap::Args)]
@@ -104,30 +102,6 @@ pub struct NodeArgs {
     /// Certificate of the node
     #[command(flatten)]
     pub asking: AskingArgs,
-}
-
-/// Arguments of `remove-cni`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct RemoveArgs {
-    /// Directory of the node's CNI configuration
-    #[arg(long, value_name = "DIR", default_value = "/host/etc/cni/net.d")]
-    pub cni_conf: PathBuf,
-}
-
-/// Removes the CNI configuration, so that the runtime takes another one. The plugins stay, because it calls them when
-/// pods of before end.
-///
-/// # Errors
-/// The file cannot be removed.
-pub fn remove_cni(args: &RemoveArgs) -> Result<()> {
-    for path in [PENDING, CONFLIST].map(|name| args.cni_conf.join(name)) {
-        if let Err(error) = std::fs::remove_file(&path)
-            && error.kind() != std::io::ErrorKind::NotFound
-        {
-            return Err(error).with_context(|| format!("cannot remove {}", path.display()));
-        }
-    }
-    Ok(())
 }
 
 /// Makes the files of the agent and installs the CNI plugin.
@@ -471,52 +445,13 @@ pub(super) fn mount_bpffs(path: &Path) -> Result<()> {
     .with_context(|| format!("cannot mount a BPF file system at {}", path.display()))
 }
 
-/// The plugin first, then what makes the runtime use it. Agents that replace kube-proxy also open ports of the host.
-fn install_plugin(args: &NodeArgs, replaces_kube_proxy: bool) -> Result<()> {
-    let plugin = std::fs::read(&args.plugin)
-        .with_context(|| format!("cannot read the CNI plugin {}", args.plugin.display()))?;
-    replace(&args.cni_bin.join("clustermesh-cni"), &plugin, 0o755)?;
-    if chaining::is_on(&settings(&args.settings)?) {
-        return Ok(());
-    }
-    // containerd calls it for every pod, and k3s has none in this folder. Ours does its work under that name, too.
-    let loopback = args.cni_bin.join("loopback");
-    if !loopback.exists() {
-        replace(&loopback, &plugin, 0o755)?;
-    }
-    let has_portmap = args.cni_bin.join("portmap").exists();
-    let path = args.cni_conf.join(CONFLIST);
-    let mut list = conflist(has_portmap, replaces_kube_proxy);
-    let held = std::fs::read(&path).unwrap_or_default();
-    // An entry without its program would keep all pods from starting.
-    keep_followers(&mut list, &held, |kind| args.cni_bin.join(kind).is_file());
-    replace(
-        &args.cni_conf.join(PENDING),
-        list.to_string().as_bytes(),
-        0o644,
-    )?;
-    // An agent that has had its server starts pods without it.
-    if args.defer_cni && held.is_empty() && !args.state_dir.join(FACTS).exists() {
-        return Ok(());
-    }
-    activate(&args.cni_conf)
-}
-
-fn conflist(has_portmap: bool, opens_ports: bool) -> serde_json::Value {
-    let capabilities = json!({"bandwidth": true, "portMappings": opens_ports});
-    let mut plugins = vec![json!({"type": "clustermesh-cni", "capabilities": capabilities})];
-    if has_portmap {
-        // Without ports it only removes its rules for pods that started under it. They would lead to the next pod with the address.
-        plugins.push(json!({"type": "portmap", "capabilities": {"portMappings": !opens_ports}}));
-    }
-    json!({"cniVersion": CNI_VERSION, "name": "clustermesh", "plugins": plugins})
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
-    fn args(dir: &Path) -> NodeArgs {
+    pub(super) fn args(dir: &Path) -> NodeArgs {
         NodeArgs {
             pod_networks: Vec::new(),
             cluster: "east".to_owned(),
@@ -553,69 +488,6 @@ mod tests {
                 (0..900).filter(|number| spread(all.clone(), &format!("node-{number}"))[0] == *url);
             assert!(first.count() > 240, "{url}");
         }
-    }
-
-    #[test]
-    fn the_plugin_is_installed_with_a_configuration_that_no_stopped_agent_makes_a_node_unready_by()
-    {
-        let dir = tempfile::tempdir().unwrap();
-        let args = args(dir.path());
-        std::fs::write(&args.plugin, "program").unwrap();
-        install_plugin(&args, false).unwrap();
-        let loopback = args.cni_bin.join("loopback");
-        assert_eq!(std::fs::read(&loopback).unwrap(), b"program");
-        std::fs::write(&loopback, "the node's own").unwrap();
-        assert_eq!(
-            std::fs::read(args.cni_bin.join("clustermesh-cni")).unwrap(),
-            b"program"
-        );
-        let read = || -> serde_json::Value {
-            serde_json::from_slice(&std::fs::read(args.cni_conf.join(CONFLIST)).unwrap()).unwrap()
-        };
-        assert_eq!(read()["cniVersion"], "1.0.0");
-        assert_eq!(read()["plugins"].as_array().unwrap().len(), 1);
-        std::fs::write(args.cni_bin.join("portmap"), "").unwrap();
-        install_plugin(&args, false).unwrap();
-        assert_eq!(read()["plugins"][1]["type"], "portmap");
-        assert_eq!(read()["plugins"][0]["capabilities"]["portMappings"], false);
-        install_plugin(&args, true).unwrap();
-        assert_eq!(read()["plugins"][1]["capabilities"]["portMappings"], false);
-        assert_eq!(read()["plugins"][0]["capabilities"]["portMappings"], true);
-        assert_eq!(std::fs::read(&loopback).unwrap(), b"the node's own");
-
-        let mut list = read();
-        let plugins = list["plugins"].as_array_mut().unwrap();
-        plugins.extend([json!({"type": "istio-cni"}), json!({"type": "linkerd-cni"})]);
-        std::fs::write(args.cni_conf.join(CONFLIST), list.to_string()).unwrap();
-        std::fs::write(args.cni_bin.join("istio-cni"), "").unwrap();
-        install_plugin(&args, true).unwrap();
-        list["plugins"].as_array_mut().unwrap().pop();
-        assert_eq!(read(), list);
-
-        let other = args.cni_conf.join("10-other.conflist");
-        std::fs::write(&other, "").unwrap();
-        let cni_conf = args.cni_conf.clone();
-        for _ in 0..2 {
-            let cni_conf = cni_conf.clone();
-            remove_cni(&RemoveArgs { cni_conf }).unwrap();
-            assert!(!args.cni_conf.join(CONFLIST).exists() && other.exists());
-            assert!(args.cni_bin.join("clustermesh-cni").exists());
-        }
-    }
-
-    #[test]
-    fn only_a_new_node_waits_for_its_cni_configuration() {
-        let dir = tempfile::tempdir().unwrap();
-        let args = NodeArgs {
-            defer_cni: true,
-            ..args(dir.path())
-        };
-        std::fs::write(&args.plugin, "program").unwrap();
-        install_plugin(&args, false).unwrap();
-        assert!(!args.cni_conf.join(CONFLIST).exists());
-        activate(&args.cni_conf).unwrap();
-        install_plugin(&args, false).unwrap();
-        assert!(args.cni_conf.join(CONFLIST).exists() && !args.cni_conf.join(PENDING).exists());
     }
 
     #[test]
