@@ -10,7 +10,7 @@ use tokio::process::Command;
 use super::cluster::KubeCluster;
 use super::manifests::NAMESPACE;
 use super::rows::{self, PRODUCT_NAMESPACE, clusters, connect_command, seconds};
-use super::{Scene, Tools};
+use super::{Scene, Tools, scheduling};
 use crate::demo::Measured;
 use crate::lab::host::{run, run_unchecked};
 use crate::lab::process::Process;
@@ -95,6 +95,53 @@ async fn wrong_values_are_refused(tools: &Tools, cluster: &KubeCluster) -> Resul
     Ok(())
 }
 
+/// Gives A's entry for B another CA, so that B looks like a namesake of A's live peer.
+async fn only_a_flag_replaces_a_live_peer(
+    tools: &Tools,
+    a: &KubeCluster,
+    b: &KubeCluster,
+) -> Result<()> {
+    // Without its role, A's server does not see the edit, and stays connected.
+    let bind = |account: &str| {
+        let patch =
+            serde_json::json!([{"op": "replace", "path": "/subjects/0/name", "value": account}]);
+        format!(
+            "patch rolebinding clustermesh-server -n {PRODUCT_NAMESPACE} --type=json --patch={patch}"
+        )
+    };
+    a.kubectl(&bind("nobody")).await?;
+    let secret = format!("secret clustermesh-peers -n {PRODUCT_NAMESPACE}");
+    let read = format!("get {secret} --output=go-template={{{{.data.b|base64decode}}}}");
+    let mut peer: Value = serde_json::from_str(&a.kubectl(&read).await?)?;
+    let own = format!(
+        r"get configmap clustermesh-ca -n {PRODUCT_NAMESPACE} --output=jsonpath={{.data.ca\.crt}}"
+    );
+    peer["ca"] = a.kubectl(&own).await?.into();
+    let (edited, file) = (peer.to_string(), a.folder().join("namesake.json"));
+    std::fs::write(
+        &file,
+        serde_json::json!({"stringData": {"b": edited}}).to_string(),
+    )?;
+    a.kubectl(&format!("patch {secret} --patch-file={}", file.display()))
+        .await?;
+    for (flags, replaces, expected) in [
+        ("--dry-run", false, "server still answers"),
+        ("--no-wait", false, "add --replace"),
+        ("--no-wait --replace", true, "replaces that peer"),
+    ] {
+        let output = run_unchecked(connect_command(tools, a, b).args(flags.split(' '))).await?;
+        let said = String::from_utf8_lossy(&output.stderr);
+        let is_replaced = a.kubectl(&read).await? != edited;
+        ensure!(
+            output.status.success() == replaces
+                && is_replaced == replaces
+                && said.contains(expected),
+            "connect {flags}: {said}"
+        );
+    }
+    a.kubectl(&bind("clustermesh-server")).await.map(drop)
+}
+
 pub async fn upgrade(scene: &mut Scene) -> Result<Measured> {
     let ([a, b], tools, begun) = (clusters(scene)?, &scene.tools, Instant::now());
     wrong_values_are_refused(tools, a).await?;
@@ -118,6 +165,7 @@ pub async fn upgrade(scene: &mut Scene) -> Result<Measured> {
         versions["chart"] == versions["client"] && versions["server"] == versions["client"],
         "{versions}"
     );
+    only_a_flag_replaces_a_live_peer(tools, a, b).await?;
     let disconnect = format!("disconnect --to-kubeconfig {}", b.kubeconfig().display());
     for expected in ["disconnected", "not connected"] {
         let done = json(tools, a, &disconnect).await?;
@@ -142,10 +190,15 @@ pub async fn upgrade(scene: &mut Scene) -> Result<Measured> {
 
 pub async fn reinstall(scene: &mut Scene) -> Result<Measured> {
     let ([a, b], tools, begun) = (clusters(scene)?, &scene.tools, Instant::now());
+    // B's controller takes half a minute to react, so A is reinstalled meanwhile.
+    let down = b.nodes().last().context("no node")?;
+    let broken = scheduling::break_agent(b, down).await?;
+    scheduling::strand_node(a).await?;
     for expected in ["uninstalled", "not installed"] {
         let done = json(tools, a, "uninstall --yes").await?;
         ensure!(done["action"] == expected, "{done}");
     }
+    scheduling::until_unavailable(a, &[]).await?;
     for root in a.roots()? {
         for path in [
             "etc/cni/net.d/05-clustermesh.conflist",
@@ -176,6 +229,14 @@ pub async fn reinstall(scene: &mut Scene) -> Result<Measured> {
         ensure!(said.contains(expected), "{said}");
     }
     json(tools, a, "install").await?;
+    scheduling::until_unavailable(b, &[down]).await?;
+    b.kubectl(&format!("delete {broken} -n {PRODUCT_NAMESPACE}"))
+        .await?;
+    b.wait(&format!(
+        "rollout status daemonset/clustermesh-node -n {PRODUCT_NAMESPACE}"
+    ))
+    .await?;
+    scheduling::until_unavailable(b, &[]).await?;
     run(&mut connect_command(tools, a, b)).await?;
     a.kubectl(&format!("delete pods --all --now --namespace={NAMESPACE}"))
         .await?;
@@ -224,10 +285,9 @@ pub async fn nodes_replaced(scene: &mut Scene) -> Result<Measured> {
         report["by_name"]["a"].as_u64() > Some(0)
     })
     .await?;
-    Ok(seconds(
-        begun,
-        "s until B's pods reach those of A's new node",
-    ))
+    let measured = seconds(begun, "s until B's pods reach those of A's new node");
+    scheduling::replicas_spread(&scene.tools.binaries, b).await?;
+    Ok(measured)
 }
 
 /// Rotates A's CA, and replaces the servers' pods, so that only the Secrets carry the result.

@@ -38,6 +38,7 @@ mod released;
 mod requests;
 mod rows;
 mod runtime;
+mod scheduling;
 mod spiffe;
 
 use std::path::PathBuf;
@@ -229,15 +230,15 @@ const ROWS: &[(&str, &str)] = &[
     ),
     (
         "upgrade",
-        "`clustermesh upgrade` in A: wrong values are refused, a good one changes, the others stay, a deleted CRD returns; `disconnect` and `connect`",
+        "`clustermesh upgrade` in A: wrong values are refused, a good one changes, the others stay, a deleted CRD returns; `connect --replace`, `disconnect` and `connect`",
     ),
     (
         "reinstall",
-        "`clustermesh uninstall` cleans A's nodes; `install` chooses its values, and goes on after Ctrl-C",
+        "`clustermesh uninstall` cleans A's nodes; `install` chooses its values, and goes on after Ctrl-C; a node without its agent gets no pods",
     ),
     (
         "nodes-replaced",
-        "every node of A is drained and deleted: the server keeps its data, and B finds it",
+        "every node of A is drained and deleted: the server keeps its data, and B finds it; three replicas would take three zones",
     ),
     ("failover", "A's backends scaled to zero: B answers"),
     (
