@@ -26,8 +26,8 @@ const CATALOG: &str = "catalog";
 /// Segments that fit into the limit of bytes, and how many of them each of [`CATEGORIES`] gets.
 const SEGMENTS: u64 = 32;
 const SHARES: [u64; 4] = [16, 8, 4, 4];
-/// A segment takes entries for this part of the limit of age.
-const SEGMENTS_PER_AGE: i64 = 8;
+/// A segment takes entries for this part of the limit of age. Each one costs 200 KiB of memory, however few entries it has.
+const SEGMENTS_PER_AGE: i64 = 2;
 /// A segment is measured so often while entries of its size are written. sled needs several times their bytes.
 const MEASUREMENTS: u64 = 64;
 const RETRY_MS: u64 = 10_000;

@@ -108,6 +108,19 @@ fn pod_churn_stays_within_its_share_and_age_ends_everything() {
 }
 
 #[test]
+fn a_quiet_category_keeps_three_databases_open_at_most() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut journal = open(directory.path());
+    for day in 0..100 {
+        let change = entry(Category::Changes, day * DAY_MS);
+        let now_ms = change.time_unix_ms;
+        assert!(journal.add(&mut std::iter::once(change), now_ms));
+        assert!(journal.segments.len() <= 3, "on day {day}");
+    }
+    assert_eq!(all(&mut journal, "", NOW + 99 * DAY_MS).0.len(), 31);
+}
+
+#[test]
 fn a_lost_segment_is_a_gap_and_costs_no_other() {
     let damages: [fn(&Path); 3] = [
         |segment| fs::remove_dir_all(segment).unwrap(),
