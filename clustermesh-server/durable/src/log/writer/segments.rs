@@ -202,7 +202,8 @@ impl Segments {
             .map_err(DurableError::io("write", &self.last.path))?;
         self.end = end;
         self.map.grew(end);
-        if self.buffer.capacity() > MAX_KEPT_BUFFER_BYTES {
+        // The padding would stay resident on a server that only ever writes small records.
+        if written_to > end || self.buffer.capacity() > MAX_KEPT_BUFFER_BYTES {
             self.buffer = Vec::new();
         }
         Ok(at)
