@@ -13,7 +13,9 @@ export PROPTEST_RNG_SEED ?= 1
 STEP := @deploy/step.sh
 # All checkouts compile in one copy of the sources, so that only changed content is compiled again.
 SYNCED := deploy/synced.sh
-CARGO := $(SYNCED) cargo
+# OPTIMISED=1 optimises the busiest crates of servers and agents. Assertions stay on, and the libraries below them are not built again.
+BUSIEST := $(if $(filter 1,$(OPTIMISED)),node raft relay server)
+CARGO := $(SYNCED) cargo $(BUSIEST:%=--config profile.dev.package.clustermesh-%.opt-level=1)
 
 .PHONY: help setup setup-demo setup-test setup-fabric setup-kafka setup-package references http-clients peers older build layout-next check scenario demo-programs test-programs reference lint test test-changed test-loaded test-all \
 	promises year differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui site image release try-release cli-from-git \
@@ -214,7 +216,7 @@ area-kafka: setup-kafka
 area-kube: MORE = $(MAKE) --no-print-directory demo-kube CONFORMANCE=1 && $(MAKE) --no-print-directory gateway-conformance && \
 	$(foreach row,cloud connectors git nat released released-0.1.2 srv6 via,$(MAKE) --no-print-directory demo-kube ONLY=$(row) &&) $(MAKE) --no-print-directory demo-kube ONLY=nat64 IPV6=b && \
 	$(MAKE) --no-print-directory demo-kube ONLY=upgrade,reinstall,nodes-replaced && \
-	$(MAKE) --no-print-directory demo-kube ONLY=lifecycle
+	$(MAKE) --no-print-directory demo-kube ONLY=lifecycle OPTIMISED=1
 area-store: MORE = $(MAKE) --no-print-directory -j2 judged-1 judged-3 WHOSE=ours && \
 	$(CARGO) test --quiet $(WORKSPACE) --features clustermesh-sim/mutants --test mutants
 # With IN_TURN=1, as in CI, only those scenarios run that the gate leaves out, untimed.
