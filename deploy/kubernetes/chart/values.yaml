@@ -310,7 +310,8 @@ server:
     - {key: node.kubernetes.io/network-unavailable, operator: Exists}
     - {key: node.kubernetes.io/not-ready, operator: Exists}
     - {key: node.kubernetes.io/pid-pressure, operator: Exists}
-    - {key: node.kubernetes.io/unreachable, operator: Exists}
+    # A pod stays with its data on a node that is down, but no new one goes there.
+    - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute}
   resources: {requests: {cpu: 100m, memory: 128Mi}}
 
 controller:

@@ -590,8 +590,10 @@ node: {standbyResolver: true}";
                 assert_eq!(first["resources"]["requests"]["memory"], "128Mi");
             }
             if kind != "DaemonSet" {
-                let mut tolerations = spec["tolerations"].as_array().unwrap().iter();
-                assert!(tolerations.all(|toleration| toleration["key"].is_string()));
+                for toleration in spec["tolerations"].as_array().unwrap() {
+                    let key = toleration["key"].as_str().unwrap();
+                    assert!(!key.ends_with("/unreachable") || toleration["effect"] == "NoExecute");
+                }
             }
         }
         assert!(pods >= 8, "{pods}");

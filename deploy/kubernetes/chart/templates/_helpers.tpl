@@ -1,11 +1,16 @@
 {{- /*
 The given tolerations, and those that let the server return to the nodes with its data. Earlier releases tolerated everything,
-so these may have any taint. Taints that announce a node's removal are left out. The controller gets them too,
+so these may have any taint. Taints that announce a node's removal or failure are left out. The controller gets them too,
 so that it has a node wherever the server has one. Only Helm reads this file.
 */ -}}
 {{- define "clustermesh.serverTolerations" -}}
 {{- $all := default list . -}}
-{{- $leaving := list "node.kubernetes.io/unschedulable" "node.kubernetes.io/out-of-service" "ToBeDeletedByClusterAutoscaler" "DeletionCandidateOfClusterAutoscaler" "karpenter.sh/disrupted" "karpenter.sh/disruption" -}}
+{{- /* An agent that is down may be waiting for this server. */ -}}
+{{- $withoutAgent := dict "key" "node.kubernetes.io/network-unavailable" "operator" "Exists" -}}
+{{- if not (has $withoutAgent $all) -}}
+{{- $all = append $all $withoutAgent -}}
+{{- end -}}
+{{- $leaving := list "node.kubernetes.io/unschedulable" "node.kubernetes.io/unreachable" "node.kubernetes.io/out-of-service" "ToBeDeletedByClusterAutoscaler" "DeletionCandidateOfClusterAutoscaler" "karpenter.sh/disrupted" "karpenter.sh/disruption" -}}
 {{- range (lookup "v1" "Node" "" "").items -}}
 {{- if hasKey (default dict .metadata.labels) "clustermesh.io/server" -}}
 {{- range .spec.taints -}}
