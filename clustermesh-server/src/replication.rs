@@ -2,6 +2,7 @@
 
 mod port;
 mod transport;
+mod urls;
 
 pub use port::ReplicaPort;
 pub use transport::GrpcTransport;

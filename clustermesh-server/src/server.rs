@@ -413,9 +413,15 @@ async fn start_replica(
     info!(peers = %port.local_addr()?, name = section.name, "waiting for the group");
     tasks.spawn("replica-port", port.serve());
     let transport = Arc::new(GrpcTransport::new(ClientTls::load_with(paths, fits)?));
-    Replica::start_with(replica, transport, &handler)
+    let urls = transport.urls.clone();
+    let replica = TokioReplica::start_with(replica, transport, &handler)
         .await
-        .with_context(context)
+        .with_context(context)?;
+    tasks.spawn(
+        "replica-urls",
+        urls.follow(replica.clone(), config.tls.cert.clone()),
+    );
+    Ok(replica)
 }
 
 /// A joining replica is ready only once it votes. Readiness lets a drain stop the next replica, and the quorum then needs this one.

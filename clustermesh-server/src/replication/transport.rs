@@ -23,6 +23,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use super::generated::peer_client::PeerClient;
+use super::urls::ReplicaUrls;
 use super::{
     CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_MESSAGE_BYTES,
     STREAM_WINDOW_BYTES,
@@ -46,6 +47,7 @@ type Slot = Arc<tokio::sync::Mutex<Option<PeerClient<Channel>>>>;
 #[derive(Clone)]
 pub struct GrpcTransport {
     tls: ClientTls,
+    pub(crate) urls: ReplicaUrls,
     slots: Arc<Mutex<HashMap<(String, Kind), Slot>>>,
 }
 
@@ -61,6 +63,7 @@ impl GrpcTransport {
     pub fn new(tls: ClientTls) -> Self {
         Self {
             tls,
+            urls: ReplicaUrls::default(),
             slots: Arc::default(),
         }
     }
@@ -144,7 +147,7 @@ impl Transport for GrpcTransport {
         target: Target,
         request: CallRequest,
     ) -> BoxFuture<'static, Result<CallResponse, TransportError>> {
-        let this = self.clone();
+        let (this, target) = (self.clone(), self.urls.resolve(target));
         Box::pin(async move {
             let mut client = this.client(&target, Kind::Calls).await?;
             match client.call(request).await {
@@ -162,7 +165,7 @@ impl Transport for GrpcTransport {
         'static,
         Result<BoxStream<'static, Result<AppendResponse, TransportError>>, TransportError>,
     > {
-        let this = self.clone();
+        let (this, target) = (self.clone(), self.urls.resolve(target));
         Box::pin(async move {
             let mut client = this.client(&target, Kind::Entries).await?;
             let responses = client
@@ -182,7 +185,7 @@ impl Transport for GrpcTransport {
         target: Target,
         parts: BoxStream<'static, SnapshotPart>,
     ) -> BoxFuture<'static, Result<CallResponse, TransportError>> {
-        let this = self.clone();
+        let (this, target) = (self.clone(), self.urls.resolve(target));
         Box::pin(async move {
             let mut client = this.client(&target, Kind::Snapshots).await?;
             match client.install_snapshot(SyncStream::new(parts)).await {

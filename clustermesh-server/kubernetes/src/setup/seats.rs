@@ -186,6 +186,16 @@ impl<'a> Seats<'a> {
         self.map.annotations().get(key)
     }
 
+    /// Whether this pod's Node reports addresses, but no longer that of `own_url`.
+    pub fn has_lost_address(&self, own_url: &str) -> bool {
+        let node = self.nodes.get(&self.args.node);
+        let addresses = node.map(cluster::internal_addresses).unwrap_or_default();
+        !addresses.is_empty()
+            && addresses
+                .iter()
+                .all(|address| endpoint(*address, self.args.peer_port) != own_url)
+    }
+
     /// The URLs of this port on the nodes with data.
     fn urls(&self, port: u16) -> Vec<String> {
         let homes = self

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Result};
 use clustermesh_client::probe_servers;
 use clustermesh_kubernetes_admin::cluster::{self, CA, Said as _};
-use clustermesh_kubernetes_core::group::{State, Upkeep};
+use clustermesh_kubernetes_core::group::{Group, State, Upkeep};
 use clustermesh_process::LastFault;
 use clustermesh_process::clock::since_epoch;
 use clustermesh_process::generation::EMPTIED_FILE;
@@ -17,8 +17,10 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::seats::{self, Seats};
-use super::{ServerArgs, pod_certificates, settings};
+use super::{ServerArgs, pod_certificates, replace, settings};
 
+/// The server dials the other replicas by this file, as its `replication/urls.rs` names it.
+const URLS_FILE: &str = "replica-urls.json";
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// A voter with a quorum lists the Nodes once in so many looks, because that is expensive in a large cluster.
@@ -78,6 +80,16 @@ async fn fence(client: &Client, args: &ServerArgs) -> Result<()> {
     Ok(())
 }
 
+/// Raft learns new addresses only with a quorum, which may in turn need them.
+fn write_urls(args: &ServerArgs, group: &Group) -> Result<()> {
+    let urls = BTreeMap::from_iter(group.seats.iter().map(|(node, seat)| (node, &seat.url)));
+    let (path, text) = (args.out.join(URLS_FILE), serde_json::to_vec(&urls)?);
+    if !std::fs::read(&path).is_ok_and(|written| written == text) {
+        replace(&path, &text, 0o644)?;
+    }
+    Ok(())
+}
+
 /// The state of the cheap check.
 #[derive(Default)]
 struct Quiet {
@@ -109,6 +121,7 @@ impl Quiet {
             warn!("ConfigMap {namespace}/{CA} was deleted; restored it");
         }
         let group = seats::stored(&data)?.unwrap_or_default();
+        write_urls(args, &group)?;
         let store = match &mut self.local {
             Some(store) => store,
             none => none.insert(seats::store_at(
@@ -150,6 +163,13 @@ async fn look(client: &Client, args: &ServerArgs) -> Result<()> {
     let Some(mut seats) = Seats::read(client, args).await? else {
         return Ok(());
     };
+    if seats.has_lost_address(url) {
+        warn!(
+            url,
+            "this node has another address now; deleting the pod, whose successor uses it"
+        );
+        return seats::delete_own_pod(client, args).await;
+    }
     let (view, _) = seats.view(url).await?;
     let step = if args.out.join(EMPTIED_FILE).exists() {
         Upkeep::Replace

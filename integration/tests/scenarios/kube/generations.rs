@@ -218,6 +218,55 @@ async fn a_survivor_replaces_two_deleted_replicas_that_keep_their_quorum() -> Re
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_whose_nodes_get_new_addresses_stay_the_same_group() -> Result<()> {
+    let lab = Lab::build(LabConfig::one_cluster(3)?).await?;
+    let (objects, homes) = kubernetes(&lab, 3);
+    let mut pods = kubelets(&objects, &homes);
+    apply(&homes[0], "kept").await?;
+    let generation = until_healed(&objects, &homes).await?;
+    for (first, moved) in [(100, &homes[2..]), (110, &homes[..])] {
+        let addresses =
+            Vec::from_iter((first..first + moved.len()).map(|host| format!("172.30.1.{host}")));
+        for (home, address) in moved.iter().zip(&addresses) {
+            for change in ["flush".to_owned(), format!("add {address}/24")] {
+                let line = format!("-4 address {change} dev eth0");
+                run(home.node.command(Path::new("ip")).args(line.split(' '))).await?;
+            }
+            let patch =
+                json!({"status": {"addresses": [{"type": "InternalIP", "address": address}]}});
+            objects
+                .answer("PATCH", &node_path(home), patch.to_string().as_bytes())
+                .await;
+        }
+        // The machines restart.
+        for replica in homes.len() - moved.len()..homes.len() {
+            pods[replica].shutdown().await;
+            pods[replica] = kubelet(&objects, replica, &homes[replica]);
+        }
+        for home in moved {
+            until("the group has the new addresses", || async {
+                let members = home.cli(&["member", "list"]).await?;
+                ensure!(
+                    addresses
+                        .iter()
+                        .all(|address| members.contains(address.as_str())),
+                    "{members}\n{}",
+                    tail(home)
+                );
+                Ok(Some(()))
+            })
+            .await?;
+        }
+        apply(&homes[2], &format!("after-{first}")).await?;
+        assert_eq!(until_healed(&objects, &homes).await?, generation);
+    }
+    assert!(!homes.iter().any(has_data_aside));
+    drop(pods);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
+}
+
 /// The group loses all its Nodes, and then all its disks. With `released`, those programs have started it.
 pub(crate) async fn lose_all(replicas: usize, released: Option<&Path>) -> Result<()> {
     let lab = Lab::build(LabConfig::one_cluster(2 * replicas)?).await?;

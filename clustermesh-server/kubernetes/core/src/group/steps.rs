@@ -97,7 +97,7 @@ impl Group {
             return Step::Save(self.with_seat(view, State::Emptied));
         }
         if is_home {
-            return Step::Resume;
+            return self.readdressed(view).map_or(Step::Resume, Step::Save);
         }
         if let Some(next) = self.confirmed(view) {
             return Step::Save(next);
@@ -119,6 +119,12 @@ impl Group {
             }
             None => self.wait(view, Wait::Quorum),
         }
+    }
+
+    /// The record with this replica's new URL, if it has one. The others dial it there, also without a quorum.
+    fn readdressed(&self, view: &View) -> Option<Self> {
+        let seat = self.seats.get(&view.here)?;
+        (seat.url != view.url).then(|| self.with_seat(view, seat.state))
     }
 
     /// Whether every replica's pod has ended on a node to which it cannot return. The pod of a node that is cut off does not end.
@@ -221,12 +227,8 @@ impl Group {
                 ..self.clone()
             });
         }
-        if let Some(seat) = self
-            .seats
-            .get(&view.here)
-            .filter(|seat| seat.url != view.url)
-        {
-            return Upkeep::Save(self.with_seat(view, seat.state));
+        if let Some(next) = self.readdressed(view) {
+            return Upkeep::Save(next);
         }
         let survivors = self.survivors(view);
         if !self.is_lost(view) {

@@ -107,6 +107,16 @@ fn a_single_server_leaves_its_data_behind_only_after_its_pod_has_ended_on_a_drai
     assert!(!moves(Host::Down, false, false) && !moves(Host::Up, false, false));
 }
 
+#[test]
+fn a_replica_records_its_new_address_and_keeps_its_data_and_generation() {
+    let (group, mut view) = voters(&[(Some(Host::Up), true); 3], "n0");
+    view.url = "moved".to_owned();
+    let next = group.with_seat(&view, State::Voter);
+    assert_eq!(next.set_up(&view, CURRENT, 3), Step::Resume);
+    assert_eq!(next.keep(&view, GENERATION), Upkeep::Stay);
+    assert_eq!(group.set_up(&view, CURRENT, 3), Step::Save(next));
+}
+
 proptest! {
     #[test]
     fn a_generation_ends_exactly_when_no_majority_of_its_nodes_exists(
