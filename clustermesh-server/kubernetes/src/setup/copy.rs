@@ -1,17 +1,26 @@
 //! The set-up's part in the store's copy, which the server itself writes and restores: its settings, and the checks before a start.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufReader, Read};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use clustermesh_client::{ClientConfig, TlsPaths, probe_servers};
 use clustermesh_kubernetes_admin::cluster::{self, Said as _};
 use clustermesh_kubernetes_core::peers::Peer;
+use clustermesh_mesh::peering::addresses::{self, PeerAddresses};
+use clustermesh_mesh::store_copy::Records;
+use clustermesh_process::dial;
+use flate2::read::GzDecoder;
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde::Deserialize;
 use serde_json::json;
+use tokio::io::AsyncReadExt;
+use tokio::time::timeout;
 use toml::Table;
 
 use super::enrolment::{ACCOUNT_FOLDER, url};
@@ -22,6 +31,16 @@ const SECRET: &str = "clustermesh-store";
 const HEADER: &str = "clustermesh.io/copy";
 /// Holds a restored cluster back until an operator removes it. Otherwise that cluster would take over at the original's next restart.
 const ORIGINAL: &str = "clustermesh.io/original-seen";
+const DATA_KEY: &str = "records.json.gz";
+/// The server's limits of a copy.
+const PARTS_MAX: usize = 8;
+const PLAIN_BYTES_MAX: u64 = 128 << 20;
+/// Agents name their servers at this TCP port, one URL a line.
+const REFERRAL_PORT: u16 = 4247;
+const REFERRAL_BYTES_MAX: u64 = 8 << 10;
+const REFERRAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Each may take a hundred sockets.
+const PEERS_AT_ONCE: usize = 8;
 
 /// The part of the server's description of the copy that counts here.
 #[derive(Deserialize)]
@@ -29,6 +48,10 @@ struct Header {
     stamp: serde_json::Value,
     lacks: Vec<String>,
     servers: Vec<String>,
+    /// Of the compressed records.
+    bytes: usize,
+    /// Names the Secrets of further parts.
+    slot: char,
     /// The Secret's UID when the server wrote it.
     uid: String,
 }
@@ -42,6 +65,30 @@ async fn read(client: &Client, args: &ServerArgs) -> Result<Option<(Secret, Head
         let header = serde_json::from_str(secret.annotations().get(HEADER)?).ok()?;
         Some((secret, header))
     }))
+}
+
+/// A damaged copy has none. The server reports that.
+async fn records(
+    client: &Client,
+    args: &ServerArgs,
+    head: &Secret,
+    header: &Header,
+) -> Result<Records> {
+    let secrets = Api::<Secret>::namespaced(client.clone(), &args.namespace);
+    let part = |secret: &Secret| Some(secret.data.as_ref()?.get(DATA_KEY)?.0.clone());
+    let mut packed = part(head).unwrap_or_default();
+    for number in 1..PARTS_MAX {
+        if packed.len() >= header.bytes {
+            break;
+        }
+        let name = format!("{SECRET}-{}{number}", header.slot);
+        let secret = secrets.get_opt(&name).await.said();
+        let secret =
+            secret.with_context(|| format!("cannot read Secret {}/{name}", args.namespace))?;
+        packed.extend(secret.as_ref().and_then(part).unwrap_or_default());
+    }
+    let plain = Read::take(GzDecoder::new(packed.as_slice()), PLAIN_BYTES_MAX);
+    Ok(serde_json::from_reader(BufReader::new(plain)).unwrap_or_default())
 }
 
 pub(super) async fn exists(client: &Client, args: &ServerArgs) -> Result<bool> {
@@ -110,7 +157,9 @@ pub(super) async fn check_original(client: &Client, args: &ServerArgs) -> Result
         Some(evidence) => evidence.clone(),
         None => {
             let peers = cluster::peers(client, namespace).await?;
-            let Some(evidence) = find_original(args, &header.servers, &peers).await? else {
+            let records = records(client, args, &secret, &header).await?;
+            let Some(evidence) = find_original(args, &header.servers, &peers, &records).await?
+            else {
                 return Ok(());
             };
             // This fails if a server of this very cluster has answered, because that has written the Secret first.
@@ -135,6 +184,7 @@ async fn find_original(
     args: &ServerArgs,
     servers: &[String],
     peers: &BTreeMap<String, Peer>,
+    records: &Records,
 ) -> Result<Option<String>> {
     let config = ClientConfig {
         endpoints: servers.to_vec(),
@@ -145,35 +195,88 @@ async fn find_original(
         }),
         server_name: None,
     };
-    let asked = peers.iter().map(|(name, peer)| async move {
-        // A peer that cannot be reached is no evidence. It may be lost, too.
-        let reaches = reaches_original(args, name, peer).await.unwrap_or(false);
-        reaches.then(|| format!("peer {name} has reached it"))
-    });
-    let (answering, by_peers) = tokio::join!(
-        probe_servers(&config, &args.cluster, servers),
-        join_all(asked)
-    );
-    let direct = answering?
-        .pop()
-        .map(|url| format!("its server has answered at {url}"));
-    Ok(direct.or(by_peers.into_iter().flatten().next()))
+    if let Some(url) = probe_servers(&config, &args.cluster, servers).await?.pop() {
+        return Ok(Some(format!("its server has answered at {url}")));
+    }
+    for batch in Vec::from_iter(peers).chunks(PEERS_AT_ONCE) {
+        let mut asked = Vec::new();
+        for (name, peer) in batch {
+            asked.push(reaches_original(args, name, peer, records));
+        }
+        for ((name, _), reaches) in batch.iter().zip(join_all(asked).await) {
+            if reaches? {
+                return Ok(Some(format!("peer {name} has reached it")));
+            }
+        }
+    }
+    Ok(None)
 }
 
-async fn reaches_original(args: &ServerArgs, name: &str, peer: &Peer) -> Result<bool> {
+/// The URLs at which the restored server would look for a peer. The Secret of peers has only those of the day of `connect`.
+async fn candidates(name: &str, peer: &Peer, records: &Records) -> BTreeSet<String> {
+    let mut urls = BTreeSet::from_iter(peer.endpoints.iter().cloned());
+    let known = records.get(&addresses::key(name));
+    let Some(known) = known.and_then(|text| serde_json::from_str::<PeerAddresses>(text).ok())
+    else {
+        return urls;
+    };
+    let endpoints = known.endpoints();
+    if let Some(first) = endpoints.first()
+        && !peer.relay
+    {
+        let nodes = Vec::from_iter(known.nodes());
+        let port = first.rsplit(':').next().unwrap_or_default().parse::<u16>();
+        let mut asked = Vec::new();
+        for node in nodes {
+            urls.extend(port.iter().map(|port| cluster::endpoint(node, *port)));
+            asked.push(timeout(REFERRAL_TIMEOUT, referral(node)));
+        }
+        for named in join_all(asked).await.into_iter().flatten().flatten() {
+            urls.extend(addresses::usable(first, &named));
+        }
+    }
+    urls.extend(endpoints);
+    urls.extend(known.fallbacks());
+    urls
+}
+
+async fn referral(node: IpAddr) -> std::io::Result<Vec<String>> {
+    let stream = dial::connect(SocketAddr::new(node, REFERRAL_PORT)).await?;
+    let mut answer = String::new();
+    AsyncReadExt::take(stream, REFERRAL_BYTES_MAX)
+        .read_to_string(&mut answer)
+        .await?;
+    Ok(answer.lines().map(str::to_owned).collect())
+}
+
+async fn reaches_original(
+    args: &ServerArgs,
+    name: &str,
+    peer: &Peer,
+    records: &Records,
+) -> Result<bool> {
+    let urls = candidates(name, peer, records).await;
     let folder = tempfile::tempdir_in(&args.out)?;
     let file = |name: &str, pem: &str| {
         let path = folder.path().join(name);
         replace(&path, pem.as_bytes(), 0o600).map(|()| path)
     };
-    let client = clustermesh_client::Client::new(&ClientConfig {
-        endpoints: peer.endpoints.clone(),
-        tls: Some(TlsPaths {
-            ca: file("ca", &peer.ca)?,
-            cert: file("crt", &peer.certificate)?,
-            key: file("key", &peer.key)?,
-        }),
-        server_name: peers::expected_name(name, peer),
-    })?;
-    Ok(client.reaches_own_cluster().await?)
+    let tls = TlsPaths {
+        ca: file("ca", &peer.ca)?,
+        cert: file("crt", &peer.certificate)?,
+        key: file("key", &peer.key)?,
+    };
+    let mut asked = Vec::new();
+    for url in urls {
+        let config = ClientConfig {
+            endpoints: vec![url],
+            tls: Some(tls.clone()),
+            server_name: peers::expected_name(name, peer),
+        };
+        // A peer that cannot be reached is no evidence. It may be lost, too.
+        if let Ok(client) = clustermesh_client::Client::new(&config) {
+            asked.push(async move { client.reaches_own_cluster().await.unwrap_or(false) });
+        }
+    }
+    Ok(join_all(asked).await.contains(&true))
 }

@@ -353,6 +353,7 @@ async fn a_backup_of_objects_starts_in_a_new_cluster_but_not_beside_its_original
     let (a, b) = (lab.cluster(0), lab.cluster(1));
     let [(of_original, original), (of_new, new), (of_peer, peer)] =
         [site(a, 0)?, site(a, 1)?, site(b, 0)?];
+    let mut entry = Value::Null;
     for (cluster, objects, other, of_other) in [
         (a, &of_original, "b", &of_peer),
         (b, &of_peer, "a", &of_original),
@@ -371,7 +372,7 @@ async fn a_backup_of_objects_starts_in_a_new_cluster_but_not_beside_its_original
             now,
             CA_LIFE,
         )?;
-        let entry = json!({
+        entry = json!({
             "id": id, "podCidrs": [format!("10.{id}.0.0/16")], "endpoints": [format!("https://{}:12379", cluster.node(0).underlay_addresses().0)],
             "ca": ca.certificate, "certificate": issued.certificate, "key": issued.key
         });
@@ -384,6 +385,7 @@ async fn a_backup_of_objects_starts_in_a_new_cluster_but_not_beside_its_original
     }
     let (server, peer_server) = tokio::join!(original.start(), peer.start());
     until_synced(&peer).await?;
+    until_synced(&original).await?;
     let manifest = lab.folder().join("kept.yaml");
     std::fs::write(&manifest, workload("kept", "kept"))?;
     let snapshot = lab.folder().join("empty.db").display().to_string();
@@ -416,6 +418,14 @@ async fn a_backup_of_objects_starts_in_a_new_cluster_but_not_beside_its_original
     let retry = json!({"metadata": {"annotations": {HEADER: hidden.to_string(), "clustermesh.io/original-seen": null}}}).to_string();
     of_new.answer("PATCH", HEAD, retry.as_bytes()).await;
     is_refused("peer b").await;
+    // Only the copy knows where the peer is now.
+    let peers = format!("{MESH}/secrets/clustermesh-peers");
+    let connected = of_new.delete(&peers);
+    entry["endpoints"] = json!(["https://127.0.0.1:1"]);
+    create_secret(&of_new, "clustermesh-peers", &[("b", &entry.to_string())]).await?;
+    of_new.answer("PATCH", HEAD, retry.as_bytes()).await;
+    is_refused("peer b").await;
+    of_new.put(&peers, connected);
     server.stop(Signal::SIGKILL).await?;
     is_refused("peer b").await;
 
