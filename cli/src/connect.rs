@@ -15,7 +15,7 @@ use crate::global::GlobalArgs;
 use crate::output;
 
 /// etcd's text, also in a replica's status.
-const NO_LEADER: &str = "etcdserver: no leader";
+pub const NO_LEADER: &str = "etcdserver: no leader";
 
 const GIVE_CERTIFICATE: &str =
     "give --ca, --cert and --key, or set CLUSTERMESH_CA, CLUSTERMESH_CERT and CLUSTERMESH_KEY";

@@ -144,6 +144,14 @@ impl Replica {
         let mut found = Vec::from_iter(alarms.map(|cause| STORE_ALARM.raise(&object, cause)));
         match &self.answer {
             Ok(status) => {
+                if status
+                    .errors
+                    .iter()
+                    .any(|error| error == crate::connect::NO_LEADER)
+                {
+                    let cause = "it runs, but no leader reaches it at its peer URL";
+                    found.push(REPLICA_UNREACHABLE.raise(&object, cause));
+                }
                 let failing = status
                     .errors
                     .iter()
@@ -292,6 +300,14 @@ mod tests {
             }),
             alarms: Vec::new(),
         }
+    }
+
+    #[test]
+    fn a_replica_without_a_leader_is_a_fault() {
+        let mut cut_off = replica(1, 90);
+        assert!(cut_off.conditions().is_empty());
+        cut_off.answer.as_mut().unwrap().errors = vec!["etcdserver: no leader".to_owned()];
+        assert!(REPLICA_UNREACHABLE.matches(&cut_off.conditions()[0]));
     }
 
     #[test]
