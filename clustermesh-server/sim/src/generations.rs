@@ -304,13 +304,6 @@ impl World {
         };
         let left = members.iter().filter(is_left).count();
         let is_wrong = match plan {
-            Plan::SetUp(Step::Found(_, Source::CompleteCopy)) => {
-                left > 1
-                    || self
-                        .machines
-                        .iter()
-                        .any(|machine| machine.is_serving && !machine.is_deleted)
-            }
             Plan::SetUp(Step::Found(..)) => left > 0,
             Plan::Keep(Upkeep::Save(next)) => {
                 next.generation != self.record.generation && left * 2 > self.record.seats.len()
@@ -364,7 +357,7 @@ impl World {
                 }
             }
             Plan::SetUp(Step::Found(next, source)) => {
-                self.machines[at].data.take_if(|_| source != Source::Disk);
+                self.machines[at].data.take_if(|_| source == Source::Backup);
                 self.swap(version, next)?;
                 self.found(at);
             }

@@ -1,7 +1,7 @@
 //! A single server takes its data along when its node is drained. Unlike the copy, that includes the history and other programs' keys.
 //!
 //! The pod that ends puts a last snapshot into a Secret. The next pod restores it on its own node, and deletes the Secret
-//! before the server starts. Without that Secret, it starts from the copy if that is complete.
+//! before the server starts.
 
 use std::io::{Read as _, Write as _};
 use std::time::Duration;
@@ -70,8 +70,8 @@ pub async fn hand_over(client: &Client, args: &ServerArgs) -> Result<()> {
     }
     ensure!(
         packed.len() <= SECRET_BYTES_MAX,
-        "the server's data stays on {}: compressed it has {} bytes, and a Secret holds {SECRET_BYTES_MAX}. The next pod starts from \
-         the store's copy if that is complete",
+        "the server's data stays on {}: compressed it has {} bytes, and a Secret holds {SECRET_BYTES_MAX}. Uncordon the node, and set \
+         server.replicas=3 before it is removed",
         args.node,
         packed.len()
     );

@@ -138,16 +138,6 @@ async fn step(
         Step::Found(next, Source::Backup) => {
             return found_without_data(client, args, seats, next).await;
         }
-        Step::Found(next, Source::CompleteCopy) => {
-            let Some(lack) = copy::lacks(client, args).await? else {
-                return found_without_data(client, args, seats, next).await;
-            };
-            let home = Vec::from_iter(seats.group.seats.keys().cloned()).join(" and ");
-            return Ok(Progress::Blocked(format!(
-                "the server could not hand its data over from {home}, and {lack}. Uncordon {home}, and set server.replicas=3 before \
-                 you drain it again. If its machine is gone for good, delete it with `kubectl delete node`"
-            )));
-        }
         Step::Found(next, Source::Disk) => {
             if !seats
                 .swap(Group {
@@ -290,7 +280,7 @@ async fn found_without_data(
         );
         warn!(
             generation,
-            "no usable node has a replica's data; starting a new generation from {source}"
+            "all replicas have lost their Nodes or disks; starting a new generation from {source}"
         );
     }
     Ok(Progress::Done(entered(args, &seats, !has_run), snapshot))

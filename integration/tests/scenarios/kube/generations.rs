@@ -389,14 +389,8 @@ async fn other_programs_keys_move_with_a_drain_and_are_given_up_only_with_consen
     );
 
     drop(pod);
-    objects.cordon(machines[1].node, true);
-    let pod = kubelet(&objects, 0, &machines[2]);
-    until_said(
-        &machines[2],
-        "waiting: the server could not hand its data over",
-    )
-    .await?;
     objects.delete(&node_path(&machines[1]));
+    let pod = kubelet(&objects, 0, &machines[2]);
     until_said(&machines[2], "waiting: all replicas have lost their data").await?;
     assert!(log(&machines[2]).contains("lacks etcd users and other programs' keys"));
     let consent = json!({"metadata": {"annotations": {"clustermesh.io/accept-data-loss": generation.to_string()}}});
@@ -404,20 +398,6 @@ async fn other_programs_keys_move_with_a_drain_and_are_given_up_only_with_consen
         .answer("PATCH", MAP, consent.to_string().as_bytes())
         .await;
     until_healed(&objects, &machines[2..]).await?;
-
-    // Now the copy is complete, so a drain needs no handover.
-    apply(&machines[2], "later").await?;
-    drop(pod);
-    objects.cordon(machines[2].node, true);
-    objects.cordon(machines[0].node, false);
-    let pod = kubelet(&objects, 0, &machines[0]);
-    until_healed(&objects, &machines[..1]).await?;
-    assert!(
-        machines[0]
-            .cli(&["get", "networkpolicies"])
-            .await?
-            .contains("later")
-    );
     drop(pod);
     assert_eq!(lab.remove().await, Vec::<String>::new());
     Ok(())

@@ -22,8 +22,6 @@ pub enum Source {
     Disk,
     /// The newest snapshot, or else the copy in Kubernetes. The data on its node is set aside.
     Backup,
-    /// The same, but only if the copy lacks nothing, because a drained node still has the data.
-    CompleteCopy,
 }
 
 /// A step of the set-up. One with a record takes place only if the compare-and-swap of that record succeeds.
@@ -114,9 +112,6 @@ impl Group {
             Some(members) => self.join(view, members, replicas),
             None if is_chosen && self.is_lost(view) => found(Source::Disk),
             None if is_extinct => found(Source::Backup),
-            None if !is_chosen && replicas == 1 && self.is_drained(view) => {
-                found(Source::CompleteCopy)
-            }
             None => self.wait(view, Wait::Quorum),
         }
     }
@@ -125,13 +120,6 @@ impl Group {
     fn readdressed(&self, view: &View) -> Option<Self> {
         let seat = self.seats.get(&view.here)?;
         (seat.url != view.url).then(|| self.with_seat(view, seat.state))
-    }
-
-    /// Whether every replica's pod has ended on a node to which it cannot return. The pod of a node that is cut off does not end.
-    fn is_drained(&self, view: &View) -> bool {
-        self.seats.keys().all(|node| {
-            view.hosts.get(node) == Some(&Host::Leaving) && !view.occupied.contains(node)
-        })
     }
 
     fn join(&self, view: &View, members: &[Member], replicas: usize) -> Step {

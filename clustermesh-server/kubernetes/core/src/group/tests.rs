@@ -93,21 +93,6 @@ fn a_snapshot_that_is_restored_on_a_seat_wins_unless_a_quorum_runs() {
 }
 
 #[test]
-fn a_single_server_leaves_its_data_behind_only_after_its_pod_has_ended_on_a_drained_node() {
-    let moves = |host, has_pod, answers: bool| {
-        let (group, mut view) = voters(&[(Some(host), has_pod)], "new");
-        view.members = answers.then(|| members(&group));
-        matches!(
-            group.set_up(&view, Disk::Empty, 1),
-            Step::Found(_, Source::CompleteCopy)
-        )
-    };
-    assert!(moves(Host::Leaving, false, false));
-    assert!(!moves(Host::Leaving, true, false) && !moves(Host::Leaving, false, true));
-    assert!(!moves(Host::Down, false, false) && !moves(Host::Up, false, false));
-}
-
-#[test]
 fn a_replica_records_its_new_address_and_keeps_its_data_and_generation() {
     let (group, mut view) = voters(&[(Some(Host::Up), true); 3], "n0");
     view.url = "moved".to_owned();
@@ -128,8 +113,7 @@ proptest! {
         let left = nodes.iter().filter(|(host, _)| host.is_some()).count();
         let (group, view) = voters(&nodes, "new");
         let step = group.set_up(&view, Disk::Empty, nodes.len());
-        let is_drained = nodes == [(Some(Host::Leaving), false)];
-        prop_assert_eq!(matches!(step, Step::Found(..)), left == 0 || is_drained);
+        prop_assert_eq!(matches!(step, Step::Found(..)), left == 0);
         let (group, view) = voters(&nodes, "n0");
         let founds = matches!(group.keep(&view, GENERATION), Upkeep::Save(next) if next.generation > GENERATION);
         prop_assert_eq!(founds, nodes[0].0.is_some() && left * 2 <= nodes.len());
