@@ -4,6 +4,7 @@
 //! stamp, or a later one, has everything that the copy has. This also holds for a snapshot or a survivor of that store.
 
 mod awaited;
+pub mod layout;
 mod restore;
 mod selection;
 #[cfg(test)]
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Draft, Reader, Txn};
 
-pub use awaited::{Recovery, awaited_nodes, plan_awaited};
+pub use awaited::{APPLIED_KEY, Recovery, awaited_nodes, plan_awaited};
 pub use restore::{Restored, awaits_nodes, plan_restore, warning};
 pub use selection::{Records, Selection};
 

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use clustermesh_client::WARNING_METADATA;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::store_copy::PENDING;
+use clustermesh_mesh::store_copy::layout::HEAD;
 use clustermesh_mesh::store_copy::{Writer, warning};
 use clustermesh_process::generation::Generation;
 use clustermesh_process::{AdminServer, Backoff, LastFault, TaskGroup};
@@ -28,7 +29,7 @@ use crate::mesh::reader::LiveReader;
 use crate::metrics::ControllerMetrics;
 use crate::store::Store;
 use copier::Copier;
-use secrets::{BYTES_MAX, HEAD};
+use secrets::BYTES_MAX;
 
 /// The calls that are answered once the copy has their change.
 const COMMANDS: [&str; 9] = [

@@ -11,6 +11,7 @@ use clustermesh_kubernetes_admin::cluster::{self, Said as _};
 use clustermesh_kubernetes_core::peers::Peer;
 use clustermesh_mesh::peering::addresses::{self, PeerAddresses};
 use clustermesh_mesh::store_copy::Records;
+use clustermesh_mesh::store_copy::layout::{DATA_KEY, HEAD, HEADER, PARTS_MAX, PLAIN_BYTES_MAX};
 use clustermesh_process::dial;
 use flate2::read::GzDecoder;
 use futures_util::future::join_all;
@@ -26,15 +27,8 @@ use toml::Table;
 use super::enrolment::{ACCOUNT_FOLDER, url};
 use super::{ServerArgs, peers, replace, section, snapshots};
 
-const SECRET: &str = "clustermesh-store";
-/// The annotation with the [`Header`].
-const HEADER: &str = "clustermesh.io/copy";
 /// Holds a restored cluster back until an operator removes it. Otherwise that cluster would take over at the original's next restart.
 const ORIGINAL: &str = "clustermesh.io/original-seen";
-const DATA_KEY: &str = "records.json.gz";
-/// The server's limits of a copy.
-const PARTS_MAX: usize = 8;
-const PLAIN_BYTES_MAX: u64 = 128 << 20;
 /// Agents name their servers at this TCP port, one URL a line.
 const REFERRAL_PORT: u16 = 4247;
 const REFERRAL_BYTES_MAX: u64 = 8 << 10;
@@ -58,9 +52,8 @@ struct Header {
 
 async fn read(client: &Client, args: &ServerArgs) -> Result<Option<(Secret, Header)>> {
     let secrets = Api::<Secret>::namespaced(client.clone(), &args.namespace);
-    let secret = secrets.get_opt(SECRET).await.said();
-    let secret =
-        secret.with_context(|| format!("cannot read Secret {}/{SECRET}", args.namespace))?;
+    let secret = secrets.get_opt(HEAD).await.said();
+    let secret = secret.with_context(|| format!("cannot read Secret {}/{HEAD}", args.namespace))?;
     Ok(secret.and_then(|secret| {
         let header = serde_json::from_str(secret.annotations().get(HEADER)?).ok()?;
         Some((secret, header))
@@ -81,7 +74,7 @@ async fn records(
         if packed.len() >= header.bytes {
             break;
         }
-        let name = format!("{SECRET}-{}{number}", header.slot);
+        let name = format!("{HEAD}-{}{number}", header.slot);
         let secret = secrets.get_opt(&name).await.said();
         let secret =
             secret.with_context(|| format!("cannot read Secret {}/{name}", args.namespace))?;
@@ -97,7 +90,7 @@ pub(super) async fn exists(client: &Client, args: &ServerArgs) -> Result<bool> {
 
 /// Says what a store would lose that starts from the copy alone; `None` if the copy is complete.
 pub(super) async fn lacks(client: &Client, args: &ServerArgs) -> Result<Option<String>> {
-    let name = format!("Secret {}/{SECRET}", args.namespace);
+    let name = format!("Secret {}/{HEAD}", args.namespace);
     Ok(match read(client, args).await? {
         None => Some(format!("there is no copy of the store in {name}")),
         Some((_, header)) if header.lacks.is_empty() => None,
@@ -166,17 +159,17 @@ pub(super) async fn check_original(client: &Client, args: &ServerArgs) -> Result
             let patch = json!({"metadata": {"resourceVersion": secret.resource_version(), "annotations": {ORIGINAL: evidence}}});
             let secrets = Api::<Secret>::namespaced(client.clone(), namespace);
             let noted = secrets
-                .patch(SECRET, &PatchParams::default(), &Patch::Merge(patch))
+                .patch(HEAD, &PatchParams::default(), &Patch::Merge(patch))
                 .await;
             noted
                 .said()
-                .with_context(|| format!("cannot annotate Secret {namespace}/{SECRET}"))?;
+                .with_context(|| format!("cannot annotate Secret {namespace}/{HEAD}"))?;
             evidence
         }
     };
     bail!(
         "this cluster was restored from a backup, but the original cluster is still running: {evidence}. Once it is shut down for good, run \
-         `kubectl -n {namespace} annotate secret {SECRET} {ORIGINAL}-`"
+         `kubectl -n {namespace} annotate secret {HEAD} {ORIGINAL}-`"
     )
 }
 

@@ -6,12 +6,10 @@ use clustermesh_api::etcd::rpc::{PutRequest, RangeRequest};
 use clustermesh_api::manifest::{KIND_SERVICE, KIND_WORKLOAD};
 use clustermesh_client::{Client, ClientError};
 use clustermesh_kubernetes_core::objects::Objects;
+use clustermesh_mesh::store_copy::APPLIED_KEY;
 use tracing::warn;
 
 use super::Calls;
-
-/// Value: the store's id and the Nodes that have not registered, separated by spaces. The server's `store_copy::awaited` reads it.
-const KEY: &str = "clustermesh.io/alloc/kubernetes-applied";
 
 #[derive(Debug, Default)]
 pub(super) struct Applied {
@@ -30,7 +28,7 @@ impl Applied {
     ) -> Result<(), ClientError> {
         let answer = client
             .range(RangeRequest {
-                key: KEY.into(),
+                key: APPLIED_KEY.into(),
                 ..RangeRequest::default()
             })
             .await?;
@@ -71,7 +69,7 @@ impl Applied {
         }
         let words = Vec::from_iter(std::iter::once(self.store_id.to_string()).chain(nodes));
         let request = PutRequest {
-            key: KEY.into(),
+            key: APPLIED_KEY.into(),
             value: words.join(" ").into(),
             ..PutRequest::default()
         };

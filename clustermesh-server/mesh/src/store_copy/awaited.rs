@@ -13,7 +13,7 @@ use crate::sessions::is_connected;
 use crate::{Reader, Txn};
 
 /// The controller has applied all objects, and these Nodes had not registered. It is copied, so a new store expects a controller.
-pub(super) const APPLIED_KEY: &str = "clustermesh.io/alloc/kubernetes-applied";
+pub const APPLIED_KEY: &str = "clustermesh.io/alloc/kubernetes-applied";
 /// The result, which agents read.
 const AWAITED_KEY: &str = "clustermesh.io/awaited-nodes";
 /// Each change goes to every agent, so a longer list is not published.

@@ -183,7 +183,7 @@ fn a_new_store_awaits_the_controller_and_then_nodes_pods_and_vms() {
     let mut old = with_token();
     join(&mut old, "db-1", "192.168.0.9");
     assert_eq!(Recovery::read(&old.reader, 1), Recovery::Unknown);
-    old.reader.put(awaited::APPLIED_KEY, "1");
+    old.reader.put(APPLIED_KEY, "1");
     let mut lab = Lab::new();
     restore(&mut lab.reader, &select(&old.reader), &Stamp::default());
     assert_eq!(Recovery::read(&lab.reader, 2), Recovery::AwaitsController);
@@ -203,7 +203,7 @@ fn a_new_store_awaits_the_controller_and_then_nodes_pods_and_vms() {
         )
     };
     lab.apply(&[pod("web")]);
-    lab.reader.put(awaited::APPLIED_KEY, "2 n1 n2");
+    lab.reader.put(APPLIED_KEY, "2 n1 n2");
     assert_eq!(publish(&mut lab), ["db-1", "n1", "n2"]);
     for (node, address) in [("n1", "192.168.0.1"), ("n2", "192.168.0.2")] {
         lab.node(node, address);

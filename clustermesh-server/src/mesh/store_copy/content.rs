@@ -6,6 +6,7 @@ use std::io::Read as _;
 use bytes::Bytes;
 use clustermesh_api::keys::{CILIUM_PREFIX, OWN_PREFIX, SECRETS_PREFIX};
 use clustermesh_core::{EventKind, KeyRange, State};
+use clustermesh_mesh::store_copy::layout::PLAIN_BYTES_MAX;
 use clustermesh_mesh::store_copy::{Position, Records, Selection, Writer};
 use clustermesh_mesh::{Reader as _, prefix_end};
 use flate2::Compression;
@@ -17,9 +18,6 @@ use super::CopyError;
 use super::secrets::BYTES_MAX;
 use crate::mesh::reader::StateReader;
 use crate::store::Store;
-
-/// Limit of the records before compression.
-const PLAIN_BYTES_MAX: u64 = 128 << 20;
 
 /// A copy with an equal summary needs no write.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clustermesh_https::{Client, Limits};
 use clustermesh_mesh::store_copy::Stamp;
+use clustermesh_mesh::store_copy::layout::{DATA_KEY, HEAD, HEADER, PARTS_MAX};
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{Method, Request, StatusCode};
 use serde::{Deserialize, Serialize};
@@ -20,14 +21,9 @@ use super::CopyError;
 use super::content::Summary;
 use crate::config::StoreCopySection;
 
-pub(super) const HEAD: &str = "clustermesh-store";
 /// Even in base64, a part stays below Kubernetes' limit of 1 MiB.
 const PART_BYTES: usize = 750_000;
-/// The chart's Role names the Secrets of eight parts.
-pub(super) const BYTES_MAX: usize = 8 * PART_BYTES;
-const DATA_KEY: &str = "records.json.gz";
-/// The annotation with the [`Header`]. The chart's set-up reads it too.
-const HEADER: &str = "clustermesh.io/copy";
+pub(super) const BYTES_MAX: usize = PARTS_MAX * PART_BYTES;
 /// The annotation that ties the parts to one write.
 const WRITE: &str = "clustermesh.io/write";
 /// The set-up puts this annotation on a backup whose original runs.

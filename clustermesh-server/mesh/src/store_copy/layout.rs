@@ -1,0 +1,12 @@
+//! The copy's Secrets, which the server writes and the chart's set-up reads.
+
+/// The Secret with the header and the first part.
+pub const HEAD: &str = "clustermesh-store";
+/// Its annotation with the header.
+pub const HEADER: &str = "clustermesh.io/copy";
+/// The key of a part in its Secret.
+pub const DATA_KEY: &str = "records.json.gz";
+/// The chart's Role names the Secrets of so many parts.
+pub const PARTS_MAX: usize = 8;
+/// Limit of the records before compression.
+pub const PLAIN_BYTES_MAX: u64 = 128 << 20;
