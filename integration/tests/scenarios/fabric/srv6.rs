@@ -99,7 +99,9 @@ async fn pods_talk_by_srv6_through_a_router_that_learns_only_locators() {
         let drops = Drops::at(n2.bpffs());
         drops.check_pod(&stranger, &server, false).await.unwrap();
     }
-    assert!(!wire.iter().any(|line| line.contains(".8472")), "{wire:#?}");
+    // The nodes' periodic probes take the tunnel too, under the identity `remote-node`.
+    let is_tunnelled = |line: &String| line.contains(".8472") && !line.ends_with("instance 6");
+    assert!(!wire.iter().any(is_tunnelled), "{wire:#?}");
     // The node itself reaches a pod through the tunnel.
     let server = format!("{}:{PORT}", pods[0].address(false).unwrap());
     let drops = Drops::of(&lab);
