@@ -8,7 +8,8 @@ use clustermesh_api::v1::agent_tunnel_client::AgentTunnelClient;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, split};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tonic::transport::Channel;
+use tonic::{Response, Status, Streaming};
 
 use crate::error::status_text;
 use crate::{Client, ClientError, Transport};
@@ -24,6 +25,44 @@ impl Client {
     /// # Errors
     /// The server refuses, or cannot reach the agent.
     pub async fn tunnel(&self, node: &str) -> Result<DuplexStream, ClientError> {
+        self.open_tunnel(
+            node,
+            |mut client, sent| async move { client.open(sent).await },
+        )
+        .await
+    }
+
+    /// Opens a stream to this node's agent, which dials the server for it.
+    ///
+    /// # Errors
+    /// The server refuses, or the agent does not call. `NotFound` means that the node has no session with this replica.
+    pub async fn call_back(&self, node: &str) -> Result<DuplexStream, ClientError> {
+        self.open_tunnel(node, |mut client, sent| async move {
+            client.call_back(sent).await
+        })
+        .await
+    }
+
+    /// Opens the agent's end of such a stream.
+    ///
+    /// # Errors
+    /// No client waits for the node of this certificate.
+    pub async fn answer_call_back(&self) -> Result<DuplexStream, ClientError> {
+        self.open_tunnel(
+            "",
+            |mut client, sent| async move { client.answer(sent).await },
+        )
+        .await
+    }
+
+    async fn open_tunnel<F>(
+        &self,
+        node: &str,
+        call: impl FnOnce(AgentTunnelClient<Channel>, ReceiverStream<TunnelData>) -> F,
+    ) -> Result<DuplexStream, ClientError>
+    where
+        F: Future<Output = Result<Response<Streaming<TunnelData>>, Status>>,
+    {
         let (outgoing, queued) = mpsc::channel(QUEUE_MESSAGES);
         let first = TunnelData {
             node: node.to_owned(),
@@ -31,8 +70,8 @@ impl Client {
         };
         // The queue is empty, and its receiver is alive.
         let _ = outgoing.try_send(first);
-        let mut client = AgentTunnelClient::new(self.channel());
-        let answer = client.open(ReceiverStream::new(queued)).await;
+        let client = AgentTunnelClient::new(self.channel());
+        let answer = call(client, ReceiverStream::new(queued)).await;
         // `fault` would leave this replica when a node is unavailable, and end all other tunnels.
         let answer = answer.map_err(|status| ClientError::Status {
             endpoint: self.endpoint(),

@@ -2,6 +2,7 @@
 
 mod audience;
 pub mod balance;
+pub mod call_backs;
 mod catalog;
 pub mod dead;
 pub mod elsewhere;

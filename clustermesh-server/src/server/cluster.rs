@@ -332,6 +332,7 @@ fn add_services(
         store.clone(),
         parts.settings.name.clone(),
         parts.agent_port,
+        session.call_backs(),
         drain.clone(),
     );
     if let Some(issuer) = parts.spiffe.clone() {

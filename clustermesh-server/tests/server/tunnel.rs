@@ -1,11 +1,14 @@
 //! Checks the tunnel to agents. The test plays an agent that echoes.
 
+use clustermesh_api::v1::Hello;
+use clustermesh_api::v1::session_response::Message;
 use clustermesh_client::Client;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tonic::Code;
 
+use crate::agents::{hello, welcome};
 use crate::support::{Cluster, Pki, put, soon};
 
 async fn refusal(client: &Client, node: &str) -> Option<Code> {
@@ -59,4 +62,42 @@ async fn a_reader_reaches_the_agents_on_record_and_other_roles_do_not() {
             "{role}"
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_named_agent_can_answer_a_call_back_and_an_old_one_is_named() {
+    let pki = Pki::new();
+    let cluster = Cluster::start(&pki, 1, &[]).await;
+    let [new, old] = ["w1", "w2"].map(|name| cluster.client(pki.issue("node", "c1", name)));
+    let reader = cluster.client(pki.issue("reader", "c1", "reader-c1"));
+    let introduction = |name, address, calls_back| Hello {
+        calls_back,
+        session_ttl_seconds: 60,
+        ..hello(name, "one", address)
+    };
+    let (mut session, _) = welcome(&new, introduction("w1", "192.0.2.1", true)).await;
+    let _old_session = welcome(&old, introduction("w2", "192.0.2.2", false)).await;
+    // The server notes a session a moment after its Welcome.
+    let call = async |node| loop {
+        match reader.call_back(node).await {
+            Err(error) if error.code() == Some(Code::NotFound) => {}
+            opened => break opened,
+        }
+    };
+    let error = soon("the refusal", call("w2")).await.unwrap_err();
+    assert!(error.to_string().contains("older release"), "{error}");
+    assert!(old.call_back("w1").await.unwrap_err().is_denied());
+    assert!(reader.answer_call_back().await.unwrap_err().is_denied());
+
+    let agent = async {
+        let asked = session.responses.next().await.unwrap().unwrap();
+        assert!(matches!(asked.message, Some(Message::CallBack(_))));
+        let stolen = old.answer_call_back().await;
+        assert_eq!(stolen.unwrap_err().code(), Some(Code::NotFound));
+        new.answer_call_back().await.unwrap()
+    };
+    let (near, mut far) = soon("both ends", async { tokio::join!(call("w1"), agent) }).await;
+    let mut near = near.unwrap();
+    near.write_u8(7).await.unwrap();
+    assert_eq!(soon("the byte", far.read_u8()).await.unwrap(), 7);
 }

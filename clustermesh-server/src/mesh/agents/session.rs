@@ -16,6 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::auth::{Caller, PERMISSION_DENIED, Role};
+use crate::mesh::agents::call_backs::CallBacks;
 use crate::mesh::agents::registry::Registry;
 use crate::mesh::planner::Planner;
 use crate::metrics::SessionMetrics;
@@ -33,6 +34,7 @@ struct Shared {
     settings: Arc<ClusterSettings>,
     planner: Planner,
     registry: Registry,
+    call_backs: CallBacks,
     membership: watch::Receiver<Membership>,
     metrics: SessionMetrics,
     drain: Drain,
@@ -74,8 +76,15 @@ impl NodeSessionService {
                 metrics,
                 drain,
                 losing: Mutex::default(),
+                call_backs: CallBacks::default(),
             }),
         }
+    }
+
+    /// The way to the agents of these sessions.
+    #[must_use]
+    pub fn call_backs(&self) -> CallBacks {
+        self.shared.call_backs.clone()
     }
 }
 

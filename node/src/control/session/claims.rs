@@ -167,7 +167,12 @@ impl Claims {
                     self.logged.insert(object, refused.message);
                 }
             }
-            Some(Response::Welcome(_) | Response::Heartbeat(_) | Response::Membership(_))
+            Some(
+                Response::Welcome(_)
+                | Response::Heartbeat(_)
+                | Response::Membership(_)
+                | Response::CallBack(_),
+            )
             | None => {}
         }
     }

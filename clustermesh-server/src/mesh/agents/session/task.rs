@@ -177,7 +177,10 @@ impl SessionTask {
             memo: Arc::default(),
             has_published: false,
         };
+        let call_backs = &self.shared.call_backs;
+        call_backs.add(node, &self.responses, hello.calls_back);
         let (end, last_message) = self.converse(&mut open, requests).await;
+        call_backs.remove(node, &self.responses);
         drop(open);
         self.shared.metrics.open.dec();
         info!(node, instance, ?end, "node session ended");
