@@ -298,6 +298,7 @@ mod tests {
                 endpoint: "https://s1:2379".to_owned(),
                 message: message.to_owned(),
                 status: Box::new(tonic::Status::new(code, "")),
+                failure: Default::default(),
             };
             let text = explain(&global, &Error::new(error));
             assert!(
@@ -333,7 +334,7 @@ mod tests {
 
     fn told(endpoint: &str, reason: &str) -> String {
         let global = GlobalArgs::of(&["--endpoint", endpoint]);
-        let error = ClientError::Connect(format!("{endpoint}: {reason}"));
+        let error = ClientError::Connect(format!("{endpoint}: {reason}").into());
         explain(&global, &Error::new(error).context("something asked for"))
     }
 

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use clustermesh_api::v1::ConnectionFailure;
 use clustermesh_process::{ClientTls, dial};
 use http::Uri;
 use hyper_util::rt::TokioIo;
@@ -23,8 +24,9 @@ use tonic::transport::{Channel, Endpoint as ChannelSettings};
 use tracing::{debug, info};
 
 use crate::{
-    ClientError, ConfigError, Route, Transport,
+    ClientError, ConfigError, ConnectError, Route, Transport,
     config::{ClientConfig, Endpoint},
+    failure::classify,
 };
 
 /// Time for one endpoint: resolve, connect, handshake.
@@ -53,6 +55,8 @@ pub(crate) struct Connector {
     tls: Option<ClientTls>,
     route: Option<Arc<dyn Route>>,
     state: Mutex<State>,
+    /// Why the last round of attempts failed, or the last connection ended.
+    pub(crate) failure: Arc<Mutex<ConnectionFailure>>,
     /// HTTP/2 writes a large frame in one call, but then joins fewer small ones.
     pub(crate) is_vectored: bool,
 }
@@ -111,6 +115,7 @@ impl Connector {
             endpoints: Mutex::new(endpoints.into()),
             tls,
             route,
+            failure: Arc::default(),
             state: Mutex::default(),
             is_vectored: false,
         })
@@ -129,6 +134,7 @@ impl Connector {
             endpoints: Mutex::new(self.endpoints()),
             tls: self.config.tls.clone().map(load).transpose()?,
             route: self.route.clone(),
+            failure: Arc::default(),
             state: Mutex::new(State {
                 next,
                 ..State::default()
@@ -206,6 +212,7 @@ impl Connector {
             sleep_until(instant).await;
         }
         let mut reasons = Vec::new();
+        let mut furthest = ConnectionFailure::Other;
         let endpoints = self.endpoints();
         let count = endpoints.len();
         let limit = match self.route {
@@ -222,6 +229,7 @@ impl Connector {
             let attempt = timeout(limit, self.connect_to(endpoint)).await;
             match attempt.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => {
+                    *self.failure.lock() = ConnectionFailure::Other;
                     let (abandon, abandoned) = oneshot::channel();
                     let mut state = self.state.lock();
                     // When this connection fails, the next endpoint has its turn.
@@ -236,6 +244,7 @@ impl Connector {
                     return Ok(Connection {
                         stream,
                         abandoned: Some(abandoned),
+                        failure: Arc::clone(&self.failure),
                         tls: self.tls.clone(),
                         url: endpoint.url.clone(),
                         is_vectored: self.is_vectored,
@@ -243,6 +252,8 @@ impl Connector {
                 }
                 Err(error) => {
                     debug!(endpoint = %endpoint.url, %error, "no connection");
+                    // A refused certificate says more than another endpoint's closed port.
+                    furthest = furthest.max(classify(&error));
                     reasons.push((endpoint.url.clone(), error.to_string()));
                 }
             }
@@ -253,6 +264,7 @@ impl Connector {
             .min(BACKOFF_MAX);
         state.failed_rounds = state.failed_rounds.saturating_add(1);
         state.not_before = Some(Instant::now() + delay);
+        *self.failure.lock() = furthest;
         Err(NoEndpoint(reasons))
     }
 
@@ -310,7 +322,12 @@ pub(crate) async fn connected_channel(connector: &Arc<Connector>) -> Result<Chan
     settings(connector)?
         .connect_with_connector(Dial(Arc::clone(connector)))
         .await
-        .map_err(|error| ClientError::Connect(crate::error::chain(&error)))
+        .map_err(|error| {
+            ClientError::Connect(ConnectError {
+                text: crate::error::chain(&error),
+                failure: *connector.failure.lock(),
+            })
+        })
 }
 
 struct Dial(Arc<Connector>);
@@ -334,6 +351,7 @@ impl tower::Service<Uri> for Dial {
 struct Connection {
     stream: Box<dyn Transport>,
     abandoned: Option<oneshot::Receiver<()>>,
+    failure: Arc<Mutex<ConnectionFailure>>,
     tls: Option<ClientTls>,
     url: String,
     is_vectored: bool,
@@ -374,6 +392,7 @@ impl AsyncRead for Connection {
         // With TLS 1.3, the server checks our certificate after the handshake has ended on this side.
         if let (Poll::Ready(Err(error)), Some(tls)) = (&read, &this.tls) {
             tls.refused("server", &this.url, error);
+            *this.failure.lock() = classify(error);
         }
         read
     }

@@ -159,7 +159,7 @@ pub async fn enrol_over(
         .connect(name, stream)
         .await;
     let stream =
-        stream.map_err(|error| ClientError::Connect(format!("{}: {error}", asking.url)))?;
+        stream.map_err(|error| ClientError::Connect(format!("{}: {error}", asking.url).into()))?;
     Ok(call(asking, stream, request).await?)
 }
 
@@ -179,7 +179,7 @@ async fn ask(asking: &Enrolling, request: &EnrolRequest) -> Result<EnrolResponse
             None => {
                 let url = &asking.url;
                 let reason = format!("{url}: the server takes connections, but does not answer");
-                (ClientError::Connect(reason), ASKED_AGAIN_FOR)
+                (ClientError::Connect(reason.into()), ASKED_AGAIN_FOR)
             }
         };
         if begun.elapsed() >= asked_for {
@@ -203,7 +203,7 @@ fn asked_again_for(error: &ClientError) -> Option<Duration> {
 
 fn late(asking: &Enrolling, limit: Duration) -> ClientError {
     let seconds = limit.as_secs();
-    ClientError::Connect(format!("{}: no answer within {seconds} s", asking.url))
+    ClientError::Connect(format!("{}: no answer within {seconds} s", asking.url).into())
 }
 
 /// Connects to the server. Returns `None` if that takes the connection, but does not finish the handshake.
@@ -216,7 +216,7 @@ async fn connect(asking: &Enrolling) -> Result<Option<TlsStream<TcpStream>>, Cli
         .map_err(|_| ConfigError::ServerName(host.to_owned()))?;
     let tls = TlsConnector::from(Arc::new(stranger_config(&asking.authority)?));
     let failed = |error: io::Error| {
-        ClientError::Connect(format!("{}: {}", asking.url, crate::error::chain(&error)))
+        ClientError::Connect(format!("{}: {}", asking.url, crate::error::chain(&error)).into())
     };
     let stream = match timeout(
         CONNECT_TIMEOUT,
@@ -254,7 +254,9 @@ async fn call(
             .connect_with_connector(connect)
             .await
             .map_err(|error| {
-                ClientError::Connect(format!("{}: {}", asking.url, crate::error::chain(&error)))
+                ClientError::Connect(
+                    format!("{}: {}", asking.url, crate::error::chain(&error)).into(),
+                )
             })?;
         let answer = EnrolmentClient::new(channel).enrol(request).await;
         answer

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 
+use clustermesh_api::v1::ConnectionFailure;
 use clustermesh_process::TlsError;
 use tonic::{Code, Status};
 
@@ -18,7 +19,7 @@ pub enum ClientError {
     Tls(#[from] TlsError),
     /// No endpoint takes a connection; says of each one why.
     #[error("cannot connect: {0}")]
-    Connect(String),
+    Connect(ConnectError),
     /// The server, or the way to it, answered with an error.
     #[error("{endpoint}: {message}")]
     Status {
@@ -28,6 +29,8 @@ pub enum ClientError {
         message: String,
         /// The complete gRPC status.
         status: Box<Status>,
+        /// Its kind.
+        failure: ConnectionFailure,
     },
     /// The server broke the protocol.
     #[error("{endpoint}: unexpected answer: {reason}")]
@@ -53,6 +56,23 @@ pub enum ClientError {
     },
 }
 
+/// Why no connection was made.
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+pub struct ConnectError {
+    pub(crate) text: String,
+    pub(crate) failure: ConnectionFailure,
+}
+
+impl From<String> for ConnectError {
+    fn from(text: String) -> Self {
+        Self {
+            text,
+            failure: ConnectionFailure::Other,
+        }
+    }
+}
+
 /// Code and message of a failed call.
 pub(crate) fn status_text(status: &Status) -> String {
     // A failed connection is hidden in the sources, below the words "transport error".
@@ -68,7 +88,20 @@ impl ClientError {
         Self::Status {
             endpoint,
             message: status_text(&status),
+            failure: match status.code() {
+                Code::PermissionDenied | Code::Unauthenticated => ConnectionFailure::Denied,
+                _ => ConnectionFailure::Other,
+            },
             status: Box::new(status),
+        }
+    }
+
+    /// The kind of the error, by which callers choose a remedy.
+    #[must_use]
+    pub fn failure(&self) -> ConnectionFailure {
+        match self {
+            Self::Connect(ConnectError { failure, .. }) | Self::Status { failure, .. } => *failure,
+            _ => ConnectionFailure::Other,
         }
     }
 

@@ -8,6 +8,7 @@ mod config;
 mod connector;
 pub mod enrolment;
 mod error;
+mod failure;
 mod history;
 mod join_token;
 mod kv;
@@ -36,7 +37,7 @@ use tonic::transport::Channel;
 
 pub use clustermesh_process::TlsPaths;
 pub use config::{ClientConfig, ConfigError};
-pub use error::ClientError;
+pub use error::{ClientError, ConnectError};
 pub use join_token::{JoinToken, JoinTokenError};
 pub use kv::{ListPager, Listing};
 pub use lease::KeepAlive;
@@ -142,7 +143,12 @@ impl Client {
         if status.code() == tonic::Code::Unavailable && status.source().is_none() {
             self.connector.abandon();
         }
-        ClientError::from_status(endpoint, status)
+        let is_broken = status.source().is_some();
+        let mut error = ClientError::from_status(endpoint, status);
+        if is_broken && let ClientError::Status { failure, .. } = &mut error {
+            *failure = *self.connector.failure.lock();
+        }
+        error
     }
 }
 

@@ -5,6 +5,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use clustermesh_api::v1::ConnectionFailure;
 use clustermesh_api::{
     etcd::{
         mvcc::KeyValue,
@@ -353,10 +354,12 @@ async fn without_any_endpoint_the_error_names_all_of_them() {
         "{text}"
     );
     assert!(error.is_transient());
+    assert_eq!(error.failure(), ConnectionFailure::PortClosed);
 
     let error = Client::new(&config).unwrap().get("k").await.unwrap_err();
     assert_eq!(error.code(), Some(Code::Unavailable));
     assert!(error.to_string().contains(&format!("{two}: ")), "{error}");
+    assert_eq!(error.failure(), ConnectionFailure::PortClosed);
 }
 
 #[tokio::test]
@@ -394,7 +397,9 @@ async fn certificates_are_checked_on_both_sides() {
         server_name: None,
         ..config.clone()
     };
-    let error = Client::connect(&unnamed).await.unwrap_err().to_string();
+    let error = Client::connect(&unnamed).await.unwrap_err();
+    assert_eq!(error.failure(), ConnectionFailure::WrongName);
+    let error = error.to_string();
     assert!(
         error.contains("127.0.0.1") && error.contains("certificate"),
         "{error}"
@@ -411,7 +416,12 @@ async fn certificates_are_checked_on_both_sides() {
     };
     // TLS 1.3 tells the client of a refusal only after its side of the handshake.
     if let Ok(client) = Client::connect(&foreign).await {
-        client.get("k/00000").await.unwrap_err();
+        let mut failures = Vec::new();
+        // A reset may overtake the alert.
+        while !failures.contains(&ConnectionFailure::ClientRejected) {
+            assert!(failures.len() < 50, "{failures:?}");
+            failures.push(client.get("k/00000").await.unwrap_err().failure());
+        }
     }
     server.stop().await;
 }

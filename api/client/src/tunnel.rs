@@ -11,7 +11,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
-use crate::error::status_text;
 use crate::{Client, ClientError, Transport};
 
 /// Most bytes in one message: about one TLS record.
@@ -73,11 +72,7 @@ impl Client {
         let client = AgentTunnelClient::new(self.channel());
         let answer = call(client, ReceiverStream::new(queued)).await;
         // `fault` would leave this replica when a node is unavailable, and end all other tunnels.
-        let answer = answer.map_err(|status| ClientError::Status {
-            endpoint: self.endpoint(),
-            message: status_text(&status),
-            status: Box::new(status),
-        })?;
+        let answer = answer.map_err(|status| ClientError::from_status(self.endpoint(), status))?;
         let (near, far) = duplex(MESSAGE_BYTES_MAX);
         tokio::spawn(copy(far, answer.into_inner(), outgoing, |data| data));
         Ok(near)

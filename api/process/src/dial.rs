@@ -24,9 +24,14 @@ pub fn mark_connections(mark: u32) {
 /// Connects to the first address of `to` that accepts.
 ///
 /// # Errors
-/// The name has no address, or none accepts; the error is that of the last one.
+/// The name has no address (`NotFound`), or none accepts; the error is that of the last one.
 pub async fn connect(to: impl ToSocketAddrs) -> io::Result<TcpStream> {
-    let addresses: Vec<SocketAddr> = lookup_host(to).await?.take(ADDRESSES_MAX).collect();
+    let unresolved = |error: io::Error| io::Error::new(io::ErrorKind::NotFound, error);
+    let addresses: Vec<SocketAddr> = lookup_host(to)
+        .await
+        .map_err(unresolved)?
+        .take(ADDRESSES_MAX)
+        .collect();
     match addresses[..] {
         [only] => connect_to(only).await,
         _ => race(addresses, connect_to).await,

@@ -272,7 +272,9 @@ mod tests {
 
     #[test]
     fn a_peer_that_cannot_be_reached_comes_with_the_key_to_mend() {
-        let checks = judge(&status(), None);
+        let mut untrusted = status();
+        untrusted.peers[1].set_failure(clustermesh_api::v1::ConnectionFailure::UnknownIssuer);
+        let checks = judge(&untrusted, None);
         let wrong: Vec<&Check> = checks.iter().filter(|check| !check.ok).collect();
         let [north] = wrong[..] else {
             panic!("{checks:?}");

@@ -10,6 +10,7 @@ fn a_server_that_lets_no_machines_join_comes_with_the_setting_for_it() {
             endpoint: "https://s1:2379".to_owned(),
             message: "no such machine".to_owned(),
             status: Box::new(tonic::Status::new(code, "")),
+            failure: Default::default(),
         };
         let text = explained(error.into()).to_string();
         assert!(text.contains(expected), "{text}");

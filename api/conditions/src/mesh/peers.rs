@@ -1,7 +1,7 @@
 //! The conditions of a peer: the link between the servers, and the path between the nodes.
 
 use clustermesh_api::v1::peer_status::State;
-use clustermesh_api::v1::{MeshStatusResponse, PeerStatus};
+use clustermesh_api::v1::{ConnectionFailure, MeshStatusResponse, PeerStatus};
 
 use super::{PeerPath, Silence, some_of};
 use crate::Condition;
@@ -9,50 +9,6 @@ use crate::catalogue::mesh::{
     PEER_CUT_OFF, PEER_DISCONNECTED, PEER_MISCONFIGURED, PEER_NODES_DEAD, PEER_RECORDS_REFUSED,
     PEER_SYNCING, PEER_UNVERIFIED,
 };
-
-const REVOKED_REMEDY: &str = "the peer has revoked our certificate: connect the clusters again, from a machine whose clock is past the revocation";
-
-/// The remedies for connections of servers to peers, by what their errors contain.
-const PEER_REMEDIES: &[(&str, &str)] = &[
-    ("CertificateRevoked", REVOKED_REMEDY),
-    ("is revoked", REVOKED_REMEDY),
-    (
-        "UnknownIssuer",
-        "`ca` in this server's [[peers]] must name the CA of the peer's server. After a forced rotation there, connect the clusters again",
-    ),
-    (
-        "not valid for name",
-        "give a name of the peer's certificate as `server_name` in [[peers]], or issue that certificate anew",
-    ),
-    (
-        "certificate expired",
-        "issue a new certificate for the peer's server, or set this server's clock",
-    ),
-    (
-        "not valid yet",
-        "set the clocks of both servers from the network",
-    ),
-    (
-        "fatal alert",
-        "`tls.ca` of the peer's server must have the CA of our certificate for it, which must not have expired",
-    ),
-    (
-        "permission denied",
-        "our certificate for the peer needs O = clustermesh:peer and this cluster's name as OU",
-    ),
-    (
-        "lookup",
-        "correct `endpoints` in [[peers]], or give the name an address in the DNS of this server's machine",
-    ),
-    (
-        "refused",
-        "is the peer's server running, and does `endpoints` in [[peers]] name its `listen_client`?",
-    ),
-    (
-        "timed out",
-        "let the port of the peer's server through firewalls between the clusters. If all its nodes were replaced, connect the clusters again",
-    ),
-];
 
 pub(super) fn find(
     status: &MeshStatusResponse,
@@ -100,13 +56,39 @@ fn link(object: &str, peer: &PeerStatus) -> Option<Condition> {
     };
     let cause = format!("{state}: {}", peer.last_error);
     let entry = PEER_DISCONNECTED.raise(object, cause.trim_end_matches(": "));
-    Some(
-        match PEER_REMEDIES
-            .iter()
-            .find(|(said, _)| peer.last_error.contains(said))
-        {
-            Some((_, remedy)) => entry.with_remedy(*remedy),
-            None => entry,
-        },
-    )
+    Some(entry.with_remedy(remedy(peer.failure())))
+}
+
+fn remedy(failure: ConnectionFailure) -> &'static str {
+    match failure {
+        ConnectionFailure::Other => PEER_DISCONNECTED.remedy,
+        ConnectionFailure::Unresolved => {
+            "correct `endpoints` in [[peers]], or give the name an address in the DNS of this server's machine"
+        }
+        ConnectionFailure::PortClosed => {
+            "is the peer's server running, and does `endpoints` in [[peers]] name its `listen_client`?"
+        }
+        ConnectionFailure::NoAnswer => {
+            "let the port of the peer's server through firewalls between the clusters. If all its nodes were replaced, connect the clusters again"
+        }
+        ConnectionFailure::UnknownIssuer => {
+            "`ca` in this server's [[peers]] must name the CA of the peer's server. After a forced rotation there, connect the clusters again"
+        }
+        ConnectionFailure::WrongName => {
+            "give a name of the peer's certificate as `server_name` in [[peers]], or issue that certificate anew"
+        }
+        ConnectionFailure::Expired => {
+            "issue a new certificate for the peer's server, or set this server's clock"
+        }
+        ConnectionFailure::NotYetValid => "set the clocks of both servers from the network",
+        ConnectionFailure::ClientRejected => {
+            "`tls.ca` of the peer's server must have the CA of our certificate for it, which must not have expired"
+        }
+        ConnectionFailure::ClientRevoked => {
+            "the peer has revoked our certificate: connect the clusters again, from a machine whose clock is past the revocation"
+        }
+        ConnectionFailure::Denied => {
+            "our certificate for the peer needs O = clustermesh:peer and this cluster's name as OU. If it is revoked, connect the clusters again, from a machine whose clock is past the revocation"
+        }
+    }
 }

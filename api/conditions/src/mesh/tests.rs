@@ -1,7 +1,8 @@
 use std::time::Duration;
 
 use clustermesh_api::v1::{
-    DeadNodes, PeerStatus, Problem, ReachabilityReport, SendingReport, SourceRevision, peer_status,
+    ConnectionFailure, DeadNodes, PeerStatus, Problem, ReachabilityReport, SendingReport,
+    SourceRevision, peer_status,
 };
 
 use super::*;
@@ -81,7 +82,8 @@ fn one_cause_makes_one_entry() {
     });
     assert_found("peer-disconnected", "`ca`", |status| {
         status.peers[0].set_state(peer_status::State::Unreachable);
-        status.peers[0].last_error = "invalid peer certificate: UnknownIssuer".to_owned();
+        status.peers[0].last_error = "https://lookup.example: refused".to_owned();
+        status.peers[0].set_failure(ConnectionFailure::UnknownIssuer);
     });
     assert_found(
         "peer-records-refused",

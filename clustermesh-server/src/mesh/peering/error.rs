@@ -1,5 +1,6 @@
 //! Why a connection to a peer was given up.
 
+use clustermesh_api::v1::ConnectionFailure;
 use clustermesh_client::ClientError;
 use clustermesh_mesh::peering::ConfigRefused;
 use tonic::Status;
@@ -25,6 +26,15 @@ pub(super) enum LinkError {
     /// The peer's configuration changed: all its records must be checked again.
     #[error("the peer's cluster configuration changed")]
     Reconfigured,
+}
+
+impl LinkError {
+    pub(super) fn failure(&self) -> ConnectionFailure {
+        match self {
+            Self::Client(error) => error.failure(),
+            _ => ConnectionFailure::Other,
+        }
+    }
 }
 
 impl From<Status> for LinkError {

@@ -158,7 +158,9 @@ impl Link {
                     "still no connection to the peer; reconnecting"
                 );
             }
-            self.shared.statuses.ended(&self.name, state, text);
+            self.shared
+                .statuses
+                .ended(&self.name, state, error.failure(), text);
             let labels = ClusterLabels {
                 cluster: self.name.clone(),
             };

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::etcd::rpc::RangeRequest;
+use clustermesh_api::v1::ConnectionFailure;
 use clustermesh_api::v1::peer_status::State;
 use clustermesh_api::v1::{PeerStatus, SourceRevision};
 use clustermesh_client::{Client, ClientConfig, ClientError, Route};
@@ -253,11 +254,18 @@ impl PeerStatuses {
         }
     }
 
-    pub(super) fn ended(&self, peer: &str, state: State, mut reason: String) {
+    pub(super) fn ended(
+        &self,
+        peer: &str,
+        state: State,
+        failure: ConnectionFailure,
+        mut reason: String,
+    ) {
         reason.truncate(reason.floor_char_boundary(MAX_ERROR_BYTES));
         if let Some(peer) = self.inner.lock().peers.get_mut(peer) {
             peer.linked = None;
             peer.status.set_state(state);
+            peer.status.set_failure(failure);
             peer.status.last_error = reason;
             peer.status.reconnects += 1;
         }

@@ -525,6 +525,7 @@ impl<'a> CopySession<'a> {
                 status.set_state(now);
                 if now == State::Synced {
                     status.last_error.clear();
+                    status.failure = Default::default();
                 }
             }
             status.refused_records = refused;
