@@ -5,11 +5,9 @@ use std::time::Duration;
 use anyhow::Result;
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_client::{Client, ClientError};
-use clustermesh_conditions::catalogue::commands::{
-    AGENT_TOO_NEW, NO_STABLE_ADDRESS, SERVER_POD_UNREADY, STATUS,
-};
-use clustermesh_conditions::list::{LIST_BYTES_MAX, bounded, merged};
-use clustermesh_conditions::{Condition, Conditions, mesh};
+use clustermesh_conditions::catalogue::commands::{SERVER_POD_UNREADY, STATUS};
+use clustermesh_conditions::list::{LIST_BYTES_MAX, bounded};
+use clustermesh_conditions::{Conditions, mesh, servers};
 use clustermesh_process::release::numbers;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -76,7 +74,7 @@ impl Overview {
     pub fn conditions(&self) -> Conditions {
         let status = self.status.as_ref();
         let mut list = status.map(conditions::of_server).unwrap_or_default();
-        let found = &mut list.entries;
+        let mut found = Vec::new();
         if !self.quorum && !status.is_some_and(|status| status.stale) {
             found.push(mesh::no_quorum());
         }
@@ -85,12 +83,10 @@ impl Overview {
                 .iter()
                 .map(|error| STATUS.raise("server", error.to_string())),
         );
-        found.extend(status.into_iter().flat_map(newer_agents));
-        let peers = status.into_iter().flat_map(|status| &status.peers);
         found.extend(
-            peers
-                .filter(|peer| peer.lacks_stable_address)
-                .map(|peer| no_stable_address(&peer.cluster)),
+            status
+                .into_iter()
+                .flat_map(|status| servers::newer_agents(status, numbers)),
         );
         found.extend(self.replicas.iter().flat_map(Replica::conditions));
         found.extend(self.unenforced.iter().flatten().map(Unenforced::condition));
@@ -103,25 +99,7 @@ impl Overview {
         found.extend(self.unread_policies.as_ref().and_then(unenforced::bypassed));
         let unready = self.unready_servers.iter().flatten();
         found.extend(unready.map(|reason| SERVER_POD_UNREADY.raise("server", reason)));
+        servers::add_own(&mut list.entries, found);
         bounded(list, LIST_BYTES_MAX)
     }
-}
-
-pub fn no_stable_address(peer: &str) -> Condition {
-    let cause = "neither cluster is dialled at a stable address, so they can lose each other if all their nodes are replaced at once";
-    NO_STABLE_ADDRESS.raise(format!("peer {peer}"), cause)
-}
-
-/// Agents may be older than the server, never newer.
-fn newer_agents(status: &MeshStatusResponse) -> Vec<Condition> {
-    let server = &status.server_version;
-    let nodes = status.nodes.iter();
-    let newer = nodes.filter(|node| numbers(&node.agent_version) > numbers(server));
-    merged(newer.map(|node| {
-        let cause = format!(
-            "the agent runs {}, the server only {server}",
-            node.agent_version
-        );
-        (node.node.as_str(), AGENT_TOO_NEW.raise("", cause))
-    }))
 }

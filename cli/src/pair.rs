@@ -291,7 +291,7 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
         );
     }
     if connected.lacks_stable_address {
-        let warning = crate::overview::no_stable_address(name_of(&other));
+        let warning = clustermesh_conditions::servers::no_stable_address(name_of(&other));
         output::note(&format!(
             "warning: {}. To get one, {}",
             warning.cause, warning.remedy

@@ -6,9 +6,8 @@ use anyhow::Result;
 use clustermesh_api::etcd::rpc::{AlarmMember, Member, StatusResponse};
 use clustermesh_client::{Client, ClientError};
 use clustermesh_conditions::Condition;
-use clustermesh_conditions::catalogue::commands::{
-    HISTORY_FAILING, REPLICA_UNREACHABLE, STORE_ALARM,
-};
+use clustermesh_conditions::catalogue::mesh::{HISTORY_FAILING, REPLICA_UNREACHABLE};
+use clustermesh_conditions::servers::store_alarm;
 use serde_json::{Value, json};
 use tokio::{task::JoinSet, time::timeout};
 
@@ -137,11 +136,7 @@ pub async fn versions(way: &Way, replicas: &[Replica], answered: &str) -> Vec<(S
 impl Replica {
     pub fn conditions(&self) -> Vec<Condition> {
         let object = format!("replica {}", self.member.name);
-        let alarms = self
-            .alarms
-            .iter()
-            .map(|alarm| format!("it has raised the alarm {alarm}"));
-        let mut found = Vec::from_iter(alarms.map(|cause| STORE_ALARM.raise(&object, cause)));
+        let mut found = Vec::from_iter(self.alarms.iter().map(|alarm| store_alarm(&object, alarm)));
         match &self.answer {
             Ok(status) => {
                 if status

@@ -151,7 +151,7 @@ async fn to_servers(global: &GlobalArgs, way: &Way, peer: Option<&str>) -> Vec<C
             match seen {
                 Ok(Ok(seen)) => list = seen.conditions(),
                 _ => list.entries.push(
-                    commands::REPLICA_UNREACHABLE
+                    clustermesh_conditions::catalogue::mesh::REPLICA_UNREACHABLE
                         .raise("replicas", "not checked: `clustermesh status` says why"),
                 ),
             }

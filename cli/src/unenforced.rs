@@ -6,7 +6,8 @@ use clustermesh_api::manifest::ManifestKind;
 use clustermesh_api::v1::NodeStatus;
 use clustermesh_client::Client;
 use clustermesh_conditions::Condition;
-use clustermesh_conditions::catalogue::commands::{POLICIES_BYPASSED, RULES_UNSUPPORTED};
+use clustermesh_conditions::catalogue::commands::POLICIES_BYPASSED;
+use clustermesh_conditions::servers::rules_unsupported;
 use clustermesh_kubernetes_admin::access::Installation;
 use clustermesh_kubernetes_admin::install::{unread_policies, unread_warning};
 use serde::{Deserialize, Serialize};
@@ -30,12 +31,7 @@ pub struct Unenforced {
 
 impl Unenforced {
     pub fn condition(&self) -> Condition {
-        let separator = if self.namespace.is_empty() { "" } else { "/" };
-        let fields = self.not_enforced.join(", ");
-        RULES_UNSUPPORTED.raise(
-            format!("policy {}{separator}{}", self.namespace, self.name),
-            format!("no node enforces {fields}; traffic that only these rules allow is dropped"),
-        )
+        rules_unsupported(&self.namespace, &self.name, &self.not_enforced)
     }
 }
 

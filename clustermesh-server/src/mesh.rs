@@ -9,5 +9,6 @@ pub mod peering;
 pub mod planner;
 pub mod reader;
 pub mod relay;
+pub mod replica_health;
 pub mod store_copy;
 pub mod tunnel;

@@ -37,6 +37,7 @@ use crate::history::{self, Events, History};
 use crate::inspection::InspectionService;
 use crate::mesh::conditions::Monitor;
 use crate::mesh::gossip::Gossip;
+use crate::mesh::replica_health::ReplicaHealth;
 use crate::mesh::store_copy::StoreCopy;
 use crate::metrics::{Metrics, ReplicaPortMetrics};
 use crate::replication::{GrpcTransport, ReplicaPort};
@@ -103,7 +104,10 @@ impl Server {
         if settings.is_some() {
             tasks.spawn("ca-files", Arc::clone(&ca_files).keep());
         }
-        let gossip = Gossip::default();
+        let gossip = Gossip {
+            replicas: ReplicaHealth::new(metrics.history.failing.clone()),
+            ..Gossip::default()
+        };
         let statuses = gossip.peers.clone();
         let port_metrics = metrics.replica_port.clone();
         let history = History::new(config, metrics.history.clone());
@@ -155,6 +159,7 @@ impl Server {
         let recorded = settings.as_ref().filter(|_| history.is_some());
         let monitor = Monitor::new(
             metrics.health.conditions.clone(),
+            gossip.replicas.clone(),
             Arc::clone(&trust),
             copy.clone(),
         );

@@ -16,6 +16,7 @@ pub mod mesh;
 pub mod node_state;
 mod registry;
 pub mod released;
+pub mod servers;
 mod verdict;
 
 pub use clustermesh_api::v1::condition::Severity;

@@ -22,12 +22,14 @@ pub async fn wait(client: &Client, deadline: Instant) -> Result<Vec<Condition>> 
     let mut since = BTreeMap::<String, Instant>::new();
     loop {
         let status = client.mesh_status().await?;
-        let policies = match unenforced::read(client, &status.cluster).await {
-            Err(error) if error.downcast_ref().is_some_and(ClientError::is_denied) => Vec::new(),
-            read => read?,
-        };
         let mut left = conditions::of_server(&status).entries;
-        left.extend(policies.iter().map(Unenforced::condition));
+        // Servers up to 0.2.0 do not judge their policies.
+        if status.conditions.is_none() {
+            match unenforced::read(client, &status.cluster).await {
+                Err(error) if error.downcast_ref().is_some_and(ClientError::is_denied) => {}
+                read => left.extend(read?.iter().map(Unenforced::condition)),
+            }
+        }
         left.retain(|entry| kind_of(entry).wait != Wait::No);
         let now = Instant::now();
         let first_seen = |line: String| {

@@ -27,6 +27,7 @@ pub mod settings;
 pub mod spiffe;
 pub mod store_copy;
 pub mod trust;
+pub mod unsupported_rules;
 
 mod draft;
 mod holders;

@@ -5,12 +5,16 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_conditions::mesh::{self, Progress};
+use clustermesh_conditions::servers::newer_agents;
 use clustermesh_conditions::{Condition, Conditions, Gauges, Now, Registry};
 use clustermesh_mesh::peering::relay;
 use clustermesh_mesh::services;
+use clustermesh_mesh::unsupported_rules::UnsupportedRules;
+use clustermesh_process::release;
 use parking_lot::Mutex;
 
 use super::reader::LiveReader;
+use super::replica_health::ReplicaHealth;
 use crate::mesh::store_copy::StoreCopy;
 use crate::store::Store;
 use crate::trust::Trust;
@@ -34,6 +38,8 @@ pub struct Monitor {
 struct State {
     started: Instant,
     registry: Registry,
+    replicas: ReplicaHealth,
+    rules: UnsupportedRules,
     progress: Progress,
     trust: Arc<Trust>,
     copy: StoreCopy,
@@ -45,10 +51,17 @@ struct State {
 impl Monitor {
     /// Starts without conditions.
     #[must_use]
-    pub fn new(gauges: Gauges, trust: Arc<Trust>, copy: StoreCopy) -> Self {
+    pub fn new(
+        gauges: Gauges,
+        replicas: ReplicaHealth,
+        trust: Arc<Trust>,
+        copy: StoreCopy,
+    ) -> Self {
         let state = State {
             started: Instant::now(),
             registry: Registry::new(gauges),
+            replicas,
+            rules: UnsupportedRules::default(),
             progress: Progress::default(),
             trust,
             copy,
@@ -86,6 +99,9 @@ impl State {
     fn find(&mut self, store: &Store, status: &MeshStatusResponse, now: Now) -> Conditions {
         let mut list = mesh::find(status);
         let found = &mut list.entries;
+        found.extend(self.replicas.conditions(store));
+        found.extend_from_slice(self.rules.conditions(&LiveReader(store)));
+        found.extend(newer_agents(status, release::numbers));
         found.extend(self.progress.update(status, now.monotonic));
         found.extend(self.trust.conditions());
         found.extend(self.copy.conditions(now.unix_ms));

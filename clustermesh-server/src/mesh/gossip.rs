@@ -15,6 +15,7 @@ use tracing::debug;
 
 use crate::mesh::agents::registry::Registry;
 use crate::mesh::peering::PeerStatuses;
+use crate::mesh::replica_health::{Fault, ReplicaHealth};
 use crate::store::Store;
 
 /// Without a change, the others hear this often that this replica is there.
@@ -38,6 +39,8 @@ pub struct Gossip {
     pub sessions: Registry,
     /// The peers.
     pub peers: PeerStatuses,
+    /// The replicas themselves.
+    pub replicas: ReplicaHealth,
 }
 
 impl Gossip {
@@ -47,6 +50,8 @@ impl Gossip {
     /// A text, upon which the sender begins anew.
     pub fn take(&self, from: ReplicaId, message: Bytes) -> Result<(), String> {
         let mut told = wire::Gossip::decode(message).map_err(|error| error.to_string())?;
+        self.replicas
+            .set(from, Fault::HistoryFailing, told.history_failing);
         if let Some(leading) = told.leading.take() {
             self.peers.take_from_leader(leading);
         }
@@ -106,9 +111,12 @@ impl Gossip {
                     traffic_told = Some(Instant::now());
                     message.traffic = self.sessions.traffic().to_tell();
                 }
+                message.history_failing = self.replicas.is_own_history_failing();
                 let version = message.to_version;
                 let bytes = message.encode_to_vec().into();
-                match store.replica().tell(to, bytes, TELL_TIMEOUT).await {
+                let answer = store.replica().tell(to, bytes, TELL_TIMEOUT).await;
+                self.replicas.set(to, Fault::Unreachable, answer.is_err());
+                match answer {
                     Ok(()) => taken = version,
                     Err(AsideError::Unknown) => return,
                     Err(error) => {

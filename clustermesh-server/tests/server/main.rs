@@ -20,6 +20,7 @@ mod pods;
 mod process;
 mod proofs;
 mod remote_pods;
+mod replica_conditions;
 mod replicas;
 mod restores;
 mod revocation;

@@ -1,33 +1,9 @@
 //! Conditions that `clustermesh` finds itself, so also while the server is down.
 
 kinds! {
-    /// A replica of the store does not answer this command.
-    REPLICA_UNREACHABLE = "replica-unreachable", Warning, check "replicas",
-    remedy "check that clustermesh-server runs there, and that this machine may reach it";
-
-    /// A replica has raised an alarm, so the store may refuse writes.
-    STORE_ALARM = "store-alarm", Critical, check "alarms",
-    remedy "`clustermesh alarm list` says what to do";
-
-    /// A replica cannot write its change history.
-    HISTORY_FAILING = "history-failing", Error, check "history",
-    remedy "free space in its `data_dir`";
-
     /// A pod of the server is not ready. A drain of another server's node waits for it.
     SERVER_POD_UNREADY = "server-pod-unready", Warning, check "replicas",
     remedy "`kubectl describe` the pod; a drain of another server's node waits for it";
-
-    /// Two clusters know each other only by addresses of nodes. They lose each other if those are all replaced at once, as after scaling to zero.
-    NO_STABLE_ADDRESS = "no-stable-address", Warning, check "connection",
-    remedy "run `clustermesh upgrade --set entryPoint.type=LoadBalancer` for one of them, or set `entryPoint.address`; then connect them again";
-
-    /// Agents run a later release than the server.
-    AGENT_TOO_NEW = "agent-too-new", Error, check "versions",
-    remedy "upgrade the servers: they come before the agents";
-
-    /// A policy has rules that no node can enforce. Traffic that only they allow is dropped.
-    RULES_UNSUPPORTED = "rules-unsupported", Warning, check "policies", wait Briefly,
-    remedy "rewrite or remove these rules";
 
     /// Traffic with other clusters bypasses the policies of the first CNI plugin.
     POLICIES_BYPASSED = "policies-bypassed", Warning, check "policies",

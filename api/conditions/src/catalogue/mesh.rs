@@ -89,6 +89,30 @@ kinds! {
     NO_QUORUM = "no-quorum", Critical, check "store",
     remedy "more than half of the replicas must run and reach each other: `clustermesh status` names them";
 
+    /// A replica of the store does not answer another replica, or the command. The store needs more than half of them.
+    REPLICA_UNREACHABLE = "replica-unreachable", Warning, check "replicas", grace 30,
+    remedy "check that clustermesh-server runs there, and that the other replicas and this machine may reach it";
+
+    /// A replica has raised an alarm, so the store may refuse writes.
+    STORE_ALARM = "store-alarm", Critical, check "alarms",
+    remedy "`clustermesh alarm list` says what to do";
+
+    /// A replica cannot write its change history.
+    HISTORY_FAILING = "history-failing", Error, check "history",
+    remedy "free space in its `data_dir`";
+
+    /// Two clusters know each other only by addresses of nodes. They lose each other if those are all replaced at once, as after scaling to zero.
+    NO_STABLE_ADDRESS = "no-stable-address", Warning, check "connection",
+    remedy "run `clustermesh upgrade --set entryPoint.type=LoadBalancer` for one of them, or set `entryPoint.address`; then connect them again";
+
+    /// Agents run a later release than the server.
+    AGENT_TOO_NEW = "agent-too-new", Error, check "versions",
+    remedy "upgrade the servers: they come before the agents";
+
+    /// A policy has rules that no node can enforce. Traffic that only they allow is dropped.
+    RULES_UNSUPPORTED = "rules-unsupported", Warning, check "policies", wait Briefly,
+    remedy "rewrite or remove these rules";
+
     /// An operator has ordered that a cluster gets no new connections.
     EVACUATED = "evacuated", Warning, check "evacuation",
     remedy "to end it, run `clustermesh evacuate CLUSTER --undo` where the order was given";

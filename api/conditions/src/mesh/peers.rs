@@ -17,6 +17,9 @@ pub(super) fn find(
 ) -> Vec<Condition> {
     let object = format!("peer {}", peer.cluster);
     let mut found = Vec::from_iter(link(&object, peer));
+    if peer.lacks_stable_address {
+        found.push(crate::servers::no_stable_address(&peer.cluster));
+    }
     for (reason, count) in &peer.refused_records {
         let cause = format!("the server refuses {count} of its records ({reason})");
         found.push(PEER_RECORDS_REFUSED.raise(&object, cause));

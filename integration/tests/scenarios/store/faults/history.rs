@@ -191,6 +191,17 @@ async fn a_full_disk_under_the_history_is_a_gap_and_stops_no_write() -> Result<(
             })
             .await?;
         }
+        until("the server's own condition", || async {
+            let status = cluster.run_cli(&["status", "-o", "json"]).await?;
+            let status: serde_json::Value = serde_json::from_str(&status)?;
+            let mut entries = status["conditions"].as_array().into_iter().flatten();
+            // The findings of a command have no start time.
+            let is_raised = entries.any(|entry| {
+                entry["code"] == "history-failing" && entry["sinceUnixMs"].is_number()
+            });
+            Ok(is_raised.then_some(()))
+        })
+        .await?;
         disk.set_capacity_bytes(1 << 30);
         until("a clean status", || async {
             Ok((!cluster.run_cli(&["status"]).await?.contains("history")).then_some(()))

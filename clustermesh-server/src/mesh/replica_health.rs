@@ -1,0 +1,85 @@
+//! The conditions of the store's replicas, as one of them sees them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::mesh::{HISTORY_FAILING, REPLICA_UNREACHABLE};
+use clustermesh_conditions::servers::store_alarm;
+use clustermesh_raft::ReplicaId;
+use parking_lot::Mutex;
+use prometheus_client::metrics::gauge::Gauge;
+
+use crate::store::Store;
+
+/// The gossip between the replicas keeps it current; clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct ReplicaHealth {
+    own_history_failing: Gauge,
+    faults: Arc<Mutex<BTreeSet<(ReplicaId, Fault)>>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fault {
+    Unreachable,
+    HistoryFailing,
+}
+
+impl ReplicaHealth {
+    /// The history's task sets the gauge.
+    #[must_use]
+    pub fn new(own_history_failing: Gauge) -> Self {
+        Self {
+            own_history_failing,
+            faults: Arc::default(),
+        }
+    }
+
+    pub(super) fn is_own_history_failing(&self) -> bool {
+        self.own_history_failing.get() != 0
+    }
+
+    pub(super) fn set(&self, replica: ReplicaId, fault: Fault, holds: bool) {
+        let mut faults = self.faults.lock();
+        if holds {
+            faults.insert((replica, fault));
+        } else {
+            faults.remove(&(replica, fault));
+        }
+    }
+
+    pub(super) fn conditions(&self, store: &Store) -> Vec<Condition> {
+        self.set(
+            store.member_id(),
+            Fault::HistoryFailing,
+            self.is_own_history_failing(),
+        );
+        let members = store.replica().status().members;
+        let object = |id: ReplicaId| {
+            let member = members.iter().find(|member| member.id == id)?;
+            Some(format!("replica {}", member.node.name))
+        };
+        let mut found = Vec::new();
+        for alarm in store.read(|state| Vec::from_iter(state.alarms())) {
+            // An alarm outlasts its replica, and etcd's clients may raise one for any id.
+            let object = object(alarm.member_id).unwrap_or_else(|| "store".to_owned());
+            let name = alarm.kind().as_str_name().trim_start_matches("ALARM_KIND_");
+            found.push(store_alarm(&object, name));
+        }
+        self.faults.lock().retain(|(replica, fault)| {
+            let Some(object) = object(*replica) else {
+                return false;
+            };
+            found.push(match fault {
+                Fault::Unreachable => {
+                    REPLICA_UNREACHABLE.raise(object, "it takes no messages at its peer URL")
+                }
+                Fault::HistoryFailing => {
+                    HISTORY_FAILING.raise(object, clustermesh_history::FAILING)
+                }
+            });
+            true
+        });
+        found
+    }
+}
