@@ -42,7 +42,7 @@ const EXIT_CODES: &str = "\
 Exit codes:
   0  done; also `status --wait` in a cluster without nodes, which it says
   1  failed: no connection, refused by the server, a file that cannot be read,
-     or `status --wait` ran out of time or found something that is not in force
+     or `status --wait` ran out of time, or found something not in force or cut off
   2  wrong usage
   3  `drill` has found a service or a node that does not fail over,
      or `check` an object that would not be served in full";

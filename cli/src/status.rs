@@ -11,8 +11,9 @@ use clustermesh_api::v1::{
     MeshStatusResponse, NodeStatus, PeerStatus, WaitProgress, node_status, peer_status,
 };
 use clustermesh_client::{Client, Messages};
+use clustermesh_conditions::catalogue::commands::{STATUS, WAIT_FAILED};
 use clustermesh_conditions::mesh::{Silence, applied, targets};
-use clustermesh_conditions::{Verdict, list};
+use clustermesh_conditions::{Conditions, Verdict, list};
 use clustermesh_kubernetes_admin::access::{Installation, wait_until_ready};
 use clustermesh_kubernetes_admin::install::agents_wanted;
 use clustermesh_process::release;
@@ -39,10 +40,10 @@ const MAX_LAGGARDS_SHOWN: usize = 10;
 
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// Wait until every node of this cluster has applied the revision that each source cluster has now. Fail if anything stays refused, retained or not enforced. On Kubernetes, first wait until as many agents have connected as their DaemonSet wants
+    /// Wait until every node of this cluster has applied the revision that each source cluster has now. Fail if anything stays refused, retained or not enforced, or if a peer or node stays cut off. On Kubernetes, first wait until as many agents have connected as their DaemonSet wants
     #[arg(long)]
     pub wait: bool,
-    /// Let --wait succeed once the revisions have arrived, whatever is refused and however many agents are missing
+    /// Let --wait succeed once the revisions have arrived, whatever is refused or cut off, and however many agents are missing
     #[arg(long, env = "CLUSTERMESH_REVISIONS_ONLY")]
     pub revisions_only: bool,
     /// Longest wait: a number with ms, s or m
@@ -50,7 +51,11 @@ pub struct StatusArgs {
     pub timeout: Duration,
 }
 
-pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
+/// Waits if that is asked for. The text says why the command must fail after it has printed the status.
+async fn gather(
+    global: &GlobalArgs,
+    args: &StatusArgs,
+) -> Result<(Way, Client, Overview, Option<String>)> {
     let way = Way::within(global, args.wait.then_some(args.timeout)).await?;
     let deadline = Instant::now() + args.timeout;
     if let Some(access) = way.access.as_ref().filter(|_| args.wait) {
@@ -65,6 +70,41 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
         }
     }
     let seen = Overview::ask(global, &client).await?;
+    Ok((way, client, seen, failure))
+}
+
+/// The verdict of a command that ends without a status. Its error follows on stderr.
+fn print_without_status(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
+    let entry = match args.wait {
+        true => WAIT_FAILED.raise(
+            "cluster",
+            "not every node has confirmed the current revisions",
+        ),
+        false => STATUS
+            .raise(
+                "server",
+                "this command gets no status, so the state of the mesh is unknown",
+            )
+            .with_remedy("`clustermesh troubleshoot` finds the step that fails"),
+    };
+    let found = Conditions::from(vec![entry]);
+    match global.output {
+        // A script would take missing fields for a cluster without peers and nodes.
+        Output::Json => Ok(()),
+        Output::Table => output::print(
+            &(conditions::verdict_line(&found.entries) + &conditions::to_text(&found)),
+        ),
+    }
+}
+
+pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
+    let (way, client, seen, failure) = match gather(global, args).await {
+        Ok(gathered) => gathered,
+        Err(error) => {
+            print_without_status(global, args)?;
+            return Err(error);
+        }
+    };
     let old_defaults = match &seen.status {
         Some(status) if seen.quorum => old_defaults::ask(&client, status).await,
         _ => None,
@@ -146,17 +186,15 @@ async fn wait_until_started(
 
 /// Returns why the command must fail after it has printed the status.
 async fn wait_in_force(client: &Client, deadline: Instant) -> Result<Option<String>> {
-    let found = in_force::wait(client, Instant::now()).await?;
+    let found = in_force::wait(client, Instant::now(), true).await?;
     if found.is_empty() {
         return Ok(None);
     }
     let own = client.mesh_status().await?.cluster;
-    if old_defaults::keeps(client, &own, ChangedDefault::StrictWait).await {
-        output::note(&format!("warning: {}", in_force::summary(&found)));
-        return Ok(None);
-    }
-    output::note("waiting for objects that are not in force");
-    let left = in_force::wait(client, deadline).await?;
+    let is_strict = !old_defaults::keeps(client, &own, ChangedDefault::StrictWait).await;
+    let prefix = if is_strict { "waiting" } else { "warning" };
+    output::note(&format!("{prefix}: {}", in_force::summary(&found)));
+    let left = in_force::wait(client, deadline, is_strict).await?;
     Ok((!left.is_empty()).then(|| in_force::summary(&left)))
 }
 

@@ -1,4 +1,4 @@
-//! For `status --wait`: waits until everything that the store has accepted is in force as written.
+//! For `status --wait`: waits until everything that the store has accepted is in force as written, and no path is cut.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,8 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
 /// Waits until everything is in force, a refusal has settled, or the deadline has passed. Returns what is left.
-pub async fn wait(client: &Client, deadline: Instant) -> Result<Vec<Condition>> {
+/// Without `is_strict`, only cut paths count.
+pub async fn wait(client: &Client, deadline: Instant, is_strict: bool) -> Result<Vec<Condition>> {
     let mut since = BTreeMap::<String, Instant>::new();
     loop {
         let status = client.mesh_status().await?;
@@ -30,7 +31,12 @@ pub async fn wait(client: &Client, deadline: Instant) -> Result<Vec<Condition>> 
                 read => left.extend(read?.iter().map(Unenforced::condition)),
             }
         }
-        left.retain(|entry| kind_of(entry).wait != Wait::No);
+        left.retain(|entry| is_cut(entry) || (is_strict && kind_of(entry).wait != Wait::No));
+        // An evacuated peer may be down for maintenance, which must not stop deployments here.
+        for order in &status.evacuations {
+            let peer = format!("peer {}", order.cluster);
+            left.retain(|entry| !is_cut(entry) || entry.object != peer);
+        }
         let now = Instant::now();
         let first_seen = |line: String| {
             let seen = since.get(&line).copied().unwrap_or(now);
@@ -48,8 +54,16 @@ pub async fn wait(client: &Client, deadline: Instant) -> Result<Vec<Condition>> 
     }
 }
 
+fn is_cut(entry: &Condition) -> bool {
+    kind_of(entry).wait == Wait::Always
+}
+
 /// The first of them, for an error message.
 pub fn summary(left: &[Condition]) -> String {
     let first = Vec::from_iter(left.iter().take(SHOWN_MAX).map(conditions::line));
-    format!("not everything is in force: {}", first.join("; "))
+    let finding = match left.iter().all(is_cut) {
+        true => "traffic does not pass",
+        false => "not everything is in force",
+    };
+    format!("{finding}: {}", first.join("; "))
 }

@@ -61,6 +61,10 @@ kinds! {
     STATUS = "status-unavailable", Error, check "status",
     remedy "the server's log says why";
 
+    /// `status --wait` has run out of time or has no server, so changes may not be in force on every node.
+    WAIT_FAILED = "wait-failed", Error, check "status",
+    remedy "the command's error says what it waited for; `clustermesh status` without `--wait` shows the conditions";
+
     /// An entry of `[[peers]]` cannot be used.
     CONFIGURATION = "peer-entry-unusable", Error, check "configuration",
     remedy "correct it in the server's configuration";

@@ -26,7 +26,7 @@ kinds! {
     remedy "repair or start its backends in a second cluster";
 
     /// Nodes of this cluster get no answer from any node of a peer.
-    PEER_CUT_OFF = "peer-cut-off", Critical, check "packets", grace 5,
+    PEER_CUT_OFF = "peer-cut-off", Critical, check "packets", grace 5, wait Always,
     remedy "check that the peer's nodes run, and that firewalls pass the UDP ports of WireGuard or the tunnel";
 
     /// Some nodes of a peer answer no probes. New connections to Services go to backends elsewhere.
@@ -54,7 +54,7 @@ kinds! {
     remedy "the server's log names each record, and why it is refused";
 
     /// Nodes answer no probes although their agents are connected, so the network between the nodes is at fault.
-    NODE_UNREACHABLE = "node-unreachable", Error, check "nodes", grace 5,
+    NODE_UNREACHABLE = "node-unreachable", Error, check "nodes", grace 5, wait Always,
     remedy "if these machines still run, let the nodes reach each other at UDP 8472 (`tunnel_port`), and with encryption at 51871 and 51872";
 
     /// Nodes neither answer probes nor have a session. New connections to Services go to backends elsewhere.

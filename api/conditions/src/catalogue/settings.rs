@@ -10,7 +10,7 @@ kinds! {
     remedy "give that node the same `mode` and `nodes` in [encryption]. On a VM, undo the edit of vm.toml, or upgrade an agent of 0.2.0 or earlier";
 
     /// One node is strict and the other does not encrypt, so no traffic passes between them.
-    STRICT_CUTS_OFF = "strict-cuts-off", Critical, check "encryption", grace 10,
+    STRICT_CUTS_OFF = "strict-cuts-off", Critical, check "encryption", grace 10, wait Always,
     remedy "set `encryption.mode` on the node that lacks it, or remove `encryption.strict` until all have it";
 
     /// Two nodes now have `routing = "direct"`, but a natively routed probe gets no answer. They go on using the tunnel.

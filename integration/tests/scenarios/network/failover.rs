@@ -12,6 +12,7 @@ mod paths;
 mod ports;
 mod resets;
 mod stalled;
+mod verdict;
 mod world;
 
 use clustermesh_integration::lab::host::{netns_path, run};
