@@ -1,5 +1,7 @@
 //! The list of commands. Each command's own arguments stand in its module.
 
+pub mod groups;
+
 use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};

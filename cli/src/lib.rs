@@ -70,7 +70,7 @@ const EXIT_FINDINGS: u8 = 3;
 #[must_use]
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> ExitCode {
-    let matches = Cli::command().get_matches();
+    let matches = args::groups::grouped(Cli::command()).get_matches();
     let Cli {
         mut global,
         command,
