@@ -6,7 +6,7 @@ use bytes::Bytes;
 use clustermesh_api::{
     limits::{MAX_GRPC_CLIENT_RECV_BYTES, MAX_GRPC_RECV_BYTES, WAIT_MAX_MS},
     v1::{
-        ApplyRequest, ApplyResponse, DeleteRequest, DeleteResponse, MeshStatusRequest,
+        ApplyRequest, ApplyResponse, Conditions, DeleteRequest, DeleteResponse, MeshStatusRequest,
         MeshStatusResponse, ObjectRef, TrafficRequest, TrafficResponse, WaitProgress, WaitRequest,
         mesh_client::MeshClient,
     },
@@ -66,7 +66,7 @@ impl Client {
     /// # Errors
     /// The call failed.
     pub async fn mesh_status(&self) -> Result<MeshStatusResponse, ClientError> {
-        self.ask_status(false).await
+        self.ask_status(MeshStatusRequest::default()).await
     }
 
     /// The same. Without a quorum it is the state that the connected replica has applied, marked as `stale`.
@@ -74,11 +74,33 @@ impl Client {
     /// # Errors
     /// The call failed.
     pub async fn known_mesh_status(&self) -> Result<MeshStatusResponse, ClientError> {
-        self.ask_status(true).await
+        self.ask_status(MeshStatusRequest {
+            accept_stale: true,
+            ..MeshStatusRequest::default()
+        })
+        .await
     }
 
-    async fn ask_status(&self, accept_stale: bool) -> Result<MeshStatusResponse, ClientError> {
-        let request = MeshStatusRequest { accept_stale };
+    /// The conditions that the server found last. Servers up to 0.2.0 have none.
+    ///
+    /// # Errors
+    /// The call failed.
+    pub async fn conditions(&self) -> Result<Conditions, ClientError> {
+        let request = MeshStatusRequest {
+            conditions_only: true,
+            ..MeshStatusRequest::default()
+        };
+        Ok(self
+            .ask_status(request)
+            .await?
+            .conditions
+            .unwrap_or_default())
+    }
+
+    async fn ask_status(
+        &self,
+        request: MeshStatusRequest,
+    ) -> Result<MeshStatusResponse, ClientError> {
         let answer = self.mesh().status(timed(request)).await;
         answer
             .map(tonic::Response::into_inner)

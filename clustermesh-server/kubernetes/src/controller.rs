@@ -321,6 +321,10 @@ async fn lead(
     } else {
         args.services
     };
+    tasks.spawn(
+        "service-events",
+        crate::service_events::follow(store.clone(), changes.clone()),
+    );
     let mut writer = Writer::new(store, args.cluster.clone(), served, metrics);
     tasks.spawn("events", events::tell(client.clone(), writer.notes()));
     if args.connectors {

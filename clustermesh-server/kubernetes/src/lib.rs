@@ -17,6 +17,7 @@ pub mod lease;
 pub mod multicluster;
 mod passwords;
 pub mod program;
+mod service_events;
 pub mod setup;
 pub mod statuses;
 mod store;

@@ -283,6 +283,7 @@ impl Writer {
             .send_if_modified(|held| std::mem::replace(held, fronts) != *held);
         let mut notes = self.objects.notes();
         notes.extend(pending);
+        notes.extend(self.objects.condition_notes());
         notes.extend(self.calls.refused.notes(&self.objects));
         self.notes.send_if_modified(|held| {
             let is_news = *held != notes;

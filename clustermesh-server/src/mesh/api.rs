@@ -240,6 +240,13 @@ impl Mesh for MeshService {
             false
         };
         store.permit_records(Access::Read)?;
+        if request.get_ref().conditions_only {
+            return Ok(Response::new(MeshStatusResponse {
+                stale,
+                conditions: Some(Arc::unwrap_or_clone(self.shared.monitor.latest())),
+                ..MeshStatusResponse::default()
+            }));
+        }
         Ok(Response::new(self.judged_status(stale).await?))
     }
 

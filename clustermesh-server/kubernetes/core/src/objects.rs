@@ -10,6 +10,7 @@ mod load_balancers;
 mod managers;
 mod notes;
 mod selected;
+mod service_events;
 mod sweep;
 mod validity;
 
@@ -119,6 +120,7 @@ pub struct Objects {
     /// Notes for people on objects of which the mesh ignores a part.
     ignoring: BTreeMap<Key, String>,
     conditions: validity::Conditions,
+    service_events: service_events::ServiceEvents,
 }
 
 /// Built-in kinds that must have been listed.

@@ -1,6 +1,7 @@
 //! The controller of Kubernetes' objects leaves the mesh as it is when the API server is away, throttles its clients, or
 //! has lost changes. The test's own small API server does all of this on demand.
 
+mod events;
 mod exports;
 
 use std::collections::BTreeSet;
@@ -56,6 +57,8 @@ struct Api {
     server: String,
     /// Lists of further objects, by the plurals of their kinds.
     more: Value,
+    /// Those that the controller has created.
+    events: Mutex<Vec<Value>>,
 }
 
 impl Api {
@@ -77,6 +80,7 @@ impl Api {
             authority: json!({"metadata": {"name": "clustermesh-ca"}, "data": data}),
             server: cluster.replica(0).address().to_owned(),
             more,
+            events: Mutex::default(),
         });
         serve(cluster.router_netns(), address(), Arc::clone(&api)).unwrap();
         api
@@ -149,6 +153,11 @@ impl ApiServer for Api {
             };
             if path.contains("/leases") {
                 return Some(self.lease(method, body));
+            }
+            if path.ends_with("/events") {
+                let event: Value = serde_json::from_slice(body).ok()?;
+                self.events.lock().unwrap().push(event.clone());
+                return Some((200, event));
             }
             if path.ends_with("/secrets/clustermesh-ca") {
                 return Some((200, self.authority.clone()));
