@@ -2,7 +2,7 @@
 
 mod data;
 
-use clustermesh_conditions::Gauges;
+use clustermesh_conditions::{Gauges, ObjectGauges};
 use clustermesh_process::metrics;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -49,6 +49,8 @@ metrics! {
     pub struct HealthMetrics in "clustermesh_server" {
         /// Raised conditions of the whole cluster, by `code` and `severity`
         conditions: Gauges,
+        /// 1 for each raised condition, by `code`, `object` and its first five `nodes`. Beyond 32 of one code, the rest share a series
+        condition_objects: ObjectGauges,
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_conditions::mesh::{self, Progress};
 use clustermesh_conditions::servers::newer_agents;
-use clustermesh_conditions::{Condition, Conditions, Gauges, Now, Registry};
+use clustermesh_conditions::{Condition, Conditions, Now, ObjectSeries, Registry};
 use clustermesh_mesh::peering::relay;
 use clustermesh_mesh::services;
 use clustermesh_mesh::unsupported_rules::UnsupportedRules;
@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use super::reader::LiveReader;
 use super::replica_health::ReplicaHealth;
 use crate::mesh::store_copy::StoreCopy;
+use crate::metrics::HealthMetrics;
 use crate::store::Store;
 use crate::trust::Trust;
 
@@ -38,6 +39,7 @@ pub struct Monitor {
 struct State {
     started: Instant,
     registry: Registry,
+    series: ObjectSeries,
     replicas: ReplicaHealth,
     rules: UnsupportedRules,
     progress: Progress,
@@ -52,14 +54,15 @@ impl Monitor {
     /// Starts without conditions.
     #[must_use]
     pub fn new(
-        gauges: Gauges,
+        metrics: &HealthMetrics,
         replicas: ReplicaHealth,
         trust: Arc<Trust>,
         copy: StoreCopy,
     ) -> Self {
         let state = State {
             started: Instant::now(),
-            registry: Registry::new(gauges),
+            registry: Registry::new(metrics.conditions.clone()),
+            series: ObjectSeries::new(metrics.condition_objects.clone()),
             replicas,
             rules: UnsupportedRules::default(),
             progress: Progress::default(),
@@ -90,6 +93,7 @@ impl Monitor {
         };
         let found = state.find(store, status, now);
         let list = state.registry.update(found, now);
+        state.series.update(&list.entries);
         *self.latest.lock() = Arc::new(list.clone());
         list
     }
