@@ -50,6 +50,8 @@ pub const EVACUATIONS_PREFIX: &str = ManifestKind::Evacuation.prefix();
 pub const EGRESS_POLICIES_PREFIX: &str = ManifestKind::EgressGatewayPolicy.prefix();
 /// Prefix of addresses for egress gateways.
 pub const EGRESS_POOLS_PREFIX: &str = ManifestKind::EgressIpPool.prefix();
+/// Value: the id of a new store and the nodes whose records it still awaits, separated by spaces.
+pub const AWAITED_NODES_KEY: &str = "clustermesh.io/awaited-nodes";
 /// Prefix of session states.
 pub const SESSIONS_PREFIX: &str = "clustermesh.io/sessions/v1/";
 

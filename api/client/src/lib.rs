@@ -20,6 +20,7 @@ mod members;
 mod mesh;
 mod messages;
 mod probe;
+pub mod referral;
 pub mod relay;
 mod reports;
 mod route;

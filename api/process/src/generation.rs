@@ -27,6 +27,8 @@ pub const FENCES_FILE: &str = "generations.json";
 pub const DATA_FILE: &str = "generation";
 /// A server creates this file beside its certificate when its pod must be set up again.
 pub const EMPTIED_FILE: &str = "data-emptied";
+/// The replicas' URLs by their names. The chart's sidecar keeps this file beside the server's certificate.
+pub const REPLICA_URLS_FILE: &str = "replica-urls.json";
 /// RFC 6761 reserves `invalid`, so no host has such a name.
 const NAME_SUFFIX: &str = ".generation.clustermesh.invalid";
 /// Past this limit, a fence forgets the lineage that has been unchanged for longest.

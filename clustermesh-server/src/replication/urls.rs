@@ -8,13 +8,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_process::generation::REPLICA_URLS_FILE;
 use clustermesh_raft::Target;
 use parking_lot::Mutex;
 
 use crate::store::TokioReplica;
 
-/// URLs by the replicas' names. The chart's sidecar keeps this file beside the server's certificate.
-const FILE: &str = "replica-urls.json";
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The present URL of each member, by its id. Clones share them.
@@ -31,7 +30,7 @@ impl ReplicaUrls {
 
     /// Follows the membership and the file, which wins. Does not end.
     pub(crate) async fn follow(self, replica: TokioReplica, certificate: PathBuf) {
-        let path = certificate.with_file_name(FILE);
+        let path = certificate.with_file_name(REPLICA_URLS_FILE);
         loop {
             let text = std::fs::read(&path).unwrap_or_default();
             let given: BTreeMap<String, String> = serde_json::from_slice(&text).unwrap_or_default();

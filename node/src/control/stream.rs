@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::mvcc::event::EventType;
-use clustermesh_api::keys::HEARTBEAT_KEY;
+use clustermesh_api::keys::{AWAITED_NODES_KEY, HEARTBEAT_KEY};
 use clustermesh_api::v1::agent_watch_response::Message;
 use clustermesh_api::v1::{AgentWatchRequest, AgentWatchResponse, Watermark};
 use clustermesh_client::Client;
@@ -38,8 +38,6 @@ const ANSWER_WAIT: Duration = Duration::from_secs(10);
 const ANSWER_WAIT_AT_BOOT: Duration = Duration::from_secs(2);
 /// Interval at which a quiet stream shows that it is alive.
 const BEAT_EVERY: Duration = Duration::from_secs(5);
-/// Value: the id of a store and the nodes that it awaits, separated by spaces. The server's `store_copy::awaited` writes it.
-const AWAITED_KEY: &str = "clustermesh.io/awaited-nodes";
 
 /// Follows the server's records.
 pub struct Follower {
@@ -339,7 +337,7 @@ impl Follower {
             }
             // A store that was rolled back keeps its id, so its record may be from before the loss.
             if is_put
-                && kv.key == AWAITED_KEY.as_bytes()
+                && kv.key == AWAITED_NODES_KEY.as_bytes()
                 && self.held_store.is_some_and(|id| id != 0)
             {
                 pending.extend(awaited_nodes(&kv.value, self.store_id));

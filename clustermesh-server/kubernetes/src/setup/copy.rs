@@ -2,17 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufReader, Read};
-use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use clustermesh_client::{ClientConfig, TlsPaths, probe_servers};
+use clustermesh_client::{ClientConfig, TlsPaths, probe_servers, referral};
 use clustermesh_kubernetes_admin::cluster::{self, Said as _};
 use clustermesh_kubernetes_core::peers::Peer;
 use clustermesh_mesh::peering::addresses::{self, PeerAddresses};
 use clustermesh_mesh::store_copy::Records;
-use clustermesh_mesh::store_copy::layout::{DATA_KEY, HEAD, HEADER, PARTS_MAX, PLAIN_BYTES_MAX};
-use clustermesh_process::dial;
+use clustermesh_mesh::store_copy::layout::{
+    DATA_KEY, HEAD, HEADER, ORIGINAL_SEEN, PARTS_MAX, PLAIN_BYTES_MAX,
+};
 use flate2::read::GzDecoder;
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::Secret;
@@ -20,19 +19,11 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde::Deserialize;
 use serde_json::json;
-use tokio::io::AsyncReadExt;
-use tokio::time::timeout;
 use toml::Table;
 
 use super::enrolment::{ACCOUNT_FOLDER, url};
 use super::{ServerArgs, peers, replace, section, snapshots};
 
-/// Holds a restored cluster back until an operator removes it. Otherwise that cluster would take over at the original's next restart.
-const ORIGINAL: &str = "clustermesh.io/original-seen";
-/// Agents name their servers at this TCP port, one URL a line.
-const REFERRAL_PORT: u16 = 4247;
-const REFERRAL_BYTES_MAX: u64 = 8 << 10;
-const REFERRAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Each may take a hundred sockets.
 const PEERS_AT_ONCE: usize = 8;
 
@@ -146,7 +137,7 @@ pub(super) async fn check_original(client: &Client, args: &ServerArgs) -> Result
         return Ok(());
     };
     let namespace = &args.namespace;
-    let evidence = match secret.annotations().get(ORIGINAL) {
+    let evidence = match secret.annotations().get(ORIGINAL_SEEN) {
         Some(evidence) => evidence.clone(),
         None => {
             let peers = cluster::peers(client, namespace).await?;
@@ -156,7 +147,7 @@ pub(super) async fn check_original(client: &Client, args: &ServerArgs) -> Result
                 return Ok(());
             };
             // This fails if a server of this very cluster has answered, because that has written the Secret first.
-            let patch = json!({"metadata": {"resourceVersion": secret.resource_version(), "annotations": {ORIGINAL: evidence}}});
+            let patch = json!({"metadata": {"resourceVersion": secret.resource_version(), "annotations": {ORIGINAL_SEEN: evidence}}});
             let secrets = Api::<Secret>::namespaced(client.clone(), namespace);
             let noted = secrets
                 .patch(HEAD, &PatchParams::default(), &Patch::Merge(patch))
@@ -169,7 +160,7 @@ pub(super) async fn check_original(client: &Client, args: &ServerArgs) -> Result
     };
     bail!(
         "this cluster was restored from a backup, but the original cluster is still running: {evidence}. Once it is shut down for good, run \
-         `kubectl -n {namespace} annotate secret {HEAD} {ORIGINAL}-`"
+         `kubectl -n {namespace} annotate secret {HEAD} {ORIGINAL_SEEN}-`"
     )
 }
 
@@ -222,24 +213,15 @@ async fn candidates(name: &str, peer: &Peer, records: &Records) -> BTreeSet<Stri
         let mut asked = Vec::new();
         for node in nodes {
             urls.extend(port.iter().map(|port| cluster::endpoint(node, *port)));
-            asked.push(timeout(REFERRAL_TIMEOUT, referral(node)));
+            asked.push(referral::ask(node));
         }
-        for named in join_all(asked).await.into_iter().flatten().flatten() {
+        for named in join_all(asked).await.into_iter().flatten() {
             urls.extend(addresses::usable(first, &named));
         }
     }
     urls.extend(endpoints);
     urls.extend(known.fallbacks());
     urls
-}
-
-async fn referral(node: IpAddr) -> std::io::Result<Vec<String>> {
-    let stream = dial::connect(SocketAddr::new(node, REFERRAL_PORT)).await?;
-    let mut answer = String::new();
-    AsyncReadExt::take(stream, REFERRAL_BYTES_MAX)
-        .read_to_string(&mut answer)
-        .await?;
-    Ok(answer.lines().map(str::to_owned).collect())
 }
 
 async fn reaches_original(

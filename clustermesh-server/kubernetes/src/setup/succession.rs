@@ -9,7 +9,7 @@ use clustermesh_kubernetes_admin::cluster::{self, CA, Said as _};
 use clustermesh_kubernetes_core::group::{Group, State, Upkeep};
 use clustermesh_process::LastFault;
 use clustermesh_process::clock::since_epoch;
-use clustermesh_process::generation::EMPTIED_FILE;
+use clustermesh_process::generation::{EMPTIED_FILE, REPLICA_URLS_FILE};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::PostParams;
 use kube::{Api, Client};
@@ -19,8 +19,6 @@ use tracing::{info, warn};
 use super::seats::{self, Seats};
 use super::{ServerArgs, pod_certificates, replace, settings};
 
-/// The server dials the other replicas by this file, as its `replication/urls.rs` names it.
-const URLS_FILE: &str = "replica-urls.json";
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// A voter with a quorum lists the Nodes once in so many looks, because that is expensive in a large cluster.
@@ -83,7 +81,7 @@ async fn fence(client: &Client, args: &ServerArgs) -> Result<()> {
 /// Raft learns new addresses only with a quorum, which may in turn need them.
 fn write_urls(args: &ServerArgs, group: &Group) -> Result<()> {
     let urls = BTreeMap::from_iter(group.seats.iter().map(|(node, seat)| (node, &seat.url)));
-    let (path, text) = (args.out.join(URLS_FILE), serde_json::to_vec(&urls)?);
+    let (path, text) = (args.out.join(REPLICA_URLS_FILE), serde_json::to_vec(&urls)?);
     if !std::fs::read(&path).is_ok_and(|written| written == text) {
         replace(&path, &text, 0o644)?;
     }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use clustermesh_api::keys::WORKLOADS_PREFIX;
+use clustermesh_api::keys::{AWAITED_NODES_KEY, WORKLOADS_PREFIX};
 use clustermesh_api::manifest::StoredWorkload;
 
 use crate::holders::Holders;
@@ -14,8 +14,6 @@ use crate::{Reader, Txn};
 
 /// The controller has applied all objects, and these Nodes had not registered. It is copied, so a new store expects a controller.
 pub const APPLIED_KEY: &str = "clustermesh.io/alloc/kubernetes-applied";
-/// The result, which agents read.
-const AWAITED_KEY: &str = "clustermesh.io/awaited-nodes";
 /// Each change goes to every agent, so a longer list is not published.
 const AWAITED_MAX: usize = 1_024;
 
@@ -40,7 +38,7 @@ impl Recovery {
             Self::Unknown
         } else if names(reader, APPLIED_KEY, store_id).is_none() {
             Self::AwaitsController
-        } else if names(reader, AWAITED_KEY, store_id).is_some_and(|nodes| nodes.is_empty()) {
+        } else if names(reader, AWAITED_NODES_KEY, store_id).is_some_and(|nodes| nodes.is_empty()) {
             Self::Complete
         } else {
             Self::AwaitsNodes
@@ -76,7 +74,7 @@ pub fn awaited_nodes(reader: &dyn Reader, store_id: u64) -> Option<BTreeSet<Stri
 /// Plans the record for the agents. It only shrinks, because a pod that starts later was in no earlier store.
 #[must_use]
 pub fn plan_awaited(reader: &dyn Reader, store_id: u64, mut nodes: BTreeSet<String>) -> Txn {
-    let published = names(reader, AWAITED_KEY, store_id);
+    let published = names(reader, AWAITED_NODES_KEY, store_id);
     nodes.retain(|node| {
         published
             .as_ref()
@@ -85,7 +83,7 @@ pub fn plan_awaited(reader: &dyn Reader, store_id: u64, mut nodes: BTreeSet<Stri
     let mut txn = Txn::new();
     if published.as_ref() != Some(&nodes) && nodes.len() <= AWAITED_MAX {
         let words = Vec::from_iter(std::iter::once(store_id.to_string()).chain(nodes));
-        txn.put(AWAITED_KEY, words.join(" ").into_bytes());
+        txn.put(AWAITED_NODES_KEY, words.join(" ").into_bytes());
     }
     txn
 }

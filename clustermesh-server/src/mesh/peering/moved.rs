@@ -4,20 +4,15 @@
 //! addresses. All these only say where to try: the server must still show a certificate of the peer's CA.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, Node};
-use clustermesh_client::{Client, ClientConfig, ClientError, Route};
+use clustermesh_client::{Client, ClientConfig, ClientError, Route, referral};
 use clustermesh_mesh::Reader;
 use clustermesh_mesh::peering::addresses::{PeerAddresses, usable};
-use clustermesh_process::dial;
 use futures_util::future::{join_all, select_ok};
-use tokio::io::AsyncReadExt as _;
-use tokio::time::timeout;
 
 use super::status::PeerStatuses;
 use crate::config::MAX_ENDPOINTS_PER_PEER;
@@ -29,13 +24,6 @@ const KUBERNETES_LABEL: &str = "clustermesh.io/kubernetes";
 const SERVER_LABEL: &str = "clustermesh.io/server";
 /// Nodes without the server's label that one attempt tries.
 const OTHERS_PER_ATTEMPT: usize = 32;
-/// Agents name their servers at this TCP port, one URL a line.
-const REFERRAL_PORT: u16 = 4247;
-#[cfg(test)]
-const _: () = assert!(REFERRAL_PORT == clustermesh_ebpf_abi::REFERRAL_PORT);
-const REFERRED_MAX: usize = 5;
-const REFERRAL_BYTES_MAX: u64 = 8 << 10;
-const REFERRAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of the search for one peer.
 #[derive(Debug)]
@@ -74,12 +62,8 @@ impl Search {
         }
         if self.tries_nodes {
             let nodes = self.next_nodes(nodes(store, peer), known);
-            let asked = Vec::from_iter(
-                nodes
-                    .iter()
-                    .map(|node| timeout(REFERRAL_TIMEOUT, referral(*node))),
-            );
-            let answers = join_all(asked).await.into_iter().flatten().flatten();
+            let asked = Vec::from_iter(nodes.iter().map(|node| referral::ask(*node)));
+            let answers = join_all(asked).await.into_iter().flatten();
             named.extend(answers);
             hosts.extend(nodes);
         }
@@ -109,20 +93,6 @@ impl Search {
         self.next += OTHERS_PER_ATTEMPT;
         homes
     }
-}
-
-async fn referral(node: IpAddr) -> io::Result<Vec<String>> {
-    let stream = dial::connect(SocketAddr::new(node, REFERRAL_PORT)).await?;
-    let mut answer = String::new();
-    stream
-        .take(REFERRAL_BYTES_MAX)
-        .read_to_string(&mut answer)
-        .await?;
-    Ok(answer
-        .lines()
-        .take(REFERRED_MAX)
-        .map(str::to_owned)
-        .collect())
 }
 
 /// Connects to an endpoint of `config`, or else to the first of `candidates` that answers.

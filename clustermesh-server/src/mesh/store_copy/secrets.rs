@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clustermesh_https::{Client, Limits};
 use clustermesh_mesh::store_copy::Stamp;
-use clustermesh_mesh::store_copy::layout::{DATA_KEY, HEAD, HEADER, PARTS_MAX};
+use clustermesh_mesh::store_copy::layout::{DATA_KEY, HEAD, HEADER, ORIGINAL_SEEN, PARTS_MAX};
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{Method, Request, StatusCode};
 use serde::{Deserialize, Serialize};
@@ -26,8 +26,6 @@ const PART_BYTES: usize = 750_000;
 pub(super) const BYTES_MAX: usize = PARTS_MAX * PART_BYTES;
 /// The annotation that ties the parts to one write.
 const WRITE: &str = "clustermesh.io/write";
-/// The set-up puts this annotation on a backup whose original runs.
-const ORIGINAL: &str = "clustermesh.io/original-seen";
 const JSON: &str = "application/json";
 const METADATA_ONLY: &str =
     "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
@@ -275,7 +273,8 @@ impl Secrets {
         for (part, chunk) in parts.iter().zip(chunks) {
             self.swap(part, write.clone(), Some(chunk)).await?;
         }
-        let annotations = json!({HEADER: json!(header).to_string(), WRITE: null, ORIGINAL: null});
+        let annotations =
+            json!({HEADER: json!(header).to_string(), WRITE: null, ORIGINAL_SEEN: null});
         self.swap(&metadata, annotations, first).await.map(drop)
     }
 }

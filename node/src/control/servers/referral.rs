@@ -8,16 +8,15 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use clustermesh_api::v1::Membership;
+use clustermesh_client::referral;
 use clustermesh_ebpf::abi::{PROBE_MARK, REFERRAL_PORT};
-use clustermesh_node_core::membership::ENDPOINTS_MAX;
 use clustermesh_process::{LastFault, Listener};
 use futures_util::future::join_all;
 use rand::seq::SliceRandom as _;
 use socket2::SockRef;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -30,9 +29,8 @@ use crate::kernel::mesh_echo::leads_into_the_mesh;
 
 const KUBERNETES_LABEL: &str = "clustermesh.io/kubernetes";
 const NODES_PER_ROUND: usize = 4;
-const ANSWER_BYTES_MAX: u64 = 8 << 10;
 const CLIENTS_MAX: u16 = 64;
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+const _: () = assert!(REFERRAL_PORT == referral::PORT);
 
 /// Answers on the nodes of a cluster with enrolment or Kubernetes. Never returns.
 pub(crate) async fn serve(node: Node) {
@@ -88,7 +86,7 @@ async fn serve_at(router: IpAddr, record: watch::Receiver<Membership>) {
     };
     let answer = move |mut stream: TcpStream, _| {
         let servers = record.borrow().servers.join("\n");
-        async move { drop(timeout(EXCHANGE_TIMEOUT, stream.write_all(servers.as_bytes())).await) }
+        async move { drop(timeout(referral::TIMEOUT, stream.write_all(servers.as_bytes())).await) }
     };
     Listener::queueing("referrals", socket, CLIENTS_MAX.into())
         .serve_until_dropped(answer)
@@ -120,14 +118,12 @@ pub(super) async fn ask(node: &Node, last: &mut LastFault) -> Vec<String> {
     routers.shuffle(&mut rand::rng());
     routers.truncate(NODES_PER_ROUND);
     routers.retain(|router| leads_into_the_mesh(*router, node.signals.own_pod_cidrs()));
-    let asked = routers
-        .iter()
-        .map(|router| timeout(EXCHANGE_TIMEOUT, read_from(*router)));
+    let asked = routers.iter().map(|router| read_from(*router));
     let answers = join_all(asked).await;
     let (mut urls, mut failure) = (Vec::new(), None);
     for (router, answer) in routers.iter().zip(answers) {
-        match answer.map_err(io::Error::from).flatten() {
-            Ok(text) => urls.extend(text.lines().take(ENDPOINTS_MAX).map(str::to_owned)),
+        match answer {
+            Ok(named) => urls.extend(named),
             Err(error) => failure = Some((router, error)),
         }
     }
@@ -141,16 +137,8 @@ pub(super) async fn ask(node: &Node, last: &mut LastFault) -> Vec<String> {
     urls
 }
 
-async fn read_from(router: IpAddr) -> io::Result<String> {
+async fn read_from(router: IpAddr) -> io::Result<Vec<String>> {
     let socket = socket_for(router)?;
     SockRef::from(&socket).set_mark(PROBE_MARK)?;
-    let stream = socket
-        .connect(SocketAddr::new(router, REFERRAL_PORT))
-        .await?;
-    let mut answer = String::new();
-    stream
-        .take(ANSWER_BYTES_MAX)
-        .read_to_string(&mut answer)
-        .await?;
-    Ok(answer)
+    referral::ask_from(socket, router).await
 }
