@@ -89,9 +89,9 @@ kinds! {
     NO_QUORUM = "no-quorum", Critical, check "store",
     remedy "more than half of the replicas must run and reach each other: `clustermesh status` names them";
 
-    /// A replica of the store does not answer another replica, or the command. The store needs more than half of them.
+    /// A replica of the store does not answer another replica or the command, or has no leader. The store needs more than half of them.
     REPLICA_UNREACHABLE = "replica-unreachable", Warning, check "replicas", grace 30,
-    remedy "check that clustermesh-server runs there, and that the other replicas and this machine may reach it";
+    remedy "check that clustermesh-server runs there, that the other replicas reach its peer URL, and that this machine reaches its client URL";
 
     /// A replica has raised an alarm, so the store may refuse writes.
     STORE_ALARM = "store-alarm", Critical, check "alarms",
