@@ -19,6 +19,7 @@ use crate::allocate::AllocateError;
 use crate::cloud::CloudError;
 
 pub use crate::sessions::{is_connected, is_stale};
+pub(crate) use endpoint::upsert;
 pub use endpoint::{plan_delete_endpoint, plan_readiness, plan_upsert};
 pub use node::{
     MAX_UNDERLAY_ADDRESSES, NodeMemo, plan_hello, plan_hello_from, plan_remove_node, plan_session,

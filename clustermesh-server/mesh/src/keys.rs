@@ -35,9 +35,10 @@ pub(crate) fn own_address(key: &[u8]) -> Option<IpAddr> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
+/// Prefix of this cluster's node records.
+pub(crate) const OWN_NODES_PREFIX: &str = "cilium/state/nodes/v1/";
 /// The node records of this cluster, and the copies of those of all peers.
-pub(crate) const ALL_NODES_PREFIXES: [&str; 2] =
-    ["cilium/state/nodes/v1/", "cilium/cache/nodes/v1/"];
+pub(crate) const ALL_NODES_PREFIXES: [&str; 2] = [OWN_NODES_PREFIX, "cilium/cache/nodes/v1/"];
 
 pub(crate) fn is_of_node(key: &[u8]) -> bool {
     ALL_NODES_PREFIXES

@@ -9,6 +9,7 @@ mod restore;
 mod selection;
 #[cfg(test)]
 mod tests;
+mod vms;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,7 @@ use crate::{Draft, Reader, Txn};
 pub use awaited::{APPLIED_KEY, Recovery, awaited_nodes, plan_awaited};
 pub use restore::{Restored, awaits_nodes, plan_restore, warning};
 pub use selection::{Records, Selection};
+pub use vms::{call_address, copied_vms};
 
 /// Bookkeeping of the copy, which is not copied.
 const PREFIX: &str = "clustermesh.io/alloc/copy/";

@@ -52,7 +52,7 @@ pub fn plan_upsert(
     })
 }
 
-pub(super) fn upsert(
+pub(crate) fn upsert(
     draft: &mut Draft<'_>,
     node: &Node,
     claim: &UpsertEndpoint,

@@ -16,7 +16,7 @@ use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::store_copy::RESTORED;
 use serde::{Deserialize, Serialize};
 
-use super::{PREFIX, Records, STAMP_KEY, Stamp, WRITER_KEY, json, read};
+use super::{PREFIX, Records, STAMP_KEY, Stamp, WRITER_KEY, json, read, vms};
 use crate::allocate::{hold, link};
 use crate::downtime::heartbeat_at;
 use crate::{Draft, MAX_STEP_WRITES, MapReader, Reader, Txn};
@@ -87,6 +87,7 @@ fn complete(
         instance_id: String::new(),
         ttl_seconds: 0,
     };
+    let copied_vms = vms::copied_vms(&records);
     for (key, value) in records {
         if key.starts_with(SESSIONS_PREFIX) {
             draft.put(key, session.encode());
@@ -105,6 +106,9 @@ fn complete(
             }
         }
         draft.put(key, value);
+    }
+    for vm in &copied_vms {
+        vms::claim_itself(&mut draft, vm);
     }
     // The time since the copy is an outage, which counts against no VM.
     draft.put(HEARTBEAT_KEY, heartbeat_at(restored.stamp.unix_ms));

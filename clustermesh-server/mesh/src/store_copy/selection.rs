@@ -1,15 +1,18 @@
-//! Selects the records that only the store has. The controller, the agents and the peers send all others again.
+//! Selects the records that only the store has, and those of VMs. The controller, the agents and the peers send all others again.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use clustermesh_api::keys::{
-    ALLOC_PREFIX, CLUSTER_CONFIG_PREFIX, OWN_PREFIX, SECRETS_PREFIX, SESSIONS_PREFIX,
+    ALLOC_PREFIX, CLUSTER_CONFIG_PREFIX, OWN_PREFIX, READINESS_PREFIX, SECRETS_PREFIX,
+    SESSIONS_PREFIX,
 };
 use clustermesh_api::manifest::ManifestKind;
+use clustermesh_api::records::Readiness;
 use serde::Deserialize;
 
 use crate::allocate::block_holder;
+use crate::keys::{self, OWN_NODES_PREFIX};
 use crate::members::machine_key;
 use crate::trust;
 
@@ -64,6 +67,7 @@ struct Ownership {
 /// Follows the store's changes, so that a new copy needs no pass over the pods' records.
 #[derive(Debug)]
 pub struct Selection {
+    cluster: String,
     config_key: String,
     /// Also has the records of nodes, of which only those of VMs are copied.
     candidates: BTreeMap<Bytes, Bytes>,
@@ -71,12 +75,18 @@ pub struct Selection {
 
 impl Selection {
     /// All records that it may select lie below these.
-    pub const PREFIXES: [&str; 3] = [CLUSTER_CONFIG_PREFIX, OWN_PREFIX, SECRETS_PREFIX];
+    pub const PREFIXES: [&str; 4] = [
+        CLUSTER_CONFIG_PREFIX,
+        OWN_NODES_PREFIX,
+        OWN_PREFIX,
+        SECRETS_PREFIX,
+    ];
 
     /// That of an empty store.
     #[must_use]
     pub fn new(cluster: &str) -> Self {
         Self {
+            cluster: cluster.to_owned(),
             config_key: format!("{CLUSTER_CONFIG_PREFIX}{cluster}"),
             candidates: BTreeMap::new(),
         }
@@ -99,6 +109,20 @@ impl Selection {
         if key.starts_with(SESSIONS_PREFIX) {
             // It only matters that the VM has had a session.
             return Some(Bytes::new());
+        }
+        if key.starts_with(OWN_NODES_PREFIX) {
+            return super::vms::decode(&value).map(|_| value);
+        }
+        if let Some(path) = key.strip_prefix(READINESS_PREFIX) {
+            // A machine's record comes before its readiness, in the history as in a listing.
+            let (node, _) = path.split_once('/')?;
+            self.candidates.get(&machine_key(node))?;
+            let mut readiness = Readiness::decode(&value).ok()?;
+            // These texts are large, and change often.
+            for port in &mut readiness.ports {
+                port.problem.clear();
+            }
+            return Some(readiness.encode());
         }
         if let Some(path) = key.strip_prefix(ALLOC_PREFIX) {
             return (!LEFT_OUT.iter().any(|prefix| path.starts_with(prefix))).then_some(value);
@@ -125,6 +149,10 @@ impl Selection {
         let certificates = trust::Kind::Node.prefix();
         let records = self.candidates.iter().filter_map(|(key, value)| {
             let (key, value) = (str::from_utf8(key).ok()?, str::from_utf8(value).ok()?);
+            if let Some(path) = key.strip_prefix(READINESS_PREFIX) {
+                self.candidates
+                    .get(&keys::node(&self.cluster, path.split_once('/')?.0))?;
+            }
             let node = key
                 .strip_prefix(SESSIONS_PREFIX)
                 .or_else(|| key.strip_prefix(&certificates));

@@ -107,6 +107,7 @@ fn nodes_and_objects_of_kubernetes_do_not_change_the_copy() {
     lab.connect("n1");
     let block = pod_cidrs(&lab.reader, "n1").unwrap().v4.unwrap();
     lab.endpoint("n1", "web", &block.iter().nth(9).unwrap().to_string());
+    lab.ready("n1", &block.iter().nth(9).unwrap().to_string(), true);
     lab.reserve("n1", [("70000".to_owned(), 7)].into());
     stamp(&mut lab.reader, 1, None);
     assert_eq!(select(&lab.reader), before);
@@ -118,6 +119,12 @@ fn nodes_and_objects_of_kubernetes_do_not_change_the_copy() {
 fn an_empty_store_gets_the_same_numbers_and_gives_vms_time_to_return() {
     let mut lab = with_token();
     join(&mut lab, "db-1", "192.168.0.1");
+    let blocks = pod_cidrs(&lab.reader, "db-1").unwrap();
+    for block in blocks.iter() {
+        let address = block.iter().nth(1).unwrap().to_string();
+        lab.endpoint("db-1", "db-1", &address);
+        lab.ready("db-1", &address, true);
+    }
     lab.apply(&[
         workload("web", &[("app", "web")]),
         service("web", &[("app", "web")], &[]),
@@ -129,6 +136,23 @@ fn an_empty_store_gets_the_same_numbers_and_gives_vms_time_to_return() {
         &stamp(&mut lab.reader, 1, None),
     );
     assert_eq!(select(&new.reader), select(&lab.reader));
+    for prefix in [
+        "cilium/state/nodes/",
+        "cilium/state/ip/",
+        "clustermesh.io/readiness/",
+        "clustermesh.io/alloc/endpoints/",
+    ] {
+        let values = |lab: &Lab| {
+            Vec::from_iter(
+                lab.reader
+                    .list(prefix.as_bytes())
+                    .into_iter()
+                    .map(|kv| kv.value),
+            )
+        };
+        assert!(!values(&new).is_empty(), "{prefix}");
+        assert_eq!(values(&new), values(&lab));
+    }
     assert!(machines_to_forget(&new.reader, DAY_MS + 99_000).is_empty());
     assert_eq!(machines_to_forget(&new.reader, DAY_MS + 100_000).len(), 1);
     assert!(
@@ -182,6 +206,9 @@ fn an_older_store_revives_no_vm_and_no_token_and_keeps_other_programs_keys() {
 fn a_new_store_awaits_the_controller_and_then_nodes_pods_and_vms() {
     let mut old = with_token();
     join(&mut old, "db-1", "192.168.0.9");
+    // Only a VM whose records the copy lacks is awaited.
+    join(&mut old, "db-2", "192.168.0.8");
+    old.reader.delete(&crate::keys::node("c1", "db-2"));
     assert_eq!(Recovery::read(&old.reader, 1), Recovery::Unknown);
     old.reader.put(APPLIED_KEY, "1");
     let mut lab = Lab::new();
@@ -204,18 +231,18 @@ fn a_new_store_awaits_the_controller_and_then_nodes_pods_and_vms() {
     };
     lab.apply(&[pod("web")]);
     lab.reader.put(APPLIED_KEY, "2 n1 n2");
-    assert_eq!(publish(&mut lab), ["db-1", "n1", "n2"]);
+    assert_eq!(publish(&mut lab), ["db-2", "n1", "n2"]);
     for (node, address) in [("n1", "192.168.0.1"), ("n2", "192.168.0.2")] {
         lab.node(node, address);
         lab.connect(node);
     }
-    assert_eq!(publish(&mut lab), ["db-1", "n1"]);
+    assert_eq!(publish(&mut lab), ["db-2", "n1"]);
     let block = pod_cidrs(&lab.reader, "n1").unwrap().v4.unwrap();
     lab.endpoint("n1", "web", &block.iter().nth(9).unwrap().to_string());
-    assert_eq!(publish(&mut lab), ["db-1"]);
+    assert_eq!(publish(&mut lab), ["db-2"]);
     assert_eq!(Recovery::read(&lab.reader, 2), Recovery::AwaitsNodes);
 
-    let plan = plan_revoke_machine(&lab.reader, &lab.settings, "db-1").unwrap();
+    let plan = plan_revoke_machine(&lab.reader, &lab.settings, "db-2").unwrap();
     commit(&mut lab.reader, plan);
     lab.apply(&[pod("later")]);
     publish(&mut lab);

@@ -141,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    /// Each VM has a record, a Workload, two blocks and a certificate of 500 bytes, of which 250 are random.
+    /// Each VM has a record, a node record, readiness, a Workload, two blocks and a certificate of 500 bytes, of which 250 are random.
     #[test]
     fn five_thousand_vms_fit_and_damage_is_noticed() {
         let mut content = Content::new("east");
@@ -172,14 +172,36 @@ mod tests {
                     Some(value.to_string().into()),
                 );
             }
+            let (secret, address) = (
+                Sha256::digest(&key),
+                format!("10.{}.{}.1", number / 256, number % 256),
+            );
+            let record = json!({
+                "Name": node, "IPAddresses": [{"Type": "InternalIP", "IP": address}], "WireguardPubKey": STANDARD.encode(secret),
+                "BootID": hex::encode(&secret[..16]), "clustermesh.io": {"machine": {"keySha256": key}},
+            });
+            for (key, value) in [
+                (format!("cilium/state/nodes/v1/east/{node}"), record),
+                (
+                    format!(
+                        "{}{node}/{address}",
+                        clustermesh_api::keys::READINESS_PREFIX
+                    ),
+                    json!({"ports": []}),
+                ),
+            ] {
+                content
+                    .selection
+                    .apply(key.as_bytes(), Some(value.to_string().into()));
+            }
         }
         let packed = content.pack().unwrap();
-        assert!(packed.len() < BYTES_MAX / 2, "{}", packed.len());
+        assert!(packed.len() < BYTES_MAX * 2 / 3, "{}", packed.len());
         let summary = Summary {
             sha256: hex::encode(Sha256::digest(content.selection.encode())),
             ..Summary::default()
         };
-        assert_eq!(unpack(&packed, &summary).unwrap().len(), 25_000);
+        assert_eq!(unpack(&packed, &summary).unwrap().len(), 35_000);
         assert!(unpack(&packed[..1_000], &summary).is_err());
         assert!(unpack(&Content::new("east").pack().unwrap(), &summary).is_err());
     }
