@@ -1,8 +1,8 @@
 //! The agents' port for finding servers. Its answers are only hints: each server must still show its certificate.
 
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
+use std::{fmt, io};
 
 use clustermesh_process::dial;
 use tokio::io::AsyncReadExt as _;
@@ -38,6 +38,41 @@ pub async fn ask_from(socket: TcpSocket, node: IpAddr) -> io::Result<Vec<String>
         .collect())
 }
 
+/// A VM's answer to a call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VmAnswer {
+    /// The VM's cluster.
+    pub cluster: String,
+    /// If so, the VM ignores the call.
+    pub has_session: bool,
+    /// The address from which the call came.
+    pub caller: IpAddr,
+}
+
+impl fmt::Display for VmAnswer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.cluster, self.has_session, self.caller)
+    }
+}
+
+impl VmAnswer {
+    /// Later releases may add words.
+    fn parse(text: &str) -> Option<Self> {
+        let mut words = text.split_whitespace();
+        Some(Self {
+            cluster: words.next()?.to_owned(),
+            has_session: words.next()?.parse().ok()?,
+            caller: words.next()?.parse().ok()?,
+        })
+    }
+}
+
+/// Calls a VM. If it has no session, it then looks for a server on this host. Returns `None` unless a VM of `cluster` answers.
+pub async fn call_vm(address: IpAddr, cluster: &str) -> Option<VmAnswer> {
+    let text = read(socket_for(address).ok()?, address).await.ok()?;
+    VmAnswer::parse(&text).filter(|answer| answer.cluster == cluster)
+}
+
 fn socket_for(host: IpAddr) -> io::Result<TcpSocket> {
     dial::socket_for(SocketAddr::new(host, PORT))
 }
@@ -53,4 +88,18 @@ async fn read(socket: TcpSocket, host: IpAddr) -> io::Result<String> {
         io::Result::Ok(answer)
     };
     timeout(TIMEOUT, exchange).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_vms_answer_is_taken_for_one() {
+        let answer = VmAnswer::parse("east true 2001:db8::1 later").unwrap();
+        assert_eq!(answer.to_string(), "east true 2001:db8::1");
+        for other in ["", "east false", "https://a:1\nhttps://b:1\nhttps://c:1"] {
+            assert_eq!(VmAnswer::parse(other), None);
+        }
+    }
 }

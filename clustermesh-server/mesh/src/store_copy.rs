@@ -4,6 +4,7 @@
 //! stamp, or a later one, has everything that the copy has. This also holds for a snapshot or a survivor of that store.
 
 mod awaited;
+pub mod calls;
 pub mod layout;
 mod restore;
 mod selection;

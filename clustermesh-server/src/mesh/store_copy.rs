@@ -4,6 +4,7 @@
 //! a command does so at once, and the leader copies all other changes.
 
 mod awaited;
+mod calls;
 mod content;
 mod copier;
 mod secrets;
@@ -19,6 +20,7 @@ use clustermesh_mesh::store_copy::{Writer, warning};
 use clustermesh_process::generation::Generation;
 use clustermesh_process::{AdminServer, Backoff, LastFault, TaskGroup};
 use http::{HeaderMap, HeaderValue};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -99,6 +101,7 @@ struct Shared {
     store: Store,
     wanted: Notify,
     attempt: watch::Sender<Attempt>,
+    of_vms: Mutex<Vec<Condition>>,
 }
 
 /// The handle; clones share it. Without `[store_copy]` it does nothing.
@@ -140,6 +143,7 @@ impl StoreCopy {
             store: store.clone(),
             wanted: Notify::new(),
             attempt: watch::Sender::default(),
+            of_vms: Mutex::default(),
         });
         tasks.spawn(
             "store-copy",
@@ -148,6 +152,10 @@ impl StoreCopy {
         tasks.spawn(
             "awaited-nodes",
             awaited::publish(store.clone(), metrics.clone()),
+        );
+        tasks.spawn(
+            "vm-calls",
+            calls::keep_calling(Arc::clone(&shared), config.clone(), cluster.name.clone()),
         );
         Self(Some(shared))
     }
@@ -206,6 +214,7 @@ impl StoreCopy {
         pending
             .into_iter()
             .chain(warning(&LiveReader(&shared.store), now_unix_ms))
+            .chain(shared.of_vms.lock().clone())
             .collect()
     }
 }

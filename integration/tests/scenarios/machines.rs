@@ -6,7 +6,7 @@ mod connectors;
 mod dns;
 mod joining;
 mod membership;
-mod moved_server;
+pub(crate) mod moved_server;
 mod nat;
 mod reduced;
 mod spiffe;

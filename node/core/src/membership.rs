@@ -25,6 +25,7 @@ pub struct Learnt {
     /// Empty if it is unknown.
     enrolment_url: String,
     endpoints: Vec<String>,
+    calls_vms: bool,
 }
 
 impl Learnt {
@@ -47,12 +48,19 @@ impl Learnt {
     /// Takes a server's record. An empty field says nothing.
     pub fn learn(&mut self, record: &Membership) {
         if !record.servers.is_empty() {
+            self.calls_vms = record.calls_vms;
             self.replicas = record.servers.iter().take(ENDPOINTS_MAX).cloned().collect();
             self.custom_seeds.retain(|url| !self.replicas.contains(url));
         }
         if !record.enrolment_url.is_empty() {
             self.enrolment_url.clone_from(&record.enrolment_url);
         }
+    }
+
+    /// Whether the servers call their VMs after a move.
+    #[must_use]
+    pub const fn calls_vms(&self) -> bool {
+        self.calls_vms
     }
 
     /// The URLs that the member uses.

@@ -1,5 +1,6 @@
 //! Follows the cluster's servers when they move. [`Learnt`] decides; this module probes, stores and applies.
 
+mod callers;
 pub(crate) mod referral;
 mod search;
 
@@ -21,6 +22,7 @@ use crate::base::config::Config;
 use crate::base::metrics::label;
 use crate::base::state::{self, MEMBERSHIP_FILE};
 use crate::contract::node::Node;
+use callers::Callers;
 use search::{Search, probe};
 
 /// Pauses before each round of a search. A server that only restarts is back before the first one.
@@ -90,6 +92,7 @@ pub(crate) struct Follower {
     learnt: Learnt,
     /// The state that was last stored and used.
     applied: Learnt,
+    callers: Callers,
 }
 
 impl Follower {
@@ -99,12 +102,21 @@ impl Follower {
             node,
             client,
             applied: learnt.clone(),
+            callers: Callers::default(),
             learnt,
         }
     }
 
     /// Never returns. `seeds` has the endpoints of the configuration file.
-    pub(crate) async fn run(mut self, mut seeds: watch::Receiver<Vec<String>>) {
+    pub(crate) async fn run(self, seeds: watch::Receiver<Vec<String>>) {
+        let calls = self
+            .callers
+            .clone()
+            .answer(self.node.clone(), self.learnt.calls_vms());
+        tokio::join!(calls, self.follow(seeds));
+    }
+
+    async fn follow(mut self, mut seeds: watch::Receiver<Vec<String>>) {
         let mut records = self.node.signals.membership.subscribe();
         let mut connected = self.node.signals.connected.subscribe();
         // The session may have been faster than this task.
@@ -163,11 +175,17 @@ impl Follower {
         let addresses = node.reconciler.read(|now| now.server_hosts());
         let mut search = Search::among(addresses.unwrap_or_default());
         let (mut pauses, mut last) = (SEARCH_PAUSES, LastFault::default());
+        // These have called in an earlier outage.
+        self.callers.take();
         loop {
             sleep(reconnect_pause(node, &mut pauses)).await;
             let mut answering = search.round(&node.config, &self.learnt).await;
             if answering.is_empty() && node.config.machine.is_some() {
                 answering = probe(&node.config, &referral::ask(node, &mut last).await).await;
+            }
+            if answering.is_empty() && node.config.machine.is_some() {
+                let urls = self.learnt.candidates_on(&self.callers.take());
+                answering = probe(&node.config, &urls).await;
             }
             let result = if answering.is_empty() {
                 "none"

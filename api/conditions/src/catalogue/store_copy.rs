@@ -8,4 +8,12 @@ kinds! {
     /// Within the last hour, the store has started from a backup of Kubernetes objects. VMs, tokens, peers and certificates that were revoked after that backup are valid again.
     RESTORED = "store-restored", Warning, check "store",
     remedy "repeat later revocations with `clustermesh vm revoke`, `vm token revoke`, `ca revoke` and `disconnect`; this warning ends after an hour";
+
+    /// VMs have had no session since the store started from its copy. Peers keep using them, but they know none of the new nodes and pods.
+    VM_NOT_RETURNED = "vm-not-returned", Warning, check "agents", grace 30,
+    remedy "if such a VM runs, put a server's URL into `server.endpoints` of its /etc/clustermesh/vm.toml; if it is gone, run `clustermesh vm revoke NAME`";
+
+    /// VMs know the servers only by addresses of nodes, and new servers could not call them. They would not return if all nodes were replaced at once.
+    VM_NO_STABLE_ADDRESS = "vm-no-stable-address", Warning, check "agents", grace 30,
+    remedy "run `clustermesh upgrade --set machines.host=NAME`, with a DNS name or load balancer that follows the servers";
 }

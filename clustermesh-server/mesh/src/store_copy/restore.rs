@@ -51,6 +51,10 @@ fn restored_within(reader: &dyn Reader, ms: u64, now_unix_ms: i64) -> Option<Res
         .filter(|restored| restored.unix_ms.abs_diff(now_unix_ms) < ms)
 }
 
+pub(super) fn is_from_backup(reader: &dyn Reader) -> bool {
+    read::<Restored>(reader, RESTORED_KEY).is_some_and(|restored| restored.is_backup)
+}
+
 /// Whether a node's record may be missing only because its agent has not returned since a restore.
 #[must_use]
 pub fn awaits_nodes(reader: &dyn Reader, now_unix_ms: i64) -> bool {

@@ -25,7 +25,9 @@ pub fn publish(
     let url = enrolment.and_then(|(section, listen)| section.own_url(listen));
     let agent_settings = super::shared_settings::publish(config, store, tasks);
     let (store, client_port) = (store.clone(), config.listen_client.port());
+    let calls_vms = config.store_copy.is_some();
     let read = move || Membership {
+        calls_vms,
         trust_version: trust.version(),
         agent_settings: agent_settings(),
         servers: server_urls(&store, url.as_deref(), client_port),

@@ -24,8 +24,6 @@ const HEAL_SECONDS_MAX: u64 = 120;
 const OVERTIME_SECONDS: u64 = 60;
 /// B's router forwards it to B's node.
 const STABLE_ADDRESS: &str = "172.30.0.2";
-/// The VMs' name for A's servers.
-const HOST: &str = "mesh.test";
 const GROUP: &str = "apiVersion: cilium.io/v2\nkind: CiliumCIDRGroup\nmetadata: {name: office}\nspec: {externalCIDRs: [198.51.100.0/24]}\n";
 
 pub(super) enum Caller<'a> {
@@ -156,7 +154,7 @@ impl Mesh {
         Ok(())
     }
 
-    /// Does a cloud's work for a new node: its public address, DNS, and the load balancer.
+    /// Does a cloud's work for a new node: its public address, and the load balancer.
     async fn publish(&self, scene: &Scene, place: usize, node: &Node) -> Result<()> {
         let (cluster, name, address) = (&scene.clusters[place], node.name(), family::node(node));
         cluster
@@ -173,17 +171,6 @@ impl Mesh {
                 "annotate node {name} clustermesh.io/public-address={address}"
             ))
             .await?;
-        // The name leads to all nodes, because any of them may get the first replica.
-        let machines = scene.lab.cluster(place).nodes().iter();
-        let nodes = machines.filter(|machine| cluster.nodes().any(|node| node == machine.name()));
-        let addresses = Vec::from_iter(nodes.map(family::node)).join(" ");
-        for machine in [&self.vm, &self.revoked] {
-            machine
-                .paste(&format!(
-                    "echo 'hosts: files' >/etc/nsswitch.conf; echo multi on >/etc/host.conf; printf '%s {HOST}\\n' {addresses} >/etc/hosts"
-                ))
-                .await?;
-        }
         Ok(())
     }
 
@@ -243,6 +230,9 @@ impl Mesh {
                 let status =
                     install::json(&scene.tools, cluster, "status --wait --timeout=10s").await?;
                 ensure!(status["peers"][0]["state"] == "synced", "{status}");
+                for code in ["vm-not-returned", "vm-no-stable-address"] {
+                    ensure!(!status.to_string().contains(code), "{status}");
+                }
                 Ok(())
             })
             .await
@@ -324,7 +314,7 @@ pub(super) async fn install(scene: &Scene, place: usize) -> Result<()> {
     let (cluster, id) = (&scene.clusters[place], scene.lab.cluster(place).id());
     let mut values = match place {
         0 => {
-            json!({"entryPoint": {"type": "NodePort"}, "machines": {"enabled": true, "host": HOST}})
+            json!({"entryPoint": {"type": "NodePort"}, "machines": {"enabled": true}})
         }
         _ => json!({"entryPoint": {"address": format!("{STABLE_ADDRESS}:443")}}),
     };

@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use clustermesh_ca::{Authority, CA_LIFE, Profile, Subject};
 use clustermesh_integration::kube::fake::{ApiServer, failure, serve};
 use clustermesh_integration::lab::cluster::Cluster;
-use clustermesh_integration::lab::host::run;
+use clustermesh_integration::lab::host::{ip_batch, run};
 use clustermesh_integration::lab::machine::Machine as Vm;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::{self, Streams};
@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use super::chart_servers::{Machine, Objects};
+use crate::machines::moved_server::start_on_node;
 use crate::old_defaults::keep_old_default;
 
 const MESH: &str = "/api/v1/namespaces/mesh";
@@ -161,6 +162,117 @@ async fn vms_revocations_and_traffic_outlast_an_empty_store_and_an_older_one() -
     streams.finish_without_outage().await?;
     assert_eq!(header(&api.objects)["lacks"], json!([]));
     drop((servers, vms));
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vm_serves_the_peer_until_a_server_on_an_unknown_host_calls_it_back() -> Result<()> {
+    const FIREWALL: &str = "nft 'table inet closed { chain in { type filter hook input priority 0; tcp dport 4247 drop; }; }'";
+    let mut lab = Lab::running(LabConfig {
+        nodes_per_cluster: 3,
+        agents_per_cluster: 1,
+        ..LabConfig::two_by_two()?
+    })
+    .await?;
+    let a = lab.cluster_mut(0);
+    let url = format!("https://{}:2379", a.replica(0).address());
+    a.edit_server_config(|config| format!("client_urls = ['{url}']\n{config}"))?;
+    let _api = enable(a).await?;
+    let vm = Vm::boot(a.node(1), "db-0").await?;
+    let _serves = vm.serve(5432)?;
+    vm.paste(FIREWALL).await?;
+    let line = a
+        .run_cli(&[
+            "vm", "token", "create", "-n", NAMESPACE, "--labels", "app=db",
+        ])
+        .await?;
+    vm.paste(line.trim()).await?;
+    let service = format!(
+        "apiVersion: clustermesh.io/v1\nkind: Service\nspec: {{selector: {{app: db}}, ports: [{{name: sql, port: 5432}}]}}\n\
+         metadata: {{namespace: {NAMESPACE}, name: db, annotations: {{service.cilium.io/global: 'true'}}}}\n"
+    );
+    let (a, b) = (lab.cluster(0), lab.cluster(1));
+    a.apply(&service).await?;
+    b.apply(&service).await?;
+    b.apply(&workload("web", "web")).await?;
+    let client = b.node(0).add_pod(NAMESPACE, "web").await?;
+    let to = format!("{}:5432", b.service_address(NAMESPACE, "db", false).await?);
+    let ask = async || {
+        let report = client
+            .traffic(&[
+                "probe",
+                "--to",
+                &to,
+                "--attempts",
+                "3",
+                "--timeout-ms",
+                "5000",
+            ])
+            .await?;
+        ensure!(report["ok"] == 3, "{report}");
+        Ok(())
+    };
+    until("the peer reaches the VM", || async {
+        ask().await.map(Some)
+    })
+    .await?;
+    let until_raised = async |a: &Cluster, host: &str, expected: &[&str]| {
+        let endpoint = format!("--endpoint=https://{host}:2379");
+        until("the VM has these conditions", || async {
+            let status: Value =
+                serde_json::from_str(&a.run_cli(&["status", "-o", "json", &endpoint]).await?)?;
+            let all = status["conditions"].as_array().into_iter().flatten();
+            let codes = all
+                .filter(|found| found["nodes"] == json!(["db-0"]))
+                .filter_map(|found| found["code"].as_str());
+            ensure!(
+                codes
+                    .filter(|code| code.starts_with("vm-"))
+                    .eq(expected.iter().copied()),
+                "{status}"
+            );
+            Ok(Some(()))
+        })
+        .await
+    };
+    let (old, (new, _)) = (
+        a.replica(0).address().to_owned(),
+        a.node(2).underlay_addresses(),
+    );
+    until_raised(a, &old, &["vm-no-stable-address"]).await?;
+    // This returns once the copy has the VM's readiness.
+    a.apply(&service).await?;
+
+    let a = lab.cluster_mut(0);
+    lose_all_replicas(a).await?;
+    a.node_mut(0).stop_agent(Signal::SIGKILL).await?;
+    ip_batch(Some(a.server_netns()), "link set eth0 down\n").await?;
+    a.edit_server_config(|config| {
+        config.replace("[cluster]\n", "[cluster]\nsettle_seconds = 1\n")
+    })?;
+    let (a, b) = (lab.cluster(0), lab.cluster(1));
+    let server = start_on_node(a, 2, &old).await?;
+    until(
+        "the peer has dropped the lost node, but not the VM",
+        || async {
+            let nodes = b.store()?.list("cilium/cache/nodes/v1/a/").await?;
+            Ok((nodes.len() == 1).then_some(()))
+        },
+    )
+    .await?;
+    b.wait_converged().await?;
+    until_raised(a, &new, &["vm-not-returned"]).await?;
+    ask().await?;
+
+    vm.paste("nft delete table inet closed").await?;
+    until_raised(a, &new, &[]).await?;
+    vm.paste(&format!(
+        "grep -F {new} /var/lib/clustermesh/vm/membership.json"
+    ))
+    .await?;
+    ask().await?;
+    drop((server, vm));
     assert_eq!(lab.remove().await, Vec::<String>::new());
     Ok(())
 }

@@ -37,7 +37,11 @@ async fn status(machine: &Machine) -> anyhow::Result<Value> {
 }
 
 /// Starts the stopped server with its data on a node. It had the address `from`.
-async fn start_on_node(cluster: &Cluster, place: usize, from: &str) -> anyhow::Result<Process> {
+pub(crate) async fn start_on_node(
+    cluster: &Cluster,
+    place: usize,
+    from: &str,
+) -> anyhow::Result<Process> {
     let (replica, node) = (cluster.replica(0), cluster.node(place));
     let (address, _) = node.underlay_addresses();
     let authority = cluster.authority()?.display().to_string();

@@ -29,7 +29,7 @@ use crate::kernel::mesh_echo::leads_into_the_mesh;
 
 const KUBERNETES_LABEL: &str = "clustermesh.io/kubernetes";
 const NODES_PER_ROUND: usize = 4;
-const CLIENTS_MAX: u16 = 64;
+pub(super) const CLIENTS_MAX: u16 = 64;
 const _: () = assert!(REFERRAL_PORT == referral::PORT);
 
 /// Answers on the nodes of a cluster with enrolment or Kubernetes. Never returns.
@@ -100,10 +100,13 @@ fn socket_for(address: IpAddr) -> io::Result<TcpSocket> {
     }
 }
 
-fn listen(router: IpAddr) -> io::Result<TcpListener> {
+pub(super) fn listen(router: IpAddr) -> io::Result<TcpListener> {
     let socket = socket_for(router)?;
     // The main loop may add the address later. This option serves both families.
     SockRef::from(&socket).set_freebind_v4(true)?;
+    if router.is_ipv6() {
+        SockRef::from(&socket).set_only_v6(true)?;
+    }
     socket.set_reuseaddr(true)?;
     socket.bind(SocketAddr::new(router, REFERRAL_PORT))?;
     socket.listen(CLIENTS_MAX.into())
