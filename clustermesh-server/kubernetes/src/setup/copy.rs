@@ -8,10 +8,10 @@ use clustermesh_client::{ClientConfig, TlsPaths, probe_servers, referral};
 use clustermesh_kubernetes_admin::cluster::{self, Said as _};
 use clustermesh_kubernetes_core::peers::Peer;
 use clustermesh_mesh::peering::addresses::{self, PeerAddresses};
-use clustermesh_mesh::store_copy::Records;
 use clustermesh_mesh::store_copy::layout::{
-    DATA_KEY, HEAD, HEADER, ORIGINAL_SEEN, PARTS_MAX, PLAIN_BYTES_MAX,
+    DATA_KEY, HEAD, HEADER, ORIGINAL_GONE, ORIGINAL_SEEN, PARTS_MAX, PLAIN_BYTES_MAX,
 };
+use clustermesh_mesh::store_copy::{Records, call_address, copied_vms};
 use flate2::read::GzDecoder;
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::Secret;
@@ -26,6 +26,17 @@ use super::{ServerArgs, peers, replace, section, snapshots};
 
 /// Each may take a hundred sockets.
 const PEERS_AT_ONCE: usize = 8;
+const VMS_ASKED_MAX: usize = 256;
+
+/// The result of a restored cluster's search for its original.
+enum Original {
+    /// With the evidence.
+    Runs(String),
+    /// A peer or VM has lost it, or this cluster dials nobody whom it could take over.
+    Harmless,
+    /// Nobody answers. They may do so later, when this cluster's tunnels and calls would compete with the original's.
+    Unknown,
+}
 
 /// The part of the server's description of the copy that counts here.
 #[derive(Deserialize)]
@@ -142,9 +153,19 @@ pub(super) async fn check_original(client: &Client, args: &ServerArgs) -> Result
         None => {
             let peers = cluster::peers(client, namespace).await?;
             let records = records(client, args, &secret, &header).await?;
-            let Some(evidence) = find_original(args, &header.servers, &peers, &records).await?
-            else {
-                return Ok(());
+            let is_vouched = secret
+                .annotations()
+                .get(ORIGINAL_GONE)
+                .is_some_and(|value| value == "true");
+            let evidence = match find_original(args, &header.servers, &peers, &records, is_vouched)
+                .await?
+            {
+                Original::Runs(evidence) => evidence,
+                Original::Unknown if !is_vouched => bail!(
+                    "this cluster was restored from a backup, and none of its peers and VMs can tell whether the original cluster is still running. \
+                     If that is shut down for good, run `kubectl -n {namespace} annotate secret {HEAD} {ORIGINAL_GONE}=true`"
+                ),
+                Original::Unknown | Original::Harmless => return Ok(()),
             };
             // This fails if a server of this very cluster has answered, because that has written the Secret first.
             let patch = json!({"metadata": {"resourceVersion": secret.resource_version(), "annotations": {ORIGINAL_SEEN: evidence}}});
@@ -169,7 +190,8 @@ async fn find_original(
     servers: &[String],
     peers: &BTreeMap<String, Peer>,
     records: &Records,
-) -> Result<Option<String>> {
+    is_vouched: bool,
+) -> Result<Original> {
     let config = ClientConfig {
         endpoints: servers.to_vec(),
         tls: Some(TlsPaths {
@@ -180,20 +202,45 @@ async fn find_original(
         server_name: None,
     };
     if let Some(url) = probe_servers(&config, &args.cluster, servers).await?.pop() {
-        return Ok(Some(format!("its server has answered at {url}")));
+        return Ok(Original::Runs(format!("its server has answered at {url}")));
     }
+    let dials_peers = peers.values().any(|peer| !peer.endpoints.is_empty());
+    let mut has_witness = false;
     for batch in Vec::from_iter(peers).chunks(PEERS_AT_ONCE) {
         let mut asked = Vec::new();
         for (name, peer) in batch {
             asked.push(reaches_original(args, name, peer, records));
         }
         for ((name, _), reaches) in batch.iter().zip(join_all(asked).await) {
-            if reaches? {
-                return Ok(Some(format!("peer {name} has reached it")));
+            match reaches? {
+                Some(true) => return Ok(Original::Runs(format!("peer {name} has reached it"))),
+                Some(false) => has_witness = true,
+                None => {}
             }
         }
     }
-    Ok(None)
+    // A VM's answer is not authenticated, so the operator's word overrules it.
+    let vms = copied_vms(records).into_iter().filter(|_| !is_vouched);
+    let vms = Vec::from_iter(
+        vms.filter_map(|vm| Some((call_address(&vm)?, vm.name)))
+            .take(VMS_ASKED_MAX),
+    );
+    let mut asked = Vec::new();
+    for (address, _) in &vms {
+        asked.push(referral::call_vm(*address, &args.cluster));
+    }
+    for ((_, name), answer) in vms.iter().zip(join_all(asked).await) {
+        // The original may have revoked this VM, so its word does not replace that of a peer.
+        has_witness |= answer.is_some() && !dials_peers;
+        if answer.is_some_and(|answer| answer.has_session) {
+            return Ok(Original::Runs(format!("VM {name} has a session with it")));
+        }
+    }
+    Ok(if has_witness || (vms.is_empty() && !dials_peers) {
+        Original::Harmless
+    } else {
+        Original::Unknown
+    })
 }
 
 /// The URLs at which the restored server would look for a peer. The Secret of peers has only those of the day of `connect`.
@@ -224,12 +271,13 @@ async fn candidates(name: &str, peer: &Peer, records: &Records) -> BTreeSet<Stri
     urls
 }
 
+/// `None` if the peer does not answer.
 async fn reaches_original(
     args: &ServerArgs,
     name: &str,
     peer: &Peer,
     records: &Records,
-) -> Result<bool> {
+) -> Result<Option<bool>> {
     let urls = candidates(name, peer, records).await;
     let folder = tempfile::tempdir_in(&args.out)?;
     let file = |name: &str, pem: &str| {
@@ -248,10 +296,9 @@ async fn reaches_original(
             tls: Some(tls.clone()),
             server_name: peers::expected_name(name, peer),
         };
-        // A peer that cannot be reached is no evidence. It may be lost, too.
         if let Ok(client) = clustermesh_client::Client::new(&config) {
-            asked.push(async move { client.reaches_own_cluster().await.unwrap_or(false) });
+            asked.push(async move { client.reaches_own_cluster().await.ok() });
         }
     }
-    Ok(join_all(asked).await.contains(&true))
+    Ok(join_all(asked).await.into_iter().flatten().max())
 }

@@ -11,7 +11,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clustermesh_https::{Client, Limits};
 use clustermesh_mesh::store_copy::Stamp;
-use clustermesh_mesh::store_copy::layout::{DATA_KEY, HEAD, HEADER, ORIGINAL_SEEN, PARTS_MAX};
+use clustermesh_mesh::store_copy::layout::{
+    DATA_KEY, HEAD, HEADER, ORIGINAL_GONE, ORIGINAL_SEEN, PARTS_MAX,
+};
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{Method, Request, StatusCode};
 use serde::{Deserialize, Serialize};
@@ -273,8 +275,7 @@ impl Secrets {
         for (part, chunk) in parts.iter().zip(chunks) {
             self.swap(part, write.clone(), Some(chunk)).await?;
         }
-        let annotations =
-            json!({HEADER: json!(header).to_string(), WRITE: null, ORIGINAL_SEEN: null});
+        let annotations = json!({HEADER: json!(header).to_string(), WRITE: null, ORIGINAL_SEEN: null, ORIGINAL_GONE: null});
         self.swap(&metadata, annotations, first).await.map(drop)
     }
 }

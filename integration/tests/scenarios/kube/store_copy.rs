@@ -178,7 +178,7 @@ async fn a_vm_serves_the_peer_until_a_server_on_an_unknown_host_calls_it_back() 
     let a = lab.cluster_mut(0);
     let url = format!("https://{}:2379", a.replica(0).address());
     a.edit_server_config(|config| format!("client_urls = ['{url}']\n{config}"))?;
-    let _api = enable(a).await?;
+    let api = enable(a).await?;
     let vm = Vm::boot(a.node(1), "db-0").await?;
     let _serves = vm.serve(5432)?;
     vm.paste(FIREWALL).await?;
@@ -265,6 +265,21 @@ async fn a_vm_serves_the_peer_until_a_server_on_an_unknown_host_calls_it_back() 
     until_raised(a, &new, &["vm-not-returned"]).await?;
     ask().await?;
 
+    // A backup is restored elsewhere. With another CA and no peer, only the VM can tell it of the original.
+    let (objects, restored) = site(a, 2)?;
+    let ca = Authority::create("a", SystemTime::now())?;
+    create_secret(
+        &objects,
+        "clustermesh-ca",
+        &[("ca.crt", &ca.certificate), ("ca.key", &ca.key)],
+    )
+    .await?;
+    create_secret(&objects, "clustermesh-peers", &[]).await?;
+    let mut backup = api.objects.below(HEAD).remove(0);
+    backup["metadata"]["uid"] = "restored".into();
+    objects.put(HEAD, backup);
+    assert_refused(&restored, "original-gone=true").await;
+
     vm.paste("nft delete table inet closed").await?;
     until_raised(a, &new, &[]).await?;
     vm.paste(&format!(
@@ -272,6 +287,7 @@ async fn a_vm_serves_the_peer_until_a_server_on_an_unknown_host_calls_it_back() 
     ))
     .await?;
     ask().await?;
+    assert_refused(&restored, "VM db-0 has a session").await;
     drop((server, vm));
     assert_eq!(lab.remove().await, Vec::<String>::new());
     Ok(())
@@ -452,6 +468,17 @@ async fn create_secret(objects: &Objects, name: &str, entries: &[(&str, &str)]) 
     Ok(())
 }
 
+async fn assert_refused(restored: &Machine<'_>, evidence: &str) {
+    let error = format!(
+        "{:#}",
+        run(&mut restored.of_pod("setup")).await.unwrap_err()
+    );
+    assert!(
+        error.contains("still running") && error.contains(evidence),
+        "{error}"
+    );
+}
+
 async fn until_synced(machine: &Machine<'_>) -> Result<()> {
     until("the peer is synced", || async {
         machine.cli(&["status", "--wait"]).await.map(|_| Some(()))
@@ -516,13 +543,7 @@ async fn a_backup_of_objects_starts_in_a_new_cluster_but_not_beside_its_original
         }
     }
 
-    let is_refused = async |evidence: &str| {
-        let error = format!("{:#}", run(&mut new.of_pod("setup")).await.unwrap_err());
-        assert!(
-            error.contains("still running") && error.contains(evidence),
-            "{error}"
-        );
-    };
+    let is_refused = async |evidence: &str| assert_refused(&new, evidence).await;
     is_refused("its server has answered").await;
     // Behind NAT, only the peer reaches the original.
     let mut hidden = header(&of_new);
@@ -537,6 +558,21 @@ async fn a_backup_of_objects_starts_in_a_new_cluster_but_not_beside_its_original
     create_secret(&of_new, "clustermesh-peers", &[("b", &entry.to_string())]).await?;
     of_new.answer("PATCH", HEAD, retry.as_bytes()).await;
     is_refused("peer b").await;
+    // Every address in the backup is outdated.
+    let route = |verb: &str| format!("route {verb} unreachable 172.30.{}.0/24\n", b.id());
+    ip_batch(Some(a.node(1).netns()), &route("add")).await?;
+    of_new.answer("PATCH", HEAD, retry.as_bytes()).await;
+    is_refused("original-gone=true").await;
+    let consent =
+        json!({"metadata": {"annotations": {"clustermesh.io/original-gone": "true"}}}).to_string();
+    of_new.answer("PATCH", HEAD, consent.as_bytes()).await;
+    run(&mut new.of_pod("setup")).await?;
+    // Consent does not overrule a peer.
+    ip_batch(Some(a.node(1).netns()), &route("del")).await?;
+    is_refused("peer b").await;
+    of_new
+        .answer("PATCH", HEAD, consent.replace("true", "false").as_bytes())
+        .await;
     of_new.put(&peers, connected);
     server.stop(Signal::SIGKILL).await?;
     is_refused("peer b").await;
@@ -544,6 +580,10 @@ async fn a_backup_of_objects_starts_in_a_new_cluster_but_not_beside_its_original
     of_new.answer("PATCH", HEAD, retry.as_bytes()).await;
     let server = new.start().await;
     assert!(new.cli(&["get", "identities"]).await?.contains("kept"));
+    assert!(
+        !of_new.below(HEAD)[0]["metadata"]["annotations"]["clustermesh.io/original-gone"]
+            .is_string()
+    );
     until_synced(&new).await?;
     until_synced(&peer).await?;
     assert!(
