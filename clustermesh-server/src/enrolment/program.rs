@@ -29,11 +29,15 @@ pub struct Program {
 type Stamp = (SystemTime, u64);
 
 impl Program {
+    /// Begins to hash the file. On a busy node, that takes longer than a client waits for its token.
     pub fn new(path: Option<PathBuf>) -> Self {
-        Self {
-            path,
-            hash: Arc::default(),
+        let hash = Arc::new(Mutex::new(None));
+        if let Some(path) = path.clone() {
+            let known = Arc::clone(&hash);
+            // The next caller tries again, and reports a failure.
+            tokio::task::spawn_blocking(move || drop(hashed(&path, &mut known.lock())));
         }
+        Self { path, hash }
     }
 
     /// SHA-256 of the file as it is now, in hex; `None` where there is none.
@@ -112,4 +116,18 @@ fn chunks(file: File) -> impl futures_util::Stream<Item = io::Result<Frame<Bytes
         let read = file.read_buf(&mut chunk).await?;
         Ok((read > 0).then(|| (Frame::data(Bytes::from(chunk)), file)))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Paused time does not advance while a blocking task runs.
+    #[tokio::test(start_paused = true)]
+    async fn the_hash_is_ready_before_anybody_asks() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let program = Program::new(Some(file.path().to_owned()));
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        assert!(program.hash.lock().is_some());
+    }
 }
