@@ -44,7 +44,7 @@ impl Installation {
         let opened = self
             .context()
             .call_to(&purpose, &permission, Some(READER), opened);
-        Ok(Box::new(opened.await?))
+        Ok(Box::new(opened.await.map_err(ApiError::through_kubelet)?))
     }
 }
 

@@ -42,7 +42,21 @@ pub struct ApiError {
     text: String,
 }
 
+/// The code of a call without an answer.
+const TIMED_OUT: u16 = 504;
+
 impl ApiError {
+    /// For a call that the API server only passes on. It waits for a dead node longer than we do.
+    pub(super) fn through_kubelet(mut self) -> Self {
+        if self.code == Some(TIMED_OUT) {
+            self.text = format!(
+                "no answer through the kubelet within {} s, so its node is probably down or cut off from the API server",
+                CALL_TIMEOUT.as_secs()
+            );
+        }
+        self
+    }
+
     pub(crate) fn is_forbidden(&self) -> bool {
         self.code == Some(FORBIDDEN)
     }
@@ -172,7 +186,7 @@ impl Context {
             Err(_) => {
                 let seconds = CALL_TIMEOUT.as_secs();
                 (
-                    None,
+                    Some(TIMED_OUT),
                     format!(
                         "the API server {url} of context {name} did not answer within {seconds} s to `{purpose}`"
                     ),
