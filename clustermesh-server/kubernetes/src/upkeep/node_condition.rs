@@ -48,12 +48,21 @@ impl<T> Facts<T> {
 #[derive(Clone, Copy, Debug)]
 struct Host {
     network: Network,
-    is_ready: bool,
+    kubelet: Kubelet,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kubelet {
+    /// Since this Unix time.
+    Ready(i64),
+    NotReady,
+    Silent,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Agent {
-    /// Even if it is not ready: it starts pods without its server.
+    Ready,
+    /// It is not ready, but it starts pods without its server.
     Runs,
     /// Its pod has not been ready since this Unix time.
     InSetup(i64),
@@ -82,7 +91,7 @@ pub(super) async fn keep(client: &Client, is_chained: bool) -> Result<()> {
             }
             _ = looks.tick(), if agents.is_listed => {
                 // If no agent runs, no other node is better, and the chart may be about to be removed.
-                let any_runs = agents.by_node.values().any(|agent| *agent == Agent::Runs);
+                let any_runs = agents.by_node.values().any(|agent| matches!(agent, Agent::Ready | Agent::Runs));
                 for (node, host) in &mut hosts.by_node {
                     let agent = agents.by_node.get(node).copied().filter(|_| any_runs);
                     let network = wanted(*host, agent, is_chained, Timestamp::now().as_second());
@@ -98,17 +107,31 @@ pub(super) async fn keep(client: &Client, is_chained: bool) -> Result<()> {
 }
 
 fn wanted(host: Host, agent: Option<Agent>, is_chained: bool, now_unix_s: i64) -> Network {
+    let is_ready = matches!(host.kubelet, Kubelet::Ready(_));
+    let has_just_come = matches!(host.kubelet, Kubelet::Ready(since) if since.abs_diff(now_unix_s) < DOWN_SECONDS.unsigned_abs());
+    // A rebooted node still has its CNI configuration, so it is ready before its agent. It is therefore marked while it is away.
+    // At its return, the pod's status is still that of the last boot, except for its readiness.
+    let stays_marked = host.network == Network::AgentDown
+        && (has_just_come || !is_ready && agent == Some(Agent::Runs));
+    if host.network != Network::Unavailable
+        && agent.is_some_and(|agent| agent != Agent::Ready)
+        && (host.kubelet == Kubelet::Silent || stays_marked)
+    {
+        return Network::AgentDown;
+    }
     let since = match agent {
         Some(Agent::Down(since)) => Some(since),
         // A new node's set-up may wait for a server, whose pod need not tolerate the condition's taint.
         // Such a node is not ready, or starts pods by its first plugin.
-        Some(Agent::InSetup(since)) if host.is_ready && !is_chained => Some(since),
+        Some(Agent::InSetup(since)) if is_ready && !is_chained => Some(since),
         _ => None,
     };
     match (host.network, since) {
         (Network::Unavailable, _) if is_chained => Network::Unavailable,
         (_, None) => Network::Available,
-        (Network::Available, Some(since)) if since <= now_unix_s - DOWN_SECONDS => {
+        (Network::Available, Some(since))
+            if has_just_come || since <= now_unix_s - DOWN_SECONDS =>
+        {
             Network::AgentDown
         }
         // Both controllers do this, and their clocks may differ, so time never clears it.
@@ -127,10 +150,15 @@ fn host(node: &Node) -> Option<Host> {
         .labels()
         .get("kubernetes.io/os")
         .is_none_or(|os| os == "linux");
+    let ready = conditions.find(|condition| condition.type_ == "Ready");
+    let since = ready.and_then(|ready| ready.last_transition_time.as_ref());
     is_linux.then(|| Host {
         network: Network::of(node),
-        is_ready: conditions
-            .any(|condition| condition.type_ == "Ready" && condition.status == "True"),
+        kubelet: match ready.map(|ready| ready.status.as_str()) {
+            Some("True") => Kubelet::Ready(since.map_or(0, |time| time.0.as_second())),
+            Some("Unknown") => Kubelet::Silent,
+            _ => Kubelet::NotReady,
+        },
     })
 }
 
@@ -146,7 +174,10 @@ fn agent(pod: &Pod) -> Option<Agent> {
         .started
         == Some(true)
     {
-        return Some(Agent::Runs);
+        let mut conditions = status.conditions.iter().flatten();
+        let is_ready =
+            conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True");
+        return Some(if is_ready { Agent::Ready } else { Agent::Runs });
     }
     let unready = status
         .conditions
@@ -198,10 +229,33 @@ mod tests {
                 Unavailable,
             ),
         ] {
-            let host = Host { network, is_ready };
+            let kubelet = if is_ready {
+                Kubelet::Ready(0)
+            } else {
+                Kubelet::NotReady
+            };
+            let host = Host { network, kubelet };
             let found =
                 [false, true].map(|is_chained| wanted(host, Some(agent), is_chained, DOWN_SECONDS));
             assert_eq!(found, [alone, chained], "{host:?} {agent:?}");
+        }
+    }
+
+    #[test]
+    fn a_rebooted_node_is_marked_until_its_agent_is_back() {
+        let (mut network, back) = (Network::Available, Kubelet::Ready(100));
+        for (kubelet, agent, now, is_marked) in [
+            (Kubelet::Silent, Agent::Runs, 50, true),
+            (Kubelet::NotReady, Agent::Runs, 99, true),
+            (back, Agent::Runs, 100, true),
+            (back, Agent::InSetup(50), 102, true),
+            (back, Agent::Ready, 105, false),
+            // This reboot is too short for Kubernetes to notice, and the agent finds no server.
+            (Kubelet::Ready(200), Agent::InSetup(200), 201, true),
+            (Kubelet::Ready(200), Agent::Runs, 230, false),
+        ] {
+            network = wanted(Host { network, kubelet }, Some(agent), false, now);
+            assert_eq!(network == Network::AgentDown, is_marked, "at {now}");
         }
     }
 
@@ -217,7 +271,7 @@ mod tests {
     #[test]
     fn only_an_agent_that_does_not_run_is_down() {
         for (has_started, ready, expected) in [
-            (true, "True", Agent::Runs),
+            (true, "True", Agent::Ready),
             (true, "False", Agent::Runs),
             (false, "False", Agent::Down(60)),
         ] {
