@@ -143,7 +143,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
 	integration/book.py integration/figures.py integration/websockets/echo.py
 SCRIPTS := .ci/run deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/image/notices.sh deploy/setup.sh deploy/release.sh deploy/rpm.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
-	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/check integration/kernels/count-policies
+	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/check integration/kernels/count-policies integration/tests/scenarios/diagnosis/tables/tools.sh
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 CLIPPY := $(SYNCED) integration/clippy.sh
 lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
@@ -165,7 +165,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 
 # integration/nextest.toml says which tests are in the gate, which in each area, and how many run at a time.
 NEXTEST := $(CARGO) nextest run --config-file integration/nextest.toml $(TEST_JOBS:%=--test-threads %)
-AREAS := egress encryption fabric kafka kube machines matrix network package policy store upgrade
+AREAS := diagnosis egress encryption fabric kafka kube machines matrix network package policy store upgrade
 # No test of the gate needs the benchmarks.
 GATE := $(WORKSPACE) --exclude clustermesh-bench
 RUN_GATE := env CLUSTERMESH_UNTIMED=1 $(NEXTEST) $(GATE)

@@ -11,5 +11,6 @@ pub mod older;
 pub mod promise;
 pub mod scenario;
 pub mod traffic;
+pub mod views;
 mod wait;
 pub mod year;

@@ -3,7 +3,6 @@
 
 mod backends;
 mod clients;
-mod conditions;
 mod doubt;
 mod drill;
 mod long;

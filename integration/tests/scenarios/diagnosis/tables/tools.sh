@@ -1,0 +1,63 @@
+# shellcheck shell=bash
+# Functions for the scripts of the tables. They act for the row $ROW, in the cluster and on the host of the step.
+set -euo pipefail
+PKI=$LAB/pki/$CLUSTER
+export PATH=$PATH:$PROGRAMS CLUSTERMESH_CA=$LAB/pki/ca.crt CLUSTERMESH_CERT=$PKI/admin.crt CLUSTERMESH_KEY=$PKI/admin.key
+
+manifest() {
+    cat <<END
+---
+apiVersion: clustermesh.io/v1
+kind: Service
+metadata: {namespace: shop, name: $ROW, annotations: {service.cilium.io/global: "true"}}
+spec: {selector: {app: $ROW}, ports: [{name: http, port: 80, targetPort: 8080}]}
+END
+}
+
+# service [SED SCRIPT]: applies the row's Service.
+service() { manifest | sed "${1:-}" | clustermesh apply -f -; }
+
+# policy APP DIRECTION RULES
+policy() {
+    clustermesh apply -f - <<END
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {namespace: shop, name: $ROW}
+spec: {podSelector: {matchLabels: {app: $1}}, policyTypes: [${2^}], $2: [$3]}
+END
+}
+
+# delete KIND: deletes the row's object.
+delete() { clustermesh delete "$1" "shop/$ROW"; }
+
+# drop HOOK MATCH...: a firewall's rule. On a router, the hook `switch` sees the packets within the cluster.
+drop() {
+    local family=inet
+    [ "$1" != switch ] || family=bridge
+    nft "table $family row-$ROW { chain on-$1 { type filter hook ${1/switch/forward} priority -10; ${*:2} drop; }; }"
+}
+
+reopen() { nft list tables | sed -n "/ row-$ROW\$/s/^/delete /p" | nft -f -; }
+
+# edit FILE SED-SCRIPT, and restore FILE
+edit() { cp "$1" "$1.$ROW" && sed -i "$2" "$1"; }
+restore() { cp "$1.$ROW" "$1"; }
+
+# reissue DAYS-AGO ROLE NAME [FLAGS]: replaces a certificate with one for a year. The table needs some host in `clocks`.
+reissue() {
+    local libraries=("$LAB"/*-clock.so)
+    python3 -c "import struct, sys; sys.stdout.buffer.write(struct.pack('qq', int(-$1 * 86400), 0))" >"$LAB/past"
+    LD_PRELOAD=${libraries[0]} CLOCK_STEP_FILE=$LAB/past \
+        clustermesh dev-ca issue "${@:2}" --cluster "$CLUSTER" --dir "$LAB/pki" --out "$PKI" --force
+}
+
+# Starts a VM's agent, as a boot without systemd does.
+start_agent() {
+    setsid clustermesh-vm run </dev/null >>/var/log/clustermesh-vm.log 2>&1 &
+    echo $! >/run/clustermesh-vm.pid
+}
+
+# until_ready COUNT: waits until the row's Service uses so many backends.
+until_ready() {
+    until [ "$(clustermesh service status "shop/$ROW" -o json | grep -c '"used": true')" = "$1" ]; do sleep 0.5; done
+}
