@@ -8,6 +8,7 @@ mod checks;
 mod events;
 mod facts;
 mod files;
+mod health;
 mod mesh;
 mod oracle;
 mod schedule;
@@ -19,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
 pub use checks::Check;
 use checks::Checker;
@@ -163,6 +164,11 @@ impl Year {
             }
             mesh.grow(number).await?;
         }
+        let has_all_views = mesh.with_verdict.len() == CLUSTERS.len();
+        ensure!(
+            has_all_views || self.programs != binaries_folder()?,
+            "a status has no verdict, so its views were not checked"
+        );
         checker.finish(mesh).await?;
         print!("{}", checker.usage.table());
         println!(

@@ -7,18 +7,18 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, Result};
 use clustermesh_client::enrolment::validity;
 use clustermesh_process::clock::unix_seconds;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
 
 use super::facts::{
     ADMITTED, CLUSTERS, FIRST_NODES, Fact, Facts, MEMBERS, Name, Pair, VMS, cluster_of, pairs,
 };
-use super::files;
 use super::mesh::Mesh;
-use super::oracle::{Oracle, must_be_green};
+use super::oracle::{Oracle, causes, failing_pairs, must_be_green};
 use super::usage::{Resource, Usage};
 use super::wires::Wire;
+use super::{files, health};
 use crate::promise;
 use crate::traffic::resident::{self, Call, GUARDED_PORT, Heard, OPEN_PORT, Order, Outcome};
 
@@ -51,10 +51,16 @@ pub enum Check {
     NoDeniedSender,
     /// Nothing arrives from a revoked VM or a removed peer.
     NoRevokedSender,
-    /// `status` is not green while calls fail.
+    /// No view is green while calls fail: `status`, `troubleshoot`, the UI, the metrics and the history.
     StatusShowsFault,
-    /// `status` is green again when all faults have ended.
+    /// They are green again when all faults have ended.
     StatusRecovers,
+    /// `status` names each absent member and each lost peer.
+    RightCause,
+    /// `troubleshoot FROM TO` fails for a pair that is cut, and passes when all faults have ended.
+    Trace,
+    /// `doctor` fails on a VM without its server, and passes when all faults have ended.
+    Doctor,
     /// No daemon ends by itself.
     NoCrash,
     /// No daemon uses more and more.
@@ -156,7 +162,7 @@ impl Checker {
                 let _ = kill(*agent, signal);
             }
         };
-        let mut calls = self.probes(&mesh.facts, false);
+        let mut calls = self.probes(mesh, false);
         calls.retain(|probe, _| {
             probe.0 == Check::EstablishedConnection && !self.failing.contains(probe)
         });
@@ -168,7 +174,8 @@ impl Checker {
         called.and(jumped)
     }
 
-    fn probes(&self, facts: &Facts, with_status: bool) -> Pending {
+    fn probes(&self, mesh: &Mesh<'_>, with_status: bool) -> Pending {
+        let facts = &mesh.facts;
         let mut probes = Vec::new();
         for pair @ (from, to) in pairs().filter(|pair| self.oracle.must_talk(*pair)) {
             probes.extend([(Check::NewConnection, pair), (Check::Datagrams, pair)]);
@@ -189,18 +196,44 @@ impl Checker {
                 .filter(connected)
                 .map(|vm| (Check::Certificate, (vm, vm))),
         );
-        for cluster in CLUSTERS.into_iter().filter(|_| with_status) {
-            probes.extend(
-                must_be_green(facts, cluster).map(|is_green| match is_green {
-                    true => (Check::StatusRecovers, (cluster, cluster)),
-                    false => (Check::StatusShowsFault, (cluster, cluster)),
-                }),
-            );
+        for &cluster in mesh.with_verdict.iter().filter(|_| with_status) {
+            probes.extend(self.probes_of_views(facts, cluster));
         }
         probes
             .into_iter()
             .map(|probe| (probe, String::new()))
             .collect()
+    }
+
+    fn probes_of_views(&self, facts: &Facts, cluster: Name) -> Vec<Probe> {
+        let mut probes = Vec::new();
+        let is_green = must_be_green(facts, cluster);
+        if let Some(is_green) = is_green {
+            let (check, traced): (_, Vec<Pair>) = match is_green {
+                true => (
+                    Check::StatusRecovers,
+                    pairs()
+                        .filter(|pair| cluster_of(pair.0) == cluster)
+                        .collect(),
+                ),
+                false => (
+                    Check::StatusShowsFault,
+                    failing_pairs(facts, cluster).collect(),
+                ),
+            };
+            probes.push((check, (cluster, cluster)));
+            // A trace can take ten seconds, so the pairs take turns.
+            probes.push((Check::Trace, traced[self.oracle.round() % traced.len()]));
+        }
+        if !causes(facts, cluster).is_empty() {
+            probes.push((Check::RightCause, (cluster, cluster)));
+        }
+        for vm in VMS.into_iter().filter(|vm| cluster_of(vm) == cluster) {
+            if is_green == Some(true) || !facts.has(Fact::Off, vm) && !facts.reaches_server(vm) {
+                probes.push((Check::Doctor, (vm, vm)));
+            }
+        }
+        probes
     }
 
     /// Waits until all that the oracle promises has been seen, and notes the rest as findings.
@@ -213,13 +246,14 @@ impl Checker {
             .into_iter()
             .filter(|cluster| mesh.daemons.contains_key(cluster));
         try_join_all(running.map(|cluster| mesh.apply(cluster, &news))).await?;
-        let mut pending = self.probes(&mesh.facts, with_status);
+        let mut pending = self.probes(mesh, with_status);
         let all = pending.clone();
         loop {
             let is_last = begun.elapsed() > self.patience;
             let limit = (begun.elapsed() / 5).clamp(CALL_LIMITS[0], CALL_LIMITS[1]);
             self.call(mesh, &mut pending, limit).await?;
-            self.inspect(mesh, &mut pending).await?;
+            self.inspect(mesh, &mut pending)?;
+            self.ask_views(mesh, &mut pending).await;
             let awaited = pending.keys().find(|probe| !self.failing.contains(probe));
             let Some(probe) = awaited.filter(|_| !is_last) else {
                 break;
@@ -337,8 +371,8 @@ impl Checker {
         }
     }
 
-    /// Tries the pending probes that are no calls.
-    async fn inspect(&self, mesh: &Mesh<'_>, pending: &mut Pending) -> Result<()> {
+    /// Tries the pending probes that are neither calls nor views.
+    fn inspect(&self, mesh: &Mesh<'_>, pending: &mut Pending) -> Result<()> {
         for probe @ (check, pair @ (name, _)) in pending.keys().copied().collect::<Vec<_>>() {
             let error = match check {
                 Check::Datagrams => {
@@ -353,26 +387,6 @@ impl Checker {
                     let now = unix_seconds(SystemTime::now()) + i64::from(self.skipped_seconds);
                     (expiry < now).then(|| "expired".to_owned())
                 }
-                Check::StatusRecovers | Check::StatusShowsFault => {
-                    let status = mesh.status(name).await?;
-                    // The status of 0.2.0 has no verdict.
-                    let is_released = status.is_object() && status["verdict"].is_null();
-
-                    let conditions = status["conditions"].as_array().into_iter().flatten();
-                    let codes: Vec<_> = conditions
-                        .filter_map(|condition| condition["code"].as_str())
-                        .collect();
-                    let is_right = match check {
-                        Check::StatusRecovers => status["verdict"] == "ok",
-                        // The new records of this very check raise that condition for a moment.
-                        _ => {
-                            status["verdict"] != "ok"
-                                && codes.iter().any(|code| *code != "node-behind")
-                        }
-                    };
-                    (!is_right && !is_released)
-                        .then(|| format!("the verdict is {} with {codes:?}", status["verdict"]))
-                }
                 _ => continue,
             };
             match error {
@@ -381,6 +395,29 @@ impl Checker {
             };
         }
         Ok(())
+    }
+
+    /// Asks the views for their pending probes, all at once.
+    async fn ask_views(&self, mesh: &Mesh<'_>, pending: &mut Pending) {
+        let asked = pending.keys().map(|&(check, pair)| async move {
+            let name = pair.0;
+            let result = match check {
+                Check::StatusRecovers => health::is_green(mesh, name).await,
+                Check::StatusShowsFault => health::shows_fault(mesh, name).await,
+                Check::RightCause => health::names_causes(mesh, name).await,
+                Check::Trace => health::traces(mesh, pair, self.oracle.must_talk(pair)).await,
+                Check::Doctor => health::doctor(mesh, name, mesh.facts.is_calm()).await,
+                _ => return None,
+            };
+            Some(((check, pair), result))
+        });
+        let results = join_all(asked).await;
+        for (probe, result) in results.into_iter().flatten() {
+            match result {
+                Err(error) => pending.insert(probe, format!("{error:#}")),
+                Ok(()) => pending.remove(&probe),
+            };
+        }
     }
 
     fn sample(&mut self, mesh: &Mesh<'_>) {

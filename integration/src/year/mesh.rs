@@ -26,6 +26,7 @@ use crate::lab::pod::Pod;
 use crate::lab::process::Process;
 use crate::lab::{Lab, binaries_folder};
 use crate::scenario::{NAMESPACE, behind_nat};
+use crate::views::Operator;
 use crate::wait::until;
 
 /// In the maps, a cluster's name stands for its server.
@@ -41,6 +42,8 @@ pub struct Mesh<'lab> {
     /// The servers and agents that should run.
     pub daemons: BTreeMap<Name, Pid>,
     pub workloads: BTreeMap<Name, Workload>,
+    /// The clusters whose status has a verdict. That of 0.2.0 has none.
+    pub with_verdict: BTreeSet<Name>,
     /// The stores that a control fills.
     pub growing: BTreeSet<Name>,
     /// Each member's place among the lab's nodes.
@@ -83,6 +86,7 @@ impl<'lab> Mesh<'lab> {
             facts: Facts::default(),
             daemons: BTreeMap::new(),
             workloads: BTreeMap::new(),
+            with_verdict: BTreeSet::new(),
             growing: BTreeSet::new(),
             places: BTreeMap::new(),
             children: BTreeMap::new(),
@@ -238,6 +242,16 @@ impl<'lab> Mesh<'lab> {
         Ok(String::from_utf8(until(line, attempt).await?.stdout)?)
     }
 
+    /// The operator of the cluster that `name` is in, on its server's host.
+    pub fn operator(&self, name: Name) -> Operator<'_> {
+        let netns = self.cluster(name).server_netns();
+        Operator {
+            cli: Box::new(move |line: &str| Ok(self.cli_command(cluster_of(name), line))),
+            netns,
+            server_netns: netns,
+        }
+    }
+
     /// A cluster's status or a member's encryption status; `null` if the command prints none.
     pub async fn status(&self, name: Name) -> Result<Value> {
         let output = run_unchecked(self.status_command(name).args(["-o", "json"])).await?;
@@ -333,7 +347,10 @@ impl<'lab> Mesh<'lab> {
         }
         let machine = Machine::boot(self.host(vm), vm).await?;
         symlink(format!("{TOOLS}/hosts"), machine.root().join("etc/hosts"))?;
-        fs::write(machine.root().join("etc/nsswitch.conf"), "hosts: files\n")?;
+        fs::write(
+            machine.root().join("etc/nsswitch.conf"),
+            "hosts: files dns\n",
+        )?;
         fs::write(
             machine.root().join("etc/resolv.conf"),
             format!("nameserver 172.30.{}.1\n", self.cluster(vm).id()),
@@ -430,6 +447,12 @@ impl<'lab> Mesh<'lab> {
         };
         self.daemons.insert(name, process.pid());
         self.children.insert(name, process);
+        if CLUSTERS.contains(&name) && !self.with_verdict.contains(name) {
+            let answers = || async { Ok(Some(self.status(name).await?).filter(Value::is_object)) };
+            let status = until("the server's status", answers).await?;
+            self.with_verdict
+                .extend(status["verdict"].is_string().then_some(name));
+        }
         Ok(())
     }
 

@@ -4,7 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use super::facts::{Fact, Facts, Name, Pair, VM_BEHIND_NAT, cluster_of, pairs};
+use super::facts::{
+    CLUSTERS, Fact, Facts, Name, Pair, VM_BEHIND_NAT, cluster_of, members_of, pairs,
+};
 
 /// A prohibition binds after so many rounds. The first one's check proves that the records have arrived, and the
 /// second that the agents have gone on from there.
@@ -98,22 +100,68 @@ impl Oracle {
     }
 }
 
-/// Whether the cluster's `status` must be green, or must not. `None`: both are right, as after a deliberate removal.
+/// Whether a fault, and no operator's order, is sure to fail the calls of this pair.
+fn fails(facts: &Facts, (from, to): Pair) -> bool {
+    let is_wanted = facts.has(Fact::Removed, to) || facts.is_unlisted((to, from));
+    // Other pairs may have a path through the NAT, without the relay.
+    let is_cut = !facts.is_present(to)
+        || !facts.are_linked((from, to))
+        || [from, to].contains(&VM_BEHIND_NAT) && !facts.has_path((from, to));
+    facts.is_present(from) && is_cut && !is_wanted
+}
+
+/// The pairs of the cluster's members whose calls fail.
+pub fn failing_pairs(facts: &Facts, cluster: Name) -> impl Iterator<Item = Pair> {
+    pairs().filter(move |pair| cluster_of(pair.0) == cluster && fails(facts, *pair))
+}
+
+/// A fault that a cluster's status must name.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Cause {
+    /// One of its members, or a peer.
+    pub subject: Name,
+    /// Any of these conditions is right.
+    pub codes: &'static [&'static str],
+}
+
+/// The faults that the cluster's server can know of, whether or not calls fail.
+#[must_use]
+pub fn causes(facts: &Facts, cluster: Name) -> Vec<Cause> {
+    let mut found = Vec::new();
+    if facts.has(Fact::ServerDown, cluster) {
+        return found;
+    }
+    let mut add =
+        |subject: Name, codes: &'static [&'static str]| found.push(Cause { subject, codes });
+    // Only a connected agent can report probes.
+    let has_witness = members_of(cluster).any(|member| facts.follows(member, member));
+    for member in members_of(cluster).filter(|member| !facts.has(Fact::Removed, member)) {
+        if facts.has(Fact::Off, member) && has_witness {
+            add(member, &["node-dead"]);
+        } else if !facts.follows(member, member) {
+            add(member, &["agent-disconnected", "node-dead"]);
+        }
+    }
+    for peer in CLUSTERS
+        .into_iter()
+        .filter(|peer| !facts.is_unlisted((*peer, cluster)))
+    {
+        if facts.has(Fact::ServerDown, peer) || !facts.are_linked((cluster, peer)) {
+            add(peer, &["peer-disconnected"]);
+        }
+    }
+    found
+}
+
+/// Whether the cluster's views must be green, or must not. `None`: both are right, as after a deliberate removal.
 #[must_use]
 pub fn must_be_green(facts: &Facts, cluster: Name) -> Option<bool> {
-    let fails = |(from, to): Pair| {
-        let is_wanted = facts.has(Fact::Removed, to) || facts.is_unlisted((to, from));
-        // Other pairs may have a path through the NAT, without the relay.
-        let is_cut = !facts.is_present(to)
-            || !facts.are_linked((from, to))
-            || [from, to].contains(&VM_BEHIND_NAT) && !facts.has_path((from, to));
-        cluster_of(from) == cluster && facts.is_present(from) && is_cut && !is_wanted
-    };
     // A relay in only one of two clusters is an unfinished change, of which both warn.
     if facts.is_calm() && facts.has(Fact::OffersRelay, "a") == facts.has(Fact::OffersRelay, "b") {
         return Some(true);
     }
-    (!facts.has(Fact::ServerDown, cluster) && pairs().any(fails)).then_some(false)
+    (!facts.has(Fact::ServerDown, cluster) && failing_pairs(facts, cluster).next().is_some())
+        .then_some(false)
 }
 
 #[cfg(test)]
@@ -182,6 +230,21 @@ mod tests {
             );
             assert_eq!(oracle.is_encrypted(("avm", "a1"), round), round == 4);
         }
+    }
+
+    #[test]
+    fn a_cluster_names_its_own_members_and_the_peers_that_it_lists() {
+        let facts = facts(&[
+            (Fact::ServerDown, "b"),
+            (Fact::AgentDown, "a2"),
+            (Fact::Unlisted, "c"),
+        ]);
+        let subjects =
+            |cluster| Vec::from_iter(causes(&facts, cluster).iter().map(|cause| cause.subject));
+        assert_eq!(
+            CLUSTERS.map(subjects),
+            [vec!["a2", "b"], vec![], vec!["a", "b"]]
+        );
     }
 
     #[test]
