@@ -532,6 +532,12 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
             "mapLayoutVersion": node.map_layout_version,
             "podCIDRs": node.pod_cidrs,
             "underlayAddresses": node.underlay_addresses,
+            "links": Vec::from_iter(node.reachability.iter().flat_map(|report| &report.links).map(|link| json!({
+                "cluster": link.cluster,
+                "roundTripMs": link.round_trip_ms,
+                "lossPercent": link.loss_percent,
+                "lossyNodes": link.lossy_nodes,
+            }))),
             "refusedRecords": node.refused_records,
             "problems": Vec::from_iter(node.problems.iter().map(|problem| json!({
                 "reason": problem.reason,

@@ -1,6 +1,7 @@
 //! Probes: readiness of local pods, reachability and path MTU of other nodes, and their pods that have ended.
 
 mod closed_ports;
+mod conntrack;
 mod drill;
 mod ended_pods;
 mod feature;

@@ -34,6 +34,7 @@ pub mod doctor;
 pub mod features;
 pub mod in_force;
 pub mod mesh;
+pub mod paths;
 #[cfg(test)]
 mod runbook;
 pub mod settings;
@@ -44,6 +45,7 @@ pub mod wireguard;
 pub const SECTIONS: &[(&str, &[Kind])] = &[
     ("Services, peers and the cluster", mesh::ALL),
     ("Nodes and VMs", agent::ALL),
+    ("Packet loss", paths::ALL),
     ("Objects that are not in force", in_force::ALL),
     ("Encryption and relays", wireguard::ALL),
     ("Certificates", certificates::ALL),

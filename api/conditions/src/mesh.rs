@@ -1,5 +1,6 @@
 //! Finds the conditions in a cluster's status. The server does that; a command does it for a server of an earlier release.
 
+mod loss;
 mod peer_path;
 mod peers;
 mod progress;
@@ -12,6 +13,7 @@ use crate::catalogue::mesh::{
     AGENT_DISCONNECTED, AGENT_OUTDATED, ALLOCATED_TWICE, DRILL, EVACUATED, NO_QUORUM, NODE_DEAD,
     NODE_UNREACHABLE, SERVICE_STRANDED,
 };
+use crate::catalogue::paths::PACKET_LOSS;
 use crate::list::{NODES_NAMED_MAX, merged};
 use crate::{Condition, Conditions, released};
 pub use peer_path::{PathUse, PeerPath};
@@ -30,6 +32,7 @@ pub fn find(status: &MeshStatusResponse) -> Conditions {
         let found = of_node(status, &silence, node).into_iter();
         found.map(|entry| (node.node.as_str(), entry))
     })));
+    entries.extend(loss::find(status));
     entries.extend(settings::find(status));
     for order in &status.evacuations {
         entries.push(Condition {
@@ -85,6 +88,8 @@ fn of_node(status: &MeshStatusResponse, silence: &Silence, node: &NodeStatus) ->
         return found;
     }
     found.extend(released::of_node(node));
+    // `loss::find` sums these up.
+    found.retain(|entry| !PACKET_LOSS.matches(entry));
     let probes = node.reachability.iter();
     for service in probes.flat_map(|report| &report.services_without_others) {
         let cause = "all its backends are on nodes that do not answer";
@@ -108,5 +113,7 @@ pub fn some_of<'a>(mut names: impl ExactSizeIterator<Item = &'a str>) -> String 
     }
 }
 
+#[cfg(test)]
+mod large_tests;
 #[cfg(test)]
 mod tests;

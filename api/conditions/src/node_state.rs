@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::v1::{BgpSession, PathStatus};
+use clustermesh_api::v1::{BgpSession, LinkReport, PathStatus};
 
 use crate::Condition;
 use crate::catalogue::agent::{MTU_BLACK_HOLE, SESSION_LOST};
 use crate::catalogue::features::{BGP_SESSION_DEGRADED, BGP_SESSION_DOWN};
 use crate::catalogue::in_force::TRACING_POLICY_REFUSED;
+use crate::catalogue::paths::PACKET_LOSS;
 use crate::catalogue::wireguard::TRAFFIC_WITHHELD;
 
 /// The agent has no session, and no attempt has failed.
@@ -46,6 +47,20 @@ pub fn withheld(nodes: u32) -> Option<Condition> {
             "packets to {nodes} of the other nodes are dropped, because they cannot be encrypted"
         );
         TRAFFIC_WITHHELD.raise("", cause)
+    })
+}
+
+/// One condition for each cluster to which a node loses probes.
+pub fn losses(own_cluster: &str, links: &[LinkReport]) -> impl Iterator<Item = Condition> {
+    let lossy = links.iter().filter(|link| !link.lossy_nodes.is_empty());
+    lossy.map(move |link| {
+        let object = (link.cluster != own_cluster).then(|| format!("peer {}", link.cluster));
+        let cause = format!(
+            "{} % of the probes to {} are lost",
+            link.loss_percent,
+            link.lossy_nodes.join(", ")
+        );
+        PACKET_LOSS.raise(object.unwrap_or_default(), cause)
     })
 }
 

@@ -10,7 +10,7 @@ use clustermesh_process::Drain;
 use super::metrics::HealthMetrics;
 use super::path_mtu::{self, Paths};
 use super::reachability::{self, KNOWN_NODES_FILE, Liveness};
-use super::{ended_pods, focus, local_networks, readiness};
+use super::{conntrack, ended_pods, focus, local_networks, readiness};
 use crate::base::config::Config;
 use crate::base::state::SHARED_NETWORKS_FILE;
 use crate::contract::feature::Feature;
@@ -58,6 +58,10 @@ impl Feature for HealthFeature {
         drain.spawn(
             "readiness-targets",
             readiness::run(node.clone(), Arc::clone(&self.prober), drain.clone()),
+        );
+        drain.spawn(
+            "host-conntrack",
+            conntrack::run(self.findings.clone(), drain.clone()),
         );
         drain.spawn("ended-pods", ended_pods::run(node.clone(), drain.clone()));
         drain.spawn(
@@ -109,6 +113,10 @@ impl Feature for HealthFeature {
 
     fn conditions(&self, found: &mut Vec<Condition>) {
         self.findings.add_to(found);
+        found.extend(node_state::losses(
+            &self.node.config.cluster,
+            &self.liveness.links.borrow(),
+        ));
         found.extend(node_state::black_holes(
             &self.node.config.cluster,
             &self.paths.black_holes(),

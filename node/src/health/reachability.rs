@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_SERVICES_NAMED};
-use clustermesh_api::v1::{self, DrillReport, ReachabilityReport};
+use clustermesh_api::v1::{self, DrillReport, LinkReport, ReachabilityReport};
 use clustermesh_node_core::health::focus::{Chosen, WITNESSES_MAX};
 use clustermesh_node_core::health::reachability::knocks::{TCP_PROBE_WAIT_MS, TcpProbe};
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability, Silence};
@@ -45,6 +45,8 @@ const REFRESH_SHARE: u32 = 50;
 /// Shortest time between two writes of the state of nodes to disk.
 const STORE_EVERY: Duration = Duration::from_secs(1);
 const LARGE_MESH_STORE_EVERY: Duration = Duration::from_secs(30);
+/// Shortest time between two reports of links in a large mesh, where the replicas exchange thousands of them.
+const LARGE_MESH_LINKS_EVERY: Duration = Duration::from_secs(20);
 /// Any port will do, because a living node refuses connections to all.
 const DISCARD_PORT: u16 = 9;
 /// Number of nodes that one log line names.
@@ -71,6 +73,8 @@ pub struct Liveness {
     drill: watch::Sender<Option<DrillReport>>,
     /// Clusters that packets reach.
     pub(super) answering: watch::Sender<Vec<String>>,
+    /// Round trip and loss to each cluster.
+    pub(super) links: watch::Sender<Vec<LinkReport>>,
     /// The nodes to probe; `None` in a small mesh.
     pub(super) chosen: watch::Sender<Option<Arc<Chosen>>>,
 }
@@ -121,7 +125,10 @@ pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: 
             Ok(()) = changes.changed(), if !task.is_large => task.refresh(),
             // A change that comes earlier is read after a later tick.
             Ok(()) = applied.changed(), if !task.is_large && Instant::now() >= task.refresh_from => task.refresh(),
-            () = refreshes.tick() => task.refresh(),
+            () = refreshes.tick() => {
+                task.refresh();
+                task.publish_links();
+            }
         }
     }
     // The maps outlive the agent.
@@ -141,10 +148,12 @@ pub fn report(
     let dead = liveness.dead_nodes.borrow().clone();
     let drill = liveness.drill.borrow().clone();
     let answering = liveness.answering.borrow().clone();
+    let links = liveness.links.borrow().clone();
     if dead.is_empty() {
         return Some(ReachabilityReport {
             answering,
             drill,
+            links,
             ..ReachabilityReport::default()
         });
     }
@@ -180,6 +189,7 @@ pub fn report(
         services_without_others: services.unwrap_or_default(),
         drill,
         answering,
+        links,
     })
 }
 
@@ -198,6 +208,7 @@ struct Task {
     unstored: Option<Instant>,
     /// From then on, any change makes it read the nodes again.
     refresh_from: Instant,
+    links_from: Instant,
 }
 
 impl Task {
@@ -221,6 +232,7 @@ impl Task {
             is_large: false,
             nearest: Nearest::default(),
             refresh_from: Instant::now(),
+            links_from: Instant::now(),
         }
     }
 
@@ -273,6 +285,19 @@ impl Task {
         send_if_new(&self.liveness.gone_nodes, gone);
         send_if_new(&self.liveness.silence, self.core.silence(now_ms));
         self.order_clusters(now_ms);
+    }
+
+    fn publish_links(&mut self) {
+        if self.is_large && Instant::now() < self.links_from {
+            return;
+        }
+        let reported = self.liveness.links.borrow().clone();
+        let links = self.core.links(&reported, self.clock.now_ms());
+        if links != reported {
+            self.links_from = Instant::now() + LARGE_MESH_LINKS_EVERY;
+            self.liveness.links.send_replace(links);
+            self.node.inputs.report_again();
+        }
     }
 
     /// Makes services that prefer the nearest cluster follow the round trips.

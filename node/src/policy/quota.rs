@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use clustermesh_conditions::catalogue::features::CONNTRACK_QUOTA_FULL;
+use clustermesh_conditions::catalogue::paths::CONNTRACK_FULL;
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{Address, QUOTA_SLOT_NAT};
 use clustermesh_node_core::kernel::tables::address;
 use clustermesh_node_core::policy::Census;
-use tracing::warn;
 
 use super::PolicyFeature;
 use crate::base::metrics::label;
@@ -68,12 +68,14 @@ impl PolicyFeature {
                 full.push(CONNTRACK_QUOTA_FULL.raise(format!("namespace {namespace}"), cause));
             }
         }
-        self.findings.replace("quotas", full);
-        if is_full(census, QUOTA_SLOT_NAT) && !is_full(before, QUOTA_SLOT_NAT) {
-            warn!(
-                entries = census.entries(QUOTA_SLOT_NAT),
-                "connections with NAT have used up their conntrack quota; further ones may be evicted. Spread them over more nodes"
+        if is_full(census, QUOTA_SLOT_NAT) {
+            let cause = "connections with NAT have used up their conntrack quota; further ones may be evicted";
+            full.push(
+                CONNTRACK_FULL
+                    .raise("", cause)
+                    .with_remedy("spread them over more nodes"),
             );
         }
+        self.findings.replace("quotas", full);
     }
 }

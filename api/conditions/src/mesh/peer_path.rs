@@ -31,6 +31,10 @@ pub struct PeerPath {
     pub encrypts: Option<bool>,
     /// WireGuard's paths, by name.
     pub paths: BTreeMap<String, PathUse>,
+    /// That of the slowest node. `None`: no node has measured it.
+    pub round_trip_ms: Option<u32>,
+    /// That of the node with the most loss.
+    pub loss_percent: Option<u32>,
     cluster: String,
     peer: String,
     relay: bool,
@@ -65,6 +69,10 @@ impl PeerPath {
             let Some(report) = &node.reachability else {
                 continue;
             };
+            if let Some(link) = report.links.iter().find(|link| link.cluster == peer) {
+                path.round_trip_ms = path.round_trip_ms.max(Some(link.round_trip_ms));
+                path.loss_percent = path.loss_percent.max(Some(link.loss_percent));
+            }
             let mut dead = report.dead.iter();
             if report.answering.iter().any(|cluster| cluster == peer) {
                 path.passing += 1;

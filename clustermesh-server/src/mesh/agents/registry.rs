@@ -9,6 +9,7 @@ use clustermesh_api::limits::{
 };
 use clustermesh_api::manifest::Capabilities;
 use clustermesh_api::v1::{Problem, ReachabilityReport, ReportApplied, SendingReport};
+use clustermesh_conditions::list::NODES_NAMED_MAX;
 use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -481,6 +482,14 @@ fn bounded(mut told: ReachabilityReport) -> ReachabilityReport {
     told.answering.retain(|name| name.len() <= MAX_NAME_BYTES);
     told.answering.truncate(MAX_PEERS + 1);
     told.answering.shrink_to_fit();
+    told.links.retain(|link| {
+        let mut names = link.lossy_nodes.iter().chain([&link.cluster]);
+        link.loss_percent <= 100
+            && link.lossy_nodes.len() <= NODES_NAMED_MAX
+            && names.all(|name| name.len() <= MAX_NAME_BYTES)
+    });
+    told.links.truncate(MAX_PEERS + 1);
+    told.links.shrink_to_fit();
     let services = &mut told.services_without_others;
     services.retain(|name| name.len() <= 2 * MAX_NAME_BYTES);
     services.truncate(MAX_SERVICES_NAMED);
@@ -595,6 +604,7 @@ mod tests {
                 dead: (0..2_000).map(|number| of(format!("c{number}"))).collect(),
                 services_without_others: vec!["x".repeat(9_000), "shop/web".into()],
                 answering: vec!["c".into(); 9_000],
+                links: vec![Default::default(); 9_000],
                 drill: Some(clustermesh_api::v1::DrillReport {
                     stranded: vec!["shop/web".into(); 9_000],
                     ..Default::default()
@@ -605,6 +615,7 @@ mod tests {
         let told = registry.report("w1").unwrap().reachability.unwrap();
         assert_eq!(told.dead.len(), MAX_PEERS + 1);
         assert_eq!(told.answering.len(), MAX_PEERS + 1);
+        assert_eq!(told.links.len(), MAX_PEERS + 1);
         assert_eq!(told.drill.unwrap().stranded.len(), MAX_DRILL_SERVICES_NAMED);
         let named: usize = told.dead.iter().map(|of| of.nodes.len()).sum();
         assert_eq!(named, MAX_DEAD_NODES_NAMED);

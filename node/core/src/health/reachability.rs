@@ -17,6 +17,7 @@ pub mod drill;
 pub mod gateways;
 pub mod knocks;
 mod large;
+pub mod loss;
 mod names;
 mod round_trips;
 mod schedule;
@@ -161,6 +162,7 @@ struct Node {
     /// The slowest answer of late.
     round_trip_ms: u64,
     samples: Samples,
+    window: loss::Window,
     deaths: u32,
     died_ms: u64,
     /// The last sign of life, or when it was first probed.
@@ -186,6 +188,7 @@ impl Node {
             unanswered: VecDeque::new(),
             round_trip_ms: 0,
             samples: Samples::default(),
+            window: loss::Window::default(),
             deaths: 0,
             died_ms: 0,
         }
@@ -506,6 +509,10 @@ impl Reachability {
             read_ms.saturating_sub(last_ms),
             !node.is_needed && !node.is_dead(),
         );
+        // Before its first answer, a node may not have known this one.
+        if !node.samples.is_empty() {
+            node.window.answered(place, now_ms);
+        }
         let has_come_to_life = node.answered(took_ms, now_ms);
         self.schedule.update(node, now_ms);
         // A large mesh hears some node for the first time with almost every sample.

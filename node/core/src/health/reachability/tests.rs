@@ -1,3 +1,5 @@
+mod loss;
+
 use super::*;
 
 const INTERVAL_MS: u64 = 300;

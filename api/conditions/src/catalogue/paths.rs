@@ -1,0 +1,12 @@
+//! Conditions of paths that work only in part.
+
+kinds! {
+    /// Probes between running nodes keep getting lost. Calls on that path are slow, and some time out.
+    PACKET_LOSS = "packet-loss", Error, check "packets",
+    remedy "check the link between these nodes for congestion, rate limits and errors (`mtr`, `ip -s link`). \
+        `clustermesh evacuate PEER` moves new connections away from a peer";
+
+    /// A conntrack table of the node is full, so it drops new connections or evicts others.
+    CONNTRACK_FULL = "conntrack-full", Error, check "host", grace 5,
+    remedy "raise net.netfilter.nf_conntrack_max, or find the source of the connections with `conntrack -L`";
+}
