@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clustermesh_api::v1::MeshStatusResponse;
+use clustermesh_client::trust::expiry_condition;
 use clustermesh_client::{Client, ClientError};
 use clustermesh_conditions::catalogue::commands::{SERVER_POD_UNREADY, STATUS};
 use clustermesh_conditions::list::{LIST_BYTES_MAX, bounded};
-use clustermesh_conditions::{Conditions, mesh, servers};
+use clustermesh_conditions::{Condition, Conditions, mesh, servers};
 use clustermesh_process::release::numbers;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -35,6 +36,8 @@ pub struct Overview {
     pub unready_servers: Option<Vec<String>>,
     /// The policies of the first CNI plugin, or why they cannot be listed.
     pub unread_policies: Option<Result<Vec<String>, String>>,
+    /// The coming end of the certificate that this command uses.
+    pub expiry: Option<Condition>,
 }
 
 impl Overview {
@@ -61,11 +64,16 @@ impl Overview {
             seen.unenforced = unenforced::ask(client, &status.cluster).await;
             seen.cloud_nodes = cloud::ask(client, status).await;
         }
-        if let Some(access) = Way::of(global).await?.access {
+        let way = Way::of(global).await?;
+        if let Some(access) = way.access {
             let cluster = access.installation();
             let unready = timeout(KUBERNETES_TIMEOUT, cluster.unready_servers()).await;
             seen.unready_servers = unready.ok().and_then(Result::ok);
             seen.unread_policies = unenforced::of_first_plugin(cluster).await;
+        } else if let Some(files) = &way.config.tls {
+            // A kubeconfig's certificate is short-lived on purpose.
+            let remedy = "issue a new one, because the servers do not extend a user's certificate: docs/operations/certificates.md";
+            seen.expiry = expiry_condition("client", files).map(|entry| entry.with_remedy(remedy));
         }
         Ok(seen)
     }
@@ -74,7 +82,7 @@ impl Overview {
     pub fn conditions(&self) -> Conditions {
         let status = self.status.as_ref();
         let mut list = status.map(conditions::of_server).unwrap_or_default();
-        let mut found = Vec::new();
+        let mut found = Vec::from_iter(self.expiry.clone());
         if !self.quorum && !status.is_some_and(|status| status.stale) {
             found.push(mesh::no_quorum());
         }

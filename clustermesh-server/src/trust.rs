@@ -12,7 +12,9 @@
 mod admission;
 mod authority;
 mod conditions;
+mod expiries;
 mod files;
+mod handshakes;
 mod records;
 mod service;
 
@@ -36,7 +38,9 @@ use crate::metrics::{ControllerMetrics, EnrolmentMetrics, Metrics};
 use crate::store::Store;
 
 pub use authority::{load_authority, read_signing_key};
+pub(crate) use expiries::GatewayCertificates;
 pub use files::Files;
+pub(crate) use handshakes::FailedHandshakes;
 
 /// The only call that a lapsed certificate may make.
 pub const REFRESH: &str = "/clustermesh.v1.Trust/Refresh";
@@ -54,6 +58,7 @@ pub struct Trust {
     unrecorded: Mutex<VecDeque<(Kind, String, Seen)>>,
     /// Why `enrolment.next_ca_cert` cannot be used.
     next_fault: Mutex<Option<String>>,
+    pub(crate) failed_handshakes: FailedHandshakes,
     enrolment: EnrolmentMetrics,
     controllers: ControllerMetrics,
 }
@@ -84,6 +89,7 @@ impl Trust {
             lapsed_tls: lapsed_tls.transpose()?,
             unrecorded: Mutex::default(),
             next_fault: Mutex::default(),
+            failed_handshakes: FailedHandshakes::default(),
             enrolment: metrics.enrolment.clone(),
             controllers: metrics.controllers.clone(),
         }))

@@ -5,7 +5,9 @@ use std::io::{self, ErrorKind};
 use clustermesh_api::v1::ConnectionFailure;
 use tokio_rustls::rustls::{AlertDescription, CertificateError, Error};
 
-pub(crate) fn classify(error: &io::Error) -> ConnectionFailure {
+/// The kind of an error of connecting, or of TLS.
+#[must_use]
+pub fn classify(error: &io::Error) -> ConnectionFailure {
     match error
         .get_ref()
         .and_then(|inner| inner.downcast_ref::<Error>())
@@ -14,6 +16,12 @@ pub(crate) fn classify(error: &io::Error) -> ConnectionFailure {
         Some(Error::AlertReceived(AlertDescription::CertificateRevoked)) => {
             ConnectionFailure::ClientRevoked
         }
+        Some(Error::AlertReceived(AlertDescription::CertificateExpired)) => {
+            ConnectionFailure::ClientExpired
+        }
+        Some(Error::AlertReceived(
+            AlertDescription::UnknownCA | AlertDescription::DecryptError,
+        )) => ConnectionFailure::ClientUnknownIssuer,
         Some(Error::AlertReceived(_)) => ConnectionFailure::ClientRejected,
         _ => match error.kind() {
             ErrorKind::NotFound => ConnectionFailure::Unresolved,

@@ -8,7 +8,7 @@ mod config;
 mod connector;
 pub mod enrolment;
 mod error;
-mod failure;
+pub mod failure;
 mod history;
 mod join_token;
 mod kv;

@@ -418,7 +418,7 @@ async fn certificates_are_checked_on_both_sides() {
     if let Ok(client) = Client::connect(&foreign).await {
         let mut failures = Vec::new();
         // A reset may overtake the alert.
-        while !failures.contains(&ConnectionFailure::ClientRejected) {
+        while !failures.contains(&ConnectionFailure::ClientUnknownIssuer) {
             assert!(failures.len() < 50, "{failures:?}");
             failures.push(client.get("k/00000").await.unwrap_err().failure());
         }

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use clustermesh_api::v1::trust_client::TrustClient;
 use clustermesh_api::v1::{
     CaStatus, DescribeCaRequest, RefreshRequest, RefreshResponse, RevokeHolderRequest,
-    RotateCaRequest, TrustVersionRequest,
+    RotateCaRequest, TrustVersion, TrustVersionRequest,
 };
 use clustermesh_ca::{Bundle, CaError, Certificate};
 use clustermesh_conditions::Condition;
@@ -346,6 +346,17 @@ impl Client {
         }
     }
 
+    /// Returns the server's clock and a coming expiry. `None`: the call failed, or the server does not tell them.
+    pub async fn server_dates(&self) -> Option<TrustVersion> {
+        let mut service = TrustClient::new(self.channel());
+        let request = timed(TrustVersionRequest {
+            with_dates: true,
+            ..TrustVersionRequest::default()
+        });
+        let answer = self.answer(service.version(request)).await;
+        answer.ok().filter(|dates| dates.now_unix_ms != 0)
+    }
+
     /// Returns the CAs and who depends on them.
     ///
     /// # Errors
@@ -373,6 +384,7 @@ impl Client {
         let mut service = TrustClient::new(self.channel());
         let request = timed(TrustVersionRequest {
             probe_own_cluster: true,
+            with_dates: false,
         });
         Ok(self
             .answer(service.version(request))

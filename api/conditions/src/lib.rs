@@ -10,6 +10,8 @@
 //! now, so a condition clears when it is no longer returned, and nobody can forget to clear one.
 
 pub mod catalogue;
+pub mod clock;
+pub mod handshake;
 mod kind;
 pub mod list;
 pub mod mesh;

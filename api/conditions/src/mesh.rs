@@ -1,5 +1,6 @@
 //! Finds the conditions in a cluster's status. The server does that; a command does it for a server of an earlier release.
 
+mod clocks;
 mod loss;
 mod peer_path;
 mod peers;
@@ -15,7 +16,7 @@ use crate::catalogue::mesh::{
 };
 use crate::catalogue::paths::PACKET_LOSS;
 use crate::list::{NODES_NAMED_MAX, merged};
-use crate::{Condition, Conditions, released};
+use crate::{Condition, Conditions, handshake, released};
 pub use peer_path::{PathUse, PeerPath};
 pub use progress::{Progress, applied, targets};
 pub use silence::Silence;
@@ -32,6 +33,7 @@ pub fn find(status: &MeshStatusResponse) -> Conditions {
         let found = of_node(status, &silence, node).into_iter();
         found.map(|entry| (node.node.as_str(), entry))
     })));
+    clocks::judge(status, &mut entries);
     entries.extend(loss::find(status));
     entries.extend(settings::find(status));
     for order in &status.evacuations {
@@ -66,15 +68,32 @@ fn of_node(status: &MeshStatusResponse, silence: &Silence, node: &NodeStatus) ->
     let mut found = Vec::new();
     let is_connected = node.state() == node_status::State::Connected;
     let witnesses = silence.silent_to(&status.cluster, &node.node);
-    match (is_connected, witnesses.is_empty()) {
-        (true, true) => {}
-        (true, false) => {
+    match (
+        is_connected,
+        witnesses.is_empty(),
+        handshake::diagnose(node.handshake_failure()),
+    ) {
+        (true, true, _) => {}
+        (true, false, _) => {
             let witnesses = some_of(witnesses.into_iter());
             let cause = format!("the agent is connected, but probes of {witnesses} get no answer");
             found.push(NODE_UNREACHABLE.raise("", cause));
         }
-        (false, true) => found.push(AGENT_DISCONNECTED.raise("", "the agent is not connected")),
-        (false, false) => {
+        (false, _, Some(diagnosis)) => {
+            let cause = format!(
+                "the agent is not connected, and TLS handshakes from its address fail: {}",
+                diagnosis.cause
+            );
+            found.push(
+                AGENT_DISCONNECTED
+                    .raise("", cause)
+                    .with_remedy(diagnosis.remedy),
+            );
+        }
+        (false, true, None) => {
+            found.push(AGENT_DISCONNECTED.raise("", "the agent is not connected"))
+        }
+        (false, false, None) => {
             found.push(NODE_DEAD.raise("", "the agent is not connected, and probes get no answer"));
         }
     }

@@ -35,7 +35,7 @@ pub use pair::{PairError, certified_key};
 use refusals::Refusals;
 use revoked::Revoked;
 use validity::Validity;
-pub use validity::{CertificateEnds, CertificateMetrics, Expiry, check_valid_now};
+pub use validity::{CertificateEnds, CertificateMetrics, Expiry, check_valid_now, is_near_end};
 
 /// A new connection has the files as they were at most this long ago.
 pub const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);

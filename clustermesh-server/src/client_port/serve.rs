@@ -288,7 +288,10 @@ async fn shake_hands(
     };
     match shaken {
         Ok(Ok(shaken)) => return Some(shaken),
-        Ok(Err(error)) => shared.tls.refused("client port", &remote, &error),
+        Ok(Err(error)) => {
+            shared.tls.refused("client port", &remote, &error);
+            shared.trust.failed_handshakes.note(remote.ip(), &error);
+        }
         Err(_) => debug!(%remote, "TLS handshake timed out"),
     }
     shared.metrics.handshakes_failed.inc();

@@ -18,7 +18,7 @@ use super::replica_health::ReplicaHealth;
 use crate::mesh::store_copy::StoreCopy;
 use crate::metrics::HealthMetrics;
 use crate::store::Store;
-use crate::trust::Trust;
+use crate::trust::{FailedHandshakes, Trust};
 
 /// A costly pass is followed by a pause this many times as long, so it takes 2 % of a core.
 pub(super) const PAUSE_FACTOR: u32 = 50;
@@ -33,6 +33,7 @@ pub struct Monitor {
     state: Arc<Mutex<State>>,
     /// Apart from the state, so that readers wait for no pass.
     latest: Arc<Mutex<Arc<Conditions>>>,
+    pub(super) failed_handshakes: FailedHandshakes,
 }
 
 #[derive(Debug)]
@@ -59,6 +60,7 @@ impl Monitor {
         trust: Arc<Trust>,
         copy: StoreCopy,
     ) -> Self {
+        let failed_handshakes = trust.failed_handshakes.clone();
         let state = State {
             started: Instant::now(),
             registry: Registry::new(metrics.conditions.clone()),
@@ -75,6 +77,7 @@ impl Monitor {
         Self {
             state: Arc::new(state.into()),
             latest: Arc::default(),
+            failed_handshakes,
         }
     }
 

@@ -112,6 +112,7 @@ impl Gossip {
                     message.traffic = self.sessions.traffic().to_tell();
                 }
                 message.history_failing = self.replicas.is_own_history_failing();
+                message.sent_unix_ms = clustermesh_raft::wall_clock();
                 let version = message.to_version;
                 let bytes = message.encode_to_vec().into();
                 let answer = store.replica().tell(to, bytes, TELL_TIMEOUT).await;

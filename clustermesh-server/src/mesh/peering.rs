@@ -4,6 +4,7 @@ mod accept;
 mod addresses;
 mod batch;
 mod credentials;
+mod dates;
 mod discovery;
 mod error;
 mod history;

@@ -7,7 +7,7 @@ use clustermesh_conditions::catalogue::certificates::{
 };
 use clustermesh_mesh::trust::orders;
 
-use super::Trust;
+use super::{Trust, expiries, now_seconds};
 
 /// Holders that one condition names.
 const NAMED_MAX: usize = 5;
@@ -29,6 +29,11 @@ impl Trust {
         let others = replica.chain(peers).filter(|(_, paths)| *paths != own);
         let mut found = Vec::from_iter(expiry_condition("server", &own));
         found.extend(others.filter_map(|(object, paths)| expiry_condition(&object, &paths)));
+        let workload_ca = config
+            .spiffe
+            .as_ref()
+            .and_then(|section| std::fs::read_to_string(&section.ca_cert).ok());
+        found.extend(workload_ca.and_then(|pem| expiries::of_workload_ca(&pem, now_seconds())));
         let fault = self.files.progress.lock().fault.clone();
         let fault = fault.or_else(|| self.next_fault.lock().clone());
         found.extend(fault.map(|cause| CA_UNUSABLE.raise("CA", cause)));

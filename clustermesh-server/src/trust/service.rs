@@ -12,6 +12,7 @@ use clustermesh_ca::{Authority, Bundle};
 use clustermesh_client::trust::read;
 use clustermesh_core::auth::Access;
 use clustermesh_mesh::trust::{Holder, Kind, Skip, Stage, holders, keys_of, orders, plan_orders};
+use clustermesh_process::tls::Expiry;
 use clustermesh_process::tls::strangers::issuing_authority;
 use tonic::{Request, Response, Status};
 use tracing::info;
@@ -127,10 +128,20 @@ impl trust_server::Trust for TrustService {
                 .is_ok(),
             None => false,
         };
-        Ok(Response::new(TrustVersion {
+        let mut answer = TrustVersion {
             own_cluster_answers,
             version: self.trust.version(),
-        }))
+            ..TrustVersion::default()
+        };
+        if request.get_ref().with_dates {
+            let files = self.trust.config().server_tls_paths();
+            let near = Expiry::of(&files, std::time::SystemTime::now())
+                .ok()
+                .filter(|expiry| expiry.is_near);
+            answer.expires_unix_seconds = near.map_or(0, |expiry| expiry.unix_seconds);
+            answer.now_unix_ms = clustermesh_raft::wall_clock();
+        }
+        Ok(Response::new(answer))
     }
 
     async fn refresh(

@@ -395,7 +395,10 @@ async fn only_heartbeats_with_a_number_are_answered() {
     let node = cluster.node(&pki, "w1");
     let (mut session, _) = welcome(&node, hello("w1", "one", "192.0.2.11")).await;
     for number in [0, 7] {
-        let beat = Asked::Heartbeat(Heartbeat { number });
+        let beat = Asked::Heartbeat(Heartbeat {
+            number,
+            ..Heartbeat::default()
+        });
         session.sender.send(beat).await.unwrap();
     }
     let Answer::Heartbeat(beat) = answer(&mut session).await else {

@@ -2,6 +2,7 @@
 
 mod beats;
 mod claims;
+mod clock;
 mod failure;
 
 use std::sync::Arc;
@@ -11,9 +12,7 @@ use anyhow::{Context, bail};
 use clustermesh_api::address::parse_cidr;
 use clustermesh_api::v1::session_request::Message as Request;
 use clustermesh_api::v1::session_response::Message as Response;
-use clustermesh_api::v1::{
-    EndpointReadiness, Heartbeat, Hello, ReportApplied, ReportReadiness, Welcome,
-};
+use clustermesh_api::v1::{EndpointReadiness, Hello, ReportApplied, ReportReadiness, Welcome};
 use clustermesh_client::{Client, NodeSession, ReportPacer};
 use clustermesh_conditions::catalogue::in_force::POD_NOT_RECORDED;
 use clustermesh_ebpf::abi::LAYOUT_VERSION;
@@ -36,6 +35,7 @@ use crate::endpoints::readiness::{AddressReadiness, Prober, port_readiness};
 use crate::kernel::host::{Underlay, own_addresses, remember_session};
 use beats::Beats;
 use claims::Claims;
+use clock::ClockCheck;
 use failure::Rejection;
 
 /// Interval of the features' statistics.
@@ -302,6 +302,7 @@ async fn talk(
     let mut applied_waits = false;
     let (mut pacer, mut next_report) = (ReportPacer::default(), Instant::now());
     let mut beats = ticks::every(beat);
+    let mut clock = ClockCheck::new(&node.findings);
     let mut retries = ticks::every(CLAIMS_RETRIED_EVERY);
     let mut statistics_due = ticks::every(STATISTICS_EVERY);
     // The server counts a report for the present minute. Flows from the time without a session do not belong there.
@@ -312,6 +313,7 @@ async fn talk(
             response = responses.next() => {
                 let response = response?.context("the server ended the session")?;
                 if let Some(Response::Heartbeat(beat)) = &response.message {
+                    clock.answered(beat);
                     if let Some(at) = sent.answered(beat.number) {
                         node.signals.answered.send_replace(Some(at));
                     }
@@ -336,7 +338,7 @@ async fn talk(
                 info!("the underlay has changed; reconnecting to the server to report it");
                 return Ok(());
             }
-            () = beats.tick() => sender.send(Request::Heartbeat(Heartbeat::default())).await?,
+            () = beats.tick() => sender.send(Request::Heartbeat(clock.heartbeat())).await?,
             () = leases.tick() => {
                 if node.features.all().iter().any(|of| of.needs_lease()) {
                     let now = Instant::now().into_std();

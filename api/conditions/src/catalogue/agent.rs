@@ -8,7 +8,7 @@ kinds! {
     /// The agent reaches no server. Traffic continues, but the node learns of no new pod, backend or policy.
     SESSION_LOST = "session-lost", Error, check "server", grace 5,
     remedy "let this machine reach the servers' TCP ports. If they have moved to hosts that it does not know, put one into \
-        `server.endpoints`. If the cause names a certificate's dates, check the clock (`timedatectl`)";
+        `server.endpoints`";
 
     /// The server answers, but refuses the node. Other nodes do not learn of its pods.
     SESSION_REFUSED = "session-refused", Error, check "server", grace 3,

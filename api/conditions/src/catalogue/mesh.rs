@@ -63,7 +63,7 @@ kinds! {
 
     /// Agents have no session. Their nodes keep forwarding, but learn of no new pods or backends.
     AGENT_DISCONNECTED = "agent-disconnected", Error, check "agents", grace 10,
-    remedy "run `clustermesh-node status` or `clustermesh-vm doctor` there; usual causes are a stopped agent, a firewall, the clock and the certificate";
+    remedy "run `clustermesh-node status` or `clustermesh-vm doctor` there; usual causes are a stopped agent, a firewall and a revoked certificate";
 
     /// Nodes make no progress in applying a cluster's changes, so they may not reach new pods and Services.
     NODE_BEHIND = "node-behind", Warning, check "agents",

@@ -1,14 +1,16 @@
 //! The conditions of a peer: the link between the servers, and the path between the nodes.
 
+use clustermesh_api::records::Timestamp;
 use clustermesh_api::v1::peer_status::State;
 use clustermesh_api::v1::{ConnectionFailure, MeshStatusResponse, PeerStatus};
 
 use super::{PeerPath, Silence, some_of};
-use crate::Condition;
+use crate::catalogue::certificates::{PEER_EXPIRED, PEER_EXPIRING};
 use crate::catalogue::mesh::{
     PEER_CUT_OFF, PEER_DISCONNECTED, PEER_MISCONFIGURED, PEER_NODES_DEAD, PEER_RECORDS_REFUSED,
     PEER_SYNCING, PEER_UNVERIFIED,
 };
+use crate::{Condition, handshake};
 
 pub(super) fn find(
     status: &MeshStatusResponse,
@@ -20,6 +22,7 @@ pub(super) fn find(
     if peer.lacks_stable_address {
         found.push(crate::servers::no_stable_address(&peer.cluster));
     }
+    found.extend(expiry(&object, peer));
     for (reason, count) in &peer.refused_records {
         let cause = format!("the server refuses {count} of its records ({reason})");
         found.push(PEER_RECORDS_REFUSED.raise(&object, cause));
@@ -33,7 +36,10 @@ pub(super) fn find(
         found.push(
             PEER_CUT_OFF
                 .raise(object, path.finding())
-                .with_remedy(path.remedy()),
+                .with_remedy(format!(
+                    "{}. The peer must also have this cluster in its [[peers]]",
+                    path.remedy()
+                )),
         );
     } else if !dead.is_empty() {
         let (dead, witnesses) = (some_of(dead.into_iter()), some_of(witnesses.into_iter()));
@@ -44,6 +50,26 @@ pub(super) fn find(
         found.push(PEER_UNVERIFIED.raise(object, path.finding()));
     }
     found
+}
+
+pub(super) fn is_connected(peer: &PeerStatus) -> bool {
+    matches!(peer.state(), State::Synced | State::Syncing)
+}
+
+fn expiry(object: &str, peer: &PeerStatus) -> Option<Condition> {
+    let end_ms = peer.expires_unix_seconds.saturating_mul(1_000);
+    let (kind, verb) = if end_ms < peer.last_contact_unix_ms {
+        (PEER_EXPIRED, "expired")
+    } else {
+        (PEER_EXPIRING, "expires")
+    };
+    (end_ms != 0 && is_connected(peer)).then(|| {
+        let date = Timestamp::from_unix_ms(end_ms).0;
+        kind.raise(
+            object,
+            format!("its server's certificate or CA {verb} on {date}"),
+        )
+    })
 }
 
 fn link(object: &str, peer: &PeerStatus) -> Option<Condition> {
@@ -57,6 +83,20 @@ fn link(object: &str, peer: &PeerStatus) -> Option<Condition> {
         State::Unreachable => "unreachable",
         State::Refused => "refused",
     };
+    // Our own attempts say nothing about a peer that dials in.
+    if let Some(diagnosis) = handshake::diagnose(peer.handshake_failure())
+        .filter(|_| peer.failure() < ConnectionFailure::UnknownIssuer)
+    {
+        let cause = format!(
+            "{state}: {}; TLS handshakes from its address fail: {}",
+            peer.last_error, diagnosis.cause
+        );
+        return Some(
+            PEER_DISCONNECTED
+                .raise(object, cause)
+                .with_remedy(diagnosis.remedy),
+        );
+    }
     let cause = format!("{state}: {}", peer.last_error);
     let entry = PEER_DISCONNECTED.raise(object, cause.trim_end_matches(": "));
     Some(entry.with_remedy(remedy(peer.failure())))
@@ -84,7 +124,9 @@ fn remedy(failure: ConnectionFailure) -> &'static str {
             "issue a new certificate for the peer's server, or set this server's clock"
         }
         ConnectionFailure::NotYetValid => "set the clocks of both servers from the network",
-        ConnectionFailure::ClientRejected => {
+        ConnectionFailure::ClientRejected
+        | ConnectionFailure::ClientExpired
+        | ConnectionFailure::ClientUnknownIssuer => {
             "`tls.ca` of the peer's server must have the CA of our certificate for it, which must not have expired"
         }
         ConnectionFailure::ClientRevoked => {

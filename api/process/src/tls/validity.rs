@@ -50,12 +50,17 @@ impl Validity {
     /// Days until its end, if a warning is due.
     pub(super) fn days_left(&self, now: SystemTime) -> Option<i64> {
         let seconds = self.not_after.0.saturating_sub(unix_seconds(now));
-        let life = self.not_after.0.saturating_sub(self.not_before.0);
-        let warned = i64::try_from(WARNED_BEFORE.as_secs()).unwrap_or(i64::MAX);
-        (0..=warned.min(life / WARNED_LAST_PART))
-            .contains(&seconds)
+        (seconds >= 0 && is_near_end(self.not_before.0, self.not_after.0, unix_seconds(now)))
             .then_some(seconds / 86_400)
     }
+}
+
+/// Whether a certificate has expired, or should have been renewed by now. Times are seconds since 1970.
+#[must_use]
+pub fn is_near_end(not_before: i64, not_after: i64, now: i64) -> bool {
+    let warned = i64::try_from(WARNED_BEFORE.as_secs()).unwrap_or(i64::MAX);
+    not_after.saturating_sub(now)
+        <= warned.min(not_after.saturating_sub(not_before) / WARNED_LAST_PART)
 }
 
 /// The certificate that expires first between a party's own and its trusted CA, both included.
@@ -95,8 +100,11 @@ impl Expiry {
             let validity = Validity::of_certificate(certificate);
             Self {
                 authority: (depth > 0).then(|| certificate.subject().to_string()),
-                is_near: validity.days_left(now).is_some()
-                    || validity.not_after.0 < unix_seconds(now),
+                is_near: is_near_end(
+                    validity.not_before.0,
+                    validity.not_after.0,
+                    unix_seconds(now),
+                ),
                 unix_seconds: validity.not_after.0,
                 date: validity.not_after.1,
             }

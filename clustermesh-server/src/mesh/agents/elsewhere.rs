@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use clustermesh_api::limits::MAX_SESSIONS;
 use clustermesh_api::manifest::Capabilities;
 use clustermesh_api::v1::ReachabilityReport;
+use clustermesh_conditions::clock::ahead_seconds;
 use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
 
@@ -25,6 +26,8 @@ struct Replica {
     version: u64,
     heard: Instant,
     takes_progress: bool,
+    /// How far its clock seemed ahead in its last two messages, seconds.
+    clock_ahead: [i64; 2],
     sessions: BTreeMap<String, Session>,
 }
 
@@ -63,6 +66,7 @@ impl Elsewhere {
                 version: 0,
                 heard: Instant::now(),
                 takes_progress: told.takes_progress,
+                clock_ahead: [0; 2],
                 sessions: BTreeMap::new(),
             };
             replicas.insert(from, fresh);
@@ -93,6 +97,10 @@ impl Elsewhere {
         }
         replica.version = told.to_version;
         replica.heard = Instant::now();
+        if told.sent_unix_ms != 0 {
+            let ahead = ahead_seconds(told.sent_unix_ms, [clustermesh_raft::wall_clock(); 2]);
+            replica.clock_ahead = [ahead, replica.clock_ahead[0]];
+        }
         Ok(changed)
     }
 
@@ -100,6 +108,18 @@ impl Elsewhere {
     pub(super) fn takes_progress(&self, replica: ReplicaId) -> bool {
         let replicas = self.replicas.lock();
         replicas.get(&replica).is_some_and(|of| of.takes_progress)
+    }
+
+    /// The smaller of two readings counts, because one message may have waited while a host was paused.
+    pub(super) fn clock_ahead_seconds(&self, replica: ReplicaId) -> Option<i64> {
+        let replicas = self.replicas.lock();
+        let readings = replicas
+            .get(&replica)
+            .filter(|known| known.is_heard())?
+            .clock_ahead;
+        readings
+            .into_iter()
+            .min_by_key(|ahead| ahead.unsigned_abs())
     }
 
     /// The number of sessions at each replica that is heard.

@@ -258,6 +258,11 @@ impl Registry {
         self.inner.elsewhere.takes_progress(replica)
     }
 
+    /// How far the clock of another replica is ahead, if that is heard.
+    pub(crate) fn clock_ahead_seconds(&self, replica: ReplicaId) -> Option<i64> {
+        self.inner.elsewhere.clock_ahead_seconds(replica)
+    }
+
     /// Nodes that give no answer to the connected nodes of the cluster `own`.
     #[must_use]
     pub fn dead_nodes(&self, own: &str, evidence: Evidence) -> BTreeSet<NodeName> {

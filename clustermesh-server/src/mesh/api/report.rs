@@ -48,7 +48,7 @@ fn recorded_nodes(shared: &Shared) -> Vec<RecordedNode> {
 }
 
 pub(super) fn status(shared: &Shared) -> MeshStatusResponse {
-    let peers = shared
+    let mut peers: Vec<PeerStatus> = shared
         .peers
         .all(&shared.store)
         .into_iter()
@@ -59,6 +59,17 @@ pub(super) fn status(shared: &Shared) -> MeshStatusResponse {
         .map(|recorded| node(shared, recorded))
         .collect();
     add_conflicts(shared, &mut nodes);
+    shared
+        .monitor
+        .failed_handshakes
+        .explain(&mut nodes, &mut peers, |peer| shared.peers.caller(peer));
+    let replicas = shared.store.members().into_iter();
+    let clocks = replicas.filter_map(|replica| {
+        Some((
+            replica.name,
+            shared.registry.clock_ahead_seconds(replica.id)?,
+        ))
+    });
     MeshStatusResponse {
         cluster: shared.settings.name.clone(),
         cluster_id: shared.settings.id,
@@ -69,6 +80,7 @@ pub(super) fn status(shared: &Shared) -> MeshStatusResponse {
         nodes,
         evacuations: evacuated(shared),
         drill: running_drill(shared),
+        replica_clocks_ahead_seconds: clocks.collect(),
         ..MeshStatusResponse::default()
     }
 }
@@ -197,6 +209,7 @@ fn node(shared: &Shared, recorded: RecordedNode) -> NodeStatus {
         lagging_features: report.lagging_features,
         problems: report.problems,
         conditions: report.conditions,
+        handshake_failure: 0,
         bgp_sessions: report.bgp_sessions,
         won_addresses: report.won_addresses,
         cloud_addresses: record

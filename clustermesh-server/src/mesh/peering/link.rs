@@ -217,6 +217,7 @@ impl Link {
         tokio::select! {
             ended = sync.run(synced) => ended,
             never = followed => match never {},
+            never = super::dates::follow(&discovery.statuses, &self.name, &client) => match never {},
         }
     }
 }

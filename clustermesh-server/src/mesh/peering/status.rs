@@ -132,7 +132,7 @@ impl PeerStatuses {
         }
     }
 
-    pub(super) fn caller(&self, name: &str) -> Option<IpAddr> {
+    pub(crate) fn caller(&self, name: &str) -> Option<IpAddr> {
         self.inner.lock().peers.get(name)?.caller
     }
 

@@ -37,7 +37,10 @@ impl Beats {
         while self.waiting.len() > WAITING_MAX {
             self.waiting.pop_first();
         }
-        Some(Heartbeat { number: self.last })
+        Some(Heartbeat {
+            number: self.last,
+            ..Heartbeat::default()
+        })
     }
 
     /// Takes an answer. Returns the time at which its heartbeat was sent.

@@ -3,9 +3,9 @@
 use clustermesh_api::v1::Refused;
 use clustermesh_api::v1::refused::Reason;
 use clustermesh_client::ClientError;
-use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::agent::{SESSION_LOST, SESSION_MISMATCH, SESSION_REFUSED};
 use clustermesh_conditions::catalogue::doctor::JOIN_AGAIN;
+use clustermesh_conditions::{Condition, handshake};
 use tonic::Code;
 
 /// The server has answered, and there is no session all the same.
@@ -24,7 +24,13 @@ pub fn condition(error: &anyhow::Error, is_machine: bool) -> Condition {
         Some(Rejection::ByAgent(_)) => return SESSION_MISMATCH.raise("", cause),
         Some(Rejection::ByServer(refused)) => refused.reason() == Reason::Conflict,
         None if matches!(code, Some(Code::PermissionDenied | Code::Unauthenticated)) => false,
-        None => return SESSION_LOST.raise("", cause),
+        None => {
+            let failure = error.downcast_ref().map(ClientError::failure);
+            let remedy = failure
+                .and_then(handshake::diagnose)
+                .map_or(SESSION_LOST.remedy, |diagnosis| diagnosis.remedy);
+            return SESSION_LOST.raise("", cause).with_remedy(remedy);
+        }
     };
     let refused = SESSION_REFUSED.raise("", cause);
     match (is_machine, is_conflict) {

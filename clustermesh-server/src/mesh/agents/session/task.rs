@@ -15,6 +15,7 @@ use clustermesh_api::v1::refused::Reason;
 use clustermesh_api::v1::session_request::Message as Asked;
 use clustermesh_api::v1::session_response::Message as Answer;
 use clustermesh_api::v1::{Ack, Hello, Refused, SessionRequest, SessionResponse, Welcome};
+use clustermesh_conditions::clock;
 use clustermesh_mesh::Reader;
 use clustermesh_mesh::allocate::{Plan, is_preempted};
 use clustermesh_mesh::claims::{
@@ -428,6 +429,17 @@ impl SessionTask {
             Some(Asked::Heartbeat(beat))
                 if beat.number != 0 && self.shared.store.has_leader_within(LEADER_SILENCE_MAX) =>
             {
+                Some(Box::pin(async move { Ok(vec![Answer::Heartbeat(beat)]) }))
+            }
+            // An idle session with right clocks gets no answers.
+            Some(Asked::Heartbeat(mut beat)) if beat.number == 0 && beat.sent_unix_ms != 0 => {
+                beat.answered_unix_ms = clustermesh_raft::wall_clock();
+                if !clock::differs(clock::ahead_seconds(
+                    beat.sent_unix_ms,
+                    [beat.answered_unix_ms; 2],
+                )) {
+                    return Ok(None);
+                }
                 Some(Box::pin(async move { Ok(vec![Answer::Heartbeat(beat)]) }))
             }
             // Nothing but a sign of life, or a message of a newer agent.

@@ -1,0 +1,33 @@
+//! Follows the clock and the certificate of a peer's server. The handshake tells neither: a connection outlasts many renewals.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use clustermesh_client::Client;
+use clustermesh_conditions::clock::ahead_seconds;
+use clustermesh_raft::wall_clock;
+
+use super::status::PeerStatuses;
+
+const ASK_EVERY: Duration = Duration::from_secs(10);
+
+/// Runs until it is dropped.
+pub(super) async fn follow(statuses: &PeerStatuses, peer: &str, client: &Client) -> Infallible {
+    // The peer may have been rolled back to a release that tells neither.
+    statuses.update(peer, |status| {
+        (status.clock_ahead_seconds, status.expires_unix_seconds) = (0, 0)
+    });
+    loop {
+        let asked = wall_clock();
+        let dates = client.server_dates().await;
+        let now = wall_clock();
+        statuses.update(peer, |status| {
+            if let Some(dates) = dates {
+                status.clock_ahead_seconds = ahead_seconds(dates.now_unix_ms, [asked, now]);
+                status.expires_unix_seconds = dates.expires_unix_seconds;
+                status.last_contact_unix_ms = now;
+            }
+        });
+        tokio::time::sleep(ASK_EVERY).await;
+    }
+}
