@@ -8,6 +8,8 @@ use std::time::Duration;
 
 /// Environment variable with the manager's socket: a path, or `@name` for an abstract one.
 pub const NOTIFY_SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
+/// Far below each unit's `WatchdogSec`.
+const WATCHDOG_EVERY: Duration = Duration::from_secs(5);
 
 /// Tells the service manager that the process is ready; without a manager it does nothing.
 ///
@@ -39,6 +41,28 @@ pub fn notify_stopping() -> std::io::Result<()> {
 /// When the socket that the environment names cannot be reached.
 pub fn notify_main_process(pid: u32) -> std::io::Result<()> {
     tell(&format!("MAINPID={pid}\n"))
+}
+
+/// Tells the service manager's watchdog that the process runs; without a manager it does nothing.
+///
+/// It ignores `WATCHDOG_USEC` and `WATCHDOG_PID`, because the proxy's reload passes on the predecessor's environment.
+pub fn notify_watchdog() {
+    let notify = |manager: String| {
+        let socket = connect(&manager)?;
+        socket.set_nonblocking(true)?;
+        socket.send(b"WATCHDOG=1\n")
+    };
+    if let Some(Err(error)) = manager().map(notify) {
+        tracing::debug!(%error, "cannot notify the watchdog of the service manager (systemd)");
+    }
+}
+
+/// Does that for ever. In a process with one event loop, it stops when that loop hangs.
+pub async fn feed_watchdog() {
+    loop {
+        notify_watchdog();
+        tokio::time::sleep(WATCHDOG_EVERY).await;
+    }
 }
 
 fn manager() -> Option<String> {

@@ -16,6 +16,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use clustermesh_api::bgp::{Neighbor, SOCKET, SessionReports};
 use clustermesh_process::feed::{Change, follow};
+use clustermesh_process::notify::feed_watchdog;
 use clustermesh_process::{
     LogFormat, Startup, drain, inspect, logging, readiness, shutdown_signal,
 };
@@ -71,6 +72,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
         "ready",
         readiness::serve(arguments.ready_socket, startup.clone()),
     );
+    tasks.spawn("watchdog", feed_watchdog());
     let neighbors = watch::Sender::new(0);
     let mut sessions: BTreeMap<String, watch::Sender<Neighbor>> = BTreeMap::new();
     let apply = |change: Change<Neighbor>| {

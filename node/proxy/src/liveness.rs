@@ -3,20 +3,19 @@
 //! The kernel goes on accepting and acknowledging for a process that hangs, so no client can tell.
 
 use std::io::{self, Write as _};
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener};
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use clustermesh_process::notify::NOTIFY_SOCKET_VARIABLE;
+use clustermesh_process::notify::notify_watchdog;
 use clustermesh_process::{Heartbeat, Heartbeats, Startup};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use tracing::{debug, error, info};
+use tracing::{error, info};
 
 use crate::handover::Sockets;
 
@@ -75,9 +74,7 @@ pub(crate) async fn report(heartbeats: Heartbeats, startup: Startup) {
                 if unready.take().is_some() {
                     info!("all threads run again");
                 }
-                if let Err(error) = notify_watchdog() {
-                    debug!(%error, "cannot notify the watchdog of the service manager (systemd)");
-                }
+                notify_watchdog();
             }
             Err(stuck) if unready.is_none() => {
                 error!(
@@ -90,20 +87,6 @@ pub(crate) async fn report(heartbeats: Heartbeats, startup: Startup) {
         }
         sleep(BEAT_EVERY).await;
     }
-}
-
-/// It ignores `WATCHDOG_USEC` and `WATCHDOG_PID`, because a reload passes on the predecessor's environment.
-fn notify_watchdog() -> io::Result<()> {
-    let Ok(manager) = std::env::var(NOTIFY_SOCKET_VARIABLE) else {
-        return Ok(());
-    };
-    let address = match manager.strip_prefix('@') {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
-        None => SocketAddr::from_pathname(&manager)?,
-    };
-    let socket = UnixDatagram::unbound()?;
-    socket.set_nonblocking(true)?;
-    socket.send_to_addr(b"WATCHDOG=1\n", &address).map(drop)
 }
 
 /// Answers the agent once this proxy owns the listeners. Only the owner holds SYNs, so it stands for all proxies of the node.

@@ -33,6 +33,7 @@ use clustermesh_api::runtime::{
     API_SOCKET, FEED_SOCKET, Item, LOCAL_POLICIES_FILE, NEXT_EVENT_FILE, PINS_DIR,
 };
 use clustermesh_process::feed::{self, Change};
+use clustermesh_process::notify::feed_watchdog;
 use clustermesh_process::{
     Listener, LogFormat, ReadyToken, Startup, inspect, logging, memory, notify_ready, readiness,
     shutdown_signal,
@@ -123,6 +124,7 @@ async fn run(arguments: &Arguments) -> Result<()> {
     tokio::select! {
         ended = trace(arguments, hierarchy, Arc::clone(&shared), unready) => ended,
         failed = readiness::serve(arguments.ready_socket.clone(), startup) => Ok(failed?),
+        () = feed_watchdog() => Ok(()),
         ended = service::serve(listener, shared) => ended,
         ended = shutdown_signal() => Ok(ended?),
     }

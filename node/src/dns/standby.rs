@@ -16,6 +16,7 @@ use clustermesh_node_core::dns::{
 };
 use clustermesh_node_core::nat64::Prefix;
 use clustermesh_node_core::policy::{FqdnAddress, FqdnCache, answered};
+use clustermesh_process::notify::feed_watchdog;
 use clustermesh_process::permits::{Permit, Permits};
 use clustermesh_process::{Startup, files, readiness};
 use serde::de::DeserializeOwned;
@@ -126,6 +127,7 @@ pub async fn run(state_dir: &Path, ready_socket: Option<PathBuf>) -> anyhow::Res
         biased;
         signal = clustermesh_process::shutdown_signal() => Ok(signal?),
         () = listen(&standby, state_dir, &startup) => Ok(()),
+        () = feed_watchdog() => Ok(()),
         failed = readiness::serve(ready_socket, startup.clone()) => Ok(failed?),
     }
 }

@@ -49,6 +49,17 @@ spec:
           {{- end }}
           command: [clustermesh-bgp]
           args: [--ready-socket=/run/pod/ready.sock]
+          startupProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/pod/ready.sock]}
+            periodSeconds: 1
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: {{ .Values.probes.startupSeconds | toJson }}
+          livenessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/pod/ready.sock]}
+            periodSeconds: 10
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            # Probes also fail on an overloaded node, and a restart can withdraw its routes.
+            failureThreshold: 6
           readinessProbe:
             exec: {command: [clustermesh-kubernetes, check-ready, /run/pod/ready.sock]}
             periodSeconds: 10

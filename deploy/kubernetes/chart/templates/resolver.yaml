@@ -50,6 +50,16 @@ spec:
           {{- end }}
           command: [clustermesh-node, resolver]
           args: [--ready-socket=/run/pod/ready.sock]
+          startupProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/pod/ready.sock]}
+            periodSeconds: 1
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: {{ .Values.probes.startupSeconds | toJson }}
+          livenessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/pod/ready.sock]}
+            periodSeconds: 10
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: 3
           readinessProbe:
             exec: {command: [clustermesh-kubernetes, check-ready, /run/pod/ready.sock]}
             periodSeconds: 10

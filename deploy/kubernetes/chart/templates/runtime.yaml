@@ -50,6 +50,16 @@ spec:
           {{- end }}
           command: [clustermesh-runtime]
           args: [--cgroup=/host/cgroup, --host-run=/host/run, --link=/var/run/tetragon/tetragon.sock, --ready-socket=/run/pod/ready.sock]
+          startupProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/pod/ready.sock]}
+            periodSeconds: 1
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: {{ .Values.probes.startupSeconds | toJson }}
+          livenessProbe:
+            exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/pod/ready.sock]}
+            periodSeconds: 10
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: 12
           readinessProbe:
             exec: {command: [clustermesh-kubernetes, check-ready, /run/pod/ready.sock]}
             periodSeconds: 10

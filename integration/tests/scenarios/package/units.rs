@@ -3,6 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use clustermesh_integration::lab::binaries_folder;
+use clustermesh_integration::scenario::WAIT;
+
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/systemd")
 }
@@ -65,6 +68,46 @@ fn the_proxys_unit_restarts_one_that_hangs() {
     for line in ["WatchdogSec=60", "NotifyAccess=all", "Restart=always"] {
         assert!(has(&unit, line), "{line}");
     }
+}
+
+#[test]
+fn the_other_helpers_units_restart_one_that_hangs() {
+    for (name, seconds) in [("bgp", 30), ("resolver", 30), ("runtime", 120)] {
+        let unit = unit(&format!("clustermesh-{name}.service"));
+        assert!(
+            has(&unit, &format!("WatchdogSec={seconds}")) && has(&unit, "Restart=always"),
+            "{name}"
+        );
+    }
+}
+
+/// Otherwise their units would kill them again and again.
+#[tokio::test]
+async fn speaker_and_resolver_keep_notifying_the_watchdog_without_an_agent() -> anyhow::Result<()> {
+    for (program, arguments) in [
+        ("clustermesh-bgp", "--run-dir"),
+        ("clustermesh-node", "resolver --state-dir"),
+    ] {
+        let folder = tempfile::tempdir()?;
+        let manager = folder.path().join("notify");
+        let watchdog = tokio::net::UnixDatagram::bind(&manager)?;
+        let mut command = tokio::process::Command::new("unshare");
+        command
+            .arg("--net")
+            .arg(binaries_folder()?.join(program))
+            .args(arguments.split(' '))
+            .arg(folder.path());
+        let _process = command
+            .env("NOTIFY_SOCKET", &manager)
+            .kill_on_drop(true)
+            .spawn()?;
+        for _ in 0..2 {
+            let mut message = Vec::new();
+            tokio::time::timeout(WAIT, watchdog.recv_buf(&mut message)).await??;
+            assert_eq!(message, b"WATCHDOG=1\n", "{program}");
+        }
+    }
+    Ok(())
 }
 
 #[test]

@@ -42,14 +42,21 @@ fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
                 "{document}"
             );
         }
-        if main["name"] == "forwarder" {
-            // It has no state to lose, and its node has no relayed traffic while it hangs.
+        // These start quickly, and do nothing while they hang.
+        let helpers = [
+            ("forwarder", 30),
+            ("bgp", 60),
+            ("resolver", 30),
+            ("runtime", 120),
+        ];
+        if let Some((_, hang_seconds)) = helpers.into_iter().find(|(name, _)| main["name"] == *name)
+        {
             let seconds =
                 |probe| number(probe, "periodSeconds") * number(probe, "failureThreshold");
             assert!(
                 seconds("startupProbe") >= 600 && number("livenessProbe", "timeoutSeconds") >= 5
             );
-            assert_eq!(seconds("livenessProbe"), 30);
+            assert_eq!(seconds("livenessProbe"), hang_seconds);
         } else if main["livenessProbe"].is_object() {
             for probe in ["startupProbe", "livenessProbe"] {
                 let seconds = number(probe, "periodSeconds") * number(probe, "failureThreshold");
