@@ -5,9 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use clustermesh_netlink::{self as netlink, NetlinkError};
-use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use rtnetlink::Handle;
-use tracing::warn;
 
 use crate::{Gateway, every};
 
@@ -17,7 +16,10 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 pub async fn run(gateway: &Gateway, netlink: &Handle) {
     let mut duties = gateway.duty.clone();
     let mut polls = every(POLL_EVERY);
-    let mut last = LastFault::default();
+    let step = Step::new(
+        Purpose::Task,
+        "cannot look up the addresses of an egress gateway's device",
+    );
     loop {
         tokio::select! {
             _ = polls.tick() => {}
@@ -33,11 +35,8 @@ pub async fn run(gateway: &Gateway, netlink: &Handle) {
         }
         gateway.agent.set_devices(found);
         match failed {
-            Some((device, error)) if last.raise(&error) => {
-                warn!(%error, device, "cannot look up the addresses of an egress gateway's device; retrying");
-            }
-            Some(_) => {}
-            None => _ = last.clear(),
+            Some((device, error)) => step.fail(format_args!("{device}: {error}")),
+            None => step.clear(),
         }
     }
 }

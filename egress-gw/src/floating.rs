@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clustermesh_netlink::{self as netlink, HeldAddress, SourceRules};
-use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use rtnetlink::Handle;
 use tracing::{info, warn};
 
@@ -45,7 +45,7 @@ pub struct Floating<'a> {
     assigned: BTreeSet<IpAddr>,
     /// Those that it has given up, and that still have conntrack entries.
     left_over: BTreeSet<IpAddr>,
-    cannot_forget: LastFault,
+    forgetting: Step,
     /// False once it is certain that no routing rule is left.
     may_have_rules: bool,
 }
@@ -77,7 +77,10 @@ impl<'a> Floating<'a> {
             hook: Hook::new(&gateway.config.hook),
             assigned: BTreeSet::new(),
             left_over: BTreeSet::new(),
-            cannot_forget: LastFault::default(),
+            forgetting: Step::new(
+                Purpose::Task,
+                "connections may go on under addresses that this gateway has given up",
+            ),
             may_have_rules: true,
         }
     }
@@ -222,7 +225,7 @@ impl Addresses for Floating<'_> {
 
     fn forget(&mut self) {
         if self.left_over.is_empty() {
-            return;
+            return self.forgetting.clear();
         }
         let forgotten = tokio::task::block_in_place(|| -> anyhow::Result<()> {
             let is_lost = |ip| self.left_over.contains(&ip);
@@ -231,17 +234,9 @@ impl Addresses for Floating<'_> {
                 found.seen_as.is_some_and(is_lost)
             })?)
         });
-        match forgotten {
-            Ok(()) => {
-                self.left_over.clear();
-                self.cannot_forget.clear();
-            }
-            Err(error) if self.cannot_forget.raise(&error) => warn!(
-                error = self.cannot_forget.current(),
-                addresses = ?self.left_over,
-                "connections may go on under addresses that this gateway has given up; retrying"
-            ),
-            Err(_) => {}
+        self.forgetting.note(&forgotten);
+        if forgotten.is_ok() {
+            self.left_over.clear();
         }
     }
 }

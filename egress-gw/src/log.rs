@@ -13,10 +13,10 @@ use clustermesh_api::records::Timestamp;
 use clustermesh_ebpf::RingReader;
 use clustermesh_ebpf::abi::Notice;
 use clustermesh_netlink::{Translation, Translations};
-use clustermesh_process::{LastFault, clock};
+use clustermesh_process::clock;
+use clustermesh_process::step::{Purpose, Step};
 use serde::Serialize;
 use serde_json::Value;
-use tracing::warn;
 
 use crate::aliases::pod_address;
 use crate::conntrack::seconds;
@@ -38,31 +38,31 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// Writes the log while this node is a gateway. Does not end.
 pub async fn run(gateway: Arc<Gateway>) {
-    let mut last = LastFault::default();
+    let step = Step::new(
+        Purpose::Export,
+        "cannot watch the connections through this egress gateway; its log and metrics lack them",
+    );
     loop {
-        gateway.wait_for(|duty| duty.is_gateway).await;
-        let Err(error) = watch(&gateway).await else {
-            last.clear();
-            continue;
-        };
-        if last.raise(&error) {
-            warn!(
-                error = last.current(),
-                "cannot watch the connections through this egress gateway; its log and metrics lack them; retrying"
-            );
+        if gateway.is_gateway() != Some(true) {
+            step.clear();
         }
-        tokio::time::sleep(RETRY_AFTER).await;
+        gateway.wait_for(|duty| duty.is_gateway).await;
+        if let Err(error) = watch(&gateway, &step).await {
+            step.fail(error);
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
     }
 }
 
 /// Logs conntrack events until this node is no longer a gateway.
-async fn watch(gateway: &Gateway) -> anyhow::Result<()> {
+async fn watch(gateway: &Gateway, step: &Step) -> anyhow::Result<()> {
     let mut log = tokio::task::block_in_place(|| Log::open(gateway))?;
     let mut limits = Limits::default();
     let mut reads = every(READ_EVERY);
     while gateway.is_gateway() == Some(true) {
         reads.tick().await;
         tokio::task::block_in_place(|| log.read())?;
+        step.clear();
         let (shares, ports) = (&log.book.shares, log.book.ports());
         limits.reconcile(shares, ports, &gateway.metrics).await;
     }

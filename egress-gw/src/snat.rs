@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use clustermesh_ebpf::abi::{OUTWARDS_PORT_END, SOURCES_MAX, SourceKey, SourceValue};
 use clustermesh_netlink as netlink;
 use clustermesh_node_core::kernel::tables;
-use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use rtnetlink::Handle;
 use tokio::task::block_in_place;
 use tracing::warn;
@@ -91,7 +91,11 @@ pub async fn run(gateway: &Gateway, netlink: &Handle) {
     let mut duties = gateway.duty.clone();
     let mut polls = every(POLL_EVERY);
     let mut sources = Sources::default();
-    let (mut is_busy, mut last) = (true, LastFault::default());
+    let mut is_busy = true;
+    let step = Step::new(
+        Purpose::Task,
+        "cannot give the eBPF programs this egress gateway's addresses; netfilter's slower SNAT may take over",
+    );
     loop {
         tokio::select! {
             _ = polls.tick(), if is_busy => {}
@@ -111,15 +115,7 @@ pub async fn run(gateway: &Gateway, netlink: &Handle) {
             None => sources.yield_to_ipsec(gateway).map(drop),
         };
         is_busy = is_on != Some(false) || kept.is_err();
-        match kept {
-            Ok(()) => _ = last.clear(),
-            Err(error) if last.raise(&error) => warn!(
-                error = last.current(),
-                "cannot give the eBPF programs the addresses of this egress gateway; netfilter may do SNAT in their place, \
-                 which is slower; retrying"
-            ),
-            Err(_) => {}
-        }
+        step.note(&kept);
     }
 }
 

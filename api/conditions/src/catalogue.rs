@@ -38,6 +38,7 @@ pub mod paths;
 #[cfg(test)]
 mod runbook;
 pub mod settings;
+pub mod steps;
 pub mod store_copy;
 pub mod wireguard;
 
@@ -52,6 +53,7 @@ pub const SECTIONS: &[(&str, &[Kind])] = &[
     ("Settings that change", settings::ALL),
     ("The store's copy in Kubernetes", store_copy::ALL),
     ("Features of nodes", features::ALL),
+    ("Background work of nodes", steps::ALL),
     ("Findings of `clustermesh-vm doctor`", doctor::ALL),
     ("Findings of `clustermesh`", commands::ALL),
 ];

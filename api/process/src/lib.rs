@@ -26,6 +26,7 @@ pub mod release;
 pub mod retry;
 mod rlimit;
 pub mod startup;
+pub mod step;
 pub mod tasks;
 pub mod tls;
 

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clustermesh_netlink as netlink;
-use clustermesh_process::LastFault;
-use tracing::warn;
+use clustermesh_process::step::{Purpose, Step};
 
 use crate::metrics::{Metrics, count};
 use crate::rules;
@@ -15,11 +14,22 @@ use crate::shares::{Greedy, Shares};
 const RENEW_EVERY: Duration = Duration::from_secs(1);
 
 /// The pods that netfilter keeps back.
-#[derive(Default)]
 pub struct Limits {
     /// As they were last written, and when.
     written: Option<(BTreeSet<Greedy>, Instant)>,
-    fault: LastFault,
+    step: Step,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            written: None,
+            step: Step::new(
+                Purpose::Task,
+                "cannot limit pods to their share of an egress gateway's ports",
+            ),
+        }
+    }
 }
 
 impl Limits {
@@ -36,13 +46,9 @@ impl Limits {
         metrics.ports_scarce.set(count(shares.scarce()));
         metrics.pods_limited.set(count(greedy.len()));
         match netlink::commit(rules::greedy(&greedy)).await {
-            Ok(()) => _ = self.fault.clear(),
-            // The table may be missing for a moment.
-            Err(error) if self.fault.raise(&error) => warn!(
-                %error,
-                "cannot keep pods from taking more than their share of an egress gateway's ports; retrying"
-            ),
-            Err(_) => {}
+            // An empty list is not written again, so nothing would end its fault.
+            Err(error) if !greedy.is_empty() => self.step.fail(error),
+            _ => self.step.clear(),
         }
         self.written = (!greedy.is_empty()).then(|| (greedy, Instant::now()));
     }
@@ -92,7 +98,7 @@ mod tests {
                 }
             }
             limits.reconcile(&shares, PORTS, &metrics).await;
-            assert_eq!(limits.fault.current(), None);
+            assert_eq!(clustermesh_process::step::failing(), []);
             let text = ruleset();
             for pod in [
                 "10.1.1.4 . tcp . 203.0.113.9 . 443 timeout 3s",

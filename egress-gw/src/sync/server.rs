@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use clustermesh_process::permits::Permits;
-use clustermesh_process::{LastFault, Listener, Organisation, ServerTls};
+use clustermesh_process::step::{Purpose, Step};
+use clustermesh_process::{Listener, Organisation, ServerTls};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::{CONNECTIONS_MAX, Connection, SEND_EVERY, STEP_TIMEOUT, changes, send};
 use crate::Gateway;
@@ -55,27 +56,27 @@ pub async fn run(gateway: Arc<Gateway>, tls: ServerTls) {
         tls,
         last: tokio::sync::Mutex::default(),
     });
-    let (port, mut last) = (gateway.config.sync_port, LastFault::default());
+    let port = gateway.config.sync_port;
+    let step = Step::new(
+        Purpose::Listen,
+        "cannot listen for the next egress gateways (`egress.copies_port`), so connections would break with this one",
+    );
     loop {
         gateway.wait_for(|duty| !duty.shared.is_empty()).await;
         match bind(port).await {
             Ok(socket) => {
-                last.clear();
+                step.clear();
                 tokio::select! {
                     () = server.serve(socket) => {}
                     () = gateway.wait_for(|duty| duty.shared.is_empty()) => {}
                 }
             }
             Err(error) => {
-                if last.raise(&error) {
-                    warn!(
-                        %error,
-                        port,
-                        "cannot listen for the next egress gateways, so connections would break with this one; retrying; \
-                         `egress.copies_port` names another port"
-                    );
+                step.fail(format_args!("port {port}: {error}"));
+                tokio::select! {
+                    () = sleep(RETRY_AFTER) => {}
+                    () = gateway.wait_for(|duty| duty.shared.is_empty()) => step.clear(),
                 }
-                sleep(RETRY_AFTER).await;
             }
         }
     }

@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 use clustermesh_nftables::{Batch, Set, Table, TableId};
 use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use netlink_sys::Socket;
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use super::nftables::{commit_by, content};
 use super::{NetlinkError, delete_table, has_table};
@@ -303,17 +304,6 @@ impl Keeper {
         };
     }
 
-    /// The same, and logs `failed` once for each new fault, and `recovered` when it ends.
-    fn report<T>(&mut self, outcome: &Result<T, impl Display>, failed: &str, recovered: &str) {
-        match outcome {
-            Err(error) if self.fault.raise(error) => {
-                warn!(fault = self.fault.current(), "{failed}");
-            }
-            Ok(_) if self.fault.clear() => info!("{recovered}"),
-            _ => {}
-        }
-    }
-
     /// True if the last reported pass failed.
     #[must_use]
     pub fn has_fault(&self) -> bool {
@@ -342,6 +332,7 @@ pub struct Standby {
     keeper: Keeper,
     retry_at: Instant,
     is_first: bool,
+    step: Step,
 }
 
 impl Standby {
@@ -352,10 +343,14 @@ impl Standby {
             keeper: Keeper::new(id),
             retry_at: Instant::now(),
             is_first: true,
+            step: Step::new(
+                Purpose::KernelFeature,
+                "cannot protect NAT from firewall reloads, which needs Linux 5.12; `flush ruleset` may break open connections of pods",
+            ),
         }
     }
 
-    /// Writes or deletes the table. Logs once if the kernel refuses it.
+    /// Writes or deletes the table.
     pub async fn keep(&mut self, table: Option<&Table>) {
         let keeper = &mut self.keeper;
         if std::mem::take(&mut self.is_first) {
@@ -367,11 +362,8 @@ impl Standby {
             return;
         }
         let outcome = keeper.keep(table.into()).await;
-        keeper.report(
-            &outcome,
-            "cannot protect NAT from firewall reloads, which needs Linux 5.12; `flush ruleset` may break open connections of pods",
-            "NAT is protected from firewall reloads again",
-        );
+        keeper.note(&outcome);
+        self.step.note(&outcome);
         if outcome.is_err() {
             self.retry_at = Instant::now() + RETRY_AFTER;
         }
@@ -633,7 +625,7 @@ mod tests {
                 (&good, Some(true), CHECK_EVERY),
             ] {
                 let outcome = keeper.keep(Wanted::Table(table)).await;
-                keeper.report(&outcome, "failed", "recovered");
+                keeper.note(&outcome);
                 assert_eq!((outcome.ok(), keeper.next_check()), (wrote, pause));
             }
         });

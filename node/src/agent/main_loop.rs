@@ -21,6 +21,7 @@ use clustermesh_api::stand_in::tunnel_address;
 use clustermesh_ebpf::Datapath;
 use clustermesh_ebpf::abi::{IdentitySplit, LAYOUT_VERSION};
 use clustermesh_node_core::decode::Decoder;
+use clustermesh_process::step::{Purpose, Step};
 
 use clustermesh_node_core::{
     ABSENCE_GRACE_MS, IPCACHE_WANTED_MAX, Model, Observation, Settings, Snapshot,
@@ -62,6 +63,15 @@ const HOST_POLLED_EVERY: Duration = Duration::from_millis(500);
 const REPAIR_RETRIED_AFTER: Duration = Duration::from_secs(1);
 /// Interval at which the main loop shows that it is not stuck.
 const BEAT_EVERY: Duration = Duration::from_secs(1);
+
+static ATTACH_WIREGUARD: Step = Step::new(
+    Purpose::KernelWrite,
+    "cannot attach the eBPF programs to the new WireGuard device",
+);
+static WRITE_ROUTES: Step = Step::new(
+    Purpose::KernelWrite,
+    "cannot update the routes to other nodes' pods",
+);
 
 /// The state of the main loop, and what is still missing before the agent is ready.
 pub(super) struct MainLoop {
@@ -240,21 +250,20 @@ impl MainLoop {
                 }
                 Ok(()) = wireguard.changed() => {
                     wireguard.mark_unchanged();
-                    if let Err(error) = self.follow_wireguard().await {
-                        warn!(
-                            error = %format!("{error:#}"),
-                            "cannot attach the eBPF programs to the new WireGuard device; retrying"
-                        );
+                    let attached = self.follow_wireguard().await;
+                    ATTACH_WIREGUARD.note(&attached);
+                    if attached.is_err() {
                         tokio::time::sleep(RETRY_AFTER).await;
                         wireguard.mark_changed();
                     }
                 }
                 () = self.routes.changed() => {
                     let pass = self.routes.begin();
-                    match self.follow_routes().await {
+                    let written = self.follow_routes().await;
+                    WRITE_ROUTES.note(&written);
+                    match written {
                         Ok(()) => self.routes.finish(pass),
-                        Err(error) => {
-                            warn!(error = %format!("{error:#}"), "cannot update the routes to other nodes' pods; retrying");
+                        Err(_) => {
                             tokio::time::sleep(RETRY_AFTER).await;
                             self.routes.retry();
                         }

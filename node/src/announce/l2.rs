@@ -14,7 +14,8 @@ use clustermesh_node_core::announce::conflicts::{Conflicts, Mac};
 use clustermesh_node_core::announce::election::Election;
 use clustermesh_node_core::health::reachability::Target;
 use clustermesh_node_core::health::reachability::gateways::TICK_MS;
-use clustermesh_process::{Backoff, Drain, LastFault, Stopwatch};
+use clustermesh_process::step::{Purpose, Step};
+use clustermesh_process::{Backoff, Drain, Stopwatch};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use rtnetlink::Handle;
@@ -64,7 +65,7 @@ struct Task {
     arp_keeper: Keeper,
     election: Election,
     conflicts: Conflicts,
-    cannot_probe: LastFault,
+    probing: Step,
     /// Starts with the first records.
     clock: Stopwatch,
     /// `None` until they are known. The kernel then keeps what it has.
@@ -77,7 +78,7 @@ struct Task {
     unplaced: BTreeMap<IpAddr, String>,
     repeats: Backoff,
     announce_at: Instant,
-    cannot_announce: LastFault,
+    announcing: Step,
 }
 
 /// Follows the elections until the drain.
@@ -105,7 +106,10 @@ pub(super) async fn run(
             rand::random(),
         ),
         conflicts: Conflicts::default(),
-        cannot_probe: LastFault::default(),
+        probing: Step::new(
+            Purpose::Task,
+            "cannot probe for address conflicts; assuming that there are none",
+        ),
         clock: Stopwatch::start(),
         records: None,
         known,
@@ -114,7 +118,10 @@ pub(super) async fn run(
         unplaced: BTreeMap::new(),
         repeats: REPEATS,
         announce_at: Instant::now(),
-        cannot_announce: LastFault::default(),
+        announcing: Step::new(
+            Purpose::Task,
+            "neighbours may send packets for Services to another node",
+        ),
     };
     let (mut echo, mut is_probing) = (MeshEcho::closed(), false);
     let mut probes = interval(Duration::from_millis(TICK_MS));
@@ -123,6 +130,11 @@ pub(super) async fn run(
     // At most one round of probes for conflicts. It waits for answers, and must not hold up a failover.
     let mut round = FuturesUnordered::new();
     loop {
+        if task.is_idle() {
+            // No further attempt would end their faults.
+            task.probing.clear();
+            task.announcing.clear();
+        }
         let due = task.conflicts.due(task.clock.now_ms());
         if round.is_empty() && !due.is_empty() {
             let handle = task.netlink.clone();
@@ -239,13 +251,7 @@ impl Task {
         asked: &[IpAddr],
         answers: Result<BTreeMap<IpAddr, Mac>, NetlinkError>,
     ) {
-        match &answers {
-            Err(error) if self.cannot_probe.raise(error) => {
-                warn!(%error, "cannot probe for address conflicts; assuming that there are none");
-            }
-            Err(_) => {}
-            Ok(_) => drop(self.cannot_probe.clear()),
-        }
+        self.probing.note(&answers);
         let before = self.conflicts.found();
         self.conflicts
             .probed(asked, &answers.unwrap_or_default(), self.clock.now_ms());
@@ -468,13 +474,8 @@ impl Task {
     async fn announce(&mut self) {
         // An address that stays only for the start's grace belongs to another node.
         let won = &self.election.won().collect::<BTreeSet<IpAddr>>() & &self.held;
-        match netlink::announce_floating(&self.netlink, |ip| won.contains(&ip)).await {
-            Err(error) if self.cannot_announce.raise(&error) => {
-                warn!(%error, "neighbours may send packets for Services to another node; retrying");
-            }
-            Err(_) => {}
-            Ok(()) => drop(self.cannot_announce.clear()),
-        }
+        let announced = netlink::announce_floating(&self.netlink, |ip| won.contains(&ip)).await;
+        self.announcing.note(&announced);
         self.announce_at = Instant::now() + self.repeats.pause();
     }
 }

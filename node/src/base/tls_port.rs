@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clustermesh_process::identity::{is_machine, public_key_sha256};
-use clustermesh_process::{CertificateSubject, LastFault, ServerTls, TlsConnection};
+use clustermesh_process::step::{Purpose, Step};
+use clustermesh_process::{CertificateSubject, ServerTls, TlsConnection};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
@@ -14,17 +15,17 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between attempts to bind a port.
 const BIND_RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// Calls `bind` until it succeeds. `log` gets each new error.
+/// Calls `bind` until it succeeds. Until then, `failure` and `place` make a condition.
 pub async fn bind_when_free<F: Future<Output = io::Result<TcpListener>>>(
     bind: impl Fn() -> F,
-    log: impl Fn(io::Error),
+    failure: &'static str,
+    place: impl std::fmt::Display,
 ) -> TcpListener {
-    let mut last = LastFault::default();
+    let step = Step::new(Purpose::Listen, failure);
     loop {
         match bind().await {
             Ok(socket) => return socket,
-            Err(error) if last.raise(&error) => log(error),
-            Err(_) => {}
+            Err(error) => step.fail(format_args!("{place}: {error}")),
         }
         sleep(BIND_RETRY_AFTER).await;
     }

@@ -10,10 +10,12 @@ use clustermesh_conditions::catalogue::agent::{KERNEL_WRITE_FAILS, RECORD_STREAM
 use clustermesh_conditions::catalogue::in_force::{
     POD_ISOLATED, POD_NOT_RECORDED, POD_OUTSIDE_CIDR,
 };
+use clustermesh_conditions::catalogue::steps;
 use clustermesh_conditions::released::fill::Collected;
 use clustermesh_conditions::{Condition, Conditions, Now, Registry, node_state, released};
 use clustermesh_node_core::policy::IDENTITY_ORPHAN;
 use clustermesh_process::clock::unix_ms;
+use clustermesh_process::step::{self, Purpose};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
@@ -123,6 +125,7 @@ async fn run(
 /// Adds everything but the model's refusals.
 fn find(node: &Node, endpoints: &Endpoints, found: &mut Vec<Condition>) {
     node.findings.add_to(found);
+    found.extend(step::failing().into_iter().map(of_step));
     if !*node.signals.connected.borrow() {
         // The missing session explains the first, and outdates the second.
         found.retain(|held| !RECORD_STREAM_BROKEN.matches(held) && !POD_NOT_RECORDED.matches(held));
@@ -141,6 +144,19 @@ fn find(node: &Node, endpoints: &Endpoints, found: &mut Vec<Condition>) {
     for feature in node.features.all() {
         feature.conditions(found);
     }
+}
+
+fn of_step((purpose, cause): (Purpose, String)) -> Condition {
+    let kind = match purpose {
+        Purpose::Export => steps::EXPORT_FAILS,
+        Purpose::Store => steps::STATE_NOT_STORED,
+        Purpose::KernelFeature => steps::KERNEL_FEATURE_MISSING,
+        Purpose::KernelWrite => KERNEL_WRITE_FAILS,
+        Purpose::Listen => steps::PORT_UNAVAILABLE,
+        Purpose::Resolver => steps::VM_RESOLVER_FAILS,
+        Purpose::Task => steps::TASK_FAILS,
+    };
+    kind.raise("", cause)
 }
 
 /// Why a pod no longer fits the store.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clustermesh_node_core::policy::IDENTITY_ORPHAN;
 use clustermesh_node_core::{Observation, Snapshot};
-use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -38,7 +38,10 @@ pub fn store_workloads(node: &Node, workloads: Arc<Workloads>) -> impl Future<Ou
 
 /// Follows the workloads.
 pub async fn run(node: Node, endpoints: Arc<Endpoints>, mut input: Input) {
-    let mut fault = LastFault::default();
+    let step = Step::new(
+        Purpose::KernelWrite,
+        "cannot update the identities of this node's pods",
+    );
     loop {
         input.changed().await;
         let pass = input.begin();
@@ -71,12 +74,10 @@ pub async fn run(node: Node, endpoints: Arc<Endpoints>, mut input: Input) {
                     Observation::Relabelled(reused),
                 ]);
                 input.finish(pass);
-                fault.clear();
+                step.clear();
             }
             Err(error) => {
-                if fault.raise(&error) {
-                    warn!(%error, "cannot update the identities of this node's pods; retrying");
-                }
+                step.fail(error);
                 sleep(RETRY_AFTER).await;
                 input.retry();
             }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clustermesh_node_core::Observation;
 use clustermesh_node_core::endpoints::ipam::REST_MIN_MS;
 use clustermesh_process::Drain;
-use tracing::warn;
+use clustermesh_process::step::{Purpose, Step};
 
 use crate::contract::node::Node;
 use crate::endpoints::Endpoints;
@@ -23,6 +23,10 @@ const PAUSE_PER_PASS: u32 = 50;
 /// Runs until the drain.
 pub async fn run(node: Node, endpoints: Arc<Endpoints>, drain: Drain) {
     let mut pause = PAUSE_MIN;
+    let step = Step::new(
+        Purpose::Task,
+        "cannot delete the conntrack entries of deleted pods, so their addresses stay unused",
+    );
     let unrecorded = |stale| {
         // The first plugin does not wait for the records.
         if node.config.chaining.enabled {
@@ -43,16 +47,12 @@ pub async fn run(node: Node, endpoints: Arc<Endpoints>, drain: Drain) {
             .map_or_else(HashSet::new, |now| now.deleted_pods().clone());
         node.reconciler
             .observe(Observation::Flushed(remote.clone()));
-        match endpoints.clean_stale(unrecorded, &remote).await {
-            Ok(left) => {
-                _ = node
-                    .metrics
-                    .stale_addresses
-                    .set(i64::try_from(left).unwrap_or(i64::MAX))
-            }
-            Err(error) => {
-                warn!(%error, "cannot delete the conntrack entries of deleted pods; this node's addresses stay unused until that works")
-            }
+        let cleaned = endpoints.clean_stale(unrecorded, &remote).await;
+        step.note(&cleaned);
+        if let Ok(left) = cleaned {
+            node.metrics
+                .stale_addresses
+                .set(i64::try_from(left).unwrap_or(i64::MAX));
         }
         pause = (started.elapsed() * PAUSE_PER_PASS).clamp(PAUSE_MIN, PAUSE_MAX);
     }

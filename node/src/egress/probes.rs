@@ -13,8 +13,9 @@ use clustermesh_node_core::Observation;
 use clustermesh_node_core::egress::Place;
 use clustermesh_node_core::health::reachability::gateways::{AvoidedGateways, TICK_MS};
 use clustermesh_node_core::health::reachability::{DeadNodes, Reachability};
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, Stopwatch};
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::base::ticks;
 use crate::egress::EgressFeature;
@@ -96,8 +97,13 @@ impl Task {
             }
             _ => return,
         };
-        if let Err(error) = tokio::task::block_in_place(|| egress.sweep(&gone)) {
-            warn!(%error, "cannot move connections away from dead egress gateways; retrying");
+        static SWEEP: Step = Step::new(
+            Purpose::KernelWrite,
+            "cannot move connections away from dead egress gateways",
+        );
+        let swept = tokio::task::block_in_place(|| egress.sweep(&gone));
+        SWEEP.note(&swept);
+        if swept.is_err() {
             egress.ask_for_sweep();
         }
         self.has_targets = !targets.is_empty();

@@ -8,7 +8,8 @@ use clustermesh_encryption::kernel::KernelDevice;
 use clustermesh_encryption::process::ProcessDevice;
 use clustermesh_encryption::{Device, DeviceError};
 use clustermesh_encryption_core::config::Change;
-use clustermesh_process::{Drain, LastFault};
+use clustermesh_process::Drain;
+use clustermesh_process::step::{Purpose, Step};
 use nix::net::if_::if_nametoindex;
 use rtnetlink::Handle;
 use tracing::{info, warn};
@@ -78,15 +79,15 @@ fn remove_strangers(node: &Node) -> Result<(), DeviceError> {
 }
 
 async fn follow_records(node: &Node) {
-    let (mut changes, mut last) = (node.inputs.subscribe(&[Topic::Nodes]), LastFault::default());
+    let mut changes = node.inputs.subscribe(&[Topic::Nodes]);
+    let step = Step::new(
+        Purpose::Task,
+        "cannot remove former nodes from the WireGuard devices of an earlier run",
+    );
     loop {
         // A node that turns encryption off sends under its key a little longer than its record has it.
         tokio::time::sleep(2 * READ_EVERY).await;
-        if let Err(error) = tokio::task::block_in_place(|| remove_strangers(node))
-            && last.raise(&error)
-        {
-            warn!(%error, "cannot remove former nodes from the WireGuard devices of an earlier run; retrying");
-        }
+        step.note(&tokio::task::block_in_place(|| remove_strangers(node)));
         let _ = tokio::time::timeout(IDLE_FOR, changes.changed()).await;
     }
 }

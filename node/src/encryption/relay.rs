@@ -25,8 +25,9 @@ use clustermesh_api::names::hubble_server_name;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::encryption::relay::{PeerCounts, PeerPath};
 use clustermesh_process::budget::Budget;
-use clustermesh_process::{Backoff, ClientTls, Drain, LastFault, ServerTls};
-use tracing::{info, warn};
+use clustermesh_process::step::{Purpose, Step};
+use clustermesh_process::{Backoff, ClientTls, Drain, ServerTls};
+use tracing::info;
 
 use crate::base::ticks;
 use crate::contract::findings::Findings;
@@ -156,7 +157,10 @@ async fn follow(
         ends,
         paths: HashMap::new(),
         begun: Instant::now(),
-        last_fault: LastFault::default(),
+        step: Step::new(
+            Purpose::Task,
+            "cannot use a relay for a node without a direct path",
+        ),
     };
     let mut polls = ticks::every(POLL_EVERY);
     loop {
@@ -173,7 +177,7 @@ struct Follower {
     ends: Arc<Ends>,
     paths: HashMap<PublicKey, PeerPath>,
     begun: Instant,
-    last_fault: LastFault,
+    step: Step,
 }
 
 impl Follower {
@@ -189,14 +193,7 @@ impl Follower {
             fault = self.poll_peer(&peer, &mut path).err().or(fault);
             self.paths.insert(peer.key, path);
         }
-        match fault {
-            None => _ = self.last_fault.clear(),
-            Some(fault) if self.last_fault.raise(&fault) => warn!(
-                fault = self.last_fault.current(),
-                "cannot use a relay for a node without a direct path; retrying"
-            ),
-            Some(_) => {}
-        }
+        self.step.note(&fault.map_or(Ok(()), Err));
     }
 
     /// Polls one node.

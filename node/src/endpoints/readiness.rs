@@ -11,9 +11,9 @@ use std::time::Duration;
 use clustermesh_api::v1::PortReadiness;
 use clustermesh_node_core::endpoints::readiness::{Job, Look, PortHealth, Probes, Wanted};
 use clustermesh_node_core::records::PROTOCOL_UDP;
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, Stopwatch};
 use tokio::sync::{Notify, Semaphore};
-use tracing::warn;
 
 use crate::base::state::StoredEndpoint;
 use crate::kernel::sockets::Visitor;
@@ -52,7 +52,8 @@ impl Prober {
     /// Creates a prober without targets.
     pub fn new(interval_ms: u64) -> Self {
         let visitor = Visitor::start().inspect_err(|error| {
-            warn!(%error, "cannot inspect the sockets of pods; programs that hang are not found without a declared check");
+            static INSPECT: Step = Step::new(Purpose::KernelFeature, "cannot inspect the sockets of pods; programs that hang are not found without a declared check");
+INSPECT.fail(error);
         });
         Self {
             probes: Mutex::new(Probes::new(interval_ms)),

@@ -10,8 +10,8 @@ use clustermesh_ebpf::abi::{
 };
 use clustermesh_node_core::policy::{HOST_LOG_AUDITED, HOST_LOG_GROUP};
 use clustermesh_observer::denied_flow;
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_proxy_core::feed::DeniedConnection;
-use tracing::warn;
 
 use super::FlowsFeature;
 use super::hubble::now_unix_ns;
@@ -21,7 +21,11 @@ use crate::policy::host::FORWARD_TABLE;
 pub(super) async fn run(flows: Arc<FlowsFeature>) {
     let Err(error) = follow(&flows).await;
     if flows.node.config.host_firewall {
-        warn!(%error, "host policies have no flows; load the kernel module nfnetlink_log, and restart the agent");
+        static LOG: Step = Step::new(
+            Purpose::KernelFeature,
+            "host policies have no flows, which need the kernel module nfnetlink_log",
+        );
+        LOG.fail(error);
     }
 }
 

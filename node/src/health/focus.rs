@@ -7,8 +7,8 @@ use clustermesh_ebpf::abi::CONFIG_DESTINATIONS;
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::health::focus::Focus;
 use clustermesh_node_core::kernel::tables::ip;
-use clustermesh_process::{Drain, LastFault, Stopwatch};
-use tracing::warn;
+use clustermesh_process::step::{Purpose, Step};
+use clustermesh_process::{Drain, Stopwatch};
 
 use super::Liveness;
 use crate::base::channels::send_if_new;
@@ -27,8 +27,11 @@ pub(super) async fn run(node: Node, liveness: Liveness, drain: Drain) {
         node.inputs.subscribe(&[Topic::Nodes]),
         liveness.dead_nodes.subscribe(),
     );
-    let (mut focus, clock, mut fault) =
-        (Focus::default(), Stopwatch::start(), LastFault::default());
+    let (mut focus, clock) = (Focus::default(), Stopwatch::start());
+    let step = Step::new(
+        Purpose::Task,
+        "cannot read which nodes are in use; probing all nodes with backends meanwhile",
+    );
     let (mut reads, mut choose_at, mut is_small) =
         (ticks::every(READ_EVERY), Instant::now(), false);
     loop {
@@ -43,13 +46,7 @@ pub(super) async fn run(node: Node, liveness: Liveness, drain: Drain) {
         };
         is_small = !now.is_large_mesh();
         let read = read(&node, &mut focus, &now, clock.now_ms());
-        match &read {
-            Ok(_) => _ = fault.clear(),
-            Err(error) if fault.raise(error) => {
-                warn!(%error, "cannot read which nodes are in use; probing all nodes with backends meanwhile")
-            }
-            Err(_) => {}
-        }
+        step.note(&read);
         if is_small {
             focus = Focus::default();
             send_if_new(&liveness.chosen, None);

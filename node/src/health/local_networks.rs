@@ -9,10 +9,10 @@ use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::in_force::LOCAL_ADDRESS_CONFLICT;
 use clustermesh_node_core::model::{ForeignHosts, SharedNetwork, UnprovenAddress};
 use clustermesh_node_core::{Observation, Snapshot};
-use clustermesh_process::{Drain, LastFault};
+use clustermesh_process::Drain;
+use clustermesh_process::step::{Purpose, Step};
 use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, sleep_until};
-use tracing::warn;
 
 use super::closed_ports;
 use crate::base::state::SHARED_NETWORKS_FILE;
@@ -57,7 +57,11 @@ pub(super) async fn run(node: Node, shown: Findings, drain: Drain) {
 async fn follow(node: &Node, shown: &Findings) {
     let mut changes = node.inputs.subscribe(&[Topic::Mesh]);
     let mut hosts = ForeignHosts::new(node.config.tunnel_port);
-    let (mut stored, mut round, mut last) = (None, ROUND_MIN, LastFault::default());
+    let (mut stored, mut round) = (None, ROUND_MIN);
+    let step = Step::new(
+        Purpose::Task,
+        "cannot probe local hosts with the addresses of peers' nodes; pods do not reach them",
+    );
     loop {
         let read = node.reconciler.read(|now| {
             let unproven = now.unproven_addresses();
@@ -80,13 +84,7 @@ async fn follow(node: &Node, shown: &Findings) {
             let deadline = Instant::now() + round;
             let find_hosts = async {
                 let closed = refused(hosts.questions(&unproven)).await;
-                match &closed {
-                    Ok(_) => _ = last.clear(),
-                    Err(error) if last.raise(error) => {
-                        warn!(%error, "cannot probe local hosts with the addresses of peers' nodes; pods do not reach them");
-                    }
-                    Err(_) => {}
-                }
+                step.note(&closed);
                 let found = hosts.conclude(&unproven, &closed.unwrap_or_default());
                 node.reconciler.observe(Observation::ForeignHosts(found));
             };

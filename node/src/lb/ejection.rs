@@ -11,8 +11,8 @@ use clustermesh_node_core::Observation;
 use clustermesh_node_core::kernel::tables::{frontend_key, ip};
 use clustermesh_node_core::lb::ejection::{Cause, Ejections, INTERVAL_MS};
 use clustermesh_node_core::records::PROTOCOL_TCP;
-use clustermesh_process::{Drain, LastFault, Stopwatch};
-use tracing::warn;
+use clustermesh_process::step::{Purpose, Step};
+use clustermesh_process::{Drain, Stopwatch};
 
 use super::LbFeature;
 use crate::base::metrics::label;
@@ -37,20 +37,22 @@ pub async fn run(lb: Arc<LbFeature>, drain: Drain) {
         core: Ejections::default(),
         counts: Counts::new(),
     };
-    let (clock, mut fault, mut is_on) = (Stopwatch::start(), LastFault::default(), true);
+    let (clock, mut is_on) = (Stopwatch::start(), true);
+    let step = Step::new(
+        Purpose::Task,
+        "cannot read the handshakes of backends; ejections stay as they are",
+    );
     loop {
         tokio::select! {
             () = drain.draining() => return,
             Ok(()) = changes.changed(), if !is_on => {
                 is_on = lb.node.reconciler.read(|model| !model.watched_frontends().is_empty()) == Some(true);
             }
-            () = passes.tick(), if is_on => match detector.pass(clock.now_ms()) {
-                Ok(watches) => is_on = watches,
-                Err(error) if fault.raise(&error) => {
-                    warn!(%error, "cannot read the handshakes of backends; ejections stay as they are; retrying");
-                }
-                Err(_) => {}
-            },
+            () = passes.tick(), if is_on => {
+                let watches = detector.pass(clock.now_ms());
+                step.note(&watches);
+                is_on = watches.unwrap_or(true);
+            }
         }
     }
 }

@@ -22,8 +22,9 @@ use clustermesh_node_core::lb::external::{
     EXTERNAL_WANTED_MAX, ExternalAddresses, LocalBackends, Outside, health_ports, is_of_pod,
     outside,
 };
-use clustermesh_process::{Drain, LastFault};
-use tracing::{error, info, warn};
+use clustermesh_process::Drain;
+use clustermesh_process::step::{Purpose, Step};
+use tracing::{info, warn};
 
 use super::LbFeature;
 use super::config::LoadBalancer;
@@ -87,16 +88,17 @@ pub async fn run(lb: Arc<LbFeature>, mut input: Input, drain: Drain) {
     let mut held = None;
     let mut left_out = 0;
     let mut health = HealthPorts::default();
-    let mut sysctl_fault = LastFault::default();
+    let sysctl = Step::new(
+        Purpose::Task,
+        "external IPv4 datagrams that are larger than the pods' MTU do not reach other nodes",
+    );
     loop {
         let pass = input.begin();
         // The host fragments clients' packets that are too big for the path to their backend. They have its own address by then.
-        if let Err(error) =
-            netlink::write_sysctl(&format!("net/ipv4/conf/{HOST_DEVICE}/accept_local"), "1")
-            && sysctl_fault.raise(&error)
-        {
-            warn!(%error, "external IPv4 datagrams that are larger than the pods' MTU do not reach other nodes; retrying");
-        }
+        sysctl.note(&netlink::write_sysctl(
+            &format!("net/ipv4/conf/{HOST_DEVICE}/accept_local"),
+            "1",
+        ));
         // Read first: it then holds for the records that are read next.
         let is_trusted = *node.reconciler.trusted.borrow();
         let present = pods.borrow_and_update().clone();
@@ -194,8 +196,12 @@ fn wanted(node: &Node, pods: &[StoredEndpoint]) -> Option<Wanted> {
 /// Returns the new entries of the maps; `None` after a failure, when it is unknown which ones the kernel has accepted.
 fn reconcile(node: &Node, held: Option<Held>, wanted: Wanted) -> Option<Held> {
     let written = write_all(node, held, wanted);
-    if let Err(error) = &written {
-        error!(%error, "cannot write all NodePorts and external IPs to the kernel; retrying");
+    static WRITE: Step = Step::new(
+        Purpose::KernelWrite,
+        "cannot write all NodePorts and external IPs to the kernel",
+    );
+    WRITE.note(&written);
+    if written.is_err() {
         let failures = &node.metrics.map_failures;
         failures.get_or_create(&label("map", "outside")).inc();
     }

@@ -10,8 +10,8 @@ use clustermesh_ebpf::abi::{CONFIG_BALANCE, CONFIG_DSR};
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::lb::outliers::SUSPECTS_MAX;
 use clustermesh_process::Drain;
+use clustermesh_process::step::{Purpose, Step};
 use tokio::sync::{broadcast, watch};
-use tracing::warn;
 
 use super::config::LoadBalancer;
 use super::{LbFeature, LbMetrics, dsr, ejection, external, outliers, resets, survey, udp_sockets};
@@ -66,7 +66,11 @@ impl Feature for LbFeature {
                 drain.spawn("lb-udp-sockets", task);
             }
             Err(error) => {
-                warn!(%error, "cannot inspect sockets; connected UDP sockets keep backends that are gone, and no TCP connection is reset");
+                static INSPECT: Step = Step::new(
+                    Purpose::KernelFeature,
+                    "cannot inspect sockets; connected UDP sockets keep backends that are gone, and no TCP connection is reset",
+                );
+                INSPECT.fail(error);
             }
         }
         if self.node.config.kube_proxy_replacement {

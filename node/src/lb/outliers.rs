@@ -12,7 +12,8 @@ use std::time::Duration;
 use clustermesh_node_core::Observation;
 use clustermesh_node_core::kernel::tables::ip;
 use clustermesh_node_core::lb::outliers::Refusals;
-use clustermesh_process::{Drain, LastFault, Stopwatch};
+use clustermesh_process::step::{Purpose, Step};
+use clustermesh_process::{Drain, Stopwatch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
@@ -46,7 +47,10 @@ pub async fn run(lb: Arc<LbFeature>, drain: Drain) {
     let mut reports = lb.refusals.subscribe();
     let mut task = Detector::new(lb);
     let [mut reads, mut keeps] = [READ_EVERY, KEEP_EVERY].map(ticks::every);
-    let mut fault = LastFault::default();
+    let step = Step::new(
+        Purpose::Task,
+        "cannot read failed connections from the kernel; a backend that refuses them stays in use until its own agent reports it",
+    );
     loop {
         tokio::select! {
             () = drain.draining() => return,
@@ -57,13 +61,7 @@ pub async fn run(lb: Arc<LbFeature>, drain: Drain) {
             Ok((backend, is_verified)) = reports.recv() => task.hear(backend, is_verified),
             () = keeps.tick() => task.keep(),
             () = reads.tick() => {
-                if let Err(error) = task.read() && fault.raise(&error) {
-                    warn!(
-                        %error,
-                        "cannot read failed connections from the kernel; a backend that refuses connections stays in \
-                         use until its own agent reports it"
-                    );
-                }
+                step.note(&task.read());
                 task.probe();
                 if task.core.suspects().is_empty() {
                     reads.next_as_every(IDLE_READ_EVERY);

@@ -10,9 +10,9 @@ use clustermesh_conditions::catalogue::features::CONNECTIONS_DISPLACED;
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::health::focus::IN_USE_MS;
 use clustermesh_node_core::kernel::tables::address;
-use clustermesh_process::{Drain, LastFault};
+use clustermesh_process::Drain;
+use clustermesh_process::step::{Purpose, Step};
 use tokio::time::sleep;
-use tracing::warn;
 
 use super::LbFeature;
 use super::connections::Holder;
@@ -27,7 +27,10 @@ const LARGE_MESH_PAUSE: Duration = Duration::from_millis(IN_USE_MS / 2);
 pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
     let mut changes = lb.node.inputs.subscribe(&[Topic::Maps, Topic::Services]);
     let mut dead = lb.liveness.dead_nodes.subscribe();
-    let mut fault = LastFault::default();
+    let step = Step::new(
+        Purpose::Task,
+        "cannot list all established connections; some may stay on a standby or a dead node unnoticed",
+    );
     let follow = async {
         loop {
             sleep(SETTLE).await;
@@ -39,14 +42,9 @@ pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
                 .declared_services()
                 .any(|(_, service)| !service.clusters.order.is_empty());
             if is_large || has_order || lb.findings.has(&CONNECTIONS_DISPLACED) {
-                match lb.survey(&visitor, &model).await {
-                    Ok(()) => _ = fault.clear(),
-                    Err(error) if fault.raise(&error) => warn!(
-                        fault = fault.current(),
-                        "cannot list all established connections; some may stay on a standby or a dead node unnoticed"
-                    ),
-                    Err(_) => {}
-                }
+                step.note(&lb.survey(&visitor, &model).await);
+            } else {
+                step.clear();
             }
             drop(model);
             if !lb.findings.has(&CONNECTIONS_DISPLACED) {

@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 use clustermesh_ebpf::abi::{Address, TCP_CHOICES_MAX};
 use clustermesh_node_core::kernel::tables::ip;
-use clustermesh_process::{Drain, LastFault};
-use tracing::{debug, info, warn};
+use clustermesh_process::Drain;
+use clustermesh_process::step::{Purpose, Step};
+use tracing::{debug, info};
 
 use super::LbFeature;
 use crate::contract::inputs::Topic;
@@ -35,7 +36,10 @@ pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
     let mut nodes = lb.liveness.gone_nodes.subscribe();
     // Backends may have gone while no agent ran.
     lists.mark_changed();
-    let mut fault = LastFault::default();
+    let step = Step::new(
+        Purpose::KernelFeature,
+        "the kernel ends no sockets; connected UDP sockets keep backends that are gone",
+    );
     let mut scanned_for_closed = Instant::now();
     loop {
         tokio::select! {
@@ -60,11 +64,7 @@ pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
                 () = drain.draining() => return,
                 () = tokio::time::sleep(wait) => {}
             }
-            if let Err(error) = lb.scan(&visitor).await
-                && fault.raise(&error)
-            {
-                warn!(%error, "the kernel ends no sockets; connected UDP sockets keep backends that are gone");
-            }
+            step.note(&lb.scan(&visitor).await);
         }
     }
 }

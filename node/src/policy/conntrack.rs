@@ -16,7 +16,8 @@ use clustermesh_ebpf::abi::{
 };
 use clustermesh_node_core::policy::Census;
 use clustermesh_process::Drain;
-use tracing::{debug, warn};
+use clustermesh_process::step::{Purpose, Step};
+use tracing::debug;
 
 use super::{PolicyFeature, moved_ports};
 use crate::base::ticks;
@@ -35,6 +36,14 @@ pub async fn run(policy: Arc<PolicyFeature>, drain: Drain) {
     let mut scans = ticks::every(SCAN_EVERY);
     let mut pods = policy.node.pods.clone();
     let mut latest: Option<Census> = None;
+    let expiry = Step::new(
+        Purpose::Task,
+        "cannot expire conntrack entries; when the table is full, new connections are refused",
+    );
+    let quotas = Step::new(
+        Purpose::Task,
+        "cannot write the conntrack quotas; new pods have none",
+    );
     loop {
         let is_due = tokio::select! {
             () = scans.tick() => true,
@@ -46,21 +55,19 @@ pub async fn run(policy: Arc<PolicyFeature>, drain: Drain) {
             let keeper = Arc::clone(&policy);
             // There may be many.
             match tokio::task::spawn_blocking(move || keeper.remove_ended()).await {
-                Ok(Ok(census)) => before = latest.replace(census.clone()).or(Some(census)),
-                Ok(Err(error)) => warn!(
-                    %error,
-                    "cannot expire conntrack entries; when the table is full, new connections are refused; retrying"
-                ),
+                Ok(Ok(census)) => {
+                    expiry.clear();
+                    before = latest.replace(census.clone()).or(Some(census));
+                }
+                Ok(Err(error)) => expiry.fail(error),
                 Err(_) => {}
             }
         }
         let Some(census) = &latest else { continue };
-        match (policy.write_quotas(census), before) {
-            (Ok(slots), Some(before)) => policy.report_quotas(&slots, census, &before),
-            (Ok(_), None) => {}
-            (Err(error), _) => {
-                warn!(%error, "cannot write the conntrack quotas; new pods have none; retrying");
-            }
+        let written = policy.write_quotas(census);
+        quotas.note(&written);
+        if let (Ok(slots), Some(before)) = (written, before) {
+            policy.report_quotas(&slots, census, &before);
         }
     }
 }

@@ -8,11 +8,11 @@ use anyhow::{Result, anyhow};
 use clustermesh_api::runtime::event_export_client::EventExportClient;
 use clustermesh_api::runtime::{API_SOCKET, Batch, ReadBatchRequest};
 use clustermesh_client::local;
-use clustermesh_process::{LastFault, files};
+use clustermesh_process::files;
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_runtime_core::filter::Filters;
 use tokio::time::sleep;
 use tonic::transport::Channel;
-use tracing::warn;
 
 use super::config::Runtime;
 use crate::base::config::Config;
@@ -47,8 +47,8 @@ pub struct Batches {
     from: Option<u64>,
     /// Has that number.
     place: PathBuf,
-    call_fault: LastFault,
-    file_fault: LastFault,
+    asking: Step,
+    storing: Step,
 }
 
 impl Batches {
@@ -73,8 +73,14 @@ impl Batches {
                 .ok()
                 .and_then(|text| text.parse().ok()),
             place,
-            call_fault: LastFault::default(),
-            file_fault: LastFault::default(),
+            asking: Step::new(
+                Purpose::Export,
+                "the export of process events waits for clustermesh-runtime",
+            ),
+            storing: Step::new(
+                Purpose::Store,
+                "after a restart, the export of process events may repeat some",
+            ),
         })
     }
 
@@ -83,14 +89,9 @@ impl Batches {
         loop {
             match self.ask().await {
                 Ok(batch) if batch.events.is_empty() => self.confirm(batch.next),
-                Ok(batch) => {
-                    self.call_fault.clear();
-                    return batch;
-                }
+                Ok(batch) => return batch,
                 Err(error) => {
-                    if self.call_fault.raise(&error) {
-                        warn!(%error, "the export of process events waits for clustermesh-runtime");
-                    }
+                    self.asking.fail(error);
                     self.client = None;
                     sleep(RETRY_AFTER).await;
                 }
@@ -102,12 +103,10 @@ impl Batches {
     pub fn confirm(&mut self, next: u64) {
         self.from = Some(next);
         match files::write_unsynced(&self.place, next.to_string().as_bytes(), files::PRIVATE) {
-            Ok(()) => _ = self.file_fault.clear(),
-            Err(error) if self.file_fault.raise(&error) => {
-                let file = self.place.display();
-                warn!(%error, %file, "after a restart, the export of process events may repeat some");
-            }
-            Err(_) => {}
+            Ok(()) => self.storing.clear(),
+            Err(error) => self
+                .storing
+                .fail(format_args!("{}: {error}", self.place.display())),
         }
     }
 
@@ -121,6 +120,8 @@ impl Batches {
                 ))
             }
         };
+        // The answer waits for the next event, which may take hours.
+        self.asking.clear();
         let request = ReadBatchRequest { from: self.from };
         let mut batch = client.read_batch(request).await?.into_inner();
         batch

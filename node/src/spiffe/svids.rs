@@ -5,8 +5,8 @@ use std::time::Duration;
 use clustermesh_api::v1::SignSvidRequest;
 use clustermesh_client::{Client, SvidKey};
 use clustermesh_node_core::spiffe::{Cache, Der, Holder, Missing, Svid, by_domain};
-use clustermesh_process::LastFault;
 use clustermesh_process::clock::unix_ms;
+use clustermesh_process::step::{Purpose, Step};
 use tokio::sync::watch;
 use tonic::Code;
 use tracing::warn;
@@ -125,7 +125,11 @@ async fn request(client: &Client, holder: &Holder) -> Result<Svid, Missing> {
 
 /// Stores each new version of the cache, and sets the gauges.
 pub(super) async fn store(node: Node, mut cache: watch::Receiver<Cache>, metrics: SpiffeMetrics) {
-    let (mut stored, mut last) = (0, LastFault::default());
+    let mut stored = 0;
+    let step = Step::new(
+        Purpose::Store,
+        "cannot store the SVIDs; after a restart the agent needs the server for them",
+    );
     loop {
         let changed = {
             let cache = cache.borrow_and_update();
@@ -139,12 +143,10 @@ pub(super) async fn store(node: Node, mut cache: watch::Receiver<Cache>, metrics
             (cache.version() != stored).then(|| cache.clone())
         };
         if let Some(changed) = changed {
-            match tokio::task::block_in_place(|| node.files.write(FILE, &changed)) {
-                Ok(()) => (stored, _) = (changed.version(), last.clear()),
-                Err(error) if last.raise(&error) => {
-                    warn!(%error, "cannot store the SVIDs; after a restart the agent needs the server for them");
-                }
-                Err(_) => {}
+            let written = tokio::task::block_in_place(|| node.files.write(FILE, &changed));
+            step.note(&written);
+            if written.is_ok() {
+                stored = changed.version();
             }
         }
         if cache.changed().await.is_err() {

@@ -1,6 +1,7 @@
 //! Keeps the machine's resolver pointed at the agent. systemd-resolved forgets it at a boot, and its address changes when a node takes
 //! the machine's pod CIDR.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -8,17 +9,22 @@ use anyhow::Context as _;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::command;
 use clustermesh_node::dns::config::Dns;
-use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::info;
 
-use super::{FILE, agent_address, readdress, resolved};
+use super::{FILE, agent_address, first_server, read, readdress, resolved};
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// Does not end.
 pub async fn run(config: &Config) {
-    let mut last = LastFault::default();
+    let step = Step::new(
+        Purpose::Resolver,
+        "the agent is not this machine's name server, so Services cannot be reached by name",
+    );
+    // The owner of a machine that never had the line may do without names.
+    let mut had_line = false;
     // `knows_agent` is true after the first command of `tell`, even if the others have failed.
     let mut told = None;
     loop {
@@ -27,7 +33,7 @@ pub async fn run(config: &Config) {
             && let Some(agent) = agent_address(&status)
         {
             let changed = if !resolved::is_in_charge() {
-                readdress(Path::new(FILE), agent).context(FILE)
+                keep_line(Path::new(FILE), agent, &mut had_line).context(FILE)
             } else if told == Some(agent) && resolved::knows_agent() {
                 Ok(false)
             } else {
@@ -35,16 +41,40 @@ pub async fn run(config: &Config) {
                 told = outcome.is_ok().then_some(agent);
                 outcome.map(|()| resolved::knows_agent())
             };
-            match changed {
-                Ok(true) => info!(%agent, "this machine's resolver asks the agent for services"),
-                Err(error) if last.raise(&error) => warn!(
-                    %agent,
-                    error = last.current(),
-                    "cannot make the agent this machine's name server; services cannot be reached by name here; retrying"
-                ),
-                Ok(false) | Err(_) => {}
+            step.note(&changed);
+            if matches!(changed, Ok(true)) {
+                info!(%agent, "this machine's resolver asks the agent for services");
             }
         }
         sleep(CHECK_EVERY).await;
+    }
+}
+
+/// Returns whether it has changed the file. It does not fight a program that removes the line.
+fn keep_line(path: &Path, agent: IpAddr, had_line: &mut bool) -> anyhow::Result<bool> {
+    let has_changed = readdress(path, agent)?;
+    let has_line = first_server(&read(path)?) == Some(agent);
+    *had_line |= has_line;
+    anyhow::ensure!(
+        has_line || !*had_line,
+        "another program has replaced its first name server"
+    );
+    Ok(has_changed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_line_that_was_there_is_missed() {
+        let (file, mut had_line) = (tempfile::NamedTempFile::new().unwrap(), false);
+        for (server, is_ok) in [(9, true), (1, true), (9, false), (1, true)] {
+            std::fs::write(&file, format!("nameserver 192.0.2.{server}\n")).unwrap();
+            assert_eq!(
+                keep_line(file.path(), [192, 0, 2, 1].into(), &mut had_line).is_ok(),
+                is_ok
+            );
+        }
     }
 }

@@ -51,7 +51,7 @@ kinds! {
 
     /// The masquerade rules are missing. Pods may not reach outside networks, or Services of kube-proxy.
     MASQUERADE_FAILS = "masquerade-fails", Error, check "masquerade", grace 3,
-    remedy "load the kernel modules nf_tables, nft_chain_nat and nft_masq, and stop any program that holds the table";
+    remedy "load the kernel modules nf_tables, nft_chain_nat, nft_fib_inet and nft_masq, and stop any program that holds the table";
 
     /// The node cannot be the egress gateway that policies want. Their pods leave by another one, or not at all.
     EGRESS_GATEWAY_FAILS = "egress-gateway-fails", Error, check "egress", grace 3,

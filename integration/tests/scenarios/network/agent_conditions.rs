@@ -72,3 +72,48 @@ async fn a_fault_of_the_host_begins_and_ends_in_every_view_also_without_a_server
     })
     .await
 }
+
+/// Waits until the server has raised exactly one condition, which has these words. Without words, until it has none.
+async fn until_only(lab: &Lab, words: &[&str]) -> Result<()> {
+    until(&format!("only the condition {words:?}"), || async {
+        let status = lab.cluster(0).status().await?;
+        let fits = match status["conditions"]
+            .as_array()
+            .context("conditions")?
+            .as_slice()
+        {
+            [] => words.is_empty(),
+            [entry] => {
+                !words.is_empty()
+                    && entry["pending"] == false
+                    && words.iter().all(|word| entry.to_string().contains(word))
+            }
+            _ => false,
+        };
+        Ok(fits.then_some(()))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_that_fails_on_all_nodes_is_one_condition_until_it_works() -> Result<()> {
+    Lab::within(LabConfig::one_cluster(2)?, async |lab| {
+        let folder = lab.folder().join("exports");
+        std::fs::write(&folder, "a file is in the way")?;
+        for index in 0..2 {
+            let node = lab.cluster_mut(0).node_mut(index);
+            node.edit_config(|text| {
+                format!(
+                    "{text}\n[hubble]\nenabled = true\nexport_file = \"{}/flows\"\n",
+                    folder.display()
+                )
+            });
+        }
+        lab.start().await?;
+        until_only(lab, &["export-fails", "exports/flows", "\"nodesTotal\":2"]).await?;
+        std::fs::remove_file(&folder)?;
+        std::fs::create_dir_all(&folder)?;
+        until_only(lab, &[]).await
+    })
+    .await
+}

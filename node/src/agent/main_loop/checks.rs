@@ -7,6 +7,7 @@ use clustermesh_conditions::catalogue::agent::{
     BANDWIDTH_BYPASSED, BRIDGE_FILTERS, HOST_SETTING_UNSUPPORTED, TUNNEL_SETTINGS,
 };
 use clustermesh_ebpf::abi::TUNNEL_PORT;
+use clustermesh_process::step::{Purpose, Step};
 use tracing::{info, warn};
 
 use super::MainLoop;
@@ -18,13 +19,11 @@ impl MainLoop {
     /// Checks the network. New devices by which packets can leave the machine are guarded from now on.
     pub(super) async fn check_network(&mut self) {
         let devices = self.repair_devices().await;
-        if let Err(error) = self.guard_ways_out().await {
-            warn!(
-                error = %format!("{error:#}"),
-                "cannot list the devices that lead out of this machine; new ones are not guarded against unencrypted \
-                 packets yet; retrying"
-            );
-        }
+        static GUARD: Step = Step::new(
+            Purpose::Task,
+            "cannot list the devices that lead out of this machine; new ones are not guarded against unencrypted packets",
+        );
+        GUARD.note(&self.guard_ways_out().await);
         // The other checks build on the underlay's devices.
         self.check_underlay().await;
         let mut unrepaired = self.put_back().await;

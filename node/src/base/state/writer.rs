@@ -9,7 +9,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use clustermesh_process::files::{sync_directory_of, write_durably};
-use tracing::warn;
+use clustermesh_process::step::{Purpose, Step};
 
 use crate::base::threads;
 
@@ -93,23 +93,28 @@ impl Drop for Writer {
 
 fn run(queue: &Receiver<Request>, behind: &Mutex<Behind>) {
     let mut unwritten = Behind::new();
+    let step = Step::new(
+        Purpose::Store,
+        "cannot store a state file; a restart would use older contents",
+    );
     loop {
         let request = queue.recv_timeout(if unwritten.is_empty() {
             Duration::MAX
         } else {
             RETRY_AFTER
         });
-        let logged = Vec::from_iter(unwritten.keys().cloned());
+
         unwritten.append(&mut behind.lock().unwrap_or_else(PoisonError::into_inner));
         unwritten.retain(|path, contents| {
             let Err(error) = contents().and_then(|bytes| replace(path, &bytes)) else {
                 return false;
             };
-            if !logged.contains(path) {
-                warn!(%error, path = %path.display(), "cannot store a state file; a restart would use older contents; retrying");
-            }
+            step.fail(format_args!("{}: {error}", path.display()));
             true
         });
+        if unwritten.is_empty() {
+            step.clear();
+        }
         match request {
             Ok(Request::Wake) | Err(RecvTimeoutError::Timeout) => {}
             Ok(Request::Flush(done)) => drop(done.send(Ok(()))),

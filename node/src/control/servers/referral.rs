@@ -12,6 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use clustermesh_api::v1::Membership;
 use clustermesh_client::referral;
 use clustermesh_ebpf::abi::{PROBE_MARK, REFERRAL_PORT};
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{LastFault, Listener};
 use futures_util::future::join_all;
 use rand::seq::SliceRandom as _;
@@ -80,8 +81,13 @@ async fn serve_at(router: IpAddr, record: watch::Receiver<Membership>) {
     let socket = match listen(router) {
         Ok(socket) => socket,
         Err(error) => {
-            warn!(%error, %router, port = REFERRAL_PORT, "cannot listen, so this node tells no VM or peer of a moved server; free the port and restart the agent");
-            return;
+            let step = Step::new(
+                Purpose::Listen,
+                "cannot listen, so until its agent restarts this node tells no VM or peer of a moved server",
+            );
+            step.fail(format_args!("port {REFERRAL_PORT}: {error}"));
+            // The fault lasts as long as the node has this address.
+            return std::future::pending().await;
         }
     };
     let answer = move |mut stream: TcpStream, _| {

@@ -52,7 +52,8 @@ pub async fn serve(
     }
     let bound = bind_when_free(
         || TcpListener::bind(address),
-        |error| warn!(%error, %address, "cannot listen as a relay, trying again; `relay.listen` names another port"),
+        "cannot listen as a relay (`relay.listen`)",
+        address,
     );
     let served = async {
         let permits = Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_ADDRESS_MAX);

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_observer::{History, PACKED_BYTES_MAX, Packed, Unsaved};
-use clustermesh_process::LastFault;
 use clustermesh_process::files::{PRIVATE, temporary_of, write_unsynced};
+use clustermesh_process::step::{Purpose, Step};
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
@@ -103,7 +103,10 @@ impl Disk {
 
     /// Writes new flows until the recorder has ended, and then the rest.
     pub(super) async fn follow(mut self, observer: Arc<Observer>, mut recorded: JoinHandle<()>) {
-        let mut last = LastFault::default();
+        let step = Step::new(
+            Purpose::Store,
+            "flows are not kept on disk and will be gone after a restart",
+        );
         loop {
             let is_last = tokio::select! {
                 _ = &mut recorded => true,
@@ -115,11 +118,8 @@ impl Disk {
             };
             if let Some(unsaved) = unsaved {
                 match tokio::task::block_in_place(|| self.write(unsaved)) {
-                    Ok(()) => _ = last.clear(),
-                    Err(error) if last.raise(&error) => {
-                        warn!(%error, folder = %self.folder.display(), "flows are not kept on disk and will be gone after a restart; trying again");
-                    }
-                    Err(_) => {}
+                    Ok(()) => step.clear(),
+                    Err(error) => step.fail(format_args!("{}: {error}", self.folder.display())),
                 }
             }
             if is_last {

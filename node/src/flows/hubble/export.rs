@@ -6,12 +6,12 @@ use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clustermesh_api::hubble_json;
-use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use tokio::sync::mpsc;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::observer::Observer;
 use super::otlp::Flows;
@@ -57,29 +57,35 @@ impl Export {
 
     /// Writes a line for each flow, until the queue is closed. While the disk refuses, flows wait in the history.
     async fn write_all(&self, mut queue: Flows) -> io::Result<()> {
-        let mut last = LastFault::default();
+        // A full disk lets the file open, and an idle node writes nothing. So each fault needs its own end.
+        let steps = Arc::new(
+            ["cannot open the file for flows", "flows are not written"]
+                .map(|failure| Step::new(Purpose::Export, failure)),
+        );
         loop {
-            let (started, export) = (Instant::now(), self.clone());
+            let (export, steps) = (self.clone(), Arc::clone(&steps));
             // Disks may be slow, so a separate thread writes.
-            let writer = tokio::task::spawn_blocking(move || (export.write(&mut queue), queue));
-            let (Err(error), rest) = writer.await? else {
+            let writer =
+                tokio::task::spawn_blocking(move || (export.write(&mut queue, &steps), queue));
+            let (Err(_), rest) = writer.await? else {
                 return Ok(());
             };
             queue = rest;
-            // If it worked for a while, this is a new fault.
-            if started.elapsed() >= RETRY_AFTER {
-                last.clear();
-            }
-            if last.raise(&error) {
-                warn!(%error, path = %self.path.display(), "flows are not written, trying again");
-            }
             tokio::time::sleep(RETRY_AFTER).await;
         }
     }
 
-    fn write(&self, queue: &mut Flows) -> io::Result<()> {
-        let mut lines = Lines::open(self)?;
-        info!(path = %self.path.display(), "flows are written");
+    fn write(&self, queue: &mut Flows, [opening, writing]: &[Step; 2]) -> io::Result<()> {
+        let path = self.path.display();
+        let lines =
+            Lines::open(self).inspect_err(|error| opening.fail(format_args!("{path}: {error}")))?;
+        opening.clear();
+        info!(%path, "flows are written");
+        Self::append(lines, queue, writing)
+            .inspect_err(|error| writing.fail(format_args!("{path}: {error}")))
+    }
+
+    fn append(mut lines: Lines<'_>, queue: &mut Flows, step: &Step) -> io::Result<()> {
         while let Some(message) = queue.blocking_recv() {
             if let Ok(flow) = message {
                 lines.add(&hubble_json::response(&flow).to_string())?;
@@ -87,6 +93,7 @@ impl Export {
             // Readers see each line at once, but many lines together are one write.
             if queue.is_empty() {
                 lines.file.flush()?;
+                step.clear();
             }
         }
         lines.file.flush()

@@ -7,13 +7,12 @@ use clustermesh_api::hubble::observer::GetFlowsResponse;
 use clustermesh_api::otlp::logs_service_client::LogsServiceClient;
 use clustermesh_api::otlp::{ExportLogsServiceRequest, LogRecord, ResourceLogs, ScopeLogs};
 use clustermesh_observer::{log_record, log_resource};
-use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
-use tracing::{info, warn};
 
 use super::now_unix_ns;
 use super::observer::Observer;
@@ -39,7 +38,7 @@ pub(super) struct Otlp {
     records: &'static str,
     pub(super) channel: Channel,
     retry_after: Duration,
-    fault: LastFault,
+    step: Step,
     /// Numbers of records by outcome.
     sent: Counters,
 }
@@ -55,7 +54,7 @@ impl Otlp {
             records,
             channel: endpoint.connect_lazy(),
             retry_after: RETRY_AFTER,
-            fault: LastFault::default(),
+            step: Step::new(Purpose::Export, "the export by OTLP fails"),
             sent,
         })
     }
@@ -110,25 +109,18 @@ impl Otlp {
         let refused = loop {
             let status = match send().await {
                 Ok(refused) => {
-                    if self.fault.clear() {
-                        info!(collector = self.url, "{records} are sent again");
-                    }
+                    self.step.clear();
                     break u64::try_from(refused).unwrap_or(0);
                 }
                 Err(status) => status,
             };
-            let again = is_transient(&status);
-            if self.fault.raise(status.code()) {
-                let (code, error) = (status.code(), status.message());
-                warn!(
-                    collector = self.url,
-                    ?code,
-                    error,
-                    again,
-                    "the collector does not take {records}"
-                );
-            }
-            if !again {
+            self.step.fail(format_args!(
+                "{} does not take {records}:  {:?}: {}",
+                self.url,
+                status.code(),
+                status.message()
+            ));
+            if !is_transient(&status) {
                 break count;
             }
             sleep(self.retry_after).await;

@@ -48,7 +48,8 @@ pub(super) async fn serve(
     let port = config.section::<Hubble>().port;
     let bound = bind_when_free(
         || bind(port),
-        |error| warn!(%error, port, "cannot listen for Hubble's clients, trying again; `hubble.port` names another port"),
+        "cannot listen for Hubble's clients (`hubble.port`)",
+        port,
     );
     let socket = tokio::select! {
         socket = bound => socket,

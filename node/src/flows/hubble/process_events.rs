@@ -6,9 +6,9 @@ use anyhow::{Context as _, ensure};
 use clustermesh_api::runtime::Batch;
 use clustermesh_api::tetragon::get_events_response::Event;
 use clustermesh_observer::event_log_record;
-use clustermesh_process::{Drain, LastFault};
+use clustermesh_process::Drain;
+use clustermesh_process::step::{Purpose, Step};
 use tokio::time::sleep;
-use tracing::{info, warn};
 
 use super::export::RETRY_AFTER;
 use super::otlp::Otlp;
@@ -64,7 +64,8 @@ async fn write_all(
     sent: Counters,
     ending: Drain,
 ) -> io::Result<()> {
-    let (mut fault, mut has_failed) = (LastFault::default(), false);
+    let step = Step::new(Purpose::Export, "process events are not written");
+    let mut has_failed = false;
     loop {
         let batch = tokio::select! {
             biased;
@@ -85,14 +86,10 @@ async fn write_all(
             .as_ref()
             .map_or("standard output".into(), |of| of.path.to_string_lossy());
         if let Err(error) = written {
-            if fault.raise(&error) {
-                warn!(%error, %path, "process events are not written, trying again");
-            }
+            step.fail(format_args!("{path}: {error}"));
             continue;
         }
-        if fault.clear() {
-            info!(%path, "process events are written again");
-        }
+        step.clear();
         source.confirm(batch.next);
         count_losses(&sent, &batch);
         sent.get_or_create(&label("outcome", "written"))

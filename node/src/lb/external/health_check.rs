@@ -6,13 +6,13 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use clustermesh_node_core::lb::external::LocalBackends;
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Listener, TaskGroup, Tasks};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tracing::warn;
 
 /// Requests that one port answers at a time; more wait in the kernel's backlog.
 const QUESTIONS_MAX: usize = 32;
@@ -34,6 +34,11 @@ impl HealthPorts {
     /// Opens and closes ports, and updates the answers of those that stay open. A port that another process holds is
     /// tried again at the next call.
     pub async fn reconcile(&mut self, wanted: &BTreeMap<u16, LocalBackends>, tasks: &Tasks) {
+        static OPEN: Step = Step::new(
+            Purpose::Listen,
+            "cannot open a Service's health-check port, so load balancers send nothing here",
+        );
+        let mut outcome = Ok(());
         self.0.retain(|port, _| wanted.contains_key(port));
         for (&port, backends) in wanted {
             if let Some(open) = self.0.get(&port) {
@@ -47,12 +52,12 @@ impl HealthPorts {
                     _server.spawn("lb-health-check", serve(socket, seen));
                     self.0.insert(port, Port { state, _server });
                 }
-                Err(error) => warn!(
-                    port, %error, service = %backends.service,
-                    "cannot open the service's health-check port; load-balancers send nothing here; trying again"
-                ),
+                Err(error) => {
+                    outcome = Err(format!("{} at port {port}: {error}", backends.service))
+                }
             }
         }
+        OPEN.note(&outcome);
     }
 }
 

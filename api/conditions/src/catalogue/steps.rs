@@ -1,0 +1,27 @@
+//! Conditions of the background work that an agent goes on without.
+
+kinds! {
+    /// Flows, spans or events do not reach their file or collector. Traffic is not affected.
+    EXPORT_FAILS = "export-fails", Warning, check "exports", grace 15,
+    remedy "check the collector, or the free space and permissions of the file; the agent keeps retrying";
+
+    /// The agent cannot write its state to disk. After a restart it would use older state until it reaches a server.
+    STATE_NOT_STORED = "state-not-stored", Warning, check "host", grace 5,
+    remedy "free disk space in the agent's `state_dir`, and check that it is writable";
+
+    /// The kernel refuses an optional feature. The cause says what the node does without.
+    KERNEL_FEATURE_MISSING = "kernel-feature-missing", Warning, check "host", grace 10,
+    remedy "compare the kernel's modules and options with docs/install/requirements.md, then restart the agent";
+
+    /// The agent cannot open one of its ports, so that port's clients get no answer.
+    PORT_UNAVAILABLE = "port-unavailable", Warning, check "host", grace 15,
+    remedy "stop the program that holds the port (`ss -ltnp`), or configure another port";
+
+    /// A VM's resolver does not ask the agent, so its programs cannot reach Services by name.
+    VM_RESOLVER_FAILS = "vm-resolver-fails", Error, check "DNS", grace 15,
+    remedy "run `clustermesh-vm doctor` there, and stop any program that rewrites /etc/resolv.conf";
+
+    /// A background task of the agent keeps failing. The cause says what the node does without.
+    TASK_FAILS = "task-fails", Warning, check "host", grace 15,
+    remedy "check the node's free memory and open files, and restart the agent if it lasts";
+}

@@ -1,0 +1,118 @@
+//! Steps that a process goes on without while they fail. The agent reports each failing one as a condition.
+//!
+//! The list belongs to the process, as its log does. So a library or a thread needs no handle to add to it.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+
+use tracing::info;
+
+/// It has at most one entry for each [`Step`] that exists.
+static FAILING: Mutex<BTreeMap<u64, (Purpose, String)>> = Mutex::new(BTreeMap::new());
+static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+
+/// A step's purpose chooses the kind of its condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// Writes flows, spans or events to a file or collector.
+    Export,
+    /// Stores state for the next start.
+    Store,
+    /// Uses an optional feature of the kernel.
+    KernelFeature,
+    /// Writes eBPF maps or routes that traffic needs.
+    KernelWrite,
+    /// Opens a port.
+    Listen,
+    /// Points a VM's resolver at its agent.
+    Resolver,
+    /// Any other background work.
+    Task,
+}
+
+/// One step. Its fault ends when it succeeds or is dropped, so a step that is tried only once is a `static`.
+#[derive(Debug)]
+pub struct Step {
+    purpose: Purpose,
+    failure: &'static str,
+    /// Assigned at the first failure. Until then, a success takes no lock.
+    id: OnceLock<u64>,
+}
+
+impl Step {
+    /// `failure` says what does not work, and begins the condition's cause.
+    #[must_use]
+    pub const fn new(purpose: Purpose, failure: &'static str) -> Self {
+        Self {
+            purpose,
+            failure,
+            id: OnceLock::new(),
+        }
+    }
+
+    /// Takes the outcome of an attempt.
+    pub fn note<T>(&self, outcome: &Result<T, impl Display>) {
+        match outcome {
+            Ok(_) => self.clear(),
+            Err(error) => self.fail(error),
+        }
+    }
+
+    /// Begins the fault, or changes its error. This logs the begin, because a brief fault never becomes a condition.
+    pub fn fail(&self, error: impl Display) {
+        let id = *self
+            .id
+            .get_or_init(|| NEXT_ID.fetch_add(1, Ordering::Relaxed));
+        let cause = format!("{}: {error:#}", self.failure);
+        let before = lock().insert(id, (self.purpose, cause.clone()));
+        if before.is_none() {
+            info!("{}", cause.replace(char::is_control, " "));
+        }
+    }
+
+    /// Ends the fault.
+    pub fn clear(&self) {
+        if let Some(id) = self.id.get() {
+            lock().remove(id);
+        }
+    }
+}
+
+impl Drop for Step {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+/// The purpose and cause of each step that fails now.
+#[must_use]
+pub fn failing() -> Vec<(Purpose, String)> {
+    lock().values().cloned().collect()
+}
+
+fn lock() -> MutexGuard<'static, BTreeMap<u64, (Purpose, String)>> {
+    FAILING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_is_listed_until_it_succeeds_or_is_dropped() {
+        let [first, second] = [(); 2].map(|()| Step::new(Purpose::Export, "cannot write"));
+        first.fail("no space");
+        second.fail("no space");
+        second.note(&Err::<(), _>("read-only"));
+        assert_eq!(failing().len(), 2);
+        first.note(&Ok::<_, &str>(()));
+        assert_eq!(
+            failing(),
+            [(Purpose::Export, "cannot write: read-only".to_owned())]
+        );
+        drop(second);
+        assert!(failing().is_empty());
+    }
+}
