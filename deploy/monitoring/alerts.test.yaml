@@ -2,23 +2,6 @@
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
 tests:
-  # One condition makes one alert, however many daemons count it, and the alert ends with it.
-  - interval: 1m
-    input_series:
-      - {series: 'clustermesh_server_conditions{instance="r1", code="service-unusable", severity="critical"}', values: "1x4 0x4"}
-      - {series: 'clustermesh_server_conditions{instance="r2", code="service-unusable", severity="critical"}', values: "1x4 0x4"}
-      - {series: 'clustermesh_server_conditions{instance="r1", code="evacuated", severity="warning"}', values: "1x9"}
-    alert_rule_test:
-      - alertname: ClustermeshCriticalCondition
-        eval_time: 2m
-        exp_alerts:
-          - exp_labels: {severity: critical, code: service-unusable}
-            exp_annotations:
-              summary: The mesh has the condition service-unusable
-              description: "`clustermesh status` names object, cause and remedy. See docs/reference/conditions.md#service-unusable."
-      - {alertname: ClustermeshCriticalCondition, eval_time: 6m, exp_alerts: []}
-      - {alertname: ClustermeshWarningCondition, eval_time: 6m, exp_alerts: []}
-
   # Who follows with a delay of less than two minutes is not behind; who stands still is.
   - interval: 1m
     input_series:
@@ -30,17 +13,13 @@ tests:
       - {series: 'clustermesh_node_applied_revision{instance="n2", source="east"}', values: "100+10x5 150x15"}
     alert_rule_test:
       - {alertname: ClustermeshNodeBehind, eval_time: 6m, exp_alerts: []}
-      - alertname: ClustermeshNodeBehind
+    promql_expr_test:
+      - expr: count by (nodes) (clustermesh:conditions:nodes and on (code) ALERTS{alertname="ClustermeshNodeBehind", alertstate="firing"})
         eval_time: 15m
-        exp_alerts:
-          - exp_labels: {severity: warning, instance: n2, source: west}
-            exp_annotations:
-              summary: n2 has not applied the changes of cluster west
-              description: "New pods and services may not be reached from there. The log of clustermesh-node says why."
-          - exp_labels: {severity: warning, instance: n2, source: east}
-            exp_annotations:
-              summary: n2 has not applied the changes of cluster east
-              description: "New pods and services may not be reached from there. The log of clustermesh-node says why."
+        exp_samples: [{labels: '{nodes="n2"}', value: 1}]
+      - expr: count by (source) (clustermesh:conditions:released)
+        eval_time: 15m
+        exp_samples: [{labels: '{source="west"}', value: 1}, {labels: '{source="east"}', value: 1}]
 
   - interval: 1m
     input_series:
@@ -50,10 +29,11 @@ tests:
       - alertname: ClustermeshPacketsDropped
         eval_time: 20m
         exp_alerts:
-          - exp_labels: {severity: warning, instance: n1, reason: no-route}
+          - exp_labels: {severity: warning, reason: no-route}
             exp_annotations:
-              summary: "n1 drops 100 packets a second: no-route"
+              summary: "Nodes drop 100 packets a second: no-route [n1]"
               description: "`clustermesh flows --dropped` names who sends them."
+              runbook_url: "docs/reference/conditions.md#alerts-without-a-condition"
 
   - interval: 1m
     input_series:
@@ -64,17 +44,15 @@ tests:
       - alertname: ClustermeshMapFillsUp
         eval_time: 15m
         exp_alerts:
-          - exp_labels: {severity: warning, instance: n1, map: backends}
+          - exp_labels: {severity: warning, map: backends}
             exp_annotations:
-              summary: "The eBPF map backends of n1 is 100 % full"
+              summary: "The eBPF map backends is 100 % full [n1]"
               description: "docs/reference/limits.md says what fills it, and what is refused then."
-      - alertname: ClustermeshNotInForce
+              runbook_url: "docs/reference/conditions.md#alerts-without-a-condition"
+    promql_expr_test:
+      - expr: count by (code) (ALERTS{alertname="ClustermeshNotInForce", alertstate="firing"})
         eval_time: 15m
-        exp_alerts:
-          - exp_labels: {severity: warning, reason: map-full}
-            exp_annotations:
-              summary: "Nodes refuse, retain or do not enforce objects: map-full"
-              description: "`clustermesh status` names the nodes and the objects."
+        exp_samples: [{labels: '{code="map-full"}', value: 1}]
 
   # A burst is no reason to wake anybody.
   - interval: 1m
@@ -85,10 +63,11 @@ tests:
       - alertname: ClustermeshFlowsLost
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {severity: warning, instance: n1}
+          - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "n1 loses 1k flow records a second"
+              summary: "Nodes lose 1k flow records a second [n1]"
               description: "Traffic is not affected, but `clustermesh flows` lacks them. The agent needs more processor time."
+              runbook_url: "docs/reference/conditions.md#alerts-without-a-condition"
 
   # Quarantined identities count. A follower's gauges are 0.
   - interval: 1m
@@ -107,6 +86,7 @@ tests:
             exp_annotations:
               summary: 85% of the identities are taken
               description: "Soon the largest namespace starts no pod with new labels. See Identities in docs/reference/limits.md."
+              runbook_url: "docs/reference/conditions.md#alerts-without-a-condition"
 
   # The store and the pod range of r1 fill up, and those of r2 do not.
   - interval: 1m
@@ -127,7 +107,7 @@ tests:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 50m
         exp_samples:
-          - {labels: '{alertname="ClustermeshStoreAlarm", instance="r1"}', value: 1}
-          - {labels: '{alertname="ClustermeshStoreNearlyFull", instance="r1"}', value: 1}
+          - {labels: '{alertname="ClustermeshStoreAlarm"}', value: 1}
+          - {labels: '{alertname="ClustermeshStoreNearlyFull"}', value: 1}
           - {labels: '{alertname="ClustermeshStoreCompactsEarly", instance="r1"}', value: 1}
           - {labels: '{alertname="ClustermeshPodCidrsNearlyExhausted", instance="r1"}', value: 1}

@@ -34,6 +34,8 @@ TOOLS = pathlib.Path(os.environ.get("XDG_CACHE_HOME", pathlib.Path.home() / ".ca
 WAIT_SECONDS_MAX = 60
 # Of Prometheus itself, and of any program that it watches.
 ALWAYS_THERE = {"up", "ALERTS"}
+# A condition may have neither.
+OPTIONAL_LABELS = {"object", "nodes"}
 # Metrics of a job begin like this; without its page nothing is known of them.
 PREFIXES = {"clustermesh-kubernetes": "clustermesh_kubernetes_"}
 # Words of the query language that may stand where a metric does.
@@ -50,7 +52,7 @@ def words_of_sources():
     files = (file for folder in SOURCES for file in (ROOT / folder).rglob("*.rs"))
     texts = (file.read_text() for file in files)
     texts = (text for text in texts if "prometheus_client" in text or "metrics! {" in text)
-    word = r'(?<=")[a-z][a-z0-9_]*(?=")|\w+(?=: (?:Counter|Family|Gauge|Histogram))'
+    word = r'(?<=")[a-z][a-z0-9_]*(?=")|\w+(?=: (?:Counter|Family|\w*Gauge|Histogram))'
     return {found for text in texts for found in re.findall(word, text)}
 
 
@@ -172,11 +174,22 @@ class Prometheus:
 
 
 def rules():
-    """Name and query of each alert rule, as promtool and Prometheus have read them."""
+    """Name and query of each rule, as promtool and Prometheus have read them."""
     text = (RULES / "alerts.yaml").read_text()
-    found = re.findall(r"- alert: (\w+)\n(?:\s+#.*\n)*\s+expr: (?:\|\n((?:\s{10,}.*\n)+)|(.*)\n)", text)
-    assert len(found) == text.count("- alert: "), "a rule has another form than this script reads"
+    found = re.findall(r"- (?:alert|record): ([\w:]+)\n(?:\s+#.*\n)*\s+expr: (?:\|\n((?:\s{10,}.*\n)+)|(.*)\n)", text)
+    assert len(found) == text.count("- alert: ") + text.count("- record: "), "a rule has another form than this script reads"
     return [(name, several or one) for name, several, one in found]
+
+
+def faults_of_rules():
+    """Released alerts that are gone, and codes that the catalogue lacks."""
+    released = pathlib.Path(__file__).with_name("released-alerts.txt").read_text().split()
+    for name in set(released) - {name for name, _ in rules()}:
+        yield f"the released alert {name} is gone"
+    known = re.findall(r"^### (.+)", (ROOT / "docs/reference/conditions.md").read_text(), re.M)
+    named = "|".join(re.findall(r'code(?:=~?"|: )([\w|-]+)', (RULES / "alerts.yaml").read_text()))
+    for code in set(named.split("|")) - set(known):
+        yield f"the rules name {code}, which is no condition"
 
 
 def check(prometheus, known, query):
@@ -190,6 +203,7 @@ def check(prometheus, known, query):
     # Of the outermost aggregation.
     wanted = re.findall(r"^\s*(?:topk\(\d+,\s*)?\w+ by \(([^)]*)\)", query)
     labels = {label.strip() for label in wanted[0].split(",")} - {"le"} if wanted else set()
+    labels -= OPTIONAL_LABELS
     if answer and not labels <= set().union(*(one["metric"] for one in answer)):
         return f"no value has all of the labels {', '.join(sorted(labels))}", False
     return None, bool(answer)
@@ -210,7 +224,10 @@ def main():
         if done.returncode:
             print(done.stdout + done.stderr)
             return 1
-    known = set().union(*map(metrics_of, pages.values()))
+    if faults := sorted(faults_of_rules()):
+        print("\n".join(faults))
+        return 1
+    known = set().union(*map(metrics_of, pages.values()), (name for name, _ in rules() if ":" in name))
     absent = "|".join([arguments.without, *(prefix for job, prefix in PREFIXES.items() if job not in pages)])
     failed = filled = count = skipped = 0
     with tempfile.TemporaryDirectory() as folder:

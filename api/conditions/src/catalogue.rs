@@ -28,6 +28,8 @@ macro_rules! kinds {
 }
 
 pub mod agent;
+#[cfg(test)]
+mod alerts;
 pub mod certificates;
 pub mod commands;
 pub mod doctor;
