@@ -75,6 +75,13 @@ prometheus:
     enabled: false
     # Labels by which your Prometheus selects ServiceMonitors
     labels: {}
+  rules:
+    # Install the alerts as a PrometheusRule. It needs the CRDs of the Prometheus operator; see docs/operations/alerts.md
+    enabled: false
+    # Labels by which your Prometheus selects PrometheusRules
+    labels: {}
+    # Address of the runbook, to which each alert links
+    runbookUrl: docs/reference/conditions.md
 
 kubernetes:
   # Address of the API server, where pods on the nodes' network do not reach it by its Service; empty: by its Service

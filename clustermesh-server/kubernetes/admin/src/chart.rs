@@ -38,6 +38,7 @@ const TEMPLATES: &[&str] = &[
     include_str!("../../../../deploy/kubernetes/chart/templates/runtime.yaml"),
     include_str!("../../../../deploy/kubernetes/chart/templates/ui.yaml"),
     include_str!("../../../../deploy/kubernetes/chart/templates/metrics.yaml"),
+    include_str!("../../../../deploy/kubernetes/chart/templates/alerts.yaml"),
 ];
 
 /// The default image of a program with this stamp.
@@ -273,6 +274,12 @@ fn value(action: &str, values: &Value, namespace: &str) -> Result<String> {
     let name = parts.next().unwrap_or_default();
     let found = match name {
         ".Release.Namespace" => Value::from(namespace),
+        _ if name.starts_with(".Files.Get ") => {
+            let file = FILES
+                .iter()
+                .find(|(path, _)| name.split('"').nth(1) == Some(*path));
+            Value::from(file.with_context(|| format!("{name}: no such file"))?.1)
+        }
         ".Chart.AppVersion" => Value::from(VERSION),
         _ => {
             let path = name.strip_prefix(".Values");
@@ -290,6 +297,10 @@ fn value(action: &str, values: &Value, namespace: &str) -> Result<String> {
             ("quote", _) => Value::from(text).to_string(),
             ("toJson", _) => found.to_string(),
             ("toYaml", _) => serde_saphyr::to_string(&found)?,
+            ("replace", arguments) => {
+                let (old, new) = arguments.split_once(' ').context("replace")?;
+                text.replace(old.trim_matches('"'), &value(new, values, namespace)?)
+            }
             ("nindent", columns) => {
                 let margin = " ".repeat(columns.parse::<usize>().context("nindent")?);
                 text.lines()
@@ -600,6 +611,22 @@ node: {standbyResolver: true}";
         assert!(text.contains("kind: ServiceMonitor") && text.contains("/home/kubernetes/bin"));
         assert_eq!(text.matches("METRICS_IP").count(), 3);
         assert!(!set(&[]).unwrap().contains("METRICS_IP"));
+    }
+
+    #[test]
+    fn the_alerts_are_installed_only_on_request() {
+        assert!(!set(&[]).unwrap().contains("PrometheusRule"));
+        let given = "prometheus: {rules: {enabled: true, runbookUrl: 'https://docs.example/c'}}";
+        let text = render("mesh", given, &[]).unwrap();
+        let document = text
+            .split("\n---\n")
+            .find(|document| document.contains("kind: PrometheusRule"));
+        let object: Value = serde_saphyr::from_str(document.unwrap()).unwrap();
+        let groups = object["spec"]["groups"].to_string();
+        assert!(
+            groups.contains("https://docs.example/c#{{ $labels.code }}")
+                && groups.contains("peer-cut-off")
+        );
     }
 
     #[test]
