@@ -71,6 +71,16 @@ pub(crate) fn is_failover(key: &[u8], sides: Sides<&[u8]>) -> bool {
         && matches!(sides, [Some(old), Some(new)] if has_backends(old) != has_backends(new))
 }
 
+/// Whether a peer has changed the ports or VIPs of a shared service. It parses nothing either.
+pub(crate) fn is_redeclared(key: &[u8], sides: Sides<&[u8]>) -> bool {
+    // The names and the frontends come before the backends.
+    fn head(service: &[u8]) -> Option<&[u8]> {
+        service.get(..memchr::memmem::find(service, b",\"backends\":")?)
+    }
+    key.starts_with(SERVICES_PREFIXES[1].as_bytes())
+        && matches!(sides, [Some(old), Some(new)] if head(old) != head(new))
+}
+
 fn has_backends(service: &[u8]) -> bool {
     memchr::memmem::find(service, b"\"backends\":{\"").is_some()
 }
@@ -170,22 +180,30 @@ pub fn of_key(mut entry: HistoryEntry, key: &[u8], values: Sides<&[u8]>) -> Opti
             name,
             ..
         } => {
+            let ports = sides.map(|side| side?["frontends"].as_object()?.values().next().cloned());
             let state = if has_backends(values[1]?) {
                 "backends ready"
             } else {
                 "failover: no ready backend"
             };
+            // A record is written once a second at most, so one write may have both changes.
+            let action = match (is_failover(key, values), ports[0] == ports[1]) {
+                (false, true) => return None,
+                (false, false) => format!("ports changed in {cluster}"),
+                (true, true) => format!("{state} in {cluster}"),
+                (true, false) => format!("{state} in {cluster}; ports changed in {cluster}"),
+            };
             named(
                 &mut entry,
                 "Service",
                 &format!("{namespace}/{name}"),
-                &format!("{state} in {cluster}"),
+                &action,
             );
             if key.starts_with(SERVICES_PREFIXES[1].as_bytes()) {
                 // A peer must not be able to push our own events out.
                 entry.set_category(Category::Workloads);
             }
-            return Some(entry);
+            return Some(with_diff(entry, &ports, "ports", Secrecy::Open));
         }
         _ => of_bookkeeping(
             &mut entry,
@@ -438,6 +456,30 @@ mod tests {
             .to_string();
         let entry = described(&key, &Value::Null, &json!({})).unwrap();
         assert_eq!([entry.kind, entry.name], ["HTTPRoute", "shop/a.b"]);
+    }
+
+    #[test]
+    fn a_peers_renamed_port_is_recorded_and_its_pod_churn_is_not() {
+        let key = b"cilium/cache/services/v1/b/shop/cart";
+        let record = |port: &str, pod: &str| {
+            format!(
+                r#"{{"frontends":{{"10.0.0.1":{{"{port}":{{"Port":80}}}}}},"backends":{{"{pod}":{{}}}}}}"#
+            )
+        };
+        let (old, churned, renamed) =
+            (record("http", "a"), record("http", "b"), record("web", "a"));
+        assert!(!is_redeclared(
+            key,
+            [Some(old.as_bytes()), Some(churned.as_bytes())]
+        ));
+        let sides = [Some(old.as_bytes()), Some(renamed.as_bytes())];
+        assert!(is_redeclared(key, sides));
+        let entry = of_key(HistoryEntry::default(), key, sides).unwrap();
+        assert_eq!(entry.action, "ports changed in b");
+        assert!(
+            entry.diff.iter().any(|field| field.path.contains("web")),
+            "{entry:?}"
+        );
     }
 
     #[test]

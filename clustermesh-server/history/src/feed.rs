@@ -121,7 +121,10 @@ impl Feed {
             while let Some(group) = groups.next_if(|group| group.revision <= outcome.revision) {
                 for (ordinal, event) in (0..).zip(&group.events) {
                     let (key, sides) = (event.key(), values(event.prev(), event.kv()));
-                    if describe::is_recorded(key) || describe::is_failover(key, sides) {
+                    if describe::is_recorded(key)
+                        || describe::is_failover(key, sides)
+                        || describe::is_redeclared(key, sides)
+                    {
                         let (revision, author) = (group.revision, author(proposal, key));
                         let entry = HistoryEntry {
                             time_unix_ms,
