@@ -24,6 +24,7 @@ pub mod bgp;
 mod condition;
 pub mod connector;
 pub mod defaults;
+mod denial;
 pub mod encryption;
 pub mod hubble_json;
 pub mod identity_split;

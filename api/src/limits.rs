@@ -30,6 +30,12 @@ pub const MAX_DRILL_SERVICES_NAMED: usize = 100;
 pub const MAX_DRILL_SECONDS: u32 = 1_800;
 /// Pairs of services or workloads in one report of an agent about its flows.
 pub const MAX_FLOW_PAIRS_PER_REPORT: usize = 500;
+/// Denied calls in one report of an agent.
+pub const MAX_DENIALS_PER_REPORT: usize = 16;
+/// Denied calls in one cluster's answer.
+pub const MAX_DENIALS_PER_CLUSTER: usize = 256;
+/// Services that one denied call names.
+pub const MAX_SERVICES_PER_DENIAL: usize = 8;
 /// Servers know who spoke to whom in the present minute and in this many before it.
 pub const MAX_TRAFFIC_MINUTES: u32 = 10;
 /// Messages in flight from a session that the server has not answered.

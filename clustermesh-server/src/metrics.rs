@@ -49,7 +49,11 @@ metrics! {
     pub struct HealthMetrics in "clustermesh_server" {
         /// Raised conditions of the whole cluster, by `code` and `severity`
         conditions: Gauges,
-        /// 1 for each raised condition, by `code`, `object` and its first five `nodes`. Beyond 32 of one code, the rest share a series
+        /// Backends that can take calls to a global Service, by `service_namespace`, `service_name` and `backend_cluster`
+        service_usable_backends: Family<[(&'static str, String); 3], Gauge>,
+        /// Series of usable backends that are left out, because there are more than 20,000
+        service_series_omitted: Gauge,
+        /// 1 for each raised condition, by `code`, `object`, its first five `nodes`, and `remedy`. Beyond 32 of one code, the rest share a series
         condition_objects: ObjectGauges,
     }
 }

@@ -258,6 +258,14 @@ pub(crate) const DESTINATIONS: Spec = Spec::of::<Address, u32>(
     Kind::Hash,
     clustermesh_ebpf_abi::DESTINATIONS_MAX,
 );
+pub(crate) const DENIALS: Spec = Spec::of::<clustermesh_ebpf_abi::DeniedCall, u32>(
+    "denials",
+    "DENIALS",
+    Kind::Hash,
+    clustermesh_ebpf_abi::DENIALS_MAX,
+);
+pub(crate) const UNANSWERED: Spec =
+    Spec::of::<FrontendKey, u32>("unanswered", "UNANSWERED", Kind::Hash, SUSPECTS_MAX);
 pub(crate) const FLOWS: Spec = Spec::of::<(), ()>("flows", "FLOWS", Kind::Ring, FLOW_RING_BYTES);
 pub(crate) const TCP_CHOICES: Spec =
     Spec::of::<u64, SocketChoice>("tcp_choices", "TCP_CHOICES", Kind::Hash, TCP_CHOICES_MAX);
@@ -294,7 +302,7 @@ pub(crate) const UDP_CHOICES: Spec =
     Spec::of::<u32, UdpSocketChoices>("udp_choices", "UDP_CHOICES", Kind::SocketStorage, 0);
 
 /// All maps that are pinned.
-pub(crate) const SPECS: [Spec; 47] = [
+pub(crate) const SPECS: [Spec; 49] = [
     CONFIG,
     NODES,
     NODE_ADDRESSES,
@@ -334,6 +342,8 @@ pub(crate) const SPECS: [Spec; 47] = [
     TCP_CHOICES,
     SUSPECTS,
     HANDSHAKES,
+    UNANSWERED,
+    DENIALS,
     AFFINITIES,
     MOVED_PORTS,
     NAT64,

@@ -17,7 +17,9 @@ use clustermesh_ebpf_abi::{
 };
 use clustermesh_ebpf_abi::{AliasValue, MappedNetworkKey, Nat64Config};
 
-use crate::layout::{ALIASES, DESTINATIONS, MAPPED_NETWORKS, NAT64, TUNNEL_ADDRESS};
+use crate::layout::{
+    ALIASES, DENIALS, DESTINATIONS, MAPPED_NETWORKS, NAT64, TUNNEL_ADDRESS, UNANSWERED,
+};
 use crate::layout::{
     BACKENDS, BEGUN, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS,
     INTERFACES, IPCACHE, KEPT, MAGLEV, MAGLEV_PAGES, MESH, MOVED_PORTS, NODE_ADDRESSES,
@@ -96,6 +98,10 @@ pub struct Maps {
     pub tcp_choices: Table<u64, SocketChoice>,
     /// Backends at which connections have failed, as frontends are written; whoever reads an entry deletes it.
     pub suspects: Table<FrontendKey, u32>,
+    /// Backends that have left a SYN unanswered; whoever reads an entry deletes it.
+    pub unanswered: Table<FrontendKey, u32>,
+    /// Calls that policies have dropped; whoever reads an entry deletes it.
+    pub denials: Table<clustermesh_ebpf_abi::DeniedCall, u32>,
     /// Addresses to which this node has sent lately; whoever reads an entry deletes it.
     pub destinations: Table<Address, u32>,
     /// The handshakes of watched backends, which are written as frontends are.
@@ -170,6 +176,8 @@ impl Maps {
             routed: table(pins, &ROUTED)?,
             tcp_choices: table(pins, &TCP_CHOICES)?,
             suspects: table(pins, &SUSPECTS)?,
+            unanswered: table(pins, &UNANSWERED)?,
+            denials: table(pins, &DENIALS)?,
             destinations: table(pins, &DESTINATIONS)?,
             handshakes: table(pins, &crate::layout::HANDSHAKES)?,
             moved_ports: array(pins, &MOVED_PORTS)?,
@@ -224,6 +232,8 @@ impl Maps {
             routed: table(&ROUTED),
             tcp_choices: table(&TCP_CHOICES),
             suspects: table(&SUSPECTS),
+            unanswered: table(&UNANSWERED),
+            denials: table(&DENIALS),
             destinations: table(&DESTINATIONS),
             handshakes: table(&crate::layout::HANDSHAKES),
             moved_ports: ArrayTable::in_process(MOVED_PORTS.name, MOVED_PORTS.entries_max),

@@ -56,6 +56,19 @@ impl<K, V> Clone for Table<K, V> {
 }
 
 impl<K: Plain, V: Plain> Table<K, V> {
+    /// Deletes all entries, and returns their keys. This is how the agent reads the programs' notes.
+    ///
+    /// # Errors
+    /// The kernel refuses a call.
+    pub fn take_keys(&self) -> Result<Vec<K>, Error> {
+        if self.is_empty()? {
+            return Ok(Vec::new());
+        }
+        let keys = self.keys_where(|_, _| true)?;
+        self.delete(&keys)?;
+        Ok(keys)
+    }
+
     /// `fd` must be a map with keys of `K`'s size and values of `V`'s: the caller has checked it.
     pub(crate) fn new(fd: OwnedFd, name: &'static str, capacity: u32) -> Self {
         Self::at(Place::Kernel(fd), name, capacity)

@@ -7,6 +7,7 @@ mod host;
 mod http;
 pub(crate) mod hubble;
 mod ring;
+mod sockets;
 mod stream;
 
 use std::sync::Arc;

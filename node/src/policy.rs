@@ -3,6 +3,7 @@
 
 mod addresses;
 mod conntrack;
+mod denials;
 mod dns;
 mod earlier;
 mod feature;
@@ -53,6 +54,8 @@ metrics! {
         conntrack_quota: Gauges,
         /// Conntrack entries that were beyond the rate of their namespace in the last minute, and may be evicted early
         conntrack_overflowed: Gauges,
+        /// Denied calls that the agent did not track, because it tracks 256, or 32 of that source
+        denials_untracked: Counter,
         /// Identities whose policies do not fit into the eBPF maps: their pods get and send nothing; see the log
         policies_too_large: Gauge,
         /// Addresses of DNS names that policies allow but that do not fit into the eBPF maps, counted for each identity
@@ -83,6 +86,8 @@ pub struct PolicyFeature {
     audited: RwLock<PolicyTables>,
     /// The addresses that a node reports.
     addresses: Mutex<HostAddresses>,
+    /// The denied calls that it reports.
+    denials: parking_lot::Mutex<Vec<clustermesh_api::v1::Denial>>,
 }
 
 #[derive(Clone, Default)]
@@ -170,6 +175,7 @@ impl PolicyFeature {
             }),
             audited: RwLock::default(),
             addresses: Mutex::default(),
+            denials: parking_lot::Mutex::default(),
         };
         keeper.hold_to_earlier()?;
         let earlier = keeper.earlier_records();

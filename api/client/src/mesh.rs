@@ -6,9 +6,9 @@ use bytes::Bytes;
 use clustermesh_api::{
     limits::{MAX_GRPC_CLIENT_RECV_BYTES, MAX_GRPC_RECV_BYTES, WAIT_MAX_MS},
     v1::{
-        ApplyRequest, ApplyResponse, Conditions, DeleteRequest, DeleteResponse, MeshStatusRequest,
-        MeshStatusResponse, ObjectRef, TrafficRequest, TrafficResponse, WaitProgress, WaitRequest,
-        mesh_client::MeshClient,
+        ApplyRequest, ApplyResponse, Conditions, DeleteRequest, DeleteResponse, DenialsRequest,
+        DenialsResponse, MeshStatusRequest, MeshStatusResponse, ObjectRef, TrafficRequest,
+        TrafficResponse, WaitProgress, WaitRequest, mesh_client::MeshClient,
     },
 };
 use tonic::transport::Channel;
@@ -131,6 +131,24 @@ impl Client {
             mesh = mesh.max_decoding_message_size(MAX_GRPC_RECV_BYTES);
         }
         let answer = mesh.traffic(timed(TrafficRequest { minutes, peers })).await;
+        answer
+            .map(tonic::Response::into_inner)
+            .map_err(|status| self.fault(status))
+    }
+
+    /// The calls that network policies drop now. With `peers`, the server asks its peers too.
+    ///
+    /// # Errors
+    /// The call fails; `Unimplemented` for a server up to 0.2.0.
+    pub async fn denials(&self, peers: bool) -> Result<DenialsResponse, ClientError> {
+        // Servers ask each other in this way, and do not trust the length of an answer.
+        let bytes_max = if peers {
+            MAX_GRPC_CLIENT_RECV_BYTES
+        } else {
+            512 << 10
+        };
+        let mut mesh = self.mesh().max_decoding_message_size(bytes_max);
+        let answer = mesh.denials(timed(DenialsRequest { peers })).await;
         answer
             .map(tonic::Response::into_inner)
             .map_err(|status| self.fault(status))

@@ -6,13 +6,16 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::error::DecodeError;
-use crate::limits::MAX_ENDPOINT_SLICE_DECODED_BYTES;
+use crate::limits::{MAX_ENDPOINT_SLICE_DECODED_BYTES, MAX_PROBLEM_BYTES};
 
 /// Compression level: higher ones gain little on slices and cost the single writer time.
 const ZSTD_LEVEL: i32 = 3;
 
 /// Label of a slice that names its service.
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+
+/// Annotation of a slice, or of a pod's Workload, that says why backends are not ready.
+pub const NOT_READY_ANNOTATION: &str = "clustermesh.io/not-ready";
 
 /// Endpoints of a shared service of one cluster.
 #[derive(Clone, PartialEq, Message)]
@@ -150,6 +153,20 @@ impl EndpointSlice {
     #[must_use]
     pub fn service_name(&self) -> Option<&str> {
         self.labels.get(SERVICE_NAME_LABEL).map(String::as_str)
+    }
+
+    /// Why some of its endpoints are not ready, if its cluster says so. A peer writes this text, so only a short run of printable ASCII is kept.
+    #[must_use]
+    pub fn not_ready_reason(&self) -> Option<String> {
+        let letters = self.annotations.get(NOT_READY_ANNOTATION)?.chars();
+        let printable = letters.map(|letter| {
+            if letter.is_ascii_graphic() {
+                letter
+            } else {
+                ' '
+            }
+        });
+        Some(printable.take(MAX_PROBLEM_BYTES).collect())
     }
 
     /// Reads a zstd frame of the message.

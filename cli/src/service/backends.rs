@@ -25,6 +25,8 @@ pub struct Backend {
     pub condition: Condition,
     /// Names of the service's ports that it serves.
     pub ports: BTreeSet<String>,
+    /// Why backends of its slice are not ready.
+    pub reason: Option<String>,
 }
 
 impl Backend {
@@ -84,6 +86,7 @@ pub fn of_slices(cluster: &str, slices: &[EndpointSlice]) -> Vec<Backend> {
             node: endpoint.node_name.clone().unwrap_or_default(),
             pod: String::new(),
             condition: condition(endpoint),
+            reason: slice.not_ready_reason(),
             ports: ports
                 .map(|port| port.name.clone().unwrap_or_default())
                 .collect(),
@@ -102,6 +105,7 @@ pub fn of_service(cluster: &str, service: &ClusterService) -> Vec<Backend> {
             pod: String::new(),
             condition: Condition::Ready,
             ports: ports.keys().cloned().collect(),
+            reason: None,
         })
     };
     service.backends.iter().filter_map(backend).collect()
@@ -274,6 +278,19 @@ fn why(service: &StoredService, backend: &Backend, facts: &Facts, gets: bool) ->
         return not_ready(service, backend, facts);
     }
     let ports = service.object.spec.ports.iter();
+    if !backend.ports.is_empty() && !gets && !ports.clone().any(|port| backend.serves(port)) {
+        let names = Vec::from_iter(
+            backend
+                .ports
+                .iter()
+                .take(5)
+                .map(|name| format!("\"{name:.63}\"")),
+        );
+        return format!(
+            "ports are matched by name, and it serves only {}",
+            names.join(", ")
+        );
+    }
     let closed = does_not_answer(ports.filter(|port| !backend.serves(port)));
     match (gets, is_dead) {
         (true, true) => "its node is dead, but there is no other backend to use".to_owned(),
@@ -310,7 +327,10 @@ fn why(service: &StoredService, backend: &Backend, facts: &Facts, gets: bool) ->
 
 fn not_ready(service: &StoredService, backend: &Backend, facts: &Facts) -> String {
     let Some(readiness) = facts.readiness.get(&backend.address) else {
-        return format!("cluster {} says that it is not ready", backend.cluster);
+        return match &backend.reason {
+            Some(reason) => format!("cluster {} says: {reason:?}", backend.cluster),
+            None => format!("cluster {} says that it is not ready", backend.cluster),
+        };
     };
     let Some(readiness) = readiness else {
         return format!("the agent on {} has not probed it yet", backend.node);
@@ -324,6 +344,7 @@ fn not_ready(service: &StoredService, backend: &Backend, facts: &Facts) -> Strin
     match problems(service, backend, facts).first() {
         Some(problem) if !service.object.spec.checks.is_empty() => problem.clone(),
         Some(problem) => format!("{text}: {problem}"),
+        None if text.is_empty() => backend.reason.clone().unwrap_or_default(),
         None => text,
     }
 }
@@ -468,6 +489,7 @@ mod tests {
         Backend {
             cluster: cluster.to_owned(),
             address: address.parse().unwrap(),
+            reason: None,
             node: node.to_owned(),
             pod: format!("cart-{node}"),
             condition,

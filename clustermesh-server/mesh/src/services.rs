@@ -1,9 +1,11 @@
 //! The join of Services, Workloads, addresses and readiness into endpoint slices and service records.
 
 mod conditions;
+pub mod denials;
 mod given;
 mod join;
+mod reasons;
 mod render;
 
-pub use conditions::conditions;
+pub use conditions::{Survey, survey};
 pub use join::{CONNECTOR_LABEL, Change, SERVICE_RECORD_INTERVAL_MS, ServiceJoin};

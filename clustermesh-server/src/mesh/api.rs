@@ -1,5 +1,6 @@
 //! `clustermesh.v1.Mesh`: the operator's API.
 
+mod denials;
 mod report;
 mod traffic;
 mod wait;
@@ -12,8 +13,9 @@ use clustermesh_api::limits::MAX_MANIFESTS_PER_APPLY;
 use clustermesh_api::manifest::Manifest;
 use clustermesh_api::v1::mesh_server::Mesh;
 use clustermesh_api::v1::{
-    ApplyRequest, ApplyResponse, DeleteRequest, DeleteResponse, MeshStatusRequest,
-    MeshStatusResponse, ObjectOutcome, TrafficRequest, TrafficResponse, WaitProgress, WaitRequest,
+    ApplyRequest, ApplyResponse, DeleteRequest, DeleteResponse, DenialsRequest, DenialsResponse,
+    MeshStatusRequest, MeshStatusResponse, ObjectOutcome, TrafficRequest, TrafficResponse,
+    WaitProgress, WaitRequest,
 };
 use clustermesh_core::auth::Access;
 use clustermesh_mesh::allocate::Plan;
@@ -61,6 +63,7 @@ struct Shared {
     registry: Registry,
     peers: PeerStatuses,
     monitor: Monitor,
+    denials: denials::Cache,
     peers_see_all_flows: bool,
     drain: Drain,
 }
@@ -86,6 +89,7 @@ impl MeshService {
                 registry: gossip.sessions,
                 peers: gossip.peers,
                 monitor,
+                denials: denials::Cache::default(),
                 peers_see_all_flows,
                 drain,
             }),
@@ -113,6 +117,14 @@ impl MeshService {
         }
     }
 
+    /// Keeps asking the peers which of this cluster's calls they deny, until the drain.
+    pub async fn watch_denials(self) {
+        tokio::select! {
+            () = denials::follow_peers(&self.shared) => {}
+            () = self.shared.drain.draining() => {}
+        }
+    }
+
     async fn judged_status(&self, stale: bool) -> Result<MeshStatusResponse, Status> {
         let shared = Arc::clone(&self.shared);
         let pass = tokio::task::spawn_blocking(move || {
@@ -122,10 +134,12 @@ impl MeshService {
             };
             status.conditions = Some(shared.monitor.update(&shared.store, &status));
             // The merged list has them. With thousands of nodes they would be most of the answer.
-            status
-                .nodes
-                .iter_mut()
-                .for_each(|node| node.conditions = None);
+            for node in &mut status.nodes {
+                node.conditions = None;
+                if let Some(policies) = &mut node.policies {
+                    policies.denials = Vec::new();
+                }
+            }
             status
         });
         pass.await
@@ -262,6 +276,14 @@ impl Mesh for MeshService {
         let (shared, asker) = (Arc::clone(&self.shared), asker.for_user_now());
         tokio::spawn(wait::run(shared, asker, timeout_ms, progress));
         Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn denials(
+        &self,
+        request: Request<DenialsRequest>,
+    ) -> Result<Response<DenialsResponse>, Status> {
+        let answer = denials::answer(&self.shared, &request).await?;
+        Ok(Response::new(answer))
     }
 
     async fn traffic(

@@ -1,14 +1,15 @@
 //! The cluster's list of conditions. Each replica derives it from the records and from the agents' reports, which all replicas have.
 
+mod services;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_conditions::mesh::{self, Progress};
 use clustermesh_conditions::servers::newer_agents;
-use clustermesh_conditions::{Condition, Conditions, Now, ObjectSeries, Registry};
+use clustermesh_conditions::{Conditions, Now, ObjectSeries, Registry};
 use clustermesh_mesh::peering::relay;
-use clustermesh_mesh::services;
 use clustermesh_mesh::unsupported_rules::UnsupportedRules;
 use clustermesh_process::release;
 use parking_lot::Mutex;
@@ -18,14 +19,13 @@ use super::replica_health::ReplicaHealth;
 use crate::mesh::store_copy::StoreCopy;
 use crate::metrics::HealthMetrics;
 use crate::store::Store;
-use crate::trust::{FailedHandshakes, Trust};
+use crate::trust::{FailedHandshakes, GatewayCertificates, Trust};
+use services::Services;
 
 /// A costly pass is followed by a pause this many times as long, so it takes 2 % of a core.
 pub(super) const PAUSE_FACTOR: u32 = 50;
 /// Limit of that pause. A process that was frozen during a pass must not stay blind.
 pub(super) const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// A pass over the Services that is quicker is repeated for each request.
-const CHEAP_PASS: Duration = Duration::from_millis(50);
 
 /// Follows the conditions over time; clones share them.
 #[derive(Clone, Debug)]
@@ -34,6 +34,7 @@ pub struct Monitor {
     /// Apart from the state, so that readers wait for no pass.
     latest: Arc<Mutex<Arc<Conditions>>>,
     pub(super) failed_handshakes: FailedHandshakes,
+    pub(super) services: Arc<Services>,
 }
 
 #[derive(Debug)]
@@ -44,11 +45,9 @@ struct State {
     replicas: ReplicaHealth,
     rules: UnsupportedRules,
     progress: Progress,
+    gateways: GatewayCertificates,
     trust: Arc<Trust>,
     copy: StoreCopy,
-    of_services: Vec<Condition>,
-    services_revision: i64,
-    services_due: Instant,
 }
 
 impl Monitor {
@@ -68,16 +67,15 @@ impl Monitor {
             replicas,
             rules: UnsupportedRules::default(),
             progress: Progress::default(),
+            gateways: GatewayCertificates::default(),
             trust,
             copy,
-            of_services: Vec::new(),
-            services_revision: 0,
-            services_due: Instant::now(),
         };
         Self {
             state: Arc::new(state.into()),
             latest: Arc::default(),
             failed_handshakes,
+            services: Arc::new(Services::new(metrics.clone())),
         }
     }
 
@@ -94,7 +92,8 @@ impl Monitor {
             monotonic: state.started.elapsed(),
             unix_ms: clustermesh_raft::wall_clock(),
         };
-        let found = state.find(store, status, now);
+        let mut found = state.find(store, status, now);
+        self.services.add_to(&mut found.entries, store, status);
         let list = state.registry.update(found, now);
         state.series.update(&list.entries);
         *self.latest.lock() = Arc::new(list.clone());
@@ -111,6 +110,10 @@ impl State {
         found.extend(newer_agents(status, release::numbers));
         found.extend(self.progress.update(status, now.monotonic));
         found.extend(self.trust.conditions());
+        found.extend(
+            self.gateways
+                .conditions(&LiveReader(store), now.unix_ms / 1_000),
+        );
         found.extend(self.copy.conditions(now.unix_ms));
         let peers = status.peers.iter().map(|peer| peer.cluster.as_str());
         found.extend(relay::conditions(
@@ -119,19 +122,6 @@ impl State {
             peers,
         ));
         found.extend(super::agents::shared_settings::conditions(store));
-        found.extend_from_slice(self.services(store, status));
         list
-    }
-
-    fn services(&mut self, store: &Store, status: &MeshStatusResponse) -> &[Condition] {
-        let begun = Instant::now();
-        if status.revision != self.services_revision && begun >= self.services_due {
-            let peers = Vec::from_iter(status.peers.iter().map(|peer| peer.cluster.as_str()));
-            self.of_services = services::conditions(&LiveReader(store), &status.cluster, &peers);
-            self.services_revision = status.revision;
-            let pause = begun.elapsed().saturating_sub(CHEAP_PASS) * PAUSE_FACTOR;
-            self.services_due = Instant::now() + pause.min(PAUSE_MAX);
-        }
-        &self.of_services
     }
 }

@@ -146,6 +146,7 @@ pub(super) async fn start(
         drain.clone(),
     );
     tasks.spawn("conditions", mesh.clone().watch_conditions());
+    tasks.spawn("peer-denials", mesh.clone().watch_denials());
     routes.add_service(MeshServer::new(mesh).max_decoding_message_size(MAX_GRPC_RECV_BYTES));
     let relay = RelayService::new(store, parts.current.clone(), &metrics.relay, drain);
     routes.add_service(relay.clone());

@@ -141,6 +141,10 @@ impl Store {
 }
 
 impl PeerView {
+    pub(crate) const fn limits(&self) -> &PeerViewSpec {
+        &self.limits
+    }
+
     fn visibility(&self, key: &[u8], value: &[u8]) -> Visibility {
         let identity = |id| {
             let origin = Origin::Own;

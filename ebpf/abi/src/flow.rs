@@ -21,6 +21,9 @@ pub const HOOK_TO_PODS: u8 = 6;
 pub const HOOK_FROM_PROBE: u8 = 7;
 /// [`FlowRecord::hook`]: the node's proxy, packet out of an mTLS tunnel. The agent sets it for a request or response.
 pub const HOOK_PROXY: u8 = 8;
+/// [`FlowRecord::hook`]: a refused socket call. The socket has no address yet, so the source begins with the cookie of its network
+/// namespace. The agent replaces that, and the hook.
+pub const HOOK_SOCKET: u8 = 9;
 
 /// [`FlowRecord::verdict`]: delivered or forwarded on `path`.
 pub const VERDICT_FORWARDED: u8 = 0;
@@ -71,3 +74,28 @@ pub struct FlowRecord {
 }
 
 const _: () = assert!(size_of::<FlowRecord>() == 64);
+
+/// Denied calls that the programs have noted, and that the agent has not read yet.
+pub const DENIALS_MAX: u32 = 1_024;
+
+/// TCP or UDP packets between two workloads that policies have dropped. They are noted even if nobody listens for flows.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DeniedCall {
+    /// As in [`FlowRecord`].
+    pub source: Address,
+    /// As in [`FlowRecord`].
+    pub destination: Address,
+    /// As in [`FlowRecord`].
+    pub source_identity: u32,
+    /// As in [`FlowRecord`].
+    pub destination_identity: u32,
+    /// Destination port, big-endian.
+    pub port_be: [u8; 2],
+    /// IP protocol.
+    pub protocol: u8,
+    /// [`crate::DIRECTION_INGRESS`] or [`crate::DIRECTION_EGRESS`].
+    pub direction: u8,
+}
+
+const _: () = assert!(size_of::<DeniedCall>() == 44);

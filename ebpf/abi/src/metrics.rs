@@ -61,7 +61,7 @@ pub enum DropReason {
     /// An egress policy selects the packet, and none of its gateways answers. See `clustermesh egress status`. With NAT64, also if
     /// no egress policy selects it.
     NoEgressGateway = 25,
-    /// External traffic is for a service that has no backend, or no SNAT port is free for it.
+    /// A call is for a service that has no backend, or no SNAT port is free for external traffic.
     NoBackend = 26,
     /// The conntrack table is full, so a pod under network policies gets no new TCP connection. See
     /// docs/reference/limits.md#conntrack-table.

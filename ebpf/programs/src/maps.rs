@@ -219,6 +219,16 @@ pub static NODE_SENT: PerCpuHashMap<u32, SentValue> =
 pub static DESTINATIONS: HashMap<Address, u32> =
     HashMap::with_max_entries(clustermesh_ebpf_abi::DESTINATIONS_MAX, BPF_F_NO_PREALLOC);
 
+/// Calls that policies have dropped; the agent reads and deletes the entries.
+#[map]
+pub static DENIALS: HashMap<clustermesh_ebpf_abi::DeniedCall, u32> =
+    HashMap::with_max_entries(clustermesh_ebpf_abi::DENIALS_MAX, BPF_F_NO_PREALLOC);
+
+/// Backends that have left a SYN unanswered; the agent reads and deletes the entries.
+#[map]
+pub static UNANSWERED: HashMap<FrontendKey, u32> =
+    HashMap::with_max_entries(SUSPECTS_MAX, BPF_F_NO_PREALLOC);
+
 /// Flow records, while somebody listens.
 #[map]
 pub static FLOWS: RingBuf = RingBuf::with_byte_size(FLOW_RING_BYTES, 0);

@@ -259,6 +259,7 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
     let Some(Scratch {
         seen,
         policy_direction,
+        denied_port,
         connection,
         ..
     }) = Scratch::here()
@@ -303,6 +304,7 @@ extern "C" fn enforce_policy(skb: *mut __sk_buff, own: u32, other: u32, how: u32
     let standing = pod::standing(known.flags, place, is_egress);
     if is_enforced && standing == Standing::Request {
         if policy_allows(own, other, how, place.port.into()) == 0 {
+            *denied_port = place.port;
             return DENIED;
         }
         if !identity::allows(seen, own, how, place.port.into()) {

@@ -32,6 +32,8 @@ pub struct Scratch {
     pub policy_direction: u8,
     /// See [`clustermesh_ebpf_abi::FlowRecord::lost_before`].
     pub lost: u8,
+    /// Destination port of the packet that policies denied last. [`Seen::ports`] may lack that of UDP.
+    pub denied_port: u16,
     /// Ports and destination of the SYN that was moved last, folded; 0 once it has its flow record.
     pub moved: u32,
     pub connection: Connection,

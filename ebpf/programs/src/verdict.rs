@@ -1,5 +1,6 @@
 //! From what a program decided to what the kernel does with the packet, and to the counters and flow records.
 
+pub mod failures;
 pub mod repeats;
 
 use aya_ebpf::bindings::{TC_ACT_OK, TC_ACT_REDIRECT, TC_ACT_SHOT, TC_ACT_UNSPEC};
@@ -190,6 +191,7 @@ extern "C" fn account(hook: u32, action: u32) -> u32 {
         }
     } else {
         count_drop(number);
+        failures::note_denial(number);
     }
     if config.flags & CONFIG_FLOWS == 0 {
         return 0;

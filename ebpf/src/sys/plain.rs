@@ -44,6 +44,7 @@ plain!(
     FlowRecord,
     FrontendKey,
     FrontendValue,
+    clustermesh_ebpf_abi::DeniedCall,
     clustermesh_ebpf_abi::HandshakeCounts,
     clustermesh_ebpf_abi::AliasValue,
     clustermesh_ebpf_abi::Nat64Config,

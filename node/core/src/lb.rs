@@ -9,4 +9,5 @@ pub mod outliers;
 pub mod routed;
 pub mod select;
 pub(crate) mod subset;
+pub mod unanswered;
 pub mod weights;

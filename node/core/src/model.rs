@@ -90,7 +90,8 @@ pub use observe::{Observation, Snapshot};
 pub use pairs::{Mismatch, OwnProtection};
 pub use paths::{EMPTY_NODE, PathTarget};
 pub use services::{
-    BACKENDS_WANTED_MAX, BackendUse, Connection, FRONTENDS_WANTED_MAX, SeenBackend, Via,
+    BACKENDS_WANTED_MAX, BackendUse, Connection, FRONTENDS_WANTED_MAX, SeenBackend,
+    ServicesOfBackends, Via,
 };
 use sources::Sources;
 

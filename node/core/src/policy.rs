@@ -12,6 +12,7 @@ mod api_server;
 mod cilium;
 mod cluster;
 mod compile;
+mod denied;
 mod gateway;
 mod host;
 mod judge;
@@ -60,6 +61,7 @@ pub use compile::{
     Compiled, Compiler, DnsRules, DnsServer, HOST_ADDRESSES_PER_IDENTITY_MAX, KnownPort,
     PolicyGateway, RANGES_PER_IDENTITY_MAX, Room, TooLarge, further_address_key,
 };
+pub use denied::DeniedCalls;
 pub use gateway::{GatewayRules, Identities, Owners};
 pub use host::{HOST_LOG_AUDITED, HOST_LOG_GROUP, Host, HostMode, HostSets, OwnTraffic};
 pub use judge::{ALL_PORTS, PolicyEvaluation, Ports};

@@ -30,7 +30,7 @@ impl Lifecycle for FlowsFeature {
             client: setup.client.clone(),
             requests: Arc::default(),
             runtime: node.features.get()?,
-            flows: Flows::new(node.maps.clone(), node.settings.clone()),
+            flows: Flows::new(node.maps.clone(), node.settings.clone(), node.pods.clone()),
             outside: is_on.then(|| Outside::new(metrics)),
             summary: Summary::new(&node.config.cluster),
             spans: Spans::new(exported.sent_spans.clone()),

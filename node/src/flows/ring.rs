@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clustermesh_ebpf::abi::{CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, FlowRecord};
+use clustermesh_ebpf::abi::{CONFIG_FLOWS, CONFIG_FLOWS_BRIEF, FlowRecord, HOOK_SOCKET};
 use clustermesh_ebpf::{FlowReader, Maps};
 use clustermesh_process::Tasks;
 use tokio::io::unix::AsyncFd;
@@ -11,6 +11,7 @@ use tokio::sync::broadcast;
 use tracing::warn;
 
 use super::epoll;
+use super::sockets::{Callers, Pods};
 use crate::kernel::settings::SettingsMap;
 
 /// Limit of records that wait for one listener. Beyond it, the oldest are lost and counted.
@@ -28,6 +29,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub struct Flows {
     maps: Maps,
     settings: SettingsMap,
+    pods: Pods,
     sender: broadcast::Sender<FlowRecord>,
     state: Arc<Mutex<State>>,
 }
@@ -56,10 +58,11 @@ impl Drop for EveryPacket {
 
 impl Flows {
     /// Creates the distributor without listeners.
-    pub fn new(maps: Maps, settings: SettingsMap) -> Self {
+    pub fn new(maps: Maps, settings: SettingsMap, pods: Pods) -> Self {
         Self {
             maps,
             settings,
+            pods,
             sender: broadcast::Sender::new(FLOWS_WAITING_MAX),
             state: Arc::default(),
         }
@@ -94,11 +97,15 @@ impl Flows {
     }
 
     async fn pump(self, mut ring: AsyncFd<FlowReader>) {
+        let mut callers = Callers::new(self.pods.clone());
         loop {
             tokio::select! {
                 ready = ring.readable_mut() => match ready {
                     Ok(mut ready) => {
-                        while let Some(record) = ready.get_inner_mut().next_record() {
+                        while let Some(mut record) = ready.get_inner_mut().next_record() {
+                            if record.hook == HOOK_SOCKET {
+                                callers.identify(&mut record).await;
+                            }
                             // The last listener may have gone.
                             let _ = self.sender.send(record);
                         }
@@ -142,7 +149,7 @@ mod tests {
         let settings = SettingsMap::new(fixture.maps.clone());
         settings.set_node(NodeConfig::EMPTY).unwrap();
         let flags = || fixture.maps.config().unwrap().unwrap().flags;
-        let flows = Flows::new(fixture.maps.clone(), settings);
+        let flows = Flows::new(fixture.maps.clone(), settings, fixture.node.pods.clone());
         let first = flows.every_packet().unwrap();
         let (_trigger, drain) = clustermesh_process::drain();
         let _records = flows.listen(&drain).unwrap();

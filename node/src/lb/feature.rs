@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use clustermesh_api::limits::MAX_SERVICES_NAMED;
 use clustermesh_conditions::Condition;
-use clustermesh_conditions::catalogue::features::{BACKEND_EJECTED, BACKEND_REFUSES};
+use clustermesh_conditions::catalogue::features::{
+    BACKEND_EJECTED, BACKEND_REFUSES, SERVICE_REFUSES,
+};
 use clustermesh_conditions::catalogue::in_force::SETTING_IGNORED;
 use clustermesh_ebpf::abi::{CONFIG_BALANCE, CONFIG_DSR};
 use clustermesh_node_core::endpoints::cni::{CniError, code};
@@ -114,6 +117,13 @@ impl Feature for LbFeature {
         for backend in refusing.take(REFUSING_NAMED_MAX) {
             let cause = "it refuses connections although it is reported as ready; new ones go to other backends";
             found.push(BACKEND_REFUSES.raise(format!("backend {backend}"), cause));
+        }
+        let services = model.iter().flat_map(|model| model.refusing_services());
+        for (service, (port, target_port)) in services.take(MAX_SERVICES_NAMED) {
+            let cause = format!(
+                "calls to port {port} fail: all backends refuse connections at port {target_port}, although they are reported as ready"
+            );
+            found.push(SERVICE_REFUSES.raise(format!("service {service}"), cause));
         }
         let ejected = model
             .iter()

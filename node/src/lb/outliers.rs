@@ -83,13 +83,7 @@ impl Detector {
 
     /// Reads the programs' notes.
     fn read(&mut self) -> Result<(), clustermesh_ebpf::Error> {
-        let noted = &self.lb.node.maps.suspects;
-        if noted.is_empty()? {
-            return Ok(());
-        }
-        let noted_keys: Vec<_> = noted.entries()?.into_iter().map(|(key, _)| key).collect();
-        noted.delete(&noted_keys)?;
-        for key in noted_keys {
+        for key in self.lb.node.maps.suspects.take_keys()? {
             let backend = SocketAddr::new(ip(&key.address), u16::from_be_bytes(key.port_be));
             self.core.suspect(backend, self.clock.now_ms());
         }

@@ -17,7 +17,7 @@ use clustermesh_node_core::policy::Subject;
 use clustermesh_process::Drain;
 
 use super::host::Scope;
-use super::{PolicyFeature, PolicyMetrics, addresses, conntrack, host, state};
+use super::{PolicyFeature, PolicyMetrics, addresses, conntrack, denials, host, state};
 use crate::base::config::Config;
 use crate::contract::feature::{Admission, Feature, Ports, Round, Stage};
 use crate::contract::inputs::Topic;
@@ -148,6 +148,10 @@ impl Feature for PolicyFeature {
             );
             drain.spawn(name, task);
         }
+        drain.spawn(
+            "policy-denials",
+            denials::run(Arc::clone(&self), drain.clone()),
+        );
         drain.spawn("conntrack-gc", conntrack::run(self, drain.clone()));
         Ok(())
     }
@@ -196,6 +200,7 @@ impl Feature for PolicyFeature {
                 .map(|one| one.name.to_owned())
                 .collect(),
             host_firewall: config.host_firewall,
+            denials: self.denials.lock().clone(),
             ..PolicyReport::default()
         });
     }

@@ -5,6 +5,14 @@ kinds! {
     BACKEND_REFUSES = "backend-refuses", Warning, check "backends", grace 5,
     remedy "check its program, and the agent and server that report it";
 
+    /// All backends of a Service's port refuse connections, although they are reported as ready.
+    SERVICE_REFUSES = "service-refuses", Critical, check "services", grace 5,
+    remedy "check that the program listens at the `targetPort` and not only on localhost, and that its cluster's agents and server run";
+
+    /// Ready backends of a global Service answer none of a node's TCP handshakes. An intended policy may be the cause.
+    CALLS_UNANSWERED = "calls-unanswered", Warning, check "services", grace 5,
+    remedy "check the network policies of the backends' cluster, firewalls in the pods or VMs, and their load";
+
     /// Outlier detection has ejected a backend. New connections go to other backends.
     BACKEND_EJECTED = "backend-ejected", Warning, check "backends",
     remedy "check its load, its policies, and the path to its node";

@@ -13,6 +13,14 @@ kinds! {
     SERVICE_NOT_READY = "service-not-ready", Warning, check "services", grace 30,
     remedy "check its pods and its `targetPort`; `clustermesh service status` lists the backends";
 
+    /// A Service has no backend here and is not global, although a peer shares a Service of that name.
+    SERVICE_NOT_GLOBAL = "service-not-global", Warning, check "services", grace 10,
+    remedy "to use the peer's backends, annotate it here with `service.cilium.io/global: \"true\"`";
+
+    /// Network policies, here or in a peer, drop calls to a global Service. That may be intended.
+    CALLS_DENIED = "calls-denied", Warning, check "policies", grace 5,
+    remedy "allow these calls, or stop the caller; `clustermesh explain` in the cluster that drops them names the missing rule";
+
     /// A peer declares the ports of a global Service differently, so its backends are not used for them.
     SERVICE_MISMATCH = "service-mismatch", Warning, check "services", grace 10,
     remedy "give each port the same name and protocol in all clusters";

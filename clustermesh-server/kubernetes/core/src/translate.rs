@@ -8,6 +8,7 @@ mod egress;
 pub mod endpoints;
 pub mod load_balancer;
 pub mod multicluster;
+mod not_ready;
 mod options;
 mod pods_only;
 mod policy;
@@ -162,6 +163,7 @@ pub fn workload(pod: Pod) -> Option<WorkloadManifest> {
                 .chain(hostname)
                 .chain(visibility)
                 .chain(sidecar)
+                .chain(not_ready::annotation(&status).filter(|_| !is_ready))
                 .collect(),
             ..metadata(&pod.metadata)
         },

@@ -2,32 +2,36 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clustermesh_api::keys::{Kind, LOCAL_SLICES_PREFIX, RecordKey, STORED_SERVICES_PREFIX};
+use clustermesh_api::keys::{Kind, LOCAL_SLICES_PREFIX, STORED_SERVICES_PREFIX};
 use clustermesh_api::manifest::{Affinity, Import, ServicePort, StoredService};
-use clustermesh_api::records::{ClusterService, EndpointSlice, PortMap, Readiness};
+use clustermesh_api::records::{ClusterService, EndpointSlice, PortMap};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::mesh::{
-    SERVICE_MISMATCH, SERVICE_NOT_READY, SERVICE_PORT_CLOSED, SERVICE_UNUSABLE,
+    SERVICE_MISMATCH, SERVICE_NOT_GLOBAL, SERVICE_NOT_READY, SERVICE_PORT_CLOSED, SERVICE_UNUSABLE,
     SERVICE_WITHOUT_FAILOVER,
 };
 use clustermesh_conditions::mesh::some_of;
 
+use super::reasons::HANGS;
 use crate::reader::Reader;
 
 /// A peer chooses the names in its part of a cause. This limit keeps it from pushing the other clusters' parts out.
-const PART_CHARACTERS_MAX: usize = 160;
+const PART_CHARACTERS_MAX: usize = 256;
 
 /// A Service's backends in one cluster.
 #[derive(Clone, Debug, Default)]
 struct Offer {
     has_backends: bool,
     has_usable: bool,
+    hangs: bool,
     /// Name and protocol of the ports that have a usable backend.
     served: BTreeSet<(String, String)>,
     /// Target ports of the backends that are not ready, such as `8080/TCP`.
     failing: BTreeSet<String>,
-    /// The key of one such backend's probes.
-    probes: Option<RecordKey>,
+    /// Why they are not, as their cluster says.
+    reason: Option<String>,
+    /// Usable backends with IPv4 and with IPv6. A dual-stack pod counts in both.
+    usable: [usize; 2],
     /// `None` if the cluster is a peer without a record of the Service. Empty for a headless one.
     declared: Option<PortMap>,
 }
@@ -35,14 +39,23 @@ struct Offer {
 /// By the name of the Service.
 type Offers = BTreeMap<String, Offer>;
 
-/// The conditions of all Services of the cluster `own`.
+/// The state of all Services of a cluster.
+#[derive(Debug, Default)]
+pub struct Survey {
+    /// At most one for each Service.
+    pub conditions: Vec<Condition>,
+    /// By namespace and name of a global Service, and by cluster. Peers that do not share the Service are left out.
+    pub usable_backends: Vec<([String; 3], usize)>,
+}
+
+/// Reads all Services of the cluster `own`.
 #[must_use]
-pub fn conditions(reader: &dyn Reader, own: &str, peers: &[&str]) -> Vec<Condition> {
+pub fn survey(reader: &dyn Reader, own: &str, peers: &[&str]) -> Survey {
     let stored = reader.list(STORED_SERVICES_PREFIX.as_bytes());
     let services = stored.iter().map(|kv| StoredService::decode(&kv.value));
     // The keys are sorted by namespace, so only one namespace's offers are in memory.
     let (mut namespace, mut offers) = (String::new(), BTreeMap::<&str, Offers>::new());
-    let mut found = Vec::new();
+    let mut found = Survey::default();
     for service in services.flatten() {
         let metadata = &service.object.metadata;
         if metadata.namespace != namespace {
@@ -53,7 +66,8 @@ pub fn conditions(reader: &dyn Reader, own: &str, peers: &[&str]) -> Vec<Conditi
         let name = import
             .as_ref()
             .map_or(&metadata.name, |import| &import.service);
-        let is_global = service.object.service_annotations().global;
+        let annotations = service.object.service_annotations();
+        let is_global = annotations.global;
         let mut clusters = Vec::new();
         for &cluster in [own].iter().chain(peers.iter().filter(|_| is_global)) {
             let read = || read_offers(reader, cluster, cluster == own, &namespace);
@@ -65,9 +79,49 @@ pub fn conditions(reader: &dyn Reader, own: &str, peers: &[&str]) -> Vec<Conditi
                 Some(None) => {}
             }
         }
-        found.extend(judge(reader, own, &service, &clusters));
+        found.conditions.extend(judge(own, &service, &clusters));
+        // An exported Service is reached under its import's name.
+        if !is_global
+            && !annotations.shared
+            && clusters.iter().all(|(_, offer)| !offer.has_backends)
+        {
+            found
+                .conditions
+                .extend(lacks_annotation(reader, &service, peers));
+        }
+        for (cluster, offer) in clusters.iter().filter(|_| is_global) {
+            if *cluster == own || offer.has_backends || offer.declared.is_some() {
+                let count =
+                    offer.usable[0].max(offer.usable[1]) * usize::from(offer.is_usable(&service));
+                let labels = [
+                    namespace.clone(),
+                    metadata.name.clone(),
+                    (*cluster).to_owned(),
+                ];
+                found.usable_backends.push((labels, count));
+            }
+        }
     }
     found
+}
+
+/// For a Service that is not global and has no backend.
+fn lacks_annotation(
+    reader: &dyn Reader,
+    service: &StoredService,
+    peers: &[&str],
+) -> Option<Condition> {
+    let metadata = &service.object.metadata;
+    let name = format!("{}/{}", metadata.namespace, metadata.name);
+    let peer = peers.iter().find(|peer| {
+        let stored = reader.get(format!("{}{name}", Kind::Services.cache_prefix(peer)).as_bytes());
+        let record = stored.and_then(|kv| ClusterService::decode(&kv.value).ok());
+        record.is_some_and(|record| !record.backends.is_empty())
+    })?;
+    let cause = format!(
+        "calls are refused: it has no backend here, and lacks the annotation service.cilium.io/global to use those of {peer}"
+    );
+    Some(SERVICE_NOT_GLOBAL.raise(format!("service {name}"), cause))
 }
 
 fn read_offers(reader: &dyn Reader, cluster: &str, is_own: bool, namespace: &str) -> Offers {
@@ -102,13 +156,20 @@ fn read_offers(reader: &dyn Reader, cluster: &str, is_own: bool, namespace: &str
 
 impl Offer {
     fn add_slice(&mut self, slice: &EndpointSlice) {
-        let Some(first) = slice.endpoints.first() else {
+        if slice.endpoints.is_empty() {
             return;
-        };
-        // A draining backend is the last resort, but it takes calls.
-        let is_usable = slice.endpoints.iter().any(|endpoint| {
-            endpoint.is_ready() || (endpoint.is_serving() && endpoint.is_terminating())
+        }
+        // A draining backend is the last resort, but it takes calls unless it hangs.
+        let hangs = slice
+            .not_ready_reason()
+            .is_some_and(|reason| reason.contains(HANGS));
+        self.hangs |= hangs;
+        let usable = slice.endpoints.iter().filter(|endpoint| {
+            endpoint.is_ready() || (endpoint.is_serving() && endpoint.is_terminating() && !hangs)
         });
+        let usable = usable.count();
+        let is_usable = usable > 0;
+        self.usable[usize::from(slice.address_type == "IPv6")] += usable;
         self.has_backends = true;
         self.has_usable |= is_usable;
         for port in &slice.ports {
@@ -122,10 +183,14 @@ impl Offer {
                     .insert(format!("{}/{protocol}", port.port.unwrap_or(0))),
             };
         }
-        let address = first.addresses.first().and_then(|text| text.parse().ok());
-        if let (false, Some(node), Some(address)) = (is_usable, first.node_name.clone(), address) {
-            self.probes = Some(RecordKey::Readiness { node, address });
-        }
+        self.reason = self.reason.take().or_else(|| slice.not_ready_reason());
+    }
+
+    /// The reason in parentheses. It is quoted, so that a peer's words cannot pass for ours.
+    fn quoted_reason(&self) -> String {
+        self.reason
+            .as_ref()
+            .map_or_else(String::new, |reason| format!(" ({reason:?})"))
     }
 
     /// The record lists only ready backends. They count if the peer publishes no slices.
@@ -133,6 +198,9 @@ impl Offer {
         self.declared = Some(record.frontends.into_values().next().unwrap_or_default());
         if !self.has_backends && !record.backends.is_empty() {
             (self.has_backends, self.has_usable) = (true, true);
+            for address in record.backends.keys() {
+                self.usable[usize::from(address.contains(':'))] += 1;
+            }
             let ports = record.backends.into_values().flatten();
             self.served = ports.map(|(name, port)| (name, port.protocol)).collect();
         }
@@ -196,7 +264,7 @@ impl Offer {
     }
 
     /// Why this cluster's backends get no calls; `None` if they do.
-    fn fault(&self, reader: &dyn Reader, is_own: bool, service: &StoredService) -> Option<String> {
+    fn fault(&self, is_own: bool, service: &StoredService) -> Option<String> {
         if self.has_usable {
             return self.mismatch(service);
         }
@@ -204,40 +272,23 @@ impl Offer {
             let text = match is_own || self.declared.is_some() {
                 true => "no running pod matches the selector",
                 false => {
-                    "not shared: the Service is missing, lacks the annotation service.cilium.io/global, or a PeerView hides it"
+                    "not shared: the Service is missing in this namespace, lacks the annotation service.cilium.io/global, has service.cilium.io/shared: false, or a PeerView hides it"
                 }
             };
             return Some(text.to_owned());
         }
-        let stored = self
-            .probes
-            .as_ref()
-            .filter(|_| is_own)
-            .and_then(|key| reader.get(&key.to_bytes()));
-        let probes = stored.and_then(|kv| Readiness::decode(&kv.value).ok());
-        let problem = service.object.spec.ports.iter().find_map(|port| {
-            let probe = probes.as_ref()?.port(port.target(), port.protocol.name())?;
-            (!probe.problem.is_empty()).then(|| format!(" ({})", probe.problem))
-        });
+        let reason = self.quoted_reason();
         Some(
             match some_of(self.failing.iter().map(String::as_str)).as_str() {
-                "" => "no backend is ready".to_owned(),
-                ports => format!(
-                    "no backend is ready at port {ports}{}",
-                    problem.unwrap_or_default()
-                ),
+                "" => format!("no backend is ready{reason}"),
+                ports => format!("no backend is ready at port {ports}{reason}"),
             },
         )
     }
 }
 
 /// One Service has at most one condition, the worst.
-fn judge(
-    reader: &dyn Reader,
-    own: &str,
-    service: &StoredService,
-    clusters: &[(&str, Offer)],
-) -> Option<Condition> {
+fn judge(own: &str, service: &StoredService, clusters: &[(&str, Offer)]) -> Option<Condition> {
     let (spec, annotations) = (&service.object.spec, service.object.service_annotations());
     let offers = || clusters.iter().map(|(_, offer)| offer);
     let usable = offers().filter(|offer| offer.is_usable(service)).count();
@@ -252,11 +303,16 @@ fn judge(
             && (annotations.affinity != Affinity::None || spec.clusters.names_clusters()));
     let metadata = &service.object.metadata;
     let object = format!("service {}/{}", metadata.namespace, metadata.name);
+    let outage = if offers().any(|offer| offer.hangs) {
+        "calls get no answer"
+    } else {
+        "calls are refused"
+    };
     let (kind, summary) = if !annotations.global {
         // A Service without any pod may be scaled to zero on purpose.
-        (usable == 0 && deployed > 0).then_some((&SERVICE_NOT_READY, "calls are refused"))?
+        (usable == 0 && deployed > 0).then_some((&SERVICE_NOT_READY, outage))?
     } else if usable == 0 || lacks_port {
-        (&SERVICE_UNUSABLE, "calls are refused")
+        (&SERVICE_UNUSABLE, outage)
     } else if offers().any(|offer| offer.has_usable && offer.mismatch(service).is_some()) {
         (&SERVICE_MISMATCH, "some backends are not used")
     } else if usable == 1 && wants_failover {
@@ -268,8 +324,9 @@ fn judge(
             .iter()
             .find(is_closed)
             .filter(|_| !spec.is_headless())?;
+        let reason = offers().map(Offer::quoted_reason).max().unwrap_or_default();
         let cause = format!(
-            "no backend serves port {}/{}",
+            "no backend serves port {}/{}{reason}",
             port.port,
             port.protocol.name()
         );
@@ -278,7 +335,7 @@ fn judge(
     // Clusters with backends come first, because the fault is most likely there.
     let mut faults = BTreeMap::<_, Vec<&str>>::new();
     for (cluster, offer) in clusters {
-        if let Some(fault) = offer.fault(reader, *cluster == own, service) {
+        if let Some(fault) = offer.fault(*cluster == own, service) {
             faults
                 .entry((!offer.has_backends, fault))
                 .or_default()

@@ -12,8 +12,9 @@ use clustermesh_api::keys::{
 };
 use clustermesh_api::manifest::{HOSTNAME_ANNOTATION, ManifestKind, StoredManifest, StoredService};
 use clustermesh_api::record::Record;
-use clustermesh_api::records::{EndpointSlice, Readiness};
+use clustermesh_api::records::{EndpointSlice, NOT_READY_ANNOTATION, Readiness};
 
+use super::reasons;
 use super::render::{self, Backend, ClosedPorts, Probed};
 use crate::keys::OWN_ADDRESSES_PREFIX;
 use crate::reader::Reader;
@@ -50,6 +51,7 @@ struct Workload {
     node: Option<String>,
     /// Readiness by the manifest. Probes can only make the workload unready.
     is_ready: bool,
+    not_ready_detail: Option<String>,
     is_terminating: bool,
     /// Pods are none, because their owners choose their labels.
     is_connector: bool,
@@ -226,6 +228,9 @@ impl ServiceJoin {
                             && (workload.object.metadata.labels).contains_key(CONNECTOR_LABEL),
                         hostname: (workload.object.metadata.annotations)
                             .get(HOSTNAME_ANNOTATION)
+                            .cloned(),
+                        not_ready_detail: (workload.object.metadata.annotations)
+                            .get(NOT_READY_ANNOTATION)
                             .cloned(),
                         labels: workload.object.metadata.labels,
                         node: workload.object.spec.node,
@@ -475,10 +480,20 @@ impl ServiceJoin {
                     ready: answers && workload.is_ready && !workload.is_terminating,
                     draining: workload.is_ready && (answers && workload.is_terminating || hangs),
                     closed,
+                    reason: match (
+                        workload.is_terminating || workload.is_connector,
+                        workload.is_ready,
+                    ) {
+                        (true, _) => None,
+                        (false, true) => reasons::of_probes(&service.object.spec.ports, readiness),
+                        (false, false) => {
+                            Some(reasons::of_workload(workload.not_ready_detail.as_ref()))
+                        }
+                    },
                 };
                 if service.object.spec.publish_not_ready_addresses {
                     (backend.ready, backend.draining) = (true, false);
-                    backend.closed = ClosedPorts::default();
+                    (backend.closed, backend.reason) = (ClosedPorts::default(), None);
                 }
                 Some(backend)
             })

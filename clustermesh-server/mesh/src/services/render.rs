@@ -13,10 +13,10 @@ use clustermesh_api::manifest::{EXPORT_ANNOTATION, ServicePort, StoredService};
 use clustermesh_api::names::check_dns_label;
 use clustermesh_api::records::{
     BackendZone, ClusterService, Endpoint, EndpointConditions, EndpointPort, EndpointSlice,
-    PortMap, Readiness, SERVICE_NAME_LABEL, ServicePortNumber,
+    NOT_READY_ANNOTATION, PortMap, Readiness, SERVICE_NAME_LABEL, ServicePortNumber,
 };
 
-use super::given;
+use super::{given, reasons};
 use crate::address::{FAMILIES, Family};
 use crate::keys;
 use crate::settings::ClusterSettings;
@@ -38,6 +38,8 @@ pub(super) struct Backend {
     /// Used only while no other backend is ready. It is terminating and still answers, or its program hangs.
     pub(super) draining: bool,
     pub(super) closed: ClosedPorts,
+    /// Why it is not ready, or why a port is closed.
+    pub(super) reason: Option<String>,
 }
 
 /// Ports of a service at which a backend does not answer, although it answers at others. Each bit is a place in the manifest.
@@ -134,6 +136,7 @@ pub(super) fn slices(
                 .iter()
                 .any(|prefix| key.starts_with(prefix))
                 && *key != EXPORT_ANNOTATION
+                && *key != NOT_READY_ANNOTATION
         })
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
@@ -174,13 +177,17 @@ pub(super) fn slices(
                 family.name().to_lowercase()
             );
             let key = slice_key(settings, shared, &metadata.namespace, &name);
+            let reason =
+                reasons::joined(chunk.iter().filter_map(|backend| backend.reason.as_deref()));
+            let mut annotations = annotations.clone();
+            annotations.extend(reason.map(|text| (NOT_READY_ANNOTATION.to_owned(), text)));
             let slice = EndpointSlice {
                 cluster: settings.name.clone(),
                 cluster_id: settings.id,
                 namespace: metadata.namespace.clone(),
                 name,
                 labels: labels.clone(),
-                annotations: annotations.clone(),
+                annotations,
                 address_type: family.name().to_owned(),
                 endpoints: chunk
                     .iter()

@@ -23,10 +23,11 @@ const KNOWN_ADDRESSES_MAX: usize = 4_096;
 /// Receive window of a stream. It allows 1.6 Gbit/s at a round trip of 40 ms.
 pub(super) const WINDOW_BYTES: u32 = 8 << 20;
 /// Everything that a peer's server calls.
-pub(super) const CALLS: [&str; 10] = [
+pub(super) const CALLS: [&str; 11] = [
     "/etcdserverpb.Cluster/MemberList",
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Watch/Watch",
+    "/clustermesh.v1.Mesh/Denials",
     "/clustermesh.v1.Mesh/Traffic",
     "/clustermesh.v1.PeerDiscovery/Exchange",
     "/clustermesh.v1.Relay/Open",

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use clustermesh_api::limits::{
-    MAX_DEAD_NODES_NAMED, MAX_DRILL_SERVICES_NAMED, MAX_PEERS, MAX_SERVICES_NAMED, MAX_SESSIONS,
+    MAX_DEAD_NODES_NAMED, MAX_DENIALS_PER_REPORT, MAX_DRILL_SERVICES_NAMED, MAX_PEERS,
+    MAX_SERVICES_NAMED, MAX_SESSIONS,
 };
 use clustermesh_api::manifest::Capabilities;
-use clustermesh_api::v1::{Problem, ReachabilityReport, ReportApplied, SendingReport};
+use clustermesh_api::v1::{Denial, Problem, ReachabilityReport, ReportApplied, SendingReport};
 use clustermesh_conditions::list::NODES_NAMED_MAX;
 use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
@@ -433,6 +434,7 @@ impl OpenSession {
                 .retain(|name| name.len() <= MAX_REASON_BYTES);
             policies.capabilities.truncate(MAX_CAPABILITIES);
             policies.capabilities.shrink_to_fit();
+            policies.denials = Denial::bounded(policies.denials, MAX_DENIALS_PER_REPORT);
             policies
         });
         let mut nodes = self.registry.inner.nodes.lock();

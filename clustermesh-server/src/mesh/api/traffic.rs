@@ -16,7 +16,7 @@ use tonic::{Code, Request, Status};
 use super::{QUORUM_PATIENCE, Shared};
 use crate::auth::{Caller, PERMISSION_DENIED};
 use crate::mesh::agents::traffic::{PAIRS_MAX, Sums};
-use crate::store::Store;
+use crate::store::{PeerView, Store};
 
 /// Time limit for a peer's answer.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,7 +45,7 @@ pub(super) async fn answer(
                 "no quorum confirms what other clusters may see here",
             ));
         }
-        Some(cluster) if !is_shown_all(&store, cluster)? => {
+        Some(cluster) if view_of(&store, cluster)?.is_some() => {
             let own = ClusterTraffic {
                 cluster: shared.settings.name.clone(),
                 problem: LIMITED.to_owned(),
@@ -74,8 +74,8 @@ pub(super) async fn answer(
     Ok(TrafficResponse { clusters })
 }
 
-/// Returns whether another cluster may see all that this one shares.
-fn is_shown_all(store: &Store, cluster: &str) -> Result<bool, Status> {
+/// Checks that another cluster may read what this one shares, and returns its limits.
+pub(super) fn view_of(store: &Store, cluster: &str) -> Result<Option<PeerView>, Status> {
     if cluster.is_empty() {
         return Err(Status::permission_denied(format!(
             "{PERMISSION_DENIED}: this certificate does not name a cluster"
@@ -86,8 +86,7 @@ fn is_shown_all(store: &Store, cluster: &str) -> Result<bool, Status> {
         let rights = state.auth();
         rights.check_range(actor, EXPORTED, &end, Access::Read)
     })?;
-    let (reader, _) = store.peer_view(cluster)?;
-    Ok(reader.is_none())
+    Ok(store.peer_view(cluster)?.0)
 }
 
 /// Returns whether an end of these flows is a service of cluster `own` that other clusters do not know.

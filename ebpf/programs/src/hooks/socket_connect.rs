@@ -10,6 +10,7 @@ use crate::lb::socket::{
 };
 use crate::lb::socket_address::{Family, V4, V6, cookie, protocol, socket};
 use crate::maps::{CONFIG, SOCKET_CHOICES, TCP_CHOICES};
+use crate::verdict::failures::note_no_backend;
 use crate::verdict::note_destination;
 
 #[cgroup_sock_addr(connect4)]
@@ -39,6 +40,7 @@ fn connect<F: Family>(ctx: &SockAddrContext) -> i32 {
         return ALLOW;
     }
     let Some((chosen, _)) = kept_or_chosen(ctx, &key, frontend) else {
+        note_no_backend(ctx, &key);
         return refuse();
     };
     if !F::write(ctx, &chosen) {

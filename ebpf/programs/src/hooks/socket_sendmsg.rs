@@ -11,6 +11,7 @@ use crate::lb::socket::{
 };
 use crate::lb::socket_address::{Family, SocketAddress, V4, V6};
 use crate::maps::UDP_CHOICES;
+use crate::verdict::failures::note_no_backend;
 
 #[cgroup_sock_addr(sendmsg4)]
 pub fn socket_sendmsg4(ctx: SockAddrContext) -> i32 {
@@ -31,7 +32,11 @@ fn sendmsg<F: Family>(ctx: &SockAddrContext) -> i32 {
     };
     match kept_or_chosen(ctx, &named, &key, frontend) {
         Some(backend) if F::write(ctx, &backend) => ALLOW,
-        _ => refuse(),
+        Some(_) => refuse(),
+        None => {
+            note_no_backend(ctx, &key);
+            refuse()
+        }
     }
 }
 

@@ -28,6 +28,9 @@ pub const TARGETS_MAX: usize = 1 << 14;
 pub const HANGS_AFTER_MS: u64 = 2_000;
 /// Probes that must find this, at least.
 const HANGS_PROBES_MIN: u32 = 3;
+/// The problem of a port whose program is bound to a loopback address.
+pub const ONLY_LOCALHOST: &str =
+    "connection refused, because the program listens only on localhost";
 /// The problem that is reported for a port that hangs.
 const HANGS: &str = "the program does not take what waits for it";
 
@@ -154,7 +157,9 @@ impl JobState {
                 self.failures = self.failures.saturating_add(1);
                 let counts = self.failures >= FAILURE_THRESHOLD || self.verdict.is_none();
                 // The first reason stays: a port that fails in changing ways is not reported again and again.
-                let is_known = matches!(self.verdict, Some(Verdict::Fails(_)));
+                // One reason replaces it, once: a program binds its port only after the first probes.
+                let is_known =
+                    matches!(self.verdict, Some(Verdict::Fails(_))) && problem != ONLY_LOCALHOST;
                 if !counts || is_known {
                     return false;
                 }

@@ -32,6 +32,15 @@ impl Model {
         self.pods.0.get(&(source, address))
     }
 
+    /// The cluster of the pod that has an address. Unlike its name, that is known while flows are off.
+    #[must_use]
+    pub fn cluster_of_pod(&self, address: IpAddr) -> Option<&str> {
+        match self.source_of_pod(address) {
+            Some(source) => Some(self.sources.name(source)),
+            None => self.cluster_of_left_out(address),
+        }
+    }
+
     /// The identities of all known addresses, with those of this node's `pods`.
     #[must_use]
     pub fn owners(&self, pods: impl Iterator<Item = (IpAddr, u32)>) -> Owners {

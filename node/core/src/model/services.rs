@@ -5,6 +5,7 @@ mod cluster_ips;
 mod connections;
 mod drill;
 mod ejected;
+mod failing;
 mod frontends;
 mod imports;
 mod named;
@@ -37,6 +38,7 @@ use crate::shared::{Shared, SharedMap};
 
 pub use connections::{BackendUse, Connection, Via};
 pub(super) use drill::Drills;
+pub use failing::ServicesOfBackends;
 use frontends::usable;
 pub use seen::SeenBackend;
 

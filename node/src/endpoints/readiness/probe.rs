@@ -1,10 +1,10 @@
 //! Checks a backend once: whether a port serves, or whether a check that a service declares passes.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use clustermesh_node_core::endpoints::readiness::{Job, Look, Outcome};
+use clustermesh_node_core::endpoints::readiness::{Job, Look, ONLY_LOCALHOST, Outcome};
 use clustermesh_node_core::records::{DeclaredCheck, Question};
 use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -93,9 +93,35 @@ async fn tcp(address: SocketAddr, place: &Place, limit: Duration) -> Outcome {
         Ok(Ok(())) => Outcome::Answers {
             waiting: waiting(PROTOCOL_TCP, address, place).await.ok().flatten(),
         },
+        Ok(Err(error))
+            if error.kind() == io::ErrorKind::ConnectionRefused
+                && is_on_localhost(address, place).await =>
+        {
+            Outcome::Fails(ONLY_LOCALHOST.to_owned())
+        }
         Ok(Err(error)) => Outcome::Fails(text(&error)),
         Err(_) => Outcome::Fails(no_answer(limit)),
     }
+}
+
+/// Whether a program listens at that TCP port of a loopback address, and not at the wildcard address.
+async fn is_on_localhost(address: SocketAddr, place: &Place) -> bool {
+    let Some(visitor) = &place.visitor else {
+        return false;
+    };
+    let look = move |table: &SocketTable| {
+        let listens = |ip: IpAddr| {
+            matches!(
+                table.waiting(PROTOCOL_TCP, SocketAddr::new(ip, address.port())),
+                Ok(Some(_))
+            )
+        };
+        Ok(
+            (listens(Ipv4Addr::LOCALHOST.into()) && !listens(Ipv4Addr::UNSPECIFIED.into()))
+                || (listens(Ipv6Addr::LOCALHOST.into()) && !listens(Ipv6Addr::UNSPECIFIED.into())),
+        )
+    };
+    visitor.visit(&place.namespace, look).await.unwrap_or(false)
 }
 
 async fn waiting(protocol: u8, address: SocketAddr, place: &Place) -> io::Result<Option<u32>> {

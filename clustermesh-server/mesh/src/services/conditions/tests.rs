@@ -29,8 +29,8 @@ fn cluster((manifest, pod): Side<'_>) -> Lab {
     lab
 }
 
-/// The condition in `c1`, which has copies of these kinds of records from its peer `b`.
-fn found(own: Side<'_>, peer: Side<'_>, kinds: &[Kind]) -> String {
+/// The state of `c1`, which has copies of these kinds of records from its peer `b`.
+fn surveyed(own: Side<'_>, peer: Side<'_>, kinds: &[Kind]) -> Survey {
     let (mut own, peer) = (cluster(own), cluster(peer));
     for kind in kinds {
         let prefix = kind.state_prefix("c1");
@@ -39,7 +39,11 @@ fn found(own: Side<'_>, peer: Side<'_>, kinds: &[Kind]) -> String {
             own.reader.put(key, kv.value);
         }
     }
-    let found = conditions(&own.reader, "c1", &["b"]);
+    survey(&own.reader, "c1", &["b"])
+}
+
+fn found(own: Side<'_>, peer: Side<'_>, kinds: &[Kind]) -> String {
+    let found = surveyed(own, peer, kinds).conditions;
     Vec::from_iter(found.iter().map(|entry| format!("{} {entry}", entry.code))).concat()
 }
 
@@ -58,7 +62,14 @@ fn each_fault_names_its_cluster_and_cause() {
         ((&global, ready), (&global, ready), "", ""),
         ((&global, None), (&global, ready), "", ""),
         ((&global, ready), (&local, None), "", ""),
-        ((&local, None), (&global, ready), "", ""),
+        ((&local, ready), (&global, ready), "", ""),
+        ((&local, None), (&local, ready), "", ""),
+        (
+            (&local, None),
+            (&global, ready),
+            "service-not-global",
+            "those of b",
+        ),
         (
             (&local, failing),
             (&global, ready),
@@ -135,4 +146,43 @@ fn either_kind_of_a_peers_records_is_enough() {
             assert_eq!(text.is_empty(), is_ready, "{text}");
         }
     }
+}
+
+#[test]
+fn backends_are_usable_if_they_are_ready_under_our_port_names() {
+    let global = cart(&[GLOBAL]);
+    let renamed = with(&global, "/spec/ports/0/name", json!("web"));
+    for (manifest, is_ready, count) in
+        [(&global, true, 1), (&global, false, 0), (&renamed, true, 0)]
+    {
+        for kind in [Kind::Services, Kind::EndpointSlices] {
+            let usable =
+                surveyed((&global, None), (manifest, Some(is_ready)), &[kind]).usable_backends;
+            let counts = Vec::from_iter(
+                usable
+                    .iter()
+                    .map(|(labels, count)| (labels[2].as_str(), *count)),
+            );
+            assert_eq!(counts, [("c1", 0), ("b", count)]);
+        }
+    }
+}
+
+#[test]
+fn a_pods_reason_reaches_the_condition_as_bounded_text() {
+    let mut lab = cluster((&cart(&[GLOBAL]), Some(true)));
+    let mut pod: serde_json::Value =
+        serde_json::from_slice(&workload("cart-0", &[("app", "cart")])).unwrap();
+    pod["spec"] = json!({"ready": false});
+    pod["metadata"]["annotations"] =
+        json!({"clustermesh.io/not-ready": format!("OOM\u{1b}\u{202e}\"{}", "x".repeat(900))});
+    lab.apply(&[Bytes::from(pod.to_string())]);
+    let changes = ServiceJoin::from_view(lab.settings.clone(), &lab.reader).take_slices();
+    lab.reader
+        .apply(changes.into_iter().map(|change| (change.key, change.value)));
+    let cause = survey(&lab.reader, "c1", &[]).conditions.remove(0).cause;
+    assert!(
+        cause.contains(r#"("the pod is not ready: OOM  \"xx"#) && cause.len() < 300,
+        "{cause}"
+    );
 }

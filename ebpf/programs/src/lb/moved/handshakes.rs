@@ -11,6 +11,7 @@ use crate::maps::{CONFIG, HANDSHAKES, TCP_CHOICES};
 use crate::nat::NatScratch;
 use crate::packet::frame::Frame;
 use crate::packet::transport::{TCP_ACK, TCP_SYN};
+use crate::verdict::failures::note_unanswered;
 
 #[inline(always)]
 pub fn are_counted() -> bool {
@@ -62,7 +63,11 @@ pub extern "C" fn handshake_count(cookie: u64, answered: u32, took_us: u32) -> u
     let Some(backend) = (unsafe { TCP_CHOICES.get(&cookie) }).map(backend_of) else {
         return 0;
     };
-    if let Some(counts) = HANDSHAKES.get_ptr_mut(&frontend_key(&backend, TCP)) {
+    let key = frontend_key(&backend, TCP);
+    if answered == 0 {
+        note_unanswered(&key);
+    }
+    if let Some(counts) = HANDSHAKES.get_ptr_mut(&key) {
         // SAFETY: whole words. Another CPU's clock may be a little ahead.
         unsafe {
             (*counts).answered += u64::from(answered);

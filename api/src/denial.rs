@@ -1,0 +1,51 @@
+//! Limits of the denied calls that nodes and peers report.
+
+use std::collections::BTreeMap;
+
+use crate::limits::{MAX_PROBLEM_BYTES, MAX_SERVICES_PER_DENIAL};
+use crate::names::{check_dns_label, check_dns_subdomain};
+use crate::v1::{Denial, FlowEnd};
+
+impl Denial {
+    /// The cluster of the caller.
+    #[must_use]
+    pub fn source_cluster(&self) -> &str {
+        self.source.as_ref().map_or("", |end| &end.cluster)
+    }
+
+    /// Keeps at most `count_max` valid ones. Clusters and Services take turns, so that a port scan hides no other denial.
+    #[must_use]
+    pub fn bounded(denials: impl IntoIterator<Item = Self>, count_max: usize) -> Vec<Self> {
+        let (mut turns, mut queue) = (BTreeMap::<_, usize>::new(), Vec::new());
+        for denial in denials.into_iter().filter(Self::is_valid) {
+            let group = (denial.source_cluster().to_owned(), denial.services.clone());
+            let turn = turns.entry(group).or_default();
+            *turn += 1;
+            queue.push((*turn, denial));
+        }
+        queue.sort_by_key(|(turn, denial)| (*turn, denial.services.is_empty()));
+        let mut kept = Vec::new();
+        for (_, mut denial) in queue.into_iter().take(count_max) {
+            let end = denial.policies.floor_char_boundary(MAX_PROBLEM_BYTES);
+            denial.policies = denial.policies[..end].replace(char::is_control, " ");
+            kept.push(denial);
+        }
+        kept
+    }
+
+    fn is_valid(&self) -> bool {
+        let is_name = |name: &str| check_dns_label(name).is_ok();
+        let is_end = |end: &FlowEnd| {
+            let parts = [&end.cluster, &end.namespace];
+            parts.iter().all(|part| part.is_empty() || is_name(part))
+                && (end.name.is_empty() || check_dns_subdomain(&end.name).is_ok())
+        };
+        self.source.as_ref().is_some_and(is_end)
+            && self.destination.as_ref().is_some_and(is_end)
+            && self.services.len() <= MAX_SERVICES_PER_DENIAL
+            && self.services.iter().all(|service| {
+                let parts = service.split_once('/');
+                parts.is_some_and(|(namespace, name)| is_name(namespace) && is_name(name))
+            })
+    }
+}
