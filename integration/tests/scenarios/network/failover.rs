@@ -2,6 +2,7 @@
 //! the result.
 
 mod backends;
+mod causes;
 mod clients;
 mod doubt;
 mod drill;
