@@ -6,7 +6,7 @@
 
 At most three siblings may import each other, at any depth. The top-level modules of node/src, node/core/src and cli/src have no cycle.
 node/src/lib.rs describes the agent's layers; node/src/agent/features.rs orders its features. Only the owner of the model names it.
-The agent reports faults only as conditions.
+Agent and server report faults only as conditions, and the views read no other channel.
 Test code, comments, strings and names that a parent re-exports do not count.
 Exit codes: 0 nothing found, 1 found something, 2 wrong usage.
 """
@@ -36,6 +36,13 @@ FAULT_CHANNEL = re.compile(
 )
 # The first sets the released gauges, and the second prints the released fields.
 FAULT_ADAPTERS = ("control/conditions/gauges.rs", "control/command.rs")
+# The views that give a verdict, by crate and top-level module. status.rs itself prints the released fields as JSON.
+VIEWS = {"cli/src": ("conditions", "overview", "service", "status", "troubleshoot", "ui"), "vm-agent/src": ("doctor",)}
+FAULT_READ = re.compile(rf"\.(?:{FAULT_FIELDS})\b(?!\()")
+SERVER = "clustermesh-server/src"
+# `failing` and `files_refused` were released, and each has its condition.
+FAULT_GAUGE = re.compile(r"\b(?:\w+_)?(?:faults?|warnings|problems|failing|refused)(?=(?: as )?: (?:Family<\w+, )?Gauges?\b)")
+RELEASED_GAUGES = ["failing", "files_refused"]
 
 # A lifetime has no closing quote, so it is no match.
 NOT_CODE = re.compile(r"""//[^\n]*|/\*.*?\*/|\b[bc]?r(\#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.[^']*|[^'\\])'""", re.S)
@@ -195,6 +202,11 @@ def faults(crate: str, files: Mapping[str, str]) -> Iterator[str]:
     found = [step for step in found if not step.parent and crate in WITHOUT_CYCLES]
     for cycle in cycles(found):
         yield "\n  ".join([f"{crate} has an import cycle:", *map(shown, cycle)])
+    for path, file, code in modules(files) if crate in (*VIEWS, SERVER) else ():
+        if path and path[0] in VIEWS.get(crate, ()) and file != "status.rs" and (channel := FAULT_READ.search(code)):
+            yield f"{crate}/{file} reads `{channel.group()}`; show the list of conditions"
+        if crate == SERVER and "metrics!" in code and (gauges := FAULT_GAUGE.findall(code)) not in ([], RELEASED_GAUGES):
+            yield f"{crate}/{file} has a new fault gauge among {', '.join(gauges)}; raise a condition in mesh/conditions.rs"
     if crate == AGENT:
         features = FEATURE.findall(product_code(files.get(FEATURE_LIST, "")))
         if not features:
@@ -258,6 +270,9 @@ def self_test() -> int:
         (AGENT, {"lb.rs": "struct M { lb_fault: Gauge }", "dns.rs": "fn f() { R { proxy_fault: x } }"}, ["a condition"] * 2),
         (AGENT, {"lb.rs": "struct M { faults: Counters, by_default: Gauge } fn f() { exclusions::of(now.problems()) }"}, []),
         (AGENT, {"lb.rs": "fn f() { node.findings.set() }", "control.rs": "fn f() { node.findings.set() }"}, ["keeps its own"]),
+        (cli, {"main.rs": "mod ui;", "ui.rs": "fn f() { node.problems.len() }"}, ["list of conditions"]),
+        (SERVER, {"c.rs": "metrics! { struct M { disk_fault: Gauge } }"}, ["new fault gauge"]),
+        (SERVER, {"c.rs": "metrics! { struct M { refused: Counter } }"}, []),
         (AGENT, {FEATURE_LIST: ""}, ["lists no feature"]),
     ]
     failed = 0
