@@ -158,7 +158,7 @@ impl Server {
         history::start(history.as_ref(), config, &store, &mut routes, &mut tasks);
         let recorded = settings.as_ref().filter(|_| history.is_some());
         let monitor = Monitor::new(
-            &metrics.health,
+            &metrics,
             gossip.replicas.clone(),
             Arc::clone(&trust),
             copy.clone(),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::MeshStatusResponse;
+use clustermesh_conditions::catalogue::mesh::SPIFFE_FILES_REFUSED;
 use clustermesh_conditions::mesh::{self, Progress};
 use clustermesh_conditions::servers::newer_agents;
 use clustermesh_conditions::{Conditions, Now, ObjectSeries, Registry};
@@ -17,7 +18,7 @@ use parking_lot::Mutex;
 use super::reader::LiveReader;
 use super::replica_health::ReplicaHealth;
 use crate::mesh::store_copy::StoreCopy;
-use crate::metrics::HealthMetrics;
+use crate::metrics::{Metrics, SpiffeMetrics};
 use crate::store::Store;
 use crate::trust::{FailedHandshakes, GatewayCertificates, Trust};
 use services::Services;
@@ -42,6 +43,7 @@ struct State {
     started: Instant,
     registry: Registry,
     series: ObjectSeries,
+    spiffe: SpiffeMetrics,
     replicas: ReplicaHealth,
     rules: UnsupportedRules,
     progress: Progress,
@@ -54,7 +56,7 @@ impl Monitor {
     /// Starts without conditions.
     #[must_use]
     pub fn new(
-        metrics: &HealthMetrics,
+        metrics: &Metrics,
         replicas: ReplicaHealth,
         trust: Arc<Trust>,
         copy: StoreCopy,
@@ -62,8 +64,9 @@ impl Monitor {
         let failed_handshakes = trust.failed_handshakes.clone();
         let state = State {
             started: Instant::now(),
-            registry: Registry::new(metrics.conditions.clone()),
-            series: ObjectSeries::new(metrics.condition_objects.clone()),
+            registry: Registry::new(metrics.health.conditions.clone()),
+            series: ObjectSeries::new(metrics.health.condition_objects.clone()),
+            spiffe: metrics.spiffe.clone(),
             replicas,
             rules: UnsupportedRules::default(),
             progress: Progress::default(),
@@ -75,7 +78,7 @@ impl Monitor {
             state: Arc::new(state.into()),
             latest: Arc::default(),
             failed_handshakes,
-            services: Arc::new(Services::new(metrics.clone())),
+            services: Arc::new(Services::new(metrics.health.clone())),
         }
     }
 
@@ -105,6 +108,12 @@ impl State {
     fn find(&mut self, store: &Store, status: &MeshStatusResponse, now: Now) -> Conditions {
         let mut list = mesh::find(status);
         let found = &mut list.entries;
+        if self.spiffe.files_refused.get() != 0 {
+            found.push(SPIFFE_FILES_REFUSED.raise(
+                "server",
+                "a file of the CA or the JWT key is missing or unusable",
+            ));
+        }
         found.extend(self.replicas.conditions(store));
         found.extend_from_slice(self.rules.conditions(&LiveReader(store)));
         found.extend(newer_agents(status, release::numbers));

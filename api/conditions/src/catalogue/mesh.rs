@@ -113,6 +113,10 @@ kinds! {
     NO_STABLE_ADDRESS = "no-stable-address", Warning, check "connection",
     remedy "run `clustermesh upgrade --set entryPoint.type=LoadBalancer` for one of them, or set `entryPoint.address`; then connect them again";
 
+    /// A server cannot use its CA or its JWT key for SVIDs. It signs with its previous keys, if any, until it restarts.
+    SPIFFE_FILES_REFUSED = "spiffe-files-refused", Warning, check "SPIFFE", grace 30,
+    remedy "correct the file that the server's log names";
+
     /// Agents run a later release than the server.
     AGENT_TOO_NEW = "agent-too-new", Error, check "versions",
     remedy "upgrade the servers: they come before the agents";
