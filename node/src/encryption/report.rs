@@ -334,15 +334,16 @@ impl Report {
         Some(("direct", micros.try_into().unwrap_or(u32::MAX)))
     }
 
-    /// Counts the nodes of other clusters than `own` by their paths.
+    /// Counts the nodes by their paths. In the cluster `own`, only relayed ones count.
     fn path_reports(&self, own: &str) -> Vec<PathReport> {
         let statuses = self.statuses();
         // A node has two keys during a rotation.
         let mut nodes = BTreeMap::new();
-        for peer in self.peers.iter().filter(|peer| *peer.cluster != *own) {
+        for peer in &self.peers {
             if let Protection::Encrypted { .. } = peer.protection
                 && let Some((_, status)) = statuses.get(&PublicKey(peer.key.key))
                 && let Some(path) = self.path_to(peer, status)
+                && (*peer.cluster != *own || path.0 != "direct")
             {
                 nodes.insert(peer.node_index, (&*peer.cluster, path));
             }

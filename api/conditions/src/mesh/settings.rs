@@ -52,7 +52,11 @@ fn encryption(status: &MeshStatusResponse) -> Option<Condition> {
     let others = nodes(status, |_| true).count() - 1;
     // Behind a NAT, a VM encrypts in any mode. `clear` alone does not tell, since it counts the nodes of peers too.
     let leaves_some_out = |report: &EncryptionReport| {
-        let of_peers: usize = report.paths.iter().map(|of| of.nodes as usize).sum();
+        let paths = report
+            .paths
+            .iter()
+            .filter(|path| path.cluster != status.cluster);
+        let of_peers: usize = paths.map(|path| path.nodes as usize).sum();
         report.clear > 0 && (report.encrypted as usize) < of_peers + others
     };
     let mut clear = nodes(status, |of| of.encryption != "all")
