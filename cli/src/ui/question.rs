@@ -2,6 +2,7 @@
 
 use clustermesh_api::hubble::flow::{FlowFilter, Verdict};
 use clustermesh_api::hubble::observer::GetFlowsRequest;
+use clustermesh_api::identity_split::{IDENTITY_HEALTH, IDENTITY_HOST, IDENTITY_REMOTE_NODE};
 use clustermesh_api::runtime::InspectRequest;
 
 use crate::global::parse_life;
@@ -169,9 +170,41 @@ impl Wanted {
         GetFlowsRequest {
             number: flows_max,
             whitelist,
+            blacklist: match self.protocol.as_str() {
+                "icmp" => Vec::new(),
+                _ => probes().into(),
+            },
             ..GetFlowsRequest::default()
         }
     }
+}
+
+/// Matches the agents' echo requests and their replies, which would crowd out all other flows. One end is enough, because
+/// agents also probe pods, and a VM's probes have its workload's identity. Drops at a workload are evidence,
+/// and stay. Those between nodes are normal while one joins, and raise a condition if they last.
+fn probes() -> [FlowFilter; 3] {
+    let nodes = vec![IDENTITY_HOST, IDENTITY_REMOTE_NODE, IDENTITY_HEALTH];
+    let icmp = FlowFilter {
+        protocol: vec!["icmp".to_owned()],
+        verdict: vec![Verdict::Forwarded.into()],
+        ..FlowFilter::default()
+    };
+    [
+        FlowFilter {
+            source_identity: nodes.clone(),
+            destination_identity: nodes.clone(),
+            verdict: Vec::new(),
+            ..icmp.clone()
+        },
+        FlowFilter {
+            source_identity: nodes.clone(),
+            ..icmp.clone()
+        },
+        FlowFilter {
+            destination_identity: nodes,
+            ..icmp
+        },
+    ]
 }
 
 /// Pairs of a query; a field that was left empty is left out.

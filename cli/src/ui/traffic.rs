@@ -20,6 +20,7 @@ const EDGES_MAX: usize = 300;
 const PORTS_MAX: usize = 6;
 /// The map shows flows of this last time.
 const MAP_SECONDS: i64 = 60;
+const PROTOCOL_ICMP: u32 = 1;
 
 /// The latest flows, newest first, and the map of the last minute before `now_unix_s`.
 pub fn to_json(flows: &[GetFlowsResponse], names: &Names, now_unix_s: i64) -> Value {
@@ -51,7 +52,7 @@ pub fn to_json(flows: &[GetFlowsResponse], names: &Names, now_unix_s: i64) -> Va
 /// The map as the servers know it, with the flows of every node.
 pub fn summed(pairs: &[FlowPair]) -> Vec<Value> {
     let mut edges: BTreeMap<Ends, Edge> = BTreeMap::new();
-    for pair in pairs {
+    for pair in pairs.iter().filter(|pair| !is_probes(pair)) {
         let ends = (
             summary::place(&pair.source),
             summary::place(&pair.destination),
@@ -68,6 +69,14 @@ pub fn summed(pairs: &[FlowPair]) -> Vec<Value> {
         }
     }
     to_list(edges)
+}
+
+/// ICMP between nodes, and forwarded ICMP from or to one. The table of flows hides the same.
+fn is_probes(pair: &FlowPair) -> bool {
+    let ends = pair.source.iter().chain(&pair.destination);
+    let nodes = ends
+        .filter(|end| end.namespace.is_empty() && matches!(end.name.as_str(), "nodes" | "health"));
+    pair.protocol == PROTOCOL_ICMP && matches!((nodes.count(), pair.dropped), (2, _) | (1, 0))
 }
 
 /// Those with dropped flows first, then by the number of flows.
@@ -332,7 +341,19 @@ mod tests {
             dropped,
             ..FlowPair::default()
         };
-        let edges = summed(&[pair(80, 0), pair(443, 1)]);
+        let probes = |dropped| FlowPair {
+            source: Some(FlowEnd {
+                name: "nodes".to_owned(),
+                ..FlowEnd::default()
+            }),
+            protocol: PROTOCOL_ICMP,
+            ..pair(0, dropped)
+        };
+        assert_eq!(summed(&[probes(1)]).len(), 1);
+        let mut between_nodes = probes(1);
+        between_nodes.destination.clone_from(&between_nodes.source);
+        assert!(summed(&[between_nodes]).is_empty());
+        let edges = summed(&[pair(80, 0), pair(443, 1), probes(0)]);
         assert_eq!(
             edges,
             [json!({
