@@ -141,7 +141,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 
 # Scripts that are older than these checks are not in the lists.
 TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
-	integration/book.py integration/figures.py integration/websockets/echo.py
+	integration/book.py integration/figures.py integration/ui/meshes.py integration/websockets/echo.py
 SCRIPTS := .ci/run deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/image/notices.sh deploy/setup.sh deploy/release.sh deploy/rpm.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
 	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/check integration/kernels/count-policies integration/tests/scenarios/diagnosis/tables/tools.sh
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
@@ -159,6 +159,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@ebpf/stack.py --self-test
 	@integration/figures.py --self-test
 	$(STEP) "scripts" bash -c 'mypy --strict --cache-dir=/dev/null $(TYPED) && shellcheck -x -P SCRIPTDIR $(SCRIPTS)'
+	$(STEP) "types of the web UI" tsc -p cli/src/ui/page
 	@if [ -x $(ACTIONLINT) ]; then $(ACTIONLINT); else echo "the workflow is not checked: actionlint needs micromamba" >&2; fi
 	$(STEP) "cargo features" integration/features/check.sh "$(WORKSPACE)" "$(SHIPPED)" "$(SHIPPED) $(BENCHMARKS)"
 	$(STEP) "dependency rules" cargo deny --log-level error check -D unnecessary-skip -D unmatched-skip bans licenses sources
@@ -332,10 +333,11 @@ hubble: build ## Cilium's `hubble` and `hubble-relay` on flows of ours (ten minu
 	@HUBBLE_PROGRAMS="$$(integration/hubble/build.sh)" COLLECTOR="$$(integration/hubble/build.sh collector)/collector" \
 		$(CARGO) test $(WORKSPACE) --test scenarios -- --ignored --nocapture network::observe policy::traces
 
-ui: build ## The page of `clustermesh ui` in Chromium, on made-up answers and on a busy mesh (SCREENSHOTS=DIR)
+ui: build ## The page of `clustermesh ui` in Chromium, on made-up answers and on real meshes (SCREENSHOTS=DIR)
 	@deploy/setup.sh browser
 	@integration/ui/browser.py $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
-	@$(if $(SCREENSHOTS),SCREENSHOTS=$(abspath $(SCREENSHOTS))/busy) $(CARGO) test $(WORKSPACE) --test scenarios network::page -- --ignored --nocapture
+	@$(if $(SCREENSHOTS),SCREENSHOTS=$(abspath $(SCREENSHOTS))/real) $(CARGO) test $(WORKSPACE) --test scenarios -- \
+		--ignored --nocapture --test-threads 1 network::page failover::picture
 
 site: ## The docs as a site with search, in dist/site (CHECK=1 tries it in Chromium)
 	@deploy/setup.sh site $(if $(filter 1,$(CHECK)),browser)

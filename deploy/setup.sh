@@ -354,7 +354,7 @@ for_kafka() {
 
 for_lint() {
     local prebuilt
-    packages python3 mypy shellcheck
+    packages python3 mypy node-typescript shellcheck
     [ -z "$planning" ] || return 0
     prebuilt_tool cargo-deny "$cargo_deny_version"
     mkdir -p "$tools/bin"

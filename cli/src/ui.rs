@@ -1,14 +1,16 @@
-//! `ui`: a page on loopback that says what is wrong with the mesh, then how it is connected and who speaks to whom.
+//! `ui`: a page on loopback with a picture of the mesh and its problems, then Services, flows and the history.
 //!
 //! * `page`: the HTTP server for the browser.
 //! * `question`: paths and parameters as questions.
 //! * `mesh`: asks the server and the agents.
-//! * `problems`, `services`, `traffic`: turn the answers into the page's contents, without any I/O.
+//! * `topology`, `link`, `services`, `traffic`: turn the answers into the page's contents, without any I/O.
 
+mod link;
 mod mesh;
 mod page;
 mod question;
 mod services;
+mod topology;
 mod traffic;
 
 use std::net::SocketAddr;

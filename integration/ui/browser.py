@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""Tries the page of `clustermesh ui` in Chromium, on made-up answers: 3 clusters, 200 services, 500 flows at a time.
+"""Tries the page of `clustermesh ui` in Chromium, on made-up answers: 2 and 30 clusters, 4,000 VMs, 200 services, 500 flows at a time.
 
     integration/ui/browser.py [--screenshots FOLDER]            runs all checks
     integration/ui/browser.py --url URL --screenshots FOLDER    takes pictures of a real page, checks nothing
     integration/ui/browser.py --url URL --busy                  tries a real page, on a mesh of that size with 2,000 flows a second
+    integration/ui/browser.py --url URL --stage STAGE           tries a real page, on the mesh of the scenario failover::picture
     integration/ui/browser.py --site FOLDER                     tries the site of the docs instead
 
 Needs Debian's packages chromium and chromium-driver (`deploy/setup.sh browser`). Nothing leaves this machine.
@@ -12,6 +13,7 @@ Exit codes: 0 all is well, 1 a check failed, 2 wrong usage or no browser.
 
 import argparse
 import base64
+import contextlib
 import datetime
 import http.server
 import json
@@ -28,14 +30,14 @@ import urllib.error
 import urllib.parse
 import urllib.request
 
+sys.dont_write_bytecode = True
+import meshes
+
 SOURCE = pathlib.Path(__file__).resolve().parents[2] / "cli/src/ui"
-FILES = {
-    "/": ("index.html", "text/html; charset=utf-8"),
-    "/page.css": ("page.css", "text/css; charset=utf-8"),
-    "/page.js": ("page.js", "text/javascript; charset=utf-8"),
-    "/map.js": ("map.js", "text/javascript; charset=utf-8"),
-    "/icon.svg": ("icon.svg", "image/svg+xml"),
-}
+TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+# Only the files that the command serves.
+FILES = {path: (name, TYPES[pathlib.Path(name).suffix] + "; charset=utf-8")
+         for path, name in re.findall(r'"(/[^"]*)" => .*"page/([^"]+)"', (SOURCE / "page.rs").read_text())}
 # A name that would run if the page took it for markup.
 MARKUP = "<img src=x onerror=\"document.body.dataset.ran='yes'\">"
 SERVICES = 200
@@ -47,7 +49,8 @@ BUSY_SHARE_MAX = 0.2
 WATCHED_SECONDS = 7
 # Age of the newest flow: the page asks every 3 s, and agents read records at once.
 FLOW_AGE_MS_MAX = 30000
-TAB, ENTER = "\ue004", "\ue007"
+TAB, ENTER, ESCAPE, LEFT, RIGHT, DOWN = "\ue004", "\ue007", "\ue00c", "\ue012", "\ue014", "\ue015"
+WIDE, NARROW = 1400, 390
 
 
 def headers():
@@ -63,12 +66,18 @@ def headers():
 class Answers:
     """What the stand-in answers; every answer differs a little from the one before."""
 
-    def __init__(self):
+    def __init__(self, screenshots):
+        self.screenshots = screenshots
         self.count = 0
+        self.clusters = 2
         self.is_well = False
+        self.is_down = False
+        # A check holds it to make the command hang.
+        self.turn = threading.Lock()
 
     def mesh(self):
-        self.count += 1
+        with self.turn:
+            self.count += 1
         revision = 1000 + self.count
         peer = {"clusterID": 2, "storeID": "ab", "revision": 77, "nodes": 6, "endpoints": 900, "identities": 80,
                 "services": 100, "reconnects": 0, "lastContactUnixMs": int(time.time() * 1000), "lastError": "",
@@ -79,31 +88,27 @@ class Answers:
                   "encryption": {"backend": "kernel", "encrypted": 5, "clear": 0, "withheld": 0, "fault": False,
                                  "paths": [{"cluster": "west", "path": "direct" if number else "relay-tcp", "nodes": 6,
                                             "roundTripMicros": 1500 * (number + 1)}]}}
-                 for number in range(6)]
+                 for number in range(6 if self.clusters == 2 else 4006)]
         services = [self.service(number) for number in range(SERVICES)]
-        problems = [] if self.is_well else [
-            {"level": "error", "text": f"Cluster north cannot be reached: {MARKUP}", "remedy": "Check the network."},
-            {"level": "error", "text": "Service shop/service-0 has no ready backend (2 are not ready).", "remedy": ""},
-            {"level": "warning", "text": "Node node-1 has not applied changes of cluster west for 14 s.", "remedy": ""},
-        ]
         status = {"cluster": "east", "clusterID": 1, "revision": revision, "quorum": True, "replicas": [], "nodes": nodes,
+                  "verdict": "ok" if self.is_well else "failing",
                   "peers": [{**peer, "cluster": "west", "state": "synced"},
                             {**peer, "cluster": "north", "state": "unreachable", "lastError": MARKUP}]}
-        return {"problems": problems, "status": status, "services": {"total": SERVICES, "rows": services}}
+        return {**meshes.overview(self.clusters, self.is_well, MARKUP), "status": status,
+                "services": {"total": SERVICES, "rows": services}}
 
     @staticmethod
     def service(number):
-        ready = 0 if number == 0 else 2
-        clusters = [{"cluster": "east", "ready": ready, "total": 2, "evacuated": False}]
+        ready = 0 if number == 1 else 2
+        clusters = [{"cluster": "west" if number == 2 else "east", "ready": ready, "total": 2, "evacuated": False}]
         return {"state": "ready" if ready else "down", "namespace": "shop", "name": f"service-{number}", "ready": ready,
                 "total": 2, "global": True, "here": True, "addresses": [f"10.96.1.{number}"], "ports": ["80/TCP"],
                 "clusters": clusters}
 
-    @staticmethod
-    def backends(name):
+    def backends(self, name):
         rows = [{"cluster": "east", "node": "node-1", "pod": MARKUP, "addresses": ["10.1.1.4"], "health": "not ready",
-                 "used": False, "why": "port 80/TCP does not answer"}]
-        return {"service": {"name": name, "backends": rows}, "hint": None}
+                 "used": False, "sharePercent": 0, "why": "port 80/TCP does not answer"}, *meshes.backends(self.clusters, self.is_well)]
+        return {"service": {"name": name, "backends": rows, "askedNodes": ["node-1"]}, "hint": None}
 
     @staticmethod
     def processes(workload):
@@ -158,6 +163,8 @@ def stand_in(answers):
             if url.path in FILES:
                 name, kind = FILES[url.path]
                 content = (SOURCE / "page" / name).read_bytes()
+            elif answers.is_down:
+                status, content = 502, b'{"error": "cannot connect to the server"}'
             elif url.path == "/api/mesh":
                 content = json.dumps(answers.mesh()).encode()
             elif url.path == "/api/service":
@@ -175,6 +182,11 @@ def stand_in(answers):
                 self.send_header(name, value)
             self.end_headers()
             self.wfile.write(content)
+
+        def handle(self):
+            # A reload abandons the requests under way.
+            with contextlib.suppress(ConnectionError):
+                super().handle()
 
         def log_message(self, *_):
             pass
@@ -197,7 +209,7 @@ class Browser:
         self.session = None
         # No proxy: everything is on this machine.
         self.opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        arguments = ["--headless=new", "--window-size=1400,2400", "--no-first-run", "--disable-background-networking",
+        arguments = ["--headless=new", "--window-size=1400,1000", "--no-first-run", "--disable-background-networking",
                      "--disable-component-update", "--disable-sync", "--no-proxy-server",
                      "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
         if os.geteuid() == 0:
@@ -243,6 +255,17 @@ class Browser:
     def prefer(self, scheme):
         self.command("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
 
+    def resize(self, width, height=1000):
+        self.command("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
+        self.run("return new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
+
+    def text(self, selector):
+        return self.run("return [...document.querySelectorAll(arguments[0])].map((one) => one.textContent).join('|')", selector)
+
+    def click(self, selector):
+        [element] = self.call("POST", "/element", {"using": "css selector", "value": selector}).values()
+        self.call("POST", f"/element/{element}/click", {})
+
     def picture(self, folder, name):
         if folder:
             folder.mkdir(parents=True, exist_ok=True)
@@ -273,14 +296,132 @@ def rows(browser, name):
     return browser.run("return document.querySelectorAll(`#${arguments[0]} > tr`).length", name)
 
 
-def check_wrong_first(browser, answers):
-    until("3 problems", lambda: browser.run("return document.querySelectorAll('#problems li').length") == 3)
-    assert browser.run("return document.getElementById('verdict').textContent") == "2 errors, 1 warning"
-    first = browser.run("return document.querySelector('main h2').textContent")
-    assert first == "Problems", first
-    answers.is_well = True
-    until("no problem", lambda: browser.run("return document.getElementById('verdict').textContent") == "Nothing is wrong.")
-    answers.is_well = False
+def load(browser, answers, clusters, is_well):
+    answers.clusters, answers.is_well = clusters, is_well
+    browser.call("POST", "/refresh", {})
+    until("the Service's traffic", lambda: browser.text(".share"))
+    browser.run("scrollTo(0, 0)")
+
+
+def green(browser):
+    """The elements that have a green text, ground or line."""
+    return browser.run("""
+        const isGreen = (colour) => {
+          const [red, green, blue] = (colour.match(/\\d+/g) ?? []).map(Number);
+          return green > red + 30 && green > blue + 30;
+        };
+        return [...document.querySelectorAll('body *')].filter((element) => {
+          const style = getComputedStyle(element);
+          return [style.color, style.backgroundColor, style.stroke].some(isGreen);
+        }).map((element) => element.outerHTML.slice(0, 80))""")
+
+
+def check_legible(browser, _):
+    """At any width, the picture's texts neither overlap nor leave their boxes, and each wire ends at its card."""
+    script = """
+        const all = (selector) => [...document.querySelectorAll(selector)];
+        const box = (element) => element.getBoundingClientRect();
+        const parts = all('.card, .link > span');
+        const overlap = (a, b) => a.left < b.right - 1 && b.left < a.right - 1 && a.top < b.bottom - 1 && b.top < a.bottom - 1;
+        const origin = box(document.getElementById('picture'));
+        const ends = all('.wire path:first-child').map((path) => path.getPointAtLength(path.getTotalLength()));
+        const isWired = ({ left, right, top, bottom }) => ends.some(({ x, y }) =>
+          Math.abs(y + origin.top - (top + bottom) / 2) < 2 && [left, right].some((side) => Math.abs(x + origin.left - side) < 2));
+        return [
+          ...parts.filter((one) => parts.some((other) => one !== other && overlap(box(one), box(other)))),
+          ...[...parts, ...all('html, #picture')].filter((one) => one.scrollWidth > one.clientWidth + 1),
+          ...all('.side .card').filter((card) => !isWired(box(card))),
+        ].map((one) => one.textContent.slice(0, 60))"""
+    for width in [NARROW, 900, 1280, WIDE]:
+        browser.resize(width)
+        assert browser.run(script) == [], (width, browser.run(script))
+
+
+def check_picture(browser, answers):
+    for clusters, places, used in [(2, 2, "east|west"), (30, 33, "east|eu-central-1|west|shop/db")]:
+        load(browser, answers, clusters, True)
+        assert browser.text("#verdict") == "✓OK: no problem is known"
+        assert browser.text(".place .badge").count("✓") == places
+        assert browser.text('[data-key="peer west"] .link > *') == "23 ms · 0 % loss|direct · encrypted"
+        assert browser.text(".used .name") == used, browser.text(".used .name")
+        take_pictures(browser, answers.screenshots, f"{clusters}-healthy-")
+        load(browser, answers, clusters, False)
+        assert browser.text('.failing:not(.used)[data-key="peer west"] :is(.mark, .measured)') == "peer-cut-off|no answer"
+        take_pictures(browser, answers.screenshots, f"{clusters}-failing-")
+        check_legible(browser, answers)
+        assert browser.run("return document.getElementById('overview').getBoundingClientRect().bottom < innerHeight")
+
+
+def check_marks_lead_to_remedies(browser, answers):
+    load(browser, answers, 30, False)
+    # Its backends are ready, but the condition decides.
+    assert browser.text("#service-rows tr:first-child td:nth-child(2)") == "!\u00a0service-mismatch"
+    assert "west: peer-cut-off" in browser.text("#service-rows tr:nth-child(2)")
+    browser.click('[data-key="peer west"]')
+    assert browser.text("#problems .subject") == "✕peer west"
+    assert "Remedy: open UDP 51871" in browser.text("#problems") and "its node does not answer" in browser.text("#details")
+    browser.picture(answers.screenshots, "30-selected")
+    browser.click("#all-problems")
+    browser.click('[data-place="vms stores/till"]')
+    assert browser.text("[aria-pressed=true] .name") == "stores/till"
+    browser.press(ESCAPE)
+    browser.click('#traced [value=""]')
+    assert not browser.text(".share")
+    browser.click("[data-service]")
+    until("the Service's traffic", lambda: browser.text(".share"))
+
+
+def check_picture_by_keyboard(browser, answers):
+    load(browser, answers, 30, False)
+    browser.run("document.getElementById('traced').focus()")
+    for key, name in [(TAB, "east"), (DOWN, "ap-south-2"), (RIGHT, "east"), (LEFT, None), (ENTER, None)]:
+        browser.press(key)
+        assert name in [None, browser.text(":focus .name")], browser.text(":focus .name")
+    before = answers.count
+    until("two more answers", lambda: answers.count >= before + 2)
+    assert browser.text("#left :focus .name") == browser.text("#wrong")
+    browser.press(TAB)
+    assert browser.run("return document.activeElement.id") == "panel"
+    browser.press(ESCAPE)
+    assert browser.text("#wrong") == "Problems"
+
+
+def check_never_green_when_stale(browser, answers):
+    def until_grey():
+        until("no verdict", lambda: "UNKNOWN: no new data" in browser.text("#verdict"))
+        assert green(browser) == [] and "✓" not in browser.text("#overview") and not browser.text(".share")
+
+    load(browser, answers, 2, True)
+    answers.is_down = True
+    until_grey()
+    assert "cannot connect" in browser.text("#problems")
+    browser.picture(answers.screenshots, "2-stale")
+    answers.is_down = False
+    until("green again", lambda: green(browser))
+    with answers.turn:
+        until_grey()
+    until("green again", lambda: green(browser))
+
+
+def check_real_links(browser, _):
+    shares = "|".join(f"{percent} % of traffic" for percent in [25, 25, 50])
+    until("traffic to all places", lambda: browser.text(".ok.used .share") == shares)
+    assert browser.text(".name") == "east|vm-1|west"
+    assert re.fullmatch(r"(<?\d+ ms · \d+ % lossdirect · encrypted\|?){2}", browser.text(".link")), browser.text(".link")
+    print(f"        the service map has: {browser.text('#edge-rows td') or 'nothing'}")
+
+
+def check_real_cut(browser, _):
+    until("the failover", lambda: browser.text(".used .name") == "east|vm-1")
+    assert "west: peer-cut-off" in browser.text("#service-rows")
+    browser.click('.failing[data-key="peer west"]')
+    assert "peer-cut-off" in browser.text("#problems") and "51871" in browser.text("#problems")
+    browser.click("#all-problems")
+
+
+def check_real_outage(browser, _):
+    until("the reason", lambda: browser.text("#problems .failing"))
+    assert green(browser) == []
 
 
 def check_everything_is_there(browser, _):
@@ -291,13 +432,15 @@ def check_everything_is_there(browser, _):
         const column = [...body.parentNode.tHead.rows[0].cells].findIndex((cell) => cell.textContent === 'Paths');
         return [...body.rows].map((row) => row.cells[column].textContent)""")
     assert sorted(paths) == ["", "", "30 direct (9.0 ms), 6 relay-tcp (1.5 ms)"], paths
-    assert rows(browser, "node-rows") == 6
+    browser.click("#nodes summary")
+    until("nodes", lambda: rows(browser, "node-rows") == 6)
     assert browser.run("return document.querySelectorAll('#drawing rect').length") > 20
     assert "node-0 (Connection refused)" in browser.run("return document.getElementById('flow-note').textContent")
 
 
 def check_names_stay_text(browser, _):
     until("the last error", lambda: MARKUP in browser.run("return document.getElementById('cluster-rows').textContent"))
+    assert MARKUP in browser.text("#problems")
     assert browser.run("return document.images.length") == 0
     assert browser.run("return document.body.dataset.ran ?? null") is None
 
@@ -305,7 +448,7 @@ def check_names_stay_text(browser, _):
 def check_keyboard(browser, answers):
     """Opens a service with keys alone. New answers leave the focus where it is."""
     browser.run("document.activeElement.blur()")
-    focused = "return document.activeElement.dataset.key ?? null"
+    focused = "return document.querySelector('#service-rows :focus')?.dataset.key ?? null"
     for _ in range(40):
         browser.press(TAB)
         if browser.run(focused):
@@ -475,8 +618,12 @@ def check_diagrams(browser, site):
 
 
 SITE_CHECKS = [check_search, check_diagrams, check_no_complaints]
-CHECKS = [check_everything_is_there, check_wrong_first, check_names_stay_text, check_keyboard, check_filters,
-          check_process_tree, check_timeline, check_screen_readers, check_contrast, check_stays_quick, check_no_complaints]
+CHECKS = [check_everything_is_there, check_picture, check_marks_lead_to_remedies, check_picture_by_keyboard,
+          check_names_stay_text, check_keyboard, check_filters, check_process_tree, check_timeline, check_screen_readers,
+          check_contrast, check_stays_quick, check_no_complaints, check_never_green_when_stale]
+STAGE_CHECKS = {"healthy": [check_real_links, check_legible, check_no_complaints],
+                "cut-off": [check_real_cut, check_legible, check_no_complaints],
+                "no-server": [check_real_outage]}
 BUSY_CHECKS = [check_all_of_a_busy_mesh, check_flows_are_new, check_stays_quick, check_no_complaints]
 
 
@@ -494,10 +641,14 @@ def run_checks(browser, answers, checks):
     return failed
 
 
-def take_pictures(browser, folder):
-    for scheme in ["light", "dark"]:
+def take_pictures(browser, folder, prefix=""):
+    if not folder:
+        return
+    for name, scheme, width in [("narrow", "light", NARROW), ("dark", "dark", WIDE), ("light", "light", WIDE)]:
         browser.prefer(scheme)
-        browser.picture(folder, scheme)
+        browser.run("scrollTo(0, 0)")
+        browser.resize(width)
+        browser.picture(folder, prefix + name)
 
 
 def main():
@@ -505,29 +656,32 @@ def main():
     parser.add_argument("--screenshots", metavar="FOLDER", type=pathlib.Path)
     parser.add_argument("--url", help="address that `clustermesh ui` prints")
     parser.add_argument("--busy", action="store_true")
+    parser.add_argument("--stage", choices=STAGE_CHECKS)
     parser.add_argument("--site", metavar="FOLDER", type=pathlib.Path)
     arguments = parser.parse_args()
-    if arguments.url and not (arguments.screenshots or arguments.busy):
-        parser.error("--url needs --screenshots or --busy")
-    if arguments.busy and not arguments.url:
-        parser.error("--busy needs --url")
+    if arguments.url and not (arguments.screenshots or arguments.busy or arguments.stage):
+        parser.error("--url needs --screenshots, --busy or --stage")
+    if (arguments.busy or arguments.stage) and not arguments.url:
+        parser.error("--busy and --stage need --url")
     if not shutil.which("chromedriver"):
         print("chromedriver not found: run deploy/setup.sh browser", file=sys.stderr)
         return 2
-    answers = Answers()
+    answers = Answers(arguments.screenshots)
     url = arguments.url or f"http://127.0.0.1:{stand_in(answers).server_port}/"
     browser = Browser()
     checks = CHECKS
     if arguments.url:
-        checks = BUSY_CHECKS if arguments.busy else []
+        checks = BUSY_CHECKS if arguments.busy else STAGE_CHECKS.get(arguments.stage, [])
     try:
         if arguments.site:
             return 1 if run_checks(browser, arguments.site.resolve(), SITE_CHECKS) else 0
         browser.call("POST", "/url", {"url": url})
+        browser.resize(WIDE)
         if arguments.url:
-            until("an answer", lambda: browser.run("return document.getElementById('age').textContent"))
+            until("an answer", lambda: "Asking" not in browser.text("#verdict, #traffic"))
         failed = run_checks(browser, answers, checks)
-        take_pictures(browser, arguments.screenshots)
+        if arguments.url:
+            take_pictures(browser, arguments.screenshots)
     finally:
         browser.close()
     return 1 if failed else 0

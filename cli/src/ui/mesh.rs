@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Result, ensure};
 use clustermesh_api::runtime::InspectRequest;
 use clustermesh_client::Client;
+use clustermesh_conditions::{Conditions, list};
 use clustermesh_process::clock::unix_seconds;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
@@ -18,6 +19,7 @@ use super::UiArgs;
 use super::page::Source;
 use super::question::{Question, Wanted};
 use super::services;
+use super::topology;
 use super::traffic::{self, Names};
 use crate::conditions;
 use crate::connect::explain;
@@ -71,17 +73,22 @@ struct Agents {
     silent: BTreeMap<String, (Instant, String)>,
 }
 
-/// The conditions in the form that the page shows.
-fn problems(overview: &Overview) -> Vec<Value> {
-    let (entries, rest) = conditions::shown(&overview.conditions());
-    let rows = entries.iter().map(|entry| {
+/// The conditions in their order, because places refer to them by index. Notes about the list follow.
+fn problems(overview: &Overview, found: &Conditions) -> Vec<Value> {
+    let mut fields = list::to_json(&found.entries);
+    let rows = found.entries.iter().enumerate().map(|(index, entry)| {
         let level = if entry.is_fault() && !entry.pending {
             "error"
         } else {
             "warning"
         };
-        json!({ "level": level, "text": conditions::line(entry), "remedy": entry.remedy })
+        let mut row = fields[index].take();
+        row["level"] = level.into();
+        row["text"] = conditions::line(entry).into();
+        row
     });
+    let rest = (found.omitted > 0)
+        .then(|| format!("{} more problems do not fit into the list.", found.omitted));
     let plain = (overview.status.is_none() && overview.failed.is_none())
         .then(|| "This server is a plain store: its configuration has no `[cluster]`.".to_owned());
     let notes = rest.into_iter().chain(plain);
@@ -136,8 +143,19 @@ impl Mesh {
             joined.truncate(SERVICES_SHOWN_MAX);
             services = json!({ "total": total, "rows": joined });
         }
+        let found = overview.conditions();
+        let places = match &overview.status {
+            Some(status) => {
+                // The problems matter more than this list. Without it, VMs count as nodes.
+                let machines = self.server.machines().await.unwrap_or_default();
+                json!(topology::places(status, &machines, &found))
+            }
+            None => json!([]),
+        };
         let answer = json!({
-            "problems": problems(&overview),
+            "headline": conditions::verdict_line(&found.entries).trim_end(),
+            "places": places,
+            "problems": problems(&overview, &found),
             "status": overview_json(&overview),
             "services": services,
         });

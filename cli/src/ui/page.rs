@@ -39,6 +39,7 @@ const HEADERS: [(&str, &str); 5] = [
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
+const STYLE: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Answers questions; tests have an implementation of their own.
@@ -106,9 +107,14 @@ async fn answer<S: Source>(
 fn file(path: &str) -> Option<(&'static str, &'static str)> {
     match path {
         "/" => Some(("text/html; charset=utf-8", include_str!("page/index.html"))),
-        "/page.css" => Some(("text/css; charset=utf-8", include_str!("page/page.css"))),
+        "/overview.css" => Some((STYLE, include_str!("page/overview.css"))),
+        "/page.css" => Some((STYLE, include_str!("page/page.css"))),
         "/page.js" => Some((SCRIPT, include_str!("page/page.js"))),
         "/map.js" => Some((SCRIPT, include_str!("page/map.js"))),
+        "/dom.js" => Some((SCRIPT, include_str!("page/dom.js"))),
+        "/overview.js" => Some((SCRIPT, include_str!("page/overview.js"))),
+        "/picture.js" => Some((SCRIPT, include_str!("page/picture.js"))),
+        "/problems.js" => Some((SCRIPT, include_str!("page/problems.js"))),
         "/icon.svg" => Some(("image/svg+xml", include_str!("page/icon.svg"))),
         _ => None,
     }
@@ -228,7 +234,9 @@ mod tests {
     async fn the_page_and_its_answers_come_with_the_policy() {
         for (path, status, part) in [
             ("/", "200", "<!doctype html>"),
-            ("/page.js", "200", "textContent"),
+            ("/page.js", "200", "import"),
+            ("/dom.js", "200", "textContent"),
+            ("/overview.css", "200", "#picture"),
             ("/map.js", "200", "export"),
             ("/page.css", "200", "color-scheme"),
             ("/icon.svg", "200", "<svg"),
@@ -248,6 +256,18 @@ mod tests {
             assert!(is_right && answer.contains(part), "{path}: {answer}");
             assert!(answer.contains("content-security-policy: default-src 'none';"));
             assert!(answer.contains("x-content-type-options: nosniff"));
+        }
+    }
+
+    #[test]
+    fn every_imported_script_is_served() {
+        let mut paths = vec!["/page.js"];
+        while let Some(path) = paths.pop() {
+            let (_, script) = file(path).expect(path);
+            let imports = script
+                .lines()
+                .filter_map(|line| line.split_once(" from '."));
+            paths.extend(imports.map(|(_, path)| path.trim_end_matches("';")));
         }
     }
 

@@ -1,5 +1,7 @@
 // Draws who speaks to whom: those who connect on the left, those whom they need further to the right.
 
+import { order, shape } from './dom.js';
+
 const BOX_WIDTH = 190;
 const BOX_HEIGHT = 38;
 /** Columns stand as far apart as there is room, within these bounds. */
@@ -13,17 +15,6 @@ const MARGIN = 12;
 /** Names that fit into the drawing; the table has the others. */
 const BOXES_MAX = 60;
 const NAME_CHARACTERS_MAX = 26;
-/** `web-2` stands before `web-10`. */
-const order = new Intl.Collator('en', { numeric: true }).compare;
-
-function shape(tag, attributes, ...children) {
-  const element = document.createElementNS('http://www.w3.org/2000/svg', tag);
-  for (const [name, value] of Object.entries(attributes)) {
-    element.setAttribute(name, value);
-  }
-  element.append(...children);
-  return element;
-}
 
 export const keyOf = (end) => JSON.stringify([end.cluster, end.name]);
 

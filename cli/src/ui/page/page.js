@@ -1,6 +1,9 @@
 // Asks the command again and again, and shows the answers. Names come from users: they become text, never markup.
 
+import { byId, clock, make, say, show } from './dom.js';
 import { draw, keyOf, requestsText } from './map.js';
+import { Overview } from './overview.js';
+import { serviceOf } from './problems.js';
 
 const MESH_EVERY_MS = 5_000;
 const FLOWS_EVERY_MS = 3_000;
@@ -9,57 +12,20 @@ const ANSWER_MS_MAX = 40_000;
 const REMEMBERED_MS = 60_000;
 const SILENT_NAMED_MAX = 3;
 
-const byId = (id) => document.getElementById(id);
+const overview = new Overview(askService);
 const wanted = byId('wanted');
 let paused = false;
 let mesh = null;
-let meshTime = null;
 /** The service whose backends are shown, and what is known of them. */
 let open = null;
 let backends = null;
 
-/** Makes an element; strings among the children become text. */
-function make(tag, attributes, ...children) {
-  const element = document.createElement(tag);
-  for (const [name, value] of Object.entries(attributes ?? {})) {
-    element.setAttribute(name, value);
-  }
-  element.append(...children.map((child) => child ?? ''));
-  return element;
-}
-
 const cells = (...contents) => contents.map((content) => make('td', null, content));
-const clock = (time) => time.toLocaleTimeString([], { hour12: false });
 
 /** A word with a sign, so that nobody needs its colour. */
 function state(kind, word) {
   const sign = { good: '✓', warn: '!', bad: '✕' }[kind];
-  return make('span', { class: kind }, make('span', { 'aria-hidden': 'true' }, `${sign} `), word);
-}
-
-const shown = new Map();
-
-/** Shows new children if the data has changed. The focus stays on the element with the same key. */
-function show(id, data, children) {
-  const text = JSON.stringify(data);
-  if (shown.get(id) === text) {
-    return;
-  }
-  shown.set(id, text);
-  const parent = byId(id);
-  const focused = parent.contains(document.activeElement) ? document.activeElement.dataset.key : undefined;
-  parent.replaceChildren(...children());
-  if (focused !== undefined) {
-    const same = [...parent.querySelectorAll('[data-key]')].find((element) => element.dataset.key === focused);
-    same?.focus({ preventScroll: true });
-  }
-}
-
-/** Changes a text only if it differs: screen readers read out each change. */
-function say(id, text) {
-  if (byId(id).textContent !== text) {
-    byId(id).textContent = text;
-  }
+  return make('span', { class: kind }, make('span', { 'aria-hidden': 'true' }, `${sign}\u00a0`), word);
 }
 
 async function ask(path) {
@@ -83,30 +49,8 @@ async function ask(path) {
   throw new Error(reason);
 }
 
-// What is wrong
-
-function showProblems(problems) {
-  const errors = problems.filter((problem) => problem.level === 'error').length;
-  const warnings = problems.length - errors;
-  const parts = [];
-  if (errors) {
-    parts.push(errors === 1 ? '1 error' : `${errors} errors`);
-  }
-  if (warnings) {
-    parts.push(warnings === 1 ? '1 warning' : `${warnings} warnings`);
-  }
-  say('verdict', parts.length ? parts.join(', ') : 'Nothing is wrong.');
-  document.title = errors ? `(${errors}) Clustermesh` : 'Clustermesh';
-  show('problems', problems, () =>
-    problems.map(({ level, text, remedy }) =>
-      make(
-        'li',
-        { class: level },
-        make('p', null, state(level === 'error' ? 'bad' : 'warn', text)),
-        make('p', { class: 'quiet' }, remedy),
-      ),
-    ),
-  );
+function askService(name) {
+  return ask(`/api/service?${new URLSearchParams({ name })}`).catch((error) => ({ error: error.message }));
 }
 
 // Clusters and nodes
@@ -154,6 +98,10 @@ function showClusters(status) {
   ]);
   const connected = nodes.filter((node) => node.state === 'connected').length;
   say('node-count', `${connected} of ${nodes.length} connected`);
+  // Thousands of rows are built only while somebody looks at them.
+  if (!byId('nodes').open) {
+    return;
+  }
   const rows = nodes.map((node) => ({
     name: node.name,
     state: node.state,
@@ -212,10 +160,20 @@ function showServices() {
   }
   const text = byId('find').value.trim().toLowerCase();
   const onlyUnwell = byId('unwell').checked;
-  const rows = services.rows.filter(
-    (service) =>
-      `${service.namespace}/${service.name}`.toLowerCase().includes(text) && !(onlyUnwell && service.state === 'ready'),
-  );
+  // Reversed, so that each Service keeps its worst problem.
+  const problems = new Map(mesh.problems.map((problem) => [serviceOf(problem), problem]).reverse());
+  // A peer's records call its backends ready, also while this cluster cannot reach them.
+  const failing = mesh.places.filter(({ kind, verdict }) => kind === 'peer' && verdict === 'failing');
+  const faults = new Map(failing.map((peer) => [peer.name, mesh.problems[peer.problems[0]].code]));
+  const problemOf = ({ namespace, name, clusters }) => {
+    const peer = clusters.find(({ cluster, ready }) => ready && faults.has(cluster))?.cluster;
+    return problems.get(`${namespace}/${name}`) ?? (peer && { level: 'warning', code: `${peer}: ${faults.get(peer)}` });
+  };
+  const rows = services.rows
+    .map((service) => ({ ...service, problem: problemOf(service) }))
+    .filter((service) => `${service.namespace}/${service.name}`.toLowerCase().includes(text))
+    .filter((service) => !onlyUnwell || service.problem || service.state !== 'ready')
+    .sort((a, b) => !a.problem - !b.problem);
   say('service-count', `${rows.length} of ${services.total}`);
   show('service-rows', [rows, open, backends], () => rows.flatMap(serviceRows));
 }
@@ -223,7 +181,8 @@ function showServices() {
 function serviceRows(service) {
   const name = `${service.namespace}/${service.name}`;
   const isOpen = service.here && open === name;
-  const [kind, word] = STATES[service.state];
+  const { problem } = service;
+  const [kind, word] = problem ? [problem.level === 'error' ? 'bad' : 'warn', problem.code] : STATES[service.state];
   const share = ({ cluster, ready, total, evacuated }) =>
     `${cluster} ${ready}/${total}${evacuated ? ' (evacuated)' : ''}`;
   let title = name;
@@ -298,12 +257,7 @@ async function askBackends() {
   if (name === null) {
     return;
   }
-  let answer;
-  try {
-    answer = await ask(`/api/service?${new URLSearchParams({ name })}`);
-  } catch (error) {
-    answer = { error: error.message };
-  }
+  const answer = await askService(name);
   // Another one may have been opened meanwhile.
   if (open === name) {
     backends = answer;
@@ -461,7 +415,7 @@ async function showProcesses(event) {
 
 // History
 
-const dated = (ms) => new Date(ms).toLocaleString([], { hour12: false });
+const dated = new Intl.DateTimeFormat([], { dateStyle: 'medium', timeStyle: 'medium', hourCycle: 'h23' }).format;
 
 function diffLines({ path, before, after }) {
   const line = (kind, sign, value) => (value === undefined ? '' : make('span', { class: kind }, `${sign} ${path}: ${JSON.stringify(value)}\n`));
@@ -518,15 +472,13 @@ async function updateMesh() {
       return;
     }
     mesh = answer;
-    meshTime = new Date();
-    showProblems(mesh.problems);
+    overview.update(mesh);
     showClusters(mesh.status);
     showServices();
-    say('age', `As of ${clock(meshTime)}`);
+    say('age', `As of ${clock(new Date())}`);
     await askBackends();
   } catch (error) {
-    const text = meshTime ? `${error.message} Everything below is as of ${clock(meshTime)}.` : error.message;
-    showProblems([{ level: 'error', text, remedy: '' }, ...(mesh?.problems ?? [])]);
+    overview.fail(error.message);
   }
 }
 
@@ -559,6 +511,7 @@ const wakeMesh = repeat(MESH_EVERY_MS, updateMesh);
 const wakeFlows = repeat(FLOWS_EVERY_MS, updateFlows);
 const wakeHistory = repeat(MESH_EVERY_MS, updateHistory);
 
+byId('nodes').addEventListener('toggle', () => mesh && showClusters(mesh.status));
 byId('find').addEventListener('input', showServices);
 byId('unwell').addEventListener('input', showServices);
 byId('inspected').addEventListener('submit', showProcesses);

@@ -9,6 +9,7 @@ mod drill;
 mod long;
 mod moved;
 mod paths;
+mod picture;
 mod ports;
 mod resets;
 mod stalled;
