@@ -1,6 +1,7 @@
 //! An agent's conditions in its status, log and gauges, and at its server.
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_integration::lab::clock::WallClock;
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::until;
@@ -113,6 +114,40 @@ async fn an_export_that_fails_on_all_nodes_is_one_condition_until_it_works() -> 
         until_only(lab, &["export-fails", "exports/flows", "\"nodesTotal\":2"]).await?;
         std::fs::remove_file(&folder)?;
         std::fs::create_dir_all(&folder)?;
+        until_only(lab, &[]).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_ca_is_named_at_both_ends_and_an_operator_is_warned_of_expiry() -> Result<()> {
+    Lab::within(LabConfig::one_cluster(1)?, async |lab| {
+        lab.start().await?;
+        until_only(lab, &[]).await?;
+        let clock = WallClock::new(lab.folder(), "operator").await?;
+        clock.set_ahead_seconds(360 * 86_400)?;
+        let mut status = lab.cluster(0).cli(&["status"])?;
+        clock.give(|name, value| _ = status.env(name, value));
+        let text = String::from_utf8(status.output().await?.stdout)?;
+        ensure!(text.contains("client (certificate-expiring)"), "{text}");
+
+        let other = lab.folder().join("pki/other").display().to_string();
+        lab.cluster(0)
+            .run_cli(&["dev-ca", "init", "--dir", &other])
+            .await?;
+        let node = lab.cluster_mut(0).node_mut(0);
+        node.stop_agent(Signal::SIGTERM).await?;
+        node.edit_config(|text| text.replace("pki/ca.crt", "pki/other/ca.crt"));
+        node.start_agent().await?;
+        until_only(lab, &["agent-disconnected", "same CA"]).await?;
+        let status = lab.cluster(0).node(0).agent_status().await?;
+        ensure!(
+            status["conditions"]
+                .to_string()
+                .contains("this cluster's `ca.crt`"),
+            "{status}"
+        );
+        std::fs::copy(lab.folder().join("pki/ca.crt"), format!("{other}/ca.crt"))?;
         until_only(lab, &[]).await
     })
     .await
