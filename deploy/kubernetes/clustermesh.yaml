@@ -855,6 +855,7 @@ spec:
             - {name: run, mountPath: /run/clustermesh}
             - {name: netns, mountPath: /var/run/netns, mountPropagation: HostToContainer}
             - {name: cgroup, mountPath: /host/cgroup}
+            - {name: proc, mountPath: /host/proc, readOnly: true}
             - {name: bpffs, mountPath: /sys/fs/bpf, mountPropagation: HostToContainer}
         - name: certificate
           image: "clustermesh:0.2.0"
@@ -894,6 +895,8 @@ spec:
           hostPath: {path: "/etc/cni/net.d", type: DirectoryOrCreate}
         - name: cgroup
           hostPath: {path: /sys/fs/cgroup, type: Directory}
+        - name: proc
+          hostPath: {path: /proc, type: Directory}
         - name: bpffs
           hostPath: {path: /sys/fs/bpf, type: DirectoryOrCreate}
 ---

@@ -1,6 +1,7 @@
 //! DNS messages: queries of pods to a node's resolver, and answers of upstream resolvers.
 
 use clustermesh_node_core::dns::dns64::Dns64;
+use clustermesh_node_core::dns::stub::{self, ResolvConf};
 use clustermesh_node_core::dns::{
     NamedPort, NamedService, Names, Reply, UDP_ANSWER_BYTES_MAX, answer, failure, is_response_to,
 };
@@ -50,6 +51,13 @@ pub(crate) fn message(bytes: &[u8]) -> bool {
             assert!(answer.len() <= usize::from(UDP_ANSWER_BYTES_MAX));
         }
     }
+    // A lookup for `troubleshoot` reads them as a pod's files, and as a response.
+    let text = String::from_utf8_lossy(bytes);
+    let _address = stub::in_hosts(&text, "db");
+    for name in ResolvConf::parse(&text).candidates("db") {
+        drop(stub::query(7, &name, false));
+    }
+    drop(stub::reply(bytes, bytes));
     let names = names();
     let mut is_read = false;
     for (names, by_udp) in [(Some(&names), true), (Some(&names), false), (None, true)] {

@@ -18,6 +18,7 @@ pub mod cloud;
 pub mod connector;
 pub mod contract;
 pub mod control;
+mod diagnosis;
 pub mod dns;
 pub mod egress;
 pub mod encryption;

@@ -6,6 +6,7 @@
 
 pub mod dns64;
 pub mod pending;
+pub mod stub;
 pub mod upstreams;
 mod zone;
 

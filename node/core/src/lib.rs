@@ -12,6 +12,7 @@ pub mod announce;
 pub mod change;
 pub mod connector;
 pub mod decode;
+pub mod diagnosis;
 pub mod dns;
 pub mod egress;
 pub mod encryption;

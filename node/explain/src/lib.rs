@@ -8,6 +8,7 @@
 
 mod drill;
 mod gateway;
+mod headless;
 mod mtls;
 mod names;
 mod requests;
@@ -29,6 +30,7 @@ pub use drill::stranded_without;
 pub use gateway::{
     GatewayAnswer, OtherRule, ServiceShare, UrlExplanation, UrlQuestion, explain_url,
 };
+pub use headless::explain_headless;
 pub use names::{Name, Target};
 pub use requests::L7Rule;
 pub use service::{BackendAnswer, ServiceAnswer};

@@ -31,6 +31,12 @@ pub struct BackendAnswer {
     pub share_percent: usize,
     /// It takes the SYNs that the only backend in use refuses, or does not answer.
     pub standby: bool,
+    /// It is ready, but does not serve this port.
+    #[serde(skip)]
+    pub lacks_port: bool,
+    /// It is terminating or hangs, and is only a last resort.
+    #[serde(skip)]
+    pub is_draining: bool,
     /// Why, or why not.
     pub text: String,
 }
@@ -118,6 +124,8 @@ impl View<'_> {
                 .checked_div(places)
                 .unwrap_or(0),
             standby: backend.is_standby && answer.moves_syns,
+            lacks_port: backend.lacks_port,
+            is_draining: backend.condition == Condition::Draining,
             text: reason(declaration, backend, is_own(backend), &used),
         });
         let backends = backends.collect();
@@ -162,9 +170,10 @@ fn reason(
 ) -> String {
     let is_used = backend.places > 0;
     let text = match backend.condition {
+        _ if backend.lacks_port => "it is ready, but serves no port of this name and protocol",
         Condition::Unusable => "it is not ready",
         _ if backend.is_on_dead_node && is_used => {
-            "its node does not answer, and neither do those of others"
+            "its node does not answer; it stays in use because no backend is on a node that answers"
         }
         _ if backend.is_on_dead_node => "its node does not answer",
         _ if backend.is_evacuated && is_used => {

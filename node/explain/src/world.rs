@@ -373,6 +373,60 @@ impl World {
         sides
     }
 
+    /// A pod or VM of this cluster that can try a service. It prefers the service's namespace, and there a client to a backend.
+    #[must_use]
+    pub fn client_for(&self, service: &ServiceName) -> Option<Side> {
+        let slices = self.changes.iter().filter_map(|change| match change {
+            Change::Slice { slice, .. } => {
+                slice.as_deref().filter(|slice| slice.service == *service)
+            }
+            _ => None,
+        });
+        let endpoints = slices.flat_map(|slice| &slice.group.endpoints);
+        let backends: BTreeSet<IpAddr> = endpoints.map(|endpoint| endpoint.address).collect();
+        let places = self.changes.iter().filter_map(place);
+        let mut places = Vec::from_iter(
+            places.filter(|place| *place.cluster == self.cluster && place.pod.is_some()),
+        );
+        places.sort_by_key(|place| {
+            let is_near = place
+                .pod
+                .is_some_and(|pod| *pod.namespace == *service.namespace);
+            (
+                !is_near,
+                place.address.is_ipv6(),
+                backends.contains(&place.address),
+                place.address,
+            )
+        });
+        let mut sides = places.iter().map(|place| self.side(place));
+        sides.find(|side| {
+            self.reports
+                .get(&side.node)
+                .is_some_and(|report| report.is_connected)
+        })
+    }
+
+    /// The side that a name means as the source of a connection.
+    #[must_use]
+    pub fn sender(&self, name: &Name) -> Option<Side> {
+        find(std::slice::from_ref(self), name, true)
+            .into_iter()
+            .next()
+    }
+
+    /// Whether this cluster declares such a service.
+    #[must_use]
+    pub fn has_service(&self, name: &Name) -> bool {
+        self.service(name).is_some()
+    }
+
+    /// Whether a node or VM of any cluster has this name.
+    #[must_use]
+    pub fn has_machine(&self, name: &str) -> bool {
+        !self.machine(None, name).is_empty()
+    }
+
     /// The service of this cluster that has a name or address.
     pub(super) fn service(&self, name: &Name) -> Option<(&ServiceName, &ServiceDeclaration)> {
         let mut services = self.changes.iter().filter_map(|change| match change {

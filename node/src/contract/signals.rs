@@ -53,6 +53,8 @@ pub struct Signals {
     pub round_trips: watch::Sender<std::collections::BTreeMap<Box<str>, u64>>,
     /// Makes the session reconnect if the features would now send another `Hello`.
     pub hello_changes: watch::Sender<()>,
+    /// Number of call backs that servers have asked for. The session counts them.
+    pub call_backs: watch::Sender<u64>,
     /// `/readyz` fails while a task holds one of its tokens.
     pub startup: Startup,
 }
@@ -79,6 +81,7 @@ impl Signals {
             narrow_paths: watch::Sender::default(),
             round_trips: watch::Sender::default(),
             hello_changes: watch::Sender::new(()),
+            call_backs: watch::Sender::new(0),
             startup: Startup::new(),
         }
     }

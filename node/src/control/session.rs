@@ -319,6 +319,10 @@ async fn talk(
                     }
                     continue;
                 }
+                if let Some(Response::CallBack(_)) = response.message {
+                    node.signals.call_backs.send_modify(|count| *count += 1);
+                    continue;
+                }
                 if let Some(Response::Membership(record)) = response.message {
                     node.signals.membership.send_replace(record);
                     continue;

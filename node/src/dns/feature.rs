@@ -36,6 +36,14 @@ pub struct DnsFeature {
     resolver: Option<Arc<AgentResolver>>,
 }
 
+impl DnsFeature {
+    /// The entries for `resolv.conf` that CNI ADD gives a pod of this namespace now.
+    pub(crate) fn offered(&self, namespace: &str) -> Option<CniDns> {
+        let resolvers = self.resolver.as_ref()?.resolvers.borrow().clone()?;
+        pod_dns(namespace, &resolvers)
+    }
+}
+
 #[tonic::async_trait(?Send)]
 impl Lifecycle for DnsFeature {
     const SECTION: Option<SectionReader> = Some(SectionReader::of::<Dns>());

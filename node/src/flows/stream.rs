@@ -13,13 +13,27 @@ use clustermesh_process::Drain;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::FlowsFeature;
+use super::ring::EveryPacket;
 use crate::base::channels::{ClientStream, client_stream};
 use crate::policy::PolicyFeature;
 
 impl FlowsFeature {
     /// Streams a record of every packet to one client.
     pub fn stream(&self, drain: &Drain) -> anyhow::Result<ClientStream<Flow>> {
-        let every_packet = self.flows.every_packet()?;
+        self.follow(drain, Some(self.flows.every_packet()?), |_| true)
+    }
+
+    /// Streams the records of dropped packets. Forwarded packets still share theirs, so this costs them little.
+    pub fn drops(&self, drain: &Drain) -> anyhow::Result<ClientStream<Flow>> {
+        self.follow(drain, None, |record| record.verdict == VERDICT_DROPPED)
+    }
+
+    fn follow(
+        &self,
+        drain: &Drain,
+        every_packet: Option<EveryPacket>,
+        is_wanted: fn(&FlowRecord) -> bool,
+    ) -> anyhow::Result<ClientStream<Flow>> {
         let mut records = self.flows.listen(drain)?;
         let policy = self.node.features.get::<PolicyFeature>()?;
         let reconciler = Arc::clone(&self.node.reconciler);
@@ -29,7 +43,8 @@ impl FlowsFeature {
             let mut connections = Connections::default();
             loop {
                 let mut record = match records.recv().await {
-                    Ok(record) => record,
+                    Ok(record) if is_wanted(&record) => record,
+                    Ok(_) => continue,
                     Err(RecvError::Lagged(count)) => {
                         lost += count;
                         continue;

@@ -98,6 +98,14 @@ fn enter(path: &Path) -> io::Result<()> {
 /// Opens a connection and resets it before the last packet of the handshake, so that the program never sees it. Some
 /// servers count connections without a login and block the machine that they come from.
 pub async fn half_open(address: SocketAddr) -> io::Result<()> {
+    let socket = half_open_socket(address)?;
+    // Without the mark, the probe works too, and only shows among the flows.
+    let _ = SockRef::from(&socket).set_mark(PROBE_MARK);
+    socket.connect(address).await.map(drop)
+}
+
+/// Returns a socket for such a connection to `address`, without the mark of probes.
+pub(crate) fn half_open_socket(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()?
     } else {
@@ -107,7 +115,5 @@ pub async fn half_open(address: SocketAddr) -> io::Result<()> {
     // connection.
     SockRef::from(&socket).set_tcp_quickack(false)?;
     socket.set_zero_linger()?;
-    // Without the mark, the probe works too, and only shows among the flows.
-    let _ = SockRef::from(&socket).set_mark(PROBE_MARK);
-    socket.connect(address).await.map(drop)
+    Ok(socket)
 }

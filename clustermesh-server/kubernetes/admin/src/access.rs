@@ -162,7 +162,10 @@ impl Access {
     }
 
     /// Replaces a certificate whose life is half over. Clients read the file again for their next connection.
-    async fn renew(&self) -> Result<()> {
+    ///
+    /// # Errors
+    /// Kubernetes or the server issues no new one.
+    pub async fn renew(&self) -> Result<()> {
         let mut renewal = self.renewal.lock().await;
         if SystemTime::now() >= *renewal {
             let installation = self.installation();

@@ -173,6 +173,7 @@ spec:
             - {name: run, mountPath: /run/clustermesh}
             - {name: netns, mountPath: /var/run/netns, mountPropagation: HostToContainer}
             - {name: cgroup, mountPath: /host/cgroup}
+            - {name: proc, mountPath: /host/proc, readOnly: true}
             - {name: bpffs, mountPath: /sys/fs/bpf, mountPropagation: HostToContainer}
         - name: certificate
           image: {{ .Values.image | quote }}
@@ -235,6 +236,8 @@ spec:
         {{- end }}
         - name: cgroup
           hostPath: {path: /sys/fs/cgroup, type: Directory}
+        - name: proc
+          hostPath: {path: /proc, type: Directory}
         - name: bpffs
           hostPath: {path: /sys/fs/bpf, type: DirectoryOrCreate}
 {{- end }}

@@ -17,6 +17,7 @@ mod serving;
 mod shares;
 mod sockets;
 mod standby;
+mod used;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;

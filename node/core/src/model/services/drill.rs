@@ -72,7 +72,7 @@ impl Model {
         has_changed
     }
 
-    fn is_drilled(&self, backend: IpAddr) -> bool {
+    pub(super) fn is_drilled(&self, backend: IpAddr) -> bool {
         // All these nodes are of one cluster.
         let Some((cluster, _)) = self.drills.dead.iter().next() else {
             return false;

@@ -1,5 +1,6 @@
 //! The backends of one service with all that the choice goes by, for whoever explains it.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::FrontendKey;
@@ -20,6 +21,8 @@ pub struct SeenBackend {
     pub cluster_id: u16,
     /// Its condition.
     pub condition: Condition,
+    /// It is ready, but its record has no port with the name and protocol of this one.
+    pub lacks_port: bool,
     /// Its node does not answer this one.
     pub is_on_dead_node: bool,
     /// Its cluster is evacuated.
@@ -58,11 +61,24 @@ impl Model {
         let choices = self.candidates(id, &declaration, port, frontend);
         let list = self.wanted.backends_of(frontend);
         let standbys = self.wanted.backends_of(&standby_key(frontend));
+        let origins = self
+            .services
+            .named(name)
+            .into_iter()
+            .flat_map(|service| &service.origins);
+        let ready: BTreeSet<IpAddr> = origins
+            .flat_map(|origin| origin.groups.iter())
+            .flat_map(|group| &group.endpoints)
+            .filter(|endpoint| endpoint.condition == Condition::Ready)
+            .map(|endpoint| endpoint.address)
+            .collect();
         let seen = |choice: &Choice| SeenBackend {
             address: ip(&choice.value.address),
             port: u16::from_be_bytes(choice.value.port_be),
             cluster_id: choice.value.cluster_id,
             condition: choice.condition,
+            lacks_port: choice.condition == Condition::Unusable
+                && ready.contains(&ip(&choice.value.address)),
             is_on_dead_node: choice.on_dead_node,
             is_evacuated: choice.evacuated,
             rank: choice.rank,
