@@ -12,6 +12,7 @@ mod connect;
 mod connectivity;
 mod convert;
 mod dev_ca;
+mod diagnosis;
 mod drill;
 mod drill_notice;
 mod egress;

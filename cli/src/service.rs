@@ -1,6 +1,7 @@
 //! `service status`: the backends of one service, and why each gets new connections or not.
 
 mod backends;
+mod usage;
 
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
@@ -16,6 +17,7 @@ use clustermesh_client::Client;
 use clustermesh_conditions::catalogue::mesh::ALLOCATED_TWICE;
 use clustermesh_conditions::mesh::Silence;
 use clustermesh_conditions::{Conditions, list, released};
+use clustermesh_node_core::diagnosis::Backends;
 use serde_json::Value;
 
 use crate::{
@@ -27,6 +29,7 @@ use crate::{
     selector::Selected,
 };
 use backends::{Backend, Facts, Row};
+use usage::Usage;
 
 /// Most slices of one namespace and cluster that are read.
 const MAX_SLICES: usize = 100_000;
@@ -59,7 +62,7 @@ pub async fn status(global: &GlobalArgs, args: &ServiceStatusArgs) -> Result<()>
     let (namespace, name) = checked_name(&args.service)?;
     let client = connect(global).await?;
     drill_notice::note(&client.mesh_status().await?);
-    let found = Found::ask(&client, namespace, name).await?;
+    let found = Found::ask(global, &client, namespace, name).await?;
     match global.output {
         Output::Json => output::json(&found.to_json()),
         Output::Table => {
@@ -71,7 +74,11 @@ pub async fn status(global: &GlobalArgs, args: &ServiceStatusArgs) -> Result<()>
                 text if text.is_empty() => text,
                 text => format!("\nConditions\n{text}"),
             };
-            output::print(&(table + &hint + &conditions))
+            let source = match found.rows.is_empty() {
+                true => String::new(),
+                false => format!("\n{}\n", found.usage.source()),
+            };
+            output::print(&(table + &source + &hint + &conditions))
         }
     }
 }
@@ -93,13 +100,19 @@ pub struct Found {
     own: String,
     service: StoredService,
     rows: Vec<Row>,
+    usage: Usage,
     /// Only where this cluster has no backend, and something is amiss.
     selected: Option<Selected>,
     conditions: Conditions,
 }
 
 impl Found {
-    pub async fn ask(client: &Client, namespace: &str, name: &str) -> Result<Self> {
+    pub async fn ask(
+        global: &GlobalArgs,
+        client: &Client,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Self> {
         let mesh = client.mesh_status().await?;
         let own = mesh.cluster.as_str();
         let key = ManifestKind::Service.key(namespace, name);
@@ -110,6 +123,11 @@ impl Found {
         };
         let service = StoredService::decode(&kv.value)?;
         let object = format!("service {namespace}/{name}");
+        let question = Backends {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        };
+        let usage = Usage::ask(global, client, &mesh, question).await;
         // The backends of an import are those of the exported name.
         let import = Import::read(&service.object.metadata.annotations);
         let name = import.as_ref().map_or(name, |of| of.service.as_str());
@@ -118,6 +136,7 @@ impl Found {
         slices.extend(self::slices(client, prefix, namespace, name).await?);
         let mut facts = Facts {
             own: own.to_owned(),
+            usage,
             silence: Silence::of(&mesh),
             translates: mesh
                 .nodes
@@ -170,12 +189,13 @@ impl Found {
             own: own.to_owned(),
             service,
             rows,
+            usage: facts.usage,
             selected,
         })
     }
 
     pub fn to_json(&self) -> Value {
-        let mut value = backends::to_json(&self.service, &self.rows);
+        let mut value = backends::to_json(&self.service, &self.rows, &self.usage);
         if let Some(value) = value.as_object_mut() {
             let entries = &self.conditions.entries;
             let refusals = entries

@@ -1,4 +1,4 @@
-//! The backends of one service: health, and whether new connections go there, by the rule that the nodes follow.
+//! The backends of one service: health, and whether new connections go there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat;
@@ -12,6 +12,7 @@ use clustermesh_node_core::records;
 use clustermesh_node_core::records::Condition;
 use serde_json::{Value, json};
 
+use super::usage::Usage;
 use crate::output::{Table, printable};
 
 /// An address that serves the service.
@@ -44,6 +45,7 @@ impl Backend {
 pub struct Facts {
     /// This cluster.
     pub own: String,
+    pub usage: Usage,
     pub silence: Silence,
     /// Its nodes translate between IPv4 and IPv6.
     pub translates: bool,
@@ -153,8 +155,8 @@ impl Candidate for Choice {
     }
 }
 
-/// Backends that nodes of this cluster use, chosen for each port and family as the nodes do.
-fn chosen(service: &StoredService, backends: &[Backend], facts: &Facts) -> BTreeSet<IpAddr> {
+/// Predicts the choice of agents that cannot be asked, such as those up to 0.2.0. It knows no ejections, drills or round trips.
+fn predicted(service: &StoredService, backends: &[Backend], facts: &Facts) -> BTreeSet<IpAddr> {
     let annotations = service.object.service_annotations();
     let affinity = match annotations.affinity {
         Affinity::None => records::Affinity::None,
@@ -217,7 +219,7 @@ fn chosen(service: &StoredService, backends: &[Backend], facts: &Facts) -> BTree
 
 /// The rows of the table: this cluster first, then by cluster, node and pod.
 pub fn judge(service: &StoredService, backends: Vec<Backend>, facts: &Facts) -> Vec<Row> {
-    let chosen = chosen(service, &backends, facts);
+    let chosen = facts.usage.used(|| predicted(service, &backends, facts));
     // With translation, frontends may use one address of a dual-stack pod. It stays one row.
     let translates = service.object.service_annotations().translates;
     let used = backends
@@ -292,6 +294,13 @@ fn why(service: &StoredService, backend: &Backend, facts: &Facts, gets: bool) ->
         );
     }
     let closed = does_not_answer(ports.filter(|port| !backend.serves(port)));
+    if let Some(reason) = facts.usage.avoidance(backend.address)
+        && backend.is_ready()
+        && closed.is_empty()
+        && silent_to.is_empty()
+    {
+        return reason;
+    }
     match (gets, is_dead) {
         (true, true) => "its node is dead, but there is no other backend to use".to_owned(),
         (false, true) => format!("its node does not answer {}", silent_to.join(", ")),
@@ -300,6 +309,20 @@ fn why(service: &StoredService, backend: &Backend, facts: &Facts, gets: bool) ->
             silent_to.join(", ")
         ),
         (true, false) if !closed.is_empty() => format!("{closed}; used for the other ports"),
+        (false, false)
+            if !backend.ports.is_empty()
+                && !service
+                    .object
+                    .spec
+                    .ports
+                    .iter()
+                    .any(|port| backend.serves(port)) =>
+        {
+            format!(
+                "it serves no port of this cluster's Service; its ports are named {:?}",
+                Vec::from_iter(&backend.ports)
+            )
+        }
         (false, false) if !closed.is_empty() => format!("{closed}; others go first"),
         (true, false) => match problems(service, backend, facts).first() {
             Some(problem) => format!("{problem}; no other backend is ready"),
@@ -441,7 +464,7 @@ fn preference(service: &StoredService) -> String {
     text
 }
 
-pub fn to_json(service: &StoredService, rows: &[Row]) -> Value {
+pub fn to_json(service: &StoredService, rows: &[Row], usage: &Usage) -> Value {
     let metadata = &service.object.metadata;
     let annotations = service.object.service_annotations();
     let row = |row: &Row| {
@@ -452,6 +475,7 @@ pub fn to_json(service: &StoredService, rows: &[Row]) -> Value {
             "addresses": row.addresses,
             "health": row.health,
             "used": row.gets_connections,
+            "sharePercent": usage.share_percent(&row.addresses),
             "why": row.why,
         })
     };
@@ -462,6 +486,7 @@ pub fn to_json(service: &StoredService, rows: &[Row]) -> Value {
         "global": annotations.global,
         "affinity": annotations.affinity.to_string(),
         "clusters": service.object.spec.clusters,
+        "askedNodes": Vec::from_iter(usage.by_node.keys()),
         "backends": rows.iter().map(row).collect::<Vec<_>>(),
     })
 }

@@ -164,7 +164,7 @@ impl Mesh {
     }
 
     async fn service(&self, namespace: &str, name: &str) -> Result<Value> {
-        let found = Found::ask(&self.server, namespace, name).await?;
+        let found = Found::ask(&self.global, &self.server, namespace, name).await?;
         Ok(json!({ "service": found.to_json(), "hint": found.hint() }))
     }
 
