@@ -17,7 +17,7 @@ use clustermesh_api::{
 use clustermesh_client::Client;
 use clustermesh_explain::{
     Enforcement, Explanation, Fault, Name, NodeReport, PROTOCOL_ICMP, Question, Sending,
-    ServiceAnswer, Stage, Target, Way, World, explain,
+    ServiceAnswer, Stage, Target, Verdict, Way, World, explain,
 };
 use clustermesh_node_core::change::Change;
 use clustermesh_node_core::decode::Decoder;
@@ -335,9 +335,25 @@ fn sending(told: &SendingReport) -> Sending {
     }
 }
 
+/// A bare "unknown" would look like a fault, although nothing on record stops the connection.
+fn heading(found: &Explanation) -> String {
+    let mut steps = found.ways.iter().flat_map(|way| &way.steps);
+    let is_open = steps.all(|step| {
+        step.verdict == Verdict::Allowed
+            || (step.verdict == Verdict::Unknown && found.not_asked.contains(&step.cluster))
+    });
+    if !is_open || found.not_asked.is_empty() {
+        return found.verdict.to_string();
+    }
+    let clusters = Vec::from_iter(found.not_asked.iter().map(String::as_str)).join(", ");
+    format!(
+        "nothing on record drops it, but the policies of {clusters} are unknown here; `clustermesh troubleshoot SRC DST` tries it"
+    )
+}
+
 fn to_text(found: &Explanation) -> String {
     let mut lines = vec![
-        found.verdict.to_string(),
+        heading(found),
         String::new(),
         format!("from  {}", found.source),
     ];
@@ -431,7 +447,7 @@ fn way_text(way: &Way) -> String {
 #[cfg(test)]
 mod tests {
     use clustermesh_api::v1::{DeadNodes, PeerStatus, ReachabilityReport};
-    use clustermesh_explain::{Kind, Path, Side, Step, Verdict};
+    use clustermesh_explain::{Kind, Path, Side, Step};
 
     use super::*;
 
@@ -501,6 +517,11 @@ note: to learn what cluster west decides, name its server with --peer-endpoint
         let json = serde_json::to_value(&found).unwrap();
         assert_eq!(json["ways"][0]["steps"][0]["path"], "tunnel");
         assert_eq!(json["notAsked"][0], "west");
+
+        let mut open = found;
+        let enter = &mut open.ways[0].steps[1];
+        (enter.verdict, enter.cluster) = (Verdict::Unknown, "west".to_owned());
+        assert!(heading(&open).starts_with("nothing on record drops it, but the policies of west"));
     }
 
     #[test]
