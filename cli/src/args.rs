@@ -205,15 +205,23 @@ Examples:
   clustermesh runtime tree shop/web
   clustermesh runtime learn shop/web")]
     Runtime(RuntimeArgs),
-    /// Find out why this machine, the servers and their peers cannot reach each other, and what helps
-    #[command(after_help = "\
-Checks name, TCP, certificates, versions, permissions, clocks and MTU, and exits with 1 if
-one is wrong. It contacts only what flags and configuration name.
+    /// Find out why a connection fails, with real packets; without FROM and TO, check the servers and their peers
+    #[command(
+        alias = "diagnose",
+        after_help = "\
+With FROM and TO, that pod or VM resolves the name and connects. The command names the step
+that fails and the remedy, and exits with 1 unless the packets pass. It needs the operator's role.
+
+Otherwise it checks name, TCP, certificates, versions, permissions, clocks and MTU, and exits
+with 1 if one is wrong. It then contacts only what flags and configuration name.
 
 Examples:
+  clustermesh troubleshoot shop/web-1 orders:80
+  clustermesh troubleshoot shop/orders
   clustermesh troubleshoot
   clustermesh troubleshoot west -o json | jq '.checks[] | select(.ok | not)'
-  clustermesh troubleshoot west --server-config /etc/clustermesh/server.toml")]
+  clustermesh troubleshoot west --server-config /etc/clustermesh/server.toml"
+    )]
     Troubleshoot(TroubleshootArgs),
     /// Test Kubernetes clusters with real traffic between probe pods: pod to pod, Services, DNS, MTU, encryption, policy
     #[command(after_help = "\
@@ -259,7 +267,8 @@ Examples:
     #[command(after_help = "\
 The answer follows from what is on record. Nothing is sent to SRC or DST. Network
 policies stand only in the store of their own cluster: if DST is in another one,
-name its context or its server, too.
+name its context or its server, too. The exit code is 0 for every verdict.
+`clustermesh troubleshoot SRC DST` sends real packets, and exits with 1 if they fail.
 
 Examples:
   clustermesh explain shop/web-1 shop/db:5432

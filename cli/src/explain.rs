@@ -15,6 +15,7 @@ use clustermesh_api::{
     v1::{MeshStatusResponse, NodeStatus, PolicyReport, SendingReport, node_status, peer_status},
 };
 use clustermesh_client::Client;
+use clustermesh_conditions::catalogue::in_force::{MTLS_FAILS, PROXY_FAILS};
 use clustermesh_explain::{
     Enforcement, Explanation, Fault, Name, NodeReport, PROTOCOL_ICMP, Question, Sending,
     ServiceAnswer, Stage, Target, Verdict, Way, World, explain,
@@ -275,6 +276,10 @@ pub async fn split(client: &Client, cluster: &str) -> Result<IdentitySplit> {
 }
 
 fn reports(status: &MeshStatusResponse) -> BTreeMap<String, NodeReport> {
+    // `proxy_fault` also names a single pod without an SVID, which leaves the proxy working.
+    let entries = || status.conditions.iter().flat_map(|list| &list.entries);
+    let is_only_mtls = entries().any(|entry| MTLS_FAILS.matches(entry))
+        && !entries().any(|entry| PROXY_FAILS.matches(entry));
     let report = |node: &NodeStatus| {
         let dead = node.reachability.iter().flat_map(|told| &told.dead);
         // Reports name only some nodes of a cluster with many dead ones.
@@ -297,7 +302,7 @@ fn reports(status: &MeshStatusResponse) -> BTreeMap<String, NodeReport> {
             enforcement: node
                 .policies
                 .as_ref()
-                .map_or_else(Enforcement::default, enforcement),
+                .map_or_else(Enforcement::default, |told| enforcement(told, is_only_mtls)),
             dead: names.collect(),
             dead_clusters: whole.iter().map(|of| of.cluster.as_str().into()).collect(),
         };
@@ -306,13 +311,13 @@ fn reports(status: &MeshStatusResponse) -> BTreeMap<String, NodeReport> {
     status.nodes.iter().map(report).collect()
 }
 
-fn enforcement(told: &PolicyReport) -> Enforcement {
+fn enforcement(told: &PolicyReport, is_only_mtls: bool) -> Enforcement {
     Enforcement {
         is_for_node: told.for_node,
         is_to_node: told.to_node,
         is_on_trial: told.on_trial,
         has_host_firewall: told.host_firewall,
-        lacks_proxy: !told.proxy_fault.is_empty(),
+        lacks_proxy: !told.proxy_fault.is_empty() && !is_only_mtls,
     }
 }
 

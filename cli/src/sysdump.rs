@@ -216,6 +216,7 @@ fn contents(time: &str, dump: &Dump) -> (String, Vec<u8>) {
 async fn collect(global: &GlobalArgs, args: &SysdumpArgs, dump: &mut Dump) {
     let wanted = TroubleshootArgs {
         peer: None,
+        connection: Default::default(),
         server_config: None,
         socket: args.socket.clone(),
     };

@@ -1,7 +1,8 @@
 //! `troubleshoot`: checks the path from this machine to the server and on to its peers, and names faults and remedies.
-//! It contacts only addresses that flags and configuration name.
+//! It contacts only addresses that flags and configuration name. With a source and a destination, it checks that connection instead.
 
 mod certificate;
+pub mod connection;
 pub mod judge;
 mod mesh;
 mod page;
@@ -41,10 +42,13 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub struct TroubleshootArgs {
-    /// Only this one of the other clusters [default: all]
+    /// With TO: the source, NAMESPACE/POD or a VM. Alone: NAMESPACE/SERVICE, or one of the other clusters [default: all clusters]
+    #[arg(value_name = "FROM")]
     pub peer: Option<String>,
+    #[command(flatten)]
+    pub connection: connection::ConnectionArgs,
     /// On a server's machine: check the paths to its `[[peers]]` too, with the certificates that it shows them
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "to")]
     pub server_config: Option<PathBuf>,
     /// Socket of the node agent; asked if it is there
     #[arg(
@@ -57,6 +61,11 @@ pub struct TroubleshootArgs {
 }
 
 pub async fn run(global: &GlobalArgs, args: &TroubleshootArgs) -> Result<()> {
+    if let Some(first) = &args.peer
+        && (first.contains('/') || args.connection.to.is_some())
+    {
+        return connection::run(global, first, &args.connection).await;
+    }
     let checks = checks(global, args).await?;
     let wrong = checks.iter().filter(|check| !check.ok).count();
     match global.output {

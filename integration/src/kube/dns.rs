@@ -9,6 +9,7 @@ use super::manifests::NAMESPACE;
 use super::requests::clusters;
 use super::{Scene, family};
 use crate::demo::Measured;
+use crate::lab::host::run_unchecked;
 use crate::scenario::outside::{self, ADDRESSES, PORT};
 use crate::scenario::until;
 use crate::traffic::lookup::Found;
@@ -127,6 +128,22 @@ pub async fn dns(scene: &Scene) -> Result<Measured> {
     ))
     .await?;
     ensure!(after["ok"] == 1, "the first connection by name: {after}");
+    // Only the pod's own resolv.conf leads to this server, and only its policy hides the second name.
+    for (name, code, words) in [("pay", 0, "20 of 20"), ("other", 1, "FAILING at dns")] {
+        until("troubleshoot sees what the pod sees", || async {
+            let mut command = b.outside_command(&scene.tools.binaries.join("clustermesh"));
+            let (from, to) = (
+                format!("{NAMESPACE}/checkout"),
+                format!("{name}.example.org:{PORT}"),
+            );
+            let output = run_unchecked(command.args(["troubleshoot", &from, &to])).await?;
+            let is_right = output.status.code() == Some(code)
+                && String::from_utf8_lossy(&output.stdout).contains(words);
+            ensure!(is_right, "{output:?}");
+            Ok(Some(()))
+        })
+        .await?;
+    }
     for name in ["checkout", "dns"] {
         let path = b.folder().join(name).with_extension("yaml");
         b.kubectl(&format!(
@@ -136,6 +153,6 @@ pub async fn dns(scene: &Scene) -> Result<Measured> {
         .await?;
     }
     Ok(Measured::statement(format!(
-        "{to} is closed, and open from the first SYN after a query to {server}"
+        "{to} is closed, and open from the first SYN after a query to {server}; `troubleshoot` agrees"
     )))
 }

@@ -178,6 +178,18 @@ async fn commands(laptop: &Laptop, a: &KubeCluster, b: &KubeCluster) -> Result<f
     laptop
         .json(&format!("explain {NAMESPACE}/near 203.0.113.7:443"))
         .await?;
+    let check = format!("troubleshoot {NAMESPACE}/near");
+    until("an operator makes a pod call a Service", || async {
+        laptop
+            .json(&format!("{check} --context=operator"))
+            .await
+            .map(Some)
+    })
+    .await?;
+    ensure!(
+        laptop.json(&check).await.is_err(),
+        "the reader may run `{check}`"
+    );
     let evacuate = format!("evacuate {}", b.name());
     let drill = format!("drill {} --all", b.name());
     for line in [evacuate.as_str(), &drill, "vm token create"] {

@@ -13,6 +13,7 @@ mod picture;
 mod ports;
 mod resets;
 mod stalled;
+mod troubleshoot;
 mod verdict;
 mod world;
 

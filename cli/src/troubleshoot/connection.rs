@@ -1,0 +1,377 @@
+//! `troubleshoot FROM TO`: gathers evidence about one connection, from the records and from real packets.
+
+mod blame;
+mod evidence;
+mod judge;
+mod report;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Error, Result, bail, ensure};
+use clap::{Args, ValueEnum};
+use clustermesh_api::names::check_dns_subdomain;
+use clustermesh_conditions::Verdict;
+use clustermesh_explain::{
+    self as explained, Explanation, Fault, Name, Question, Side, Target, World,
+};
+use clustermesh_node_core::diagnosis::{BACKENDS_MAX, Call, Dial, Resolve};
+use clustermesh_node_core::health::reachability::NodeName;
+use clustermesh_node_core::records::ServiceName;
+use tokio::time::{sleep, timeout};
+
+use crate::connect::{config, connect, explain};
+use crate::diagnosis::{self, Agent, Agents};
+use crate::global::{GlobalArgs, Output, parse_life};
+use crate::{conditions, output};
+use evidence::Evidence;
+use report::{Finding, Step};
+
+/// Leaves a second of the promised ten for the start and the report.
+const TIMEOUT: Duration = Duration::from_secs(9);
+/// A peer that is down must not delay the verdict.
+const DENIALS_TIMEOUT: Duration = Duration::from_secs(2);
+const DENIALS_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Default, Args)]
+pub struct ConnectionArgs {
+    /// The destination: a DNS name as the application writes it, NAMESPACE/SERVICE, NAMESPACE/POD, a VM, or an address
+    #[arg(value_name = "TO[:PORT]")]
+    pub to: Option<String>,
+    /// Protocol of that connection
+    #[arg(long, value_enum, default_value_t)]
+    protocol: Protocol,
+    /// Time limit for checking that connection [default: 9s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_life)]
+    timeout: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+enum Protocol {
+    /// Handshakes
+    #[default]
+    Tcp,
+    /// Empty datagrams
+    Udp,
+}
+
+/// As [`Target`], but a DNS name stays as it is written, because the pod's resolver decides what it means.
+fn parse_destination(text: &str) -> Result<Target, Fault> {
+    let parsed = text.parse::<Target>();
+    if text.contains('/')
+        || matches!(
+            parsed,
+            Ok(Target {
+                name: Name::Address(_),
+                ..
+            })
+        )
+    {
+        return parsed;
+    }
+    let malformed = || Fault::Malformed(text.to_owned());
+    let (host, port) = match text
+        .split_once(':')
+        .map(|(host, port)| (host, port.parse::<u16>()))
+    {
+        Some((host, Ok(port @ 1..))) => (host, Some(port)),
+        Some(_) => return Err(malformed()),
+        None => (text, None),
+    };
+    let host = host.to_ascii_lowercase();
+    check_dns_subdomain(host.strip_suffix('.').unwrap_or(&host)).map_err(|_| malformed())?;
+    Ok(Target {
+        name: Name::Short(host),
+        port,
+    })
+}
+
+pub async fn run(global: &GlobalArgs, first: &str, args: &ConnectionArgs) -> Result<()> {
+    // Wrong flags and names are an error, not a finding.
+    config(global)?;
+    let from: Option<Name> = args.to.as_ref().map(|_| first.parse()).transpose()?;
+    let to = args.to.as_deref().unwrap_or(first);
+    let destination = parse_destination(to)?;
+    ensure!(
+        from.is_some() || matches!(destination.name, Name::Long(..)),
+        "name a source too, as in `clustermesh troubleshoot NAMESPACE/POD {to}`"
+    );
+    let mut evidence = Evidence {
+        from: from
+            .as_ref()
+            .map_or_else(|| "a pod".to_owned(), Name::to_string),
+        to: to.to_owned(),
+        is_source_chosen: from.is_none(),
+        is_udp: args.protocol == Protocol::Udp,
+        ..Evidence::default()
+    };
+    let limit = args.timeout.unwrap_or(TIMEOUT);
+    let gathered = timeout(limit, gather(global, from, destination, &mut evidence)).await;
+    evidence.obstacles.extend(match gathered {
+        Ok(Ok(())) => None,
+        Ok(Err(error)) => Some(
+            Step::Client
+                .unknown(explain(global, &error))
+                .remedy("run `clustermesh troubleshoot` alone, which checks the way to the server"),
+        ),
+        Err(_) if evidence.dialled.is_some() => None,
+        Err(_) => Some(
+            Step::Client
+                .unknown(format!(
+                    "the server or the agent has not answered within {} s",
+                    limit.as_secs()
+                ))
+                .remedy("run `clustermesh troubleshoot` alone; in a large mesh, raise --timeout"),
+        ),
+    });
+    let report = judge::judge(&evidence);
+    match global.output {
+        Output::Json => output::json(&report.to_json())?,
+        Output::Table => output::print(&report.to_text())?,
+    }
+    match report.verdict() {
+        Verdict::Ok | Verdict::Warning => Ok(()),
+        Verdict::Unknown => bail!("it is unknown whether the connection works"),
+        Verdict::Failing => bail!("the connection fails"),
+    }
+}
+
+/// Fills `evidence` step by step, so that a timeout leaves what is known by then.
+async fn gather(
+    global: &GlobalArgs,
+    from: Option<Name>,
+    mut to: Target,
+    evidence: &mut Evidence,
+) -> Result<()> {
+    let server = connect(global).await?;
+    evidence.status = server.mesh_status().await?;
+    evidence.conditions = conditions::of_server(&evidence.status).entries;
+    let world = crate::explain::world(&server).await?;
+    if let Name::Long(..) = to.name {
+        evidence.service = Some(to.name.to_string());
+    }
+    let source = match find_source(&world, from.as_ref(), &to.name) {
+        Ok(source) => source,
+        Err(obstacle) => {
+            evidence.obstacles.push(obstacle);
+            return Ok(());
+        }
+    };
+    output::note(&format!("clustermesh: sending from {source}"));
+    evidence.from.clone_from(&source.name);
+    evidence.source = Some(source.clone());
+    let connecting = async {
+        Agents::of(global, &server, &source.cluster)
+            .await?
+            .connect(&source.node)
+            .await
+    };
+    let mut agent: Option<Agent> = of_agent(global, connecting.await, evidence);
+
+    if let Name::Short(host) = &to.name {
+        evidence.service = meant_service(host, &source.name);
+        if let Some(agent) = &mut agent {
+            let question = Resolve {
+                pod: source.name.clone(),
+                name: host.clone(),
+            };
+            evidence.resolved = of_agent(global, agent.resolve(&question).await, evidence);
+        }
+        match evidence
+            .resolved
+            .as_ref()
+            .and_then(|resolved| resolved.address)
+        {
+            Some(address) => to.name = Name::Address(address),
+            // A VM often has its Service's name, and then the application means the Service.
+            None if world.has_machine(host)
+                && !evidence
+                    .service_name()
+                    .is_some_and(|name| world.has_service(&name)) =>
+            {
+                evidence.resolved = None
+            }
+            None => return Ok(()),
+        }
+    }
+
+    let question = Question {
+        // By its name, so that the destination decides the address family.
+        source: match from {
+            Some(address @ Name::Address(_)) => address,
+            _ => source.name.parse()?,
+        },
+        destination: to,
+        protocol: evidence.protocol(),
+        request: None,
+    };
+    let explanation = match from_records(&world, question, evidence) {
+        Ok(explanation) => explanation,
+        Err(fault) => {
+            evidence.obstacles.push(judge::unexplained(&fault));
+            return Ok(());
+        }
+    };
+    if let Some(service) = &explanation.service {
+        evidence.service = Some(service.name.clone());
+    }
+    let dial = plan(&explanation, evidence.is_udp);
+    evidence.explanation = Some(explanation);
+    if let (Some(agent), Some(dial)) = (&mut agent, dial) {
+        if let Err(error) = dial.check() {
+            evidence.obstacles.push(
+                Step::Connection
+                    .unknown(error.to_string())
+                    .remedy("name a Service, a pod or another host"),
+            );
+            return Ok(());
+        }
+        evidence.dialled = of_agent(global, agent.dial(&dial).await, evidence);
+    }
+    // A drop takes up to two seconds to reach a server, and none may ever come.
+    let _ = timeout(DENIALS_TIMEOUT, async {
+        while awaits_denial(evidence) {
+            let Ok(answer) = server.denials(true).await else {
+                return;
+            };
+            evidence.denials = answer.clusters;
+            sleep(DENIALS_INTERVAL).await;
+        }
+    })
+    .await;
+    Ok(())
+}
+
+/// Explains the connection. Without a port, a Service that has no TCP port is tried by UDP.
+fn from_records(
+    world: &World,
+    mut question: Question,
+    evidence: &mut Evidence,
+) -> Result<Explanation, Fault> {
+    if let Some(name) = evidence.service_name() {
+        let mut of_service = question.clone();
+        of_service.destination.name = name;
+        // The pod's resolver may have given the name another meaning.
+        let is_meant = |found: &Explanation| match question.destination.name {
+            Name::Address(address) => found.ways.iter().any(|way| way.to.address == address),
+            _ => true,
+        };
+        if let Some(found) = explained::explain_headless(world, &of_service).filter(is_meant) {
+            return Ok(found);
+        }
+    }
+    let worlds = std::slice::from_ref(world);
+    let found = explained::explain(worlds, &question)?;
+    if question.destination.port.is_some()
+        || found
+            .service
+            .as_ref()
+            .is_none_or(|service| service.port.is_some())
+    {
+        return Ok(found);
+    }
+    evidence.is_udp = true;
+    question.protocol = evidence.protocol();
+    explained::explain(worlds, &question)
+}
+
+/// Whether a peer's policy may be why a backend is silent.
+fn awaits_denial(evidence: &Evidence) -> bool {
+    evidence.ways().iter().any(|way| {
+        let is_silent = evidence.probed(way).is_some_and(|probed| {
+            probed.echoes != Some(0) && probed.calls.iter().all(|call| *call == Call::Silent)
+        });
+        is_silent && way.verdict == explained::Verdict::Unknown && !blame::is_denied(evidence, way)
+    })
+}
+
+/// The records still tell something without the agent, so its failure is only noted.
+fn of_agent<T>(global: &GlobalArgs, answer: Result<T>, evidence: &mut Evidence) -> Option<T> {
+    let note = |error: Error| {
+        let node = evidence
+            .source
+            .as_ref()
+            .map_or("", |source| source.node.as_str());
+        let remedy = match diagnosis::is_denied(&error) {
+            true => {
+                "use the operator's role; `clustermesh explain` sends nothing, and works for readers"
+            }
+            false => {
+                "check that agent with `clustermesh-node status` or `clustermesh-vm doctor`, or name a pod on another node"
+            }
+        };
+        let text = format!("node {node} sends nothing: {}", explain(global, &error));
+        evidence
+            .obstacles
+            .push(Step::Client.unknown(text).remedy(remedy));
+    };
+    answer.map_err(note).ok()
+}
+
+fn find_source(world: &World, from: Option<&Name>, to: &Name) -> Result<Side, Finding> {
+    let found = match (from, to) {
+        (Some(name), _) => world.sender(name),
+        (None, Name::Long(namespace, name)) => world.client_for(&ServiceName {
+            namespace: namespace.as_str().into(),
+            name: name.as_str().into(),
+        }),
+        (None, _) => None,
+    };
+    match found.filter(|side| !side.name.is_empty()) {
+        Some(side) if side.cluster == world.cluster() => Ok(side),
+        Some(side) => Err(Step::Client
+            .unknown(format!("{} runs in cluster {}", side.name, side.cluster))
+            .remedy("run this command with the --context or --endpoint of that cluster")),
+        None => {
+            let name = from.map_or_else(|| "that could send".to_owned(), Name::to_string);
+            Err(Step::Client
+                .unknown(format!("cluster {} has no pod or VM {name}", world.cluster()))
+                .remedy("name one that `clustermesh get endpoints` lists; nodes and pods with hostNetwork cannot be sources"))
+        }
+    }
+}
+
+/// The Service that a DNS name would stand for. Its conditions may say why the name does not resolve.
+fn meant_service(host: &str, pod: &str) -> Option<String> {
+    let mut labels = host.split('.');
+    let name = labels.next()?;
+    Some(format!(
+        "{}/{name}",
+        labels.next().or(pod.split('/').next())?
+    ))
+}
+
+/// The packets to send; `None` if there is no port for them.
+fn plan(explanation: &Explanation, is_udp: bool) -> Option<Dial> {
+    let to = match (&explanation.service, explanation.ways.first()) {
+        (Some(service), _) => SocketAddr::new(service.address, service.port?),
+        (None, way) => SocketAddr::new(way?.to.address, way?.port?),
+    };
+    // A backend of the other family is reached only through the Service.
+    let ways = Vec::from_iter(
+        explanation
+            .ways
+            .iter()
+            .filter(|way| way.to.address.is_ipv4() == to.is_ipv4()),
+    );
+    // They are sorted by address, so even steps meet all clusters and many nodes.
+    let sample = ways
+        .iter()
+        .step_by(ways.len().div_ceil(BACKENDS_MAX).max(1));
+    let backends = sample.filter_map(|way| {
+        let node = NodeName {
+            cluster: way.to.cluster.as_str().into(),
+            node: way.to.node.as_str().into(),
+        };
+        Some((SocketAddr::new(way.to.address, way.port?), node))
+    });
+    Some(Dial {
+        pod: explanation.source.name.clone(),
+        to,
+        is_udp,
+        backends: backends.collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests;
