@@ -152,3 +152,30 @@ async fn a_wrong_ca_is_named_at_both_ends_and_an_operator_is_warned_of_expiry() 
     })
     .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_clock_and_the_expiry_of_a_connected_peer_are_named() -> Result<()> {
+    let config = LabConfig {
+        nodes_per_cluster: 1,
+        agents_per_cluster: 1,
+        ..LabConfig::two_by_two()?
+    };
+    Lab::within(config, async |lab| {
+        let clock = WallClock::new(lab.folder(), "b").await?;
+        clock.give_to(lab.cluster_mut(1).replica_mut(0));
+        lab.start().await?;
+        until_only(lab, &[]).await?;
+        clock.set_ahead_seconds(360 * 86_400)?;
+        until("both conditions of the peer", || async {
+            let found = lab.cluster(0).status().await?["conditions"].to_string();
+            Ok(
+                (found.contains("360 days ahead") && found.contains("peer-certificate-expiring"))
+                    .then_some(()),
+            )
+        })
+        .await?;
+        clock.set_ahead_seconds(0)?;
+        until_only(lab, &[]).await
+    })
+    .await
+}

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clustermesh_integration::lab::clock::{WallClock, ahead_by_log};
+use clustermesh_integration::scenario::until;
 use nix::sys::signal::Signal;
 
 use super::support::{ALL, finish, in_lab, leader, load, other, scenario, scenario_config};
@@ -36,6 +37,13 @@ async fn clock_jumps_of_half_an_hour_forth_and_back_change_nothing() -> Result<(
             load.run_for(BETWEEN).await;
             load.goes_on_everywhere().await?;
         }
+        until("a condition about the clocks", || async {
+            Ok(cluster.status().await?["conditions"]
+                .to_string()
+                .contains("clock-differs")
+                .then_some(()))
+        })
+        .await?;
         // A leader whose clock is ahead hands over to a replica whose clock is behind. The log must show the jump.
         let first = leader(cluster, &ALL).await?;
         clocks[first].set_ahead_seconds(STEP_SECONDS)?;
