@@ -10,6 +10,7 @@ pub mod config;
 pub(crate) mod containers;
 mod fallback;
 mod feature;
+mod firewall;
 mod forward;
 pub(crate) mod imports;
 mod listen;

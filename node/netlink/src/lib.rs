@@ -45,6 +45,7 @@ pub use link::{
     loosen_reverse_path, set_down, set_link,
 };
 pub use namespace::{id as namespace_id, inside, open as open_namespace};
+pub use nftables::content::counted_packets;
 pub use nftables::{commit, delete_table, has_nftables, has_table};
 pub use offloads::segment_tunnels_before;
 pub use packets::{Headers, Logged, PacketLog, PacketQueue, Queued};

@@ -4,6 +4,8 @@
 //! The kernel checks whether somebody listens here, query by query. So it also helps after the agent was killed. Other nodes get
 //! no queries of pods that may ask for certain names only, because they cannot tell which pod asks. For
 //! [redirected](super::redirect) queries the datapath makes that check, and only the stand-by resolver gets them.
+//!
+//! The table also has the counters that reveal a [firewall](super::firewall).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -11,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clustermesh_conditions::catalogue::features::DNS_WITHOUT_FALLBACK;
+use clustermesh_conditions::catalogue::features::{DNS_BLOCKED, DNS_WITHOUT_FALLBACK};
 use clustermesh_ebpf::abi::CONFIG_DNS_STANDBY;
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::Protocol::{Tcp, Udp};
@@ -21,6 +23,7 @@ use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tracing::warn;
 
+use super::firewall::{self, Counts};
 use super::forward::{RESOLV_CONF, answers, upstreams};
 use super::router_addresses;
 use super::standby::{Orders, REDIRECT_PROBE, STANDBY_FILE};
@@ -31,7 +34,7 @@ use crate::contract::node::Node;
 use crate::dns::config::Dns;
 use crate::kernel::host::HOST_DEVICE;
 use crate::nat64::Nat64;
-use crate::netlink::Keeper;
+use crate::netlink::{Keeper, counted_packets};
 use crate::policy::{Askers, PolicyFeature};
 
 pub const TABLE: TableId = TableId::inet("clustermesh_names");
@@ -59,6 +62,7 @@ pub(super) async fn run(node: Node, findings: Findings, policy: Arc<PolicyFeatur
     // Rules of an earlier run stay until it is known who answers.
     let mut others = None;
     let mut fallback = Fallback::default();
+    let mut counts = Counts::default();
     loop {
         tokio::select! {
             () = checks.tick() => {}
@@ -78,6 +82,10 @@ pub(super) async fn run(node: Node, findings: Findings, policy: Arc<PolicyFeatur
             && let Some(routers) = next_routers(&node)
         {
             probe_from = Instant::now() + PROBE_EVERY;
+            let packets = counted_packets(TABLE).await;
+            let is_blocked = packets.is_ok_and(|packets| counts.are_dropped(&packets));
+            let cause = "a firewall of the host drops the DNS queries of pods";
+            findings.set(&DNS_BLOCKED, is_blocked.then(|| cause.to_owned()));
             let dns = &node.config.section::<Dns>();
             let standby = own.iter().map(|ip| SocketAddr::new(*ip, dns.standby_port));
             let of_nodes = routers.iter().map(|ip| SocketAddr::new(*ip, dns.port));
@@ -91,6 +99,9 @@ pub(super) async fn run(node: Node, findings: Findings, policy: Arc<PolicyFeatur
         let Some(others) = &others else { continue };
         let (table, stored) = fallback.plan(&node, policy.askers(), own, others);
         let kept = keeper.keep(table.as_ref().into()).await;
+        if matches!(kept, Ok(true)) {
+            counts = Counts::default();
+        }
         let outcome = kept.map_err(anyhow::Error::from).and(stored);
         keeper.note(&outcome);
         let failure = "cannot send DNS queries to another resolver; pods resolve no names while this agent restarts";
@@ -182,7 +193,7 @@ async fn answering(resolvers: Vec<SocketAddr>, query: &'static [u8]) -> BTreeSet
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Returns the table; `None` if there is nobody to ask, or no pod that may. `own`: this node's resolvers.
+/// Returns the table; `None` if no pod may ask others. `own`: this node's resolvers.
 /// All `others` have the same port.
 fn rules(
     port: u16,
@@ -190,15 +201,15 @@ fn rules(
     pods: &BTreeSet<IpAddr>,
     others: &BTreeSet<SocketAddr>,
 ) -> Option<Table> {
-    let their_port = others.first()?.port();
+    let their_port = others.first().map_or(port, SocketAddr::port);
     let others: Vec<IpAddr> = others.iter().map(SocketAddr::ip).collect();
     let mut apart = Chain::filter("apart", Hook::Prerouting, BEFORE_CONNTRACK);
     let mut elsewhere = Chain::nat("elsewhere", Hook::Prerouting, BEFORE_OTHERS);
-    let mut sets = Vec::new();
+    let (mut sets, mut queries, mut has_others) = (Vec::new(), Vec::new(), false);
     for &router in own {
         let ip = Ip::of(router);
         let fits = |address: &IpAddr| Ip::of(*address) == ip;
-        if !pods.iter().any(fits) || !others.iter().any(fits) {
+        if !pods.iter().any(fits) {
             continue;
         }
         sets.push(Set::addresses("pods", ip, pods.iter().copied()));
@@ -206,6 +217,11 @@ fn rules(
             let to_router = Rule::new().iif(HOST_DEVICE).address(Destination, router);
             to_router.ports(&[protocol], Destination, &[port])
         };
+        queries.push(query(Udp).in_set(Source, ip, "pods"));
+        if !others.iter().any(fits) {
+            continue;
+        }
+        has_others = true;
         let taken = |protocol| query(protocol).has_socket().ret();
         apart = apart.with([taken(Udp), query(Udp).set_original_zone(ZONE)]);
         for protocol in [Udp, Tcp] {
@@ -217,10 +233,16 @@ fn rules(
             ]);
         }
     }
-    (!sets.is_empty()).then(|| Table {
+    let mut chains = if has_others {
+        vec![apart, elsewhere]
+    } else {
+        Vec::new()
+    };
+    chains.extend(firewall::chains(&queries));
+    (!sets.is_empty()).then_some(Table {
         id: TABLE,
         sets,
-        chains: vec![apart, elsewhere],
+        chains,
     })
 }
 
@@ -256,6 +278,16 @@ mod tests {
             iifname "cm_host" ip6 daddr fd0c:1::1 tcp dport 53 ip6 saddr @pods_ip6 \
                 dnat ip6 to numgen random mod 1 map { 0 : fd0c:1:1::1 } : 53
         }
+        chain arrived {
+            type filter hook input priority -1000
+            iifname "cm_host" ip daddr 10.1.0.1 udp dport 53 ip saddr @pods_ip counter
+            iifname "cm_host" ip6 daddr fd0c:1::1 udp dport 53 ip6 saddr @pods_ip6 counter
+        }
+        chain admitted {
+            type filter hook input priority 1000
+            iifname "cm_host" ip daddr 10.1.0.1 udp dport 53 ip saddr @pods_ip counter
+            iifname "cm_host" ip6 daddr fd0c:1::1 udp dport 53 ip6 saddr @pods_ip6 counter
+        }
     }"#;
 
     fn addresses<const N: usize>(texts: [&str; N]) -> BTreeSet<IpAddr> {
@@ -273,9 +305,11 @@ mod tests {
             let table = rules(53, &own, &pods, &others);
             keeper.keep(table.as_ref().into()).await.unwrap();
             assert_ruleset(EXPECTED);
-            for (pods, others) in [(&pods, &BTreeSet::new()), (&BTreeSet::new(), &others)] {
-                assert_eq!(rules(53, &own, pods, others), None);
-            }
+            assert_eq!(rules(53, &own, &BTreeSet::new(), &others), None);
+            let alone = rules(53, &own, &pods, &BTreeSet::new());
+            keeper.keep(alone.as_ref().into()).await.unwrap();
+            assert!(!ruleset().contains("prerouting"));
+            assert_eq!(counted_packets(TABLE).await.unwrap().len(), 2);
             keeper.keep(None.into()).await.unwrap();
             assert_eq!(ruleset(), "");
         });

@@ -49,6 +49,10 @@ kinds! {
     DNS_NOT_LISTENING = "dns-not-listening", Error, check "DNS", grace 5,
     remedy "restrict other DNS servers to their own addresses, or set dns.port";
 
+    /// A firewall of the node drops the queries of its pods, so they resolve no names.
+    DNS_BLOCKED = "dns-blocked", Error, check "DNS", grace 12,
+    remedy "admit the device cm_host, as with `ufw allow in on cm_host`; see docs/install/requirements.md#firewall-rules";
+
     /// Upstream DNS resolvers are slow or silent. The node asks the others first.
     DNS_UPSTREAM_UNHEALTHY = "dns-upstream-unhealthy", Warning, check "DNS", grace 5,
     remedy "check those resolvers, or remove them from the node's settings";

@@ -256,7 +256,10 @@ async fn names_work_while_no_agent_runs(scene: &mut Scene) {
         list.args(["list", "table", "inet", "clustermesh_names"]);
         let listed = String::from_utf8(run_unchecked(&mut list).await?.stdout)?;
         let (free, other) = (client.address(false)?, limited.address(false)?);
-        Ok((listed.contains(free) && !listed.contains(other)).then_some(()))
+        Ok(
+            (listed.contains("dnat") && listed.contains(free) && !listed.contains(other))
+                .then_some(()),
+        )
     })
     .await
     .unwrap();

@@ -30,6 +30,7 @@ const NFTA_RULE_CHAIN: u16 = 2;
 const NFTA_RULE_EXPRESSIONS: u16 = 4;
 const NFTA_EXPR_NAME: u16 = 1;
 const NFTA_EXPR_DATA: u16 = 2;
+const NFTA_COUNTER_PACKETS: u16 = 2;
 /// Also the name in a list of elements.
 const NFTA_SET_NAME: u16 = 2;
 const NFTA_SET_FLAGS: u16 = 3;
@@ -49,6 +50,8 @@ pub struct Content {
     /// Covers the table's flags, its chains and its rules.
     pub hash: u64,
     pub rule_count: usize,
+    /// The sum of each chain's counters.
+    packets: BTreeMap<String, u64>,
     elements: BTreeMap<Vec<u8>, Elements>,
 }
 
@@ -90,6 +93,14 @@ pub async fn read(table: TableId, with_elements: bool) -> io::Result<Content> {
     tokio::task::spawn_blocking(move || read_by(&socket, table, with_elements)).await?
 }
 
+/// Returns the packets that the rules of each chain have counted.
+///
+/// # Errors
+/// The table is gone, or some program commits meanwhile.
+pub async fn counted_packets(table: TableId) -> io::Result<BTreeMap<String, u64>> {
+    Ok(read(table, false).await?.packets)
+}
+
 fn read_by(socket: &Socket, table: TableId, with_elements: bool) -> io::Result<Content> {
     let name = terminated(table.name());
     let request = [
@@ -122,12 +133,21 @@ fn read_by(socket: &Socket, table: TableId, with_elements: bool) -> io::Result<C
             .map(|kind| find(all, kind))
             .hash(&mut hasher);
     })?;
+    let mut packets = BTreeMap::<String, u64>::new();
     ask(GET_RULES, DUMP, &[], &mut |all| {
         rule_count += 1;
         find(all, NFTA_RULE_CHAIN).hash(&mut hasher);
         for (_, expression) in each(find(all, NFTA_RULE_EXPRESSIONS).unwrap_or_default()) {
             let kind = find(expression, NFTA_EXPR_NAME).unwrap_or_default();
-            let data = find(expression, NFTA_EXPR_DATA).filter(|_| kind != b"counter\0");
+            let mut data = find(expression, NFTA_EXPR_DATA);
+            if let Some(counter) = data.take_if(|_| kind == b"counter\0") {
+                let chain = String::from_utf8_lossy(find(all, NFTA_RULE_CHAIN).unwrap_or_default());
+                let count = number(find(counter, NFTA_COUNTER_PACKETS), u64::from_be_bytes);
+                let sum = packets
+                    .entry(chain.trim_end_matches('\0').to_owned())
+                    .or_default();
+                *sum = sum.wrapping_add(count.unwrap_or(0));
+            }
             (kind, data).hash(&mut hasher);
         }
     })?;
@@ -162,6 +182,7 @@ fn read_by(socket: &Socket, table: TableId, with_elements: bool) -> io::Result<C
         generation,
         hash: hasher.finish(),
         rule_count,
+        packets,
         elements: by_set,
     })
 }
