@@ -6,6 +6,9 @@ use clustermesh_api::v1::node_status::State;
 use clustermesh_api::v1::{MeshStatusResponse, SendingReport};
 use serde::Serialize;
 
+use super::peers;
+use crate::Condition;
+
 /// Nodes that a message names.
 const NAMED_MAX: usize = 5;
 
@@ -39,6 +42,8 @@ pub struct PeerPath {
     peer: String,
     relay: bool,
     is_routed: bool,
+    /// Why the servers have no connection, which the relay needs.
+    disconnected: Option<Condition>,
 }
 
 fn encrypts(sending: &SendingReport, peer: &str) -> bool {
@@ -57,7 +62,12 @@ impl PeerPath {
                 .filter(|node| node.state() == State::Connected)
         };
         let settings = || nodes().filter_map(|node| node.sending.as_ref());
+        let down = status
+            .peers
+            .iter()
+            .find(|known| known.cluster == peer && !peers::is_connected(known));
         let mut path = Self {
+            disconnected: down.and_then(|down| peers::link("", down)),
             cluster: status.cluster.clone(),
             peer: peer.to_owned(),
             relay: status.peers.iter().any(|of| of.cluster == peer && of.relay),
@@ -140,6 +150,12 @@ impl PeerPath {
 
     /// The remedy for nodes that are cut off.
     pub fn remedy(&self) -> String {
+        if let Some(link) = self.disconnected.as_ref().filter(|_| self.relay) {
+            return format!(
+                "restore the servers' connection, which carries the relay ({}): {}",
+                link.cause, link.remedy
+            );
+        }
         if self.relay {
             return "both clusters need `relay = true` for each other, and encryption on all nodes. Each node must reach all \
                     replicas of its own server; `clustermesh encryption status` names its path"
@@ -242,6 +258,25 @@ mod tests {
         assert!(path("west", 0, "off").finding().contains("NOT encrypted"));
         let starting = PeerPath::of(&MeshStatusResponse::default(), "west");
         assert_eq!(starting.encrypts, None);
+    }
+
+    #[test]
+    fn a_relay_without_its_servers_is_not_blamed_on_the_settings() {
+        let peer = clustermesh_api::v1::PeerStatus {
+            cluster: "west".to_owned(),
+            relay: true,
+            last_error: "timed out".to_owned(),
+            ..Default::default()
+        };
+        let status = MeshStatusResponse {
+            peers: vec![peer],
+            ..MeshStatusResponse::default()
+        };
+        let remedy = PeerPath::of(&status, "west").remedy();
+        assert!(
+            remedy.contains("timed out") && !remedy.contains("relay = true"),
+            "{remedy}"
+        );
     }
 
     #[test]

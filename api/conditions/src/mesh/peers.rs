@@ -72,7 +72,7 @@ fn expiry(object: &str, peer: &PeerStatus) -> Option<Condition> {
     })
 }
 
-fn link(object: &str, peer: &PeerStatus) -> Option<Condition> {
+pub(super) fn link(object: &str, peer: &PeerStatus) -> Option<Condition> {
     let state = match peer.state() {
         State::Synced | State::Syncing if !peer.warning.is_empty() => {
             return Some(PEER_MISCONFIGURED.raise(object, &peer.warning));

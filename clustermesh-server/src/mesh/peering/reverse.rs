@@ -34,7 +34,8 @@ const OFFERS_PER_PEER_MAX: usize = 128;
 /// A waiting offer checks this often whether it may stay.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PEER_METADATA: &str = "clustermesh-peer";
-const NO_OFFER: &str = "the peer has not dialled in; it needs `relay = true`, and an endpoint or `via` that leads to this server";
+const NO_OFFER: &str = "the peer has not dialled in. Its server must run, and firewalls must pass this server's TCP port. \
+    It also needs `relay = true`, and an endpoint or `via` that leads here";
 
 type Messages = ReceiverStream<Result<TunnelData, Status>>;
 
