@@ -28,16 +28,14 @@ pub fn bounded(list: Conditions, bytes_max: usize) -> Conditions {
     let total = list.omitted.saturating_add(list.entries.len() as u64);
     let mut entries = list.entries;
     entries.sort_by_key(|entry| (entry.pending, Reverse(entry.severity)));
-    let mut turns = BTreeMap::<String, usize>::new();
-    let mut queue = Vec::new();
-    for (place, entry) in entries.into_iter().enumerate() {
-        let turn = turns.entry(entry.code.clone()).or_default();
-        *turn += 1;
-        queue.push((*turn, place, entry));
-    }
+    let mut queue = Vec::from_iter(
+        turns(&entries)
+            .into_iter()
+            .zip(entries.into_iter().enumerate()),
+    );
     queue.sort_by_key(|(turn, ..)| *turn);
     let (mut kept, mut bytes) = (BTreeMap::new(), 0);
-    for (_, place, mut entry) in queue {
+    for (_, (place, mut entry)) in queue {
         let texts = [&mut entry.object, &mut entry.cause, &mut entry.remedy];
         bytes += ENTRY_BYTES_MIN.max(texts.map(clean).iter().sum());
         if bytes > bytes_max {
@@ -49,6 +47,28 @@ pub fn bounded(list: Conditions, bytes_max: usize) -> Conditions {
         omitted: total - kept.len() as u64,
         entries: kept.into_values().collect(),
     }
+}
+
+/// Each entry's rank among those of its code, from 1. Namespaces take turns, so that a crowded one hides no other.
+pub(crate) fn turns(entries: &[Condition]) -> Vec<usize> {
+    let mut of_namespace = BTreeMap::<(&str, Option<&str>, bool), usize>::new();
+    let mut order = Vec::new();
+    for (place, entry) in entries.iter().enumerate() {
+        let namespace = entry.object.split_once('/').map(|(namespace, _)| namespace);
+        let count = of_namespace
+            .entry((entry.code.as_str(), namespace, entry.pending))
+            .or_default();
+        *count += 1;
+        order.push((entry.pending, *count, place));
+    }
+    order.sort_unstable();
+    let (mut of_code, mut ranks) = (BTreeMap::<&str, usize>::new(), vec![0; entries.len()]);
+    for (_, _, place) in order {
+        let count = of_code.entry(entries[place].code.as_str()).or_default();
+        *count += 1;
+        ranks[place] = *count;
+    }
+    ranks
 }
 
 /// Texts of nodes and peers end up in logs and terminals. Returns the new length.
@@ -150,6 +170,19 @@ mod tests {
     use super::*;
     use crate::Severity;
     use crate::catalogue::agent::OTHER;
+
+    #[test]
+    fn a_crowded_namespace_hides_no_other() {
+        let mut entries = vec![OTHER.raise("service aaa/idle", ""); 500];
+        let outage = OTHER.raise("service shop/web", "");
+        entries.push(outage.clone());
+        assert_eq!(turns(&entries)[500], 2);
+        assert!(
+            bounded(entries.into(), REPORT_BYTES_MAX)
+                .entries
+                .contains(&outage)
+        );
+    }
 
     #[test]
     fn one_cause_on_4000_nodes_makes_one_entry() {

@@ -1,12 +1,13 @@
 //! The series by which an alert names its object.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
 use crate::Condition;
 use crate::catalogue::kind_of;
+use crate::list::turns;
 
 /// Series of one code. Further objects share one more.
 const SERIES_MAX: usize = 32;
@@ -36,12 +37,10 @@ impl ObjectSeries {
 
     /// A lasting series is never absent in between, because that would restart its alert's timer.
     pub fn update(&mut self, entries: &[Condition]) {
-        let mut counts = BTreeMap::<&str, usize>::new();
         let mut wanted = BTreeSet::new();
-        for entry in entries.iter().filter(|entry| !entry.pending) {
-            let count = counts.entry(&entry.code).or_default();
-            *count += 1;
-            let (object, nodes) = match *count <= SERIES_MAX {
+        let ranked = entries.iter().zip(turns(entries));
+        for (entry, turn) in ranked.filter(|(entry, _)| !entry.pending) {
+            let (object, nodes) = match turn <= SERIES_MAX {
                 true => (
                     format!("{:.OBJECT_CHARACTERS_MAX$}", entry.object),
                     entry.nodes.join(", "),
