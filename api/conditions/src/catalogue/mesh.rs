@@ -74,7 +74,7 @@ kinds! {
     remedy "run `clustermesh-node status` or `clustermesh-vm doctor` there; usual causes are a stopped agent, a firewall and a revoked certificate";
 
     /// Nodes make no progress in applying a cluster's changes, so they may not reach new pods and Services.
-    NODE_BEHIND = "node-behind", Warning, check "agents",
+    NODE_BEHIND = "node-behind", Warning, check "agents", grace 10,
     remedy "`clustermesh status` names the feature for which each node waits, and the agent's log says why";
 
     /// Agents of an earlier release ignore some kinds of objects. The server accepts no new object that they would ignore.
