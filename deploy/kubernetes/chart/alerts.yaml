@@ -334,7 +334,7 @@ groups:
         labels: {severity: critical}
         annotations: *condition
       - alert: ClustermeshErrorCondition
-        expr: clustermesh:conditions:causes{code=~"peer-misconfigured|agent-disconnected|routing-mixed|encryption-mixed|allocated-twice|history-failing|agent-too-new|session-lost|session-refused|session-mismatch|record-stream-broken|host-unrepaired|pods-misrouted|chaining-incomplete|packet-loss|conntrack-full|tracing-policy-refused|proxy-fails|gateway-without-identity|mtls-fails|policy-fault|traffic-withheld|host-traffic-dropped|relay-paths-fail|peer-certificate-expired|encryption-pending|strict-pending|routing-pending|gateway-closed|policy-addresses-left-out|conntrack-quota-full|egress-ambiguous|vm-egress-fails|l2-fails|l2-conflict|bgp-session-down|connector-port-closed|workload-api-down|vm-resolver-fails"}
+        expr: clustermesh:conditions:causes{code=~"peer-misconfigured|agent-disconnected|routing-mixed|encryption-mixed|allocated-twice|history-failing|agent-too-new|session-lost|session-refused|session-mismatch|record-stream-broken|host-unrepaired|pods-misrouted|chaining-incomplete|packet-loss|conntrack-full|tracing-policy-refused|proxy-fails|gateway-without-identity|mtls-fails|policy-fault|traffic-withheld|host-traffic-dropped|relay-paths-fail|peer-certificate-expired|encryption-pending|strict-pending|routing-pending|gateway-closed|policy-addresses-left-out|conntrack-quota-full|dns-blocked|egress-ambiguous|vm-egress-fails|l2-fails|l2-conflict|bgp-session-down|connector-port-closed|workload-api-down|vm-resolver-fails"}
         for: 5m
         labels: {severity: warning}
         annotations: *condition
