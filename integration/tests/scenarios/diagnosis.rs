@@ -75,7 +75,7 @@ fn the_tables_demand_the_right_cause_for_nine_faults_in_ten() -> Result<()> {
     ensure!(names.len() == rows.len(), "two rows have the same name");
     rows.retain(|row| matches!(row.kind, table::Kind::Fault | table::Kind::Warning));
     for row in &rows {
-        let has_trace = row.calls == table::Calls::Pass || !row.trace.is_empty();
+        let has_trace = row.calls == table::Calls::Pass || row.untraced || !row.trace.is_empty();
         ensure!(
             !row.cause.is_empty() && has_trace,
             "{} demands no cause",

@@ -83,6 +83,11 @@ pub async fn round(scene: &mut Scene<'_>, rows: &[Row]) -> Result<BTreeSet<Strin
 
 /// Keeps calling. Some faults, such as a policy's drops, exist only while somebody does.
 fn application(scene: &Scene<'_>, row: &Row) -> Result<Process> {
+    let log = scene.lab.folder().join(format!("{}.calls", row.name));
+    if let Some(call) = &row.call {
+        let mut calls = scene.in_client(row, false, "calls")?;
+        return Process::start(&row.name, calls.env("CALL", call), &log);
+    }
     let timeout = if row.kind == Kind::Harmless {
         WAIT_MS
     } else {
@@ -92,7 +97,6 @@ fn application(scene: &Scene<'_>, row: &Row) -> Result<Process> {
         "probe --every-ms 500 --timeout-ms {timeout} --to {}",
         row.target(false)
     );
-    let log = scene.lab.folder().join(format!("{}.calls", row.name));
     Process::start(&row.name, &mut scene.traffic(&row.caller(), &line), &log)
 }
 
@@ -231,6 +235,9 @@ impl Look<'_, '_> {
             ensure!(!doctor.passes(), "GREEN: doctor\n{}", doctor.text);
             said += &names_cause(row, &row.doctor, doctor.findings())?;
         }
+        if row.untraced {
+            return Ok(Outcome::Right(said));
+        }
         let answer = trace(scene, row, true).await?;
         Ok(match judge_trace(row, &answer) {
             Ok(findings) => Outcome::Right(said + &findings),
@@ -301,6 +308,9 @@ fn judge_trace(row: &Row, answer: &Answer) -> Result<String> {
 
 async fn after_repair(scene: &Scene<'_>, row: &Row) -> Result<Outcome> {
     control(scene, row, false).await?;
+    if row.untraced {
+        return Ok(Outcome::Right(String::new()));
+    }
     let answer = trace(scene, row, false).await?;
     ensure!(answer.passes(), "troubleshoot FROM TO still fails");
     if scene.machines.contains_key(row.client()) {
@@ -333,14 +343,23 @@ async fn doctor(scene: &Scene<'_>, vm: &str) -> Result<Answer> {
 /// Makes real calls, and checks that they end as the row says.
 async fn control(scene: &Scene<'_>, row: &Row, is_broken: bool) -> Result<()> {
     let expected = if is_broken { row.calls } else { Calls::Pass };
-    let options = match expected {
-        Calls::Fail => "--attempts 1 --timeout-ms 2000",
+    let (attempts, timeout) = match expected {
+        Calls::Fail => (1, " --timeout-ms 2000"),
         // A call fails if it loses a packet of its handshake.
-        Calls::SomeFail => "--attempts 15",
-        Calls::Pass => "--attempts 2 --timeout-ms 2000",
+        Calls::SomeFail => (15, ""),
+        Calls::Pass => (2, " --timeout-ms 2000"),
     };
-    let line = format!("probe {options} --to {}", row.target(is_broken));
-    let mut probe = scene.traffic(&row.caller(), &line);
+    let mut probe = if let Some(call) = &row.call {
+        let mut calls = scene.in_client(row, is_broken, &format!("calls {attempts}"))?;
+        calls.env("CALL", call);
+        calls
+    } else {
+        let to = row.target(is_broken);
+        scene.traffic(
+            &row.caller(),
+            &format!("probe --attempts {attempts}{timeout} --to {to}"),
+        )
+    };
     // The tool ends only after its lookup, which takes a minute with a silent resolver.
     let output = run(probe.env("RES_OPTIONS", "timeout:2 attempts:1")).await?;
     let calls: Value = serde_json::from_slice(&output.stdout)?;

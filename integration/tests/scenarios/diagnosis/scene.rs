@@ -139,10 +139,10 @@ impl<'lab> Scene<'lab> {
                 .await?;
         }
         if is_vm(row.backend()) {
-            self.serve(row.backend()).await?;
+            self.serve(row.backend(), None).await?;
         } else {
             self.add_pod(&row.name, row.backend(), &row.name).await?;
-            self.serve(&row.name).await?;
+            self.serve(&row.name, row.serve.as_deref()).await?;
         }
         self.script(self.cluster(row.backend()).name(), &row.name, "service")
             .await?;
@@ -172,14 +172,13 @@ impl<'lab> Scene<'lab> {
         Ok(())
     }
 
-    async fn serve(&mut self, name: &str) -> Result<()> {
+    async fn serve(&mut self, name: &str, line: Option<&str>) -> Result<()> {
         let program = match self.machines.get(name) {
             Some(machine) => machine.serve(8080)?,
             None => {
-                self.pods[name]
-                    .1
-                    .start("serve", &["serve", "--name", name, "--tcp", "8080"])
-                    .await?
+                let echo = format!("serve --name {name} --tcp 8080 --udp 8080");
+                let arguments = Vec::from_iter(line.unwrap_or(&echo).split(' '));
+                self.pods[name].1.start("serve", &arguments).await?
             }
         };
         self.programs.insert(name.to_owned(), program);
@@ -201,8 +200,26 @@ impl<'lab> Scene<'lab> {
         Ok(())
     }
 
-    /// Runs a script with the functions of `tools.sh`: on a host, in the row's `client` or `backend`, or on a cluster's router.
     async fn script(&self, place: &str, row: &str, script: &str) -> Result<()> {
+        let answer = Answer::of(&mut self.shell(place, row, script)?).await?;
+        ensure!(answer.passes(), "{place}: {script}: {}", answer.text);
+        Ok(())
+    }
+
+    /// A script in the row's client, with the target in `$TO`.
+    pub fn in_client(&self, row: &Row, is_broken: bool, script: &str) -> Result<Command> {
+        let place = if is_vm(row.client()) {
+            row.client()
+        } else {
+            "client"
+        };
+        let mut command = self.shell(place, &row.name, script)?;
+        command.env("TO", row.target(is_broken));
+        Ok(command)
+    }
+
+    /// A script with the functions of `tools.sh`: on a host, in the row's `client` or `backend`, or on a cluster's router.
+    fn shell(&self, place: &str, row: &str, script: &str) -> Result<Command> {
         let bash = Path::new("bash");
         let in_pod = |name: &str| {
             let (cluster, pod) = &self.pods[name];
@@ -234,9 +251,7 @@ impl<'lab> Scene<'lab> {
             .env("PROGRAMS", cluster.binaries())
             .env("SERVER_CONFIG", cluster.replica(0).config_path())
             .env("CLUSTERMESH_ENDPOINT", cluster.replica(0).endpoint());
-        let answer = Answer::of(&mut command).await?;
-        ensure!(answer.passes(), "{place}: {script}: {}", answer.text);
-        Ok(())
+        Ok(command)
     }
 
     async fn order(&mut self, words: &[&str]) -> Result<()> {
@@ -268,7 +283,7 @@ impl<'lab> Scene<'lab> {
                 .node_mut(node)
                 .edit_config(|text| text.replace(from, &to.replace("\\n", "\n"))),
             ["add-pod", name, node, app] => self.add_pod(name, node, app).await?,
-            ["serve", name] => self.serve(name).await?,
+            ["serve", name] => self.serve(name, None).await?,
             ["delete-pod", name] => {
                 self.programs.remove(name);
                 self.pods

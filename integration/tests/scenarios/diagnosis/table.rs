@@ -80,6 +80,10 @@ pub struct Row {
     backend: Option<String>,
     /// The client calls this during the fault. Default: the Service's DNS name, port 80.
     to: Option<String>,
+    /// A script for the client that makes one call to `$TO`, and fails with it. Default: a new TCP connection.
+    pub call: Option<String>,
+    /// The arguments of the traffic tool in the backend's pod. Default: an echo server at TCP and UDP port 8080.
+    pub serve: Option<String>,
     pub setup: Vec<Step>,
     pub inject: Vec<Step>,
     pub repair: Vec<Step>,
@@ -91,7 +95,9 @@ pub struct Row {
     pub cause: Vec<String>,
     /// The same for the conclusion of `troubleshoot FROM TO`. Without any, it must pass.
     pub trace: Vec<String>,
-    /// The same for `doctor` on the client, which must fail. Without any, it is not asked during the fault.
+    /// The fault spares the new connection of `troubleshoot FROM TO`, or that cannot make the row's call. It is not asked.
+    pub untraced: bool,
+    /// As `cause`, for `doctor` on the client, which must fail. Without any, it is not asked during the fault.
     pub doctor: Vec<String>,
     /// Why the phrases are not found. This never excuses a green view.
     pub misdiagnosed: Option<String>,

@@ -39,6 +39,17 @@ drop() {
 
 reopen() { nft list tables | sed -n "/ row-$ROW\$/s/^/delete /p" | nft -f -; }
 
+# calls [COUNT]: repeats the row's call, by default until SIGTERM. It prints counts as the traffic tool does.
+calls() {
+    local ok=0 failed=0 left=${1:--1}
+    trap left=0 TERM
+    while ((left--)); do
+        if (eval "$CALL") >&2; then ((++ok)); else ((++failed)); fi
+        [ $# = 1 ] || sleep 0.5
+    done
+    printf '\n{"ok": %d, "failed": %d}\n' "$ok" "$failed"
+}
+
 # edit FILE SED-SCRIPT, and restore FILE
 edit() { cp "$1" "$1.$ROW" && sed -i "$2" "$1"; }
 restore() { cp "$1.$ROW" "$1"; }
