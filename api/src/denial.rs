@@ -4,7 +4,16 @@ use std::collections::BTreeMap;
 
 use crate::limits::{MAX_PROBLEM_BYTES, MAX_SERVICES_PER_DENIAL};
 use crate::names::{check_dns_label, check_dns_subdomain};
+use crate::v1::denial::Reason;
 use crate::v1::{Denial, FlowEnd};
+
+impl Reason {
+    /// Whether packets are dropped. Otherwise the proxy answers with a refusal.
+    #[must_use]
+    pub const fn is_drop(self) -> bool {
+        matches!(self, Self::Policy | Self::NoProxy | Self::MtlsRequired)
+    }
+}
 
 impl Denial {
     /// The cluster of the caller.
@@ -13,12 +22,16 @@ impl Denial {
         self.source.as_ref().map_or("", |end| &end.cluster)
     }
 
-    /// Keeps at most `count_max` valid ones. Clusters and Services take turns, so that a port scan hides no other denial.
+    /// Keeps at most `count_max` valid ones. Clusters, Services and reasons take turns, so that a port scan hides no other denial.
     #[must_use]
     pub fn bounded(denials: impl IntoIterator<Item = Self>, count_max: usize) -> Vec<Self> {
         let (mut turns, mut queue) = (BTreeMap::<_, usize>::new(), Vec::new());
         for denial in denials.into_iter().filter(Self::is_valid) {
-            let group = (denial.source_cluster().to_owned(), denial.services.clone());
+            let group = (
+                denial.source_cluster().to_owned(),
+                denial.services.clone(),
+                denial.reason,
+            );
             let turn = turns.entry(group).or_default();
             *turn += 1;
             queue.push((*turn, denial));
@@ -40,7 +53,8 @@ impl Denial {
             parts.iter().all(|part| part.is_empty() || is_name(part))
                 && (end.name.is_empty() || check_dns_subdomain(&end.name).is_ok())
         };
-        self.source.as_ref().is_some_and(is_end)
+        Reason::try_from(self.reason).is_ok()
+            && self.source.as_ref().is_some_and(is_end)
             && self.destination.as_ref().is_some_and(is_end)
             && self.services.len() <= MAX_SERVICES_PER_DENIAL
             && self.services.iter().all(|service| {

@@ -88,6 +88,8 @@ pub struct PolicyFeature {
     addresses: Mutex<HostAddresses>,
     /// The denied calls that it reports.
     denials: parking_lot::Mutex<Vec<clustermesh_api::v1::Denial>>,
+    /// The proxy's refusals since those were last collected.
+    refusals: parking_lot::Mutex<BTreeSet<clustermesh_ebpf::abi::DeniedCall>>,
 }
 
 #[derive(Clone, Default)]
@@ -176,6 +178,7 @@ impl PolicyFeature {
             audited: RwLock::default(),
             addresses: Mutex::default(),
             denials: parking_lot::Mutex::default(),
+            refusals: parking_lot::Mutex::default(),
         };
         keeper.hold_to_earlier()?;
         let earlier = keeper.earlier_records();

@@ -27,6 +27,7 @@ use crate::contract::node::Node;
 use crate::endpoints::Endpoints;
 use crate::endpoints::readiness::Prober;
 use crate::lb::LbFeature;
+use crate::policy::PolicyFeature;
 
 metrics! {
     /// Metrics of the node's proxy.
@@ -55,6 +56,7 @@ pub struct ProxyFeature {
     rules: Source,
     health: Source,
     lb: Arc<LbFeature>,
+    policy: Arc<PolicyFeature>,
     subscribers: Subscribers<Event>,
     request_subscribers: Subscribers<Exchange>,
     /// Why the proxy cannot enforce rules, in its own words.

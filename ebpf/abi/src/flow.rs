@@ -78,7 +78,14 @@ const _: () = assert!(size_of::<FlowRecord>() == 64);
 /// Denied calls that the programs have noted, and that the agent has not read yet.
 pub const DENIALS_MAX: u32 = 1_024;
 
-/// TCP or UDP packets between two workloads that policies have dropped. They are noted even if nobody listens for flows.
+/// [`DeniedCall::reason`] of [`crate::DropReason::PolicyDenied`].
+pub const DENIED_BY_POLICY: i32 = 0;
+/// That of [`crate::DropReason::NoProxy`].
+pub const DENIED_NO_PROXY: i32 = 1;
+/// That of [`crate::DropReason::MtlsRequired`].
+pub const DENIED_MTLS_REQUIRED: i32 = 2;
+
+/// TCP or UDP calls between two workloads that the node has denied. They are noted even if nobody listens for flows.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeniedCall {
@@ -94,8 +101,10 @@ pub struct DeniedCall {
     pub port_be: [u8; 2],
     /// IP protocol.
     pub protocol: u8,
-    /// [`crate::DIRECTION_INGRESS`] or [`crate::DIRECTION_EGRESS`].
+    /// [`crate::DIRECTION_INGRESS`] or [`crate::DIRECTION_EGRESS`]. The programs know it only for [`DENIED_BY_POLICY`], else it is 0.
     pub direction: u8,
+    /// A `Denial.Reason` of the API.
+    pub reason: i32,
 }
 
-const _: () = assert!(size_of::<DeniedCall>() == 44);
+const _: () = assert!(size_of::<DeniedCall>() == 48);

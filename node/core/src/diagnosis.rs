@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+pub use clustermesh_ebpf_abi::MTLS_PORT;
 use serde::{Deserialize, Serialize};
 
 use crate::health::reachability::NodeName;

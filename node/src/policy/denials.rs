@@ -1,17 +1,22 @@
-//! Reads the calls that policies have dropped, and names them for the node's report.
+//! Collects the calls that the eBPF programs and the proxy have denied, and names them for the node's report.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::limits::{MAX_DENIALS_PER_REPORT, MAX_SERVICES_PER_DENIAL};
+use clustermesh_api::v1::denial::Reason;
 use clustermesh_api::v1::{Denial, FlowEnd};
 use clustermesh_ebpf::Error;
-use clustermesh_ebpf::abi::{DIRECTION_EGRESS, DeniedCall};
+use clustermesh_ebpf::abi::{
+    DENIALS_MAX, DENIED_MTLS_REQUIRED, DENIED_NO_PROXY, DIRECTION_EGRESS, DIRECTION_INGRESS,
+    DeniedCall, RESERVED_IDENTITY_MAX,
+};
 use clustermesh_node_core::Snapshot;
-use clustermesh_node_core::kernel::tables::ip;
+use clustermesh_node_core::kernel::tables::{address, ip};
 use clustermesh_node_core::model::ServicesOfBackends;
 use clustermesh_node_core::policy::{Attempt, DeniedCalls, Subject};
+use clustermesh_node_core::records::PROTOCOL_TCP;
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, Stopwatch};
 
@@ -21,6 +26,69 @@ use crate::contract::node::Node;
 
 /// This also limits the reports that denials cause.
 const READ_EVERY: Duration = Duration::from_secs(1);
+
+impl PolicyFeature {
+    /// Notes a request that the proxy has refused. `source_identity` counts only at ingress.
+    pub(crate) fn note_refusal(
+        &self,
+        reason: Reason,
+        source: SocketAddr,
+        source_identity: u32,
+        destination: SocketAddr,
+        is_egress: bool,
+    ) {
+        // Hosts outside the mesh must not fill the set.
+        if !is_egress && source_identity <= RESERVED_IDENTITY_MAX {
+            return;
+        }
+        let call = DeniedCall {
+            source: address(source.ip()),
+            destination: address(destination.ip()),
+            source_identity: if is_egress { 0 } else { source_identity },
+            destination_identity: 0,
+            port_be: destination.port().to_be_bytes(),
+            protocol: PROTOCOL_TCP,
+            direction: if is_egress {
+                DIRECTION_EGRESS
+            } else {
+                DIRECTION_INGRESS
+            },
+            reason: reason.into(),
+        };
+        let mut refusals = self.refusals.lock();
+        if refusals.len() < DENIALS_MAX as usize {
+            refusals.insert(call);
+        } else {
+            self.metrics.denials_untracked.inc();
+        }
+    }
+
+    /// Adds the direction that the programs leave out, and the identities that the proxy does. `None` unless both ends are workloads.
+    fn completed(&self, mut call: DeniedCall) -> Option<DeniedCall> {
+        let pods = self.node.pods.borrow().clone();
+        let local = |end: IpAddr| {
+            Some(
+                pods.iter()
+                    .find(|pod| pod.addresses.contains(&end))?
+                    .identity,
+            )
+        };
+        let (source, destination) = (ip(&call.source), ip(&call.destination));
+        if call.direction == 0 {
+            call.direction = local(destination).map_or(DIRECTION_EGRESS, |_| DIRECTION_INGRESS);
+        }
+        for (end, identity) in [
+            (source, &mut call.source_identity),
+            (destination, &mut call.destination_identity),
+        ] {
+            if *identity == 0 {
+                *identity = local(end).or_else(|| self.identity_at(end).ok())?;
+            }
+        }
+        (call.source_identity.min(call.destination_identity) > RESERVED_IDENTITY_MAX)
+            .then_some(call)
+    }
+}
 
 /// Follows the programs' notes until the drain.
 pub(super) async fn run(policy: Arc<PolicyFeature>, drain: Drain) {
@@ -47,10 +115,14 @@ fn pass(
     now_ms: u64,
 ) -> Result<(), Error> {
     let node = &policy.node;
-    let untracked = calls.add(&node.maps.denials.take_keys()?, now_ms);
+    let mut noted = node.maps.denials.take_keys()?;
+    noted.extend(std::mem::take(&mut *policy.refusals.lock()));
+    let noted = Vec::from_iter(noted.into_iter().filter_map(|call| policy.completed(call)));
+    let untracked = calls.add(&noted, now_ms);
     policy.metrics.denials_untracked.inc_by(untracked);
     let tables = policy.lock().tables.clone();
-    calls.forget_allowed(&tables);
+    let has_proxy = policy.local().has_proxy;
+    calls.forget_allowed(&tables, has_proxy);
     let denials = node
         .reconciler
         .read(|model| named(node, model, services, &calls.newest_first()))
@@ -77,7 +149,11 @@ fn named(
     let services = services.find(model, calls.iter().map(target).collect());
     let denials = calls.iter().map(|call| {
         let attempt = Attempt::of_denied(call);
-        let policies = model.explain_drop(&attempt, false).policies;
+        let policies = match call.reason {
+            // A label may be the cause, whatever policies select the pod.
+            DENIED_NO_PROXY | DENIED_MTLS_REQUIRED => Vec::new(),
+            _ => model.explain_drop(&attempt, false).policies,
+        };
         let services = services.get(&target(call)).into_iter().flatten();
         Denial {
             source: end(node, model, ip(&call.source), call.source_identity),
@@ -92,6 +168,7 @@ fn named(
             egress: call.direction == DIRECTION_EGRESS,
             services: services.take(MAX_SERVICES_PER_DENIAL).cloned().collect(),
             policies: Vec::from_iter(policies.iter().map(ToString::to_string)).join(", "),
+            reason: call.reason,
         }
     });
     Denial::bounded(denials, MAX_DENIALS_PER_REPORT)

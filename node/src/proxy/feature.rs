@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 
 use anyhow::Context as _;
+use clustermesh_api::v1::denial::Reason;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::features::PROXY_WITHOUT_FAILOVER;
 use clustermesh_conditions::catalogue::in_force::{PROXY_FAILS, SETTING_IGNORED};
@@ -74,6 +75,7 @@ impl Lifecycle for ProxyFeature {
             metrics: ProxyMetrics::register(setup.registry),
             rules: Source::new(&sources, "policy"),
             health: Source::new(&sources, "health"),
+            policy: setup.node.features.get()?,
             lb: setup.node.features.get()?,
             without_failover: Default::default(),
             sources,
@@ -177,12 +179,32 @@ impl ProxyFeature {
                     warn!(%error, "some requests of the proxy have no flows and no metrics; this is a bug, please report it");
                 }
             }
-            Event::ServerName(refused) => flows.record_server_name(*refused),
+            Event::ServerName(refused) => {
+                if !refused.audited {
+                    self.policy.note_refusal(
+                        Reason::ServerName,
+                        refused.source,
+                        refused.identity,
+                        refused.destination,
+                        refused.is_egress,
+                    );
+                }
+                flows.record_server_name(*refused);
+            }
             Event::Denied(denied) => flows.record_denied(denied),
             Event::Mtls(report) => flows.record_mtls(&report),
             Event::Kafka(exchange) => {
                 let kind = label("verdict", verdict(exchange.denied));
                 self.metrics.kafka_requests.get_or_create(&kind).inc();
+                if exchange.denied {
+                    self.policy.note_refusal(
+                        Reason::Kafka,
+                        exchange.source,
+                        exchange.source_identity,
+                        exchange.destination,
+                        exchange.is_egress,
+                    );
+                }
                 flows.record_kafka(*exchange);
             }
             Event::Faults { reason, count } => {

@@ -15,7 +15,6 @@ use tokio::time::sleep;
 use super::ProxyFeature;
 use crate::base::channels::send_if_new;
 use crate::endpoints::readiness::BehindProxy;
-use crate::policy::PolicyFeature;
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// Intervals without an answer. They are counted, so that a pause of the agent itself is only one.
@@ -23,14 +22,13 @@ const SILENT_INTERVALS_MAX: u32 = 6;
 
 /// Asks for ever, while the node has work for a proxy.
 pub(super) async fn run(proxy: Arc<ProxyFeature>) -> anyhow::Result<()> {
-    let policy = proxy.node.features.get::<PolicyFeature>()?;
     let directory = proxy.node.config.run_dir.join(DIRECTORY_NAME);
     let socket = directory.join(LIVENESS_SOCKET_NAME);
     let is_needed = || proxy.has_entry(|item| !matches!(item, Item::Telemetry(_)));
     let (mut entries, mut unready) = (proxy.sources.entries.subscribe(), None);
     loop {
         while !is_needed() {
-            proxy.note_hang(false, &policy, &mut unready);
+            proxy.note_hang(false, &mut unready);
             entries.changed().await?;
         }
         // One question stays open until the proxy answers or ends, so its backlog never fills.
@@ -42,33 +40,33 @@ pub(super) async fn run(proxy: Arc<ProxyFeature>) -> anyhow::Result<()> {
                 () = sleep(ASK_EVERY) => silent = silent.saturating_add(1),
             }
             if silent >= SILENT_INTERVALS_MAX {
-                proxy.note_hang(is_needed(), &policy, &mut unready);
+                proxy.note_hang(is_needed(), &mut unready);
             }
         };
         // Nobody listens without a proxy, or with one of an earlier release.
         let is_stuck = answer.is_ok_and(|stuck| !stuck.is_empty());
-        proxy.note_hang(is_stuck, &policy, &mut unready);
+        proxy.note_hang(is_stuck, &mut unready);
         sleep(ASK_EVERY).await;
     }
 }
 
 impl ProxyFeature {
-    fn note_hang(&self, hangs: bool, policy: &PolicyFeature, unready: &mut Option<ReadyToken>) {
+    fn note_hang(&self, hangs: bool, unready: &mut Option<ReadyToken>) {
         if hangs && unready.is_none() {
             let startup = &self.node.signals.startup;
             *unready = Some(startup.token("an answer of clustermesh-proxy, which hangs"));
         } else if !hangs {
             *unready = None;
         }
-        let ports = hangs.then(|| self.ports_behind(policy));
+        let ports = hangs.then(|| self.ports_behind());
         self.prober.set_behind_hung_proxy(ports.unwrap_or_default());
         send_if_new(&self.hangs, hangs);
     }
 
     /// The ports of local pods that clients reach through the proxy.
-    fn ports_behind(&self, policy: &PolicyFeature) -> BehindProxy {
-        let grants = policy.http_grants().unwrap_or_default();
-        let with_mtls = policy.mtls_members().unwrap_or_default().own;
+    fn ports_behind(&self) -> BehindProxy {
+        let grants = self.policy.http_grants().unwrap_or_default();
+        let with_mtls = self.policy.mtls_members().unwrap_or_default().own;
         let pods = self.node.pods.borrow().clone();
         let mut behind = BehindProxy::new();
         for pod in pods.iter() {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
 
+use clustermesh_api::v1::denial::Reason;
 use clustermesh_proxy_core::feed::Exchange;
 
 use super::ProxyFeature;
@@ -26,6 +27,16 @@ impl ProxyFeature {
         let result = each(&mut |exchange| {
             for subscriber in subscribers.iter() {
                 subscriber(&exchange);
+            }
+            // A malformed request gets 400, whatever the rules say.
+            if exchange.denied && exchange.status == 403 {
+                self.policy.note_refusal(
+                    Reason::Http,
+                    exchange.source,
+                    exchange.source_identity,
+                    exchange.destination,
+                    exchange.is_egress,
+                );
             }
             let kind = (exchange.denied, exchange.status / 100);
             *counts.entry(kind).or_insert(0) += 1;

@@ -34,7 +34,7 @@ pub(super) async fn run(
     drain: Drain,
 ) -> anyhow::Result<()> {
     let node = &proxy.node;
-    let policy = node.features.get::<PolicyFeature>()?;
+    let policy = Arc::clone(&proxy.policy);
     let encryption = node.features.get::<EncryptionFeature>()?;
     let (mut pods, mut serving) = (node.pods.clone(), proxy.serving());
     let mut underlay = node.signals.underlay.subscribe();

@@ -1,5 +1,8 @@
 //! Conditions that the server finds in its records and in the reports of all nodes.
 
+/// The remedy of [`CALLS_DENIED`] if the calls lack mTLS.
+pub const MTLS_REMEDY: &str = "give the caller the label clustermesh.io/mtls and a proxy on its node, or label the backend `permissive`";
+
 kinds! {
     /// A global Service has no usable backend in any cluster, so calls to it are refused.
     SERVICE_UNUSABLE = "service-unusable", Critical, check "services", grace 10,
@@ -17,9 +20,17 @@ kinds! {
     SERVICE_NOT_GLOBAL = "service-not-global", Warning, check "services", grace 10,
     remedy "to use the peer's backends, annotate it here with `service.cilium.io/global: \"true\"`";
 
-    /// Network policies, here or in a peer, drop calls to a global Service. That may be intended.
+    /// Network policies or strict mTLS, here or in a peer, drop calls to a global Service. That may be intended.
     CALLS_DENIED = "calls-denied", Warning, check "policies", grace 5,
     remedy "allow these calls, or stop the caller; `clustermesh explain` in the cluster that drops them names the missing rule";
+
+    /// HTTP rules, Kafka rules or `serverNames`, here or in a peer, refuse requests to a global Service. That may be intended.
+    REQUESTS_DENIED = "requests-denied", Warning, check "policies", grace 5,
+    remedy "allow these requests, or stop the caller; `clustermesh explain` in the cluster that refuses them lists the rules";
+
+    /// A node, here or in a peer, drops calls to a global Service. L7 rules or mTLS need its proxy, and none runs.
+    CALLS_WITHOUT_PROXY = "calls-without-proxy", Error, check "policies", grace 5,
+    remedy "start clustermesh-proxy on that node, or set the Helm value proxy.enabled=true; `clustermesh status` in its cluster names the node";
 
     /// A peer declares the ports of a global Service differently, so its backends are not used for them.
     SERVICE_MISMATCH = "service-mismatch", Warning, check "services", grace 10,

@@ -1,15 +1,18 @@
 //! Finds the step at which packets to one receiver end. Pure.
 
-use clustermesh_api::v1::FlowEnd;
+use clustermesh_api::v1::denial::Reason;
+use clustermesh_api::v1::{Denial, FlowEnd};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::certificates::PEER_EXPIRED;
 use clustermesh_conditions::catalogue::in_force::PROXY_FAILS;
 use clustermesh_conditions::catalogue::kind_of;
-use clustermesh_conditions::catalogue::mesh::{NODE_DEAD, NODE_UNREACHABLE, PEER_DISCONNECTED};
+use clustermesh_conditions::catalogue::mesh::{
+    CALLS_WITHOUT_PROXY, MTLS_REMEDY, NODE_DEAD, NODE_UNREACHABLE, PEER_DISCONNECTED,
+};
 use clustermesh_conditions::catalogue::paths::CONNTRACK_FULL;
 use clustermesh_conditions::mesh::PeerPath;
 use clustermesh_explain::{Kind, Side, Stage, Verdict, Way};
-use clustermesh_node_core::diagnosis::{CALLS, Call, Dropped, Probed};
+use clustermesh_node_core::diagnosis::{CALLS, Call, Dropped, MTLS_PORT, Probed};
 
 use super::evidence::{Evidence, POLICY_DENIED, answered};
 use super::report::{Finding, Step};
@@ -185,8 +188,12 @@ fn broken_path(evidence: &Evidence, to: &Side, text: String) -> Finding {
     Step::Path.fails(text, remedy)
 }
 
-/// Whether the receiver's cluster reports that its policies drop this very connection.
+/// Whether the receiver's cluster reports that it drops this very connection.
 pub fn is_denied(evidence: &Evidence, way: &Way) -> bool {
+    reported_drop(evidence, way).is_some()
+}
+
+fn reported_drop(evidence: &Evidence, way: &Way) -> Option<Reason> {
     let is_end = |end: Option<&FlowEnd>, side: &Side| {
         end.zip(side.name.split_once('/'))
             .is_some_and(|(end, (namespace, name))| {
@@ -199,16 +206,41 @@ pub fn is_denied(evidence: &Evidence, way: &Way) -> bool {
         .denials
         .iter()
         .filter(|report| report.cluster == way.to.cluster);
-    reports.flat_map(|report| &report.denials).any(|denial| {
+    let found = reports.flat_map(|report| &report.denials).find(|denial| {
+        // Without a proxy, nobody reads the port inside a tunnel of mTLS.
+        let is_tunnel = denial.reason() == Reason::NoProxy && denial.port == u32::from(MTLS_PORT);
         !denial.egress
+            && denial.reason().is_drop()
             && denial.protocol == u32::from(evidence.protocol())
-            && Some(denial.port) == way.port.map(u32::from)
+            && (is_tunnel || Some(denial.port) == way.port.map(u32::from))
             && evidence
                 .source
                 .as_ref()
                 .is_some_and(|source| is_end(denial.source.as_ref(), source))
             && is_end(denial.destination.as_ref(), &way.to)
-    })
+    });
+    found.map(Denial::reason)
+}
+
+/// A backend whose program or proxy hangs gets calls only as the last resort. Its cluster's word goes before any guess.
+fn not_ready(evidence: &Evidence, to: &Side, text: &str) -> Option<Finding> {
+    let backends = &evidence.explanation.as_ref()?.service.as_ref()?.backends;
+    backends
+        .iter()
+        .find(|backend| backend.side.address == to.address && backend.is_draining)?;
+    // The nodes' conditions only repeat that calls fail.
+    let fault = evidence
+        .service_condition()
+        .filter(|condition| condition.is_fault() && condition.nodes.is_empty());
+    let cause = fault.map_or(
+        "it is terminating, or its program or its node's proxy hangs",
+        |condition| condition.cause.as_str(),
+    );
+    let remedy = format!(
+        "restart what hangs, or start another backend; `clustermesh status` in cluster {} says more",
+        to.cluster
+    );
+    Some(Step::Backend.fails(format!("{text}: {cause}"), remedy))
 }
 
 /// Neither the records nor the source's node know a reason.
@@ -220,12 +252,20 @@ fn unanswered(evidence: &Evidence, way: &Way, probed: &Probed) -> Option<Finding
             Step::Backend.fails(format!("{to} refuses connections to port {port}"), remedy),
         );
     }
-    if is_denied(evidence, way) {
+    if let Some(reason) = reported_drop(evidence, way) {
+        let (actor, remedy) = match reason {
+            Reason::NoProxy => (
+                "a node without its proxy",
+                CALLS_WITHOUT_PROXY.remedy.to_owned(),
+            ),
+            Reason::MtlsRequired => ("strict mTLS", MTLS_REMEDY.to_owned()),
+            _ => ("a network policy", allow_ingress(evidence, way)),
+        };
         let text = format!(
-            "a network policy in cluster {} drops packets to {}, port {port}",
+            "{actor} in cluster {} drops packets to {}, port {port}",
             to.cluster, to.name
         );
-        return Some(Step::IngressPolicy.fails(text, allow_ingress(evidence, way)));
+        return Some(Step::IngressPolicy.fails(text, remedy));
     }
     let routes = "check the routes and firewalls of the source, of its node and of the destination";
     if let Some(Call::Failed(error)) = probed.calls.iter().find(|call| **call != Call::Silent) {
@@ -236,6 +276,9 @@ fn unanswered(evidence: &Evidence, way: &Way, probed: &Probed) -> Option<Finding
         return None;
     }
     let text = format!("{to} does not answer at port {port}");
+    if let Some(finding) = not_ready(evidence, to, &text) {
+        return Some(finding);
+    }
     if let Some(condition) =
         fault_between(evidence, to, |condition| CONNTRACK_FULL.matches(condition))
     {

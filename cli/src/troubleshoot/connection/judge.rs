@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use clustermesh_conditions::catalogue::kind_of;
 use clustermesh_conditions::catalogue::mesh::{
-    SERVICE_MISMATCH, SERVICE_NOT_GLOBAL, SERVICE_UNUSABLE,
+    REQUESTS_DENIED, SERVICE_MISMATCH, SERVICE_NOT_GLOBAL, SERVICE_UNUSABLE,
 };
 use clustermesh_conditions::catalogue::paths::PACKET_LOSS;
 use clustermesh_conditions::{Condition, Verdict};
@@ -440,7 +440,10 @@ fn connection(evidence: &Evidence, related: &[Condition]) -> Finding {
             .unknown(format!("{text}, but perhaps by the pod's sidecar"))
             .remedy("read the sidecar's log, or name a pod without one");
     }
-    match related.iter().find(|condition| condition.is_fault()) {
+    match related
+        .iter()
+        .find(|condition| condition.is_fault() || REQUESTS_DENIED.matches(condition))
+    {
         Some(condition) => step
             .finding(
                 Verdict::Warning,

@@ -1,3 +1,4 @@
+use clustermesh_api::v1::denial::Reason;
 use clustermesh_api::v1::{ClusterDenials, Denial, FlowEnd};
 use clustermesh_conditions::catalogue::mesh::{PEER_DISCONNECTED, SERVICE_UNUSABLE};
 use clustermesh_explain::Verdict::{Allowed, Dropped as Denied, Unknown};
@@ -205,6 +206,52 @@ fn a_denial_counts_only_for_its_own_connection() {
             ..seen(OPEN, Call::Silent, Call::Silent, Some(CALLS))
         };
         expect(&evidence, heading, "Remedy");
+    }
+}
+
+#[test]
+fn a_peers_reason_goes_before_the_pods_firewalls() {
+    let end = |cluster: &str| FlowEnd {
+        cluster: cluster.to_owned(),
+        ..FlowEnd::default()
+    };
+    for (reason, port, heading, word) in [
+        (
+            Reason::NoProxy,
+            80,
+            "FAILING at ingress-policy",
+            "proxy.enabled",
+        ),
+        (
+            Reason::NoProxy,
+            15_008,
+            "FAILING at ingress-policy",
+            "proxy.enabled",
+        ),
+        (
+            Reason::MtlsRequired,
+            80,
+            "FAILING at ingress-policy",
+            "permissive",
+        ),
+        // A refused request explains no silence.
+        (Reason::Http, 80, "FAILING at backend", "firewalls"),
+    ] {
+        let denial = Denial {
+            source: Some(end("a")),
+            destination: Some(end("b")),
+            protocol: 6,
+            port,
+            reason: reason.into(),
+            ..Denial::default()
+        };
+        let mut evidence = seen(OPEN, Call::Silent, Call::Silent, Some(CALLS));
+        evidence.denials.push(ClusterDenials {
+            cluster: "b".to_owned(),
+            denials: vec![denial],
+            ..ClusterDenials::default()
+        });
+        expect(&evidence, heading, word);
     }
 }
 

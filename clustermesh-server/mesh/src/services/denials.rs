@@ -5,10 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use clustermesh_api::keys::Kind;
 use clustermesh_api::limits::MAX_DENIALS_PER_CLUSTER;
 use clustermesh_api::manifest::{ManifestKind, PeerViewSpec, StoredWorkload};
+use clustermesh_api::v1::denial::Reason;
 use clustermesh_api::v1::{Denial, DenialsResponse};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::features::{CALLS_UNANSWERED, SERVICE_REFUSES};
-use clustermesh_conditions::catalogue::mesh::{CALLS_DENIED, SERVICE_STRANDED, SERVICE_UNUSABLE};
+use clustermesh_conditions::catalogue::mesh::{
+    CALLS_DENIED, CALLS_WITHOUT_PROXY, MTLS_REMEDY, REQUESTS_DENIED, SERVICE_STRANDED,
+    SERVICE_UNUSABLE,
+};
 use clustermesh_conditions::mesh::some_of;
 
 use crate::peering::{Visibility, visibility};
@@ -93,7 +97,7 @@ pub fn accepted_from_peer(own: &str, peer: &str, answer: DenialsResponse) -> Vec
     Denial::bounded(plain, MAX_DENIALS_PER_CLUSTER)
 }
 
-/// One condition for each Service and dropping cluster. Each denial comes with the cluster that reports it.
+/// One condition for each Service, denying cluster and reason. Each denial comes with the cluster that reports it.
 #[must_use]
 pub fn conditions<'a>(
     reader: &dyn Reader,
@@ -104,18 +108,18 @@ pub fn conditions<'a>(
     for (cluster, denial) in denials {
         for service in &denial.services {
             groups
-                .entry((service, cluster, denial.egress))
+                .entry((service, cluster, denial.egress, denial.reason()))
                 .or_default()
                 .push(denial);
         }
     }
     // A peer raises nothing about a Service that it does not share.
-    groups.retain(|(service, cluster, _), _| {
+    groups.retain(|(service, cluster, ..), _| {
         let key = format!("{}{service}", Kind::Services.cache_prefix(cluster));
         *cluster == own || reader.get(key.as_bytes()).is_some()
     });
     let mut found = Vec::new();
-    for ((service, cluster, is_egress), denials) in groups {
+    for ((service, cluster, is_egress, reason), denials) in groups {
         let listed = |text: &dyn Fn(&Denial) -> String| {
             let mut texts = BTreeSet::from_iter(denials.iter().copied().map(text));
             texts.remove("");
@@ -127,14 +131,29 @@ pub fn conditions<'a>(
             let protocol = if denial.protocol == 17 { "UDP" } else { "TCP" };
             format!("{}/{protocol}", denial.port)
         });
-        let mut cause = format!(
-            "a network policy in {cluster} drops calls from {callers} to port {ports}, at {side}"
-        );
+        let (kind, actor, action) = match reason {
+            Reason::Policy => (CALLS_DENIED, "a network policy", "drops calls"),
+            Reason::NoProxy => (
+                CALLS_WITHOUT_PROXY,
+                "a node",
+                "lacks its proxy, and drops calls",
+            ),
+            Reason::MtlsRequired => (CALLS_DENIED, "strict mTLS", "drops clear-text calls"),
+            Reason::Http => (REQUESTS_DENIED, "HTTP rules", "answer 403 to requests"),
+            Reason::Kafka => (REQUESTS_DENIED, "Kafka rules", "deny requests"),
+            Reason::ServerName => (REQUESTS_DENIED, "`serverNames`", "deny TLS connections"),
+        };
+        let mut cause =
+            format!("{actor} in {cluster} {action} from {callers} to port {ports}, at {side}");
         let policies = listed(&|denial| denial.policies.clone());
         if !policies.is_empty() {
             cause += &format!(": {policies}");
         }
-        found.push(CALLS_DENIED.raise(format!("service {service}"), cause));
+        let condition = kind.raise(format!("service {service}"), cause);
+        found.push(match reason {
+            Reason::MtlsRequired => condition.with_remedy(MTLS_REMEDY),
+            _ => condition,
+        });
     }
     found
 }
@@ -193,6 +212,7 @@ mod tests {
             egress: false,
             services: vec![service.to_owned()],
             policies: "shop/secret".to_owned(),
+            reason: Reason::Policy.into(),
         }
     }
 
@@ -275,6 +295,36 @@ mod tests {
             );
             remove_explained(&mut found);
             assert_eq!(found.len(), left);
+        }
+    }
+
+    #[test]
+    fn a_peers_reason_decides_the_condition_and_only_a_missing_proxy_is_a_fault() {
+        let lab = sharing_cart(&Kind::Services.cache_prefix("b"));
+        // The last one is that of a later release.
+        let denials = Vec::from_iter((0..=6).map(|reason| Denial {
+            reason,
+            ..denial("a", "shop/cart")
+        }));
+        let mut answer = DenialsResponse::default();
+        answer.clusters.push(ClusterDenials {
+            denials,
+            ..ClusterDenials::default()
+        });
+        let kept = accepted_from_peer("a", "b", answer);
+        let found = conditions(&lab.reader, "a", kept.iter().map(|denial| ("b", denial)));
+        let words = [
+            "network policy",
+            "proxy",
+            "mTLS",
+            "403",
+            "Kafka",
+            "serverNames",
+        ];
+        assert_eq!((kept.len(), found.len()), (words.len(), words.len()));
+        for (condition, word) in found.iter().zip(words) {
+            assert!(condition.cause.contains(word), "{condition}");
+            assert_eq!(condition.is_fault(), word == "proxy", "{condition}");
         }
     }
 

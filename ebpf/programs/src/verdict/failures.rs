@@ -3,8 +3,8 @@
 use aya_ebpf::helpers::generated::{bpf_get_netns_cookie, bpf_ktime_get_ns};
 use aya_ebpf::programs::SockAddrContext;
 use clustermesh_ebpf_abi::{
-    CONFIG_FLOWS, DeniedCall, DropReason, FlowRecord, FrontendKey, HOOK_SOCKET,
-    RESERVED_IDENTITY_MAX, VERDICT_DROPPED,
+    CONFIG_FLOWS, DENIED_BY_POLICY, DENIED_MTLS_REQUIRED, DENIED_NO_PROXY, DeniedCall, DropReason,
+    FlowRecord, FrontendKey, HOOK_SOCKET, RESERVED_IDENTITY_MAX, VERDICT_DROPPED,
 };
 
 use super::count_drop;
@@ -12,18 +12,32 @@ use crate::maps::{CONFIG, DENIALS, FLOWS, UNANSWERED};
 use crate::packet::parse::{PROTOCOL_TCP, PROTOCOL_UDP};
 use crate::scratch::{Scratch, receiver_identity};
 
-/// Notes the dropped packet in [`Scratch`], if policies have denied it. Hosts outside the mesh cannot fill the map.
+/// Notes the dropped packet in [`Scratch`], if policies, mTLS or a missing proxy have denied it. Hosts outside the mesh cannot fill the map.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn note_denial(reason: u32) -> u32 {
-    if reason != DropReason::PolicyDenied as u32 {
+    let reason = if reason == DropReason::PolicyDenied as u32 {
+        DENIED_BY_POLICY
+    } else if reason == DropReason::NoProxy as u32 {
+        DENIED_NO_PROXY
+    } else if reason == DropReason::MtlsRequired as u32 {
+        DENIED_MTLS_REQUIRED
+    } else {
         return 0;
-    }
+    };
     let receiver = receiver_identity();
     let Some(scratch) = Scratch::here() else {
         return 0;
     };
     let (seen, packet) = (&scratch.seen, &scratch.seen.packet);
+    let direction = if reason == DENIED_BY_POLICY {
+        scratch.policy_direction
+    } else if packet.begins() {
+        0
+    } else {
+        // It may be a reply, whose source is not the caller.
+        return 0;
+    };
     let port = match packet.protocol {
         PROTOCOL_TCP => (seen.ports >> 16) as u16,
         PROTOCOL_UDP => scratch.denied_port,
@@ -34,10 +48,21 @@ pub extern "C" fn note_denial(reason: u32) -> u32 {
         return 0;
     }
     let ([a, b, c, d], [e, f, g, h]) = (packet.source.0, packet.destination.0);
-    let rest = u32::from(port)
-        | u32::from(packet.protocol) << 16
-        | u32::from(scratch.policy_direction) << 24;
-    let words = [a, b, c, d, e, f, g, h, seen.identity, receiver, rest];
+    let rest = u32::from(port) | u32::from(packet.protocol) << 16 | u32::from(direction) << 24;
+    let words = [
+        a,
+        b,
+        c,
+        d,
+        e,
+        f,
+        g,
+        h,
+        seen.identity,
+        receiver,
+        rest,
+        reason.cast_unsigned(),
+    ];
     // SAFETY: same size, alignment and order. By words, the compiler does not copy byte by byte.
     let call = unsafe { &*core::ptr::from_ref(&words).cast::<DeniedCall>() };
     // A lookup takes no lock, a write does.

@@ -1,10 +1,14 @@
-//! Remembers the calls that policies have dropped lately.
+//! Remembers the calls that the node has denied lately.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use clustermesh_api::manifest::PolicyType;
-use clustermesh_ebpf_abi::{DIRECTION_EGRESS, DeniedCall};
+use clustermesh_api::v1::denial::Reason;
+use clustermesh_ebpf_abi::{
+    DENIED_BY_POLICY, DENIED_MTLS_REQUIRED, DENIED_NO_PROXY, DIRECTION_EGRESS, DeniedCall,
+    POLICED_MTLS, POLICED_PROXIED,
+};
 
 use super::{Attempt, PolicyTables};
 use crate::kernel::tables::ip;
@@ -14,6 +18,12 @@ const KEPT_MS: u64 = 30_000;
 const CALLS_MAX: usize = 256;
 /// One pod's port scan leaves room for the others.
 const CALLS_PER_SOURCE_MAX: usize = 32;
+
+const _: () = assert!(
+    DENIED_BY_POLICY == Reason::Policy as i32
+        && DENIED_NO_PROXY == Reason::NoProxy as i32
+        && DENIED_MTLS_REQUIRED == Reason::MtlsRequired as i32
+);
 
 /// Each call with the times of its first and last drop.
 #[derive(Debug, Default)]
@@ -39,14 +49,29 @@ impl DeniedCalls {
     }
 
     /// Forgets the calls that would pass now, because a policy was corrected or a new pod's identity has arrived.
-    pub fn forget_allowed(&mut self, tables: &PolicyTables) {
+    ///
+    /// The tables cannot judge a request, so a refused one stays while its pod has any L7 rule.
+    pub fn forget_allowed(&mut self, tables: &PolicyTables, has_proxy: bool) {
+        let has_flag = |identity: u32, flags: u32| {
+            let policed = tables.policed.get(&identity);
+            policed.is_some_and(|policed| policed.flags & flags != 0)
+        };
+        let needs_proxy = |identity| has_flag(identity, POLICED_PROXIED | POLICED_MTLS);
         self.0.retain(|call, _| {
             let other = if call.direction == DIRECTION_EGRESS {
                 &call.destination
             } else {
                 &call.source
             };
-            !tables.passes(&Attempt::of_denied(call), ip(other))
+            let attempt = Attempt::of_denied(call);
+            match call.reason {
+                DENIED_BY_POLICY => !tables.passes(&attempt, ip(other)),
+                DENIED_NO_PROXY => {
+                    !has_proxy && (needs_proxy(attempt.own) || needs_proxy(attempt.other))
+                }
+                DENIED_MTLS_REQUIRED => has_flag(attempt.own, POLICED_MTLS),
+                _ => has_flag(attempt.own, POLICED_PROXIED),
+            }
         });
     }
 
@@ -87,6 +112,7 @@ impl Attempt {
 
 #[cfg(test)]
 mod tests {
+    use clustermesh_ebpf_abi::PolicedValue;
     use proptest::prelude::*;
 
     use super::*;
@@ -96,6 +122,35 @@ mod tests {
             source: [source; 16],
             port_be: port.to_be_bytes(),
             ..DeniedCall::default()
+        }
+    }
+
+    #[test]
+    fn each_reason_ends_with_its_own_repair() {
+        for (reason, flags, has_proxy, stays) in [
+            (Reason::NoProxy, POLICED_PROXIED, false, true),
+            (Reason::NoProxy, POLICED_MTLS, false, true),
+            (Reason::NoProxy, POLICED_PROXIED, true, false),
+            (Reason::NoProxy, 0, false, false),
+            (Reason::MtlsRequired, POLICED_MTLS, true, true),
+            (Reason::MtlsRequired, POLICED_PROXIED, true, false),
+            (Reason::Http, POLICED_PROXIED, true, true),
+            (Reason::Kafka, POLICED_MTLS, true, false),
+        ] {
+            let (mut calls, mut tables) = (DeniedCalls::default(), PolicyTables::default());
+            tables.policed.insert(300, PolicedValue { flags });
+            let denied = DeniedCall {
+                destination_identity: 300,
+                reason: reason.into(),
+                ..call(1, 80)
+            };
+            calls.add(&[denied], 0);
+            calls.forget_allowed(&tables, has_proxy);
+            assert_eq!(
+                calls.newest_first() == [denied],
+                stays,
+                "{reason:?} {flags}"
+            );
         }
     }
 
@@ -109,7 +164,7 @@ mod tests {
             prop_assert_eq!(calls.newest_first()[0], call(2, 80));
             calls.add(&[], KEPT_MS);
             prop_assert_eq!(calls.newest_first(), vec![call(2, 80)]);
-            calls.forget_allowed(&PolicyTables::default());
+            calls.forget_allowed(&PolicyTables::default(), false);
             prop_assert!(calls.newest_first().is_empty());
         }
     }

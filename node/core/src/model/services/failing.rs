@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use clustermesh_ebpf_abi::MTLS_PORT;
+
 use super::Model;
 use crate::kernel::tables::ip;
 use crate::records::{Condition, PROTOCOL_TCP, ServiceName};
@@ -56,8 +58,13 @@ impl Model {
                     .iter()
                     .filter(|endpoint| endpoint.condition != Condition::Unusable)
                 {
-                    for port in &group.ports {
-                        let target = (SocketAddr::new(endpoint.address, port.port), port.protocol);
+                    // A tunnel of mTLS may be for any port.
+                    let ports = group
+                        .ports
+                        .iter()
+                        .flat_map(|port| [(port, port.port), (port, MTLS_PORT)]);
+                    for (port, dialled) in ports {
+                        let target = (SocketAddr::new(endpoint.address, dialled), port.protocol);
                         if targets.contains(&target)
                             && !self.is_given_up(endpoint.address, port.port, port.protocol)
                         {
