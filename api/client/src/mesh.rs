@@ -136,19 +136,42 @@ impl Client {
             .map_err(|status| self.fault(status))
     }
 
-    /// The calls that network policies drop now. With `peers`, the server asks its peers too.
+    /// The calls that nodes deny now. With `peers`, the server asks its peers too.
     ///
     /// # Errors
     /// The call fails; `Unimplemented` for a server up to 0.2.0.
     pub async fn denials(&self, peers: bool) -> Result<DenialsResponse, ClientError> {
+        self.ask_denials(timed(DenialsRequest {
+            peers,
+            known_digest: 0,
+        }))
+        .await
+    }
+
+    /// Waits until the server's denials differ from those of an earlier answer, or for a minute. The call has no timeout.
+    ///
+    /// # Errors
+    /// As [`Self::denials`].
+    pub async fn next_denials(&self, known_digest: u64) -> Result<DenialsResponse, ClientError> {
+        self.ask_denials(tonic::Request::new(DenialsRequest {
+            peers: false,
+            known_digest,
+        }))
+        .await
+    }
+
+    async fn ask_denials(
+        &self,
+        request: tonic::Request<DenialsRequest>,
+    ) -> Result<DenialsResponse, ClientError> {
         // Servers ask each other in this way, and do not trust the length of an answer.
-        let bytes_max = if peers {
+        let bytes_max = if request.get_ref().peers {
             MAX_GRPC_CLIENT_RECV_BYTES
         } else {
             512 << 10
         };
         let mut mesh = self.mesh().max_decoding_message_size(bytes_max);
-        let answer = mesh.denials(timed(DenialsRequest { peers })).await;
+        let answer = mesh.denials(request).await;
         answer
             .map(tonic::Response::into_inner)
             .map_err(|status| self.fault(status))

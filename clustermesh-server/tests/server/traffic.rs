@@ -1,7 +1,9 @@
-//! Sums of flows: agents report them, operators and peers ask for them.
+//! Sums of flows, and denied calls: agents report them, operators and peers ask for them.
 
 use clustermesh_api::v1::session_request::Message as Asked;
-use clustermesh_api::v1::{ClusterTraffic, FlowEnd, FlowPair, ReportFlows};
+use clustermesh_api::v1::{
+    ClusterTraffic, Denial, FlowEnd, FlowPair, PolicyReport, ReportApplied, ReportFlows,
+};
 use clustermesh_client::Client;
 
 use crate::agents::{hello, welcome};
@@ -128,4 +130,42 @@ async fn every_replica_knows_what_agents_report_to_another() {
         let told = until_told(&group.client(index), false).await;
         assert_eq!(told[0].pairs, [pair("c1", "db", 3)]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_for_denials_waits_until_they_change() {
+    const POD: &str = r#"{"apiVersion":"clustermesh.io/v1","kind":"Workload","metadata":{"namespace":"shop","name":"db"},"spec":{"node":"w1"}}"#;
+    let pki = Pki::new();
+    let one = Cluster::start(&pki, 1, &[]).await;
+    let operator = one.operator(&pki);
+    operator.apply(vec![POD.into()], false).await.unwrap();
+    let (session, _) = welcome(&one.node(&pki, "w1"), hello("w1", "i", "192.0.2.1")).await;
+    let report = |denials| {
+        Asked::ReportApplied(ReportApplied {
+            policies: Some(PolicyReport {
+                denials,
+                ..PolicyReport::default()
+            }),
+            ..ReportApplied::default()
+        })
+    };
+    let known = operator.denials(false).await.unwrap().digest;
+    let mut next = std::pin::pin!(operator.next_denials(known));
+    session.sender.send(report(Vec::new())).await.unwrap();
+    let early = tokio::time::timeout(std::time::Duration::from_secs(2), &mut next).await;
+    assert!(early.is_err(), "{early:?}");
+
+    let FlowPair {
+        source,
+        destination,
+        ..
+    } = pair("c1", "db", 1);
+    let denials = vec![Denial {
+        source,
+        destination,
+        ..Denial::default()
+    }];
+    session.sender.send(report(denials.clone())).await.unwrap();
+    let answer = soon("the changed denials", next).await.unwrap();
+    assert_eq!(answer.clusters[0].denials, denials);
 }

@@ -334,7 +334,7 @@ mod tests {
             let mut denials = vec![denial("a", "shop/flood"); count];
             denials.extend([denial("a", &format!("shop/!{text}")), denial("c", "shop/secret"), denial("a", "shop/cart")]);
             let clusters = vec![ClusterDenials { denials, ..ClusterDenials::default() }];
-            let kept = accepted_from_peer("a", "b", DenialsResponse { clusters });
+            let kept = accepted_from_peer("a", "b", DenialsResponse { clusters, digest: 1 });
             prop_assert_eq!(kept.len(), MAX_DENIALS_PER_CLUSTER.min(count + 1));
             let text = format!("{kept:?}");
             prop_assert!(text.contains("shop/cart") && !text.contains("secret") && !text.contains('!'));

@@ -1,8 +1,9 @@
-//! Answers which calls network policies drop, here and at the peers.
+//! Answers which calls the nodes deny, here and at the peers.
 //!
 //! Any pod can cause denials at any rate, so they stay in memory and never enter the store.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use clustermesh_client::{Client, ClientError};
 use clustermesh_core::auth::Access;
 use clustermesh_mesh::Reader as _;
 use clustermesh_mesh::services::denials::{accepted_from_peer, is_enforced_by, shown_to_peer};
+use prost::Message as _;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -22,15 +24,19 @@ use super::traffic::view_of;
 use super::{QUORUM_PATIENCE, Shared};
 use crate::auth::Caller;
 use crate::mesh::reader::LiveReader;
+use crate::store::Store;
 
 /// `troubleshoot` waits two seconds for the answers of all peers.
 const OPERATOR_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Shortest pause between two questions to a peer.
-const ASK_EVERY: Duration = Duration::from_secs(3);
-/// In a large mesh, a replica asks ten peers a second on average.
+/// A call waits this long for a change.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+/// Pause after a failed call, and between two looks at the list of peers.
+const RETRY_PAUSE: Duration = Duration::from_secs(3);
+/// In a large and busy mesh, a replica looks for the changes of ten peers a second on average.
 const PAUSE_PER_PEER: Duration = Duration::from_millis(100);
-/// Pause for a peer whose server lacks the call.
-const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(60);
+/// A peer's last answer outlasts an election there. Otherwise an intended denial would look like an outage.
+const KEPT_FOR: Duration = Duration::from_secs(30);
+const SILENT: &str = "its server does not answer";
 const UNSUPPORTED: &str = "its server does not report denied calls";
 /// All callers within this time share one pass over the nodes' reports.
 const CACHED_FOR: Duration = Duration::from_millis(500);
@@ -75,20 +81,51 @@ pub(super) async fn answer(
 ) -> Result<DenialsResponse, Status> {
     let caller = Caller::of(request)?;
     let store = shared.store.asked_by(request)?;
-    let peer = if let Some(cluster) = caller.peer() {
+    let DenialsRequest {
+        peers,
+        known_digest,
+    } = *request.get_ref();
+    let peer = caller.peer().map(str::to_owned);
+    let peer = peer.as_deref();
+    if peer.is_none() {
+        caller.check_access(Access::Read)?;
+    }
+    if known_digest != 0 {
+        tokio::select! {
+            changed = until_changed(shared, &store, peer, known_digest) => changed?,
+            () = sleep(WAIT_MAX) => {}
+            () = shared.drain.draining() => {}
+        }
+    }
+    if peer.is_some() {
         // A new PeerView counts at once. `Unavailable` would make the peer drop the connection that carries its watch.
         store
             .linearize()
             .await
             .map_err(|status| Status::failed_precondition(status.message()))?;
-        Some((cluster.to_owned(), view_of(&store, cluster)?))
     } else {
-        caller.check_access(Access::Read)?;
         store.linearize_within(QUORUM_PATIENCE).await?;
+    }
+    let own = shown(shared, &store, peer).await?;
+    let (digest, mut clusters) = (digest(&own), vec![own]);
+    if peers && peer.is_none() {
+        clusters.extend(ask_all(shared).await);
+    }
+    Ok(DenialsResponse { clusters, digest })
+}
+
+/// This cluster's denials, as far as the peer or operator may see them.
+async fn shown(
+    shared: &Arc<Shared>,
+    store: &Store,
+    peer: Option<&str>,
+) -> Result<ClusterDenials, Status> {
+    let peer = if let Some(cluster) = peer {
+        Some((cluster.to_owned(), view_of(store, cluster)?))
+    } else {
         store.permit_records(Access::Read)?;
         None
     };
-    let asks_peers = request.get_ref().peers && peer.is_none();
     let server = Arc::clone(shared);
     let mut reported = Arc::clone(&shared.denials).lock_owned().await;
     let pass = tokio::task::spawn_blocking(move || {
@@ -108,62 +145,122 @@ pub(super) async fn answer(
     let denials = pass
         .await
         .map_err(|error| Status::internal(format!("cannot list the denied calls: {error}")))?;
-    let mut clusters = vec![ClusterDenials {
+    Ok(ClusterDenials {
         cluster: shared.settings.name.clone(),
         denials,
         problem: String::new(),
-    }];
-    if asks_peers {
-        clusters.extend(
-            ask(
-                &shared.settings.name,
-                shared.peers.clients(),
-                OPERATOR_TIMEOUT,
-            )
-            .await,
-        );
-    }
-    Ok(DenialsResponse { clusters })
+    })
 }
 
-/// Gives the monitor the peers' answers. Never returns.
-pub(super) async fn follow_peers(shared: &Shared) {
-    let (mut pause, mut unsupported) = (ASK_EVERY, BTreeMap::<String, Instant>::new());
+fn digest(denials: &ClusterDenials) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    denials.encode_to_vec().hash(&mut hasher);
+    hasher.finish().max(1)
+}
+
+async fn until_changed(
+    shared: &Arc<Shared>,
+    store: &Store,
+    peer: Option<&str>,
+    known_digest: u64,
+) -> Result<(), Status> {
+    // At least the cache's lifetime, so that each look includes the report that has caused it.
+    let pause = CACHED_FOR.max(shared.peers.clients().iter().map(|_| PAUSE_PER_PEER).sum());
+    let mut reports = shared.registry.changes();
     loop {
         sleep(pause).await;
-        unsupported.retain(|_, since| since.elapsed() < UNSUPPORTED_PAUSE);
-        let mut synced = shared.peers.all(&shared.store);
-        synced.retain(|peer| peer.state() == peer_status::State::Synced);
-        let mut peers = shared.peers.clients();
-        peers.retain(|(name, _)| {
-            !unsupported.contains_key(name) && synced.iter().any(|peer| peer.cluster == *name)
-        });
-        pause = ASK_EVERY.max(peers.iter().map(|_| PAUSE_PER_PEER).sum());
-        let answers = ask(&shared.settings.name, peers, ASK_EVERY).await;
-        for answer in answers
-            .iter()
-            .filter(|answer| answer.problem == UNSUPPORTED)
-        {
-            unsupported.insert(answer.cluster.clone(), Instant::now());
+        let present = shown(shared, store, peer).await?;
+        if digest(&present) != known_digest || reports.changed().await.is_err() {
+            return Ok(());
         }
-        shared.monitor.services.set_peer_denials(answers);
+    }
+}
+
+/// Gives the monitor the denials of the peers. Never returns.
+pub(super) async fn follow_peers(shared: &Arc<Shared>) {
+    // Dropping a set ends its task.
+    let mut followers = BTreeMap::<String, JoinSet<()>>::new();
+    loop {
+        sleep(RETRY_PAUSE).await;
+        let mut before = std::mem::take(&mut followers);
+        before.retain(|_, task| task.try_join_next().is_none());
+        for peer in shared.peers.all(&shared.store) {
+            let task = before.remove(&peer.cluster).unwrap_or_else(|| {
+                JoinSet::from_iter([follow(Arc::clone(shared), peer.cluster.clone())])
+            });
+            followers.insert(peer.cluster, task);
+        }
+        shared
+            .monitor
+            .services
+            .peer_denials
+            .lock()
+            .retain(|peer, _| followers.contains_key(peer));
+    }
+}
+
+/// Keeps one call to the peer open. Never returns.
+async fn follow(shared: Arc<Shared>, peer: String) {
+    let (told, mut known_digest, mut failing_since) =
+        (&shared.monitor.services.peer_denials, 0, None);
+    loop {
+        let outcome = match synced_client(&shared, &peer) {
+            Some(client) => ask(&client, known_digest, WAIT_MAX + RETRY_PAUSE).await,
+            None => Err(SILENT),
+        };
+        let pause = match outcome {
+            Ok(answer) => {
+                (known_digest, failing_since) = (answer.digest, None);
+                let denials = accepted_from_peer(&shared.settings.name, &peer, answer);
+                told.lock().insert(peer.clone(), denials.into());
+                CACHED_FOR
+            }
+            Err(problem) => {
+                known_digest = 0;
+                if failing_since.get_or_insert_with(Instant::now).elapsed() >= KEPT_FOR {
+                    told.lock().remove(&peer);
+                }
+                if problem == UNSUPPORTED {
+                    WAIT_MAX
+                } else {
+                    RETRY_PAUSE
+                }
+            }
+        };
+        sleep(pause).await;
+    }
+}
+
+fn synced_client(shared: &Shared, name: &str) -> Option<Client> {
+    let mut peers = shared.peers.all(&shared.store).into_iter();
+    peers.find(|peer| peer.cluster == name && peer.state() == peer_status::State::Synced)?;
+    let mut clients = shared.peers.clients().into_iter();
+    Some(clients.find(|(peer, _)| peer == name)?.1)
+}
+
+async fn ask(
+    client: &Client,
+    known_digest: u64,
+    limit: Duration,
+) -> Result<DenialsResponse, &'static str> {
+    match timeout(limit, client.next_denials(known_digest)).await {
+        Ok(Ok(answer)) => Ok(answer),
+        Ok(Err(ClientError::Status { status, .. })) if status.code() == Code::Unimplemented => {
+            Err(UNSUPPORTED)
+        }
+        Ok(Err(_)) | Err(_) => Err(SILENT),
     }
 }
 
 /// Asks all peers at the same time. Returns their answers in the order of their names.
-async fn ask(own: &str, peers: Vec<(String, Client)>, limit: Duration) -> Vec<ClusterDenials> {
+async fn ask_all(shared: &Shared) -> Vec<ClusterDenials> {
     let mut asking = JoinSet::new();
-    for (cluster, client) in peers {
-        let own = own.to_owned();
+    for (cluster, client) in shared.peers.clients() {
+        let own = shared.settings.name.clone();
         asking.spawn(async move {
-            let (denials, problem) = match timeout(limit, client.denials(false)).await {
-                Ok(Ok(answer)) => (accepted_from_peer(&own, &cluster, answer), ""),
-                Ok(Err(ClientError::Status { status, .. }))
-                    if status.code() == Code::Unimplemented =>
-                {
-                    (Vec::new(), UNSUPPORTED)
-                }
-                Ok(Err(_)) | Err(_) => (Vec::new(), "its server does not answer"),
+            let (denials, problem) = match ask(&client, 0, OPERATOR_TIMEOUT).await {
+                Ok(answer) => (accepted_from_peer(&own, &cluster, answer), ""),
+                Err(problem) => (Vec::new(), problem),
             };
             ClusterDenials {
                 cluster,

@@ -1,10 +1,10 @@
 //! The conditions and metrics of Services.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clustermesh_api::v1::{ClusterDenials, MeshStatusResponse};
+use clustermesh_api::v1::{Denial, MeshStatusResponse};
 use clustermesh_conditions::Condition;
 use clustermesh_mesh::services::{denials, survey};
 use parking_lot::Mutex;
@@ -24,7 +24,8 @@ type Series = BTreeSet<[(&'static str, String); 3]>;
 pub(in crate::mesh) struct Services {
     metrics: HealthMetrics,
     last_pass: Mutex<Pass>,
-    peer_denials: Mutex<Arc<Vec<ClusterDenials>>>,
+    /// By peer.
+    pub(in crate::mesh) peer_denials: Mutex<BTreeMap<String, Arc<[Denial]>>>,
 }
 
 #[derive(Debug, Default)]
@@ -42,10 +43,6 @@ impl Services {
             last_pass: Mutex::default(),
             peer_denials: Mutex::default(),
         }
-    }
-
-    pub(in crate::mesh) fn set_peer_denials(&self, answers: Vec<ClusterDenials>) {
-        *self.peer_denials.lock() = Arc::new(answers);
     }
 
     /// Adds the conditions of Services, and removes the nodes' findings that they explain.
@@ -79,12 +76,10 @@ impl Services {
             }));
         }
         let here = here.into_iter().map(|denial| (own, denial));
-        let answers = Arc::clone(&self.peer_denials.lock());
-        let there = answers.iter().flat_map(|peer| {
-            peer.denials
-                .iter()
-                .map(move |denial| (peer.cluster.as_str(), denial))
-        });
+        let answers = self.peer_denials.lock().clone();
+        let there = answers
+            .iter()
+            .flat_map(|(peer, told)| told.iter().map(move |denial| (peer.as_str(), denial)));
         found.extend(denials::conditions(&reader, own, here.chain(there)));
         denials::remove_explained(found);
     }
