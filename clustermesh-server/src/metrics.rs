@@ -237,6 +237,8 @@ metrics! {
         service_writes as "clustermesh_server_controllers_service_records_written": Counter,
         /// Size of the store's copy in Kubernetes, compressed. The limit is 6,000,000
         store_copy_bytes: Gauge,
+        /// Calls to VMs at TCP port 4247, by `outcome`: `answered` or `silent`
+        vm_calls: Family<[(&'static str, &'static str); 1], Counter>,
         /// Failed runs, by controller
         failures: Family<ControllerLabels, Counter>,
     }

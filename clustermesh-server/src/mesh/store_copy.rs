@@ -155,7 +155,12 @@ impl StoreCopy {
         );
         tasks.spawn(
             "vm-calls",
-            calls::keep_calling(Arc::clone(&shared), config.clone(), cluster.name.clone()),
+            calls::keep_calling(
+                Arc::clone(&shared),
+                config.clone(),
+                cluster.name.clone(),
+                metrics.clone(),
+            ),
         );
         Self(Some(shared))
     }

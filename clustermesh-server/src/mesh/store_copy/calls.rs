@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use super::Shared;
 use crate::config::Config;
 use crate::mesh::reader::LiveReader;
+use crate::metrics::ControllerMetrics;
 use crate::store::Store;
 
 const ROUND_PAUSE: Duration = Duration::from_secs(3);
@@ -21,7 +22,12 @@ const ROUND_PAUSE: Duration = Duration::from_secs(3);
 const PAUSE_PER_VM: Duration = Duration::from_millis(1);
 
 /// Never returns.
-pub(super) async fn keep_calling(shared: Arc<Shared>, config: Config, cluster: String) {
+pub(super) async fn keep_calling(
+    shared: Arc<Shared>,
+    config: Config,
+    cluster: String,
+    metrics: ControllerMetrics,
+) {
     let (started, mut calls, mut pause) = (Instant::now(), Calls::default(), ROUND_PAUSE);
     loop {
         sleep(pause).await;
@@ -45,6 +51,12 @@ pub(super) async fn keep_calling(shared: Arc<Shared>, config: Config, cluster: S
         }
         let (answers, mut certified) = (join_all(asked).await, BTreeMap::new());
         for ((name, _), answer) in due.iter().zip(answers) {
+            let label = if answer.is_some() {
+                "answered"
+            } else {
+                "silent"
+            };
+            metrics.vm_calls.get_or_create(&[("outcome", label)]).inc();
             let outcome = answer.map_or(Outcome::Silent, |answer| Outcome::Answered {
                 has_session: answer.has_session,
                 can_verify: *certified.entry(answer.caller).or_insert_with(|| {
