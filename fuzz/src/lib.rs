@@ -4,6 +4,7 @@
 //! check. `run.sh` feeds the targets from libFuzzer. The crate's test replays the seeds and `corpus/`.
 
 mod agents;
+mod answers;
 mod batches;
 mod bundles;
 mod clouds;
@@ -50,7 +51,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 36] = [
+pub const TARGETS: [Target; 38] = [
     Target {
         name: "trust_bundle",
         run: bundles::follow,
@@ -125,6 +126,16 @@ pub const TARGETS: [Target; 36] = [
         name: "peer_records",
         run: peers::records,
         seeds: peers::seeds,
+    },
+    Target {
+        name: "peer_denials",
+        run: answers::denials,
+        seeds: answers::denial_seeds,
+    },
+    Target {
+        name: "vm_answer",
+        run: answers::vm,
+        seeds: answers::vm_seeds,
     },
     Target {
         name: "spiffe",

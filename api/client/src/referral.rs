@@ -57,7 +57,8 @@ impl fmt::Display for VmAnswer {
 
 impl VmAnswer {
     /// Later releases may add words.
-    fn parse(text: &str) -> Option<Self> {
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
         let mut words = text.split_whitespace();
         Some(Self {
             cluster: words.next()?.to_owned(),

@@ -1,0 +1,87 @@
+//! Answers to a server's calls: a peer's denials, and a VM's line.
+
+use bytes::Bytes;
+use clustermesh_api::keys::Kind;
+use clustermesh_api::limits::MAX_DENIALS_PER_CLUSTER;
+use clustermesh_api::v1::denial::Reason;
+use clustermesh_api::v1::{ClusterDenials, Denial, DenialsResponse, FlowEnd};
+use clustermesh_client::referral::VmAnswer;
+use clustermesh_mesh::MapReader;
+use clustermesh_mesh::services::denials::{accepted_from_peer, conditions};
+use prost::Message as _;
+
+/// A peer raises conditions only about a Service that it shares, and puts no free text into them.
+pub(crate) fn denials(bytes: &[u8]) -> bool {
+    let Ok(answer) = DenialsResponse::decode(bytes) else {
+        return false;
+    };
+    let kept = accepted_from_peer("c1", "c2", answer);
+    assert!(kept.len() <= MAX_DENIALS_PER_CLUSTER);
+    let mut stored = MapReader::new();
+    let key = format!("{}shop/cart", Kind::Services.cache_prefix("c2"));
+    stored.apply(std::iter::once((
+        Bytes::from(key),
+        Some(Bytes::from_static(b"{}")),
+    )));
+    let found = conditions(&stored, "c1", kept.iter().map(|denial| ("c2", denial)));
+    for condition in &found {
+        let cause = &condition.cause;
+        assert_eq!(condition.object, "service shop/cart");
+        assert!(
+            cause.ends_with("at ingress") && cause.len() < 4_096,
+            "{cause:?}"
+        );
+        assert!(
+            cause.is_ascii() && !cause.contains(char::is_control),
+            "{cause:?}"
+        );
+    }
+    !found.is_empty()
+}
+
+pub(crate) fn denial_seeds() -> Vec<Vec<u8>> {
+    let end = |cluster: &str| FlowEnd {
+        cluster: cluster.to_owned(),
+        namespace: "shop".to_owned(),
+        name: "web-0".to_owned(),
+    };
+    let seed = |reason: Reason| {
+        let denials = vec![Denial {
+            source: Some(end("c1")),
+            destination: Some(end("c2")),
+            protocol: 6,
+            port: 8080,
+            egress: true,
+            services: vec!["shop/cart".to_owned(), "shop/unshared".to_owned()],
+            policies: "free\ntext".to_owned(),
+            reason: reason.into(),
+        }];
+        let clusters = vec![ClusterDenials {
+            denials,
+            ..ClusterDenials::default()
+        }];
+        DenialsResponse {
+            clusters,
+            digest: 1,
+        }
+        .encode_to_vec()
+    };
+    [Reason::Policy, Reason::NoProxy, Reason::Http]
+        .map(seed)
+        .into()
+}
+
+pub(crate) fn vm(bytes: &[u8]) -> bool {
+    let Some(answer) = str::from_utf8(bytes).ok().and_then(VmAnswer::parse) else {
+        return false;
+    };
+    assert_eq!(VmAnswer::parse(&answer.to_string()), Some(answer));
+    true
+}
+
+pub(crate) fn vm_seeds() -> Vec<Vec<u8>> {
+    vec![
+        b"c1 true 192.0.2.1".to_vec(),
+        b"c1 false 2001:db8::1 later\n".to_vec(),
+    ]
+}
