@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Error, Result, anyhow, bail};
-use clustermesh_client::{Client, ClientConfig, ClientError, Route, TlsPaths};
+use clustermesh_api::v1::ConnectionFailure as Failure;
+use clustermesh_client::{Client, ClientConfig, ClientError, NO_LEADER, Route, TlsPaths};
 use clustermesh_kubernetes_admin::access::{Access, Installation, NoKubeconfig, wait_until_ready};
 use clustermesh_process::{CertificateSubject, Organisation, said_once};
 use rustls_pki_types::CertificateDer;
@@ -13,9 +14,6 @@ use rustls_pki_types::pem::PemObject as _;
 
 use crate::global::GlobalArgs;
 use crate::output;
-
-/// etcd's text, also in a replica's status.
-pub const NO_LEADER: &str = "etcdserver: no leader";
 
 const GIVE_CERTIFICATE: &str =
     "give --ca, --cert and --key, or set CLUSTERMESH_CA, CLUSTERMESH_CERT and CLUSTERMESH_KEY";
@@ -149,7 +147,6 @@ pub fn explain(global: &GlobalArgs, error: &Error) -> String {
 }
 
 fn remedy(global: &GlobalArgs, error: &ClientError) -> Option<String> {
-    let text = error.to_string();
     if let Some(access) = global.access.as_ref().and_then(|access| access.get()) {
         return remedy_on_kubernetes(access, error);
     }
@@ -163,38 +160,41 @@ fn remedy(global: &GlobalArgs, error: &ClientError) -> Option<String> {
                 .to_owned(),
         );
     }
-    let is_clear = global
-        .endpoint
-        .iter()
-        .any(|url| url.starts_with("http://") && text.contains(url));
-    let is_broken = matches!(error, ClientError::Connect(_)) || text.contains("connection error");
-    let remedy = if text.contains("invalid peer certificate") {
-        "--ca must name the CA of the server's certificate, which must be for the endpoint's host or --server-name"
-    } else if text.contains("received fatal alert") {
-        // With TLS 1.3 the client learns of this only after it has connected.
-        "the server does not take the certificate of --cert: its own CA must have signed it, and it must not have expired"
-    } else if text.contains("corrupt message") {
-        "what listens there does not speak TLS: --endpoint names the server's `listen_client`"
-    } else if is_clear && is_broken {
-        "http:// is for `listen_client_clear`, on the server's own machine; everything else is https://"
-    } else if matches!(error, ClientError::Connect(_)) {
-        "is clustermesh-server running there? --endpoint or CLUSTERMESH_ENDPOINT says where"
-    } else if ["connection closed", "broken pipe", "onnection reset"]
-        .iter()
-        .any(|said| text.contains(said))
-    {
-        "the server ended the connection: its log says why, a certificate in --cert that it does not take for instance"
-    } else if [
-        NO_LEADER,
-        "etcdserver: request timed out",
-        "Timeout expired",
-    ]
-    .iter()
-    .any(|said| text.contains(said))
-    {
-        "more than half of the store's replicas must run and reach each other: `clustermesh status` shows who is missing"
-    } else {
-        return None;
+    let is_clear = match error {
+        ClientError::Connect(_) => global.endpoint.iter().any(|url| url.starts_with("http://")),
+        ClientError::Status { endpoint, .. } => {
+            error.is_broken() && endpoint.starts_with("http://")
+        }
+        _ => false,
+    };
+    let is_running =
+        "is clustermesh-server running there? --endpoint or CLUSTERMESH_ENDPOINT says where";
+    let remedy = match error.failure() {
+        Failure::UnknownIssuer | Failure::WrongName | Failure::BadCertificate => {
+            "--ca must name the CA of the server's certificate, which must be for the endpoint's host or --server-name"
+        }
+        Failure::Expired | Failure::NotYetValid => {
+            "check this machine's clock. If it is right, replace the server's certificate"
+        }
+        Failure::ClientRejected | Failure::ClientExpired | Failure::ClientUnknownIssuer => {
+            "the server does not take the certificate of --cert: its own CA must have signed it, and it must not have expired"
+        }
+        Failure::ClientRevoked => "the certificate of --cert is revoked: issue a new one",
+        Failure::NotTls => {
+            "what listens there does not speak TLS: --endpoint names the server's `listen_client`"
+        }
+        _ if is_clear => {
+            "http:// is for `listen_client_clear`, on the server's own machine; everything else is https://"
+        }
+        Failure::Unresolved | Failure::PortClosed | Failure::NoAnswer => is_running,
+        Failure::Other if matches!(error, ClientError::Connect(_)) => is_running,
+        Failure::Other if error.is_broken() => {
+            "the server ended the connection: its log says why, a certificate in --cert that it does not take for instance"
+        }
+        Failure::Other if error.is_stalled() => {
+            "more than half of the store's replicas must run and reach each other: `clustermesh status` shows who is missing"
+        }
+        Failure::Other | Failure::Denied => return None,
     };
     Some(remedy.to_owned())
 }
@@ -277,33 +277,47 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_fails_without_a_word_comes_with_what_to_look_at() {
-        let global = GlobalArgs::of(&[]);
-        for (message, remedy) in [
-            ("cancelled: Timeout expired", "who is missing"),
-            ("unavailable: etcdserver: no leader", "who is missing"),
-            (
-                "cancelled: operation was canceled: connection closed",
-                "--cert",
-            ),
-            ("unimplemented", "plain store"),
-            ("invalid argument: x", "argument: x"),
-        ] {
-            let code = if message == "unimplemented" {
-                tonic::Code::Unimplemented
-            } else {
-                tonic::Code::Unavailable
-            };
+    fn the_type_of_an_error_chooses_the_remedy_and_never_its_text() {
+        use tonic::Status;
+
+        let advice = |scheme: &str, status: Status, failure| {
             let error = ClientError::Status {
-                endpoint: "https://s1:2379".to_owned(),
-                message: message.to_owned(),
-                status: Box::new(tonic::Status::new(code, "")),
-                failure: Default::default(),
+                endpoint: format!("{scheme}://s1:2379"),
+                message: status.message().to_owned(),
+                status: Box::new(status),
+                failure,
             };
-            let text = explain(&global, &Error::new(error));
-            assert!(
-                text.starts_with("https://s1:2379: ") && text.contains(remedy),
-                "{text}"
+            remedy(&GlobalArgs::of(&[]), &error)
+        };
+        let broken = || Status::from_error(Box::new(std::io::Error::other("")));
+        let late = Status::from_error(Box::new(tonic::TimeoutExpired(())));
+        for (status, failure, expected) in [
+            (late, Failure::Other, "who is missing"),
+            (
+                Status::unavailable(NO_LEADER),
+                Failure::Other,
+                "who is missing",
+            ),
+            (Status::unimplemented(""), Failure::Other, "plain store"),
+            (broken(), Failure::Other, "ended the connection"),
+            (broken(), Failure::PortClosed, "running there"),
+            (broken(), Failure::UnknownIssuer, "--ca"),
+            (broken(), Failure::Expired, "clock"),
+            (broken(), Failure::ClientUnknownIssuer, "must have signed"),
+            (broken(), Failure::NotTls, "listen_client"),
+        ] {
+            let text = advice("https", status, failure).expect(expected);
+            assert!(text.contains(expected), "{text}");
+        }
+        assert!(
+            advice("http", broken(), Failure::Other)
+                .unwrap()
+                .contains("https://")
+        );
+        for quoted in ["invalid peer certificate", "broken pipe", NO_LEADER] {
+            assert_eq!(
+                advice("http", Status::invalid_argument(quoted), Failure::Other),
+                None
             );
         }
     }
@@ -332,48 +346,14 @@ mod tests {
         assert!(both.unwrap_err().to_string().contains("either"));
     }
 
-    fn told(endpoint: &str, reason: &str) -> String {
-        let global = GlobalArgs::of(&["--endpoint", endpoint]);
-        let error = ClientError::Connect(format!("{endpoint}: {reason}").into());
-        explain(&global, &Error::new(error).context("something asked for"))
-    }
-
     #[test]
     fn a_failed_connection_comes_with_what_to_look_at() {
-        for (endpoint, reason, remedy) in [
-            (
-                "https://s1:2379",
-                "Connection refused (os error 111)",
-                "--endpoint",
-            ),
-            (
-                "https://s1:2379",
-                "invalid peer certificate: UnknownIssuer",
-                "--ca",
-            ),
-            (
-                "https://s1:2379",
-                "received fatal alert: UnknownCA",
-                "--cert",
-            ),
-            (
-                "https://s1:9962",
-                "received corrupt message of type X",
-                "listen_client",
-            ),
-            (
-                "http://s1:2379",
-                "connection error: broken pipe",
-                "https://",
-            ),
-        ] {
-            let text = told(endpoint, reason);
-            assert!(
-                text.starts_with(&format!(
-                    "something asked for: cannot connect: {endpoint}: {reason}; "
-                )) && text.contains(remedy),
-                "{text}"
-            );
-        }
+        let global = GlobalArgs::of(&["--endpoint", "https://s1:2379"]);
+        let error = ClientError::Connect("reason".to_owned().into());
+        let text = explain(&global, &Error::new(error).context("task"));
+        assert!(
+            text.starts_with("task: cannot connect: reason; is clustermesh-server running"),
+            "{text}"
+        );
     }
 }

@@ -142,7 +142,7 @@ impl Replica {
                 if status
                     .errors
                     .iter()
-                    .any(|error| error == crate::connect::NO_LEADER)
+                    .any(|error| error == clustermesh_client::NO_LEADER)
                 {
                     let cause = "it runs, but no leader reaches it at its peer URL";
                     found.push(REPLICA_UNREACHABLE.raise(&object, cause));

@@ -4,9 +4,14 @@ use std::error::Error;
 
 use clustermesh_api::v1::ConnectionFailure;
 use clustermesh_process::TlsError;
-use tonic::{Code, Status};
+use tonic::{Code, Status, TimeoutExpired};
 
 use crate::ConfigError;
+
+/// etcd's text, also in a replica's status.
+pub const NO_LEADER: &str = "etcdserver: no leader";
+/// The start of etcd's texts for a request that no quorum has confirmed.
+const TIMED_OUT: &str = "etcdserver: request timed out";
 
 /// A call that failed.
 #[derive(Debug, thiserror::Error)]
@@ -129,6 +134,31 @@ impl ClientError {
                     | Code::Unknown
             ),
             Self::Config(_) | Self::Tls(_) | Self::Protocol { .. } | Self::TooMany { .. } => false,
+        }
+    }
+
+    /// The connection failed during the call, so the status is not the server's.
+    #[must_use]
+    pub fn is_broken(&self) -> bool {
+        matches!(self, Self::Status { status, .. } if status.source().is_some())
+            && !self.is_stalled()
+    }
+
+    /// The store has no leader, or has not answered in time.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        let Self::Status { status, .. } = self else {
+            return false;
+        };
+        match (status.code(), status.source()) {
+            // etcd's protocol tells the errors of one code apart only by fixed messages.
+            (Code::Unavailable, None) => {
+                status.message() == NO_LEADER || status.message().starts_with(TIMED_OUT)
+            }
+            // The server has noticed the deadline first.
+            (Code::Cancelled, None) => true,
+            (_, source) => std::iter::successors(source, |&error| error.source())
+                .any(|error| error.is::<TimeoutExpired>()),
         }
     }
 

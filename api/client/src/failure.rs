@@ -23,6 +23,7 @@ pub fn classify(error: &io::Error) -> ConnectionFailure {
             AlertDescription::UnknownCA | AlertDescription::DecryptError,
         )) => ConnectionFailure::ClientUnknownIssuer,
         Some(Error::AlertReceived(_)) => ConnectionFailure::ClientRejected,
+        Some(Error::InvalidMessage(_)) => ConnectionFailure::NotTls,
         _ => match error.kind() {
             ErrorKind::NotFound => ConnectionFailure::Unresolved,
             ErrorKind::ConnectionRefused => ConnectionFailure::PortClosed,
@@ -49,18 +50,28 @@ fn of_certificate(reason: &CertificateError) -> ConnectionFailure {
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             ConnectionFailure::NotYetValid
         }
-        _ => ConnectionFailure::Other,
+        _ => ConnectionFailure::BadCertificate,
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio_rustls::rustls::InvalidMessage;
+
     use super::*;
 
     #[test]
     fn the_type_of_an_error_decides_and_never_its_text() {
         let tls = |error: Error| io::Error::new(ErrorKind::InvalidData, error);
         for (error, expected) in [
+            (
+                tls(InvalidMessage::InvalidContentType.into()),
+                ConnectionFailure::NotTls,
+            ),
+            (
+                tls(CertificateError::BadEncoding.into()),
+                ConnectionFailure::BadCertificate,
+            ),
             (
                 tls(CertificateError::Expired.into()),
                 ConnectionFailure::Expired,

@@ -38,7 +38,7 @@ use tonic::transport::Channel;
 
 pub use clustermesh_process::TlsPaths;
 pub use config::{ClientConfig, ConfigError};
-pub use error::{ClientError, ConnectError};
+pub use error::{ClientError, ConnectError, NO_LEADER};
 pub use join_token::{JoinToken, JoinTokenError};
 pub use kv::{ListPager, Listing};
 pub use lease::KeepAlive;

@@ -104,11 +104,11 @@ pub(super) fn link(object: &str, peer: &PeerStatus) -> Option<Condition> {
 
 fn remedy(failure: ConnectionFailure) -> &'static str {
     match failure {
-        ConnectionFailure::Other => PEER_DISCONNECTED.remedy,
+        ConnectionFailure::Other | ConnectionFailure::BadCertificate => PEER_DISCONNECTED.remedy,
         ConnectionFailure::Unresolved => {
             "correct `endpoints` in [[peers]], or give the name an address in the DNS of this server's machine"
         }
-        ConnectionFailure::PortClosed => {
+        ConnectionFailure::PortClosed | ConnectionFailure::NotTls => {
             "is the peer's server running, and does `endpoints` in [[peers]] name its `listen_client`?"
         }
         ConnectionFailure::NoAnswer => {
