@@ -129,6 +129,9 @@ impl trust_server::Trust for TrustService {
             None => false,
         };
         let mut answer = TrustVersion {
+            caller_is_unlisted: caller
+                .peer()
+                .is_some_and(|peer| !self.trust.peers.is_listed(peer)),
             own_cluster_answers,
             version: self.trust.version(),
             ..TrustVersion::default()

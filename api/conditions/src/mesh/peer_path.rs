@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clustermesh_api::v1::node_status::State;
-use clustermesh_api::v1::{MeshStatusResponse, SendingReport};
+use clustermesh_api::v1::{ConnectionFailure, MeshStatusResponse, PeerStatus, SendingReport};
 use serde::Serialize;
 
 use super::peers;
@@ -38,6 +38,8 @@ pub struct PeerPath {
     pub round_trip_ms: Option<u32>,
     /// That of the node with the most loss.
     pub loss_percent: Option<u32>,
+    /// How the peer has ended the peering. Its nodes then ignore ours, which looks like a closed port.
+    pub rejection: Option<&'static str>,
     cluster: String,
     peer: String,
     relay: bool,
@@ -49,6 +51,19 @@ pub struct PeerPath {
 fn encrypts(sending: &SendingReport, peer: &str) -> bool {
     let by_mode = matches!(sending.encryption.as_str(), "inter-cluster" | "all");
     sending.clusters.get(peer).copied().unwrap_or(by_mode)
+}
+
+fn rejection(peer: &PeerStatus) -> Option<&'static str> {
+    if peers::is_connected(peer) {
+        return peer
+            .omits_this_cluster
+            .then_some("does not list this cluster as a peer");
+    }
+    matches!(
+        peer.failure(),
+        ConnectionFailure::Denied | ConnectionFailure::ClientRevoked
+    )
+    .then_some("does not list this cluster as a peer, or refuses its certificate")
 }
 
 impl PeerPath {
@@ -67,6 +82,11 @@ impl PeerPath {
             .iter()
             .find(|known| known.cluster == peer && !peers::is_connected(known));
         let mut path = Self {
+            rejection: status
+                .peers
+                .iter()
+                .find(|known| known.cluster == peer)
+                .and_then(rejection),
             disconnected: down.and_then(|down| peers::link("", down)),
             cluster: status.cluster.clone(),
             peer: peer.to_owned(),
@@ -150,6 +170,12 @@ impl PeerPath {
 
     /// The remedy for nodes that are cut off.
     pub fn remedy(&self) -> String {
+        if let Some(rejection) = self.rejection {
+            return format!(
+                "{} {rejection}: run `clustermesh connect` again, or add {} to its [[peers]]. If that is intended, remove the peer here too",
+                self.peer, self.cluster
+            );
+        }
         if let Some(link) = self.disconnected.as_ref().filter(|_| self.relay) {
             return format!(
                 "restore the servers' connection, which carries the relay ({}): {}",
@@ -286,5 +312,32 @@ mod tests {
         assert!(plain.remedy().contains("8472") && !plain.remedy().contains("51871"));
         assert!(plain.remedy().contains("same `routing`"));
         assert!(path("north", 2, "inter-cluster").remedy().contains("51871"));
+    }
+
+    #[test]
+    fn a_peer_that_has_removed_this_cluster_is_no_closed_port() {
+        use clustermesh_api::v1::peer_status::State::{Synced, Unreachable};
+
+        for (state, omits_this_cluster, failure, is_removed) in [
+            (Synced, true, ConnectionFailure::Other, true),
+            (Unreachable, false, ConnectionFailure::Denied, true),
+            (Synced, false, ConnectionFailure::Denied, false),
+            (Unreachable, true, ConnectionFailure::NoAnswer, false),
+        ] {
+            let peer = PeerStatus {
+                cluster: "west".to_owned(),
+                state: state.into(),
+                failure: failure.into(),
+                omits_this_cluster,
+                ..PeerStatus::default()
+            };
+            let status = MeshStatusResponse {
+                peers: vec![peer],
+                ..MeshStatusResponse::default()
+            };
+            let remedy = PeerPath::of(&status, "west").remedy();
+            let said = ["does not list", "UDP"].map(|words| remedy.contains(words));
+            assert_eq!(said, [is_removed, !is_removed], "{remedy}");
+        }
     }
 }

@@ -32,7 +32,10 @@ pub(super) fn find(
     }
     let path = PeerPath::of(status, &peer.cluster);
     let (dead, witnesses) = silence.dead_in(&peer.cluster);
-    if path.is_faulty() {
+    if let Some(rejection) = path.rejection.filter(|_| path.is_faulty()) {
+        let cause = format!("it {rejection}; {}", path.finding());
+        found.push(PEER_CUT_OFF.raise(object, cause).with_remedy(path.remedy()));
+    } else if path.is_faulty() {
         found.push(
             PEER_CUT_OFF
                 .raise(object, path.finding())
@@ -133,7 +136,7 @@ fn remedy(failure: ConnectionFailure) -> &'static str {
             "the peer has revoked our certificate: connect the clusters again, from a machine whose clock is past the revocation"
         }
         ConnectionFailure::Denied => {
-            "our certificate for the peer needs O = clustermesh:peer and this cluster's name as OU. If it is revoked, connect the clusters again, from a machine whose clock is past the revocation"
+            "the peer must list this cluster. Our certificate for it needs O = clustermesh:peer and this cluster's name as OU. If it is revoked, connect the clusters again, from a machine whose clock is past the revocation"
         }
     }
 }

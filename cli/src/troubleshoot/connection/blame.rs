@@ -143,6 +143,13 @@ fn broken_path(evidence: &Evidence, to: &Side, text: String) -> Finding {
     if let Some(condition) = evidence.conditions.iter().find(is_dead) {
         return because_of(condition, &text);
     }
+    let path = PeerPath::of(&evidence.status, &to.cluster);
+    if let Some(rejection) = path.rejection {
+        return Step::Path.fails(
+            format!("cluster {} {rejection}; {text}", to.cluster),
+            path.remedy(),
+        );
+    }
     let of_servers = [PEER_EXPIRED, PEER_DISCONNECTED]
         .iter()
         .find_map(|kind| fault_between(evidence, to, |condition| kind.matches(condition)));
@@ -159,7 +166,7 @@ fn broken_path(evidence: &Evidence, to: &Side, text: String) -> Finding {
                 "check that cluster {} runs, and the network to it. For the servers: {}. For the nodes: {}",
                 to.cluster,
                 condition.remedy,
-                PeerPath::of(&evidence.status, &to.cluster).remedy()
+                path.remedy()
             );
         }
         return finding;
@@ -182,7 +189,7 @@ fn broken_path(evidence: &Evidence, to: &Side, text: String) -> Finding {
         format!(
             "check that node {} runs. If it does, {}",
             to.node,
-            PeerPath::of(&evidence.status, &to.cluster).remedy()
+            path.remedy()
         )
     };
     Step::Path.fails(text, remedy)

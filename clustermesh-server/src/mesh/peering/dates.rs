@@ -1,4 +1,6 @@
 //! Follows the clock and the certificate of a peer's server. The handshake tells neither: a connection outlasts many renewals.
+//!
+//! The same answer says whether the peer still lists this cluster.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,9 +15,10 @@ const ASK_EVERY: Duration = Duration::from_secs(10);
 
 /// Runs until it is dropped.
 pub(super) async fn follow(statuses: &PeerStatuses, peer: &str, client: &Client) -> Infallible {
-    // The peer may have been rolled back to a release that tells neither.
+    // The peer may have been rolled back to a release that tells none of these.
     statuses.update(peer, |status| {
-        (status.clock_ahead_seconds, status.expires_unix_seconds) = (0, 0)
+        (status.clock_ahead_seconds, status.expires_unix_seconds) = (0, 0);
+        status.omits_this_cluster = false;
     });
     loop {
         let asked = wall_clock();
@@ -25,6 +28,7 @@ pub(super) async fn follow(statuses: &PeerStatuses, peer: &str, client: &Client)
             if let Some(dates) = dates {
                 status.clock_ahead_seconds = ahead_seconds(dates.now_unix_ms, [asked, now]);
                 status.expires_unix_seconds = dates.expires_unix_seconds;
+                status.omits_this_cluster = dates.caller_is_unlisted;
                 status.last_contact_unix_ms = now;
             }
         });

@@ -132,6 +132,10 @@ impl PeerStatuses {
         }
     }
 
+    pub(crate) fn is_listed(&self, name: &str) -> bool {
+        self.inner.lock().peers.contains_key(name)
+    }
+
     pub(crate) fn caller(&self, name: &str) -> Option<IpAddr> {
         self.inner.lock().peers.get(name)?.caller
     }

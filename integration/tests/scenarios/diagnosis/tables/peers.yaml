@@ -54,7 +54,6 @@ rounds:
       about: [peer c]
       cause: [does not list]
       trace: [step=path, does not list]
-      misdiagnosed: a cluster does not publish whom it lists, so this looks like a closed port
     - name: small-mtu
       calls: pass
       inject: [b: drop forward meta l4proto udp meta length gt 1400]
