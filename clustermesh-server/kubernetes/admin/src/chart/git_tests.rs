@@ -1,7 +1,7 @@
 //! The values by which Git alone builds and removes a mesh.
 
 use clustermesh_kubernetes_core::peers::shared_ca_name;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 

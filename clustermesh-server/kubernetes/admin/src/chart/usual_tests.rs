@@ -1,6 +1,6 @@
 //! Values that people expect of any chart.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 
