@@ -1019,6 +1019,19 @@ spec:
           image: "clustermesh:0.2.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard]
+          startupProbe:
+            exec: {command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard, --check-live]}
+            periodSeconds: 1
+            timeoutSeconds: 10
+            failureThreshold: 600
+          # A restart also ends the devices, which may still carry traffic.
+          livenessProbe:
+            exec: {command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard, --check-live]}
+            periodSeconds: 30
+            timeoutSeconds: 30
+            failureThreshold: 4
+            # A process that hangs ignores SIGTERM.
+            terminationGracePeriodSeconds: 5
           readinessProbe:
             exec: {command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard, --check-ready]}
             periodSeconds: 10

@@ -30,6 +30,8 @@ use crate::socket_client::{ask_on, connect_now, replace_socket};
 const REQUEST_BYTES_MAX: u64 = 128;
 /// A launcher looks this often whether it has a successor, and then whether that still runs.
 const LOOK_EVERY_MS: u16 = 1_000;
+/// As long as the chart's liveness probe waits.
+const LIVE_WITHIN: Duration = Duration::from_secs(30);
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves requests one after the other.
@@ -101,15 +103,30 @@ fn take_over_devices(socket_dir: &Path) -> io::Result<()> {
 /// # Errors
 /// None listens, or it does not answer in time.
 pub fn ping(socket_dir: &Path) -> io::Result<()> {
+    match ping_own(socket_dir, Duration::from_secs(ANSWER_SECONDS_MAX))? {
+        true => Ok(()),
+        false => Err(io::Error::other(
+            "another container's launcher has the devices",
+        )),
+    }
+}
+
+/// As [`ping`], but a launcher that stands by passes too. After a restart, it would take the devices back from its successor.
+///
+/// # Errors
+/// None listens, or this container's does not answer in time.
+pub fn check_live(socket_dir: &Path) -> io::Result<()> {
+    ping_own(socket_dir, LIVE_WITHIN).map(drop)
+}
+
+/// Returns false, without asking, if the launcher is another container's.
+fn ping_own(socket_dir: &Path, limit: Duration) -> io::Result<bool> {
     let stream = connect_now(&socket_dir.join(LAUNCHER_SOCKET))?;
     // 0 means another PID namespace.
     if getsockopt(&stream, PeerCredentials)?.pid() == 0 {
-        return Err(io::Error::other(
-            "another container's launcher has the devices",
-        ));
+        return Ok(false);
     }
-    let deadline = Instant::now() + Duration::from_secs(ANSWER_SECONDS_MAX);
-    ask_on(&stream, b"ping\n", deadline).map(drop)
+    ask_on(&stream, b"ping\n", Instant::now() + limit).map(|_| true)
 }
 
 fn talk(mut stream: &UnixStream, socket_dir: &Path) -> io::Result<()> {

@@ -42,6 +42,9 @@ struct Arguments {
     /// Only ask whether that launcher answers: the readiness probe of its pod.
     #[arg(long, hide = true, requires = "launcher")]
     check_ready: bool,
+    /// Only ask whether that launcher answers or has a successor: the liveness probe of its pod.
+    #[arg(long, hide = true, requires = "launcher")]
+    check_live: bool,
     /// Stay in the foreground; otherwise the command returns when the device is ready.
     #[arg(short, long)]
     foreground: bool,
@@ -81,6 +84,9 @@ pub fn main() -> ExitCode {
     let result = match &arguments.name {
         None if arguments.check_ready => {
             launcher::ping(&arguments.socket_dir).context("the launcher does not answer")
+        }
+        None if arguments.check_live => {
+            launcher::check_live(&arguments.socket_dir).context("the launcher does not answer")
         }
         None => run_launcher(&arguments.socket_dir),
         Some(name) if arguments.foreground || arguments.detached => run(name, &arguments),

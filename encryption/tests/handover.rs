@@ -274,3 +274,26 @@ fn devices_move_from_launcher_to_launcher_without_an_agent() {
         assert!(begun.elapsed() < PATIENCE, "the device has never moved");
     }
 }
+
+#[test]
+fn a_container_whose_launcher_has_a_successor_is_live_but_not_ready() {
+    let pairs = Pairs::start('v');
+    let probes_elsewhere = || {
+        ["--check-live", "--check-ready"].map(|flag| {
+            let mut command = Command::new("unshare");
+            command.args([
+                "--pid",
+                "--fork",
+                env!("CARGO_BIN_EXE_clustermesh-wireguard"),
+            ]);
+            command
+                .args(["--launcher", flag, "--socket-dir"])
+                .arg(pairs.dir.path());
+            command.status().unwrap().success()
+        })
+    };
+    assert_eq!(probes_elsewhere(), [false, false]);
+    let _successor = Launcher::start(&pairs);
+    assert_eq!(probes_elsewhere(), [true, false]);
+    launcher::check_live(pairs.dir.path()).unwrap();
+}

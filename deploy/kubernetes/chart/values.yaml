@@ -64,8 +64,8 @@ probes:
   timeoutSeconds: 10
   # Time until a server, agent or controller must first answer. The rest of its start has no limit.
   startupSeconds: 600
-  # A server, agent, controller or proxy is restarted after it has been stuck for this long.
-  livenessMinutes: 10
+  # A server, agent, controller or proxy is restarted after it has been stuck for this long. 0: a proxy after 90 seconds, the others after ten minutes.
+  livenessMinutes: 0
 
 prometheus:
   # Servers, agents and controllers also serve their metrics at their node's address, without authentication

@@ -60,6 +60,8 @@ spec:
             timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
             # Probes also fail on an overloaded node, and a restart can withdraw its routes.
             failureThreshold: 6
+            # A process that hangs ignores SIGTERM.
+            terminationGracePeriodSeconds: 5
           readinessProbe:
             exec: {command: [clustermesh-kubernetes, check-ready, /run/pod/ready.sock]}
             periodSeconds: 10

@@ -168,7 +168,7 @@ spec:
             exec: {command: [clustermesh-kubernetes, check-ready, --live, /run/clustermesh-controller/ready.sock]}
             periodSeconds: 60
             timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
-            failureThreshold: {{ .Values.probes.livenessMinutes | toJson }}
+            failureThreshold: {{ .Values.probes.livenessMinutes | default 10 }}
           resources: {{ .Values.controller.resources | toJson }}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-controller}

@@ -156,7 +156,7 @@ spec:
             httpGet: {host: 127.0.0.1, port: 9964, path: /livez}
             periodSeconds: 60
             timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
-            failureThreshold: {{ .Values.probes.livenessMinutes | toJson }}
+            failureThreshold: {{ .Values.probes.livenessMinutes | default 10 }}
           resources: {{ .Values.node.resources | toJson }}
           {{- if .Values.node.removeCNI }}
           lifecycle:

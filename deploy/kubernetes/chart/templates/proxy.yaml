@@ -68,9 +68,18 @@ spec:
             timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
           livenessProbe:
             exec: {command: [clustermesh-proxy, --check-ready=/run/pod/ready.sock]}
+            {{- if not .Values.probes.livenessMinutes }}
+            # An overloaded node answers late, and a hung proxy never. So few probes decide, but each is patient.
+            periodSeconds: 20
+            timeoutSeconds: 30
+            failureThreshold: 3
+            {{- else }}
             periodSeconds: 60
             timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
             failureThreshold: {{ .Values.probes.livenessMinutes | toJson }}
+            {{- end }}
+            # A process that hangs ignores SIGTERM.
+            terminationGracePeriodSeconds: 5
           securityContext:
             # It writes the sysctls of its own network namespace. Runtimes mount /proc/sys read-only in other containers.
             privileged: true

@@ -60,6 +60,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
             failureThreshold: 3
+            # A process that hangs ignores SIGTERM.
+            terminationGracePeriodSeconds: 5
           readinessProbe:
             exec: {command: [clustermesh-kubernetes, check-ready, /run/pod/ready.sock]}
             periodSeconds: 10

@@ -194,7 +194,7 @@ spec:
             httpGet: {host: 127.0.0.1, port: 9962, path: /livez}
             periodSeconds: 60
             timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
-            failureThreshold: {{ .Values.probes.livenessMinutes | toJson }}
+            failureThreshold: {{ .Values.probes.livenessMinutes | default 10 }}
           resources: {{ .Values.server.resources | toJson }}
           volumeMounts:
             - {name: run, mountPath: /run/clustermesh-server}

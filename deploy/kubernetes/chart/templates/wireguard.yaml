@@ -54,6 +54,19 @@ spec:
           env: [{name: CLUSTERMESH_LOG_LEVEL, value: {{ .Values.logLevel | quote }} }]
           {{- end }}
           command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard]
+          startupProbe:
+            exec: {command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard, --check-live]}
+            periodSeconds: 1
+            timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
+            failureThreshold: {{ .Values.probes.startupSeconds | toJson }}
+          # A restart also ends the devices, which may still carry traffic.
+          livenessProbe:
+            exec: {command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard, --check-live]}
+            periodSeconds: 30
+            timeoutSeconds: 30
+            failureThreshold: 4
+            # A process that hangs ignores SIGTERM.
+            terminationGracePeriodSeconds: 5
           readinessProbe:
             exec: {command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard, --check-ready]}
             periodSeconds: 10

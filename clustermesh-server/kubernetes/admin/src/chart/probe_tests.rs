@@ -48,6 +48,8 @@ fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
             ("bgp", 60),
             ("resolver", 30),
             ("runtime", 120),
+            ("proxy", 60),
+            ("wireguard", 120),
         ];
         if let Some((_, hang_seconds)) = helpers.into_iter().find(|(name, _)| main["name"] == *name)
         {
@@ -57,6 +59,10 @@ fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
                 seconds("startupProbe") >= 600 && number("livenessProbe", "timeoutSeconds") >= 5
             );
             assert_eq!(seconds("livenessProbe"), hang_seconds);
+            let grace = [&main["livenessProbe"], &object["spec"]["template"]["spec"]]
+                .iter()
+                .find_map(|place| place["terminationGracePeriodSeconds"].as_u64());
+            assert!(grace.is_some_and(|seconds| seconds <= 5), "{document}");
         } else if main["livenessProbe"].is_object() {
             for probe in ["startupProbe", "livenessProbe"] {
                 let seconds = number(probe, "periodSeconds") * number(probe, "failureThreshold");
@@ -68,6 +74,19 @@ fn every_pod_has_a_readiness_probe_and_no_probe_kills_early() {
         }
     }
     assert!(pods >= 10, "{pods}");
+}
+
+#[test]
+fn a_chosen_liveness_time_also_holds_for_the_proxy() {
+    let values = "{proxy: {enabled: true}, probes: {livenessMinutes: 10}}";
+    let text = super::render("mesh", values, &[]).unwrap();
+    let proxy = text
+        .split("\n---\n")
+        .find(|document| document.contains("command: [clustermesh-proxy"));
+    let proxy: Value = serde_saphyr::from_str(proxy.unwrap()).unwrap();
+    let probe = &proxy["spec"]["template"]["spec"]["containers"][0]["livenessProbe"];
+    assert_eq!(probe["periodSeconds"], 60);
+    assert_eq!(probe["failureThreshold"], 10);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The part of Helm's template language that the chart uses: values, a few filters, and `if`, `end` and `fail` on lines of their own.
+//! The part of Helm's template language that the chart uses: values, a few filters, and `if`, `else`, `end` and `fail` on lines of their own.
 
 use anyhow::{Context as _, Result, bail};
 use clustermesh_process::release::VERSION;
@@ -18,6 +18,7 @@ pub(super) fn fill(template: &str, values: &Value, namespace: &str) -> Result<St
         let is_shown = !conditions.contains(&false);
         match action {
             Some("end") => _ = conditions.pop(),
+            Some("else") => *conditions.last_mut().context("`else` without `if`")? ^= true,
             Some(action) if action.starts_with("if ") => {
                 conditions.push(holds(&action["if ".len()..], values, namespace)?);
             }
@@ -58,14 +59,17 @@ fn holds(condition: &str, values: &Value, namespace: &str) -> Result<bool> {
     // All values are compared as text here.
     let words = words.replace("(toString ", "");
     let texts = words.split(' ').map(text).collect::<Result<Vec<_>>>()?;
-    let is_set = |text: &String| !["", "0", "false", "[]", "{}"].contains(&text.as_str());
     match (function, &texts[..]) {
-        ("or", all) => Ok(all.iter().any(is_set)),
+        ("or", all) => Ok(all.iter().any(|text| is_set(text))),
         ("not", [one]) => Ok(!is_set(one)),
         ("eq", [first, others @ ..]) => Ok(others.contains(first)),
         ("contains", [part, whole]) => Ok(whole.contains(part)),
         _ => bail!("`if {condition}` is not known"),
     }
+}
+
+fn is_set(text: &str) -> bool {
+    !["", "0", "false", "[]", "{}"].contains(&text)
 }
 
 /// The helpers add only what Helm looks up in the cluster.
@@ -103,6 +107,8 @@ fn value(action: &str, values: &Value, namespace: &str) -> Result<String> {
         .map_or_else(|| found.to_string(), str::to_owned);
     for filter in parts {
         text = match filter.split_once(' ').unwrap_or((filter, "")) {
+            ("default", _) if is_set(&text) => text,
+            ("default", number) => number.to_owned(),
             ("quote", _) => Value::from(text).to_string(),
             ("toJson", _) => found.to_string(),
             ("toYaml", _) => serde_saphyr::to_string(&found)?,
