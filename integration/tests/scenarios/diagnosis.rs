@@ -57,7 +57,16 @@ macro_rules! tables {
     };
 }
 
-tables!(common_faults, services, hosts, peers, relay, vms, churn);
+tables!(
+    common_faults,
+    services,
+    hosts,
+    peers,
+    proxy,
+    relay,
+    vms,
+    churn
+);
 
 fn all_rows() -> Result<Vec<table::Row>> {
     let mut rows = Vec::new();

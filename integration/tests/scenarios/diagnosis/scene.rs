@@ -13,7 +13,7 @@ use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig, NODES_PER_CLUSTER_MAX};
-use clustermesh_integration::scenario::{NAMESPACE, WAIT, behind_nat, workload};
+use clustermesh_integration::scenario::{NAMESPACE, WAIT, behind_nat, mtls, workload};
 use clustermesh_integration::views::{Answer, Operator};
 use nix::sys::signal::{Signal, kill};
 use tokio::process::Command;
@@ -283,6 +283,11 @@ impl<'lab> Scene<'lab> {
                 .node_mut(node)
                 .edit_config(|text| text.replace(from, &to.replace("\\n", "\n"))),
             ["add-pod", name, node, app] => self.add_pod(name, node, app).await?,
+            ["start-proxy", node] => {
+                let proxy = self.node(node).start_proxy().await?;
+                self.programs.insert(format!("proxy-{node}"), proxy);
+            }
+            ["stop-proxy", node] => _ = self.programs.remove(&format!("proxy-{node}")),
             ["serve", name] => self.serve(name, None).await?,
             ["delete-pod", name] => {
                 self.programs.remove(name);
@@ -294,6 +299,7 @@ impl<'lab> Scene<'lab> {
                     .await?;
             }
             ["add-node", cluster] => _ = self.lab.add_bare_node(cluster_index(cluster)).await?,
+            ["issue-svids", cluster] => mtls::issue_svids(self.cluster_mut(cluster), "").await?,
             ["open-enrolment"] => {
                 let cluster = self.lab.cluster_mut(0);
                 cluster.open_enrolment().await?;

@@ -27,6 +27,28 @@ spec: {podSelector: {matchLabels: {app: $1}}, policyTypes: [${2^}], $2: [$3]}
 END
 }
 
+# l7_policy APP DIRECTION RULES: L7 rules for port 8080.
+l7_policy() {
+    clustermesh apply -f - <<END
+apiVersion: cilium.io/v2
+kind: CiliumNetworkPolicy
+metadata: {namespace: shop, name: $ROW}
+spec:
+  endpointSelector: {matchLabels: {app: $1}}
+  $2: [{toPorts: [{ports: [{port: "8080", protocol: TCP}], rules: {$3}}, {ports: [{port: "53"}]}]}]
+END
+}
+
+# mtls POD MODE [NODE]
+mtls() {
+    clustermesh apply -f - <<END
+apiVersion: clustermesh.io/v1
+kind: Workload
+metadata: {namespace: shop, name: $1, labels: {app: $1, clustermesh.io/mtls: $2}}
+spec: {node: ${3:-n1}, serviceAccount: $1}
+END
+}
+
 # delete KIND: deletes the row's object.
 delete() { clustermesh delete "$1" "shop/$ROW"; }
 
