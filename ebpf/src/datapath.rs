@@ -361,6 +361,13 @@ impl Datapath {
         self.has_lost(self.attached.iter())
     }
 
+    /// Returns whether the cgroup has taken our socket programs, except the one for TCP's timeouts.
+    #[must_use]
+    pub fn lacks_timeouts(&self) -> bool {
+        let has = |name: &str| self.pins.links().join(name).exists();
+        has("socket_release") && !has("socket_timeouts")
+    }
+
     /// As [`has_lost_programs`](Self::has_lost_programs), for frequent calls. The pods' programs take turns, because without tcx
     /// each check is a netlink dump.
     pub fn poll_programs(&mut self) -> bool {

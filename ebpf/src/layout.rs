@@ -3,15 +3,16 @@
 use clustermesh_ebpf_abi::{
     AFFINITIES_MAX, Address, AffinityKey, AffinityValue, BACKENDS_MAX, BALANCE_IDLE_ENTRIES,
     BEGUN_MAX, BLOCKS_MAX, BackendKey, BackendValue, BlockKey, BlockValue, CONNECTIONS_MAX,
-    ConnectionKey, ConnectionValue, DROP_REASONS_MAX, EGRESS_ENTRIES_MAX, EgressKey, EgressValue,
-    EndpointValue, FLOW_RING_BYTES, FRONTENDS_MAX, FrontendKey, FrontendValue, IPCACHE_ENTRIES_MAX,
-    InterfaceValue, IpcacheKey, IpcacheValue, KEPT_MAX, LOCAL_ENDPOINTS_MAX, MAGLEV_PAGES_MAX,
-    MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue, MeshKey, MeshValue, NODES_MAX,
-    NOTICE_RING_BYTES, NodeAddressValue, NodeConfig, NodeIdentityKey, NodeValue, OUTSIDE_MAX,
-    OVERFLOW_MAX, OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue, PolicyKey,
-    PolicyValue, QUOTA_SLOTS, QuotaUsage, ROUTED_MAX, RoutedKey, SOURCE_RANGES_MAX, SOURCES_MAX,
-    SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceRangeKey, SourceValue, TCP_CHOICES_MAX,
-    TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
+    ConnectionKey, ConnectionValue, DROP_REASONS_MAX, EGRESS_ENTRIES_MAX, EXCHANGES_MAX, EgressKey,
+    EgressValue, EndpointValue, Exchange, FLOW_RING_BYTES, FRONTENDS_MAX, FrontendKey,
+    FrontendValue, IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheKey, IpcacheValue, KEPT_MAX,
+    LOCAL_ENDPOINTS_MAX, MAGLEV_PAGES_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS,
+    MaglevValue, MeshKey, MeshValue, NODES_MAX, NOTICE_RING_BYTES, NodeAddressValue, NodeConfig,
+    NodeIdentityKey, NodeValue, OUTSIDE_MAX, OVERFLOW_MAX, OutsideValue, POLICED_MAX,
+    POLICY_ENTRIES_MAX, PolicedValue, PolicyKey, PolicyValue, QUOTA_SLOTS, QuotaUsage, ROUTED_MAX,
+    RoutedKey, SOURCE_RANGES_MAX, SOURCES_MAX, SUSPECTS_MAX, SentValue, SocketChoice, SourceKey,
+    SourceRangeKey, SourceValue, Streak, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue,
+    UNANSWERED_MAX, UdpSocketChoices,
 };
 use clustermesh_ebpf_abi::{ALIASES_MAX, AliasValue, MAP_SCALE_MAX, NODE_INDEXES_MAX, Nat64Config};
 
@@ -265,7 +266,9 @@ pub(crate) const DENIALS: Spec = Spec::of::<clustermesh_ebpf_abi::DeniedCall, u3
     clustermesh_ebpf_abi::DENIALS_MAX,
 );
 pub(crate) const UNANSWERED: Spec =
-    Spec::of::<FrontendKey, u32>("unanswered", "UNANSWERED", Kind::Hash, SUSPECTS_MAX);
+    Spec::of::<ConnectionKey, Streak>("unanswered", "UNANSWERED", Kind::Hash, UNANSWERED_MAX);
+pub(crate) const EXCHANGES: Spec =
+    Spec::of::<FrontendKey, Exchange>("exchanges", "EXCHANGES", Kind::Hash, EXCHANGES_MAX);
 pub(crate) const FLOWS: Spec = Spec::of::<(), ()>("flows", "FLOWS", Kind::Ring, FLOW_RING_BYTES);
 pub(crate) const TCP_CHOICES: Spec =
     Spec::of::<u64, SocketChoice>("tcp_choices", "TCP_CHOICES", Kind::Hash, TCP_CHOICES_MAX);
@@ -302,7 +305,7 @@ pub(crate) const UDP_CHOICES: Spec =
     Spec::of::<u32, UdpSocketChoices>("udp_choices", "UDP_CHOICES", Kind::SocketStorage, 0);
 
 /// All maps that are pinned.
-pub(crate) const SPECS: [Spec; 49] = [
+pub(crate) const SPECS: [Spec; 50] = [
     CONFIG,
     NODES,
     NODE_ADDRESSES,
@@ -343,6 +346,7 @@ pub(crate) const SPECS: [Spec; 49] = [
     SUSPECTS,
     HANDSHAKES,
     UNANSWERED,
+    EXCHANGES,
     DENIALS,
     AFFINITIES,
     MOVED_PORTS,

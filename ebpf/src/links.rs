@@ -534,8 +534,13 @@ pub(crate) fn attach_cgroup(pins: &Pins, programs: &Programs, cgroup: &Path) -> 
         let path = pins.links().join(name);
         let switched = switch_link(&path, program, |link| link.cgroup_id() == id);
         if !switched.map_err(|e| failed("switch", name, e))? {
-            attach_socket_program(program, &dir, attach_type, &path)
-                .map_err(|e| failed("attach", name, e))?;
+            match attach_socket_program(program, &dir, attach_type, &path) {
+                // Accelerators of sidecars take this hook exclusively. Traffic does not depend on it.
+                Err(error)
+                    if attach_type == AttachType::SockOps
+                        && error.raw_os_error() == Some(libc::EPERM) => {}
+                result => result.map_err(|e| failed("attach", name, e))?,
+            }
         }
     }
     Ok(())
@@ -543,12 +548,14 @@ pub(crate) fn attach_cgroup(pins: &Pins, programs: &Programs, cgroup: &Path) -> 
 
 /// Returns whether the link of a socket program is detached or deleted.
 pub(crate) fn has_lost_cgroup(pins: &Pins) -> bool {
-    SOCKET_PROGRAMS.iter().any(
-        |(name, _)| match bpf::get_pinned(&pins.links().join(name)) {
+    SOCKET_PROGRAMS.iter().any(|(name, attach_type)| {
+        match bpf::get_pinned(&pins.links().join(name)) {
             Ok(link) => bpf::link_info(link.as_fd()).is_ok_and(|link| link.cgroup_id() == 0),
-            Err(error) => error.kind() == io::ErrorKind::NotFound,
-        },
-    )
+            Err(error) => {
+                error.kind() == io::ErrorKind::NotFound && *attach_type != AttachType::SockOps
+            }
+        }
+    })
 }
 
 /// The folder and the cgroup's id, which is its inode number.

@@ -15,10 +15,10 @@ use clustermesh_ebpf_abi::{
     QuotaUsage, RoutedKey, SentValue, SocketChoice, SourceKey, SourceRangeKey, SourceValue,
     TRAFFIC_MOVED_SLOT, TRAFFIC_XDP_SLOT, TrafficPath, TrafficValue, WireTraffic,
 };
-use clustermesh_ebpf_abi::{AliasValue, MappedNetworkKey, Nat64Config};
+use clustermesh_ebpf_abi::{AliasValue, Exchange, MappedNetworkKey, Nat64Config, Streak};
 
 use crate::layout::{
-    ALIASES, DENIALS, DESTINATIONS, MAPPED_NETWORKS, NAT64, TUNNEL_ADDRESS, UNANSWERED,
+    ALIASES, DENIALS, DESTINATIONS, EXCHANGES, MAPPED_NETWORKS, NAT64, TUNNEL_ADDRESS, UNANSWERED,
 };
 use crate::layout::{
     BACKENDS, BEGUN, BLOCKS, CONFIG, CONNECTIONS, DROPS, EGRESS, ENDPOINTS, FLOWS, FRONTENDS,
@@ -98,8 +98,10 @@ pub struct Maps {
     pub tcp_choices: Table<u64, SocketChoice>,
     /// Backends at which connections have failed, as frontends are written; whoever reads an entry deletes it.
     pub suspects: Table<FrontendKey, u32>,
-    /// Backends that have left a SYN unanswered; whoever reads an entry deletes it.
-    pub unanswered: Table<FrontendKey, u32>,
+    /// The UDP backends whose answers the programs follow.
+    pub exchanges: Table<FrontendKey, Exchange>,
+    /// Calls that get no answer.
+    pub unanswered: Table<ConnectionKey, Streak>,
     /// Calls that policies have dropped; whoever reads an entry deletes it.
     pub denials: Table<clustermesh_ebpf_abi::DeniedCall, u32>,
     /// Addresses to which this node has sent lately; whoever reads an entry deletes it.
@@ -177,6 +179,7 @@ impl Maps {
             tcp_choices: table(pins, &TCP_CHOICES)?,
             suspects: table(pins, &SUSPECTS)?,
             unanswered: table(pins, &UNANSWERED)?,
+            exchanges: table(pins, &EXCHANGES)?,
             denials: table(pins, &DENIALS)?,
             destinations: table(pins, &DESTINATIONS)?,
             handshakes: table(pins, &crate::layout::HANDSHAKES)?,
@@ -233,6 +236,7 @@ impl Maps {
             tcp_choices: table(&TCP_CHOICES),
             suspects: table(&SUSPECTS),
             unanswered: table(&UNANSWERED),
+            exchanges: table(&EXCHANGES),
             denials: table(&DENIALS),
             destinations: table(&DESTINATIONS),
             handshakes: table(&crate::layout::HANDSHAKES),

@@ -106,7 +106,7 @@ impl Hook {
 }
 
 /// The programs at the cgroup.
-pub(crate) const SOCKET_PROGRAMS: [(&str, AttachType); 9] = [
+pub(crate) const SOCKET_PROGRAMS: [(&str, AttachType); 10] = [
     ("socket_connect4", AttachType::Connect4),
     ("socket_connect6", AttachType::Connect6),
     ("socket_sendmsg4", AttachType::Sendmsg4),
@@ -116,6 +116,7 @@ pub(crate) const SOCKET_PROGRAMS: [(&str, AttachType); 9] = [
     ("socket_getpeername4", AttachType::Getpeername4),
     ("socket_getpeername6", AttachType::Getpeername6),
     ("socket_release", AttachType::SocketRelease),
+    ("socket_timeouts", AttachType::SockOps),
 ];
 
 /// The loaded programs. Dropping them detaches nothing: links are made and held outside of aya.
@@ -178,6 +179,9 @@ impl Programs {
             for (name, _) in SOCKET_PROGRAMS {
                 match programs.0.program_mut(name) {
                     Some(Program::CgroupSockAddr(program)) => {
+                        patiently(|| program.load(), interrupted).map_err(|e| refused(name, &e))?;
+                    }
+                    Some(Program::SockOps(program)) => {
                         patiently(|| program.load(), interrupted).map_err(|e| refused(name, &e))?;
                     }
                     Some(Program::CgroupSock(program)) => {

@@ -10,6 +10,7 @@ mod outliers;
 mod resets;
 mod survey;
 mod udp_sockets;
+mod unanswered;
 
 use std::net::SocketAddr;
 
@@ -33,6 +34,10 @@ metrics! {
         ejections: Counters,
         /// Backends of services with outlier detection whose handshakes are not counted, because there are more than 16,384
         unwatched_backends: Gauge,
+        /// UDP backends of global Services whose answers are not followed, because there are more than 4,096
+        unwatched_udp_backends: Gauge,
+        /// Connections, and pairs of client and backend, that have lately got no answer; at most 4,096 are tracked
+        unanswered_calls: Gauge,
         /// Connected UDP sockets that the agent has ended because their backend was gone
         ended_sockets: Counter,
         /// TCP connections that the agent has reset because the node of their backend was dead

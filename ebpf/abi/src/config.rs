@@ -45,6 +45,8 @@ pub const CONFIG_DNS: u32 = 1 << 16;
 pub const CONFIG_DNS_STANDBY: u32 = 1 << 17;
 /// [`NodeConfig::flags`]: count the handshakes of backends, see [`crate::HandshakeCounts`].
 pub const CONFIG_HANDSHAKES: u32 = 1 << 23;
+/// [`NodeConfig::flags`]: some UDP backends have an [`crate::Exchange`].
+pub const CONFIG_EXCHANGES: u32 = 1 << 22;
 /// [`NodeConfig::flags`]: another CNI plugin attaches this node's pods, and routes between them.
 pub const CONFIG_CHAINED: u32 = 1 << 24;
 /// [`NodeConfig::flags`]: the map of [`crate::NodeIdentityKey`] is up to date for this cluster's nodes, so their identities are checked.

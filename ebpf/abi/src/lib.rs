@@ -25,6 +25,7 @@ mod quota;
 mod routed;
 mod srv6;
 mod stand_in;
+mod unanswered;
 
 pub use balance::*;
 pub use config::*;
@@ -46,6 +47,7 @@ pub use quota::*;
 pub use routed::*;
 pub use srv6::*;
 pub use stand_in::*;
+pub use unanswered::*;
 
 /// Version of every layout in this crate. Pinned names carry it.
 #[cfg(not(feature = "layout-next"))]

@@ -14,6 +14,7 @@ mod socket_getpeername;
 mod socket_recvmsg;
 mod socket_release;
 mod socket_sendmsg;
+mod socket_timeouts;
 mod to_chained;
 mod to_nat64;
 mod to_network;

@@ -34,6 +34,7 @@ pub mod host_backend;
 pub mod host_snat;
 pub mod maglev;
 pub mod moved;
+pub mod no_backend;
 pub mod routed;
 pub mod select;
 pub mod shortcut;
@@ -41,6 +42,7 @@ pub mod sidecar;
 pub mod socket;
 pub mod socket_address;
 mod source_ranges;
+pub mod unanswered;
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::{bpf_redirect, bpf_redirect_neigh};

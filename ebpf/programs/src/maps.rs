@@ -11,15 +11,15 @@ use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHas
 use clustermesh_ebpf_abi::{
     AFFINITIES_MAX, ALIASES_MAX, Address, AffinityKey, AffinityValue, AliasValue, BACKENDS_MAX,
     BEGUN_MAX, BLOCKS_MAX, BackendKey, BackendValue, BlockValue, CONNECTIONS_MAX, ConnectionKey,
-    ConnectionValue, DROP_REASONS_MAX, EGRESS_ENTRIES_MAX, EgressValue, EndpointValue,
-    FLOW_RING_BYTES, FRONTENDS_MAX, FrontendKey, FrontendValue, HANDSHAKES_MAX, HandshakeCounts,
-    IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheValue, KEPT_MAX, LOCAL_ENDPOINTS_MAX,
-    MAGLEV_PAGES_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS, MaglevValue, MeshValue,
-    NODES_MAX, NOTICE_RING_BYTES, Nat64Config, NodeAddressValue, NodeConfig, NodeValue,
-    OUTSIDE_MAX, OVERFLOW_MAX, OutsideValue, POLICED_MAX, POLICY_ENTRIES_MAX, PolicedValue,
-    PolicyValue, QUOTA_SLOTS, QuotaUsage, ROUTED_MAX, RoutedKey, SOURCE_RANGES_MAX, SOURCES_MAX,
-    SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceValue, TCP_CHOICES_MAX,
-    TRAFFIC_PATHS_MAX, TrafficValue, UdpSocketChoices,
+    ConnectionValue, DROP_REASONS_MAX, EGRESS_ENTRIES_MAX, EXCHANGES_MAX, EgressValue,
+    EndpointValue, Exchange, FLOW_RING_BYTES, FRONTENDS_MAX, FrontendKey, FrontendValue,
+    HANDSHAKES_MAX, HandshakeCounts, IPCACHE_ENTRIES_MAX, InterfaceValue, IpcacheValue, KEPT_MAX,
+    LOCAL_ENDPOINTS_MAX, MAGLEV_PAGES_MAX, MAGLEV_TABLES_MAX, MESH_PREFIXES_MAX, MOVED_SLOTS,
+    MaglevValue, MeshValue, NODES_MAX, NOTICE_RING_BYTES, Nat64Config, NodeAddressValue,
+    NodeConfig, NodeValue, OUTSIDE_MAX, OVERFLOW_MAX, OutsideValue, POLICED_MAX,
+    POLICY_ENTRIES_MAX, PolicedValue, PolicyValue, QUOTA_SLOTS, QuotaUsage, ROUTED_MAX, RoutedKey,
+    SOURCE_RANGES_MAX, SOURCES_MAX, SUSPECTS_MAX, SentValue, SocketChoice, SourceKey, SourceValue,
+    Streak, TCP_CHOICES_MAX, TRAFFIC_PATHS_MAX, TrafficValue, UNANSWERED_MAX, UdpSocketChoices,
 };
 
 /// An `IpcacheKey` without the prefix length, as the trie's key type wants it:
@@ -224,10 +224,15 @@ pub static DESTINATIONS: HashMap<Address, u32> =
 pub static DENIALS: HashMap<clustermesh_ebpf_abi::DeniedCall, u32> =
     HashMap::with_max_entries(clustermesh_ebpf_abi::DENIALS_MAX, BPF_F_NO_PREALLOC);
 
-/// Backends that have left a SYN unanswered; the agent reads and deletes the entries.
+/// Calls that get no answer. An answer deletes an entry, and the agent deletes those that no longer change.
 #[map]
-pub static UNANSWERED: HashMap<FrontendKey, u32> =
-    HashMap::with_max_entries(SUSPECTS_MAX, BPF_F_NO_PREALLOC);
+pub static UNANSWERED: HashMap<ConnectionKey, Streak> =
+    HashMap::with_max_entries(UNANSWERED_MAX, BPF_F_NO_PREALLOC);
+
+/// The UDP backends of global Services; the agent makes the entries.
+#[map]
+pub static EXCHANGES: HashMap<FrontendKey, Exchange> =
+    HashMap::with_max_entries(EXCHANGES_MAX, BPF_F_NO_PREALLOC);
 
 /// Flow records, while somebody listens.
 #[map]

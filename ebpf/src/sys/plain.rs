@@ -45,6 +45,8 @@ plain!(
     FrontendKey,
     FrontendValue,
     clustermesh_ebpf_abi::DeniedCall,
+    clustermesh_ebpf_abi::Exchange,
+    clustermesh_ebpf_abi::Streak,
     clustermesh_ebpf_abi::HandshakeCounts,
     clustermesh_ebpf_abi::AliasValue,
     clustermesh_ebpf_abi::Nat64Config,

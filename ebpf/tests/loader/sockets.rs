@@ -459,3 +459,61 @@ fn another_cgroup_takes_the_place_of_the_first() {
         std::fs::remove_dir(&below).unwrap();
     });
 }
+
+/// Waits until the calls to `server` have streaks of exactly these kinds.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "only polling shows the kernel's timeouts"
+)]
+fn until_unanswered(maps: &clustermesh_ebpf::Maps, server: SocketAddr, kinds: &[u8]) {
+    let (begun, backend) = (std::time::Instant::now(), frontend_key(server, TCP));
+    loop {
+        let calls = maps.unanswered.keys_where(|call, _| {
+            (call.destination, call.destination_port_be) == (backend.address, backend.port_be)
+        });
+        let found = Vec::from_iter(calls.unwrap().iter().map(|call| call.kind));
+        if found == kinds {
+            return;
+        }
+        assert!(begun.elapsed().as_secs() < 60, "{found:?}, not {kinds:?}");
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+}
+
+#[test]
+fn timeouts_of_tcp_begin_a_streak_and_an_answer_ends_it() {
+    use std::io::Write as _;
+
+    use clustermesh_ebpf::abi::{UNANSWERED_DATA, UNANSWERED_FIRST_SYN, UNANSWERED_SYN};
+    use socket2::{SockFilter, SockRef};
+    in_node(|node| {
+        let datapath = node.active();
+        // `ret #0`
+        let drop_all = [SockFilter::new(6, 0, 0, 0)];
+        for (list, vip, address) in [(1, V4, "127.0.0.7:0"), (2, V6, "[::1]:0")] {
+            let listener = std::net::TcpListener::bind(address).unwrap();
+            let server = listener.local_addr().unwrap();
+            let until = |kinds: &[u8]| until_unanswered(datapath.maps(), server, kinds);
+            set_service(datapath.maps(), vip, TCP, list, &[server]);
+
+            SockRef::from(&listener).attach_filter(&drop_all).unwrap();
+            let connecting = std::thread::spawn(move || TcpStream::connect(vip).unwrap());
+            until(&[UNANSWERED_SYN]);
+            SockRef::from(&listener).detach_filter().unwrap();
+            let mut client = connecting.join().unwrap();
+            let (accepted, _) = listener.accept().unwrap();
+            until(&[UNANSWERED_FIRST_SYN]);
+            TcpStream::connect(vip).unwrap();
+            until(&[]);
+
+            SockRef::from(&accepted).attach_filter(&drop_all).unwrap();
+            client.write_all(b"?").unwrap();
+            until(&[UNANSWERED_DATA]);
+            // Another connection says nothing about this one.
+            TcpStream::connect(vip).unwrap();
+            until(&[UNANSWERED_DATA]);
+            SockRef::from(&accepted).detach_filter().unwrap();
+            until(&[]);
+        }
+    });
+}

@@ -90,7 +90,7 @@ fn verify(nat64: bool, srv6: bool) {
             return;
         }
         // Of all programs, both getpeername programs have the same 15 letters.
-        assert_eq!(walked.len(), 20 + usize::from(nat64), "{walked:?}");
+        assert_eq!(walked.len(), 21 + usize::from(nat64), "{walked:?}");
         println!("{walked:?}");
         for (name, count) in &walked {
             assert!(*count <= WALKED_MAX, "{name}: {count}");

@@ -60,6 +60,7 @@ macro_rules! tables {
 tables!(
     common_faults,
     services,
+    silence,
     hosts,
     peers,
     proxy,

@@ -1,24 +1,16 @@
-//! Reads the handshakes that the eBPF programs count, ejects outliers, and reports backends that answer none.
-//!
-//! The programs count only for services with outlier detection, and for backends that have just left a SYN unanswered.
+//! Reads the handshakes that the eBPF programs count for services with outlier detection, and ejects outliers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::limits::MAX_SERVICES_NAMED;
-use clustermesh_conditions::Condition;
-use clustermesh_conditions::catalogue::features::CALLS_UNANSWERED;
-use clustermesh_conditions::mesh::some_of;
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{CONFIG_HANDSHAKES, FrontendKey, HANDSHAKES_MAX, HandshakeCounts};
+use clustermesh_node_core::Observation;
 use clustermesh_node_core::kernel::tables::{frontend_key, ip};
 use clustermesh_node_core::lb::ejection::{Cause, Ejections, INTERVAL_MS};
-use clustermesh_node_core::lb::unanswered::Unanswered;
-use clustermesh_node_core::model::ServicesOfBackends;
 use clustermesh_node_core::records::PROTOCOL_TCP;
-use clustermesh_node_core::{Observation, Snapshot};
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, Stopwatch};
 
@@ -32,8 +24,6 @@ type Counts = BTreeMap<SocketAddr, HandshakeCounts>;
 struct Detector {
     lb: Arc<LbFeature>,
     core: Ejections,
-    unanswered: Unanswered,
-    services: ServicesOfBackends,
     /// The kernel's counts at the last pass.
     counts: Counts,
 }
@@ -45,8 +35,6 @@ pub async fn run(lb: Arc<LbFeature>, drain: Drain) {
     let mut detector = Detector {
         lb: Arc::clone(&lb),
         core: Ejections::default(),
-        unanswered: Unanswered::default(),
-        services: ServicesOfBackends::default(),
         counts: Counts::new(),
     };
     let (clock, mut is_on) = (Stopwatch::start(), true);
@@ -60,12 +48,10 @@ pub async fn run(lb: Arc<LbFeature>, drain: Drain) {
             Ok(()) = changes.changed(), if !is_on => {
                 is_on = lb.node.reconciler.read(|model| !model.watched_frontends().is_empty()) == Some(true);
             }
-            () = passes.tick() => {
-                if is_on || !lb.node.maps.unanswered.is_empty().unwrap_or(false) {
-                    let watches = detector.pass(clock.now_ms());
-                    step.note(&watches);
-                    is_on = watches.unwrap_or(true);
-                }
+            () = passes.tick(), if is_on => {
+                let watches = detector.pass(clock.now_ms());
+                step.note(&watches);
+                is_on = watches.unwrap_or(true);
             }
         }
     }
@@ -86,17 +72,7 @@ impl Detector {
             return Ok(true);
         };
         let mut new = Counts::new();
-        let failed = lb.node.maps.unanswered.take_keys()?;
-        self.unanswered.failed(failed.iter().map(socket), now_ms);
-        let counted = real_by_listed
-            .keys()
-            .copied()
-            .chain(self.unanswered.watched())
-            .collect();
-        for (listed, counts) in self.count(counted)? {
-            if counts.answered > 0 {
-                self.unanswered.answered(listed);
-            }
+        for (listed, counts) in self.count(real_by_listed.keys().copied().collect())? {
             let sum = new
                 .entry(*real_by_listed.get(&listed).unwrap_or(&listed))
                 .or_default();
@@ -125,40 +101,7 @@ impl Detector {
             .ejected_backends
             .set(i64::try_from(count).unwrap_or(i64::MAX));
         lb.node.reconciler.observe(Observation::Ejected(ejected));
-        let silent = lb.node.reconciler.read(|model| self.silent_services(model));
-        lb.findings
-            .replace(CALLS_UNANSWERED.code, silent.unwrap_or_default());
-        Ok(!watched.is_empty() || self.unanswered.watched().next().is_some())
-    }
-
-    fn silent_services(&mut self, model: &Snapshot) -> Vec<Condition> {
-        let silent = self
-            .unanswered
-            .silent()
-            .map(|listed| (model.real_socket(listed), PROTOCOL_TCP));
-        let mut by_service = BTreeMap::<&String, BTreeSet<String>>::new();
-        for ((backend, _), services) in self.services.find(model, silent.collect()) {
-            // Nodes try different backends. Without addresses, their conditions merge.
-            let cluster = model
-                .cluster_of_pod(backend.ip())
-                .unwrap_or(&self.lb.node.config.cluster);
-            for service in services {
-                by_service
-                    .entry(service)
-                    .or_default()
-                    .insert(format!("in {cluster} at port {}", backend.port()));
-            }
-        }
-        let raise = |(service, places): (&String, BTreeSet<String>)| {
-            let places = some_of(places.iter().map(String::as_str));
-            let cause = format!("calls get no answer from ready backends {places}");
-            CALLS_UNANSWERED.raise(format!("service {service}"), cause)
-        };
-        by_service
-            .into_iter()
-            .take(MAX_SERVICES_NAMED)
-            .map(raise)
-            .collect()
+        Ok(!watched.is_empty())
     }
 
     /// Makes the programs count for these backends. Returns the handshakes since the last pass.

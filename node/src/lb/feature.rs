@@ -17,7 +17,10 @@ use clustermesh_process::step::{Purpose, Step};
 use tokio::sync::{broadcast, watch};
 
 use super::config::LoadBalancer;
-use super::{LbFeature, LbMetrics, dsr, ejection, external, outliers, resets, survey, udp_sockets};
+use super::{
+    LbFeature, LbMetrics, dsr, ejection, external, outliers, resets, survey, udp_sockets,
+    unanswered,
+};
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature};
 use crate::contract::findings::{Findings, ServiceFindings};
@@ -59,6 +62,10 @@ impl Feature for LbFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
         drain.spawn("lb-outliers", outliers::run(self.clone(), drain.clone()));
         drain.spawn("lb-ejection", ejection::run(self.clone(), drain.clone()));
+        drain.spawn(
+            "lb-unanswered",
+            unanswered::run(self.clone(), drain.clone()),
+        );
         match Visitor::start() {
             Ok(visitor) => {
                 let task = resets::run(self.clone(), visitor.clone(), drain.clone());

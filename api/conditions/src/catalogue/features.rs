@@ -9,8 +9,12 @@ kinds! {
     SERVICE_REFUSES = "service-refuses", Critical, check "services", grace 5,
     remedy "check that the program listens at the `targetPort` and not only on localhost, and that its cluster's agents and server run";
 
-    /// Ready backends of a global Service answer none of a node's TCP handshakes. An intended policy may be the cause.
-    CALLS_UNANSWERED = "calls-unanswered", Warning, check "services", grace 5,
+    /// Real calls to a global Service keep failing: TCP gets no answer from ready backends, or the called port has no backend.
+    CALLS_UNANSWERED = "calls-unanswered", Error, check "services", grace 5,
+    remedy "check the `targetPort`, the backends' policies and load, and firewalls in their pods or on the path; make clients with hanging connections reconnect";
+
+    /// Ready backends of a global Service have stopped answering UDP, or leave first SYNs unanswered. It is not certain that calls fail.
+    BACKEND_SILENT = "backend-silent", Warning, check "services", grace 5,
     remedy "check the network policies of the backends' cluster, firewalls in the pods or VMs, and their load";
 
     /// Outlier detection has ejected a backend. New connections go to other backends.

@@ -4,13 +4,13 @@ use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
 
 use crate::lb::affinity::kept_or_chosen;
+use crate::lb::no_backend::note_no_backend;
 use crate::lb::routed::is_left_to_proxy;
 use crate::lb::socket::{
     ALLOW, TCP, UDP, called, forget_choice, frontend_key, refuse, remember, store,
 };
 use crate::lb::socket_address::{Family, V4, V6, cookie, protocol, socket};
 use crate::maps::{CONFIG, SOCKET_CHOICES, TCP_CHOICES};
-use crate::verdict::failures::note_no_backend;
 use crate::verdict::note_destination;
 
 #[cgroup_sock_addr(connect4)]

@@ -7,7 +7,6 @@ use aya_ebpf::programs::SockContext;
 
 use crate::lb::socket::{ALLOW, TCP, UDP, backend_of, forget_choice, frontend_key};
 use crate::maps::{SUSPECTS, TCP_CHOICES};
-use crate::verdict::failures::note_unanswered;
 
 /// `TCP_SYN_SENT` of the kernel: nobody has answered yet.
 const SYN_SENT: u32 = 2;
@@ -27,7 +26,7 @@ pub fn socket_release(ctx: SockContext) -> i32 {
         // SAFETY: as above.
         let cookie = unsafe { bpf_get_socket_cookie(ctx.sock.cast()) };
         if protocol == TCP && (state == SYN_SENT || state == CLOSED) {
-            suspect(cookie, state);
+            suspect(cookie);
         }
         forget_choice(cookie);
     }
@@ -36,15 +35,12 @@ pub fn socket_release(ctx: SockContext) -> i32 {
 
 /// Notes the backend that the socket had chosen, if it had one.
 #[inline(always)]
-fn suspect(cookie: u64, state: u32) {
+fn suspect(cookie: u64) {
     // SAFETY: the value is copied at once; nobody else writes the entry of this socket now.
     let Some(choice) = (unsafe { TCP_CHOICES.get(&cookie) }).copied() else {
         return;
     };
     let key = frontend_key(&backend_of(&choice), TCP);
-    if state == SYN_SENT {
-        note_unanswered(&key);
-    }
     // A lookup takes no lock, a write does.
     if SUSPECTS.get_ptr(&key).is_none() {
         let _full = SUSPECTS.insert(&key, &1_u32, 0);

@@ -5,13 +5,13 @@ use aya_ebpf::programs::SockAddrContext;
 use clustermesh_ebpf_abi::{FrontendKey, FrontendValue, UDP_CHOICES_PER_SOCKET_MAX, UdpChoice};
 
 use crate::lb::affinity;
+use crate::lb::no_backend::note_no_backend;
 use crate::lb::socket::{
     ALLOW, LIST_LOOKUPS_MAX, UDP, backend_of, called, choose, contains, frontend, frontend_key,
     refuse, remember, store, vip_of,
 };
 use crate::lb::socket_address::{Family, SocketAddress, V4, V6};
 use crate::maps::UDP_CHOICES;
-use crate::verdict::failures::note_no_backend;
 
 #[cgroup_sock_addr(sendmsg4)]
 pub fn socket_sendmsg4(ctx: SockAddrContext) -> i32 {

@@ -5,6 +5,7 @@ use clustermesh_ebpf_abi::{ENDPOINT_BALANCED, ENDPOINT_HOST, EndpointValue, Traf
 
 use crate::egress;
 use crate::forward::deliver::{redirect_to_host, to_endpoint, to_ingress, to_proxy};
+use crate::lb::unanswered::follow_datagram;
 use crate::lb::{moved, sidecar};
 use crate::packet::frame::Frame;
 use crate::packet::parse::Packet;
@@ -91,6 +92,7 @@ extern "C" fn inbound_deliver(skb: *mut __sk_buff) -> u32 {
         if seen.arrival & EXTERNAL != 0 {
             egress::arrived(frame, config, packet, endpoint.identity);
         }
+        follow_datagram(frame, config, packet, true);
         reverse_nat(
             frame,
             packet,

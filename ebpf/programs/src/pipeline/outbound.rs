@@ -5,6 +5,7 @@ use clustermesh_ebpf_abi::{DropReason, InterfaceValue, RESERVED_IDENTITY_MAX};
 
 use super::inbound;
 use crate::forward::deliver::to_host;
+use crate::lb::unanswered::follow_datagram;
 use crate::lb::{moved, sidecar};
 use crate::maps::INTERFACES;
 use crate::nat64::{self, Origin};
@@ -99,6 +100,7 @@ fn balance(frame: Frame, origin: Origin) -> Action {
                 }
             }
             moved::request(frame, seen);
+            follow_datagram(frame, config, &seen.packet, false);
             Ok(Action::PASS)
         },
     ))

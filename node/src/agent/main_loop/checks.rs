@@ -145,6 +145,12 @@ impl MainLoop {
             self.node.metrics.host_repairs.inc();
             info!("reattached the eBPF programs, which another program had detached");
         }
+        static TIMEOUTS: Step = Step::new(
+            Purpose::KernelFeature,
+            "cannot follow TCP's timeouts; unanswered calls go unnoticed",
+        );
+        let cause = "another program holds the cgroup's sock_ops hook exclusively; remove it, and restart the agent";
+        TIMEOUTS.set(self.lock_datapath().lacks_timeouts().then_some(cause));
         self.node
             .findings
             .replace("programs", host::programs_before_ours(&overtaken));

@@ -11,7 +11,6 @@ use crate::maps::{CONFIG, HANDSHAKES, TCP_CHOICES};
 use crate::nat::NatScratch;
 use crate::packet::frame::Frame;
 use crate::packet::transport::{TCP_ACK, TCP_SYN};
-use crate::verdict::failures::note_unanswered;
 
 #[inline(always)]
 pub fn are_counted() -> bool {
@@ -64,9 +63,6 @@ pub extern "C" fn handshake_count(cookie: u64, answered: u32, took_us: u32) -> u
         return 0;
     };
     let key = frontend_key(&backend, TCP);
-    if answered == 0 {
-        note_unanswered(&key);
-    }
     if let Some(counts) = HANDSHAKES.get_ptr_mut(&key) {
         // SAFETY: whole words. Another CPU's clock may be a little ahead.
         unsafe {

@@ -72,6 +72,27 @@ calls() {
     printf '\n{"ok": %d, "failed": %d}\n' "$ok" "$failed"
 }
 
+# keep_connection: exchanges lines over one connection in the background, until that ends. kept_answers waits for the next echo.
+keep_connection() {
+    for _ in {1..120}; do
+        if exec 3<>"/dev/tcp/$ROW.shop.svc.clusterset.local/80"; then break; else sleep 0.5; fi
+    done
+
+    while read -rt 300 <&3 && touch "$LAB/$ROW.echo" && sleep 0.2 && echo >&3; do :; done &>/dev/null &
+}
+kept_answers() { touch "$LAB/$ROW.$$" && sleep 1.5 && [ "$LAB/$ROW.echo" -nt "$LAB/$ROW.$$" ]; }
+
+# ask tcp|udp PORT [HOST]: sends a word over a new socket, and waits for its echo.
+ask() { timeout 2 bash -c "exec 3<>/dev/$1/${3:-${TO%:*}}/$2 && echo ping >&3 && exec grep -q ping <&3"; }
+
+# The client runs note_address, so that the backend can run drop_client [MATCH...]. Probes still pass.
+note_address() { hostname -I >"$LAB/$ROW.address"; }
+drop_client() {
+    read -r v4 v6 <"$LAB/$ROW.address"
+    drop input ip saddr "$v4" "$@"
+    drop input ip6 saddr "$v6" "$@"
+}
+
 # edit FILE SED-SCRIPT, and restore FILE
 edit() { cp "$1" "$1.$ROW" && sed -i "$2" "$1"; }
 restore() { cp "$1.$ROW" "$1"; }

@@ -5,9 +5,11 @@ use std::net::SocketAddr;
 
 use clustermesh_ebpf_abi::MTLS_PORT;
 
+use clustermesh_ebpf_abi::FrontendKey;
+
 use super::Model;
-use crate::kernel::tables::ip;
-use crate::records::{Condition, PROTOCOL_TCP, ServiceName};
+use crate::kernel::tables::{frontend_key, ip};
+use crate::records::{Condition, PROTOCOL_TCP, PROTOCOL_UDP, ServiceName};
 
 /// A backend with its IP protocol.
 type Target = (SocketAddr, u8);
@@ -78,6 +80,50 @@ impl Model {
             }
         }
         found
+    }
+
+    /// The UDP backends of all global Services.
+    #[must_use]
+    pub fn global_udp_backends(&self) -> BTreeSet<FrontendKey> {
+        let mut found = BTreeSet::new();
+        for (service, _) in self
+            .services
+            .declarations()
+            .filter(|(_, declaration)| declaration.global)
+        {
+            for group in service
+                .origins
+                .iter()
+                .flat_map(|origin| origin.groups.iter())
+            {
+                for port in group
+                    .ports
+                    .iter()
+                    .filter(|port| port.protocol == PROTOCOL_UDP)
+                {
+                    found.extend(
+                        group.endpoints.iter().map(|endpoint| {
+                            frontend_key(endpoint.address, port.port, PROTOCOL_UDP)
+                        }),
+                    );
+                }
+            }
+        }
+        found
+    }
+
+    /// `NAMESPACE/NAME` of the frontend's Service, if that is global and the frontend has no backend.
+    #[must_use]
+    pub fn global_service_closed_at(&self, frontend: &FrontendKey) -> Option<String> {
+        let service = self
+            .services
+            .list
+            .get(self.services.owners.get(frontend)?)?;
+        let declaration = service.declaration.as_ref()?;
+        let import = declaration.import.as_ref();
+        let name = import.map_or(&*service.name.name, |import| import.service.as_str());
+        (declaration.global && self.wanted.backends_of(frontend).is_empty())
+            .then(|| format!("{}/{name}", service.name.namespace))
     }
 
     /// The Services with a port whose backends all refuse connections, each with that port and its target port.
