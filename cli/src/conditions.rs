@@ -1,14 +1,17 @@
 //! Shows conditions. All commands use this form, and judge nothing themselves.
 
 use clustermesh_api::v1::MeshStatusResponse;
-use clustermesh_conditions::list::{LIST_BYTES_MAX, bounded};
+use clustermesh_conditions::causes::{Group, grouped};
+use clustermesh_conditions::list::{LIST_BYTES_MAX, bounded, turns};
 use clustermesh_conditions::{Condition, Conditions, Severity, Verdict, mesh};
 use clustermesh_process::clock::unix_ms;
 
 use crate::output::printable;
 
-/// Limit of the texts that people are shown. JSON has the whole list.
-const SHOWN_BYTES_MAX: usize = 8 << 10;
+/// Limit of the entries that people are shown. JSON has the whole list.
+const SHOWN_MAX: usize = 32;
+/// Limit of the consequences that one entry shows.
+const CONSEQUENCES_SHOWN_MAX: usize = 8;
 
 /// The server's list. Servers up to 0.2.0 have none, so the command applies the same rules to their status.
 pub fn of_server(status: &MeshStatusResponse) -> Conditions {
@@ -30,6 +33,7 @@ pub fn line(entry: &Condition) -> String {
 
 /// Such as `FAILING: 1 critical, 2 warnings`.
 pub fn verdict_line(entries: &[Condition]) -> String {
+    let entries = Vec::from_iter(grouped(entries).into_iter().map(|group| group.first));
     let raised = |severity| {
         let is_counted = |entry: &&Condition| !entry.pending && entry.severity() == severity;
         entries.iter().filter(is_counted).count()
@@ -45,24 +49,43 @@ pub fn verdict_line(entries: &[Condition]) -> String {
         let ending = if count == 1 { "" } else { plural };
         parts.extend((count > 0).then(|| format!("{count} {noun}{ending}")));
     }
-    match Verdict::of(entries) {
+    match Verdict::of(&entries) {
         Verdict::Ok => "OK: no problem is known\n".to_owned(),
         verdict => format!("{}: {}\n", verdict.name().to_uppercase(), parts.join(", ")),
     }
 }
 
-/// The entries that people are shown, and a line about the rest.
-pub fn shown(list: &Conditions) -> (Vec<Condition>, Option<String>) {
-    let Conditions { entries, omitted } = bounded(list.clone(), SHOWN_BYTES_MAX);
-    let rest = format!("{omitted} more: see `clustermesh status -o json`");
-    (entries, (omitted > 0).then_some(rest))
+/// One line for each consequence of a cause.
+pub fn consequence_lines(group: &Group) -> Vec<String> {
+    let mut all = group
+        .consequences()
+        .map(|entry| match entry.remedy.as_str() {
+            "" => format!("Related: {}", line(&entry)),
+            remedy => format!("Related: {}; {}", line(&entry), printable(remedy)),
+        });
+    let mut lines = Vec::from_iter(all.by_ref().take(CONSEQUENCES_SHOWN_MAX));
+    lines.extend(rest(all.count() as u64));
+    lines
 }
 
-/// Two lines for each condition: the cause, then age and remedy.
+fn rest(omitted: u64) -> Option<String> {
+    (omitted > 0).then(|| format!("{omitted} more: see `clustermesh status -o json`"))
+}
+
+/// One entry for each cause: the cause, then age and remedy, then its consequences.
 pub fn to_text(list: &Conditions) -> String {
-    let (entries, rest) = shown(list);
+    let groups = grouped(&list.entries);
+    let entries = Vec::from_iter(groups.iter().map(Group::summary));
+    let (turns, mut shown) = (turns(&entries), Vec::from_iter(0..entries.len()));
+    shown.sort_by_key(|place| turns[*place]);
+    shown.truncate(SHOWN_MAX);
+    shown.sort_unstable();
+    let omitted = list
+        .omitted
+        .saturating_add((entries.len() - shown.len()) as u64);
     let mut text = String::new();
-    for entry in &entries {
+    for place in shown {
+        let entry = &entries[place];
         let severity = match entry.pending {
             true => "pending",
             false => entry.severity().name(),
@@ -70,8 +93,11 @@ pub fn to_text(list: &Conditions) -> String {
         let (age, remedy) = (age(entry), printable(&entry.remedy));
         text += &format!("  {severity:8}  {}\n", line(entry));
         text += &format!("  {age:8}  Remedy: {remedy}\n");
+        for consequence in consequence_lines(&groups[place]) {
+            text += &format!("            {consequence}\n");
+        }
     }
-    text + &rest.map_or_else(String::new, |rest| format!("  {rest}\n"))
+    text + &rest(omitted).map_or_else(String::new, |rest| format!("  {rest}\n"))
 }
 
 fn age(entry: &Condition) -> String {
@@ -88,7 +114,7 @@ fn age(entry: &Condition) -> String {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_conditions::catalogue::mesh::{EVACUATED, PEER_CUT_OFF};
+    use clustermesh_conditions::catalogue::mesh::{EVACUATED, PEER_CUT_OFF, SERVICE_STRANDED};
 
     use super::*;
 
@@ -102,7 +128,10 @@ mod tests {
         for (entries, expected) in [
             (vec![], "OK: no problem is known\n"),
             (vec![pending(&warning)], "UNKNOWN: 1 pending\n"),
-            (vec![warning.clone(); 2], "WARNING: 2 warnings\n"),
+            (
+                vec![warning.clone(), EVACUATED.raise("", "another cause")],
+                "WARNING: 2 warnings\n",
+            ),
             (
                 vec![warning.clone(), pending(&fault)],
                 "UNKNOWN: 1 warning, 1 pending\n",
@@ -118,12 +147,18 @@ mod tests {
 
     #[test]
     fn a_long_list_is_cut_and_the_worst_comes_first() {
-        let mut entries = vec![EVACUATED.raise("cluster c", "no new connections"); 100];
+        let mut entries =
+            Vec::from_iter((0..100).map(|length| EVACUATED.raise("cluster c", "x".repeat(length))));
+        entries.push(SERVICE_STRANDED.raise("service shop/web", "no answer"));
         entries.push(PEER_CUT_OFF.raise("peer b", "no packet passes"));
         let text = to_text(&entries.into());
         let first = "  critical  peer b (peer-cut-off): no packet passes\n";
         assert!(
-            text.starts_with(first) && text.contains("37 more"),
+            text.starts_with(first) && text.contains("69 more"),
+            "{text}"
+        );
+        assert!(
+            text.contains("Related: service shop/web (service-stranded): no answer\n"),
             "{text}"
         );
     }

@@ -12,8 +12,9 @@ use clustermesh_api::v1::{
 };
 use clustermesh_client::{Client, Messages};
 use clustermesh_conditions::catalogue::commands::{STATUS, WAIT_FAILED};
+use clustermesh_conditions::causes::{Group, grouped};
 use clustermesh_conditions::mesh::{Silence, applied, targets};
-use clustermesh_conditions::{Conditions, Verdict, list};
+use clustermesh_conditions::{Conditions, Verdict};
 use clustermesh_kubernetes_admin::access::{Installation, wait_until_ready};
 use clustermesh_kubernetes_admin::install::agents_wanted;
 use clustermesh_process::release;
@@ -205,7 +206,13 @@ pub fn overview_json(seen: &Overview) -> Value {
     let unread = seen.unread_policies.clone().and_then(Result::ok);
     for (name, field) in [
         ("verdict", json!(Verdict::of(&conditions.entries).name())),
-        ("conditions", list::to_json(&conditions.entries)),
+        (
+            "conditions",
+            grouped(&conditions.entries)
+                .iter()
+                .map(Group::to_json)
+                .collect(),
+        ),
         ("omittedConditions", json!(conditions.omitted)),
         ("quorum", json!(seen.quorum)),
         ("replicas", json!(replicas::to_json(&seen.replicas))),

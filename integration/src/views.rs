@@ -70,6 +70,8 @@ pub struct Condition {
     pub pending: bool,
     severity: String,
     remedy: String,
+    #[serde(default)]
+    related: Vec<Self>,
 }
 
 impl Condition {
@@ -120,7 +122,7 @@ impl fmt::Display for Condition {
 pub struct Status {
     /// `ok`, `warning`, `unknown` or `failing`.
     pub verdict: String,
-    /// The reasons for it.
+    /// The reasons for it, followed by their related conditions.
     pub conditions: Vec<Condition>,
 }
 
@@ -173,7 +175,15 @@ impl Operator<'_> {
     /// When it prints no verdict.
     pub async fn status(&self) -> Result<Status> {
         let answer = self.ask("status -o json").await?;
-        serde_json::from_value(answer.json).context(answer.text)
+        let mut status: Status = serde_json::from_value(answer.json).context(answer.text)?;
+        let related = Vec::from_iter(
+            status
+                .conditions
+                .iter_mut()
+                .flat_map(|entry| std::mem::take(&mut entry.related)),
+        );
+        status.conditions.extend(related);
+        Ok(status)
     }
 
     /// Reads the other views.

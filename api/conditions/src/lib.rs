@@ -10,6 +10,7 @@
 //! now, so a condition clears when it is no longer returned, and nobody can forget to clear one.
 
 pub mod catalogue;
+pub mod causes;
 pub mod clock;
 pub mod handshake;
 mod kind;

@@ -50,7 +50,8 @@ pub fn bounded(list: Conditions, bytes_max: usize) -> Conditions {
 }
 
 /// Each entry's rank among those of its code, from 1. Namespaces take turns, so that a crowded one hides no other.
-pub(crate) fn turns(entries: &[Condition]) -> Vec<usize> {
+#[must_use]
+pub fn turns(entries: &[Condition]) -> Vec<usize> {
     let mut of_namespace = BTreeMap::<(&str, Option<&str>, bool), usize>::new();
     let mut order = Vec::new();
     for (place, entry) in entries.iter().enumerate() {
@@ -147,20 +148,21 @@ fn joined(mut reports: Vec<(&str, Condition)>) -> Option<Condition> {
 /// The form of `-o json` in all commands. The field names are an interface.
 #[must_use]
 pub fn to_json(entries: &[Condition]) -> Value {
-    let one = |entry: &Condition| {
-        json!({
-            "code": entry.code,
-            "severity": entry.severity().name(),
-            "object": entry.object,
-            "cause": entry.cause,
-            "remedy": entry.remedy,
-            "sinceUnixMs": (entry.since_unix_ms != 0).then_some(entry.since_unix_ms),
-            "pending": entry.pending,
-            "nodes": entry.nodes,
-            "nodesTotal": entry.nodes_total,
-        })
-    };
-    entries.iter().map(one).collect()
+    entries.iter().map(entry_to_json).collect()
+}
+
+pub(crate) fn entry_to_json(entry: &Condition) -> Value {
+    json!({
+        "code": entry.code,
+        "severity": entry.severity().name(),
+        "object": entry.object,
+        "cause": entry.cause,
+        "remedy": entry.remedy,
+        "sinceUnixMs": (entry.since_unix_ms != 0).then_some(entry.since_unix_ms),
+        "pending": entry.pending,
+        "nodes": entry.nodes,
+        "nodesTotal": entry.nodes_total,
+    })
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Steps that a process goes on without while they fail. The agent reports each failing one as a condition.
+//! Steps that a process goes on without while they fail. Agent and server report each failing one as a condition.
 //!
 //! The list belongs to the process, as its log does. So a library or a thread needs no handle to add to it.
 
@@ -28,6 +28,12 @@ pub enum Purpose {
     Listen,
     /// Points a VM's resolver at its agent.
     Resolver,
+    /// Copies connections between egress gateways.
+    EgressSync,
+    /// Fits objects into a limit.
+    Limit,
+    /// Reads or updates certificate files.
+    Certificate,
     /// Any other background work.
     Task,
 }
@@ -58,6 +64,11 @@ impl Step {
             Ok(_) => self.clear(),
             Err(error) => self.fail(error),
         }
+    }
+
+    /// Takes the present fault, if any.
+    pub fn set(&self, fault: Option<impl Display>) {
+        self.note(&fault.map_or(Ok(()), Err));
     }
 
     /// Begins the fault, or changes its error. This logs the begin, because a brief fault never becomes a condition.

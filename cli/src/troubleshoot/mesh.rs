@@ -8,6 +8,7 @@ use clustermesh_conditions::catalogue::mesh::{
     ENCRYPTION_MIXED, PEER_NODES_DEAD, SERVICE_STRANDED,
 };
 use clustermesh_conditions::catalogue::{commands, kind_of};
+use clustermesh_conditions::causes::{Group, similar};
 use clustermesh_conditions::mesh::PeerPath;
 use clustermesh_conditions::{Condition, released};
 
@@ -57,7 +58,12 @@ fn with_conditions(
     let wanted = conditions
         .iter()
         .filter(|entry| peer.is_none_or(|peer| concerns(entry, peer, conditions)));
-    let raised = Vec::from_iter(wanted.map(|entry| Check::of(place, entry)));
+    // Each peer has checks of its own.
+    let (mut shown, others): (Vec<_>, Vec<_>) = wanted
+        .cloned()
+        .partition(|entry| entry.object.starts_with("peer "));
+    shown.extend(similar(&others).iter().map(Group::summary));
+    let raised = Vec::from_iter(shown.iter().map(|entry| Check::of(place, entry)));
     passed.retain(|ok| {
         !raised
             .iter()

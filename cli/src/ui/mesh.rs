@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Result, ensure};
 use clustermesh_api::runtime::InspectRequest;
 use clustermesh_client::Client;
+use clustermesh_conditions::causes::{Group, grouped};
 use clustermesh_conditions::{Conditions, list};
 use clustermesh_process::clock::unix_seconds;
 use serde_json::{Value, json};
@@ -73,9 +74,17 @@ struct Agents {
     silent: BTreeMap<String, (Instant, String)>,
 }
 
-/// The conditions in their order, because places refer to them by index. Notes about the list follow.
-fn problems(overview: &Overview, found: &Conditions) -> Vec<Value> {
+/// The members of the groups in their order, because places refer to them by index. Notes about the list follow.
+fn problems(overview: &Overview, found: &Conditions, groups: &[Group]) -> Vec<Value> {
     let mut fields = list::to_json(&found.entries);
+    let mut first = 0_usize;
+    for group in groups {
+        fields[first]["cause"] = group.summary().cause.into();
+        fields[first]["consequences"] = conditions::consequence_lines(group).into();
+        let next = first + group.members().count();
+        (first + 1..next).for_each(|index| fields[index]["partOf"] = first.into());
+        first = next;
+    }
     let rows = found.entries.iter().enumerate().map(|(index, entry)| {
         let level = if entry.is_fault() && !entry.pending {
             "error"
@@ -143,7 +152,10 @@ impl Mesh {
             joined.truncate(SERVICES_SHOWN_MAX);
             services = json!({ "total": total, "rows": joined });
         }
-        let found = overview.conditions();
+        let mut found = overview.conditions();
+        let headline = conditions::verdict_line(&found.entries);
+        let groups = grouped(&found.entries);
+        found.entries = groups.iter().flat_map(Group::members).cloned().collect();
         let places = match &overview.status {
             Some(status) => {
                 // The problems matter more than this list. Without it, VMs count as nodes.
@@ -153,9 +165,9 @@ impl Mesh {
             None => json!([]),
         };
         let answer = json!({
-            "headline": conditions::verdict_line(&found.entries).trim_end(),
+            "headline": headline.trim_end(),
             "places": places,
-            "problems": problems(&overview, &found),
+            "problems": problems(&overview, &found, &groups),
             "status": overview_json(&overview),
             "services": services,
         });

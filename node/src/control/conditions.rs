@@ -154,6 +154,9 @@ fn of_step((purpose, cause): (Purpose, String)) -> Condition {
         Purpose::KernelWrite => KERNEL_WRITE_FAILS,
         Purpose::Listen => steps::PORT_UNAVAILABLE,
         Purpose::Resolver => steps::VM_RESOLVER_FAILS,
+        Purpose::EgressSync => steps::EGRESS_SYNC_FAILS,
+        Purpose::Limit => steps::LIMIT_REACHED,
+        Purpose::Certificate => steps::CERTIFICATE_UNUSABLE,
         Purpose::Task => steps::TASK_FAILS,
     };
     kind.raise("", cause)

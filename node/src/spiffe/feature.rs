@@ -126,10 +126,13 @@ impl Feature for SpiffeFeature {
             .filter_map(|(holder, svid)| Some((holder, svid.err()?)));
         if let Some((holder, reason)) = missing.next() {
             let (namespace, name, count) = (&holder.namespace, &holder.name, missing.count() + 1);
-            let cause = format!(
-                "workloads without a SPIFFE SVID: {count}, such as {namespace}/{name}: {reason}"
+            // In the cause, these would give each node an entry of its own.
+            let remedy = format!(
+                "{}. Affected workloads: {count}, such as {namespace}/{name}",
+                SVID_MISSING.remedy
             );
-            found.push(SVID_MISSING.raise("", cause));
+            let cause = format!("workloads have no SPIFFE SVID: {reason}");
+            found.push(SVID_MISSING.raise("", cause).with_remedy(remedy));
         }
     }
 }

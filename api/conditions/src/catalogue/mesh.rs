@@ -116,6 +116,10 @@ kinds! {
     STORE_ALARM = "store-alarm", Critical, check "alarms",
     remedy "`clustermesh alarm list` says what to do";
 
+    /// Background work of the replica that answers keeps failing. The cause says what it does without.
+    SERVER_TASK_FAILS = "server-task-fails", Warning, check "server", grace 15,
+    remedy "correct the file, port or setting that the cause names; the server's log says when it began";
+
     /// A replica cannot write its change history.
     HISTORY_FAILING = "history-failing", Error, check "history",
     remedy "free space in its `data_dir`";

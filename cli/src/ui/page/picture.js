@@ -67,7 +67,7 @@ function linkLabel({ link }) {
 
 /** @type {(place: Place, scene: Scene) => HTMLElement} */
 function card(place, { problems, backends }) {
-  const [worst, ...more] = place.problems;
+  const [worst, ...more] = causes(place.problems, problems);
   const all = backends.get(place.id) ?? [];
   const dots = Array.from({ length: Math.min(place.size, DOTS_MAX) }, () => make('i', null));
   const noun = make('span', { class: 'noun' }, all[0]?.sharePercent === null ? ' backends in use' : ' of traffic');
@@ -191,3 +191,12 @@ picture.addEventListener('keydown', (event) => {
 // The picture is one tab stop, however many clusters it has.
 picture.addEventListener('focusin', ({ target }) => buttons.forEach((button) => (button.tabIndex = button === target ? 0 : -1)));
 new ResizeObserver(drawWires).observe(picture);
+
+/**
+ * Leaves out the problems that another of these includes.
+ * @type {(indices: number[], problems: import('./types.js').Problem[]) => number[]}
+ */
+export function causes(indices, problems) {
+  const listed = new Set(indices);
+  return indices.filter((index) => !listed.has(problems[index].partOf ?? -1));
+}

@@ -1,7 +1,7 @@
 // The panel beside the picture: problems with cause and remedy, and the details of the selected place.
 
 import { badge, byId, clock, counted, make, say, show } from './dom.js';
-import { linkTexts, sizeText } from './picture.js';
+import { causes, linkTexts, sizeText } from './picture.js';
 
 /** @typedef {import('./types.js').Place} Place */
 /** @typedef {import('./types.js').Problem} Problem */
@@ -45,6 +45,7 @@ function item(problem, target) {
     make('p', { class: 'subject' }, badge(verdict), target ? make('button', button, subject) : subject),
     make('p', null, cause ?? text),
     remedy && make('p', null, make('b', null, 'Remedy: '), ...withCommands(remedy)),
+    ...(problem.consequences ?? []).map((line) => make('p', { class: 'small' }, line)),
     make('p', { class: 'quiet small' }, facts.filter(Boolean).join(' · ')),
   );
 }
@@ -73,7 +74,7 @@ function details(place, backends) {
  */
 export function showProblems({ places, problems, backends, selected }, failure, isStale) {
   const place = places.find(({ id }) => id === selected);
-  const indices = place ? [...place.problems, ...place.possibleProblems] : [...problems.keys()];
+  const indices = causes(place ? [...place.problems, ...place.possibleProblems] : [...problems.keys()], problems);
   const listed = indices.slice(0, PROBLEMS_SHOWN_MAX).map((index) => ({
     problem: problems[index],
     target: (place ?? places.find((marked) => marked.problems.includes(index)))?.id,

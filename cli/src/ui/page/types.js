@@ -41,6 +41,8 @@
  * @property {number | null} [sinceUnixMs]
  * @property {string[]} [nodes]
  * @property {number} [nodesTotal]
+ * @property {string[]} [consequences]
+ * @property {number} [partOf] The index of the problem whose entry includes this one.
  */
 
 /**

@@ -8,10 +8,8 @@ use clustermesh_api::manifest::{ManifestKind, PeerViewSpec, StoredWorkload};
 use clustermesh_api::v1::denial::Reason;
 use clustermesh_api::v1::{Denial, DenialsResponse};
 use clustermesh_conditions::Condition;
-use clustermesh_conditions::catalogue::features::{CALLS_UNANSWERED, SERVICE_REFUSES};
 use clustermesh_conditions::catalogue::mesh::{
-    CALLS_DENIED, CALLS_WITHOUT_PROXY, MTLS_REMEDY, REQUESTS_DENIED, SERVICE_STRANDED,
-    SERVICE_UNUSABLE,
+    CALLS_DENIED, CALLS_WITHOUT_PROXY, MTLS_REMEDY, REQUESTS_DENIED,
 };
 use clustermesh_conditions::mesh::some_of;
 
@@ -168,31 +166,11 @@ fn caller(own: &str, denial: &Denial) -> String {
     }
 }
 
-/// Removes the symptoms of each Service whose cause is in the list.
-pub fn remove_explained(found: &mut Vec<Condition>) {
-    for (symptom, cause) in [
-        (CALLS_UNANSWERED, CALLS_DENIED),
-        (CALLS_UNANSWERED, SERVICE_STRANDED),
-        (CALLS_UNANSWERED, SERVICE_UNUSABLE),
-        (SERVICE_STRANDED, SERVICE_REFUSES),
-    ] {
-        let mut explained = BTreeMap::<String, u64>::new();
-        for entry in found.iter().filter(|entry| cause.matches(entry)) {
-            *explained.entry(entry.object.clone()).or_default() += entry.nodes_total;
-        }
-        // The server's own findings have no nodes. A node's finding explains only one node's symptom.
-        found.retain(|entry| {
-            let witnesses = explained
-                .get(&entry.object)
-                .filter(|_| symptom.matches(entry));
-            witnesses.is_none_or(|count| (1..entry.nodes_total).contains(count))
-        });
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use clustermesh_api::v1::{ClusterDenials, FlowEnd};
+    use clustermesh_conditions::catalogue::features::CALLS_UNANSWERED;
+    use clustermesh_conditions::causes::remove_explained;
     use proptest::prelude::*;
 
     use super::*;
@@ -284,18 +262,6 @@ mod tests {
             ["n1", "n2"].map(|node| is_enforced_by(&lab.reader, "b", node, &claim)),
             [true, false]
         );
-        for (stranded_nodes, left) in [(1, 1), (9, 2)] {
-            let mut found = Vec::from(
-                [(SERVICE_REFUSES, 1), (SERVICE_STRANDED, stranded_nodes)].map(
-                    |(kind, nodes_total)| Condition {
-                        nodes_total,
-                        ..kind.raise("service shop/cart", "")
-                    },
-                ),
-            );
-            remove_explained(&mut found);
-            assert_eq!(found.len(), left);
-        }
     }
 
     #[test]

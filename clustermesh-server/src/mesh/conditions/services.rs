@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::{Denial, MeshStatusResponse};
-use clustermesh_conditions::Condition;
+use clustermesh_conditions::{Condition, causes};
 use clustermesh_mesh::services::{denials, survey};
 use parking_lot::Mutex;
 
@@ -81,7 +81,7 @@ impl Services {
             .iter()
             .flat_map(|(peer, told)| told.iter().map(move |denial| (peer.as_str(), denial)));
         found.extend(denials::conditions(&reader, own, here.chain(there)));
-        denials::remove_explained(found);
+        causes::remove_explained(found);
     }
 
     fn set_gauges(&self, counts: Vec<([String; 3], usize)>, before: &Series) -> Series {

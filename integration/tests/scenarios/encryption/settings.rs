@@ -54,6 +54,13 @@ async fn until_named(cluster: &Cluster, code: &str, member: Option<&str>) -> Res
         let status = cluster.status().await?;
         let all = status["conditions"].as_array().into_iter().flatten();
         let found: String = all
+            .flat_map(|entry| {
+                entry["related"]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .chain([entry])
+            })
             .filter(|entry| entry["code"] == code)
             .map(ToString::to_string)
             .collect();
