@@ -15,6 +15,11 @@ use crate::rules::FROM_PODS;
 use crate::selected::is_selected;
 use crate::{Gateway, Numbers, conntrack, every};
 
+static RELEASE: Step = Step::new(
+    Purpose::Task,
+    "an address that this gateway has given up is still assigned to it",
+);
+
 /// Interval at which the holder of a shared address announces it again.
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(5);
 
@@ -190,18 +195,18 @@ impl Addresses for Floating<'_> {
                 missing.insert(*ip, format!("{error:#}"));
             }
         }
+        let mut kept = None;
         for ip in given_up {
             // A cloud that does not answer must not keep the gateway from its duty.
             if let Err(error) = self.hook.call("drop", ip).await {
-                if self.assigned.insert(ip) {
-                    let error = format!("{error:#}");
-                    warn!(error, %ip, "an address that this gateway has given up is still assigned to it; trying again");
-                }
+                self.assigned.insert(ip);
+                kept = Some(format!("{ip}: {error:#}"));
                 continue;
             }
             self.note_taken(ip, false);
             info!(%ip, "this gateway has given up an address");
         }
+        RELEASE.set(kept);
         Ok(missing)
     }
 

@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_ebpf::Maps;
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{ClientTls, Drain, ServerTls, Tasks, TlsPaths};
 use rtnetlink::Handle;
 use tokio::sync::watch;
@@ -44,6 +45,11 @@ pub use duty::{Duty, Faults, Needs, Numbers};
 pub use metrics::Metrics;
 pub use rules::{STANDBY, TABLE};
 pub use selected::open_connections;
+
+static SYNC_TLS: Step = Step::new(
+    Purpose::Certificate,
+    "no conntrack sync with other egress gateways until the agent restarts",
+);
 
 /// Settings that are fixed for the life of the process.
 #[derive(Clone, Debug, Default)]
@@ -110,18 +116,14 @@ impl Gateway {
             Ok(tls) => {
                 spawn_until_drain(drain, "egress-sync-server", sync::server::run(this(), tls))
             }
-            Err(error) => {
-                warn!(%error, "cannot serve conntrack sync; connections would break with this egress gateway")
-            }
+            Err(error) => SYNC_TLS.fail(error),
         }
         match ClientTls::load(paths.clone()) {
             Ok(tls) => {
                 let client = sync::client::run(this(), tls, Tasks::clone(drain));
                 spawn_until_drain(drain, "egress-sync", client);
             }
-            Err(error) => {
-                warn!(%error, "this node cannot continue the connections of other egress gateways")
-            }
+            Err(error) => SYNC_TLS.fail(error),
         }
     }
 

@@ -142,9 +142,8 @@ impl CloudFeature {
         let Some(next) = next.flatten().filter(|next| held.as_ref() != Some(next)) else {
             return;
         };
-        if let Err(error) = tokio::task::block_in_place(|| self.node.files.write(FILE, &next)) {
-            warn!(%error, "cannot store this node's cloud addresses; a start without the server would use older ones");
-        }
+        self.node.files.write_behind(FILE, next.clone());
+        self.node.files.flush();
         self.record.send_replace(Some(next));
     }
 

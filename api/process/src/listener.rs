@@ -15,10 +15,11 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream, unix};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tonic::transport::server::Connected;
-use tracing::{debug, error, warn};
+use tracing::{debug, error};
 
+use crate::Drain;
 use crate::permits::Permits;
-use crate::{Drain, LastFault};
+use crate::step::{Purpose, Step};
 
 /// Without a pause, the loop would spin while the process has no free file descriptor.
 const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(100);
@@ -115,7 +116,7 @@ impl<S: Socket> Listener<S> {
 
     /// Waits for the next connection within the limit. Cancelling this loses none.
     pub async fn accept(&self) -> (S::Stream, S::Address, Slot) {
-        let mut last = LastFault::default();
+        let step = Step::new(Purpose::Task, "cannot accept connections");
         loop {
             let queued = match &self.limit {
                 Limit::Queue(slots) => Arc::clone(slots).acquire_owned().await.ok(),
@@ -126,13 +127,12 @@ impl<S: Socket> Listener<S> {
                 // The client has closed the connection already.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(error) => {
-                    if last.raise(&error) {
-                        warn!(%error, "cannot accept connections on {}; retrying", self.name);
-                    }
+                    step.fail(format_args!("{}: {error}", self.name));
                     tokio::time::sleep(ACCEPT_ERROR_PAUSE).await;
                     continue;
                 }
             };
+            step.clear();
             let slot = match &self.limit {
                 Limit::Queue(_) => queued.map(Slot::of),
                 Limit::Refuse(admit) => admit(&remote),

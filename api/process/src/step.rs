@@ -4,14 +4,16 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
-use tracing::info;
+use tracing::{info, warn};
 
 /// It has at most one entry for each [`Step`] that exists.
 static FAILING: Mutex<BTreeMap<u64, (Purpose, String)>> = Mutex::new(BTreeMap::new());
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+/// Whether this process reads the list. Otherwise, as in the controller, the log has the only warning.
+static IS_REPORTED: AtomicBool = AtomicBool::new(false);
 
 /// A step's purpose chooses the kind of its condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +34,7 @@ pub enum Purpose {
     EgressSync,
     /// Fits objects into a limit.
     Limit,
-    /// Reads or updates certificate files.
+    /// Reads certificate files.
     Certificate,
     /// Any other background work.
     Task,
@@ -79,8 +81,18 @@ impl Step {
         let cause = format!("{}: {error:#}", self.failure);
         let before = lock().insert(id, (self.purpose, cause.clone()));
         if before.is_none() {
-            info!("{}", cause.replace(char::is_control, " "));
+            let line = cause.replace(char::is_control, " ");
+            if IS_REPORTED.load(Ordering::Relaxed) {
+                info!("{line}");
+            } else {
+                warn!("{line}");
+            }
         }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn current(&self) -> Option<String> {
+        lock().get(self.id.get()?).map(|(_, cause)| cause.clone())
     }
 
     /// Ends the fault.
@@ -100,6 +112,7 @@ impl Drop for Step {
 /// The purpose and cause of each step that fails now.
 #[must_use]
 pub fn failing() -> Vec<(Purpose, String)> {
+    IS_REPORTED.store(true, Ordering::Relaxed);
     lock().values().cloned().collect()
 }
 
@@ -113,6 +126,14 @@ mod tests {
 
     #[test]
     fn a_step_is_listed_until_it_succeeds_or_is_dropped() {
+        // Other tests of this process have steps too.
+        let failing = || {
+            Vec::from_iter(
+                failing()
+                    .into_iter()
+                    .filter(|(purpose, _)| *purpose == Purpose::Export),
+            )
+        };
         let [first, second] = [(); 2].map(|()| Step::new(Purpose::Export, "cannot write"));
         first.fail("no space");
         second.fail("no space");

@@ -13,7 +13,7 @@ mod validity;
 use std::fmt::{self, Display};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use rustls::client::{
@@ -26,7 +26,7 @@ use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tracing::{error, info, warn};
 
-use crate::LastFault;
+use crate::step::{Purpose, Step};
 
 pub use connection::TlsConnection;
 pub use lapsed::LAPSED_ALPN;
@@ -247,10 +247,29 @@ struct Loaded<T> {
     revoked: Arc<Revoked>,
     stamp: Stamp,
     checked: Instant,
-    /// Reason why the present files are not used. It is logged once.
-    refused: LastFault,
+    /// Fails while the present files are not used.
+    refused: Arc<Step>,
+    /// The files may get their old stamp back.
+    has_refused: bool,
     /// Time of the last check whether the certificate ends soon.
     end_checked: Option<Instant>,
+}
+
+/// The users of the same files share one step. An idle user does not read them again, so another must end its fault.
+fn reload_step(paths: &TlsPaths) -> Arc<Step> {
+    static STEPS: Mutex<Vec<(TlsPaths, Weak<Step>)>> = Mutex::new(Vec::new());
+    let mut steps = STEPS.lock().unwrap_or_else(PoisonError::into_inner);
+    steps.retain(|(_, step)| step.strong_count() > 0);
+    let known = steps.iter().find(|(known, _)| known == paths);
+    if let Some(step) = known.and_then(|(_, step)| step.upgrade()) {
+        return step;
+    }
+    let step = Arc::new(Step::new(
+        Purpose::Certificate,
+        "changed TLS material cannot be used, keeping the old",
+    ));
+    steps.push((paths.clone(), Arc::downgrade(&step)));
+    step
 }
 
 impl<T> Reloading<T> {
@@ -263,6 +282,7 @@ impl<T> Reloading<T> {
             error!(%error, "other machines will not accept this certificate");
         }
         let chain = chain(&paths.cert)?;
+        let refused = reload_step(&paths);
         let revoked = Arc::new(Revoked::read(&paths.ca)?);
         Ok(Self {
             paths,
@@ -274,7 +294,8 @@ impl<T> Reloading<T> {
                 revoked,
                 stamp,
                 checked: Instant::now(),
-                refused: LastFault::default(),
+                refused,
+                has_refused: false,
                 end_checked: None,
             }),
             refusals: Refusals::default(),
@@ -293,7 +314,7 @@ impl<T> Reloading<T> {
         if state.checked.elapsed() >= interval {
             state.checked = Instant::now();
             let now = stamp(&self.paths);
-            if now != state.stamp {
+            if now != state.stamp || state.has_refused {
                 // Certificate and key are replaced one after the other. After a mismatch, keep the old pair and try
                 // again later.
                 match self.build_anew(&state.chain) {
@@ -304,11 +325,11 @@ impl<T> Reloading<T> {
                         state.revoked = Arc::new(revoked);
                         state.stamp = now;
                         state.refused.clear();
+                        state.has_refused = false;
                     }
                     Err(error) => {
-                        if state.refused.raise(&error) {
-                            warn!(%error, "changed TLS material cannot be used, keeping the old");
-                        }
+                        state.refused.fail(error);
+                        state.has_refused = true;
                         // A fault of our own certificate must not keep a revoked one in use.
                         if let Ok(revoked) = Revoked::read(&self.paths.ca)
                             && !revoked.is_empty()

@@ -3,10 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use tracing::warn;
+use clustermesh_process::step::{Purpose, Step};
 
 use super::{Caller, SharedCa};
 use crate::config::Config;
+
+static LOAD: Step = Step::new(
+    Purpose::Certificate,
+    "cannot use the certificate of the shared CA; its peers are refused until [[peers]] changes",
+);
 
 /// The clusters whose certificates count. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -23,13 +28,11 @@ impl ReadingPeers {
     /// Takes the list of `config`. Open streams of other clusters end within a second.
     pub fn follow(&self, config: &Config) {
         let names = config.peers.iter().map(|peer| peer.name.clone());
-        let shared_ca = SharedCa::load(config).unwrap_or_else(|error| {
-            warn!(%error, "cannot use the certificate of the shared CA; its peers are refused until [[peers]] changes");
-            None
-        });
+        let shared_ca = SharedCa::load(config);
+        LOAD.note(&shared_ca);
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Readers {
             listed: config.only_listed_peers.then(|| names.collect()),
-            shared_ca: shared_ca.map(Arc::new),
+            shared_ca: shared_ca.ok().flatten().map(Arc::new),
         };
     }
 

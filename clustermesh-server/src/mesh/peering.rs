@@ -33,6 +33,7 @@ use clustermesh_mesh::peering::{
     CidrOwners, CopyQuota, PeerCopyState, accept_config, aliases, forget, relay,
 };
 use clustermesh_mesh::{ClusterSettings, Reader};
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, TaskGroup, Tasks};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -50,6 +51,8 @@ pub use addresses::AddressBook;
 pub use discovery::DiscoveryService;
 pub use reverse::ReverseTunnelService;
 pub use status::PeerStatuses;
+
+static LINKS: Step = Step::new(Purpose::Task, "cannot use a peer's new settings");
 
 /// Pause before the copy of a peer that is not configured any more is removed again after a failure.
 const FORGET_RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -243,17 +246,14 @@ impl Peering {
                 }
             }
             *shared.terms.lock() = terms;
+            LINKS.clear();
             for peer in &config.peers {
                 if running.iter().any(|(known, _)| known == peer) {
                     continue;
                 }
                 match shared.link(&config, peer) {
                     Ok(link) => links.push((peer.clone(), link)),
-                    Err(error) => warn!(
-                        peer = peer.name,
-                        %error,
-                        "cannot use the peer's new settings; correct them, or restart the server"
-                    ),
+                    Err(error) => LINKS.fail(format_args!("{}: {error}", peer.name)),
                 }
             }
         }

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use clustermesh_conditions::Condition;
-use clustermesh_conditions::catalogue::mesh::{HISTORY_FAILING, REPLICA_UNREACHABLE};
+use clustermesh_conditions::catalogue::mesh::{
+    HISTORY_FAILING, REPLICA_UNREACHABLE, SERVER_TASK_FAILS,
+};
 use clustermesh_conditions::servers::store_alarm;
 use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
@@ -60,6 +62,10 @@ impl ReplicaHealth {
             Some(format!("replica {}", member.node.name))
         };
         let mut found = Vec::new();
+        let own = object(store.member_id()).unwrap_or_else(|| "server".to_owned());
+        for (_, cause) in clustermesh_process::step::failing() {
+            found.push(SERVER_TASK_FAILS.raise(&own, cause));
+        }
         for alarm in store.read(|state| Vec::from_iter(state.alarms())) {
             // An alarm outlasts its replica, and etcd's clients may raise one for any id.
             let object = object(alarm.member_id).unwrap_or_else(|| "store".to_owned());

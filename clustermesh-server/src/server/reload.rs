@@ -7,12 +7,13 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, ensure};
 use clustermesh_client::Client;
 use clustermesh_process::LastFault;
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::tls::CertificateEnds;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::auth::ReadingPeers;
 use crate::config::Config;
@@ -43,6 +44,10 @@ pub(super) async fn follow(
     let Some(file) = file else {
         return pending().await;
     };
+    let step = Step::new(
+        Purpose::Task,
+        "cannot reload [[peers]] from the configuration; keeping the previous ones",
+    );
     let (mut seen, mut applied, mut last) = (None, None, LastFault::default());
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
@@ -50,15 +55,16 @@ pub(super) async fn follow(
         let stamp = found.map(|found| (found.modified().ok(), found.len()));
         // A file that is being written may lack peers, so it must be the same twice.
         let is_settled = std::mem::replace(&mut seen, stamp) == stamp;
-        if !is_settled || stamp == applied {
+        if !is_settled || applied == Some(stamp) {
             continue;
         }
         let (running, path) = (Arc::clone(&current.borrow()), file.clone());
         let read = spawn_blocking(move || changed(&running, Config::load(&path)?)).await;
         match read.map_err(anyhow::Error::from).flatten() {
             Ok(new) => {
-                applied = stamp;
+                applied = Some(stamp);
                 last.clear();
+                step.clear();
                 if let Some(new) = new {
                     info!(peers = ?new.peer_names(), "the configured peers have changed");
                     readers.follow(&new);
@@ -67,10 +73,9 @@ pub(super) async fn follow(
             }
             Err(error) if last.raise(&error) => {
                 metrics.count_failure("reload");
-                warn!(
-                    error = last.current(),
-                    "cannot reload [[peers]] from the configuration; keeping the previous ones"
-                );
+                step.fail(error);
+                // The same file may come back.
+                applied = None;
             }
             Err(_) => {}
         }

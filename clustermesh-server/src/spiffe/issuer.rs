@@ -11,6 +11,7 @@ use clustermesh_mesh::spiffe::rotation::{self, Holdings, NoSigner, Signer, Signe
 use clustermesh_mesh::{Draft, Reader};
 use clustermesh_process::LastFault;
 use clustermesh_process::clock::{millis, since_epoch};
+use clustermesh_process::step::{Purpose, Step};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -227,15 +228,10 @@ impl Issuer {
         planner: Planner,
         metrics: SpiffeMetrics,
     ) {
-        let (mut last_of_files, mut last_of_store) = (LastFault::default(), LastFault::default());
+        let mut last_of_files = LastFault::default();
+        let step = Step::new(Purpose::Task, "cannot update the cluster's SPIFFE bundle");
         loop {
-            match self.publish(&store, &planner).await {
-                Ok(()) => _ = last_of_store.clear(),
-                Err(error) if last_of_store.raise(&error) => {
-                    warn!(error, "cannot update the cluster's SPIFFE bundle; retrying");
-                }
-                Err(_) => {}
-            }
+            step.note(&self.publish(&store, &planner).await);
             self.settle(&store, &metrics);
             tokio::time::sleep(LOOK_INTERVAL).await;
             let (this, config) = (Arc::clone(&self), Arc::clone(&config.borrow()));

@@ -18,12 +18,17 @@ pub struct Limits {
     /// As they were last written, and when.
     written: Option<(BTreeSet<Greedy>, Instant)>,
     step: Step,
+    scarcity: Step,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
             written: None,
+            scarcity: Step::new(
+                Purpose::Limit,
+                "this egress gateway is short of source ports",
+            ),
             step: Step::new(
                 Purpose::Task,
                 "cannot limit pods to their share of an egress gateway's ports",
@@ -36,6 +41,8 @@ impl Limits {
     /// Brings netfilter in step with the open connections.
     pub async fn reconcile(&mut self, shares: &Shares, ports: u32, metrics: &Metrics) {
         let greedy = shares.greedy(ports);
+        let effect = "pods with more than their share get no new connections; spread the pods over several gateways";
+        self.scarcity.set((!greedy.is_empty()).then_some(effect));
         let is_due = match &self.written {
             None => !greedy.is_empty(),
             Some((written, at)) => *written != greedy || at.elapsed() >= RENEW_EVERY,
@@ -98,7 +105,8 @@ mod tests {
                 }
             }
             limits.reconcile(&shares, PORTS, &metrics).await;
-            assert_eq!(clustermesh_process::step::failing(), []);
+            let failing = clustermesh_process::step::failing();
+            assert!(matches!(failing[..], [(Purpose::Limit, _)]), "{failing:?}");
             let text = ruleset();
             for pod in [
                 "10.1.1.4 . tcp . 203.0.113.9 . 443 timeout 3s",

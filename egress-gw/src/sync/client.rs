@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use clustermesh_api::names::hubble_server_name;
-use clustermesh_process::{ClientTls, LastFault, Tasks};
+use clustermesh_process::step::{Purpose, Step};
+use clustermesh_process::{ClientTls, Tasks};
 use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::rustls::pki_types::ServerName;
-use tracing::info;
 
 use super::{SEND_EVERY, STEP_TIMEOUT, receive};
 use crate::metrics::count;
@@ -45,16 +45,13 @@ pub async fn run(gateway: Arc<Gateway>, tls: ClientTls, tasks: Tasks) {
 
 /// Stays connected to one gateway.
 async fn watch(gateway: Arc<Gateway>, tls: ClientTls, node: String, holder: Holder) {
-    let mut last = LastFault::default();
+    let step = Step::new(
+        Purpose::EgressSync,
+        "no conntrack sync from an egress gateway whose connections this node would continue",
+    );
     loop {
-        let Err(error) = copy(&gateway, &tls, &node, &holder).await;
-        if last.raise(&error) {
-            info!(
-                gateway = node,
-                error = last.current(),
-                "no conntrack sync from an egress gateway whose connections this node would continue; retrying"
-            );
-        }
+        let Err(error) = copy(&gateway, &tls, &node, &holder, &step).await;
+        step.fail(format_args!("{node}: {error:#}"));
         sleep(SEND_EVERY).await;
     }
 }
@@ -65,6 +62,7 @@ async fn copy(
     tls: &ClientTls,
     node: &str,
     holder: &Holder,
+    step: &Step,
 ) -> anyhow::Result<Infallible> {
     let name = ServerName::try_from(hubble_server_name(&gateway.config.cluster, node))?;
     let to = SocketAddr::new(holder.underlay, gateway.config.sync_port);
@@ -85,5 +83,6 @@ async fn copy(
             .note(node, &holder.addresses, &update, is_first);
         gateway.metrics.copies_left_out.inc_by(left_out);
         is_first = false;
+        step.clear();
     }
 }

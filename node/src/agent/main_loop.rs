@@ -49,6 +49,11 @@ use crate::kernel::maps::read_tables;
 use crate::nat64::Nat64Feature;
 use crate::netlink::{self, Table, Tunnel};
 
+static STORE_FACTS: Step = Step::new(
+    Purpose::Store,
+    "cannot store this node's settings from the server; the agent tries again when it restarts",
+);
+
 /// Each map layout numbers its backend lists from another place. The upper half of the numbers is for ports of pods.
 const LISTS_AFTER: u32 = (LAYOUT_VERSION % 127) << 24;
 /// Interval at which the machine's network is checked, even if the kernel reports no change.
@@ -315,12 +320,9 @@ impl MainLoop {
             );
         }
         let split = split_of(&facts);
-        if let Err(error) = tokio::task::block_in_place(|| self.node.files.store_facts(&facts)) {
-            warn!(
-                %error,
-                "cannot store this node's settings from the server; a start without the server would use older ones"
-            );
-        }
+        STORE_FACTS.note(&tokio::task::block_in_place(|| {
+            self.node.files.store_facts(&facts)
+        }));
         self.facts = Some(facts.clone());
         self.routes_written.clear();
         self.ensure_routes().await?;

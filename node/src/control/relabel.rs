@@ -17,6 +17,8 @@ use crate::contract::node::Node;
 use crate::contract::reconciler::RETRY_AFTER;
 use crate::endpoints::Endpoints;
 
+static STORE: Step = Step::new(Purpose::Store, "cannot store the workloads");
+
 /// Shortest time between two writes of the known workloads to disk.
 const STORED_EVERY: Duration = Duration::from_secs(1);
 
@@ -29,8 +31,11 @@ pub fn store_workloads(node: &Node, workloads: Arc<Workloads>) -> impl Future<Ou
             // The next stream may begin a listing, during which nothing can be stored.
             let _ = tokio::time::timeout(STORED_EVERY, has_records.wait_for(|has| !has)).await;
             changes.mark_unchanged();
-            if let Err(error) = tokio::task::block_in_place(|| workloads.store()) {
-                warn!(%error, "cannot store the workloads; a start without the server would use an older list");
+            let stored = tokio::task::block_in_place(|| workloads.store());
+            STORE.note(&stored);
+            if stored.is_err() {
+                tokio::time::sleep(STORED_EVERY).await;
+                changes.mark_changed();
             }
         }
     }

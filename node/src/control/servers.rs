@@ -12,10 +12,11 @@ use clustermesh_client::enrolment::Servers;
 use clustermesh_client::{Client, ClientConfig};
 use clustermesh_node_core::membership::Learnt;
 use clustermesh_process::files::{PRIVATE, install};
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Backoff, LastFault, generation};
 use tokio::sync::watch;
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::{reconnect_pause, reload};
 use crate::base::config::Config;
@@ -24,6 +25,11 @@ use crate::base::state::{self, MEMBERSHIP_FILE};
 use crate::contract::node::Node;
 use callers::Callers;
 use search::{Search, probe};
+
+static SWITCH: Step = Step::new(
+    Purpose::Task,
+    "cannot use the servers' new addresses, so the previous ones stay",
+);
 
 /// Pauses before each round of a search. A server that only restarts is back before the first one.
 const SEARCH_PAUSES: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(8));
@@ -218,14 +224,13 @@ impl Follower {
 fn use_endpoints(node: &Node, client: &Client, endpoints: &[String]) {
     match client.set_endpoints(endpoints.to_vec()) {
         Ok(()) => {
+            SWITCH.clear();
             info!(?endpoints, "using these servers");
             node.signals
                 .server_endpoints
                 .send_replace(Some(endpoints.to_vec()));
         }
-        Err(error) => {
-            warn!(%error, "cannot use the servers' new addresses; keeping the previous ones")
-        }
+        Err(error) => SWITCH.fail(error),
     }
 }
 

@@ -8,10 +8,15 @@ use clustermesh_ebpf::abi::{EGRESS_ADDRESS_MASK, EGRESS_ADDRESS_SHIFT, EGRESS_SE
 use clustermesh_egress_gw::{Duty, Needs};
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::egress::Place;
+use clustermesh_process::step::{Purpose, Step};
 use ipnetwork::IpNetwork;
-use tracing::warn;
 
 use super::{EgressFeature, Inner};
+
+static NUMBERING: Step = Step::new(
+    Purpose::Limit,
+    "this gateway has used up its 255 numbers for sets of addresses",
+);
 
 /// Network devices that policies name here, with their addresses; `None` = not looked up yet.
 pub(super) type Devices = BTreeMap<String, Option<Vec<IpAddr>>>;
@@ -98,6 +103,7 @@ impl EgressFeature {
             let shared = held.filter(|ip| sharable.contains(*ip));
             duty.shared.extend(shared);
         }
+        let mut unserved = None;
         for (name, spec, gateway) in gateways {
             duty.is_gateway = true;
             if !spec.addresses.is_empty() {
@@ -129,13 +135,14 @@ impl EgressFeature {
                 Some(number) => {
                     duty.addresses.insert(addresses, number);
                 }
-                None => warn!(
-                    ?addresses,
-                    "this gateway has used up its 255 numbers for sets of addresses, so policies with further sets \
-                     are not served; run `clustermesh-node cleanup` and start the agent again"
-                ),
+                None => {
+                    unserved = Some(format!(
+                        "{name} is not served; run `clustermesh-node cleanup` and start the agent again"
+                    ))
+                }
             }
         }
+        NUMBERING.set(unserved);
         self.duty
             .send_if_modified(|held| held.replace(duty) != *held);
     }

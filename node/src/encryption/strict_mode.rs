@@ -13,9 +13,9 @@ use clustermesh_node_core::encryption::mesh_prefixes::{
     FixedPrefixes, MeshPrefix, MeshPrefixes, mesh_key,
 };
 use clustermesh_node_core::kernel::plan::changes;
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, Stopwatch};
 use tokio::sync::watch;
-use tracing::error;
 
 use crate::base::channels::send_if_new;
 use crate::base::metrics::label;
@@ -26,6 +26,11 @@ use crate::contract::inputs::Input;
 use crate::contract::node::Node;
 use crate::contract::reconciler::RETRY_AFTER;
 use crate::kernel::maps::write;
+
+static CAPACITY: Step = Step::new(
+    Purpose::Limit,
+    "strict mode lacks capacity for some of the mesh's prefixes",
+);
 
 /// The prefixes of earlier runs.
 pub(super) const MESH_FILE: &str = "mesh.json";
@@ -57,7 +62,6 @@ pub(super) struct Inner {
     is_attached: bool,
     /// The contents of the map.
     written: HashMap<MeshKey, MeshValue>,
-    left_out: usize,
     /// The snapshot from which they were learnt.
     seen: Option<Snapshot>,
 }
@@ -89,7 +93,6 @@ impl MeshGuard {
             prefixes: MeshPrefixes::restored(stored, node.config.map_scale),
             is_attached: false,
             written: node.maps.mesh.entries()?.into_iter().collect(),
-            left_out: 0,
             seen: None,
         };
         Ok(Some(Arc::new(Self {
@@ -210,15 +213,9 @@ impl MeshGuard {
         if inner.prefixes.learn(named, is_complete, now_ms) || has_forgotten {
             inner.is_stored = false;
         }
-        let left_out = inner.prefixes.left_out();
-        if left_out > 0 && inner.left_out == 0 {
-            error!(
-                prefixes = left_out,
-                "strict mode lacks capacity for some of the mesh's prefixes; raise map_scale, or list ranges in \
-                 encryption.strict_cidrs that cover the rest"
-            );
-        }
-        inner.left_out = left_out;
+        let remedy =
+            "raise map_scale, or list ranges in encryption.strict_cidrs that cover the rest";
+        CAPACITY.set((inner.prefixes.left_out() > 0).then_some(remedy));
         inner.is_stored.then(Vec::new)
     }
 

@@ -9,10 +9,16 @@ use std::time::Duration;
 use clustermesh_node_core::endpoints::ipam::Attachment;
 use clustermesh_node_core::endpoints::locations::queued_del_file;
 use clustermesh_process::Drain;
+use clustermesh_process::step::{Purpose, Step};
 use tracing::{info, warn};
 
 use super::Endpoints;
 use crate::base::ticks;
+
+static WORK: Step = Step::new(
+    Purpose::Task,
+    "queued CNI DELs fail, so interfaces of ended pods stay",
+);
 
 /// Limit of files that one round reads.
 const QUEUED_MAX: usize = 100_000;
@@ -37,7 +43,11 @@ impl DelQueue {
 
     /// Carries out every queued DEL. One that fails stays for the next round.
     pub async fn work_off(&self, endpoints: &Endpoints) {
-        for path in self.queued() {
+        let (paths, mut fault) = match self.queued() {
+            Ok(paths) => (paths, None),
+            Err(error) => (Vec::new(), Some(format!("{}: {error}", self.dir.display()))),
+        };
+        for path in paths {
             let _at_work = self.at_work.lock().await;
             // An ADD may have removed the file meanwhile.
             let Some(attachment) = read(&path) else {
@@ -51,26 +61,22 @@ impl DelQueue {
                         warn!(path = %path.display(), %error, "cannot remove a queued CNI DEL that is done; it will run again");
                     }
                 }
-                Err(error) => {
-                    warn!(container, %error, "a queued CNI DEL failed; retrying");
-                }
+                Err(error) => fault = Some(format!("container {container}: {error}")),
             }
         }
+        WORK.set(fault);
     }
 
-    fn queued(&self) -> Vec<PathBuf> {
+    fn queued(&self) -> std::io::Result<Vec<PathBuf>> {
         match fs::read_dir(&self.dir) {
-            Ok(entries) => entries
+            Ok(entries) => Ok(entries
                 .flatten()
                 .map(|entry| entry.path())
                 .filter(|path| path.extension().is_some_and(|e| e == "json"))
                 .take(QUEUED_MAX)
-                .collect(),
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            Err(error) => {
-                warn!(dir = %self.dir.display(), %error, "cannot read the directory of queued CNI DELs; interfaces of ended pods stay; retrying");
-                Vec::new()
-            }
+                .collect()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+            Err(error) => Err(error),
         }
     }
 

@@ -17,6 +17,7 @@ use clustermesh_node_core::health::reachability::knocks::{TCP_PROBE_WAIT_MS, Tcp
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability, Silence};
 use clustermesh_node_core::lb::nearest::Nearest;
 use clustermesh_node_core::{Observation, Snapshot};
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, Stopwatch};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use ipnetwork::IpNetwork;
@@ -33,6 +34,11 @@ use crate::contract::node::Node;
 use crate::contract::reconciler::Reconciler;
 use crate::kernel::mesh_echo::{MeshEcho, leads_into_the_mesh};
 use crate::kernel::sockets::half_open;
+
+static OPEN: Step = Step::new(
+    Purpose::KernelFeature,
+    "cannot probe other nodes, so dead ones keep their backends",
+);
 
 /// Shortest interval at which due requests are sent. While all nodes answer, it is longer.
 const TICK: Duration = Duration::from_millis(50);
@@ -83,7 +89,10 @@ pub struct Liveness {
 pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: Drain) {
     let interval_ms = node.config.node_probe_interval_ms;
     let echo = MeshEcho::open(|v6, error| {
-        warn!(%error, v6, "cannot probe other nodes over this family; dead ones keep their backends");
+        // A host without IPv6 has no such path to probe.
+        if error.raw_os_error() != Some(nix::errno::Errno::EAFNOSUPPORT as i32) {
+            OPEN.fail(format_args!("IPv{}: {error}", if v6 { 6 } else { 4 }));
+        }
     });
     let known = node.files.read_or_default(KNOWN_NODES_FILE).unwrap_or_else(|error| {
         warn!(

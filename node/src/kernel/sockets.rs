@@ -11,14 +11,19 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use clustermesh_ebpf::abi::PROBE_MARK;
+use clustermesh_process::step::{Purpose, Step};
 use nix::sched::{CloneFlags, setns};
 use socket2::SockRef;
 use tokio::net::TcpSocket;
 use tokio::sync::oneshot;
-use tracing::error;
 
 use crate::netlink;
 use crate::netlink::sock_diag::SocketTable;
+
+static RETURN: Step = Step::new(
+    Purpose::Task,
+    "cannot leave a pod's namespace, so no sockets are inspected until the agent restarts",
+);
 
 /// Limit of visits that wait; further ones fail.
 const VISITS_WAITING_MAX: usize = 4_096;
@@ -84,7 +89,7 @@ fn serve(home: &File, waiting: &Receiver<Visit>) {
         }
         work(enter(&namespace).and_then(|()| SocketTable::open()));
         if let Err(cause) = setns(home, CloneFlags::CLONE_NEWNET) {
-            error!(error = %cause, "cannot leave a pod's namespace; no sockets are looked at until the agent starts again");
+            RETURN.fail(cause);
             return;
         }
     }

@@ -13,10 +13,10 @@ use clustermesh_ebpf::{Datapath, Error};
 use clustermesh_node_core::Observation;
 use clustermesh_node_core::nat64::{Prefix, idle_aliases};
 use clustermesh_process::Drain;
+use clustermesh_process::step::{Purpose, Step};
 use nix::time::{ClockId, clock_gettime};
 use prometheus_client::metrics::gauge::Gauge;
 use rtnetlink::Handle;
-use tracing::warn;
 
 use super::Nat64;
 use super::host::{DEVICE, ensure_device, v4_mtu_bytes};
@@ -29,6 +29,11 @@ use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
 use crate::contract::node::Node;
 use crate::kernel::host::Underlay;
 use crate::netlink;
+
+static WRITE: Step = Step::new(
+    Purpose::KernelWrite,
+    "cannot update the NAT64 aliases, so new IPv6 backends may be unreachable over IPv4",
+);
 
 /// Interval at which idle aliases are deleted.
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
@@ -86,12 +91,13 @@ impl Feature for Nat64Feature {
 
     /// A full map must not hold the node's revision back, so the next sweep repeats a write that has failed.
     fn reconcile(&self, round: &mut Round<'_>) -> bool {
-        if round.stage == Stage::BeforeAddresses
-            && let Err(error) = self.write_aliases(round)
-        {
-            warn!(%error, "cannot update the NAT64 aliases; new IPv6 backends may be unreachable over IPv4; retrying");
-            let failures = &self.node.metrics.map_failures;
-            failures.get_or_create(&label("map", "aliases")).inc();
+        if round.stage == Stage::BeforeAddresses {
+            let written = self.write_aliases(round);
+            WRITE.note(&written);
+            if written.is_err() {
+                let failures = &self.node.metrics.map_failures;
+                failures.get_or_create(&label("map", "aliases")).inc();
+            }
         }
         true
     }
@@ -173,15 +179,17 @@ impl Nat64Feature {
     }
 
     async fn run(self: Arc<Self>, drain: Drain) {
+        let step = Step::new(
+            Purpose::Task,
+            "cannot list the NAT64 aliases, so idle ones stay",
+        );
         let mut sweeps = ticks::every(SWEEP_EVERY);
         loop {
             tokio::select! {
                 () = sweeps.tick() => {}
                 () = drain.draining() => return,
             }
-            if let Err(error) = tokio::task::block_in_place(|| self.sweep()) {
-                warn!(%error, "cannot list the NAT64 aliases; idle ones stay; retrying");
-            }
+            step.note(&tokio::task::block_in_place(|| self.sweep()));
         }
     }
 

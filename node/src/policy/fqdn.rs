@@ -17,6 +17,7 @@ use clustermesh_node_core::policy::{
     API_SERVER_NAME, Answered, DnsRules, FqdnAddress, FqdnCache, PolicyRecords, Usage, answered,
 };
 use clustermesh_process::clock;
+use clustermesh_process::step::{Purpose, Step};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -25,6 +26,13 @@ use super::state::{OTHER_NAMES_FILE, POLICY_NAMES_FILE};
 use crate::base::state::{StateError, StateFiles};
 use crate::kernel::host::HOST_DEVICE;
 use crate::nat64::Nat64;
+
+static LISTING: Step = Step::new(
+    Purpose::Task,
+    "cannot list open connections, so outdated addresses of DNS names stay allowed",
+);
+
+static CAPACITY: Step = Step::new(Purpose::Limit, "the cache of toFQDNs addresses is full");
 
 /// Interval at which expired addresses are removed.
 const EXPIRE_EVERY: Duration = Duration::from_secs(60);
@@ -52,8 +60,8 @@ struct State {
     adopted: Option<Instant>,
     /// Addresses that were added to `known` since the connections were listed.
     unreviewed: usize,
-    /// Evictions of valid addresses have been logged in this interval.
-    has_warned: bool,
+    /// Valid addresses were evicted in this interval.
+    has_evicted: bool,
     /// Names that some policy allows.
     allowed: Vec<CiliumName>,
     /// Names that pods may ask for, by their identity. Identities without an entry may ask for everything.
@@ -256,12 +264,9 @@ impl PolicyFeature {
         state.is_unstored = true;
         let evicted = state.known.trim(KNOWN_MAX, now_unix_seconds());
         self.metrics.fqdn_addresses_evicted.inc_by(evicted as u64);
-        if evicted != 0 && !std::mem::replace(&mut state.has_warned, true) {
-            warn!(
-                evicted,
-                "the cache of toFQDNs addresses is full; the oldest are blocked until pods look their names up again; \
-                 allow such destinations by toCIDR"
-            );
+        if evicted != 0 {
+            state.has_evicted = true;
+            CAPACITY.fail("the oldest are blocked until pods look their names up again; allow such destinations by toCIDR");
         }
     }
 
@@ -343,7 +348,9 @@ impl PolicyFeature {
         let is_due = state.expired.is_none_or(|at| at.elapsed() >= EXPIRE_EVERY);
         if is_due {
             state.expired = Some(Instant::now());
-            state.has_warned = false;
+            if !std::mem::take(&mut state.has_evicted) {
+                CAPACITY.clear();
+            }
         }
         let needs_review =
             state.unreviewed >= REVIEW_AFTER || is_due && state.known.has_old(now_unix_seconds());
@@ -415,13 +422,9 @@ impl PolicyFeature {
             }
             Ok(all)
         };
-        match list() {
-            Ok(all) => Some(all),
-            Err(error) => {
-                warn!(%error, "cannot list open connections; outdated addresses of DNS names stay allowed");
-                None
-            }
-        }
+        let listed = list();
+        LISTING.note(&listed);
+        listed.ok()
     }
 }
 

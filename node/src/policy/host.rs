@@ -14,9 +14,9 @@ use clustermesh_node_core::policy::{
     Awaited, Host, HostMode, HostSets, OwnTraffic, PolicyRecords, RemoteSet,
 };
 use clustermesh_process::Drain;
+use clustermesh_process::step::{Purpose, Step};
 use futures_util::future::OptionFuture;
 use ipnetwork::IpNetwork;
-use tracing::warn;
 
 use crate::base::config::PolicyMode;
 use crate::base::ticks;
@@ -173,6 +173,10 @@ pub async fn run(
             "cannot write the rules of other nodes' host policies",
         ),
     };
+    let logging = Step::new(
+        Purpose::KernelFeature,
+        "host policies have no flows and no audit mode",
+    );
     policies.mark_changed();
     loop {
         tokio::select! {
@@ -209,11 +213,11 @@ pub async fn run(
         {
             outcome = written.keep(&mut keeper, cluster, &plain).await;
             if outcome.is_ok() {
-                warn!(
-                    "host policies have no flows and no audit mode; load the kernel modules nft_log and nft_limit"
-                );
+                logging.fail("load the kernel modules nft_log and nft_limit");
                 latest = Some(plain);
             }
+        } else if is_due {
+            logging.clear();
         }
         keeper.note(&outcome);
         findings.note(&KERNEL_WRITE_FAILS, &outcome, failure);

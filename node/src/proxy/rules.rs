@@ -7,10 +7,10 @@ use std::time::Duration;
 use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
 use clustermesh_process::Drain;
 use clustermesh_process::feed::Entries;
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_proxy_core::feed::{DEVICE, Device, Item};
 use clustermesh_proxy_core::policy::{Grant, Workload};
 use nix::net::if_::if_nametoindex;
-use tracing::warn;
 
 use super::ProxyFeature;
 use crate::base::ticks;
@@ -18,6 +18,11 @@ use crate::contract::inputs::Input;
 use crate::encryption::EncryptionFeature;
 use crate::endpoints::is_machine;
 use crate::policy::PolicyFeature;
+
+static CAPACITY: Step = Step::new(
+    Purpose::Limit,
+    "L7 visibility and audit mode name too many ports on this node",
+);
 
 /// The kernel removes the proxy's device a moment after the proxy has ended, and says nothing on the feed.
 const DEVICE_POLLED_EVERY: Duration = Duration::from_secs(1);
@@ -44,7 +49,7 @@ pub(super) async fn run(
     let mut polls = ticks::every(DEVICE_POLLED_EVERY);
     let mut attached = None;
     let (mut is_behind, mut reported, mut had_proxy) = (false, None, None);
-    let (mut listening, mut ports_left_out) = (BTreeSet::new(), 0);
+    let mut listening = BTreeSet::new();
     loop {
         let is_watched = attached != Some(None) || reported.is_some() || *serving.borrow();
         let has_changed = tokio::select! {
@@ -64,7 +69,7 @@ pub(super) async fn run(
                 mtu_bytes: underlay.borrow().pod_mtu,
                 segments_max: encryption.segments_max(),
             };
-            let ports = observed_ports(&policy, &mut ports_left_out);
+            let ports = observed_ports(&policy);
             if let Some(entries) = entries(&proxy, &policy, device, &ports) {
                 let has_hung = async { hangs.wait_for(|hangs| *hangs).await.is_ok() };
                 tokio::select! {
@@ -122,16 +127,14 @@ pub(super) async fn run(
     }
 }
 
-/// The ports of L7 visibility, within their limit. It logs when the number of ports that are `left_out` changes.
-fn observed_ports(policy: &PolicyFeature, left_out: &mut usize) -> BTreeSet<u16> {
+/// The ports of L7 visibility, within their limit.
+fn observed_ports(policy: &PolicyFeature) -> BTreeSet<u16> {
     let wanted = policy.wanted_ports();
-    let count = wanted.len().saturating_sub(OBSERVED_PORTS_MAX);
-    if std::mem::replace(left_out, count) != count && count != 0 {
-        warn!(
-            count,
-            "L7 visibility and audit mode name more than {OBSERVED_PORTS_MAX} ports on this node; the highest ones bypass the proxy"
-        );
-    }
+    CAPACITY.set(
+        (wanted.len() > OBSERVED_PORTS_MAX).then(|| {
+            format!("all but the lowest {OBSERVED_PORTS_MAX} bypass the proxy; name fewer")
+        }),
+    );
     wanted.into_iter().take(OBSERVED_PORTS_MAX).collect()
 }
 

@@ -299,11 +299,8 @@ impl RuntimeFeature {
                 })
                 .collect();
             if std::mem::replace(&mut *lock(&self.items), items.clone()) != items {
-                let stored =
-                    tokio::task::block_in_place(|| self.node.files.write(STATE_FILE, &items));
-                if let Err(error) = stored {
-                    warn!(%error, "after a restart without the server, pods may get outdated TracingPolicies");
-                }
+                self.node.files.write_behind(STATE_FILE, items.clone());
+                self.node.files.flush();
             }
             // Without records or stored state, an empty feed would remove what the kernel enforces.
             if items.is_known {

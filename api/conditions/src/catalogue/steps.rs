@@ -23,15 +23,15 @@ kinds! {
 
     /// A standby egress gateway gets no copy of the active one's connections. They would break in a failover.
     EGRESS_SYNC_FAILS = "egress-sync-fails", Warning, check "egress", grace 30,
-    remedy "check that both agents run, and let the gateways reach each other at the TCP port `egress.sync_port`";
+    remedy "check that both agents run, and let the gateways reach each other at the TCP port `egress.copies_port`";
 
     /// The node has reached a limit. The cause says what it leaves out.
     LIMIT_REACHED = "limit-reached", Error, check "host", grace 5,
     remedy "do what the cause says; docs/reference/limits.md has the limits";
 
-    /// The agent cannot use or update its certificate files. Open connections go on, but new ones may fail now or after a restart.
+    /// The agent cannot use its certificate files. Open connections go on, but new ones may fail now or after a restart.
     CERTIFICATE_UNUSABLE = "certificate-unusable", Warning, check "certificate", grace 30,
-    remedy "correct the files of `[server.tls]`, and let the agent write to their directory";
+    remedy "correct the files of `[server.tls]`; the agent reads them again by itself";
 
     /// A background task of the agent keeps failing. The cause says what the node does without.
     TASK_FAILS = "task-fails", Warning, check "host", grace 15,

@@ -227,7 +227,10 @@ fn a_certificate_that_does_not_fit_does_not_replace_one_that_does() {
     assert!(Arc::ptr_eq(&first, &tls.current(Duration::ZERO)));
     let refused = tls.state.lock().unwrap().refused.clone();
     let told = refused.current();
-    assert_eq!(told.unwrap(), "cert.pem is a node's");
+    assert_eq!(
+        told.unwrap(),
+        "changed TLS material cannot be used, keeping the old: cert.pem is a node's"
+    );
     std::fs::remove_file(paths.cert.with_extension("no")).unwrap();
     assert!(!Arc::ptr_eq(&first, &tls.current(Duration::ZERO)));
 }

@@ -6,13 +6,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Backoff, LastFault};
 use clustermesh_relay::udp::Socket;
 use clustermesh_relay_core::switch::StreamId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval, sleep};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::streams::Streams;
 
@@ -23,17 +24,19 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_se
 
 /// Serves the links that peers have dialled, and the channels of nodes. Never returns.
 pub(super) async fn listen(streams: Arc<Mutex<Streams>>, address: SocketAddr) {
-    let (mut backoff, mut last) = (RETRY, LastFault::default());
+    let mut backoff = RETRY;
+    let step = Step::new(
+        Purpose::Listen,
+        "cannot open the relay's UDP port, so it relays by TCP",
+    );
     let socket = loop {
         match Socket::bind(address, None) {
             Ok(socket) => break Arc::new(socket),
-            Err(error) if last.raise(&error) => {
-                warn!(%address, %error, "cannot open the relay's UDP port; relaying by TCP and retrying");
-            }
-            Err(_) => {}
+            Err(error) => step.fail(format_args!("{address}: {error}")),
         }
         sleep(backoff.pause()).await;
     };
+    step.clear();
     socket
         .serve(|batch| {
             streams.lock().take_udp(None, &socket, batch);

@@ -120,6 +120,24 @@ async fn an_export_that_fails_on_all_nodes_is_one_condition_until_it_works() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_unusable_key_is_a_condition_until_it_is_restored() -> Result<()> {
+    Lab::within(LabConfig::one_cluster(1)?, async |lab| {
+        lab.start().await?;
+        until_only(lab, &[]).await?;
+        let node = lab.cluster(0).node(0);
+        let key = lab
+            .folder()
+            .join(format!("pki/{}/{}.key", node.cluster(), node.name()));
+        let intact = std::fs::read(&key)?;
+        std::fs::write(&key, "no key")?;
+        until_only(lab, &["certificate-unusable"]).await?;
+        std::fs::write(&key, intact)?;
+        until_only(lab, &[]).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_ca_is_named_at_both_ends_and_an_operator_is_warned_of_expiry() -> Result<()> {
     Lab::within(LabConfig::one_cluster(1)?, async |lab| {
         lab.start().await?;

@@ -5,8 +5,14 @@ use std::net::SocketAddrV4;
 
 use clustermesh_ebpf::abi::WIREGUARD_MARK;
 use clustermesh_node_core::encryption::relay::packet_from_device;
+use clustermesh_process::step::{Purpose, Step};
 use socket2::{Domain, Protocol, Socket, Type};
-use tracing::{debug, warn};
+use tracing::debug;
+
+static OPEN: Step = Step::new(
+    Purpose::KernelFeature,
+    "cannot probe direct paths to nodes that are reached through a relay",
+);
 
 /// A raw socket. Its datagrams have the port of a WireGuard device, which no other socket can use. The other node
 /// answers to the device.
@@ -16,9 +22,8 @@ pub struct Direct(Option<Socket>);
 impl Direct {
     /// Opens the socket. Without one, nodes stay with the relay until they hear the other one directly.
     pub fn open() -> Self {
-        let socket = open().inspect_err(|error| {
-            warn!(%error, "cannot probe direct paths to nodes that are reached through a relay");
-        });
+        let socket = open();
+        OPEN.note(&socket);
         Self(socket.ok())
     }
 
