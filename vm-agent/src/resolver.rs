@@ -77,7 +77,11 @@ fn configure(agent: IpAddr) -> Result<(), String> {
         });
     }
     match write(Path::new(FILE), agent) {
-        Ok(true) => Ok(()),
+        Ok(true) => {
+            // After a failure, the agent writes it when it sees the line.
+            let _ = fs::write(upkeep::marker(), "");
+            Ok(())
+        }
         Ok(false) => Err(format!(
             "Another program manages {FILE}, which was left as it is. To reach services as \
              NAME.NAMESPACE.svc.clusterset.local, make that program write this line first: nameserver {agent}"

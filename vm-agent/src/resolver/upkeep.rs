@@ -2,7 +2,7 @@
 //! the machine's pod CIDR.
 
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -14,8 +14,14 @@ use tokio::time::sleep;
 use tracing::info;
 
 use super::{FILE, agent_address, first_server, read, readdress, resolved};
+use crate::settings::STATE_DIR;
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
+
+/// This file exists once `resolv.conf` has named the agent. The owner of a machine where it never did may do without names.
+pub(super) fn marker() -> PathBuf {
+    Path::new(STATE_DIR).join("is-name-server")
+}
 
 /// Does not end.
 pub async fn run(config: &Config) {
@@ -23,8 +29,6 @@ pub async fn run(config: &Config) {
         Purpose::Resolver,
         "the agent is not this machine's name server, so Services cannot be reached by name",
     );
-    // The owner of a machine that never had the line may do without names.
-    let mut had_line = false;
     // `knows_agent` is true after the first command of `tell`, even if the others have failed.
     let mut told = None;
     loop {
@@ -33,7 +37,7 @@ pub async fn run(config: &Config) {
             && let Some(agent) = agent_address(&status)
         {
             let changed = if !resolved::is_in_charge() {
-                keep_line(Path::new(FILE), agent, &mut had_line).context(FILE)
+                keep_line(Path::new(FILE), agent, &marker()).context(FILE)
             } else if told == Some(agent) && resolved::knows_agent() {
                 Ok(false)
             } else {
@@ -51,13 +55,18 @@ pub async fn run(config: &Config) {
 }
 
 /// Returns whether it has changed the file. It does not fight a program that removes the line.
-fn keep_line(path: &Path, agent: IpAddr, had_line: &mut bool) -> anyhow::Result<bool> {
+fn keep_line(path: &Path, agent: IpAddr, marker: &Path) -> anyhow::Result<bool> {
     let has_changed = readdress(path, agent)?;
     let has_line = first_server(&read(path)?) == Some(agent);
-    *had_line |= has_line;
+    let had_line = marker.exists();
+    if has_line && !had_line {
+        // Names work, and the next pass tries again.
+        let _ = std::fs::write(marker, "");
+    }
     anyhow::ensure!(
-        has_line || !*had_line,
-        "another program has replaced its first name server"
+        has_line || !had_line,
+        "another program has replaced its first name server; if that is intended, delete {}",
+        marker.display()
     );
     Ok(has_changed)
 }
@@ -68,11 +77,12 @@ mod tests {
 
     #[test]
     fn only_a_line_that_was_there_is_missed() {
-        let (file, mut had_line) = (tempfile::NamedTempFile::new().unwrap(), false);
+        let folder = tempfile::tempdir().unwrap();
+        let [file, marker] = ["resolv.conf", "marker"].map(|name| folder.path().join(name));
         for (server, is_ok) in [(9, true), (1, true), (9, false), (1, true)] {
             std::fs::write(&file, format!("nameserver 192.0.2.{server}\n")).unwrap();
             assert_eq!(
-                keep_line(file.path(), [192, 0, 2, 1].into(), &mut had_line).is_ok(),
+                keep_line(&file, [192, 0, 2, 1].into(), &marker).is_ok(),
                 is_ok
             );
         }

@@ -22,8 +22,6 @@ rounds:
     - name: vm-resolver-replaced
       client: vm3
       backend: a1
-      # The agent misses only a line that it has seen, and looks every ten seconds. Until then only doctor and the trace notice.
-      setup: [vm3: sleep 11]
       inject: [vm3: cp /etc/resolv.conf /etc/resolv.conf.$ROW; echo nameserver 172.30.1.1 >/etc/resolv.conf]
       repair: [vm3: restore /etc/resolv.conf]
       about: [vm3]
