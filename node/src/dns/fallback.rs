@@ -83,7 +83,7 @@ pub(super) async fn run(node: Node, findings: Findings, policy: Arc<PolicyFeatur
         {
             probe_from = Instant::now() + PROBE_EVERY;
             let packets = counted_packets(TABLE).await;
-            let is_blocked = packets.is_ok_and(|packets| counts.are_dropped(&packets));
+            let is_blocked = counts.are_dropped(packets.as_ref().ok());
             let cause = "a firewall of the host drops the DNS queries of pods";
             findings.set(&DNS_BLOCKED, is_blocked.then(|| cause.to_owned()));
             let dns = &node.config.section::<Dns>();
@@ -100,7 +100,7 @@ pub(super) async fn run(node: Node, findings: Findings, policy: Arc<PolicyFeatur
         let (table, stored) = fallback.plan(&node, policy.askers(), own, others);
         let kept = keeper.keep(table.as_ref().into()).await;
         if matches!(kept, Ok(true)) {
-            counts = Counts::default();
+            counts.restart();
         }
         let outcome = kept.map_err(anyhow::Error::from).and(stored);
         keeper.note(&outcome);

@@ -54,7 +54,7 @@ kinds! {
     remedy "restrict other DNS servers to their own addresses, or set dns.port";
 
     /// A firewall of the node drops the queries of its pods, so they resolve no names.
-    DNS_BLOCKED = "dns-blocked", Error, check "DNS", grace 12,
+    DNS_BLOCKED = "dns-blocked", Error, check "DNS",
     remedy "admit the device cm_host, as with `ufw allow in on cm_host`; see docs/install/requirements.md#firewall-rules";
 
     /// Upstream DNS resolvers are slow or silent. The node asks the others first.
