@@ -217,6 +217,7 @@ with 1 if one is wrong. It then contacts only what flags and configuration name.
 
 Examples:
   clustermesh troubleshoot shop/web-1 orders:80
+  clustermesh troubleshoot shop/web-1 http://cart.shop:8080/items
   clustermesh troubleshoot shop/orders
   clustermesh troubleshoot
   clustermesh troubleshoot west -o json | jq '.checks[] | select(.ok | not)'

@@ -1,4 +1,4 @@
-//! Answers to a server's calls: a peer's denials, and a VM's line.
+//! Answers to our own calls: a peer's denials, a VM's line, and a backend's HTTP response.
 
 use bytes::Bytes;
 use clustermesh_api::keys::Kind;
@@ -8,6 +8,7 @@ use clustermesh_api::v1::{ClusterDenials, Denial, DenialsResponse, FlowEnd};
 use clustermesh_client::referral::VmAnswer;
 use clustermesh_mesh::MapReader;
 use clustermesh_mesh::services::denials::{accepted_from_peer, conditions};
+use clustermesh_proxy_core::test_request::{Response, parse};
 use prost::Message as _;
 
 /// A peer raises conditions only about a Service that it shares, and puts no free text into them.
@@ -83,5 +84,19 @@ pub(crate) fn vm_seeds() -> Vec<Vec<u8>> {
     vec![
         b"c1 true 192.0.2.1".to_vec(),
         b"c1 false 2001:db8::1 later\n".to_vec(),
+    ]
+}
+
+/// The end of the connection changes no outcome that was known before it.
+pub(crate) fn backend(bytes: &[u8]) -> bool {
+    let (early, last) = (parse(bytes, false), parse(bytes, true));
+    assert!(early.is_none() || early == last);
+    matches!(last, Some(Response::Status(_) | Response::Denied))
+}
+
+pub(crate) fn backend_seeds() -> Vec<Vec<u8>> {
+    vec![
+        b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n\r\n".to_vec(),
+        b"HTTP/1.1 403 Forbidden\r\ncontent-length: 15\r\n\r\nAccess denied\r\n".to_vec(),
     ]
 }

@@ -51,7 +51,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 38] = [
+pub const TARGETS: [Target; 39] = [
     Target {
         name: "trust_bundle",
         run: bundles::follow,
@@ -136,6 +136,11 @@ pub const TARGETS: [Target; 38] = [
         name: "vm_answer",
         run: answers::vm,
         seeds: answers::vm_seeds,
+    },
+    Target {
+        name: "backend_response",
+        run: answers::backend,
+        seeds: answers::backend_seeds,
     },
     Target {
         name: "spiffe",

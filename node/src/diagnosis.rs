@@ -6,6 +6,7 @@
 mod dial;
 mod drops;
 mod pod_files;
+mod request;
 mod resolve;
 mod service;
 

@@ -1,29 +1,30 @@
 //! `troubleshoot FROM TO`: gathers evidence about one connection, from the records and from real packets.
 
 mod blame;
+mod destination;
 mod evidence;
 mod judge;
 mod report;
+mod responses;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Error, Result, bail, ensure};
 use clap::{Args, ValueEnum};
-use clustermesh_api::names::check_dns_subdomain;
 use clustermesh_conditions::Verdict;
-use clustermesh_explain::{
-    self as explained, Explanation, Fault, Name, Question, Side, Target, World,
-};
+use clustermesh_explain::{self as explained, Explanation, Fault, Name, Question, Side, World};
 use clustermesh_node_core::diagnosis::{BACKENDS_MAX, Call, Dial, Resolve};
 use clustermesh_node_core::health::reachability::NodeName;
-use clustermesh_node_core::records::ServiceName;
+use clustermesh_node_core::policy::{HttpSample, Sample};
+use clustermesh_node_core::records::{PROTOCOL_UDP, ServiceName};
 use tokio::time::{sleep, timeout};
 
 use crate::connect::{config, connect, explain};
 use crate::diagnosis::{self, Agent, Agents};
 use crate::global::{GlobalArgs, Output, parse_life};
 use crate::{conditions, output};
+use destination::{Destination, Request};
 use evidence::Evidence;
 use report::{Finding, Step};
 
@@ -35,7 +36,7 @@ const DENIALS_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Default, Args)]
 pub struct ConnectionArgs {
-    /// The destination: a DNS name as the application writes it, NAMESPACE/SERVICE, NAMESPACE/POD, a VM, or an address
+    /// The destination: a DNS name or URL as the application writes it, NAMESPACE/SERVICE, NAMESPACE/POD, a VM, or an address. PORT is a number or a name. An http:// URL gets a GET request
     #[arg(value_name = "TO[:PORT]")]
     pub to: Option<String>,
     /// Protocol of that connection
@@ -55,45 +56,14 @@ enum Protocol {
     Udp,
 }
 
-/// As [`Target`], but a DNS name stays as it is written, because the pod's resolver decides what it means.
-fn parse_destination(text: &str) -> Result<Target, Fault> {
-    let parsed = text.parse::<Target>();
-    if text.contains('/')
-        || matches!(
-            parsed,
-            Ok(Target {
-                name: Name::Address(_),
-                ..
-            })
-        )
-    {
-        return parsed;
-    }
-    let malformed = || Fault::Malformed(text.to_owned());
-    let (host, port) = match text
-        .split_once(':')
-        .map(|(host, port)| (host, port.parse::<u16>()))
-    {
-        Some((host, Ok(port @ 1..))) => (host, Some(port)),
-        Some(_) => return Err(malformed()),
-        None => (text, None),
-    };
-    let host = host.to_ascii_lowercase();
-    check_dns_subdomain(host.strip_suffix('.').unwrap_or(&host)).map_err(|_| malformed())?;
-    Ok(Target {
-        name: Name::Short(host),
-        port,
-    })
-}
-
 pub async fn run(global: &GlobalArgs, first: &str, args: &ConnectionArgs) -> Result<()> {
     // Wrong flags and names are an error, not a finding.
     config(global)?;
     let from: Option<Name> = args.to.as_ref().map(|_| first.parse()).transpose()?;
     let to = args.to.as_deref().unwrap_or(first);
-    let destination = parse_destination(to)?;
+    let destination = destination::parse(to)?;
     ensure!(
-        from.is_some() || matches!(destination.name, Name::Long(..)),
+        from.is_some() || matches!(destination.target.name, Name::Long(..)),
         "name a source too, as in `clustermesh troubleshoot NAMESPACE/POD {to}`"
     );
     let mut evidence = Evidence {
@@ -103,6 +73,7 @@ pub async fn run(global: &GlobalArgs, first: &str, args: &ConnectionArgs) -> Res
         to: to.to_owned(),
         is_source_chosen: from.is_none(),
         is_udp: args.protocol == Protocol::Udp,
+        request: destination.request.clone(),
         ..Evidence::default()
     };
     let limit = args.timeout.unwrap_or(TIMEOUT);
@@ -140,13 +111,14 @@ pub async fn run(global: &GlobalArgs, first: &str, args: &ConnectionArgs) -> Res
 async fn gather(
     global: &GlobalArgs,
     from: Option<Name>,
-    mut to: Target,
+    destination: Destination,
     evidence: &mut Evidence,
 ) -> Result<()> {
     let server = connect(global).await?;
     evidence.status = server.mesh_status().await?;
     evidence.conditions = conditions::of_server(&evidence.status).entries;
     let world = crate::explain::world(&server).await?;
+    let mut to = destination.target;
     if let Name::Long(..) = to.name {
         evidence.service = Some(to.name.to_string());
     }
@@ -205,24 +177,25 @@ async fn gather(
         protocol: evidence.protocol(),
         request: None,
     };
-    let explanation = match from_records(&world, question, evidence) {
-        Ok(explanation) => explanation,
-        Err(fault) => {
-            evidence.obstacles.push(judge::unexplained(&fault));
-            return Ok(());
-        }
-    };
+    let explanation =
+        match explain_call(&world, question, destination.port_name.as_deref(), evidence) {
+            Ok(explanation) => explanation,
+            Err(obstacle) => {
+                evidence.obstacles.push(obstacle);
+                return Ok(());
+            }
+        };
     if let Some(service) = &explanation.service {
         evidence.service = Some(service.name.clone());
     }
-    let dial = plan(&explanation, evidence.is_udp);
+    let dial = plan(&explanation, evidence);
     evidence.explanation = Some(explanation);
     if let (Some(agent), Some(dial)) = (&mut agent, dial) {
         if let Err(error) = dial.check() {
             evidence.obstacles.push(
                 Step::Connection
                     .unknown(error.to_string())
-                    .remedy("name a Service, a pod or another host"),
+                    .remedy("name another destination"),
             );
             return Ok(());
         }
@@ -240,6 +213,54 @@ async fn gather(
     })
     .await;
     Ok(())
+}
+
+/// Finds the port's number, explains the connection, and notes whether L7 rules refuse the request.
+fn explain_call(
+    world: &World,
+    mut question: Question,
+    port_name: Option<&str>,
+    evidence: &mut Evidence,
+) -> Result<Explanation, Finding> {
+    if let Some(name) = port_name {
+        let ports = world.named_ports(&question.destination.name);
+        let Some(&(protocol, port)) = ports.get(name) else {
+            let known = Vec::from_iter(ports.into_keys());
+            return Err(Step::Service.fails(
+                format!(
+                    "{} has no port named {name}; its named ports are {known:?}",
+                    question.destination.name
+                ),
+                "correct the destination, or give the port's number",
+            ));
+        };
+        evidence.is_udp = protocol == PROTOCOL_UDP;
+        (question.protocol, question.destination.port) = (evidence.protocol(), Some(port));
+    }
+    let unexplained = |fault: Fault| judge::unexplained(&fault);
+    let found = from_records(world, question.clone(), evidence).map_err(unexplained)?;
+    let has_rules = found
+        .ways
+        .iter()
+        .flat_map(|way| &way.steps)
+        .any(|step| !step.rules.is_empty());
+    // The handshakes pass whatever the rules say, so they are judged without the request.
+    if let Some(request) = evidence.request.clone().filter(|_| has_rules) {
+        question.request = Some(match request {
+            Request::Tls(name) => Sample::ServerName(name),
+            Request::Http(get) => Sample::Http(HttpSample {
+                method: "GET".to_owned(),
+                host: get.host,
+                target: get.target,
+                headers: Some(Vec::new()),
+            }),
+        });
+        let judged = from_records(world, question, evidence).map_err(unexplained)?;
+        let mut steps = judged.ways.into_iter().flat_map(|way| way.steps);
+        evidence.refusal = steps
+            .find(|step| step.verdict == explained::Verdict::Dropped && !step.rules.is_empty());
+    }
+    Ok(found)
 }
 
 /// Explains the connection. Without a port, a Service that has no TCP port is tried by UDP.
@@ -342,7 +363,7 @@ fn meant_service(host: &str, pod: &str) -> Option<String> {
 }
 
 /// The packets to send; `None` if there is no port for them.
-fn plan(explanation: &Explanation, is_udp: bool) -> Option<Dial> {
+fn plan(explanation: &Explanation, evidence: &Evidence) -> Option<Dial> {
     let to = match (&explanation.service, explanation.ways.first()) {
         (Some(service), _) => SocketAddr::new(service.address, service.port?),
         (None, way) => SocketAddr::new(way?.to.address, way?.port?),
@@ -368,7 +389,11 @@ fn plan(explanation: &Explanation, is_udp: bool) -> Option<Dial> {
     Some(Dial {
         pod: explanation.source.name.clone(),
         to,
-        is_udp,
+        is_udp: evidence.is_udp,
+        request: match &evidence.request {
+            Some(Request::Http(get)) => Some(get.clone()),
+            _ => None,
+        },
         backends: backends.collect(),
     })
 }

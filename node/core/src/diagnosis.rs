@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 pub use clustermesh_ebpf_abi::MTLS_PORT;
+pub use clustermesh_proxy_core::test_request::Response;
 use serde::{Deserialize, Serialize};
 
 use crate::health::reachability::NodeName;
@@ -14,6 +15,10 @@ pub const CALLS: u16 = 20;
 pub const BACKEND_CALLS: u16 = 3;
 /// Limit of the backends in one [`Dial`].
 pub const BACKENDS_MAX: usize = 8;
+/// Limit of a [`Get`]'s host and target together.
+pub const URL_BYTES_MAX: usize = 2_048;
+/// Time limit of a [`Get`], with its handshake.
+pub const RESPONSE_SECONDS_MAX: u64 = 3;
 
 /// Asks where a node sends a Service's new connections. The answer is an optional [`ServiceUse`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -90,6 +95,33 @@ pub struct Dial {
     pub is_udp: bool,
     /// The receivers behind that address, with their nodes. Each is also tried directly.
     pub backends: Vec<(SocketAddr, NodeName)>,
+    /// Goes once to each of these addresses.
+    pub request: Option<Get>,
+}
+
+/// An HTTP/1.1 request without credentials or a body.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Get {
+    /// With the port, if the URL names one.
+    pub host: String,
+    /// Path and query.
+    pub target: String,
+}
+
+impl Get {
+    /// Without the query, which may hold a secret.
+    #[must_use]
+    pub fn path(&self) -> &str {
+        self.target.split('?').next().unwrap_or_default()
+    }
+
+    /// A space or a line end would let the caller write headers, or another request.
+    fn is_valid(&self) -> bool {
+        let mut bytes = self.host.bytes().chain(self.target.bytes());
+        self.host.len() + self.target.len() <= URL_BYTES_MAX
+            && self.target.starts_with('/')
+            && bytes.all(|byte| byte.is_ascii_graphic())
+    }
 }
 
 /// Why an agent sends nothing.
@@ -103,6 +135,9 @@ pub enum DialError {
         "{0} is a loopback, link-local, multicast or broadcast address, and those are not tried"
     )]
     NotRoutable(IpAddr),
+    /// See [`Get`].
+    #[error("a URL needs TCP, and at most {URL_BYTES_MAX} visible ASCII characters")]
+    BadRequest,
 }
 
 impl Dial {
@@ -113,6 +148,13 @@ impl Dial {
     pub fn check(&self) -> Result<(), DialError> {
         if self.backends.len() > BACKENDS_MAX {
             return Err(DialError::TooManyBackends);
+        }
+        if self
+            .request
+            .as_ref()
+            .is_some_and(|get| self.is_udp || !get.is_valid())
+        {
+            return Err(DialError::BadRequest);
         }
         let backends = self.backends.iter().map(|(address, _)| address);
         let mut all = backends
@@ -140,6 +182,9 @@ pub struct Dialled {
     pub drops: Vec<Dropped>,
     /// A proxy in the pod may have answered in the destination's place.
     pub has_sidecar: bool,
+    /// First from the address that the application names, then from each other backend.
+    #[serde(default)]
+    pub responses: Vec<(SocketAddr, Response)>,
 }
 
 /// The outcome of one handshake or datagram.
@@ -182,6 +227,34 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_url_cannot_add_headers_or_requests() {
+        let check = |host: &str, target: &str| {
+            let dial = Dial {
+                pod: String::new(),
+                to: ([192, 0, 2, 1], 80).into(),
+                is_udp: false,
+                backends: Vec::new(),
+                request: Some(Get {
+                    host: host.to_owned(),
+                    target: target.to_owned(),
+                }),
+            };
+            dial.check()
+        };
+        assert_eq!(check("cart:80", "/a%20b?c=d"), Ok(()));
+        let long = "/".repeat(URL_BYTES_MAX);
+        for (host, target) in [
+            ("a\r\nb:c", "/"),
+            ("a", "/\n"),
+            ("a", "/ b"),
+            ("a", "b"),
+            ("a", &long),
+        ] {
+            assert_eq!(check(host, target), Err(DialError::BadRequest), "{target}");
+        }
+    }
+
+    #[test]
     fn a_dial_reaches_only_a_few_single_hosts() {
         let dial = |to: &str, backend: &str, count| {
             let node = NodeName {
@@ -193,6 +266,7 @@ mod tests {
                 to: to.parse().unwrap(),
                 is_udp: true,
                 backends: vec![(backend.parse().unwrap(), node); count],
+                request: None,
             }
         };
         let host = "192.0.2.1:80";

@@ -17,7 +17,10 @@ pub fn explain_headless(world: &World, question: &Question) -> Option<Explanatio
     let worlds = std::slice::from_ref(world);
     let sources = find(worlds, &question.source, true);
     let first = sources.first()?;
-    let view = View::new(worlds, world, &first.node, question.protocol);
+    let view = View {
+        request: question.request.as_ref(),
+        ..View::new(worlds, world, &first.node, question.protocol)
+    };
     let mut backends = view.model.named_backends(name, declaration);
     backends.retain(|backend| backend.is_chosen);
     let has_family = |is_v4: bool| {

@@ -17,6 +17,7 @@ use clustermesh_node_core::nat64::Prefix;
 use clustermesh_node_core::policy::{PolicyRecords, Subject};
 use clustermesh_node_core::records::{
     AddressOwner, ClusterName, Condition, NodeRecord, PodName, ServiceDeclaration, ServiceName,
+    SliceRecord,
 };
 use clustermesh_node_core::settings::EncryptionSettings;
 
@@ -361,10 +362,7 @@ impl World {
 
     /// A pod behind a service: a ready one of this cluster, if there is one.
     pub(super) fn behind(&self, service: &ServiceName) -> Vec<Side> {
-        let slices = self.changes.iter().filter_map(|change| match change {
-            Change::Slice { slice, .. } => slice.as_deref().filter(|of| of.service == *service),
-            _ => None,
-        });
+        let slices = self.slices().filter(|slice| slice.service == *service);
         let endpoints = slices.flat_map(|slice| &slice.group.endpoints);
         let ready = endpoints.filter(|endpoint| endpoint.condition == Condition::Ready);
         let mut sides: Vec<Side> = ready.filter_map(|of| self.at(of.address)).collect();
@@ -376,12 +374,7 @@ impl World {
     /// A pod or VM of this cluster that can try a service. It prefers the service's namespace, and there a client to a backend.
     #[must_use]
     pub fn client_for(&self, service: &ServiceName) -> Option<Side> {
-        let slices = self.changes.iter().filter_map(|change| match change {
-            Change::Slice { slice, .. } => {
-                slice.as_deref().filter(|slice| slice.service == *service)
-            }
-            _ => None,
-        });
+        let slices = self.slices().filter(|slice| slice.service == *service);
         let endpoints = slices.flat_map(|slice| &slice.group.endpoints);
         let backends: BTreeSet<IpAddr> = endpoints.map(|endpoint| endpoint.address).collect();
         let places = self.changes.iter().filter_map(place);
@@ -413,6 +406,44 @@ impl World {
         find(std::slice::from_ref(self), name, true)
             .into_iter()
             .next()
+    }
+
+    /// The protocol and number of each named port at which a client calls a service, or a pod behind one.
+    #[must_use]
+    pub fn named_ports(&self, name: &Name) -> BTreeMap<&str, (u8, u16)> {
+        let service = self.service(name);
+        if let Some((_, declaration)) = service.filter(|(_, declaration)| !declaration.is_headless)
+        {
+            let ports = declaration
+                .ports
+                .iter()
+                .filter(|port| !port.name.is_empty());
+            return ports
+                .map(|port| (&*port.name, (port.protocol, port.port)))
+                .collect();
+        }
+        let pods = find(std::slice::from_ref(self), name, false);
+        let slices = self.slices().filter(|slice| match service {
+            Some((service, _)) => slice.service == *service,
+            None => slice
+                .group
+                .endpoints
+                .iter()
+                .any(|endpoint| pods.iter().any(|pod| pod.address == endpoint.address)),
+        });
+        let ports = slices
+            .flat_map(|slice| &slice.group.ports)
+            .filter(|port| !port.name.is_empty());
+        ports
+            .map(|port| (&*port.name, (port.protocol, port.port)))
+            .collect()
+    }
+
+    fn slices(&self) -> impl Iterator<Item = &SliceRecord> {
+        self.changes.iter().filter_map(|change| match change {
+            Change::Slice { slice, .. } => slice.as_deref(),
+            _ => None,
+        })
     }
 
     /// Whether this cluster declares such a service.

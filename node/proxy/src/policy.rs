@@ -17,6 +17,7 @@ use clustermesh_ebpf_abi::MTLS_PORT;
 use clustermesh_process::LastFault;
 use clustermesh_process::feed::Entries;
 use clustermesh_proxy_core::feed::{DIRECTORY_NAME, Device, Event, Item, RESOLVER_SOCKET_NAME};
+use clustermesh_proxy_core::test_request::DENIAL;
 
 use clustermesh_proxy_core::policy::{Connection, Rules};
 use http::{Request, Response, StatusCode, Version};
@@ -382,8 +383,7 @@ async fn connection(
         }
         let refusal = match current.admit(&connection, &mut request) {
             Ok(true) => None,
-            // Cilium's words, which people's tests look for.
-            Ok(false) => Some(answer(StatusCode::FORBIDDEN, "Access denied\r\n")),
+            Ok(false) => Some(answer(StatusCode::FORBIDDEN, DENIAL)),
             Err(malformed) => {
                 Fault::Malformed.count();
                 Some(answer(StatusCode::BAD_REQUEST, format!("{malformed}\n")))

@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::drops::OwnPorts;
+use super::request;
 use crate::contract::node::Node;
 use crate::kernel::mesh_echo::MeshEcho;
 
@@ -26,10 +27,15 @@ pub(super) async fn dial(question: Dial, ports: OwnPorts) -> Dialled {
         direct.push(calls(*address, BACKEND_CALLS, is_udp, &ports));
     }
     let count = if is_udp { BACKEND_CALLS } else { CALLS };
-    let (named, direct) = tokio::join!(calls(question.to, count, is_udp, &ports), join_all(direct));
+    let (named, direct, responses) = tokio::join!(
+        calls(question.to, count, is_udp, &ports),
+        join_all(direct),
+        request::send_all(&question, &ports)
+    );
     let backends = question.backends.iter().zip(direct);
     Dialled {
         calls: named,
+        responses,
         backends: backends
             .map(|((address, _), calls)| Probed {
                 address: *address,

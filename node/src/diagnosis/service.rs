@@ -164,7 +164,11 @@ impl Diagnosis for Service {
             .check()
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let backends = Vec::from_iter(question.backends.iter().map(|(address, _)| *address));
-        let protocol = if question.is_udp { "UDP" } else { "TCP" };
+        let protocol = match &question.request {
+            Some(get) => format!("GET {}{} at", get.host, get.path()),
+            None if question.is_udp => "UDP".to_owned(),
+            None => "TCP".to_owned(),
+        };
         let targets = format!("{protocol} {} and {backends:?}", question.to);
         let (pod, permit) = self.begin(&question.pod, &targets, &self.feature.dials)?;
         let asked = question.clone();

@@ -1,12 +1,15 @@
 //! All that is known about one connection.
 
+use std::net::SocketAddr;
+
 use clustermesh_api::v1::{ClusterDenials, MeshStatusResponse};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::kind_of;
-use clustermesh_explain::{Explanation, Name, Side, Way};
-use clustermesh_node_core::diagnosis::{Call, Dialled, Probed, Resolved};
+use clustermesh_explain::{Explanation, Name, Side, Step, Way};
+use clustermesh_node_core::diagnosis::{Call, Dialled, Probed, Resolved, Response};
 use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP};
 
+use super::destination::Request;
 use super::report::Finding;
 
 /// The name of the drop reason of network policies.
@@ -20,7 +23,10 @@ pub struct Evidence {
     /// The operator has named none.
     pub is_source_chosen: bool,
     pub is_udp: bool,
-    /// Why it did not.
+    pub request: Option<Request>,
+    /// The step at which this cluster's L7 rules refuse that request.
+    pub refusal: Option<Step>,
+    /// Why the command got no further.
     pub obstacles: Vec<Finding>,
     pub status: MeshStatusResponse,
     /// Of the whole cluster.
@@ -55,13 +61,20 @@ impl Evidence {
         self.dialled.as_ref().map_or(&[], |dialled| &dialled.calls)
     }
 
-    /// A sidecar accepts every connection itself, so its answers prove nothing.
+    pub fn responses(&self) -> &[(SocketAddr, Response)] {
+        self.dialled
+            .as_ref()
+            .map_or(&[], |dialled| &dialled.responses)
+    }
+
+    /// A sidecar accepts every connection itself, so its handshakes alone prove nothing.
     pub fn proves(&self, calls: &[Call]) -> bool {
+        let is_served = matches!(self.responses(), [(_, Response::Status(200..400)), ..]);
         answered(calls) > 0
             && self
                 .dialled
                 .as_ref()
-                .is_some_and(|dialled| self.is_udp || !dialled.has_sidecar)
+                .is_some_and(|dialled| self.is_udp || is_served || !dialled.has_sidecar)
     }
 
     pub fn passes(&self) -> bool {

@@ -16,6 +16,7 @@ use clustermesh_node_core::dns::MESH_DOMAIN;
 use super::blame::{blame, own_drop};
 use super::evidence::{Evidence, answered};
 use super::report::{Finding, Report, Step};
+use super::responses;
 use crate::conditions;
 
 /// Linux sends a SYN again after a second.
@@ -90,6 +91,7 @@ pub fn judge(evidence: &Evidence) -> Report {
     findings.extend(causes);
     let conditions = evidence.related();
     findings.push(connection(evidence, &conditions));
+    findings.extend(responses::findings(evidence));
     findings.extend(passed(evidence));
     findings.sort_by_key(|finding| Reverse(finding.result));
     let unchecked = [
@@ -371,13 +373,16 @@ fn passed(evidence: &Evidence) -> Vec<Finding> {
         let is_proven =
             has_passed || step != Step::Path || probed().any(|backend| backend.echoes > Some(0));
         let texts = BTreeSet::from_iter(recorded.iter().map(|recorded| recorded.text.as_str()));
-        if has_passed && recorded.iter().any(|recorded| !recorded.rules.is_empty()) {
+        if has_passed
+            && evidence.responses().is_empty()
+            && recorded.iter().any(|recorded| !recorded.rules.is_empty())
+        {
             let finding = step.finding(
                 Verdict::Warning,
                 "connections open, but L7 rules judge each request, and none was sent",
             );
             findings.push(finding.remedy(
-                "check a request with `clustermesh explain FROM TO --method METHOD --path PATH`",
+                "give an http:// URL as TO, or check a request with `clustermesh explain FROM TO --method METHOD --path PATH`",
             ));
         } else if let Some(first) = texts.first().filter(|_| is_allowed && is_proven) {
             findings.push(step.ok(match texts.len() {
@@ -440,10 +445,10 @@ fn connection(evidence: &Evidence, related: &[Condition]) -> Finding {
             .unknown(format!("{text}, but perhaps by the pod's sidecar"))
             .remedy("read the sidecar's log, or name a pod without one");
     }
-    match related
-        .iter()
-        .find(|condition| condition.is_fault() || REQUESTS_DENIED.matches(condition))
-    {
+    match related.iter().find(|condition| {
+        condition.is_fault()
+            || (REQUESTS_DENIED.matches(condition) && evidence.responses().is_empty())
+    }) {
         Some(condition) => step
             .finding(
                 Verdict::Warning,

@@ -3,7 +3,9 @@ use clustermesh_api::v1::{ClusterDenials, Denial, FlowEnd};
 use clustermesh_conditions::catalogue::mesh::{PEER_DISCONNECTED, SERVICE_UNUSABLE};
 use clustermesh_explain::Verdict::{Allowed, Dropped as Denied, Unknown};
 use clustermesh_explain::{BackendAnswer, Kind, ServiceAnswer, Stage, Way};
-use clustermesh_node_core::diagnosis::{CALLS, Dialled, Dropped, Lookup, Probed, Reply, Resolved};
+use clustermesh_node_core::diagnosis::{
+    CALLS, Dialled, Dropped, Lookup, Probed, Reply, Resolved, Response,
+};
 
 use super::judge::judge;
 use super::*;
@@ -339,22 +341,44 @@ fn no_combination_succeeds_without_answers_or_fails_without_a_remedy() {
 }
 
 #[test]
-fn a_dns_name_stays_as_the_application_writes_it() {
-    for host in [
-        "db",
-        "db.shop.svc.clusterset.local",
-        "db-0.db.shop.svc.cluster.local.",
+fn answered_handshakes_do_not_excuse_a_failed_request() {
+    use Response::{Failed, Status, Unconnected};
+
+    let asked = |url: &str, responses: &[Response]| {
+        let mut evidence = seen(OPEN, FAST, FAST, Some(CALLS));
+        evidence.request = destination::parse(url).unwrap().request;
+        let addresses = [9, 2].map(|host| SocketAddr::from(([192, 0, 2, host], 80)));
+        evidence.dialled.as_mut().unwrap().responses = addresses
+            .into_iter()
+            .zip(responses.iter().cloned())
+            .collect();
+        evidence
+    };
+    for (responses, heading, word) in [
+        (vec![Status(200), Status(404)], "OK", "status 200"),
+        (
+            vec![Response::Denied; 2],
+            "FAILING at ingress-policy",
+            "cluster b with status 403",
+        ),
+        (
+            vec![Status(200), Response::Denied],
+            "FAILING at ingress-policy",
+            "403",
+        ),
+        (vec![Status(403)], "FAILING at backend", "403"),
+        (vec![Status(503)], "FAILING at backend", "503"),
+        (vec![Status(200), Status(503)], "WARNING at backend", "db-0"),
+        (vec![Status(404)], "WARNING at backend", "404"),
+        (
+            vec![Failed("silence".to_owned())],
+            "FAILING at backend",
+            "silence",
+        ),
+        (vec![Unconnected], "FAILING at connection", "GET /x"),
+        (vec![], "UNKNOWN at connection", "no request"),
     ] {
-        let expected = Target {
-            name: Name::Short(host.to_owned()),
-            port: Some(80),
-        };
-        assert_eq!(parse_destination(&format!("{host}:80")), Ok(expected));
+        expect(&asked("http://db/x", &responses), heading, word);
     }
-    for text in ["shop/db", "[2001:db8::1]:80", "192.0.2.1"] {
-        assert_eq!(parse_destination(text), text.parse());
-    }
-    for text in ["", "db:0", "db:http", "a b", "http://db/"] {
-        assert!(parse_destination(text).is_err(), "{text}");
-    }
+    expect(&asked("https://db/x", &[]), "WARNING at connection", "TLS");
 }

@@ -20,4 +20,5 @@ pub mod redact;
 pub mod route;
 pub mod service_routes;
 pub mod sniff;
+pub mod test_request;
 pub mod trace;
