@@ -1,6 +1,7 @@
 //! `troubleshoot FROM TO`: gathers evidence about one connection, from the records and from real packets.
 
 mod blame;
+mod clients;
 mod destination;
 mod evidence;
 mod judge;
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Error, Result, bail, ensure};
 use clap::{Args, ValueEnum};
+use clustermesh_client::Client;
 use clustermesh_conditions::Verdict;
 use clustermesh_explain::{self as explained, Explanation, Fault, Name, Question, Side, World};
 use clustermesh_node_core::diagnosis::{BACKENDS_MAX, Call, Dial, Resolve};
@@ -24,6 +26,7 @@ use crate::connect::{config, connect, explain};
 use crate::diagnosis::{self, Agent, Agents};
 use crate::global::{GlobalArgs, Output, parse_life};
 use crate::{conditions, output};
+use clients::Search;
 use destination::{Destination, Request};
 use evidence::Evidence;
 use report::{Finding, Step};
@@ -118,22 +121,136 @@ async fn gather(
     evidence.status = server.mesh_status().await?;
     evidence.conditions = conditions::of_server(&evidence.status).entries;
     let world = crate::explain::world(&server).await?;
-    let mut to = destination.target;
-    if let Name::Long(..) = to.name {
-        evidence.service = Some(to.name.to_string());
+    if let name @ Name::Long(..) = &destination.target.name {
+        evidence.service = Some(name.to_string());
     }
-    let source = match find_source(&world, from.as_ref(), &to.name) {
+    let check = Check {
+        global,
+        server,
+        world,
+        from,
+        destination,
+    };
+    let mut clients = match &check.from {
+        Some(name) => Vec::from_iter(check.world.sender(name)),
+        None => choose_clients(&check, evidence).await,
+    };
+    let source = match check_source(&check.world, check.from.as_ref(), clients.first().cloned()) {
         Ok(source) => source,
         Err(obstacle) => {
             evidence.obstacles.push(obstacle);
             return Ok(());
         }
     };
+    let (spares, mut second) = (clients.split_off(1), evidence.clone());
+    evidence.has_untried_clients = !spares.is_empty();
+    send_from(&check, &source, evidence).await?;
+    if spares.is_empty() || !judge::judge(evidence).is_denial() {
+        return Ok(());
+    }
+    let Some(dial) = evidence
+        .explanation
+        .as_ref()
+        .and_then(|explanation| plan(explanation, evidence))
+    else {
+        return Ok(());
+    };
+    let agents = Agents::of(global, &check.server, &source.cluster).await?;
+    match clients::first_to_pass(&agents, &dial, spares).await {
+        Search::Passes(client) => {
+            second.denied_client = Some(source.name);
+            *evidence = second;
+            send_from(&check, &client, evidence).await?;
+        }
+        Search::AllDenied => evidence.has_untried_clients = false,
+        Search::Incomplete => {}
+    }
+    Ok(())
+}
+
+/// The parts of a check that are the same for each client.
+struct Check<'a> {
+    global: &'a GlobalArgs,
+    server: Client,
+    world: World,
+    from: Option<Name>,
+    destination: Destination,
+}
+
+/// Returns the best client first. If this cluster's policies deny all, it returns one, whose check shows that.
+async fn choose_clients(check: &Check<'_>, evidence: &mut Evidence) -> Vec<Side> {
+    let Check {
+        server,
+        world,
+        destination,
+        ..
+    } = check;
+    let Name::Long(namespace, name) = &destination.target.name else {
+        return Vec::new();
+    };
+    let service = ServiceName {
+        namespace: namespace.as_str().into(),
+        name: name.as_str().into(),
+    };
+    let mut all = world.clients_for(&service);
+    // Flows only improve the order.
+    let traffic = server
+        .traffic(clients::TRAFFIC_MINUTES, false)
+        .await
+        .unwrap_or_default();
+    let pairs = traffic
+        .clusters
+        .into_iter()
+        .flat_map(|cluster| cluster.pairs);
+    clients::prefer_callers(&mut all, &service, pairs.collect());
+    let example = all
+        .first()
+        .filter(|_| world.has_policies())
+        .and_then(|first| {
+            let question = Question {
+                source: first.name.parse().ok()?,
+                destination: destination.target.clone(),
+                protocol: evidence.protocol(),
+                request: None,
+            };
+            explain_call(world, question, destination.port_name.as_deref(), evidence).ok()
+        });
+    let Some(example) = example else {
+        return all;
+    };
+    // The first, its spares, and one that shows whether any remain.
+    let admitted = explained::admitted(
+        world,
+        &example,
+        evidence.protocol(),
+        &all,
+        clients::SPARES_MAX + 2,
+    );
+    // A backend would reach itself, and hide the denial.
+    all.sort_by_key(|client| {
+        example
+            .ways
+            .iter()
+            .any(|way| way.to.address == client.address)
+    });
+    all.truncate(1);
+    if admitted.is_empty() { all } else { admitted }
+}
+
+async fn send_from(check: &Check<'_>, source: &Side, evidence: &mut Evidence) -> Result<()> {
+    let Check {
+        global,
+        server,
+        world,
+        from,
+        destination,
+    } = check;
+    let mut to = destination.target.clone();
     output::note(&format!("clustermesh: sending from {source}"));
     evidence.from.clone_from(&source.name);
     evidence.source = Some(source.clone());
     let connecting = async {
-        Agents::of(global, &server, &source.cluster)
+        Agents::of(global, server, &source.cluster)
             .await?
             .connect(&source.node)
             .await
@@ -170,7 +287,7 @@ async fn gather(
     let question = Question {
         // By its name, so that the destination decides the address family.
         source: match from {
-            Some(address @ Name::Address(_)) => address,
+            Some(address @ Name::Address(_)) => address.clone(),
             _ => source.name.parse()?,
         },
         destination: to,
@@ -178,7 +295,7 @@ async fn gather(
         request: None,
     };
     let explanation =
-        match explain_call(&world, question, destination.port_name.as_deref(), evidence) {
+        match explain_call(world, question, destination.port_name.as_deref(), evidence) {
             Ok(explanation) => explanation,
             Err(obstacle) => {
                 evidence.obstacles.push(obstacle);
@@ -329,15 +446,7 @@ fn of_agent<T>(global: &GlobalArgs, answer: Result<T>, evidence: &mut Evidence) 
     answer.map_err(note).ok()
 }
 
-fn find_source(world: &World, from: Option<&Name>, to: &Name) -> Result<Side, Finding> {
-    let found = match (from, to) {
-        (Some(name), _) => world.sender(name),
-        (None, Name::Long(namespace, name)) => world.client_for(&ServiceName {
-            namespace: namespace.as_str().into(),
-            name: name.as_str().into(),
-        }),
-        (None, _) => None,
-    };
+fn check_source(world: &World, from: Option<&Name>, found: Option<Side>) -> Result<Side, Finding> {
     match found.filter(|side| !side.name.is_empty()) {
         Some(side) if side.cluster == world.cluster() => Ok(side),
         Some(side) => Err(Step::Client

@@ -6,6 +6,7 @@
 //! A store knows the policies of its own cluster only. If another cluster decides, its store must be asked, too:
 //! otherwise the verdict is [`Verdict::Unknown`].
 
+mod admitted;
 mod drill;
 mod gateway;
 mod headless;
@@ -26,6 +27,7 @@ use std::time::Duration;
 use clustermesh_node_core::policy::Sample;
 use serde::Serialize;
 
+pub use admitted::admitted;
 pub use drill::stranded_without;
 pub use gateway::{
     GatewayAnswer, OtherRule, ServiceShare, UrlExplanation, UrlQuestion, explain_url,

@@ -371,9 +371,9 @@ impl World {
         sides
     }
 
-    /// A pod or VM of this cluster that can try a service. It prefers the service's namespace, and there a client to a backend.
+    /// The pods and VMs of this cluster that can try a service, one for each identity. The order prefers the service's namespace, and there a client to a backend.
     #[must_use]
-    pub fn client_for(&self, service: &ServiceName) -> Option<Side> {
+    pub fn clients_for(&self, service: &ServiceName) -> Vec<Side> {
         let slices = self.slices().filter(|slice| slice.service == *service);
         let endpoints = slices.flat_map(|slice| &slice.group.endpoints);
         let backends: BTreeSet<IpAddr> = endpoints.map(|endpoint| endpoint.address).collect();
@@ -392,12 +392,28 @@ impl World {
                 place.address,
             )
         });
-        let mut sides = places.iter().map(|place| self.side(place));
-        sides.find(|side| {
-            self.reports
+        let (mut clients, mut identities) = (Vec::new(), BTreeSet::new());
+        for place in &places {
+            if identities.contains(&place.owner.identity) {
+                continue;
+            }
+            let side = self.side(place);
+            if self
+                .reports
                 .get(&side.node)
                 .is_some_and(|report| report.is_connected)
-        })
+            {
+                identities.insert(side.identity);
+                clients.push(side);
+            }
+        }
+        clients
+    }
+
+    /// Whether this cluster has a network policy of any kind.
+    #[must_use]
+    pub fn has_policies(&self) -> bool {
+        !self.policies.is_empty()
     }
 
     /// The side that a name means as the source of a connection.

@@ -16,12 +16,16 @@ use super::report::Finding;
 pub const POLICY_DENIED: &str = "policy-denied";
 
 /// A part is `None` or empty if the command did not get that far.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Evidence {
     pub from: String,
     pub to: String,
     /// The operator has named none.
     pub is_source_chosen: bool,
+    /// Policies may allow one of them.
+    pub has_untried_clients: bool,
+    /// The command's first choice, if a policy has denied it.
+    pub denied_client: Option<String>,
     pub is_udp: bool,
     pub request: Option<Request>,
     /// The step at which this cluster's L7 rules refuse that request.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use clustermesh_conditions::catalogue::kind_of;
 use clustermesh_conditions::catalogue::mesh::{
-    REQUESTS_DENIED, SERVICE_MISMATCH, SERVICE_NOT_GLOBAL, SERVICE_UNUSABLE,
+    CALLS_DENIED, REQUESTS_DENIED, SERVICE_MISMATCH, SERVICE_NOT_GLOBAL, SERVICE_UNUSABLE,
 };
 use clustermesh_conditions::catalogue::paths::PACKET_LOSS;
 use clustermesh_conditions::{Condition, Verdict};
@@ -28,7 +28,12 @@ pub fn judge(evidence: &Evidence) -> Report {
         evidence
             .source
             .iter()
-            .map(|source| Step::Client.ok(source.to_string())),
+            .map(|source| match &evidence.denied_client {
+                Some(denied) => {
+                    Step::Client.ok(format!("{source}, chosen because a policy denies {denied}"))
+                }
+                None => Step::Client.ok(source.to_string()),
+            }),
     );
     findings.extend(
         evidence
@@ -79,9 +84,7 @@ pub fn judge(evidence: &Evidence) -> Report {
         }
     }
     for cause in &mut causes {
-        if evidence.is_source_chosen
-            && matches!(cause.step, Step::EgressPolicy | Step::IngressPolicy)
-        {
+        if evidence.is_source_chosen && cause.is_denial() {
             cause.remedy = format!(
                 "this command has chosen {}, so name a real client as FROM; or {}",
                 evidence.from, cause.remedy
@@ -104,12 +107,19 @@ pub fn judge(evidence: &Evidence) -> Report {
     // The sort is stable, so each step keeps its worst finding, and is "not checked" only without any.
     findings.sort_by_key(|finding| finding.step);
     findings.dedup_by_key(|finding| finding.step);
-    Report {
+    let mut report = Report {
         from: evidence.from.clone(),
         to: evidence.to.clone(),
         findings,
         conditions,
+    };
+    // The denial of a client that nobody has named may be intended.
+    if evidence.has_untried_clients && report.is_denial() {
+        for finding in &mut report.findings {
+            finding.result = finding.result.min(Verdict::Unknown);
+        }
     }
+    report
 }
 
 /// The records do not lead to the destination.
@@ -448,6 +458,8 @@ fn connection(evidence: &Evidence, related: &[Condition]) -> Finding {
     match related.iter().find(|condition| {
         condition.is_fault()
             || (REQUESTS_DENIED.matches(condition) && evidence.responses().is_empty())
+            // The denied client may be the one that the operator means.
+            || (CALLS_DENIED.matches(condition) && evidence.is_source_chosen)
     }) {
         Some(condition) => step
             .finding(

@@ -1,5 +1,7 @@
 //! The verdict on a connection, for people and as JSON. The field names and the names of steps are an interface.
 
+use clustermesh_conditions::catalogue::in_force::PROXY_FAILS;
+use clustermesh_conditions::catalogue::mesh::CALLS_WITHOUT_PROXY;
 use clustermesh_conditions::{Condition, Verdict, list};
 use serde_json::{Value, json};
 
@@ -68,6 +70,12 @@ pub struct Finding {
 }
 
 impl Finding {
+    /// A missing proxy stops calls at the same steps, but those of every client.
+    pub fn is_denial(&self) -> bool {
+        matches!(self.step, Step::EgressPolicy | Step::IngressPolicy)
+            && ![PROXY_FAILS.remedy, CALLS_WITHOUT_PROXY.remedy].contains(&self.remedy.as_str())
+    }
+
     pub fn remedy(self, remedy: impl Into<String>) -> Self {
         Self {
             remedy: remedy.into(),
@@ -99,6 +107,12 @@ impl Report {
         self.findings
             .iter()
             .find(|finding| finding.result == self.verdict() && !finding.remedy.is_empty())
+    }
+
+    /// Whether a policy stops this client, so that another one may pass.
+    pub fn is_denial(&self) -> bool {
+        self.cause()
+            .is_some_and(|cause| cause.is_denial() && cause.result > Verdict::Warning)
     }
 
     pub fn to_json(&self) -> Value {

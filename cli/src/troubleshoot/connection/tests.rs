@@ -1,5 +1,5 @@
 use clustermesh_api::v1::denial::Reason;
-use clustermesh_api::v1::{ClusterDenials, Denial, FlowEnd};
+use clustermesh_api::v1::{ClusterDenials, Denial, FlowEnd, FlowPair};
 use clustermesh_conditions::catalogue::mesh::{PEER_DISCONNECTED, SERVICE_UNUSABLE};
 use clustermesh_explain::Verdict::{Allowed, Dropped as Denied, Unknown};
 use clustermesh_explain::{BackendAnswer, Kind, ServiceAnswer, Stage, Way};
@@ -381,4 +381,58 @@ fn answered_handshakes_do_not_excuse_a_failed_request() {
         expect(&asked("http://db/x", &responses), heading, word);
     }
     expect(&asked("https://db/x", &[]), "WARNING at connection", "TLS");
+}
+
+#[test]
+fn a_chosen_clients_denial_is_a_failure_only_if_no_other_client_is_left() {
+    for (stages, has_untried_clients, heading) in [
+        (
+            [Allowed, Allowed, Denied],
+            true,
+            "UNKNOWN at ingress-policy",
+        ),
+        (
+            [Allowed, Allowed, Denied],
+            false,
+            "FAILING at ingress-policy",
+        ),
+        ([Allowed; 3], true, "FAILING at backend"),
+    ] {
+        let evidence = Evidence {
+            is_source_chosen: true,
+            has_untried_clients,
+            ..seen(stages, Call::Silent, Call::Silent, Some(CALLS))
+        };
+        expect(&evidence, heading, "Remedy");
+    }
+}
+
+#[test]
+fn a_recent_caller_is_the_first_choice() {
+    let end = |name: &str| {
+        Some(FlowEnd {
+            cluster: "a".to_owned(),
+            namespace: "shop".to_owned(),
+            name: name.to_owned(),
+        })
+    };
+    let pairs = [
+        ("batch", "other", 90, 0),
+        ("scan", "db", 50, 50),
+        ("web", "db", 2, 0),
+    ];
+    let pairs = pairs.map(|(from, to, flows, dropped)| FlowPair {
+        source: end(from),
+        destination: end(to),
+        flows,
+        dropped,
+        ..FlowPair::default()
+    });
+    let mut all = ["batch-1", "scan-1", "web-1"].map(|name| side("a", name, 1));
+    let service = ServiceName {
+        namespace: "shop".into(),
+        name: "db".into(),
+    };
+    clients::prefer_callers(&mut all, &service, pairs.into());
+    assert_eq!(all[0].name, "shop/web-1");
 }

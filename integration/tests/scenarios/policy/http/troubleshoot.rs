@@ -54,6 +54,8 @@ async fn troubleshoot_follows_the_policies_of_its_own_cluster_and_of_a_peer() {
             pods.push(cluster.node(0).add_pod(NAMESPACE, name).await.unwrap());
         }
         cluster.wait_converged().await.unwrap();
+        // The stranger has the lower address, and nobody has called yet.
+        expect(cluster, "shop/api", true, &["pod shop/web"]).await;
         let vip = cluster
             .service_address(NAMESPACE, "api", false)
             .await
@@ -75,5 +77,9 @@ async fn troubleshoot_follows_the_policies_of_its_own_cluster_and_of_a_peer() {
             &["no port named pg", "[\"web\"]"],
         )
         .await;
+    }
+    apply(&lab, &POLICY.replace("app: web", "app: nobody")).await;
+    for cluster in [home, peer] {
+        expect(cluster, "shop/api", false, &["FAILING at ingress-policy"]).await;
     }
 }
