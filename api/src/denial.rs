@@ -22,19 +22,24 @@ impl Denial {
         self.source.as_ref().map_or("", |end| &end.cluster)
     }
 
-    /// Keeps at most `count_max` valid ones. Clusters, Services and reasons take turns, so that a port scan hides no other denial.
+    /// Keeps at most `count_max` valid ones. Clusters, Services and reasons take turns, and so do their callers. A port scan thus hides no other denial.
     #[must_use]
     pub fn bounded(denials: impl IntoIterator<Item = Self>, count_max: usize) -> Vec<Self> {
         let (mut turns, mut queue) = (BTreeMap::<_, usize>::new(), Vec::new());
+        let mut of_caller = BTreeMap::<_, usize>::new();
         for denial in denials.into_iter().filter(Self::is_valid) {
             let group = (
                 denial.source_cluster().to_owned(),
                 denial.services.clone(),
                 denial.reason,
             );
+            let repeats = of_caller
+                .entry((group.clone(), denial.source_identity))
+                .or_default();
+            *repeats += 1;
             let turn = turns.entry(group).or_default();
             *turn += 1;
-            queue.push((*turn, denial));
+            queue.push(((*repeats, *turn), denial));
         }
         queue.sort_by_key(|(turn, denial)| (*turn, denial.services.is_empty()));
         let mut kept = Vec::new();

@@ -56,6 +56,7 @@ pub(crate) fn denial_seeds() -> Vec<Vec<u8>> {
             services: vec!["shop/cart".to_owned(), "shop/unshared".to_owned()],
             policies: "free\ntext".to_owned(),
             reason: reason.into(),
+            source_identity: 300,
         }];
         let clusters = vec![ClusterDenials {
             denials,

@@ -276,16 +276,22 @@ pub fn remove_explained(found: &mut Vec<Condition>) {
         (SERVICE_REFUSES, &[SERVICE_STRANDED]),
     ];
     for (cause, symptoms) in EXPLAINED {
-        let mut explained = BTreeMap::<String, u64>::new();
+        let mut explained = BTreeMap::<String, (u64, BTreeSet<u32>)>::new();
         for entry in found.iter().filter(|entry| cause.matches(entry)) {
-            *explained.entry(entry.object.clone()).or_default() += entry.nodes_total;
+            let (count, callers) = explained.entry(entry.object.clone()).or_default();
+            *count += entry.nodes_total;
+            callers.extend(&entry.callers);
         }
         // The server's own findings have no nodes. A node's finding explains only one node's symptom.
         found.retain(|entry| {
             let witnesses = explained
                 .get(&entry.object)
                 .filter(|_| is_among(symptoms, entry));
-            witnesses.is_none_or(|count| (1..entry.nodes_total).contains(count))
+            witnesses.is_none_or(|(count, callers)| {
+                let is_for_all = callers.is_empty() || callers.contains(&0);
+                (1..entry.nodes_total).contains(count)
+                    || !(is_for_all || entry.callers.iter().all(|caller| callers.contains(caller)))
+            })
         });
     }
 }

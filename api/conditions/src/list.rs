@@ -1,7 +1,7 @@
 //! Lists of conditions: their limits, their merge, and their JSON.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
@@ -18,6 +18,8 @@ const TEXT_BYTES_MAX: usize = 1_024;
 const ENTRY_BYTES_MIN: usize = 128;
 /// Nodes that one entry names.
 pub const NODES_NAMED_MAX: usize = 5;
+/// Callers that one entry keeps.
+const CALLERS_MAX: usize = 16;
 /// With more causes for one code and object, they probably differ only in each node's addresses. The rarer ones
 /// then share one entry.
 const CAUSES_MAX: usize = 8;
@@ -41,6 +43,8 @@ pub fn bounded(list: Conditions, bytes_max: usize) -> Conditions {
         if bytes > bytes_max {
             break;
         }
+        entry.callers.truncate(CALLERS_MAX);
+        entry.callers.shrink_to_fit();
         kept.insert(place, entry);
     }
     Conditions {
@@ -137,7 +141,9 @@ fn joined(mut reports: Vec<(&str, Condition)>) -> Option<Condition> {
     let mut starts = Vec::from_iter(reports.iter().map(|(_, entry)| entry.since_unix_ms));
     starts.sort_unstable();
     let named = reports.iter().take(NODES_NAMED_MAX);
+    let callers = BTreeSet::from_iter(reports.iter().flat_map(|(_, entry)| &entry.callers));
     Some(Condition {
+        callers: callers.into_iter().copied().collect(),
         since_unix_ms: starts[starts.len() / 2],
         nodes: named.map(|(node, _)| (*node).to_owned()).collect(),
         nodes_total: reports.len() as u64,

@@ -26,8 +26,8 @@ use crate::base::ticks;
 
 const READ_EVERY: Duration = Duration::from_secs(1);
 
-/// The places with each symptom.
-type Symptoms = BTreeMap<&'static str, BTreeSet<String>>;
+/// The places with each symptom, and the callers' identities.
+type Symptoms = (BTreeMap<&'static str, BTreeSet<String>>, BTreeSet<u32>);
 
 #[derive(Default)]
 struct Detector {
@@ -103,7 +103,11 @@ impl Detector {
             BTreeMap::<String, Symptoms>::new(),
             BTreeMap::<String, Symptoms>::new(),
         );
+        let pods = lb.node.pods.borrow().clone();
         for call in &judged.lasting {
+            let caller = pods.iter().find(|pod| {
+                call.source != call.destination && pod.addresses.contains(&ip(&call.source))
+            });
             let port = called(call).port();
             let (services, place) = if call.kind == UNANSWERED_NO_BACKEND {
                 let frontend = frontend_key(called(call).ip(), port, call.protocol);
@@ -143,21 +147,25 @@ impl Detector {
                 judged.expired.push(*call);
             }
             for service in services {
-                let symptoms = found.entry(service).or_default();
+                let (symptoms, callers) = found.entry(service).or_default();
+                callers.extend(caller.map(|pod| pod.identity));
                 symptoms.entry(symptom).or_default().insert(place.clone());
             }
         }
         silent.retain(|service, _| !failing.contains_key(service));
         let mut conditions = Vec::new();
         for (kind, found) in [(&CALLS_UNANSWERED, failing), (&BACKEND_SILENT, silent)] {
-            for (service, symptoms) in found.into_iter().take(MAX_SERVICES_NAMED) {
+            for (service, (symptoms, callers)) in found.into_iter().take(MAX_SERVICES_NAMED) {
                 let parts = symptoms.iter().map(|(symptom, places)| {
                     format!("{symptom} {}", some_of(places.iter().map(String::as_str)))
                 });
-                conditions.push(kind.raise(
-                    format!("service {service}"),
-                    Vec::from_iter(parts).join("; "),
-                ));
+                conditions.push(Condition {
+                    callers: callers.into_iter().collect(),
+                    ..kind.raise(
+                        format!("service {service}"),
+                        Vec::from_iter(parts).join("; "),
+                    )
+                });
             }
         }
         conditions

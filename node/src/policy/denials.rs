@@ -169,6 +169,11 @@ fn named(
             services: services.take(MAX_SERVICES_PER_DENIAL).cloned().collect(),
             policies: Vec::from_iter(policies.iter().map(ToString::to_string)).join(", "),
             reason: call.reason,
+            source_identity: if model.numbering().is_anonymous(call.source_identity) {
+                0
+            } else {
+                call.source_identity
+            },
         }
     });
     Denial::bounded(denials, MAX_DENIALS_PER_REPORT)

@@ -147,7 +147,13 @@ pub fn conditions<'a>(
         if !policies.is_empty() {
             cause += &format!(": {policies}");
         }
-        let condition = kind.raise(format!("service {service}"), cause);
+        let condition = Condition {
+            callers: denials
+                .iter()
+                .map(|denial| denial.source_identity)
+                .collect(),
+            ..kind.raise(format!("service {service}"), cause)
+        };
         found.push(match reason {
             Reason::MtlsRequired => condition.with_remedy(MTLS_REMEDY),
             _ => condition,
@@ -191,6 +197,7 @@ mod tests {
             services: vec![service.to_owned()],
             policies: "shop/secret".to_owned(),
             reason: Reason::Policy.into(),
+            source_identity: 300,
         }
     }
 
@@ -248,6 +255,38 @@ mod tests {
         );
         assert!(!denied.is_fault());
         assert_eq!(other.object, "service shop/pay");
+    }
+
+    #[test]
+    fn a_denied_caller_hides_no_other_callers_outage() {
+        let lab = sharing_cart(&Kind::Services.cache_prefix("b"));
+        for (source_identity, failing, is_outage) in [
+            (300, [300, 300], false),
+            (300, [300, 301], true),
+            (0, [300, 301], false),
+        ] {
+            let denied = Denial {
+                source_identity,
+                ..denial("a", "shop/cart")
+            };
+            let reports = failing.map(|caller| Condition {
+                callers: vec![caller],
+                ..CALLS_UNANSWERED.raise("service shop/cart", "")
+            });
+            let mut found =
+                clustermesh_conditions::list::merged(["n1", "n2"].into_iter().zip(reports));
+            found.extend(conditions(
+                &lab.reader,
+                "a",
+                std::iter::once(("b", &denied)),
+            ));
+            remove_explained(&mut found);
+            assert_eq!(
+                found.iter().any(Condition::is_fault),
+                is_outage,
+                "{found:?}"
+            );
+        }
     }
 
     #[test]

@@ -288,6 +288,13 @@ impl<'lab> Scene<'lab> {
                 self.programs.insert(format!("proxy-{node}"), proxy);
             }
             ["stop-proxy", node] => _ = self.programs.remove(&format!("proxy-{node}")),
+            ["dial", name, to] => {
+                let line =
+                    format!("probe --attempts 1000 --every-ms 500 --timeout-ms 2000 --to {to}");
+                let log = self.lab.folder().join(format!("{name}-dial.log"));
+                let program = Process::start(name, &mut self.traffic(name, &line), &log)?;
+                self.programs.insert(name.to_owned(), program);
+            }
             ["serve", name] => self.serve(name, None).await?,
             ["delete-pod", name] => {
                 self.programs.remove(name);

@@ -19,6 +19,16 @@ rounds:
       repair: [backend: reopen]
       cause: [calls get no answer, in b at port 8080]
       trace: [step=backend]
+    - name: blocked-beside-a-denied-client
+      setup: [lab: add-pod scanner a1 scanner]
+      inject:
+        - a: policy scanner egress '{"ports":[{"port":53,"protocol":"UDP"}]}'
+        - lab: dial scanner $ROW.shop.svc.clusterset.local:80
+        - client: note_address
+        - backend: drop_client
+      repair: [backend: reopen, lab: delete-pod scanner, a: delete networkpolicy]
+      cause: [calls get no answer, a network policy in a]
+      trace: [step=backend]
     - name: headless-pod-silent
       call: |
         pods=$(getent ahostsv4 ${TO%:*} | awk '/STREAM/ { print $1 }')
