@@ -57,6 +57,8 @@ impl Capability {
     /// Other agents would reset connections at once, or never.
     pub(super) const RESET_DELAY: Self =
         Self::new("service-reset-delay", "resetAfterSeconds of Services");
+    /// Other agents would leave all traffic to the last preferred backend.
+    pub(super) const MIN_READY: Self = Self::new("service-min-ready", "minReady of Services");
     pub(super) const SERVICE_ROUTES: Self = Self::new("service-routes", "routes between Services");
     /// Other agents would compare source ranges with a load balancer's address, and accept both versions of TLS.
     pub(super) const GATEWAY_SETTINGS: Self = Self::new(

@@ -27,17 +27,26 @@ pub struct ClusterPreference {
     /// share. 0: they get connections only when no preferred one is ready.
     #[serde(skip_serializing_if = "is_zero")]
     pub min_ready_percent: u8,
+    /// The same as a number of backends, so deleted pods are missed, too. With both fields, the smaller share stays.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub min_ready: u16,
 }
 
-const fn is_zero(number: &u8) -> bool {
-    *number == 0
+fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
 }
 
 impl ClusterPreference {
     /// True if nothing is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        !self.names_clusters() && self.min_ready_percent == 0
+        !self.names_clusters() && !self.spills_over()
+    }
+
+    /// True if the next backends can get a share while some preferred ones are ready.
+    #[must_use]
+    pub const fn spills_over(&self) -> bool {
+        self.min_ready_percent > 0 || self.min_ready > 0
     }
 
     /// True if it replaces the affinity.

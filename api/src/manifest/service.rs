@@ -248,6 +248,7 @@ impl Definition for ServiceManifest {
         receivers: Receivers::AllNodes,
         capabilities: &[
             Capability::PODS_ONLY,
+            Capability::MIN_READY,
             Capability::SAME_NODE,
             Capability::SOURCE_RANGES,
             Capability::RESET_DELAY,
@@ -267,6 +268,7 @@ impl Definition for ServiceManifest {
         let restricts = spec.service_type.is_some() && !spec.load_balancer_source_ranges.is_empty();
         let needs = [
             spec.pods_only.then_some(Capability::PODS_ONLY),
+            (spec.clusters.min_ready > 0).then_some(Capability::MIN_READY),
             prefers_node.then_some(Capability::SAME_NODE),
             restricts.then_some(Capability::SOURCE_RANGES),
             spec.failover

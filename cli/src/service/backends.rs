@@ -167,6 +167,7 @@ fn predicted(service: &StoredService, backends: &[Backend], facts: &Facts) -> BT
         global: annotations.global,
         affinity,
         min_ready_percent: service.object.spec.clusters.min_ready_percent,
+        min_ready: service.object.spec.clusters.min_ready,
         // Together the nodes of all zones use every zone.
         own_zone_first: false,
     };
@@ -448,6 +449,12 @@ fn preference(service: &StoredService) -> String {
         (_, false) => format!("weights {}", weights.join(", ")),
         _ => format!("affinity {}", service.object.service_annotations().affinity),
     };
+    if clusters.min_ready > 0 {
+        text += &format!(
+            ", less preferred backends are added below {} ready",
+            clusters.min_ready
+        );
+    }
     if clusters.min_ready_percent > 0 {
         text += &format!(
             ", less preferred backends are added below {} % ready",

@@ -26,8 +26,13 @@ pub(super) fn check(service: &Object<ServiceSpec>) -> Checked {
         return Err((MIN_READY.to_owned(), Fault::Check("must be 0 to 100")));
     }
     if !clusters.names_clusters() {
+        let field = if clusters.min_ready > 0 {
+            "spec.clusters.minReady"
+        } else {
+            MIN_READY
+        };
         return match annotations.affinity {
-            Affinity::None => Err((MIN_READY.to_owned(), Fault::Check(NOTHING_PREFERRED))),
+            Affinity::None => Err((field.to_owned(), Fault::Check(NOTHING_PREFERRED))),
             Affinity::Local | Affinity::Remote => Ok(()),
         };
     }

@@ -40,6 +40,8 @@ pub struct Wish {
     pub affinity: Affinity,
     /// While a smaller part of the preferred backends is ready, percent, others get the missing share; 0 = never.
     pub min_ready_percent: u8,
+    /// The same as a number of backends.
+    pub min_ready: u16,
     /// Ready backends of this node's zone go first.
     pub own_zone_first: bool,
 }
@@ -50,6 +52,7 @@ impl Wish {
             global: service.global,
             affinity: service.affinity,
             min_ready_percent: service.clusters.min_ready_percent,
+            min_ready: service.clusters.min_ready,
             own_zone_first: service.own_zone_first,
         }
     }
@@ -124,7 +127,7 @@ pub fn select<C: Candidate>(
 }
 
 /// Returns the backends that take new connections. There is more than one part only while too few of the preferred ones
-/// are ready. The first part then gets a share as large as its health, compared with [`Wish::min_ready_percent`].
+/// are ready. The first part then gets a share as large as its health, compared with [`Wish::min_ready_percent`] and [`Wish::min_ready`].
 pub fn spread<C: Candidate + Clone>(
     mut candidates: Vec<C>,
     wish: &Wish,
@@ -150,15 +153,16 @@ pub fn spread<C: Candidate + Clone>(
             c.rank() == first.rank()
                 && (wish.affinity == Affinity::None || c.is_local() == first.is_local())
         };
-        let wanted = u64::from(wish.min_ready_percent);
         let mut share = left;
-        if are_ready && wanted > 0 {
+        if are_ready && (wish.min_ready_percent > 0 || wish.min_ready > 0) {
             let all = candidates
                 .iter()
                 .filter(|c| is_alike(c) && !c.is_evacuated());
             let all = all.count();
             let [ready, all] = [used.len(), all].map(|n| u64::try_from(n).unwrap_or(u64::MAX));
-            let health = WHOLE.saturating_mul(100).saturating_mul(ready) / (wanted * all).max(1);
+            let wanted =
+                (u64::from(wish.min_ready_percent) * all).max(u64::from(wish.min_ready) * 100);
+            let health = WHOLE.saturating_mul(100).saturating_mul(ready) / wanted.max(1);
             share = health.clamp(1, left);
         }
         left -= share;
@@ -183,6 +187,8 @@ fn keep_nearest<C: Candidate>(used: &mut Vec<C>) {
 
 #[cfg(test)]
 mod tests {
+    use proptest::{prop_assert_eq, proptest};
+
     use super::*;
     use Condition::{Draining, Ready, Unusable};
 
@@ -394,6 +400,18 @@ mod tests {
         }
     }
 
+    proptest! {
+        #[test]
+        fn a_minimum_number_holds_whether_or_not_the_failed_pods_still_exist(ready in 1..20_u32, failed in 0..20_usize) {
+            let mut candidates = vec![(L, Unusable); failed];
+            candidates.extend((0..ready).map(|_| (L, Ready)).chain([(R, Ready); 10]));
+            let wish = Wish { global: true, affinity: Affinity::Local, min_ready: 10, ..Wish::default() };
+            let shares = Vec::from_iter(spread(candidates, &wish).0.iter().map(|part| part.share));
+            prop_assert_eq!(shares[0], 100 * ready.min(10));
+            prop_assert_eq!(shares.iter().sum::<u32>(), 1_000);
+        }
+    }
+
     #[test]
     fn others_get_what_too_few_preferred_backends_leave() {
         let spread = |candidates: Vec<(bool, Condition)>, affinity, min_ready_percent| {
@@ -401,7 +419,7 @@ mod tests {
                 global: true,
                 affinity,
                 min_ready_percent,
-                own_zone_first: false,
+                ..Wish::default()
             };
             let (parts, _) = spread(candidates, &wish);
             let parts = parts.iter();

@@ -90,8 +90,8 @@ impl Model {
         cluster_ip: Option<IpAddr>,
     ) -> Vec<Vec<SocketAddr>> {
         let declared = self.services.declaration(service);
-        let has_shares = declared
-            .is_some_and(|of| !of.clusters.weights.is_empty() || of.clusters.min_ready_percent > 0);
+        let has_shares =
+            declared.is_some_and(|of| !of.clusters.weights.is_empty() || of.clusters.spills_over());
         let declared = declared.into_iter();
         let vips = declared.flat_map(|of| &of.addresses).chain(&cluster_ip);
         let lists = vips.filter_map(|vip| self.actual.list_of(&frontend_key(*vip, port, protocol)));
