@@ -80,10 +80,10 @@ impl Lifecycle for GatewayFeature {
 
 impl Feature for GatewayFeature {
     fn start(self: Arc<Self>, drain: &Drain) -> anyhow::Result<()> {
-        let input = self
-            .node
-            .inputs
-            .track("gateway", &[Topic::Routes, Topic::Maps, Topic::Policies]);
+        let input = self.node.inputs.track(
+            "gateway",
+            &[Topic::Routes, Topic::Maps, Topic::Policies, Topic::Services],
+        );
         let ending = drain.clone();
         drain.spawn("gateway", async move {
             tokio::select! {

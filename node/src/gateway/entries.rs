@@ -13,7 +13,7 @@ use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP, ServiceName};
 use clustermesh_process::feed::Entries;
 use clustermesh_proxy_core::access::passwords_key;
 use clustermesh_proxy_core::feed;
-use clustermesh_proxy_core::route::{Item, backends_key, certificate_key, udp_key};
+use clustermesh_proxy_core::route::{Item, SPARES_PREFIX, backends_key, certificate_key, udp_key};
 
 /// Lists of backends, by their keys.
 pub(crate) type Backends = BTreeMap<String, Vec<Vec<SocketAddr>>>;
@@ -187,9 +187,15 @@ impl Served {
             true => model.proxy_backends(&of.name, of.port, of.cluster_ip),
             false => vec![of.endpoints.clone()],
         };
+        let spares = self.services.iter().filter_map(|(key, source)| {
+            let spares = model.proxy_spares(&source.name, source.port);
+            (source.endpoints.is_empty() && !spares.is_empty())
+                .then(|| (format!("{SPARES_PREFIX}{key}"), vec![spares]))
+        });
         self.services
             .iter()
             .map(|(key, of)| (key.clone(), list(of)))
+            .chain(spares)
             .collect()
     }
 

@@ -65,7 +65,7 @@ impl Detector {
             let (watched, mut real_by_listed) = (model.watched_frontends(), BTreeMap::new());
             for (key, of) in watched {
                 let pair = |real: &SocketAddr| (model.listed_socket(key, *real), *real);
-                real_by_listed.extend(of.backends.iter().map(pair));
+                real_by_listed.extend(of.backends.union(&of.spares).map(pair));
             }
             (watched.clone(), real_by_listed)
         }) else {

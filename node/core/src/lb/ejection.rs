@@ -1,7 +1,7 @@
 //! Ejects backends whose handshakes fail, or take far longer than the others'.
 //!
-//! The measure is the lower median of a frontend's backends. So a fault that most of them share ejects none, and neither does a client
-//! whom policies deny everywhere.
+//! The measure is the lower median of a frontend's backends. If most of them fail, none is an outlier. They are then ejected
+//! together, provided that there are spares, and that those do not fail as well.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -25,6 +25,8 @@ const FAILURES_MIN: f64 = 3.0;
 const FAILED_SHARE_MIN: f64 = 0.1;
 /// Each further ejection lasts twice as long, up to this or the first one's duration, milliseconds.
 const EJECTION_MS_MAX: u64 = 300_000;
+/// Spares that have failed are tried again after so long, milliseconds. Without traffic, their failures would fade in seconds.
+const SPARES_AVOIDED_MS: u64 = 60_000;
 /// Earlier ejections no longer count after so long in use, milliseconds.
 const CALM_MS: u64 = 300_000;
 
@@ -35,6 +37,8 @@ pub struct Watched {
     pub settings: OutlierDetection,
     /// The backends that it would use if none were ejected.
     pub backends: BTreeSet<SocketAddr>,
+    /// Those that would follow if all were ejected, such as the next cluster's.
+    pub spares: BTreeSet<SocketAddr>,
 }
 
 /// The ejected backends of each frontend that has some.
@@ -83,6 +87,13 @@ impl Recent {
         (all >= SAMPLES_MIN).then(|| self.failed / all)
     }
 
+    fn is_failing(&self) -> bool {
+        self.failed >= FAILURES_MIN
+            && self
+                .failed_share()
+                .is_some_and(|share| share > FAILED_SHARE_MIN)
+    }
+
     fn mean_ms(&self) -> Option<f64> {
         (self.answered >= SAMPLES_MIN).then(|| self.answered_ms / self.answered)
     }
@@ -116,6 +127,8 @@ impl Backend {
 #[derive(Debug, Default)]
 pub struct Ejections {
     frontends: BTreeMap<FrontendKey, BTreeMap<SocketAddr, Backend>>,
+    /// The handshakes of all spares of a frontend together, and the time until which they count as failing.
+    spares: BTreeMap<FrontendKey, (Recent, u64)>,
 }
 
 impl Ejections {
@@ -127,6 +140,7 @@ impl Ejections {
         now_ms: u64,
     ) -> Vec<Ejection> {
         self.frontends.retain(|key, _| watched.contains_key(key));
+        self.spares.retain(|key, _| watched.contains_key(key));
         let mut ejections = Vec::new();
         for (key, watched) in watched {
             let backends = self.frontends.entry(*key).or_default();
@@ -137,6 +151,22 @@ impl Ejections {
                     backend
                         .recent
                         .add(&new.get(address).copied().unwrap_or_default());
+                }
+            }
+            let (spares, failing_until_ms) = self.spares.entry(*key).or_default();
+            let mut sum = HandshakeCounts::default();
+            for counts in watched.spares.iter().filter_map(|spare| new.get(spare)) {
+                sum.answered += counts.answered;
+                sum.failed += counts.failed;
+            }
+            spares.add(&sum);
+            if spares.is_failing() {
+                (*spares, *failing_until_ms) = (Recent::default(), now_ms + SPARES_AVOIDED_MS);
+            }
+            if !watched.spares.is_empty() && *failing_until_ms <= now_ms {
+                ejections.extend(eject_together(backends, &watched.settings, now_ms));
+                if backends.values().all(|backend| backend.until_ms > now_ms) {
+                    continue;
                 }
             }
             let free = keep_cap(backends, &watched.settings, now_ms);
@@ -165,6 +195,39 @@ impl Ejections {
             .filter(|(_, ejected)| !ejected.is_empty())
             .collect()
     }
+}
+
+/// Ejects all backends if most of those in use fail. They return together, or the first would get all traffic.
+fn eject_together(
+    backends: &mut BTreeMap<SocketAddr, Backend>,
+    settings: &OutlierDetection,
+    now_ms: u64,
+) -> Vec<Ejection> {
+    let in_use = || {
+        backends
+            .values()
+            .filter(|backend| backend.until_ms <= now_ms)
+    };
+    if 2 * in_use()
+        .filter(|backend| backend.recent.is_failing())
+        .count()
+        <= in_use().count()
+    {
+        return Vec::new();
+    }
+    let durations = backends
+        .values_mut()
+        .map(|backend| backend.eject(settings, now_ms));
+    let duration_ms = durations.min().unwrap_or_default();
+    let ejections = backends.iter_mut().map(|(address, backend)| {
+        backend.until_ms = now_ms + duration_ms;
+        Ejection {
+            backend: *address,
+            cause: Cause::Failures,
+            duration_ms,
+        }
+    });
+    ejections.collect()
 }
 
 /// Ends ejections beyond the cap, which falls when other backends leave. Returns how many more it allows.

@@ -53,6 +53,10 @@ impl Model {
         name: ServiceName,
         record: Option<Arc<StoredManifest>>,
     ) {
+        if self.routing.records.is_empty() {
+            // Services have spares for the proxy only while there are routes.
+            self.services.mark_backends(|_| true);
+        }
         self.routing.set(kind, name, record);
         if kind == ManifestKind::ProxyGateway {
             let gateways = self.routing_records().map_while(|of| PolicyGateway::of(of));

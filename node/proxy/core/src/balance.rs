@@ -162,6 +162,9 @@ pub struct Balancer {
     places: HashMap<SocketAddr, usize>,
     tokens: HashMap<u64, SocketAddr>,
     ejected: usize,
+    /// The backends that the Service prefers next. They take over when the others cannot make up for the ejected ones.
+    spares: Option<Box<Self>>,
+    is_spare: bool,
     requests: f64,
     retries: f64,
     counted_at: Duration,
@@ -189,6 +192,19 @@ impl Balancer {
                 self.entries.push((place, range.clone()));
             }
         }
+        self.keep_cap();
+    }
+
+    /// Replaces the spares.
+    pub fn set_spares(&mut self, key: &str, groups: &[Vec<SocketAddr>]) {
+        let mut spares = self.spares.take().unwrap_or_default();
+        spares.is_spare = true;
+        spares.set(key, groups);
+        self.spares = (!spares.backends.is_empty()).then_some(spares);
+        self.keep_cap();
+    }
+
+    fn keep_cap(&mut self) {
         let most = self.ejected_max();
         self.ejected = 0;
         for backend in self.backends.iter_mut().filter(|of| of.is_ejected) {
@@ -197,8 +213,22 @@ impl Balancer {
         }
     }
 
-    /// A third of the backends, or one of two. If more fail, the cause is hardly theirs, and the rest could not carry the load.
     fn ejected_max(&self) -> usize {
+        if self.is_spare || self.spares.is_some() {
+            self.backends.len()
+        } else {
+            self.bearable()
+        }
+    }
+
+    fn spares_in_use(&self) -> Option<&Self> {
+        self.spares
+            .as_deref()
+            .filter(|_| self.ejected > self.bearable())
+    }
+
+    /// The rest can carry the load of a third of the backends, or of one of two.
+    fn bearable(&self) -> usize {
         match self.backends.len() {
             2 => 1,
             count => count / 3,
@@ -208,7 +238,10 @@ impl Balancer {
     /// The backend that a session's [`token`] names.
     #[must_use]
     pub fn of_token(&self, token: u64) -> Option<SocketAddr> {
-        self.tokens.get(&token).copied()
+        self.tokens
+            .get(&token)
+            .or_else(|| self.spares_in_use()?.tokens.get(&token))
+            .copied()
     }
 
     /// Chooses a backend that is not among `tried`. It is an ejected one only if no other is left.
@@ -228,11 +261,32 @@ impl Balancer {
         let mut random = Random(random);
         let is_new = |of: &Backend| fits(of.address);
         let is_good = |of: &Backend| is_new(of) && of.is_available(now);
-        let all = 0..self.entries.len();
-        let drawn = self.draw(&all, &mut random, is_good);
-        let drawn = drawn.or_else(|| self.search(&mut random, is_good));
-        let (first, group) = drawn.or_else(|| self.search(&mut random, is_new))?;
-        let second = self.draw(group, &mut random, |of| {
+        let spare = self.spares_in_use().and_then(|spares| {
+            // The spares get the share of the ejected backends.
+            let (drawn, _) = self.entry(random.below(self.entries.len()))?;
+            if is_good(drawn) {
+                Some(drawn.address)
+            } else {
+                // If those fail too, the few that are left still cannot carry everything.
+                spares
+                    .choose_good(now, &mut random, &is_good)
+                    .or_else(|| is_new(drawn).then_some(drawn.address))
+            }
+        });
+        spare
+            .or_else(|| self.choose_good(now, &mut random, &is_good))
+            .or_else(|| Some(self.search(&mut random, is_new)?.0.address))
+    }
+
+    fn choose_good(
+        &self,
+        now: Duration,
+        random: &mut Random,
+        is_good: &impl Fn(&Backend) -> bool,
+    ) -> Option<SocketAddr> {
+        let drawn = self.draw(&(0..self.entries.len()), random, is_good);
+        let (first, group) = drawn.or_else(|| self.search(random, is_good))?;
+        let second = self.draw(group, random, |of| {
             of.address != first.address && is_good(of)
         });
         Some(match second {
@@ -275,6 +329,10 @@ impl Balancer {
         place
             .inspect(|place| self.backends[**place].pending += 1)
             .is_some()
+            || self
+                .spares
+                .as_mut()
+                .is_some_and(|spares| spares.begin(address))
     }
 
     /// Ends a try. Returns whether that has ejected the backend.
@@ -291,7 +349,10 @@ impl Balancer {
             .get(&address)
             .and_then(|place| self.backends.get_mut(*place))
         else {
-            return false;
+            return self
+                .spares
+                .as_mut()
+                .is_some_and(|spares| spares.finish(address, now, took, outcome));
         };
         // It may have left the list and returned meanwhile.
         backend.pending = backend.pending.saturating_sub(1);

@@ -81,6 +81,9 @@ pub enum Item {
     Policy(GatewayPolicy),
 }
 
+/// Before a [`backends_key`], it names the list of that port's spares. Earlier proxies never use such a list.
+pub const SPARES_PREFIX: &str = "spares/";
+
 /// The key of the backends of a Service's port. `own` is the namespace of the route.
 #[must_use]
 pub fn backends_key(service: &Reference, own: &str, port: u16) -> String {
@@ -184,6 +187,15 @@ pub struct Router {
 impl Router {
     /// Replaces or removes one entry. The work is proportional to that entry, or to all listeners if it is a gateway.
     pub fn set(&mut self, key: &str, item: Option<&Item>) {
+        if let Some(key) = key.strip_prefix(SPARES_PREFIX) {
+            if let Some(Item::Backends(groups)) = item {
+                let balancer = self.balancers.entry(key.to_owned()).or_default();
+                balancer.with(|all| all.set_spares(key, groups));
+            } else if let Some(balancer) = self.balancers.get(key) {
+                balancer.with(|all| all.set_spares(key, &[]));
+            }
+            return;
+        }
         self.index.remove(key);
         self.frontends.remove(key);
         let balancer = self.balancers.remove(key);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clustermesh_integration::lab::LabConfig;
 use clustermesh_integration::scenario::until;
+use nix::sys::signal::{Signal, kill};
 
 use super::config;
 use super::moved::drop_at;
@@ -85,5 +86,61 @@ async fn a_service_follows_the_cluster_with_the_lowest_round_trip() {
         until_only(&client, &[name]).await;
     }
     drop(client);
+    world.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn traffic_leaves_a_preferred_cluster_that_is_too_small_or_fails() {
+    const ROUTE: &str = "---\n{apiVersion: clustermesh.io/v1, kind: ProxyRoute, metadata: {namespace: shop, name: web}, \
+         spec: {parents: [{service: {name: web, port: 80}}], rules: [{backends: [{service: {name: web}, port: 80}]}]}}";
+    let mut world = World::new(config(), "local", &[(0, 1), (1, 1)]).await;
+    let client = world.client(0, &["web-a2"]).await;
+    let a = world.lab.cluster(0);
+    a.apply(&service("local", "  clusters: {minReady: 2}\n"))
+        .await
+        .unwrap();
+    until_only(&client, &["web-a2", "web-b2"]).await;
+
+    let detection = "  failover: {outlierDetection: {baseEjectionSeconds: 5}}\n";
+    a.apply(&service("local", detection)).await.unwrap();
+    let patient = client.patient().await;
+    drop_at(
+        &world,
+        &client,
+        "web-a2",
+        "input",
+        "tcp dport 8080 tcp flags syn numgen inc mod 2 == 0",
+    )
+    .await;
+    until_ejected(&world, "failures").await;
+    until_only(&client, &["web-b2"]).await;
+    patient.none_fails_since(0).await;
+
+    // At another port, the local pod answers 503, which only the proxy sees.
+    let (mut programs, http) = (Vec::new(), service("local", "").replace("8080", "8081"));
+    for (pod, cluster) in world.pods.iter().zip(world.lab.clusters()) {
+        programs.push(
+            pod.start("health", &["health", "--port", "8081"])
+                .await
+                .unwrap(),
+        );
+        cluster.apply(&http).await.unwrap();
+    }
+    kill(programs[0].pid(), Signal::SIGUSR1).unwrap();
+    programs.push(a.node(0).start_proxy().await.unwrap());
+    let url = format!("http://{}/", client.services[0]);
+    for (route, expected) in [("", 503), (ROUTE, 200)] {
+        a.apply(&format!("{http}{route}")).await.unwrap();
+        until("ten requests get that status", || async {
+            for _ in 0..10 {
+                let (status, _) = client.pod.curl(&[url.as_str()]).await?;
+                anyhow::ensure!(status == expected, "{status}, not {expected}");
+            }
+            Ok(Some(()))
+        })
+        .await
+        .unwrap();
+    }
+    drop((client, programs));
     world.remove().await;
 }

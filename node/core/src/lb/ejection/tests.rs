@@ -13,6 +13,8 @@ struct World {
     core: Ejections,
     settings: OutlierDetection,
     rate: u64,
+    /// So many of the first paths lead to spares.
+    spares: usize,
     now_ms: u64,
     /// Losses that have not made a whole SYN yet, percent.
     owed: BTreeMap<SocketAddr, u64>,
@@ -28,6 +30,7 @@ impl World {
             core: Ejections::default(),
             settings: OutlierDetection::default(),
             rate,
+            spares: 0,
             now_ms: 0,
             owed: BTreeMap::new(),
         }
@@ -44,14 +47,17 @@ impl World {
     fn run(&mut self, seconds: u64, paths: &[Path]) -> Vec<Ejection> {
         let watched = Watched {
             settings: self.settings,
-            backends: (0..paths.len()).map(backend).collect(),
+            backends: (self.spares..paths.len()).map(backend).collect(),
+            spares: (0..self.spares).map(backend).collect(),
         };
         let watched = BTreeMap::from([(frontend_key([10, 96, 0, 1].into(), 80, 6), watched)]);
         let mut all = Vec::new();
         for _ in 0..seconds {
             let (ejected, mut new) = (self.ejected(), BTreeMap::new());
             for (address, (took_ms, lost_percent)) in (0..).map(backend).zip(paths) {
-                let sent = if ejected.contains(&address) {
+                let is_idle_spare =
+                    address < backend(self.spares) && ejected.len() + self.spares < paths.len();
+                let sent = if is_idle_spare || ejected.contains(&address) {
                     0
                 } else {
                     self.rate
@@ -146,5 +152,23 @@ proptest! {
         paths[0] = bad;
         world.run(15, &paths);
         prop_assert_eq!(world.ejected(), BTreeSet::from([backend(0)]));
+    }
+}
+
+proptest! {
+    #[test]
+    fn failing_backends_leave_together_unless_their_spares_fail_too(count in 1..8_usize, lost in 30..=100_u64) {
+        let mut world = World { spares: 1, ..World::new(20) };
+        let mut paths = vec![GOOD; 1 + count];
+        prop_assert!(world.run(10, &paths).is_empty());
+        paths[1..].fill((1, lost));
+        world.run(10, &paths);
+        prop_assert_eq!(world.ejected().len(), count);
+        paths[0] = (1, lost);
+        world.run(10, &paths);
+        prop_assert!(world.ejected().len() <= count / 2);
+        paths[0] = GOOD;
+        world.run(60, &paths);
+        prop_assert_eq!(world.ejected().len(), count);
     }
 }

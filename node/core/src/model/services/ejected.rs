@@ -1,15 +1,21 @@
 //! Frontends with outlier detection, and the backends that it takes out of their lists.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use clustermesh_api::manifest::OutlierDetection;
 use clustermesh_ebpf_abi::{BackendValue, FrontendKey};
 
-use super::Model;
-use crate::kernel::tables::ip;
+use super::nat64::is_foreign;
+use super::{Choice, Model};
+use crate::kernel::tables::{frontend_key, ip};
 use crate::lb::ejection::{Ejected, Watched};
+use crate::lb::select::Part;
+use crate::lb::subset::keep_subset;
+use crate::records::{Condition, PROTOCOL_TCP, ServiceDeclaration, ServiceName};
 use crate::shared::Shared;
+
+/// Spares of one frontend. Each node has another subset.
+const SPARES_MAX: usize = 32;
 
 impl Model {
     /// The TCP frontends whose service has outlier detection.
@@ -35,20 +41,110 @@ impl Model {
         &self.ejected
     }
 
-    /// Takes the ejected backends out of a list without duplicates. The cap holds even if others have left since their ejection.
-    pub(super) fn eject(
+    /// The backends that the proxy uses in place of those that it has ejected itself.
+    #[must_use]
+    pub fn proxy_spares(
         &self,
-        key: &FrontendKey,
-        list: &mut Vec<BackendValue>,
-        settings: OutlierDetection,
-    ) -> Watched {
-        let address =
-            |of: &BackendValue| SocketAddr::new(ip(&of.address), u16::from_be_bytes(of.port_be));
-        let backends = list.iter().map(address).collect();
-        if let Some(ejected) = self.ejected.get(key) {
-            let mut places = 0..settings.ejected_max(list.len());
-            list.retain(|of| !ejected.contains(&address(of)) || places.next().is_none());
-        }
-        Watched { settings, backends }
+        service: &ServiceName,
+        (port, protocol): (u16, u8),
+    ) -> Vec<SocketAddr> {
+        let declared = self.services.declaration(service).into_iter();
+        let mut vips = declared.flat_map(|declaration| &declaration.addresses);
+        let spares = vips.find_map(|vip| {
+            self.services
+                .spares
+                .get(&frontend_key(*vip, port, protocol))
+        });
+        spares.into_iter().flatten().map(socket).collect()
     }
+
+    /// Counts the ejected backends as not ready, and chooses `parts` again. Notes the spares for the proxy.
+    pub(super) fn eject(
+        &mut self,
+        key: &FrontendKey,
+        declaration: &ServiceDeclaration,
+        choices: &mut [Choice],
+        parts: &mut Vec<Part<Choice>>,
+    ) -> Option<Watched> {
+        let has_routes = self.routing_records().next().is_some();
+        if key.protocol != PROTOCOL_TCP
+            || !(has_routes || declaration.failover.outlier_detection.is_some())
+        {
+            return None;
+        }
+        let mut spares = self.spares_of(parts, choices, declaration);
+        let watched = declaration
+            .failover
+            .outlier_detection
+            .map(|settings| Watched {
+                settings,
+                backends: backends(parts).map(socket).collect(),
+                spares: spares.iter().map(socket).collect(),
+            });
+        if let Some((watched, ejected)) = watched.as_ref().zip(self.ejected.get(key)) {
+            // The cap holds even if others have left since the ejection.
+            let most = if !spares.is_empty() && watched.backends.is_subset(ejected) {
+                usize::MAX
+            } else {
+                watched.settings.ejected_max(watched.backends.len())
+            };
+            let ejected =
+                BTreeSet::from_iter(watched.backends.intersection(ejected).copied().take(most));
+            for choice in choices
+                .iter_mut()
+                .filter(|choice| ejected.contains(&socket(&choice.value)))
+            {
+                choice.condition = Condition::Unusable;
+            }
+            *parts = self.choose(choices.to_vec(), declaration).0;
+            spares = self.spares_of(parts, choices, declaration);
+        }
+        spares.retain(|spare| key.reserved == 0 && !is_foreign(key, spare));
+        if self.services.spares.get(key).map_or(&[][..], Vec::as_slice) != spares {
+            // No map changes with them, so nothing else would wake the proxy's feed.
+            self.services_changed |= has_routes;
+            if spares.is_empty() {
+                self.services.spares.remove(key);
+            } else {
+                self.services.spares.insert(*key, spares);
+            }
+        }
+        watched
+    }
+
+    fn spares_of(
+        &self,
+        parts: &[Part<Choice>],
+        choices: &[Choice],
+        declaration: &ServiceDeclaration,
+    ) -> Vec<BackendValue> {
+        let ready = choices.iter().filter(|choice| {
+            choice.condition == Condition::Ready && !choice.on_dead_node && !choice.evacuated
+        });
+        if ready.clone().count() <= backends(parts).count() {
+            return Vec::new();
+        }
+        let used = BTreeSet::from_iter(backends(parts).copied());
+        let others = ready.filter(|choice| !used.contains(&choice.value));
+        let (next, _) = self.choose(others.copied().collect(), declaration);
+        let mut spares = Vec::from_iter(backends(&next).copied());
+        spares.sort_unstable();
+        spares.dedup();
+        if spares.len() > SPARES_MAX {
+            keep_subset(&mut spares, SPARES_MAX, &self.settings.node);
+        }
+        spares.shrink_to_fit();
+        spares
+    }
+}
+
+fn backends(parts: &[Part<Choice>]) -> impl Iterator<Item = &BackendValue> {
+    parts
+        .iter()
+        .flat_map(|part| &part.backends)
+        .map(|choice| &choice.value)
+}
+
+fn socket(backend: &BackendValue) -> SocketAddr {
+    SocketAddr::new(ip(&backend.address), u16::from_be_bytes(backend.port_be))
 }

@@ -12,7 +12,7 @@ use super::nat64::{is_foreign, keep_one_family};
 use super::{Choice, Model, Origin, Part, ServiceId};
 use crate::kernel::tables::{Key, LIST_ID_NONE, address, frontend_key, ip};
 use crate::lb::external::external_list;
-use crate::lb::select::{OnDeadNodes, Wish, spread};
+use crate::lb::select::{self, OnDeadNodes, Wish, spread};
 use crate::lb::subset::keep_subset;
 use crate::model::policies::is_api_server;
 use crate::model::sources::{OWN, Sources};
@@ -59,14 +59,8 @@ impl Model {
             }
             let is_draining =
                 is_for_local_policy && choices.iter().all(|of| of.condition != Condition::Ready);
-            let (mut parts, found) = spread(choices.clone(), &Wish::of(declaration));
-            for part in parts.iter_mut().filter(|_| declaration.own_node_first) {
-                if part.backends.iter().any(is_here) {
-                    // Other clusters keep the share that their weight gives them.
-                    part.backends
-                        .retain(|of| is_here(of) || (of.has_weight && !of.local));
-                }
-            }
+            let (mut parts, found) = self.choose(choices.clone(), declaration);
+            let watched = self.eject(&key, declaration, &mut choices, &mut parts);
             on_dead_nodes = on_dead_nodes.max(found);
             let chosen = parts.iter().flat_map(|part| &part.backends);
             let mut list: Vec<BackendValue> = chosen.map(|choice| choice.value).collect();
@@ -86,9 +80,6 @@ impl Model {
             self.leave_out_unenforced(&key, &mut list);
             list.sort_unstable();
             list.dedup();
-            let detection = declaration.failover.outlier_detection;
-            let detection = detection.filter(|_| key.protocol == PROTOCOL_TCP);
-            let watched = detection.map(|settings| (key, self.eject(&key, &mut list, settings)));
             let is_translated = list.iter().any(|of| is_foreign(&key, of));
             let mut flags = declaration.affinity_seconds.map_or(0, affinity_flags);
             if key.protocol == PROTOCOL_TCP
@@ -117,9 +108,12 @@ impl Model {
             }
             if !is_left && self.set_frontend(id, key, list, flags) {
                 kept.push(key);
-                self.services.watched.extend(watched);
+                self.services
+                    .watched
+                    .extend(watched.map(|watched| (key, watched)));
             } else {
                 self.services.owners.remove(&key);
+                self.services.spares.remove(&key);
             }
         }
         for key in old {
@@ -145,6 +139,24 @@ impl Model {
             service.declaration = declaration;
         }
         self.services.forget_if_empty(id);
+    }
+
+    /// Applies the service's preferences of clusters, zones and nodes.
+    pub(super) fn choose(
+        &self,
+        choices: Vec<Choice>,
+        declaration: &ServiceDeclaration,
+    ) -> (Vec<select::Part<Choice>>, OnDeadNodes) {
+        let is_here = |choice: &Choice| self.is_here(ip(&choice.value.address));
+        let (mut parts, found) = spread(choices, &Wish::of(declaration));
+        for part in parts.iter_mut().filter(|_| declaration.own_node_first) {
+            if part.backends.iter().any(is_here) {
+                // Other clusters keep the share that their weight gives them.
+                part.backends
+                    .retain(|of| is_here(of) || (of.has_weight && !of.local));
+            }
+        }
+        (parts, found)
     }
 
     /// All backends for one port and family, before the choice.
@@ -339,6 +351,7 @@ impl Model {
         self.wanted.frontends.remove(key);
         self.dirty.insert(Key::Frontend(*key));
         self.absence.forget_frontend(key);
+        self.services.spares.remove(key);
         if self.services.owners.get(key) == Some(&id) {
             self.services.owners.remove(key);
         }

@@ -142,6 +142,44 @@ fn ejected_backends_leave_within_the_cap_and_stay_watched() {
 }
 
 #[test]
+fn ejected_backends_count_as_not_ready_for_the_preference() {
+    for (ejected, min_ready, expected) in [
+        (&["10.1.0.4"][..], 0, &["10.1.1.4"][..]),
+        (&["10.1.0.4"], 2, &["10.1.1.4", "10.2.0.4"]),
+        (&["10.1.0.4", "10.1.1.4"], 0, &["10.2.0.4"]),
+    ] {
+        let (mut changes, mut asking) = (two_clusters(), service(VIP, Affinity::Local));
+        let Change::Service {
+            service: name,
+            declaration: Some(declaration),
+        } = &mut asking
+        else {
+            panic!("no Service")
+        };
+        declaration.failover.outlier_detection = Some(Default::default());
+        declaration.clusters.min_ready = min_ready;
+        let name = name.clone();
+        changes.push(asking);
+        let mut model = listed(changes, Tables::default());
+        settle(&mut model);
+        let socket = |host: &&str| SocketAddr::new(parse(host), 8080);
+        assert_eq!(model.proxy_spares(&name, (80, 6)), [socket(&"10.2.0.4")]);
+        model.set_ejected([(frontend(VIP), ejected.iter().map(socket).collect())].into());
+        settle(&mut model);
+        let mut used = backends(&model, VIP);
+        used.dedup();
+        assert_eq!(used, expected);
+        model.set_dead_nodes(&dead(&[("west", "w1")]));
+        settle(&mut model);
+        assert_eq!(
+            backends(&model, VIP),
+            ["10.1.1.4"],
+            "without spares, the cap holds"
+        );
+    }
+}
+
+#[test]
 fn a_listing_and_a_new_record_of_the_node_change_nothing_about_its_death() {
     let mut model = listed(two_clusters(), Tables::default());
     settle(&mut model);

@@ -150,3 +150,22 @@ proptest! {
         prop_assert!((requests / 5..=requests / 5 + 100 + 600).contains(&retries), "{retries} of {requests}");
     }
 }
+
+#[test]
+fn spares_get_the_share_that_the_preferred_backends_cannot_make_up_for() {
+    for (preferred, failing, expected) in [
+        (&[0][..], &[0][..], 98..=100),
+        (&[0, 1, 2], &[0, 1, 2], 98..=100),
+        (&[0, 1, 2], &[0, 1], 60..=72),
+        (&[0, 1, 2], &[0], 0..=0),
+        (&[0], &[0, 9], 0..=1),
+    ] {
+        let mut balancer = balancer(&[preferred]);
+        balancer.set_spares("web", &[vec![address(9)]]);
+        let serve = |to: u16, now: Duration| (MS, failing.contains(&to) && now.as_secs() < 40);
+        let sent = load(&mut balancer, 1, (12_000, MS * 10), serve);
+        let share = percent(&sent[..4_000], &[9]);
+        assert!(expected.contains(&share), "{failing:?}: {share}");
+        assert_eq!(percent(&sent[11_000..], &[9]), 0, "{failing:?}");
+    }
+}
