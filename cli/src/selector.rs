@@ -44,6 +44,9 @@ impl Selected {
         let name = format!("{}/{}", metadata.namespace, metadata.name);
         let terms = terms.join(",");
         printable(&match self.0 {
+            _ if selector.is_empty() => {
+                format!("service {name} has no selector, so no pod of this cluster backs it")
+            }
             0 => format!(
                 "service {name}: its selector {terms} matches no Workload in namespace {}; compare it with their labels",
                 metadata.namespace

@@ -23,7 +23,7 @@ pub type StoredService = Stored<ServiceSpec, ServiceStatus>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ServiceSpec {
-    /// Labels that a workload of the same namespace must have to back the service.
+    /// Labels that a workload of the same namespace must have to back the service. A global service without them uses only other clusters' backends.
     #[serde(default)]
     pub selector: BTreeMap<String, String>,
     /// Of the selected workloads, only those with these names back the service; left out: all do.

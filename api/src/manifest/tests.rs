@@ -18,6 +18,14 @@ fn refusal(json: &str) -> String {
 }
 
 #[test]
+fn only_a_global_service_needs_no_selector() {
+    let stub = SERVICE.replace(r#"{"app": "cart"}"#, "{}");
+    read(&stub).unwrap();
+    let said = refusal(&stub.replace("true", "false"));
+    assert!(said.contains("spec.selector: must not be empty"), "{said}");
+}
+
+#[test]
 fn a_service_is_read_with_defaults() {
     let Manifest::Service(service) = read(SERVICE).unwrap() else {
         panic!("not a Service")
@@ -87,11 +95,6 @@ fn mistakes_are_refused_with_object_field_and_reason() {
             r#""port": 80,"#,
             r#""port": 0,"#,
             "Service shop/cart: spec.ports[0].port: must be 1 to 65535",
-        ),
-        (
-            r#"{"app": "cart"}"#,
-            "{}",
-            "Service shop/cart: spec.selector: must not be empty",
         ),
         (
             r#"{"app": "cart"}"#,

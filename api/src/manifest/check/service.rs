@@ -11,7 +11,10 @@ use crate::{
 
 pub(in crate::manifest) fn faults(service: &Object<ServiceSpec>) -> Vec<(String, Fault)> {
     let spec = &service.spec;
-    let selector = if spec.selector.is_empty() && spec.endpoints.is_empty() {
+    let selector = if spec.selector.is_empty()
+        && spec.endpoints.is_empty()
+        && !service.service_annotations().global
+    {
         Err(("spec.selector".to_owned(), Fault::Empty))
     } else {
         check_labels("spec.selector", &spec.selector)

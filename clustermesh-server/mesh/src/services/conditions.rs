@@ -270,6 +270,7 @@ impl Offer {
         }
         if !self.has_backends {
             let text = match is_own || self.declared.is_some() {
+                true if is_own && service.object.spec.selector.is_empty() => "it has no selector",
                 true => "no running pod matches the selector",
                 false => {
                     "not shared: the Service is missing in this namespace, lacks the annotation service.cilium.io/global, has service.cilium.io/shared: false, or a PeerView hides it"

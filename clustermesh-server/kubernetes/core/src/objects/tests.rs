@@ -156,7 +156,7 @@ fn after_a_failed_write_the_store_is_compared_again() {
 fn what_the_mesh_cannot_have_is_said_once() {
     let mut objects = settled();
     let mut odd = service("true");
-    odd.spec.as_mut().unwrap().selector = None;
+    odd.spec.as_mut().unwrap().type_ = Some("ExternalName".to_owned());
     objects.see(Seen::Changed(odd.clone()));
     let difference = objects.take_difference();
     assert_eq!(deleted(&difference), ["cart"]);
@@ -624,7 +624,7 @@ fn people_are_told_what_the_mesh_ignores_or_lacks() {
     objects.take_difference();
     assert!(objects.notes().is_empty());
     let mut foreign = service("true");
-    foreign.spec.as_mut().unwrap().selector = None;
+    foreign.spec.as_mut().unwrap().type_ = Some("ExternalName".to_owned());
     objects.see(Seen::Changed(foreign));
     objects.take_difference();
     let notes = objects.notes();

@@ -51,6 +51,9 @@ pub fn exported(
     let Manifest::Service(mut manifest) = super::service(&service, backends)? else {
         return Err(LeftOut::KubeProxy);
     };
+    if manifest.spec.selector.is_empty() {
+        return Err(LeftOut::NoSelector);
+    }
 
     // The API servers of all clusters would refuse an import with a malformed label or annotation.
     let keys = export.spec.exported_annotations.keys();

@@ -134,6 +134,7 @@ pub(super) fn select_pods(
         .map_or(Err(LeftOut::NoSelector), check_selector)
     {
         Err(LeftOut::Selector(_)) => {}
+        Err(LeftOut::NoSelector) if is_stub(service, backends) => return Ok(()),
         checked => return checked,
     }
     into.selector.retain(|key, _| labels::counts(key));
@@ -146,6 +147,15 @@ pub(super) fn select_pods(
     }
     into.workloads = Some(backends.pods.clone());
     Ok(())
+}
+
+/// Whether a Service without a selector only calls other clusters. As a global one, it would lose endpoints that are made by hand.
+fn is_stub(service: &Service, backends: &Backends) -> bool {
+    let kind = service.spec.as_ref().and_then(|spec| spec.type_.as_deref());
+    kind != Some("ExternalName")
+        && backends.endpoints.is_empty()
+        && backends.pods.is_empty()
+        && !backends.are_irregular
 }
 
 /// Returns the Service without the annotations that speak to the mesh.

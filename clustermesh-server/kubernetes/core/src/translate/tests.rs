@@ -225,9 +225,28 @@ fn what_comes_from_outside_is_balanced_where_any_pod_may_get_it() {
 }
 
 #[test]
+fn a_global_service_needs_no_selector_unless_it_has_endpoints() {
+    let stub = cart(json!({"spec": {"selector": null}}));
+    for is_last_resort in [false, true] {
+        let mut backends = Backends {
+            is_last_resort,
+            ..Backends::default()
+        };
+        let Manifest::Service(found) = service(&stub, &backends).unwrap() else {
+            panic!("no Service")
+        };
+        assert!(found.service_annotations().global && found.spec.selector.is_empty());
+        backends.are_irregular = true;
+        assert!(matches!(
+            service(&stub, &backends),
+            Err(LeftOut::NoSelector)
+        ));
+    }
+}
+
+#[test]
 fn services_that_the_mesh_cannot_have_say_why() {
     for (changes, expected) in [
-        (json!({"spec": {"selector": null}}), "it has no selector"),
         (
             json!({"spec": {"type": "ExternalName"}}),
             "it has no selector",

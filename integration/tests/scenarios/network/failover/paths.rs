@@ -144,3 +144,21 @@ async fn traffic_leaves_a_preferred_cluster_that_is_too_small_or_fails() {
     drop((client, programs));
     world.remove().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_without_a_selector_calls_only_other_clusters() {
+    let mut world = World::new(config(), "none", &[(0, 1), (1, 1)]).await;
+    let stub = service("none", "").replace("  selector:\n    app: web\n", "");
+    world.lab.cluster(0).apply(&stub).await.unwrap();
+    drop(world.client(0, &["web-b2"]).await);
+    for cluster in world.lab.clusters() {
+        until("the verdict is OK", || async {
+            let said = cluster.run_cli(&["status"]).await?;
+            anyhow::ensure!(said.starts_with("OK"), "{said}");
+            Ok(Some(()))
+        })
+        .await
+        .unwrap();
+    }
+    world.remove().await;
+}
