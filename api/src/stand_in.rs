@@ -3,7 +3,7 @@
 //! The reader chooses them, because only it knows its network and its other peers. It publishes its choice as [`Aliases`], and rewrites
 //! its copy of the peer's records. Each node translates only its own addresses, and only their prefix, so it keeps no state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Range;
 
@@ -44,6 +44,12 @@ pub struct Aliases {
     pub id: u32,
     /// Its IPv4 pod ranges. One that was free maps to itself.
     pub ranges: StandIns,
+    /// Those that the operator had accepted. A range moves when that changes, but not when a collision ends.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub accepted: BTreeSet<Ipv4Network>,
+    /// No node had registered yet, so the next choice compares `accepted` with the nodes' networks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unchecked: bool,
 }
 
 /// In the copy of a node's record: how the reader's nodes translate packets to and from it.

@@ -350,6 +350,12 @@ fn to_text(status: &MeshStatusResponse) -> String {
     } else {
         text.push_str(&indent(&peer_table(&status.peers).render()));
     }
+    for peer in &status.peers {
+        for (real, mapped) in &peer.mapped_pod_cidrs {
+            let line = format!("{}: pod CIDR {real} is mapped to {mapped}", peer.cluster);
+            text += &format!("  {}\n", output::printable(&line));
+        }
+    }
     let is_current = |node: &&NodeStatus| {
         applied(node, &targets)
             .iter()
@@ -517,6 +523,7 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
             "lastContactUnixMs": peer.last_contact_unix_ms,
             "lastError": peer.last_error,
             "warning": peer.warning,
+            "mappedPodCIDRs": peer.mapped_pod_cidrs,
             "refusedRecords": peer.refused_records,
             "refusedIncomplete": peer.refused_incomplete,
         })

@@ -205,6 +205,8 @@ pub struct PeerConfig {
     /// The same for the addresses of its nodes.
     #[serde(default)]
     pub node_cidrs: Vec<IpNetwork>,
+    /// The peer's IPv4 pod ranges within these keep their real addresses, unless they are in use here. All others are mapped.
+    pub accepted_pod_cidrs: Option<Vec<IpNetwork>>,
 }
 
 /// The DNS name in a cluster's certificate from a shared CA.
@@ -227,6 +229,7 @@ impl PeerConfig {
         AgreedRanges {
             pod_cidrs: self.pod_cidrs.clone(),
             node_cidrs: self.node_cidrs.clone(),
+            accepted_pod_cidrs: self.accepted_pod_cidrs.clone(),
         }
     }
 }

@@ -8,7 +8,7 @@ use clustermesh_api::v1::Hello;
 use clustermesh_api::validate::{ClusterError, check_cluster};
 use ipnetwork::IpNetwork;
 
-use crate::address::{Family, bounds, canonical, family_bits, overlaps};
+use crate::address::{Family, bounds, canonical, covers, family_bits, overlaps};
 
 /// Smallest host part of a node's block, bits. Smaller ones have no room for pods beside the network, router and health
 /// addresses.
@@ -56,6 +56,17 @@ pub struct AgreedRanges {
     pub pod_cidrs: Vec<IpNetwork>,
     /// Ranges of its nodes' own addresses.
     pub node_cidrs: Vec<IpNetwork>,
+    /// If set, its IPv4 pods may keep their real addresses only within these ranges. So an empty list accepts none.
+    pub accepted_pod_cidrs: Option<Vec<IpNetwork>>,
+}
+
+impl AgreedRanges {
+    /// Whether pods in `range` may keep their real addresses; `None` if the operator has not said. IPv6 is never mapped.
+    #[must_use]
+    pub fn accepts(&self, range: IpNetwork) -> Option<bool> {
+        let accepted = self.accepted_pod_cidrs.as_ref()?;
+        Some(range.is_ipv6() || accepted.iter().any(|cidr| covers(*cidr, range)))
+    }
 }
 
 /// Settings that contradict each other.

@@ -10,7 +10,7 @@ use clustermesh_conditions::catalogue::mesh::SPIFFE_FILES_REFUSED;
 use clustermesh_conditions::mesh::{self, Progress};
 use clustermesh_conditions::servers::newer_agents;
 use clustermesh_conditions::{Conditions, Now, ObjectSeries, Registry};
-use clustermesh_mesh::peering::relay;
+use clustermesh_mesh::peering::{aliases, relay};
 use clustermesh_mesh::unsupported_rules::UnsupportedRules;
 use clustermesh_process::release;
 use parking_lot::Mutex;
@@ -130,6 +130,7 @@ impl State {
             &status.cluster,
             peers,
         ));
+        found.extend(status.peers.iter().filter_map(aliases::condition));
         found.extend(super::agents::shared_settings::conditions(store));
         list
     }

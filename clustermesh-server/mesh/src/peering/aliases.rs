@@ -5,15 +5,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use clustermesh_api::keys::Kind;
+use clustermesh_api::keys::{Kind, STORED_SERVICES_PREFIX};
+use clustermesh_api::manifest::StoredService;
 use clustermesh_api::records::{AddressType, Addressing, ClusterConfig, Node, Relayed};
 use clustermesh_api::stand_in::{Aliases, POOL_DEFAULT, StandIns};
+use clustermesh_api::v1::PeerStatus;
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::settings::POD_CIDR_TAKEN;
 use ipnetwork::{IpNetwork, Ipv4Network};
 
-use super::config::ConfigRefused;
+use super::config::{ConfigRefused, Peer};
 use super::relay::{self, config_key, config_of, local_networks};
 use crate::address::{bounds, canonical, covers, overlaps};
-use crate::settings::{ClusterSettings, MAX_CIDRS_PER_CLUSTER};
+use crate::settings::{AgreedRanges, ClusterSettings, MAX_CIDRS_PER_CLUSTER};
 use crate::{Draft, Reader};
 
 /// One peer gets at most a /8 of mapped addresses, which is a quarter of the default pool.
@@ -98,18 +102,31 @@ pub fn choose(
         &settings.pod_networks,
     ]
     .concat();
+    let claimed = [&facts.pod_cidrs[..], &facts.pod_networks].concat();
+    let real = agreed(settings, peer, &claimed);
+    let terms = settings.peer_ranges.get(peer).cloned().unwrap_or_default();
+    let mut accepted: BTreeSet<_> = real.iter().copied().collect();
+    accepted.retain(|range| terms.accepts((*range).into()) == Some(true));
+    let mut before = before.unwrap_or_default();
+    let mut local = local_networks(draft, settings);
+    let needs_check = before.unchecked || !accepted.is_subset(&before.accepted);
+    let unchecked = needs_check && local.is_empty();
+    if needs_check {
+        local.extend(vips(draft));
+    }
+    withdraw(&mut before, &terms, &local);
     let space = Space {
         pool: settings.mapped_pool,
-        maps_all: relayed == Some(Relayed::Separate),
+        is_separate: relayed == Some(Relayed::Separate),
+        terms,
         used: used(draft, settings, peer, &ours.aliases),
-        local: local_networks(draft, settings),
+        local,
         reserved,
-        before: before.map(|of| of.ranges).unwrap_or_default(),
+        before,
         fixed: fixed.unwrap_or_default(),
     };
-    let claimed = [&facts.pod_cidrs[..], &facts.pod_networks].concat();
     let ranges = space
-        .place(&agreed(settings, peer, &claimed))
+        .place(&real)
         .map_err(|range| ConfigRefused::PoolFull {
             peer: peer.to_owned(),
             range,
@@ -118,12 +135,58 @@ pub fn choose(
         real_id: theirs.id,
         id,
         ranges,
+        unchecked,
+        accepted,
     };
     ours.aliases.insert(peer.to_owned(), chosen.clone());
     own.set_addressing(Some(ours));
     draft.guard(config_key(&settings.name));
     draft.put(config_key(&settings.name), own.encode());
     Ok(Some(chosen))
+}
+
+/// On Kubernetes, the settings lack the Service CIDR.
+fn vips(reader: &dyn Reader) -> Vec<IpNetwork> {
+    let services = reader.list(STORED_SERVICES_PREFIX.as_bytes()).into_iter();
+    services
+        .filter_map(|kv| StoredService::decode(&kv.value).ok())
+        .flat_map(|service| service.status.cluster_ips)
+        .map(IpNetwork::from)
+        .collect()
+}
+
+/// Forgets the earlier choice for ranges that may no longer have their real addresses.
+fn withdraw(before: &mut Aliases, terms: &AgreedRanges, local: &[IpNetwork]) {
+    before.ranges.0.retain(|range, mapped| {
+        let was_accepted = before.accepted.contains(range);
+        let collides = was_accepted && before.unchecked && !is_free(*range, local);
+        let is_allowed = terms.accepts((*range).into()).unwrap_or(!was_accepted);
+        range != mapped || (is_allowed && !collides)
+    });
+}
+
+/// Writes the peer's mapped ranges into its status.
+pub fn report(peer: &Peer, status: &mut PeerStatus) {
+    let ranges = || peer.rewriting.iter().flat_map(|how| &how.pods.0);
+    status.mapped_pod_cidrs = ranges()
+        .map(|(real, mapped)| (real.to_string(), mapped.to_string()))
+        .collect();
+    status.taken_pod_cidrs = ranges()
+        .filter(|(real, _)| peer.ranges.accepts((**real).into()) == Some(true))
+        .map(|(real, _)| real.to_string())
+        .collect();
+}
+
+/// Names the ranges that are mapped although the operator has accepted them.
+#[must_use]
+pub fn condition(peer: &PeerStatus) -> Option<Condition> {
+    (!peer.taken_pod_cidrs.is_empty()).then(|| {
+        let ranges = peer.taken_pod_cidrs.join(", ");
+        let cause = format!(
+            "its pods in {ranges} have mapped addresses, because the real ones were in use here"
+        );
+        POD_CIDR_TAKEN.raise(format!("peer {}", peer.cluster), cause)
+    })
 }
 
 /// The parts of the peer's IPv4 ranges that our operator has agreed to. Its word alone reserves nothing beyond them.
@@ -169,7 +232,12 @@ fn used(
     {
         prefixes.push(Kind::Nodes.cache_prefix(other));
         if !others.contains_key(other) {
-            used.extend(&agreed.pod_cidrs);
+            // A range that will be mapped must not displace an accepted one, whichever peer answers first.
+            let is_mapped_by_default = settings.overlapping_peers.contains(other)
+                && relay::entry(reader, settings, other) == Some(Relayed::Separate);
+            let may_stay =
+                |range: &&IpNetwork| agreed.accepts(**range).unwrap_or(!is_mapped_by_default);
+            used.extend(agreed.pod_cidrs.iter().filter(may_stay));
         }
     }
     for kv in prefixes
@@ -193,14 +261,15 @@ fn used(
 struct Space {
     pool: Option<Ipv4Network>,
     /// The peer is in another network, so any host of ours may have an address of its pods.
-    maps_all: bool,
+    is_separate: bool,
+    terms: AgreedRanges,
     /// Our own ranges. They displace an earlier choice.
     reserved: Vec<IpNetwork>,
     /// Only new choices avoid these, so that no node's claim can move a peer.
     used: Vec<IpNetwork>,
     /// A new range there is mapped. The operator's pool may lie within them.
     local: Vec<IpNetwork>,
-    before: StandIns,
+    before: Aliases,
     fixed: StandIns,
 }
 
@@ -213,7 +282,7 @@ impl Space {
     fn place(mut self, ranges: &[Ipv4Network]) -> Result<StandIns, Ipv4Network> {
         // Copies are rewritten again when the peer is listed, so no mapped address may also be a real one.
         let real: Vec<IpNetwork> = ranges.iter().map(|range| (*range).into()).collect();
-        let mut chosen = self.before.0;
+        let mut chosen = self.before.ranges.0;
         chosen.retain(|range, mapped| {
             let is_in_pool = self.pool.is_none_or(|pool| pool.is_supernet_of(*mapped));
             ranges.contains(range)
@@ -227,15 +296,24 @@ impl Space {
             taken.extend(chosen.values().map(|mapped| IpNetwork::V4(*mapped)));
             let pool = self.pool.unwrap_or(POOL_DEFAULT);
             // Tunnel addresses lie in 240.0.0.0/4.
-            let may_stay = |of: Ipv4Network| {
-                !self.maps_all
-                    && is_free(of, &self.local)
-                    && !pool.overlaps(of)
-                    && of.broadcast().octets()[0] < 240
+            let is_usable = |candidate: Ipv4Network| {
+                is_free(candidate, &taken)
+                    && is_free(candidate, &self.local)
+                    && !pool.overlaps(candidate)
+                    && candidate.broadcast().octets()[0] < 240
             };
+            let accepts = self.terms.accepts(range.into());
+            let is_settled = chosen.contains_key(&range) && self.before.accepted.contains(&range);
             let mapped = match (chosen.get(&range), self.fixed.network(range.into())) {
+                _ if accepts == Some(true) && !is_settled && is_usable(range) => range,
                 (Some(kept), _) => *kept,
-                (None, IpNetwork::V4(first)) if may_stay(first) && is_free(first, &taken) => first,
+                (None, IpNetwork::V4(first))
+                    if !self.is_separate
+                        && (first != range || accepts.is_none())
+                        && is_usable(first) =>
+                {
+                    first
+                }
                 (None, _) => {
                     taken.extend(&real);
                     first_free(pool, range.prefix(), &taken).ok_or(range)?
@@ -272,160 +350,4 @@ fn first_free(pool: Ipv4Network, bits: u8, taken: &[IpNetwork]) -> Option<Ipv4Ne
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::reader::MapReader;
-    use crate::settings::example;
-
-    struct Hub(MapReader, ClusterSettings);
-
-    impl Hub {
-        fn new() -> Self {
-            let mut store = MapReader::new();
-            store.put(config_key("c1"), ClusterConfig::default().encode());
-            let node = r#"{"IPAddresses":[{"Type":"InternalIP","IP":"172.30.1.11"}]}"#;
-            let mut node = Node::decode(node.as_bytes()).unwrap();
-            node.extension.get_or_insert_default().node_networks =
-                vec![clustermesh_api::address::Cidr(
-                    "172.30.1.0/24".parse().unwrap(),
-                )];
-            store.put("cilium/state/nodes/v1/c1/n1", node.encode());
-            Self(store, example())
-        }
-
-        fn connect(&mut self, peer: &str, id: u32, range: &str) -> Result<Aliases, ConfigRefused> {
-            self.1.overlapping_peers.insert(peer.to_owned());
-            let mut theirs = ClusterConfig {
-                id,
-                ..ClusterConfig::default()
-            };
-            theirs.set_overlaps(["c1".to_owned()].into());
-            // Ranges after the first are pod networks.
-            let mut ranges = range.split(' ').map(|range| range.parse().unwrap());
-            theirs.set_addressing(Some(Addressing {
-                pod_cidrs: Vec::from_iter(ranges.next()),
-                pod_networks: ranges.collect(),
-                ..Addressing::default()
-            }));
-            let mut draft = Draft::new(&self.0);
-            let chosen = choose(&mut draft, &self.1, peer, &theirs, &BTreeMap::new())?;
-            let written = draft.get(&config_key("c1")).unwrap().value;
-            self.0.put(config_key("c1"), written);
-            Ok(chosen.unwrap())
-        }
-
-        fn shown(&mut self, peer: &str, id: u32, range: &str) -> String {
-            let chosen = self.connect(peer, id, range).unwrap();
-            format!("{} {}", chosen.id, chosen.ranges.0.values().next().unwrap())
-        }
-    }
-
-    #[test]
-    fn a_peer_keeps_what_is_free_and_gets_aliases_for_the_rest() {
-        let mut hub = Hub::new();
-        hub.1.relayed_peers.insert("far".to_owned());
-        for (peer, id, range, expected) in [
-            ("fixed", 2, "10.1.0.0/16", "2 100.66.0.0/16"),
-            ("high", 116, "10.1.0.0/16", "116 244.0.0.0/16"),
-            ("twin", 1, "10.1.0.0/16", "255 244.1.0.0/16"),
-            ("free", 3, "10.3.0.0/16", "3 10.3.0.0/16"),
-            ("third", 3, "10.3.0.0/20", "254 244.2.0.0/20"),
-            ("large", 4, "10.0.0.0/8", "4 245.0.0.0/8"),
-            ("our-nodes", 5, "172.30.0.0/16", "5 244.3.0.0/16"),
-            ("far", 6, "10.6.0.0/16", "6 244.4.0.0/16"),
-            ("tunnels", 7, "249.0.0.0/16", "7 244.5.0.0/16"),
-            ("our-network", 8, "172.30.1.128/25", "8 244.2.16.0/25"),
-        ] {
-            assert_eq!(hub.shown(peer, id, range), expected, "{peer}");
-        }
-        hub.1.overlapping_peers.remove("high");
-        assert_eq!(hub.shown("twin", 1, "10.1.0.0/16"), "255 244.1.0.0/16");
-        hub.1.pod_cidrs.push("10.3.0.0/16".parse().unwrap());
-        assert_eq!(hub.shown("free", 3, "10.3.0.0/16"), "3 244.0.0.0/16");
-    }
-
-    #[test]
-    fn the_copy_of_the_store_has_the_choices() {
-        let mut hub = Hub::new();
-        hub.shown("first", 1, "10.1.0.0/16");
-        let before = hub.shown("second", 1, "10.1.0.0/16");
-        let mut selection = crate::store_copy::Selection::new("c1");
-        for kv in hub.0.list(b"c") {
-            selection.apply(&kv.key, Some(kv.value));
-        }
-        let records: crate::store_copy::Records =
-            serde_json::from_slice(&selection.encode()).unwrap();
-        hub.0 = MapReader::new();
-        for (key, value) in records {
-            hub.0.put(key, value);
-        }
-        assert_eq!(hub.shown("second", 1, "10.1.0.0/16"), before);
-    }
-
-    #[test]
-    fn pod_networks_are_mapped_like_pod_cidrs_within_what_the_operator_agreed() {
-        let mut hub = Hub::new();
-        hub.1.pod_networks = vec!["192.168.0.0/16".parse().unwrap()];
-        let mut changed = |peer: &str, id, ranges: &str, agreed: &[&str]| {
-            let limits = hub.1.peer_ranges.entry(peer.to_owned()).or_default();
-            limits.pod_cidrs = agreed.iter().map(|of| of.parse().unwrap()).collect();
-            let chosen = hub.connect(peer, id, ranges).unwrap().ranges.changed();
-            let pairs = chosen.0.iter().map(|(real, to)| format!("{real}={to}"));
-            Vec::from_iter(pairs).join(" ")
-        };
-        assert_eq!(
-            changed("calico", 2, "10.2.0.0/16 192.168.0.0/16 10.9.0.0/16", &[]),
-            "192.168.0.0/16=244.0.0.0/16"
-        );
-        assert_eq!(
-            changed("azure", 3, "10.3.0.0/16 10.1.0.0/16 10.9.0.0/16", &[]),
-            "10.1.0.0/16=244.1.0.0/16 10.9.0.0/16=244.2.0.0/16"
-        );
-        assert_eq!(
-            changed(
-                "confined",
-                4,
-                "10.4.0.0/16 192.168.0.0/16",
-                &["10.4.0.0/16"]
-            ),
-            ""
-        );
-    }
-
-    #[test]
-    fn the_operator_limits_the_pool_and_the_claims() {
-        let mut hub = Hub::new();
-        assert!(hub.connect("greedy", 2, "10.0.0.0/7").is_err());
-        hub.1.mapped_pool = "198.18.0.0/16".parse().ok();
-        hub.1
-            .peer_ranges
-            .entry("greedy".to_owned())
-            .or_default()
-            .pod_cidrs = vec!["10.1.0.0/16".parse().unwrap()];
-        assert_eq!(hub.shown("greedy", 2, "0.0.0.0/0"), "2 198.18.0.0/16");
-        let refusal = hub.connect("late", 3, "10.1.0.0/24").unwrap_err();
-        assert!(refusal.to_string().contains("cluster.mapped_pool"));
-    }
-
-    proptest! {
-        #[test]
-        fn choices_never_collide_and_never_move(peers in prop::collection::vec((1..4_u32, 0..4_u8, 12..24_u8), 1..12)) {
-            let mut hub = Hub::new();
-            let mut round = || Vec::from_iter(peers.iter().enumerate().map(|(n, (id, second, bits))| {
-                hub.connect(&format!("p{n}"), *id, &format!("10.{second}.0.0/{bits}")).unwrap()
-            }));
-            let chosen = round();
-            prop_assert_eq!(&round(), &chosen);
-            let (mut ids, mut taken) = (BTreeSet::from([1]), example().pod_cidrs);
-            for one in chosen {
-                prop_assert!(ids.insert(one.id));
-                for (real, mapped) in one.ranges.0 {
-                    prop_assert!(real.prefix() == mapped.prefix() && is_free(mapped, &taken));
-                    taken.push(mapped.into());
-                }
-            }
-        }
-    }
-}
+mod tests;

@@ -432,14 +432,19 @@ impl Rules {
             setting,
             cluster: self.peer.cluster.clone(),
         };
-        let mut pod_cidrs = node
+        for range in node
             .pod_cidrs()
             .chain(node.pod_networks())
-            .map(|cidr| cidr.0);
-        if !agreed.pod_cidrs.is_empty()
-            && let Some(range) = pod_cidrs.find(|range| !is_for_pods(*range))
+            .map(|cidr| cidr.0)
         {
-            return Err(refusal(range, "pod_cidrs"));
+            if !agreed.pod_cidrs.is_empty() && !is_for_pods(range) {
+                return Err(refusal(range, "pod_cidrs"));
+            }
+            // Otherwise a peer could evade the mapping, by leaving the range or `allow_overlap` out of its configuration.
+            let is_real = stand_ins.is_none_or(|all| all.real(range) == range);
+            if is_real && agreed.accepts(range) == Some(false) {
+                return Err(refusal(range, "accepted_pod_cidrs"));
+            }
         }
         let device = node.extension.as_ref().and_then(|own| own.device_address);
         let real = |ip: IpAddr| match device {

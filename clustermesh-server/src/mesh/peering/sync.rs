@@ -12,7 +12,7 @@ use clustermesh_api::v1::peer_status::State;
 use clustermesh_client::{Client, WatchStream};
 use clustermesh_core::limits::VERSION_OVERHEAD_BYTES;
 use clustermesh_mesh::peering::{
-    ConfigRefused, Ingested, PeerChange, PeerCopyState, StoreShare, copied_config,
+    ConfigRefused, Ingested, PeerChange, PeerCopyState, StoreShare, aliases, copied_config,
 };
 use clustermesh_mesh::prefix_end;
 use futures_util::FutureExt;
@@ -103,6 +103,7 @@ impl<'a> CopySession<'a> {
         shared.statuses.update(name, |status| {
             status.set_state(State::Syncing);
             status.cluster_id = peer.cluster_id;
+            aliases::report(&peer, status);
             is_new = status.warning != warning;
             status.warning.clone_from(&warning);
         });

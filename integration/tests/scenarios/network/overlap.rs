@@ -50,6 +50,20 @@ async fn three_clusters_from_one_template_connect_and_policies_tell_them_apart()
     .await
     .unwrap();
 
+    let accepted = "[[peers]]\naccepted_pod_cidrs = [\"10.48.0.0/12\"]";
+    a.edit_server_config(|text| text.replace("[[peers]]", accepted))
+        .unwrap();
+    until("status says that the accepted range is taken", || async {
+        Ok(a.status()
+            .await?
+            .to_string()
+            .contains("pod-cidr-taken")
+            .then_some(()))
+    })
+    .await
+    .unwrap();
+    all_backends_answer(&lab, &pods).await.unwrap();
+
     // All three pods have the same identity on the wire.
     let only_b = format!(
         "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{namespace: {NAMESPACE}, name: only-b}}, spec: \
@@ -89,6 +103,48 @@ async fn three_clusters_from_one_template_connect_and_policies_tell_them_apart()
     .unwrap();
     drop(servers);
     assert_eq!(lab.remove().await, Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pods_in_another_network_have_their_real_addresses_while_those_are_accepted()
+-> anyhow::Result<()> {
+    const ALL: &str = "accepted_pod_cidrs = [\"10.0.0.0/8\"]";
+    let config = clustermesh_integration::scenario::behind_nat::config(1)?;
+    Lab::within(config, async |lab| {
+        for place in 0..2 {
+            lab.cluster_mut(place).set_server_edit(|text| {
+                text.replace("[[peers]]", "[[peers]]\nrelay = true\n#unset")
+            });
+        }
+        lab.start().await?;
+        let (pods, _servers) = pods(lab).await?;
+        for (place, from, to, real) in [
+            (0, "#unset", "#unset", [false, false]),
+            (0, "#unset", ALL, [true, false]),
+            (1, "#unset", ALL, [true, true]),
+            (0, ALL, "accepted_pod_cidrs = []", [false, true]),
+        ] {
+            lab.cluster(place)
+                .edit_server_config(|text| text.replace(from, to))?;
+            for (own, is_real) in real.into_iter().enumerate() {
+                until(&format!("cluster {own} follows {real:?}"), || async {
+                    let status = lab.cluster(own).status().await?;
+                    let is_mapped = status["peers"][0]["mappedPodCIDRs"]
+                        .to_string()
+                        .contains("244.");
+                    let answers = pods[own]
+                        .ping_within(pods[1 - own].address(false)?, 1)
+                        .await
+                        .is_ok();
+                    Ok((is_mapped != is_real && answers == is_real).then_some(()))
+                })
+                .await?;
+            }
+            all_backends_answer(lab, &pods).await?;
+        }
+        Ok(())
+    })
+    .await
 }
 
 /// A's node has a second network with the numbers of B's, and a host there has the address of B's node.

@@ -466,6 +466,7 @@ fn a_pod_network_that_we_have_too_is_copied_with_mapped_addresses() {
         let can_translate = nodes.is_some();
         let mut twin = peer("c2", 2);
         twin.ranges.pod_cidrs = vec!["10.1.0.0/24".parse().unwrap()];
+        twin.ranges.accepted_pod_cidrs = can_translate.then(Vec::new);
         twin.rewriting = Some(Rewriting {
             real_id: 2,
             pods: serde_json::from_value(json!({"10.1.0.0/24": "244.0.7.0/24"})).unwrap(),
@@ -478,6 +479,27 @@ fn a_pod_network_that_we_have_too_is_copied_with_mapped_addresses() {
         let mapped = copies.filter(|value| String::from_utf8_lossy(value).contains("244.0.7."));
         assert_eq!(mapped.count(), if can_translate { 3 } else { 0 });
         assert_eq!(reasons(&state).is_empty(), can_translate);
+    }
+}
+
+#[test]
+fn a_range_that_is_neither_accepted_nor_mapped_is_refused() {
+    let record = json!({"Name": "n1", "Cluster": "c2", "ClusterID": 2,
+        "IPAddresses": [{"Type": "InternalIP", "IP": "192.0.2.21"}],
+        "clustermesh.io": {"podNetworks": [{"IP": "10.2.0.0", "Mask": "////AA=="}]}});
+    let events = [put("cilium/state/nodes/v1/c2/n1", record)];
+    for (accepted, copies) in [("10.2.0.0/16", 1), ("10.3.0.0/16", 0)] {
+        let mut far = peer("c2", 2);
+        far.ranges.accepted_pod_cidrs = Some(vec![accepted.parse().unwrap()]);
+        let outcome = PeerCopyState::new(far).ingest(&mut CidrOwners::new(&example()), &events);
+        let written = outcome
+            .changes
+            .iter()
+            .filter(|change| change.value.is_some());
+        assert_eq!(
+            (written.count(), outcome.refused.len()),
+            (copies, 1 - copies)
+        );
     }
 }
 
