@@ -336,7 +336,7 @@ Examples:
 Examples:
   clustermesh connect --context east --to-context west
   clustermesh connect --kubeconfig east.yaml --to-kubeconfig west.yaml --dry-run
-  clustermesh connect --context east --to-context merged --allow-overlap
+  clustermesh connect --context east --to-context merged --pod-addresses mapped
   clustermesh connect --context east --to-context west --declare manifests")]
     Connect(ConnectArgs),
     /// Undo `connect`: each cluster forgets the other's records, and refuses its certificate

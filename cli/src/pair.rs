@@ -1,8 +1,10 @@
 //! `connect`: introduces two Kubernetes clusters to each other. `disconnect` undoes that.
 
+mod addresses;
 mod namesake;
 mod packets;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,8 +19,8 @@ use clustermesh_kubernetes_admin::access::{
     Access, Installation, NotReady, Target, wait_until_ready,
 };
 use clustermesh_kubernetes_admin::connect::{
-    Connected, Declaration, Options, check_not_in_values, check_started, connect, declare, forget,
-    restart_if_earlier,
+    Connected, Declaration, Options, PodRanges, check_not_in_values, check_started, connect,
+    declare, forget, restart_if_earlier,
 };
 use clustermesh_kubernetes_admin::install::check_rollout;
 use ipnetwork::IpNetwork;
@@ -53,6 +55,14 @@ pub struct ConnectArgs {
     /// Map IPv4 pod CIDRs with earlier releases too, and always through an entry point. Other overlaps need no flag
     #[arg(long)]
     pub allow_overlap: bool,
+    /// How each cluster sees the other's IPv4 pods. A change breaks open connections [default: real; connected clusters keep theirs]
+    #[arg(
+        long,
+        value_name = "KIND",
+        value_enum,
+        conflicts_with = "allow_overlap"
+    )]
+    pub pod_addresses: Option<addresses::Kind>,
     /// Use no entry point: the servers and nodes of both clusters reach each other
     #[arg(long)]
     pub direct: bool,
@@ -128,24 +138,25 @@ async fn admitting_in(cluster: &Installation, peer: &Installation) -> Result<Vec
         .context("its server does not answer")?
 }
 
-/// Waits until the server of `cluster` has synced with `peer`, or, without `is_wanted`, has dropped it.
+/// Waits until the server of `cluster` has synced with `peer`, or, without `wanted`, has dropped it. Returns the peer's mapped ranges.
 async fn wait_for_peer(
     cluster: &Installation,
     peer: &str,
-    is_wanted: bool,
+    wanted: Option<&PodRanges>,
     limit: Duration,
-) -> Result<()> {
+) -> Result<BTreeMap<String, String>> {
     if cluster.setting("version").is_none() {
         output::note(&format!(
             "{cluster} has an earlier release, whose server restarts when its peers change"
         ));
-        return wait_until_ready(limit, output::note, || check_rollout(cluster)).await;
+        wait_until_ready(limit, output::note, || check_rollout(cluster)).await?;
+        return Ok(BTreeMap::new());
     }
     let client = match wait_until_ready(limit, output::note, || client_of(cluster)).await {
         // A user who may write the Secrets need not be allowed to ask the server.
         Err(error) if !error.is::<NotReady>() => {
             output::note(&format!("not waiting for {cluster}: {error:#}"));
-            return Ok(());
+            return Ok(BTreeMap::new());
         }
         client => client?,
     };
@@ -155,16 +166,23 @@ async fn wait_for_peer(
             Ok(Err(error)) => error.to_string(),
             Ok(Ok(status)) => match (
                 status.peers.iter().find(|known| known.cluster == peer),
-                is_wanted,
+                wanted,
             ) {
-                (None, false) => return Ok(()),
-                (Some(known), true) if known.state() == State::Synced => return Ok(()),
-                (Some(known), true) if known.last_error.is_empty() => {
+                (None, None) => return Ok(BTreeMap::new()),
+                (Some(known), Some(ranges)) if known.state() == State::Synced => {
+                    if addresses::are_applied(ranges, known) {
+                        return Ok(known.mapped_pod_cidrs.clone());
+                    }
+                    format!("it has not applied the pod addresses of {peer} yet")
+                }
+                (Some(known), Some(_)) if known.last_error.is_empty() => {
                     format!("it syncs with {peer}")
                 }
-                (Some(known), true) => format!("it cannot read {peer} yet: {}", known.last_error),
-                (None, true) => format!("it has not read the settings for {peer} yet"),
-                (Some(_), false) => format!("it still has the peer {peer}"),
+                (Some(known), Some(_)) => {
+                    format!("it cannot read {peer} yet: {}", known.last_error)
+                }
+                (None, Some(_)) => format!("it has not read the settings for {peer} yet"),
+                (Some(_), None) => format!("it still has the peer {peer}"),
             },
         };
         Err(cluster.pending("the server", &reason).into())
@@ -179,12 +197,12 @@ async fn wait_for_records(
 ) -> Result<()> {
     let [of_one, of_other] = &connected.endpoints;
     let mut sides = [
-        (one, name_of(other), of_other),
-        (other, name_of(one), of_one),
+        (one, name_of(other), of_other, &connected.pod_ranges[0]),
+        (other, name_of(one), of_one, &connected.pod_ranges[1]),
     ];
     // The side that dials comes first, because its error has the cause.
-    sides.sort_by_key(|(_, _, endpoints)| endpoints.is_empty());
-    for (cluster, peer, endpoints) in sides {
+    sides.sort_by_key(|(_, _, endpoints, _)| endpoints.is_empty());
+    for (cluster, peer, endpoints, ranges) in sides {
         let mut remedy = String::new();
         if !endpoints.is_empty() {
             let addresses = endpoints.join(" or ").replace("https://", "");
@@ -198,9 +216,10 @@ async fn wait_for_records(
                 ", or use an entry point (docs/guides/entry-point.md); "
             };
         }
-        let waited = wait_for_peer(cluster, peer, true, limit).await;
-        waited
+        let waited = wait_for_peer(cluster, peer, Some(ranges), limit).await;
+        let mapped = waited
             .context(remedy + "the clusters know each other, and the same command waits again")?;
+        addresses::show_mapped(name_of(cluster), peer, ranges, &mapped);
     }
     Ok(())
 }
@@ -244,7 +263,7 @@ pub async fn disconnect(global: &GlobalArgs, args: &DisconnectArgs) -> Result<()
         }
     }
     for (cluster, peer) in sides.iter().filter(|_| !args.no_wait) {
-        let waited = wait_for_peer(cluster, peer, false, args.timeout).await;
+        let waited = wait_for_peer(cluster, peer, None, args.timeout).await;
         waited
             .context("the peer is removed from the settings, and the same command waits again")?;
     }
@@ -267,6 +286,7 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
     }
     let options = Options {
         allow_overlap: args.allow_overlap,
+        pod_addresses: args.pod_addresses.map(Into::into),
         is_direct: args.direct,
         via: args.via.as_deref(),
     };
@@ -285,11 +305,7 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
             "the clusters meet at an entry point, in place of any direct connection; --direct uses none",
         );
     }
-    if connected.allow_overlap && connected.is_changed {
-        output::note(
-            "each cluster maps the other's id and pod CIDRs where they are taken: docs/guides/cluster-mesh.md",
-        );
-    }
+    addresses::show_plan(&connected);
     if connected.lacks_stable_address {
         let warning = clustermesh_conditions::servers::no_stable_address(name_of(&other));
         output::note(&format!(
@@ -355,7 +371,7 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
         Output::Table => output::print(&format!("{a} and {b}: {action}\n")),
         Output::Json => output::json(
             &json!({"clusters": connected.clusters, "action": action, "admittingPolicies": policies, "packets": packets,
-                "replacedPeers": replaced, "lacksStableAddress": connected.lacks_stable_address}),
+                "podCIDRs": addresses::to_json(&connected), "replacedPeers": replaced, "lacksStableAddress": connected.lacks_stable_address}),
         ),
     }
 }

@@ -438,6 +438,7 @@ data:
   podCIDRs: "10.244.0.0/16"
   port: "12379"
   enrolmentPort: "12381"
+  acceptsPodCIDRs: "true"
   entryPointType: ""
   entryPointAddress: ""
   server.toml: |

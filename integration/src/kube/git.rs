@@ -40,6 +40,8 @@ pub(super) async fn git(scene: &mut Scene) -> Result<Measured> {
     let peers =
         json!({"a": entry(1, json!([format!("https://{ENTRY}:443")])), "b": entry(2, json!([]))});
     let mut of_a = json!({"peers": peers, "entryPoint": {"type": "LoadBalancer"}});
+    // B accepts nothing, so it maps the pods of A.
+    of_a["peers"]["b"]["acceptedPodCIDRs"] = json!([family::pods(2)]);
     let of_b = json!({"peers": peers});
     for (place, values) in [&of_a, &of_b].into_iter().enumerate() {
         scene.clusters[place]
@@ -58,6 +60,7 @@ pub(super) async fn git(scene: &mut Scene) -> Result<Measured> {
         )
         .await?;
     }
+    nat::reaches_real_address(a, b).await?;
     on_chart(scene, 0, "diff", &of_a).await.context("drift")?;
     until_corefile(a, |text| text.contains("clusterset.local")).await?;
 

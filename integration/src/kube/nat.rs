@@ -40,10 +40,11 @@ pub async fn nat(scene: &mut Scene) -> Result<Measured> {
     rows::attach(scene).await?;
     let bytes = wan_hides_requests(scene).await?;
     moves_to_udp(scene).await?;
+    changes_pod_addresses(scene).await?;
     rows::declare(scene).await?;
     faults_are_named(scene).await?;
     Ok(Measured::statement(format!(
-        "both clusters answer {REQUESTS} requests of each; no pod's packet is readable in {bytes} bytes; nodes move up to UDP; closed ports are named"
+        "both clusters answer {REQUESTS} requests of each; no pod's packet is readable in {bytes} bytes; nodes move up to UDP; pods have real addresses, or mapped ones on request; closed ports are named"
     )))
 }
 
@@ -65,6 +66,7 @@ pub async fn via(scene: &mut Scene) -> Result<Measured> {
     }
     run(connect_command(tools, b, c).args(["--via", hub.name()])).await?;
     rows::attach(scene).await?;
+    reaches_real_address(&scene.clusters[1], &scene.clusters[2]).await?;
     for cluster in &scene.clusters[1..] {
         let to = service_address(cluster, "web").await?;
         until_answered(cluster, &to, &["a", "b", "c"]).await?;
@@ -150,15 +152,35 @@ async fn moves_to_udp(scene: &Scene) -> Result<()> {
             ))
             .await?;
         ensure!(log.contains("the relay stream is open"), "{log}");
-        let nodes = install::json(tools, cluster, "get nodes")
-            .await?
-            .to_string();
-        ensure!(
-            nodes.contains("\"244.0."),
-            "the peer's pods are not mapped: {nodes}"
-        );
     }
     Ok(())
+}
+
+/// Calls a pod of `to` at the address that Kubernetes shows for it.
+pub(super) async fn reaches_real_address(from: &KubeCluster, to: &KubeCluster) -> Result<()> {
+    let endpoints = to.get("endpoints web").await?;
+    let subset = &endpoints["subsets"][0];
+    let address = subset["addresses"][0]["ip"]
+        .as_str()
+        .context("no backend")?;
+    let port = subset["ports"][0]["port"].as_u64().context("no port")?;
+    until_answered(from, &family::with_port(address, port), &[to.name()]).await
+}
+
+async fn changes_pod_addresses(scene: &Scene) -> Result<()> {
+    let ([a, b], tools) = (rows::clusters(scene)?, &scene.tools);
+    reaches_real_address(a, b).await?;
+    for flag in [Some("--pod-addresses=mapped"), None] {
+        let said = run(connect_command(tools, a, b).args(flag)).await?;
+        let said = String::from_utf8(said.stderr)?;
+        ensure!(
+            said.matches(" as 244.0.").count() == 2 && said.contains("Sentinel"),
+            "the pods are not mapped: {said}"
+        );
+    }
+    until_answered(a, &service_address(a, "web").await?, &["a", "b"]).await?;
+    run(connect_command(tools, a, b).arg("--pod-addresses=real")).await?;
+    reaches_real_address(b, a).await
 }
 
 /// Returns the size of the capture.
@@ -185,11 +207,8 @@ async fn wan_hides_requests(scene: &Scene) -> Result<usize> {
             pods.push(address.parse::<Ipv4Addr>().context("pod address")?.octets());
         }
     }
-    // An IP header has both addresses side by side, whatever encapsulates it. They may be mapped.
-    let is_pod = |bytes: &[u8]| {
-        pods.iter()
-            .any(|pod| pod == bytes || [244, 0, pod[2], pod[3]] == bytes)
-    };
+    // An IP header has both addresses side by side, whatever encapsulates it.
+    let is_pod = |bytes: &[u8]| pods.iter().any(|pod| pod == bytes);
     let clear = captured
         .windows(8)
         .find(|pair| is_pod(&pair[..4]) && is_pod(&pair[4..]));

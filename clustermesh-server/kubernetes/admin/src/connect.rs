@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, bail, ensure};
 use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::stand_in::StandIns;
-use clustermesh_kubernetes_core::peers::{Clash, Facts, Peer, clashes, earlier_names};
+use clustermesh_kubernetes_core::peers::{Clash, Facts, Peer, accepted, clashes, earlier_names};
 use ipnetwork::IpNetwork;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Secret;
-use kube::api::{DeleteParams, Patch, PatchParams};
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::{Value, json};
 
@@ -20,6 +21,7 @@ use crate::access::Installation;
 use crate::certificates::{Pair, connection_key, continues, is_revoked, issue_for_peer};
 use crate::cluster::{self, PEERS, SERVER, Said as _, facts, unless_absent, write_peer};
 use crate::connections::{ClusterConnection, declaration, values};
+pub use clustermesh_kubernetes_core::peers::accepted::PodAddresses;
 pub use entry_point::advertised;
 
 /// How two clusters are connected.
@@ -27,6 +29,8 @@ pub use entry_point::advertised;
 pub struct Options<'a> {
     /// Their pod CIDRs are mapped if need be. Only earlier releases need to be told so.
     pub allow_overlap: bool,
+    /// `None`: real ones for a new connection, and no change for an existing one.
+    pub pod_addresses: Option<PodAddresses>,
     /// Their entry points are not used.
     pub is_direct: bool,
     /// They meet at this common peer.
@@ -46,10 +50,21 @@ pub struct Connected {
     pub relay: bool,
     /// Their servers map the ids and pod CIDRs that are taken.
     pub allow_overlap: bool,
+    /// For each cluster: how it sees the other's pods.
+    pub pod_ranges: [PodRanges; 2],
     /// Neither is dialled at an address that outlives its nodes.
     pub lacks_stable_address: bool,
     /// For each cluster: it knows a peer with the other's name but another CA, which this connection replaces.
     pub replaces: [bool; 2],
+}
+
+/// A peer's IPv4 pod ranges. Both lists are empty if the connection leaves the choice to the server, as those of 0.2.0 do.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PodRanges {
+    /// They keep their real addresses, unless the server finds them in use.
+    pub accepted: Vec<IpNetwork>,
+    /// The others.
+    pub mapped: Vec<IpNetwork>,
 }
 
 /// A cluster that can be reached.
@@ -61,6 +76,8 @@ struct Side {
     peers: BTreeMap<String, Peer>,
     /// Its release can map any id and range.
     has_aliases: bool,
+    /// Its accepted ranges of the other cluster.
+    accepted: Option<Vec<IpNetwork>>,
     /// The part of `facts.pod_cidrs` that earlier releases cannot map.
     pod_networks: Vec<IpNetwork>,
     /// The clusters meet at an entry point, and `facts.endpoints` has only that.
@@ -82,7 +99,10 @@ pub async fn connect(
     let lacks_stable_address =
         options.via.is_none() && (options.is_direct || !(is_stable(a) || is_stable(b)));
     let (a, b) = Side::open_both(a, b, options).await?;
-    let allow_overlap = options.allow_overlap || a.needs_aliases(&b) || b.needs_aliases(&a);
+    let allow_overlap = options.allow_overlap
+        || options.pod_addresses == Some(PodAddresses::Mapped)
+        || a.needs_aliases(&b)
+        || b.needs_aliases(&a);
     if allow_overlap && !(a.has_aliases && b.has_aliases) {
         a.check_fixed(&b)?;
     }
@@ -106,6 +126,10 @@ pub async fn connect(
         b.learn(&a, allow_overlap).await?;
     }
     Ok(Connected {
+        pod_ranges: [
+            a.pod_ranges(&b, allow_overlap),
+            b.pod_ranges(&a, allow_overlap),
+        ],
         replaces: [a.knows_namesake(&b), b.knows_namesake(&a)],
         clusters: [a.facts.name, b.facts.name],
         is_changed,
@@ -190,6 +214,19 @@ pub fn check_not_in_values(cluster: &Installation, peer: &str) -> Result<()> {
     Ok(())
 }
 
+/// Empty before Kubernetes 1.33, or without the permission. The server still avoids the ClusterIPs that exist.
+async fn service_cidrs(client: &Client) -> Vec<IpNetwork> {
+    let listed = Api::<ServiceCIDR>::all(client.clone())
+        .list(&ListParams::default())
+        .await;
+    let objects = listed.map(|list| list.items).unwrap_or_default();
+    let texts = objects
+        .into_iter()
+        .filter_map(|object| object.spec?.cidrs)
+        .flatten();
+    texts.filter_map(|text| text.parse().ok()).collect()
+}
+
 impl Side {
     async fn open_both(
         a: &Installation,
@@ -199,6 +236,8 @@ impl Side {
         let (mut one, mut other) = (Self::open(a).await?, Self::open(b).await?);
         check_not_in_values(a, &other.facts.name)?;
         check_not_in_values(b, &one.facts.name)?;
+        one.accept(a, &other, options).await?;
+        other.accept(b, &one, options).await?;
         if options.is_direct {
             return Ok((one, other));
         }
@@ -219,6 +258,63 @@ impl Side {
             (one.relay, other.relay) = (true, true);
         }
         Ok((one, other))
+    }
+
+    async fn accept(
+        &mut self,
+        cluster: &Installation,
+        new: &Self,
+        options: Options<'_>,
+    ) -> Result<()> {
+        // An earlier release would ignore the ranges now, and change the addresses when it is upgraded.
+        if cluster.setting("acceptsPodCIDRs").is_none() {
+            ensure!(
+                options.pod_addresses.is_none(),
+                "--pod-addresses needs a release after 0.2.0: upgrade {cluster}. Nothing was changed"
+            );
+            return Ok(());
+        }
+        // We do not know the real pod range of a cluster with connectors, and its pods reach no peer's by address.
+        let is_wanted = options.pod_addresses.is_some() || cluster.setting("connectors").is_none();
+        let mut others = self.peers.clone();
+        let mut known = others.remove(&new.facts.name);
+        for earlier in earlier_names(&self.peers, &new.facts, &new.ca.certificate) {
+            let renamed = others.remove(earlier);
+            known = known.or(renamed);
+        }
+        // `--allow-overlap` accepts nothing for a new peer, and before 0.2.0 a peer is always mapped.
+        if known.is_some() || (is_wanted && new.has_aliases && !options.allow_overlap) {
+            let services = service_cidrs(&self.client).await;
+            self.accepted = accepted::choose(
+                &self.facts,
+                &services,
+                &others,
+                &new.facts,
+                known.as_ref(),
+                options.pod_addresses,
+            );
+        }
+        Ok(())
+    }
+
+    /// Without `allow_overlap` nothing is mapped, so the peer's `pod_cidrs` are the accepted ones.
+    fn accepted_pod_cidrs(&self, allow_overlap: bool) -> Option<Vec<IpNetwork>> {
+        self.accepted.clone().filter(|_| allow_overlap)
+    }
+
+    fn pod_ranges(&self, other: &Self, allow_overlap: bool) -> PodRanges {
+        let all = &other.facts.pod_cidrs;
+        let real = match &self.accepted {
+            _ if !allow_overlap => all,
+            Some(real) => real,
+            None => return PodRanges::default(),
+        };
+        let (accepted, mapped) = all
+            .iter()
+            .copied()
+            .filter(IpNetwork::is_ipv4)
+            .partition(|range| real.contains(range));
+        PodRanges { accepted, mapped }
     }
 
     fn meet_at(&mut self, via: &str) -> Result<()> {
@@ -259,6 +355,7 @@ impl Side {
             pod_networks: networks
                 .filter_map(|cidr| cidr.trim().parse().ok())
                 .collect(),
+            accepted: None,
             relay: false,
             via: None,
         })
@@ -290,7 +387,7 @@ impl Side {
         let is_mapped = match self.peers.get(&new.facts.name) {
             Some(known) => known.allow_overlap,
             // Only the server knows the aliases of other peers, and the new one may have such an id.
-            // Any host of our network may have an address of another network's pods.
+            // It also knows more of our ranges, with which those of another network may collide.
             None => self.relay || self.peers.values().any(|peer| peer.allow_overlap),
         };
         self.has_aliases && new.has_aliases && (is_mapped || !self.clashes(new, false).is_empty())
@@ -314,6 +411,7 @@ impl Side {
         self.peers.get(&other.facts.name).is_some_and(|peer| {
             peer.id == other.facts.id
                 && peer.allow_overlap == allow_overlap
+                && peer.accepted_pod_cidrs == self.accepted_pod_cidrs(allow_overlap)
                 && peer.relay == self.relay
                 && peer.via == self.via
                 && peer.pod_cidrs == other.facts.pod_cidrs
@@ -336,6 +434,7 @@ impl Side {
             certificate,
             key,
             renewed_from: None,
+            accepted_pod_cidrs: self.accepted_pod_cidrs(allow_overlap),
             declared: false,
             shared_ca: false,
             relay: self.relay,

@@ -1,7 +1,9 @@
 //! Two clusters that are to know each other: what each says of itself, and what must not be the same. Pure.
 
+pub mod accepted;
+
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -31,6 +33,9 @@ pub struct Peer {
     /// Its pods may have the same IPv4 range.
     #[serde(default)]
     pub allow_overlap: bool,
+    /// The ranges in which its pods may keep their real addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub accepted_pod_cidrs: Option<Vec<IpNetwork>>,
     /// The clusters meet at an entry point. `endpoints` has that of the other cluster, if it has one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub relay: bool,
@@ -52,6 +57,13 @@ pub fn shared_ca_name(cluster: &str) -> String {
 #[must_use]
 pub fn server_name(cluster: &str) -> String {
     format!("{cluster}.server.clustermesh.internal")
+}
+
+/// The address in a server's URL; `None` if it has a name.
+#[must_use]
+pub fn host(url: &str) -> Option<IpAddr> {
+    let address: SocketAddr = url.strip_prefix("https://")?.parse().ok()?;
+    Some(address.ip())
 }
 
 /// Name, number and addresses of a cluster.

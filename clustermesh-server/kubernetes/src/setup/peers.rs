@@ -111,7 +111,11 @@ pub(super) fn add_peers(
             .then_some(("shared_ca", Value::Boolean(true)));
         let expected = expected_name(name, peer).map(|name| ("server_name", Value::String(name)));
         let via = peer.via.clone().map(|via| ("via", Value::String(via)));
-        let optional = [overlap, relay, shared, expected, via];
+        let accepted = peer.accepted_pod_cidrs.as_ref().map(|ranges| {
+            let ranges = ranges.iter().map(|cidr| cidr.to_string().into());
+            ("accepted_pod_cidrs", Value::Array(ranges.collect()))
+        });
+        let optional = [overlap, accepted, relay, shared, expected, via];
         let entry = entry.into_iter().chain(optional.into_iter().flatten());
         let entry = entry.map(|(key, value)| (key.to_owned(), value));
         let is_it = |held: &&mut Value| held.get("name").and_then(Value::as_str) == Some(name);

@@ -296,6 +296,7 @@ mod tests {
         let peer = Peer {
             endpoints: vec!["https://192.0.2.9:12379".to_owned()],
             allow_overlap: true,
+            accepted_pod_cidrs: Some(Vec::new()),
             ..Peer::default()
         };
         let extra = "quota_bytes = 1\n[cluster]\nnode_mask_size_v4 = 26\n\
@@ -335,6 +336,7 @@ mod tests {
         assert_eq!(table["peers"][0]["name"].as_str(), Some("west"));
         assert_eq!(table["only_listed_peers"].as_bool(), Some(true));
         assert!(table["peers"][0]["pod_cidrs"].is_array());
+        assert!(table["peers"][0]["accepted_pod_cidrs"].is_array());
         let follows = &table["peers"][0]["follow_evacuations"];
         assert_eq!(follows.as_bool(), Some(true));
         let overlaps = &table["peers"][0]["allow_overlap"];

@@ -24,6 +24,7 @@ data:
   {{- end }}
   port: {{ .Values.server.port | quote }}
   enrolmentPort: {{ .Values.machines.port | quote }}
+  acceptsPodCIDRs: "true"
   entryPointType: {{ .Values.entryPoint.type | quote }}
   entryPointAddress: {{ .Values.entryPoint.address | quote }}
   {{- if .Values.peers }}

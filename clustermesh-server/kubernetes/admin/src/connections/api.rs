@@ -41,6 +41,10 @@ pub struct ConnectionSpec {
     pub pod_cidrs: Vec<String>,
     /// Pods of both clusters may have the same IPv4 range.
     pub allow_overlap: bool,
+    /// Its IPv4 pods keep their real addresses within these ranges, unless those are in use here. All others are mapped.
+    #[serde(rename = "acceptedPodCIDRs", skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 16))]
+    pub accepted_pod_cidrs: Option<Vec<String>>,
     /// The clusters meet at an entry point, and the servers relay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub relay: bool,
@@ -67,9 +71,12 @@ pub struct ConnectionStatus {
 /// Returns the object that declares `peer` under the name `name`.
 #[must_use]
 pub fn declaration(namespace: &str, name: &str, peer: &Peer) -> Value {
+    let texts =
+        |ranges: &[IpNetwork]| -> Vec<String> { ranges.iter().map(IpNetwork::to_string).collect() };
     let spec = ConnectionSpec {
         cluster_id: peer.id,
-        pod_cidrs: peer.pod_cidrs.iter().map(IpNetwork::to_string).collect(),
+        pod_cidrs: texts(&peer.pod_cidrs),
+        accepted_pod_cidrs: peer.accepted_pod_cidrs.as_deref().map(texts),
         allow_overlap: peer.allow_overlap,
         relay: peer.relay,
         via: peer.via.clone().unwrap_or_default(),

@@ -1,10 +1,10 @@
 //! Compares the clusters that objects declare with those that this cluster knows. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
 
 use clustermesh_api::names::check_cluster_name;
-use clustermesh_kubernetes_core::peers::{Clash, Facts, Peer, clashes, earlier_names};
+use clustermesh_kubernetes_core::peers::accepted::covers;
+use clustermesh_kubernetes_core::peers::{Clash, Facts, Peer, clashes, earlier_names, host};
 use clustermesh_process::{CertificateSubject, Organisation};
 use ipnetwork::IpNetwork;
 use rustls::pki_types::CertificateDer;
@@ -149,10 +149,21 @@ pub(super) fn read_facts(name: &str, spec: &ConnectionSpec) -> Result<Peer, Faul
     if !(1..=CLUSTER_ID_MAX).contains(&spec.cluster_id) {
         return Err(invalid(format!("clusterID must be 1 to {CLUSTER_ID_MAX}")));
     }
-    let mut pod_cidrs = Vec::with_capacity(spec.pod_cidrs.len());
-    for cidr in &spec.pod_cidrs {
-        let parsed = cidr.parse::<IpNetwork>();
-        pod_cidrs.push(parsed.map_err(|_| invalid(format!("podCIDRs: {cidr:?} is no range")))?);
+    let pod_cidrs = read_ranges("podCIDRs", &spec.pod_cidrs)?;
+    let accepted_pod_cidrs = spec
+        .accepted_pod_cidrs
+        .as_ref()
+        .map(|texts| read_ranges("acceptedPodCIDRs", texts))
+        .transpose()?;
+    if !spec.allow_overlap
+        && let Some(accepted) = &accepted_pod_cidrs
+        && let Some(range) = pod_cidrs
+            .iter()
+            .find(|range| range.is_ipv4() && !covers(accepted, **range))
+    {
+        return Err(invalid(format!(
+            "{range} is not in acceptedPodCIDRs, and mapping it needs allowOverlap in both clusters"
+        )));
     }
     if pod_cidrs.is_empty() {
         return Err(invalid("podCIDRs names no range".to_owned()));
@@ -175,6 +186,7 @@ pub(super) fn read_facts(name: &str, spec: &ConnectionSpec) -> Result<Peer, Faul
         pod_cidrs,
         endpoints: spec.endpoints.clone(),
         declared: true,
+        accepted_pod_cidrs,
         allow_overlap: spec.allow_overlap,
         relay: spec.relay,
         via: (!spec.via.is_empty()).then(|| spec.via.clone()),
@@ -188,10 +200,12 @@ fn is_of_server(url: &str) -> bool {
     authority.is_some_and(|authority| !authority.contains(['/', '?', '#']))
 }
 
-/// The address in a URL; `None` if it has a name.
-fn host(url: &str) -> Option<IpAddr> {
-    let address: SocketAddr = url.strip_prefix("https://")?.parse().ok()?;
-    Some(address.ip())
+fn read_ranges(field: &str, texts: &[String]) -> Result<Vec<IpNetwork>, Fault> {
+    let parse = |text: &String| {
+        text.parse::<IpNetwork>()
+            .map_err(|_| Fault::Invalid(format!("{field}: {text:?} is no range")))
+    };
+    texts.iter().map(parse).collect()
 }
 
 /// Each cluster has a certificate of its own, so an object that is applied in the wrong one is noticed here.
@@ -235,6 +249,7 @@ mod tests {
             cluster_id: id,
             pod_cidrs: vec![cidr.to_owned()],
             allow_overlap: false,
+            accepted_pod_cidrs: None,
             relay: false,
             via: String::new(),
             endpoints: vec![format!("https://192.0.2.{}:12379", id + 100)],

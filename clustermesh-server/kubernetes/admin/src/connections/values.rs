@@ -29,6 +29,8 @@ struct Entry {
     #[serde(default)]
     via: String,
     allow_overlap: Option<bool>,
+    #[serde(rename = "acceptedPodCIDRs")]
+    accepted_pod_cidrs: Option<Vec<String>>,
 }
 
 /// Returns the peers of the cluster `own`, without certificates. It may be listed itself, so that all clusters can share one file.
@@ -57,6 +59,7 @@ fn read(name: &str, entry: Value) -> Result<Peer, Fault> {
     let spec = ConnectionSpec {
         cluster_id: entry.cluster_id,
         pod_cidrs: entry.pod_cidrs,
+        accepted_pod_cidrs: entry.accepted_pod_cidrs,
         allow_overlap: entry.allow_overlap.unwrap_or(relay),
         relay,
         via: entry.via,
@@ -134,6 +137,8 @@ mod tests {
             ("clusterID", json!("two"), "clusterID: invalid type"),
             ("podCIDRs", json!(["10.1.2.0/24"]), "the same addresses"),
             ("endpoints", json!([]), "1 to 16 addresses"),
+            ("acceptedPodCIDRs", json!(["all"]), "is no range"),
+            ("acceptedPodCIDRs", json!([]), "needs allowOverlap"),
             ("rely", json!(true), "unknown field `rely`"),
         ] {
             let mut west = entry(2, "10.2.0.0/16");
