@@ -38,7 +38,9 @@ metrics! {
         unwatched_udp_backends: Gauge,
         /// Connections, and pairs of client and backend, that have lately got no answer; at most 4,096 are tracked
         unanswered_calls: Gauge,
-        /// Connected UDP sockets that the agent has ended because their backend was gone
+        /// Connected UDP sockets that the agent has moved to another backend
+        moved_sockets: Counter,
+        /// Connected UDP sockets that the agent has ended because their backend was gone and it could not move them
         ended_sockets: Counter,
         /// TCP connections that the agent has reset because the node of their backend was dead
         reset_connections: Counter,

@@ -136,6 +136,7 @@ fn no_backends_means_connection_refused() {
             set_service(datapath.maps(), virtual_address, TCP, 0, &[]);
             set_service(datapath.maps(), virtual_address, UDP, 0, &[]);
             let tcp = connect(virtual_address).unwrap_err();
+            // This node has no router address to which the socket could connect meanwhile.
             let udp_connected = socket(local).connect(virtual_address).unwrap_err();
             let udp = socket(local).send_to(b"?", virtual_address).unwrap_err();
             for error in [tcp, udp_connected, udp] {
@@ -174,6 +175,16 @@ fn connected_udp_names_the_virtual_address_everywhere() {
             let named: SocketAddr = named.parse().unwrap();
             assert_eq!(answer(&socket), (server, named));
             assert_eq!(socket.peer_addr().unwrap(), named);
+            // No other backend's answer would reach this socket.
+            set_service(
+                datapath.maps(),
+                virtual_address,
+                UDP,
+                2,
+                &[udp_server(backend)],
+            );
+            socket.send_to(b"?", named).unwrap();
+            assert_eq!(answer(&socket), (server, named));
         }
     });
 }

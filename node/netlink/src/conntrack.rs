@@ -1,6 +1,7 @@
 //! Conntrack entries with SNAT: events of their beginning and end, and a list of all
 //! (`linux/netfilter/nfnetlink_conntrack.h`).
 
+mod datagrams;
 mod original;
 mod put;
 
@@ -14,6 +15,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use super::NetlinkError;
 use super::raw::{self, ACK, DUMP, find, number};
 
+pub use datagrams::UdpFlows;
 pub use original::{Original, Originals};
 pub use put::put_translations;
 

@@ -28,8 +28,8 @@ use std::io;
 
 pub use changes::{address_changes, changes, changes_by_others};
 pub use conntrack::{
-    Original, Originals, Tracked, Translation, Translations, forget_connections, put_translations,
-    translations,
+    Original, Originals, Tracked, Translation, Translations, UdpFlows, forget_connections,
+    put_translations, translations,
 };
 pub use floating::{
     HeldAddress, add_floating, add_floating_at, announce_floating, drop_address, drop_floating,
@@ -46,7 +46,7 @@ pub use link::{
 };
 pub use namespace::{id as namespace_id, inside, open as open_namespace};
 pub use nftables::content::counted_packets;
-pub use nftables::{commit, delete_table, has_nftables, has_table};
+pub use nftables::{commit, commit_blocking, delete_table, has_nftables, has_table};
 pub use offloads::segment_tunnels_before;
 pub use packets::{Headers, Logged, PacketLog, PacketQueue, Queued};
 pub use rate::{Rate, limit_rate, limited_devices};

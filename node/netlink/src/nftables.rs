@@ -35,6 +35,17 @@ pub async fn commit(batch: Batch) -> Result<(), NetlinkError> {
     commit_by(&mut None, batch).await
 }
 
+/// Like [`commit`], for a thread outside the runtime.
+///
+/// # Errors
+/// The kernel refused it, and nothing has changed.
+pub fn commit_blocking(batch: &Batch) -> Result<(), NetlinkError> {
+    let sent = open().and_then(|socket| send(&socket, batch));
+    sent.map_err(|error| {
+        NetlinkError::other(format!("write nftables table {}", batch.table()), error)
+    })
+}
+
 /// Like [`commit`]. The socket of an [owned](TableId::owned) table stays in `owner`. An error closes it, which deletes the table.
 pub async fn commit_by(owner: &mut Option<Arc<Socket>>, batch: Batch) -> Result<(), NetlinkError> {
     if batch.is_empty() {

@@ -1,7 +1,7 @@
 //! Rules. Each method's comment shows the same in the syntax of `nft`.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use ipnetwork::IpNetwork;
@@ -286,6 +286,13 @@ impl Rule {
         self.any_bit(Ct::Status, status)
     }
 
+    /// `ct status & STATUS == 0`. No packet without a conntrack entry matches.
+    pub fn not_ct_status(self, status: u32) -> Self {
+        self.then(op::ct(Ct::Status))
+            .masked(&status.to_ne_bytes())
+            .then(op::cmp(Cmp::Equal, &[0; 4]))
+    }
+
     /// `ct direction DIRECTION`
     pub fn ct_direction(self, direction: Direction) -> Self {
         self.equals(op::ct(Ct::Direction), &[direction as u8])
@@ -449,6 +456,14 @@ impl Rule {
         rule.source_nat(to, ports)
     }
 
+    /// `dnat ip to ADDRESS:PORT`. Only packets of the address's IP version match.
+    pub fn dnat(self, to: SocketAddr) -> Self {
+        let ip = Ip::of(to.ip());
+        self.ip(ip)
+            .then(op::immediate(REG_1, &octets(to.ip())))
+            .destination_nat(ip, to.port())
+    }
+
     /// `dnat ip to numgen random mod COUNT map { ADDRESSES } : PORT`, with those of that IP version.
     pub fn dnat_random(self, ip: Ip, addresses: &[IpAddr], port: u16) -> Self {
         let addresses = addresses.iter().copied().filter(|of| Ip::of(*of) == ip);
@@ -457,15 +472,10 @@ impl Rule {
             return self.void();
         };
         let map = Set::anonymous_map(ip, &addresses);
-        let ports = NatPorts {
-            registers: Some((REG_2, REG_2)),
-            is_random: false,
-        };
         self.ip(ip)
             .then(op::numgen(count))
             .then(op::lookup_anonymous(Cmp::Equal, map))
-            .then(op::immediate(REG_2, &port.to_be_bytes()))
-            .then(op::nat(Nat::Destination, ip, ports))
+            .destination_nat(ip, port)
     }
 }
 
@@ -574,6 +584,15 @@ impl Rule {
             is_random: true,
         };
         (self, ports)
+    }
+
+    fn destination_nat(self, ip: Ip, port: u16) -> Self {
+        let ports = NatPorts {
+            registers: Some((REG_2, REG_2)),
+            is_random: false,
+        };
+        self.then(op::immediate(REG_2, &port.to_be_bytes()))
+            .then(op::nat(Nat::Destination, ip, ports))
     }
 
     fn source_nat(self, to: IpAddr, ports: NatPorts) -> Self {

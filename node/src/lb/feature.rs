@@ -25,7 +25,7 @@ use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature};
 use crate::contract::findings::{Findings, ServiceFindings};
 use crate::contract::inputs::Topic;
-use crate::contract::lifecycle::{Lifecycle, Setup};
+use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
 use crate::endpoints::sidecar_faults;
 use crate::health::HealthFeature;
 use crate::kernel::sockets::Visitor;
@@ -54,6 +54,10 @@ impl Lifecycle for LbFeature {
             metrics: LbMetrics::register(setup.registry),
             node,
         })
+    }
+
+    async fn uninstall(_: &Uninstall<'_>) -> anyhow::Result<()> {
+        Ok(crate::netlink::delete_table(udp_sockets::TABLE).await?)
     }
 }
 

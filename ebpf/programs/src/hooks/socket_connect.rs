@@ -4,7 +4,7 @@ use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
 
 use crate::lb::affinity::kept_or_chosen;
-use crate::lb::no_backend::note_no_backend;
+use crate::lb::no_backend::{note_no_backend, placeholder};
 use crate::lb::routed::is_left_to_proxy;
 use crate::lb::socket::{
     ALLOW, TCP, UDP, called, forget_choice, frontend_key, refuse, remember, store,
@@ -39,9 +39,17 @@ fn connect<F: Family>(ctx: &SockAddrContext) -> i32 {
         forget(ctx, protocol);
         return ALLOW;
     }
-    let Some((chosen, _)) = kept_or_chosen(ctx, &key, frontend) else {
+    let chosen = if let Some((backend, _)) = kept_or_chosen(ctx, &key, frontend) {
+        backend
+    } else {
         note_no_backend(ctx, &key);
-        return refuse();
+        if protocol == TCP {
+            return refuse();
+        }
+        let Some(closed_port) = placeholder(&named) else {
+            return refuse();
+        };
+        closed_port
     };
     if !F::write(ctx, &chosen) {
         return refuse();

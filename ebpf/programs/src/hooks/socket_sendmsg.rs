@@ -10,8 +10,11 @@ use crate::lb::socket::{
     ALLOW, LIST_LOOKUPS_MAX, UDP, backend_of, called, choose, contains, frontend, frontend_key,
     refuse, remember, store, vip_of,
 };
-use crate::lb::socket_address::{Family, SocketAddress, V4, V6};
-use crate::maps::UDP_CHOICES;
+use crate::lb::socket_address::{Family, SocketAddress, V4, V6, socket};
+use crate::maps::{SOCKET_CHOICES, UDP_CHOICES};
+
+/// `TCP_ESTABLISHED` of the kernel, which is also the state of a connected UDP socket.
+const CONNECTED: u32 = 1;
 
 #[cgroup_sock_addr(sendmsg4)]
 pub fn socket_sendmsg4(ctx: SockAddrContext) -> i32 {
@@ -30,6 +33,15 @@ fn sendmsg<F: Family>(ctx: &SockAddrContext) -> i32 {
     let Some(frontend) = called(ctx, &mut key) else {
         return ALLOW;
     };
+    // A connected socket takes answers only from its peer. The agent moves it if that backend is gone.
+    // SAFETY: the socket of the context; the storage lives as long as it.
+    if let Some(choice) = unsafe { SOCKET_CHOICES.get_ptr_mut(ctx).as_ref() }
+        && vip_of(choice) == named
+        && is_connected(ctx)
+    {
+        F::write(ctx, &backend_of(choice));
+        return ALLOW;
+    }
     match kept_or_chosen(ctx, &named, &key, frontend) {
         Some(backend) if F::write(ctx, &backend) => ALLOW,
         Some(_) => refuse(),
@@ -38,6 +50,12 @@ fn sendmsg<F: Family>(ctx: &SockAddrContext) -> i32 {
             refuse()
         }
     }
+}
+
+#[inline(always)]
+fn is_connected(ctx: &SockAddrContext) -> bool {
+    // SAFETY: the socket of the context; a whole word.
+    unsafe { (&raw const (*socket(ctx)).state).read_volatile() == CONNECTED }
 }
 
 #[inline(always)]

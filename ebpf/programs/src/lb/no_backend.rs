@@ -1,4 +1,4 @@
-//! Tells the agent of socket calls that are refused for lack of a backend.
+//! Socket calls to a frontend without backends.
 
 use aya_ebpf::helpers::generated::{bpf_get_netns_cookie, bpf_ktime_get_ns};
 use aya_ebpf::programs::SockAddrContext;
@@ -7,11 +7,29 @@ use clustermesh_ebpf_abi::{
     VERDICT_DROPPED,
 };
 
+use super::socket_address::SocketAddress;
 use super::unanswered::note_failure;
 use crate::conntrack::entry::Key;
+use crate::lookup::endpoint;
 use crate::maps::{CONFIG, FLOWS};
 use crate::packet::parse::Words;
+use crate::policy::host::router;
 use crate::verdict::count_drop;
+
+/// RFC 863.
+const DISCARD_PORT: u16 = 9;
+
+/// The peer of a UDP socket until the agent moves it to the first backend. Many applications connect only once, so the call must succeed.
+/// The node answers with "port unreachable", as kube-proxy does. With the VIP, a host's datagrams would leave by its default route.
+#[inline(always)]
+pub fn placeholder(named: &SocketAddress) -> Option<SocketAddress> {
+    let node = router(CONFIG.get(0)?, &Words(named.address));
+    endpoint(&node)?;
+    Some(SocketAddress {
+        address: node.0,
+        port: DISCARD_PORT.to_be(),
+    })
+}
 
 /// Counts and records a socket call to a frontend without backends. It must not use [`crate::scratch`], because packets can interrupt it.
 #[inline(always)]

@@ -81,7 +81,7 @@ pub fn is_workload(config: &NodeConfig, address: &Words) -> bool {
 
 /// The host's router address in the family of `address`.
 #[inline(always)]
-pub(super) fn router(config: &NodeConfig, address: &Words) -> Words {
+pub fn router(config: &NodeConfig, address: &Words) -> Words {
     let mut router = first_of_pods(config, address.is_mapped());
     router.0[3] |= 1_u32.to_be();
     router

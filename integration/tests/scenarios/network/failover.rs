@@ -14,6 +14,7 @@ mod ports;
 mod resets;
 mod stalled;
 mod troubleshoot;
+mod udp;
 mod verdict;
 mod world;
 

@@ -426,7 +426,16 @@ impl PolicyRecords {
     /// changed policy would reach it.
     fn always_let_out(&self, host: &Host<'_>) -> Vec<Rule> {
         let rule = Rule::new;
-        let mut all = vec![rule().oif("lo")];
+        // After DNAT, this hook still sees the device of the first destination. A moved UDP socket must not escape by that.
+        // Some kernels lack `fib`, which could tell the new route.
+        let local = || rule().oif("lo");
+        let mut all = vec![
+            local().not_ct_status(ct::DNAT),
+            local().ct_state(ct::INVALID | ct::UNTRACKED),
+            local().ip_protocols([Tcp as u8]),
+            local().address(Destination, IpAddr::V4(Ipv4Addr::LOCALHOST)),
+            local().address(Destination, IpAddr::V6(Ipv6Addr::LOCALHOST)),
+        ];
         all.extend(answers());
         all.push(rule().icmp(Ip::V6, &NEIGHBOURS));
         let groups = OWN_NETWORK

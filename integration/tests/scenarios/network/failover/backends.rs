@@ -212,6 +212,7 @@ async fn connected_sockets_follow(world: &World, client: &Client) {
         println!("{seen:?}");
         for socket in &seen.sockets {
             assert_eq!(socket.names.last().unwrap(), "web-a2", "{seen:?}");
+            assert_eq!(socket.reconnects, 0, "{seen:?}");
             let what = "a connected UDP socket follows its service";
             promise::check(what, socket.silence_ms_max, SOCKET_MS_MAX).unwrap();
         }

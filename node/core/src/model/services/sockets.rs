@@ -1,5 +1,5 @@
 //! Finds connected UDP sockets whose backend is gone. They keep the backend that they chose at `connect()` for ever, so
-//! that somebody has to end them.
+//! that somebody has to move them.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,7 +8,8 @@ use clustermesh_ebpf_abi::FrontendKey;
 use super::Model;
 use super::frontends::usable;
 use crate::health::reachability::DeadNodes;
-use crate::kernel::tables::{frontend_key, ip};
+use crate::kernel::tables::ip;
+use crate::lb::external::is_of_pod;
 use crate::records::{Condition, EndpointGroup, PROTOCOL_UDP};
 
 impl Model {
@@ -17,18 +18,20 @@ impl Model {
         std::mem::take(&mut self.services.has_new_udp_lists)
     }
 
-    /// True if a UDP socket that is connected to `service` should be connected anew. That is so if its backend no
+    /// True if a UDP socket that is connected to this frontend needs another backend. That is so if its backend no
     /// longer serves, or is on one of the nodes that are `gone`, and there are other backends. One that only gets no
     /// new connections keeps its sockets.
     #[must_use]
     pub fn has_lost_backend(
         &self,
-        service: SocketAddr,
+        key: &FrontendKey,
         backend: SocketAddr,
         gone: &DeadNodes,
     ) -> bool {
-        let key = frontend_key(service.ip(), service.port(), PROTOCOL_UDP);
-        let list = self.wanted.backends_of(&key);
+        if is_of_pod(key) {
+            return backend != SocketAddr::new(ip(&key.address), u16::from_be_bytes(key.port_be));
+        }
+        let list = self.wanted.backends_of(key);
         let is_chosen = list.iter().any(|held| {
             ip(&held.address) == backend.ip() && held.port_be == backend.port().to_be_bytes()
         });
@@ -36,9 +39,7 @@ impl Model {
             return false;
         }
         let backend = SocketAddr::new(self.real_backend(backend.ip()), backend.port());
-        !self.serves(&key, backend)
-            || self.has_ended(backend.ip())
-            || self.is_on(backend.ip(), gone)
+        !self.serves(key, backend) || self.has_ended(backend.ip()) || self.is_on(backend.ip(), gone)
     }
 
     fn serves(&self, key: &FrontendKey, backend: SocketAddr) -> bool {

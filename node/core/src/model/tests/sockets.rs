@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use super::*;
 use crate::health::reachability::{DeadNodes, NodeName};
+use crate::kernel::tables::frontend_key;
 use crate::records::PROTOCOL_UDP;
 
 const VIP: &str = "172.20.0.1";
@@ -52,8 +53,18 @@ fn east(condition: Condition) -> Change {
 }
 
 fn is_lost(model: &Model, backend: &str, gone: &DeadNodes) -> bool {
-    let service = SocketAddr::new(parse(VIP), 80);
-    model.has_lost_backend(service, SocketAddr::new(parse(backend), 8080), gone)
+    let service = frontend_key(parse(VIP), 80, PROTOCOL_UDP);
+    model.has_lost_backend(&service, SocketAddr::new(parse(backend), 8080), gone)
+}
+
+#[test]
+fn a_socket_is_lost_when_its_host_port_leads_to_another_pod() {
+    let mut pod = frontend_key(parse("10.1.0.7"), 8125, PROTOCOL_UDP);
+    pod.reserved = clustermesh_ebpf_abi::FRONTEND_POD;
+    let lost = ["10.1.0.6:8125", "10.1.0.7:8125"].map(|backend| {
+        udp().has_lost_backend(&pod, backend.parse().unwrap(), &DeadNodes::default())
+    });
+    assert_eq!(lost, [true, false]);
 }
 
 #[test]
@@ -88,8 +99,8 @@ fn a_socket_is_lost_when_its_backend_serves_no_longer_and_another_one_does() {
     settle(&mut model);
     assert!(!is_lost(&model, "10.1.1.4", &none));
     // No service of ours.
-    let other = SocketAddr::new(parse("172.20.0.9"), 80);
-    assert!(!model.has_lost_backend(other, "10.1.1.4:8080".parse().unwrap(), &none));
+    let other = frontend_key(parse("172.20.0.9"), 80, PROTOCOL_UDP);
+    assert!(!model.has_lost_backend(&other, "10.1.1.4:8080".parse().unwrap(), &none));
 }
 
 #[test]
