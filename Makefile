@@ -17,7 +17,7 @@ SYNCED := deploy/synced.sh
 BUSIEST := $(if $(filter 1,$(OPTIMISED)),node raft relay server)
 CARGO := $(SYNCED) cargo $(BUSIEST:%=--config profile.dev.package.clustermesh-%.opt-level=1)
 
-.PHONY: help setup setup-demo setup-test setup-fabric setup-kafka setup-package references http-clients peers older build layout-next check scenario demo-programs test-programs reference lint test test-changed test-loaded test-all \
+.PHONY: help setup setup-demo setup-test setup-apps setup-fabric setup-kafka setup-package references http-clients peers older build layout-next check scenario demo-programs test-programs reference lint test test-changed test-loaded test-all \
 	promises year differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui site image release try-release cli-from-git \
 	kernels count-policies bench bench-figures bench-docs bench-store bench-kube bench-encryption bench-mesh bench-scale bench-vm bench-proxy bench-runtime bench-fabric soak clean
 
@@ -79,7 +79,7 @@ kube-mcs: setup-demo ## The Multi-Cluster Services API on two clusters of the la
 	$(STEP) "running the checks" $(CARGO_TARGET_DIR)/debug/clustermesh-demo-kube --only attach \
 		--programs "$$(integration/kube/build.sh prebuilt)" --mcs "$$(integration/kube/conformance/build.sh)"
 
-setup: setup-test setup-fabric setup-kafka setup-package references http-clients older ## Install everything that any target needs on a fresh Debian 12 or 13 with rustup; root
+setup: setup-test setup-apps setup-fabric setup-kafka setup-package references http-clients older ## Install everything that any target needs on a fresh Debian 12 or 13 with rustup; root
 	$(STEP) "installing tools for lint" deploy/setup.sh lint
 
 setup-demo: ## Install what building and the demo need
@@ -102,6 +102,9 @@ http-clients: ## Install the clients that the proxy is tried with: h2spec, gRPC'
 
 setup-fabric: ## Install FRR, GoBGP, keepalived and tayga, for `make test-fabric` and `make bench-fabric`
 	@deploy/setup.sh fabric
+
+setup-apps: ## Unpack PostgreSQL, PgBouncer, Redis, NATS and nginx, for `make test-apps`
+	@deploy/setup.sh apps
 
 setup-kafka: ## Install kcat, Java and a Kafka broker, for `make test-kafka`
 	@deploy/setup.sh kafka
@@ -141,7 +144,7 @@ demo-programs: setup-demo ## Build only the programs that the demo uses
 
 # Scripts that are older than these checks are not in the lists.
 TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
-	integration/book.py integration/figures.py integration/ui/meshes.py integration/websockets/echo.py
+	integration/book.py integration/figures.py integration/ui/meshes.py integration/websockets/echo.py $(wildcard integration/tests/scenarios/apps/*.py)
 SCRIPTS := .ci/run deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/image/notices.sh deploy/setup.sh deploy/release.sh deploy/rpm.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/kube/gateway-api.sh integration/promises.sh \
 	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/check integration/kernels/count-policies integration/tests/scenarios/diagnosis/tables/tools.sh
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
@@ -166,7 +169,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 
 # integration/nextest.toml says which tests are in the gate, which in each area, and how many run at a time.
 NEXTEST := $(CARGO) nextest run --config-file integration/nextest.toml $(TEST_JOBS:%=--test-threads %)
-AREAS := diagnosis egress encryption fabric kafka kube machines matrix network package policy store upgrade
+AREAS := apps diagnosis egress encryption fabric kafka kube machines matrix network package policy store upgrade
 # No test of the gate needs the benchmarks.
 GATE := $(WORKSPACE) --exclude clustermesh-bench
 RUN_GATE := env CLUSTERMESH_UNTIMED=1 $(NEXTEST) $(GATE)
@@ -212,6 +215,7 @@ area-package: older-0.1.2 older-0.2.0
 area-store area-upgrade: older
 area-package: setup-package
 area-package: MORE = $(MAKE) --no-print-directory cli-from-git
+area-apps: setup-apps
 area-fabric: setup-fabric
 area-kafka: setup-kafka
 area-kube: MORE = $(MAKE) --no-print-directory demo-kube CONFORMANCE=1 && $(MAKE) --no-print-directory gateway-conformance && \

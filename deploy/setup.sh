@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs what a fresh Debian or Ubuntu with rustup lacks, for the purposes that are named. Does nothing where all is there.
-# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, kafka, kube, conformance, image, rpm, roots, release, arm64, kernels, browser, site, websockets, moto, proxies, fabric)
+# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, apps, kafka, kube, conformance, image, rpm, roots, release, arm64, kernels, browser, site, websockets, moto, proxies, fabric)
 set -euo pipefail
 
 tested() { sed -n "s/^$1 //p" "$(dirname "$0")/../ebpf/compiler"; }
@@ -346,6 +346,18 @@ for_fabric() {
     unpack gobgpd gobgp usr/bin/gobgpd
     unpack keepalived keepalived usr/sbin/keepalived
     unpack tayga tayga usr/sbin/tayga
+}
+
+# Servers and client libraries for `make test-apps`.
+for_apps() {
+    local postgres
+    packages python3-grpcio python3-psycopg-pool python3-redis libatomic1 libjemalloc2 liblzf1 libpcre2-8-0 libxml2 tzdata
+    case $system in
+        "debian 12") postgres=15 && packages libevent-2.1-7 libicu72 ;;
+        "debian 13") postgres=17 && packages libevent-2.1-7t64 libicu76 ;;
+        *) postgres=16 && packages libevent-2.1-7t64 libicu74 ;;
+    esac
+    unpack pgbouncer apps usr/sbin/pgbouncer "postgresql-$postgres" "postgresql-client-$postgres" redis-server redis-tools nats-server nginx
 }
 
 for_kafka() {

@@ -6,7 +6,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 passed=integration/areas.passed
-areas=(diagnosis egress encryption fabric kafka kube machines matrix network package policy store upgrade)
+areas=(apps diagnosis egress encryption fabric kafka kube machines matrix network package policy store upgrade)
 scenarios=integration/tests/scenarios
 
 # Every file is an input of every area, unless it is named here: an unknown path makes all areas stale, not none.

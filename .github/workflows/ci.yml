@@ -38,7 +38,7 @@ jobs:
         # Every change passes the gate. The areas run weekly, and on request.
         target: >-
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '["gate"]'
-          || '["diagnosis", "egress", "encryption", "fabric", "kafka", "kube", "machines", "matrix", "network", "package", "policy", "store", "upgrade"]') }}
+          || '["apps", "diagnosis", "egress", "encryption", "fabric", "kafka", "kube", "machines", "matrix", "network", "package", "policy", "store", "upgrade"]') }}
     steps:
       - name: Install git, make and rustup
         run: |

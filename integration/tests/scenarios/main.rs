@@ -4,6 +4,7 @@
 //! `integration/nextest.toml` says which of them `make test` leaves to their area.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails there")]
 
+mod apps;
 mod diagnosis;
 mod egress;
 mod encryption;
