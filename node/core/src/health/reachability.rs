@@ -133,7 +133,7 @@ enum Life {
     /// It has never answered.
     Unproven,
     Alive,
-    /// `answers` in a row since `since_ms`.
+    /// `answers` since `since_ms`, without an outage between them.
     Dead {
         answers: u32,
         since_ms: u64,
@@ -242,7 +242,10 @@ impl Node {
         let sent = self.unanswered.iter().map(|(_, sent_ms)| *sent_ms);
         let lost = sent.filter(|sent_ms| *sent_ms <= overdue_ms).count();
         match &mut self.life {
-            Life::Dead { answers, .. } if lost > 0 => {
+            // A long hold-down takes hundreds of requests, and even a good link loses some of those.
+            Life::Dead { answers, .. }
+                if lost >= LOST_MIN || (lost > 0 && *answers < ANSWERS_MIN) =>
+            {
                 *answers = 0;
                 false
             }

@@ -77,3 +77,15 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn slight_loss_does_not_prolong_the_longest_hold_down() {
+    let mut world = World::new(1, 5);
+    world.run(2_000, |_, _| true);
+    for _ in 0..8 {
+        world.until_dead(0, |_, _| true);
+        world.until_dead(1, |_, _| false);
+    }
+    let took_ms = world.until_dead(0, |to, now_ms| passes(4, to, now_ms));
+    assert!((60_000..63_000).contains(&took_ms), "{took_ms} ms");
+}
