@@ -1,5 +1,6 @@
 //! Probes: readiness of local pods, reachability and path MTU of other nodes, and their pods that have ended.
 
+mod backends;
 mod closed_ports;
 mod conntrack;
 mod drill;

@@ -113,6 +113,7 @@ impl Feature for HealthFeature {
 
     fn conditions(&self, found: &mut Vec<Condition>) {
         self.findings.add_to(found);
+        found.extend_from_slice(&self.liveness.blocked.borrow());
         found.extend(node_state::losses(
             &self.node.config.cluster,
             &self.liveness.links.borrow(),

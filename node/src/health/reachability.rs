@@ -12,7 +12,10 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::limits::{MAX_DEAD_NODES_NAMED, MAX_SERVICES_NAMED};
 use clustermesh_api::v1::{self, DrillReport, LinkReport, ReachabilityReport};
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::paths::PROBES_BLOCKED;
 use clustermesh_node_core::health::focus::{Chosen, WITNESSES_MAX};
+use clustermesh_node_core::health::reachability::backends::BackendProbe;
 use clustermesh_node_core::health::reachability::knocks::{TCP_PROBE_WAIT_MS, TcpProbe};
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability, Silence};
 use clustermesh_node_core::lb::nearest::Nearest;
@@ -24,6 +27,7 @@ use ipnetwork::IpNetwork;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+use super::backends::{self, Backends};
 use super::drill::Drills;
 use super::metrics::HealthMetrics;
 use crate::base::channels::send_if_new;
@@ -81,6 +85,8 @@ pub struct Liveness {
     pub(super) answering: watch::Sender<Vec<String>>,
     /// Round trip and loss to each cluster.
     pub(super) links: watch::Sender<Vec<LinkReport>>,
+    /// A warning for each cluster with nodes that answer only by their backends.
+    pub(super) blocked: watch::Sender<Vec<Condition>>,
     /// The nodes to probe; `None` in a small mesh.
     pub(super) chosen: watch::Sender<Option<Arc<Chosen>>>,
 }
@@ -106,6 +112,8 @@ pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: 
     let mut chosen = liveness.chosen.subscribe();
     // Each node has one at most.
     let mut tcp_probes = FuturesUnordered::new();
+    // Each ends within a second, and the rate of requests has a limit.
+    let mut handshakes = FuturesUnordered::new();
     let mut task = Task::new(
         Reachability::new(interval_ms, rand::random(), known),
         node,
@@ -122,9 +130,18 @@ pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: 
             () = drain.draining() => break,
             Some(sequence) = echo.answer() => task.core.answered(sequence, task.clock.now_ms()),
             Some((name, refused)) = tcp_probes.next() => task.core.knocked(&name, refused, task.clock.now_ms()),
+            Some(accepted) = handshakes.next() => {
+                if let Some(probe) = accepted {
+                    task.core.accepted(&probe, task.clock.now_ms());
+                }
+            }
             _ = asks.tick() => {
                 let own = task.node.signals.own_pod_cidrs();
-                for knock in task.ask(&echo, own) {
+                let (knocks, to_backends) = task.ask(&echo, own);
+                for probe in to_backends {
+                    handshakes.push(backends::send(probe, own));
+                }
+                for knock in knocks {
                     tcp_probes.push(tcp_probe(knock, own));
                 }
                 let pause_ms = task.drills.poll().min(task.core.pause_ms(task.clock.now_ms()));
@@ -137,6 +154,7 @@ pub async fn run(node: Node, liveness: Liveness, metrics: HealthMetrics, drain: 
             () = refreshes.tick() => {
                 task.refresh();
                 task.publish_links();
+                task.publish_blocked();
             }
         }
     }
@@ -207,6 +225,7 @@ struct Task {
     liveness: Liveness,
     metrics: HealthMetrics,
     core: Reachability,
+    backends: Backends,
     drills: Drills,
     nearest: Nearest,
     is_large: bool,
@@ -237,6 +256,7 @@ impl Task {
             liveness,
             metrics,
             clock,
+            backends: Backends::default(),
             unstored: None,
             is_large: false,
             nearest: Nearest::default(),
@@ -289,6 +309,8 @@ impl Task {
             self.core.set_targets(now.reachability_targets(), now_ms);
         }
         self.core.set_large(self.is_large, now_ms);
+        self.core
+            .keep_backends(|name, backend| self.backends.of(&self.node, name).contains(&backend));
         self.publish();
         let gone = self.core.gone(GONE_AFTER_MS, now_ms);
         send_if_new(&self.liveness.gone_nodes, gone);
@@ -305,6 +327,25 @@ impl Task {
         if links != reported {
             self.links_from = Instant::now() + LARGE_MESH_LINKS_EVERY;
             self.liveness.links.send_replace(links);
+            self.node.inputs.report_again();
+        }
+    }
+
+    fn publish_blocked(&self) {
+        let mut found = Vec::new();
+        for nodes in self.core.blocked().chunk_by(|a, b| a.cluster == b.cluster) {
+            let peer = nodes
+                .first()
+                .filter(|name| *name.cluster != *self.node.config.cluster);
+            let object = peer.map(|name| format!("peer {}", name.cluster));
+            let nodes = Vec::from_iter(nodes.iter().map(|name| (&*name.cluster, &*name.node)));
+            let cause = format!(
+                "probes to {} get no answer, although backends there accept connections",
+                names(&nodes)
+            );
+            found.push(PROBES_BLOCKED.raise(object.unwrap_or_default(), cause));
+        }
+        if self.liveness.blocked.send_replace(found.clone()) != found {
             self.node.inputs.report_again();
         }
     }
@@ -336,9 +377,14 @@ impl Task {
     }
 
     /// Sends the due echo requests, and returns the due TCP probes.
-    fn ask(&mut self, echo: &MeshEcho, own: [Option<IpNetwork>; 2]) -> Vec<TcpProbe> {
+    fn ask(
+        &mut self,
+        echo: &MeshEcho,
+        own: [Option<IpNetwork>; 2],
+    ) -> (Vec<TcpProbe>, Vec<BackendProbe>) {
         let now_ms = self.clock.now_ms();
-        for probe in self.core.poll(now_ms) {
+        let requests = self.core.poll(now_ms);
+        for probe in &requests {
             echo.ask(probe.address, probe.sequence, own);
         }
         let due = self.core.take_tcp_probes(now_ms);
@@ -357,7 +403,11 @@ impl Task {
         {
             self.store();
         }
-        due
+        let backend_of = |name: &NodeName, place: usize| {
+            let backends = self.backends.of(&self.node, name);
+            backends.get(place.checked_rem(backends.len())?).copied()
+        };
+        (due, self.core.backend_probes(&requests, backend_of, now_ms))
     }
 
     /// Makes services follow the findings, and logs those that an operator must know.

@@ -146,6 +146,49 @@ async fn a_blocked_server_port_costs_nothing_and_dead_nodes_are_found_without_it
     world.remove().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_blocked_probes_keeps_its_backend_until_that_stops_answering() {
+    let mut world = World::new(config(), "local", &[(0, 0), (1, 1)]).await;
+    let mut client = world.client(1, &["web-b2"]).await;
+    let b = world.lab.cluster(1);
+    let filter = async |node: usize, hook: &str, rule: &str| {
+        let table = format!(
+            "table inet lab_blocked {{ chain rules {{ type filter hook {hook} priority 0; {rule}; }}; }}"
+        );
+        run(b.node(node).command("nft".as_ref()).arg(table))
+            .await
+            .unwrap();
+    };
+    filter(
+        1,
+        "input",
+        "icmp type echo-request drop; icmpv6 type echo-request drop",
+    )
+    .await;
+    until("the warning", || async {
+        let text = b.run_cli(&["status"]).await?;
+        Ok((text.contains("probes-blocked") && text.contains("8472")).then_some(()))
+    })
+    .await
+    .unwrap();
+    client.judge(now_ms(), 0, &["web-b2"]).await;
+
+    client.dial().await;
+    let event_ms = now_ms();
+    // These refusals must not pass for answers of the dead node.
+    filter(
+        0,
+        "output",
+        "oifname cm_host meta l4proto tcp reject with tcp reset",
+    )
+    .await;
+    let cut_ms = world.power_off_node(1, 1, event_ms).await;
+    client
+        .judge(event_ms, cut_ms + NODE_MS_MAX, &["web-a1"])
+        .await;
+    world.remove().await;
+}
+
 /// Blocks port 2379 of all servers. Returns once all agents have noticed.
 async fn block_servers(world: &World) {
     for cluster in world.lab.clusters() {

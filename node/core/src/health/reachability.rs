@@ -5,7 +5,7 @@
 //!
 //! Not every node of a mesh answers echo requests, so the silence of one that never did means nothing by itself. Nodes
 //! with our programs also refuse connections to addresses that no pod has. One that was never heard is dead if it does
-//! not do that either: see [`knocks`].
+//! not do that either: see [`knocks`]. A node whose [`backends`] accept connections lives in any case.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub mod backends;
 pub mod drill;
 pub mod gateways;
 pub mod knocks;
@@ -170,6 +171,7 @@ struct Node {
     /// It has answered an echo request.
     is_proven: bool,
     knocking: TcpProbeState,
+    backends: backends::State,
 }
 
 impl Node {
@@ -181,6 +183,7 @@ impl Node {
             heard_ms: now_ms,
             is_proven: life != Life::Unproven,
             knocking: TcpProbeState::default(),
+            backends: backends::State::default(),
             address: target.address,
             is_needed: target.is_needed,
             life,
@@ -269,16 +272,18 @@ impl Node {
         self.deaths += 1;
         self.died_ms = now_ms;
         self.life = Life::JUST_DIED;
+        self.backends.forget_answers();
     }
 
     /// Takes an answer that was on its way for so long; true if the node has come to life.
-    fn answered(&mut self, took_ms: u64, now_ms: u64) -> bool {
+    fn answered(&mut self, is_echo: bool, took_ms: u64, now_ms: u64) -> bool {
         let took_ms = took_ms.min(ROUND_TRIP_MS_MAX);
         self.round_trip_ms = took_ms.max(self.round_trip_ms - self.round_trip_ms / 8);
         self.samples.add(took_ms);
         self.heard_ms = now_ms;
         let hold_ms = self.hold_ms();
-        if !std::mem::replace(&mut self.is_proven, true) {
+        if !self.is_proven && (is_echo || self.life == Life::Unproven) {
+            self.is_proven = is_echo;
             // One that is heard for the first time has not flapped yet.
             self.life = Life::Alive;
             return true;
@@ -315,7 +320,7 @@ pub struct Reachability {
     samples: BTreeMap<Box<str>, Samples>,
     /// Nodes out of sight.
     known: BTreeMap<NodeName, KnownNode>,
-    /// By sequence number; [`WAITING_PER_NODE_MAX`] for each node at most.
+    /// By sequence number; [`WAITING_PER_NODE_MAX`] for each node at most, and one that a backend has answered.
     waiting: HashMap<u16, Arc<NodeName>>,
     next_sequence: u16,
     polled_ms: Option<u64>,
@@ -394,6 +399,9 @@ impl Reachability {
         self.schedule.place(&mut node, None);
         for (sequence, _) in &node.unanswered {
             forget(&mut self.waiting, *sequence, name);
+        }
+        if let Some(sequence) = node.backends.overtaken {
+            forget(&mut self.waiting, sequence, name);
         }
         if !self.schedule.answering.contains_key(&name.cluster) {
             self.samples.remove(&name.cluster);
@@ -492,7 +500,14 @@ impl Reachability {
         let Some(name) = self.waiting.remove(&sequence) else {
             return;
         };
-        let Some(node) = self.nodes.get_mut(&name) else {
+        if let Some(node) = self.nodes.get_mut(&name) {
+            node.backends.forget_answers();
+        }
+        self.take_answer(&name, sequence, true, now_ms);
+    }
+
+    fn take_answer(&mut self, name: &NodeName, sequence: u16, is_echo: bool, now_ms: u64) {
+        let Some(node) = self.nodes.get_mut(name) else {
             return;
         };
         let mut requests = node.unanswered.iter();
@@ -505,7 +520,7 @@ impl Reachability {
         let mut last_ms = now_ms;
         // Whoever answers this one need not answer the ones before.
         for (earlier, sent_ms) in node.unanswered.drain(..=place) {
-            forget(&mut self.waiting, earlier, &name);
+            forget(&mut self.waiting, earlier, name);
             last_ms = sent_ms;
         }
         let (took_ms, was_sampled) = (
@@ -516,7 +531,7 @@ impl Reachability {
         if !node.samples.is_empty() {
             node.window.answered(place, now_ms);
         }
-        let has_come_to_life = node.answered(took_ms, now_ms);
+        let has_come_to_life = node.answered(is_echo, took_ms, now_ms);
         self.schedule.update(node, now_ms);
         // A large mesh hears some node for the first time with almost every sample.
         self.has_news |= has_come_to_life && (!was_sampled || !self.schedule.is_large());

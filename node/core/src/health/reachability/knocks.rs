@@ -33,7 +33,7 @@ pub(super) struct TcpProbeState {
     pub(super) is_running: bool,
     pub(super) has_refused: bool,
     due_ms: u64,
-    lost: u32,
+    pub(super) lost: u32,
 }
 
 impl Reachability {

@@ -1,3 +1,4 @@
+mod backends;
 mod loss;
 
 use super::*;
@@ -13,6 +14,9 @@ struct World {
     /// When each answer arrives.
     answers: Vec<(u64, u16)>,
     sent: usize,
+    /// Each node has backends at the ports 0 to 2. This one accepts handshakes, at once.
+    open_port: Option<u16>,
+    handshakes: usize,
 }
 
 fn name(node: &str) -> NodeName {
@@ -50,6 +54,8 @@ impl World {
             round_trip_ms,
             answers: Vec::new(),
             sent: 0,
+            open_port: None,
+            handshakes: 0,
         }
     }
 
@@ -65,7 +71,17 @@ impl World {
         for (_, sequence) in Vec::<(u64, u16)>::from_iter(come) {
             self.core.answered(sequence, now_ms);
         }
-        for probe in self.core.poll(now_ms) {
+        let requests = self.core.poll(now_ms);
+        let backend_of = |_: &NodeName, place: usize| {
+            Some(std::net::SocketAddr::new(address(9), [0, 1, 2][place % 3]))
+        };
+        for probe in self.core.backend_probes(&requests, backend_of, now_ms) {
+            self.handshakes += 1;
+            if Some(probe.backend.port()) == self.open_port {
+                self.core.accepted(&probe, now_ms);
+            }
+        }
+        for probe in requests {
             self.sent += 1;
             if answers(probe.address, now_ms) {
                 self.answers

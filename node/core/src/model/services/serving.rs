@@ -1,9 +1,10 @@
 //! TCP ports that serve, whatever service they belong to.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use super::{Model, OWN};
+use crate::health::reachability::NodeName;
 use crate::records::{BackendEndpoint, Condition, EndpointGroup, PROTOCOL_TCP, ServiceName};
 
 impl Model {
@@ -15,6 +16,44 @@ impl Model {
             .flat_map(|origin| origin.groups.iter())
             .flat_map(serving);
         backends.filter(|of| suspects.contains(of)).collect()
+    }
+
+    /// The serving TCP backends of each other node, sorted. This reads all backends.
+    ///
+    /// Those in a host's own network are left out: they answer also while no pod there can be reached.
+    #[must_use]
+    pub fn backends_by_node(&self) -> HashMap<NodeName, Vec<SocketAddr>> {
+        let mut by_index = HashMap::<u32, BTreeSet<SocketAddr>>::new();
+        let origins = self
+            .services
+            .declarations()
+            .flat_map(|(service, _)| &service.origins);
+        for backend in origins
+            .flat_map(|origin| origin.groups.iter())
+            .flat_map(serving)
+        {
+            if let Some(index) = self.node_of(backend.ip()) {
+                by_index.entry(index).or_default().insert(backend);
+            }
+        }
+        let named = by_index.into_iter().filter_map(|(index, mut backends)| {
+            let node = self.remote_node_at(index)?;
+            let hosts = [
+                &node.record.underlay,
+                &node.record.other_addresses,
+                &node.record.virtual_addresses,
+            ];
+            backends.retain(|backend| {
+                !hosts
+                    .iter()
+                    .any(|addresses| addresses.contains(&backend.ip()))
+            });
+            Some((
+                NodeName::new(node.cluster, node.name),
+                Vec::from_iter(backends),
+            ))
+        });
+        named.collect()
     }
 
     /// Whether a service has a ready backend for clients of one family on a live node: in this cluster, and in a peer that is not evacuated.

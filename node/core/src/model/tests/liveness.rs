@@ -19,6 +19,20 @@ fn dead(names: &[(&str, &str)]) -> DeadNodes {
 }
 
 #[test]
+fn only_pods_can_answer_for_their_node_also_while_it_is_dead() {
+    let mut records = two_clusters();
+    records.push(slice("west", "web-host", &[("192.0.2.21", Ready)]));
+    let mut model = listed(records, Tables::default());
+    model.set_dead_nodes(&dead(&[("west", "w1")]));
+    settle(&mut model);
+    let found = model.backends_by_node();
+    let addresses = found[&NodeName::new("west", "w1")]
+        .iter()
+        .map(|backend| backend.ip().to_string());
+    assert_eq!(Vec::from_iter(addresses), ["10.2.0.4"]);
+}
+
+#[test]
 fn backends_of_a_dead_node_leave_the_list_and_come_back() {
     let mut model = listed(two_clusters(), Tables::default());
     settle(&mut model);
