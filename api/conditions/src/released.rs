@@ -110,6 +110,7 @@ pub const ENCRYPTION_WARNINGS: &[Kind] = &[
     wireguard::HOST_TRAFFIC_DROPPED,
     wireguard::NO_HANDSHAKE,
     wireguard::NEXT_KEY_UNANSWERED,
+    wireguard::WIREGUARD_BLOCKED,
     wireguard::KEY_ROTATION_OVERDUE,
     wireguard::STRICT_MODE_INCOMPLETE,
     wireguard::FORWARDER_DOWN,

@@ -8,3 +8,4 @@ pub mod mesh_prefixes;
 pub mod pairing;
 pub mod relay;
 pub mod rotation;
+pub mod unanswered;

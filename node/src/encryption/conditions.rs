@@ -40,6 +40,14 @@ pub fn unanswered(nodes: &[String], ports: [u16; 2]) -> Option<String> {
     ))
 }
 
+/// Warns of nodes that are relayed because of a firewall.
+pub fn filtered(nodes: &[String]) -> Option<String> {
+    Some(format!(
+        "a path to {} passes other UDP but not WireGuard, so traffic takes the relay",
+        named(nodes)?
+    ))
+}
+
 /// Warns of nodes that answer under the old key but not under the next one.
 pub fn unreached(nodes: &[String], ports: [u16; 2]) -> Option<String> {
     let [first, second] = ports;

@@ -10,14 +10,17 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use clustermesh_conditions::catalogue::wireguard::{FORWARDER_DOWN, RELAY_PATHS_FAIL};
+use clustermesh_conditions::catalogue::wireguard::{
+    FORWARDER_DOWN, RELAY_PATHS_FAIL, WIREGUARD_BLOCKED,
+};
 use clustermesh_ebpf::abi::{CONTROL_MARK, WIREGUARD_MARK};
 use clustermesh_encryption::close_range::close_inherited;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_encryption_core::message::TRANSPORT_OVERHEAD_BYTES;
+use clustermesh_node_core::encryption::unanswered::Unanswered;
 use clustermesh_node_core::health::reachability::NodeName;
-use clustermesh_process::Drain;
 use clustermesh_process::feed::{Entries, Feed};
+use clustermesh_process::{Drain, Stopwatch};
 use clustermesh_relay::forwarder::feed::{Device, Event, Item, Keys, SETTINGS, SOCKET, Settings};
 use clustermesh_relay::forwarder::{self, Arguments};
 use futures_util::FutureExt as _;
@@ -78,6 +81,7 @@ pub(super) fn start(feature: Arc<EncryptionFeature>, drain: &Drain) -> anyhow::R
         feature: Arc::clone(&feature),
         feed: feed.clone(),
         known: HashMap::new(),
+        clock: Stopwatch::start(),
         child: None,
         start_at: Instant::now() + RECONNECTS_WITHIN,
     };
@@ -124,6 +128,7 @@ struct Known {
     keys: Keys,
     bytes: (u64, u64),
     busy_until: Instant,
+    unanswered: Unanswered,
 }
 
 struct Task {
@@ -131,6 +136,7 @@ struct Task {
     feature: Arc<EncryptionFeature>,
     feed: Feed<Item>,
     known: HashMap<PublicKey, Known>,
+    clock: Stopwatch,
     child: Option<Child>,
     start_at: Instant,
 }
@@ -198,6 +204,15 @@ impl Task {
             (report.relayed, report.lacks_forwarder) = (clusters, lacks_forwarder);
             report.paths.clone()
         };
+        let filtered = peers
+            .iter()
+            .filter(|peer| paths.get(&peer.key).is_some_and(|path| path.is_filtered));
+        let filtered =
+            BTreeSet::from_iter(filtered.map(|peer| format!("{}/{}", peer.cluster, peer.node)));
+        self.feature.findings.set(
+            &WIREGUARD_BLOCKED,
+            super::conditions::filtered(&Vec::from_iter(filtered)),
+        );
         let narrow: BTreeSet<NodeName> = peers
             .iter()
             .filter(|peer| paths.get(&peer.key).is_some_and(|path| path.is_narrow))
@@ -239,6 +254,7 @@ impl Task {
     fn entries(&mut self, devices: &Encryption, peers: &[RelayablePeer]) -> Entries<Item> {
         let (own_devices, now) = (devices.devices(), Instant::now());
         let (mut before, mut entries) = (std::mem::take(&mut self.known), Entries::new());
+        let model = self.feature.node.reconciler.snapshot();
         for peer in peers {
             let Some(own) = own_devices
                 .iter()
@@ -254,8 +270,15 @@ impl Task {
                 keys: Keys::agree(own.key.private.bytes(), &peer.key.0),
                 bytes,
                 busy_until: now,
+                unanswered: Unanswered::default(),
             });
             if known.bytes != bytes {
+                let is_dead = model
+                    .as_ref()
+                    .is_some_and(|model| model.is_dead_node(&peer.cluster, &peer.node));
+                known
+                    .unanswered
+                    .note(known.bytes, bytes, is_dead, self.clock.now_ms());
                 (known.bytes, known.busy_until) = (bytes, now + BUSY_FOR);
             }
             let device = Device {
@@ -266,6 +289,7 @@ impl Task {
                 keys: known.keys.clone(),
                 direct: peer.direct,
                 is_busy: now < known.busy_until,
+                unanswered_bytes: known.unanswered.bytes(),
             };
             entries.insert(peer.key.to_string(), Item::Device(device).into());
             self.known.insert(peer.key, known);

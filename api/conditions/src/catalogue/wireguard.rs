@@ -47,6 +47,11 @@ kinds! {
     RELAY_PATHS_FAIL = "relay-paths-fail", Error, check "encryption", grace 5,
     remedy "check the node's free memory and its WireGuard device, then restart the agent";
 
+    /// A path to a peer's nodes passes other UDP, but not WireGuard's messages. Traffic takes the slower relay.
+    WIREGUARD_BLOCKED = "wireguard-blocked", Warning, check "encryption", grace 5,
+    remedy "in firewalls that recognise applications, allow WireGuard between the nodes, by default on UDP 51871 and 51872, and to the entry point. \
+        If this warning stays, a key rotation makes the nodes try again";
+
     /// A peer has `relay`, but this node does not encrypt to it. Only direct paths work.
     RELAY_NEEDS_ENCRYPTION = "relay-needs-encryption", Warning, check "encryption", grace 5,
     remedy "turn encryption on for that peer, or remove its `relay`";

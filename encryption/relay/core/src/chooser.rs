@@ -2,9 +2,17 @@
 //!
 //! Probes follow traffic, so an idle pair of nodes sends none. The path in use is probed every 150 ms. At the first late
 //! answer all others are probed too, so that a successor is known when the path is given up.
+//!
+//! A firewall may pass other UDP and drop WireGuard. So probes between the nodes take each [`Shape`] in turn, and only answers of the
+//! last one count. If WireGuard still gets no answer, the path is banned.
+
+mod ban;
 
 use std::net::SocketAddr;
 use std::time::Duration;
+
+use crate::shape::Shape;
+use ban::Ban;
 
 const PROBE_EVERY: Duration = Duration::from_millis(150);
 /// A path is down after this time without an answer, plus two round trips.
@@ -22,6 +30,8 @@ const RETRY_SECONDS_MAX_IN_DOUBT: u32 = 2;
 const ANSWERS_TO_MOVE_UP: u32 = 3;
 /// Answers in a row after which earlier failures are forgotten.
 const ANSWERS_TO_FORGET: u32 = 50;
+/// So many attempts in a row that pass only in part show a filter.
+const FILTERED_ATTEMPTS_MIN: u32 = 2;
 /// The first probe has full size, and then one in so many. It comes with a twin of [`NARROW_BYTES`]. A path that loses both counts as down.
 const FULL_SIZE_EVERY: u32 = 16;
 /// Datagrams on a narrow path. They fit an MTU of 1,420 over IPv4, and leave pods the 1,280 bytes that IPv6 needs.
@@ -98,6 +108,8 @@ pub struct Ping {
     pub path: Path,
     /// It must be as large as the device's datagrams.
     pub is_full_size: bool,
+    /// Its header and size on the wire.
+    pub shape: Shape,
 }
 
 #[derive(Debug)]
@@ -115,9 +127,47 @@ struct Candidate {
     narrow_answers: u32,
     /// The other node's probe has arrived on it, so it may work again.
     is_triggered: bool,
+    /// Of its next probes.
+    shape: Shape,
+    /// Attempts in a row that have failed after a plain probe had passed.
+    filtered_attempts: u32,
 }
 
 impl Candidate {
+    const fn new(path: Path) -> Self {
+        Self {
+            path,
+            sent: None,
+            answered: None,
+            waiting_since: None,
+            round_trip: Duration::ZERO,
+            answers: 0,
+            failures: 0,
+            narrow_answers: 0,
+            is_triggered: false,
+            shape: Shape::Plain,
+            filtered_attempts: 0,
+        }
+    }
+
+    fn fail(&mut self) {
+        let is_filtered = self.shape != Shape::Plain && self.answers < ANSWERS_TO_MOVE_UP;
+        self.filtered_attempts = if is_filtered {
+            self.filtered_attempts.saturating_add(1)
+        } else {
+            0
+        };
+        (self.waiting_since, self.answers, self.shape) = (None, 0, Shape::Plain);
+        self.failures = self.failures.saturating_add(1);
+    }
+
+    /// Whether an answer to the probe of time `sent` is neither a replay nor stale.
+    fn awaits(&self, sent: Duration, now: Duration) -> bool {
+        self.answered < Some(sent)
+            && Some(sent) <= self.sent
+            && now.saturating_sub(sent) <= AWAKE_FOR
+    }
+
     fn has_waited(&self, now: Duration, limit: Duration) -> bool {
         let limit = limit + 2 * self.round_trip;
         self.waiting_since.is_some_and(|since| now >= since + limit)
@@ -154,6 +204,7 @@ pub struct Chooser {
     /// There was traffic since the last probe of the current path.
     is_used: bool,
     awake_until: Duration,
+    ban: Ban,
 }
 
 impl Chooser {
@@ -165,17 +216,7 @@ impl Chooser {
         for path in paths {
             if self.candidates.iter().all(|known| known.path != *path) {
                 is_changed = true;
-                self.candidates.push(Candidate {
-                    path: *path,
-                    sent: None,
-                    answered: None,
-                    waiting_since: None,
-                    round_trip: Duration::ZERO,
-                    answers: 0,
-                    failures: 0,
-                    narrow_answers: 0,
-                    is_triggered: false,
-                });
+                self.candidates.push(Candidate::new(*path));
             }
         }
         self.current = self.current.filter(|path| paths.contains(path));
@@ -188,6 +229,60 @@ impl Chooser {
     pub fn note_traffic(&mut self, now: Duration) {
         self.is_used = true;
         self.awake_until = now + AWAKE_FOR;
+    }
+
+    /// Notes that the device has sent again, although an answer of the other one is overdue.
+    pub fn note_unanswered(&mut self, now: Duration) {
+        let has_relay = self
+            .candidates
+            .iter()
+            .any(|candidate| candidate.path.address().is_none());
+        if has_relay && let Some((path, _)) = self.working() {
+            self.ban.note_unanswered(path, now);
+        }
+        for candidate in &mut self.candidates {
+            if self.ban.covers(candidate.path, now) {
+                *candidate = Candidate::new(candidate.path);
+            }
+        }
+    }
+
+    /// Notes that the device has heard the other one since.
+    pub fn note_answered(&mut self, now: Duration) {
+        self.ban.note_answered(now);
+    }
+
+    /// Whether probes on this path must get no answer. The other node then leaves it too, whatever its release.
+    #[must_use]
+    pub fn is_banned(&self, path: Path, now: Duration) -> bool {
+        self.ban.covers(path, now)
+    }
+
+    /// Whether traffic is relayed because a better path passes other UDP, but not WireGuard.
+    #[must_use]
+    pub fn is_filtered(&self, now: Duration) -> bool {
+        let shows_filter =
+            |candidate: &Candidate| candidate.filtered_attempts >= FILTERED_ATTEMPTS_MIN;
+        now < self.awake_until
+            && self
+                .working()
+                .is_some_and(|(path, _)| path.address().is_none())
+            && (self.ban.is_repeated(now) || self.candidates.iter().any(shows_filter))
+    }
+
+    /// Notes the answer to a probe whose shape is not the last. The next shape follows at once.
+    pub fn note_shape_passed(&mut self, path: Path, sent: Duration, shape: Shape, now: Duration) {
+        if let Some(candidate) = self.find(path)
+            && candidate.shape == shape
+            && candidate.awaits(sent, now)
+        {
+            candidate.shape = match shape {
+                Shape::Plain => Shape::Handshake,
+                Shape::Handshake | Shape::Transport => Shape::Transport,
+            };
+            (candidate.answered, candidate.round_trip) = (Some(sent), now.saturating_sub(sent));
+            (candidate.sent, candidate.waiting_since) = (None, None);
+        }
     }
 
     /// Notes a probe of the other node. As with ICE's triggered checks, that path is tried at once, while both NATs are open.
@@ -209,14 +304,13 @@ impl Chooser {
         {
             candidate.narrow_answers = 0;
         }
-        let is_new = |of: &&mut Candidate| of.answered < Some(sent) && Some(sent) <= of.sent;
         let sample = now.saturating_sub(sent);
-        let Some(candidate) = self.find(path).filter(is_new) else {
+        let Some(candidate) = self
+            .find(path)
+            .filter(|candidate| candidate.awaits(sent, now))
+        else {
             return;
         };
-        if sample > AWAKE_FOR {
-            return;
-        }
         candidate.round_trip = match candidate.answers {
             0 => sample,
             _ => (3 * candidate.round_trip + sample) / 4,
@@ -237,10 +331,11 @@ impl Chooser {
     pub fn poll(&mut self, now: Duration) -> Vec<Ping> {
         for candidate in &mut self.candidates {
             if candidate.has_waited(now, DOWN_AFTER) {
-                (candidate.waiting_since, candidate.answers) = (None, 0);
-                candidate.failures = candidate.failures.saturating_add(1);
+                candidate.fail();
             }
         }
+        let has_path = self.working().is_some();
+        self.ban.follow(has_path, now);
         self.choose(now);
         let sound = self.chosen().filter(|chosen| chosen.is_sound(now));
         let sound = sound.map(|chosen| chosen.path);
@@ -253,8 +348,10 @@ impl Chooser {
                 Some(sound) => path.rank() < sound.rank(),
                 None => true,
             };
-            let is_wanted = is_wanted && now < self.awake_until;
-            if !(is_wanted || candidate.waiting_since.is_some()) || !candidate.is_due(now, retry) {
+            let is_wanted = is_wanted && now < self.awake_until && !self.ban.covers(path, now);
+            let is_under_way = candidate.waiting_since.is_some()
+                || (candidate.sent.is_none() && candidate.shape != Shape::Plain);
+            if !(is_wanted || is_under_way) || !candidate.is_due(now, retry) {
                 continue;
             }
             self.is_used &= self.current != Some(path);
@@ -262,8 +359,13 @@ impl Chooser {
             candidate.waiting_since.get_or_insert(now);
             let is_full_size = (candidate.is_measuring()
                 || candidate.answers.is_multiple_of(FULL_SIZE_EVERY))
-                && !matches!(path, Path::RelayTcp(_));
-            pings.push(Ping { path, is_full_size });
+                && !matches!(path, Path::RelayTcp(_))
+                && candidate.shape != Shape::Handshake;
+            pings.push(Ping {
+                path,
+                is_full_size,
+                shape: candidate.shape,
+            });
         }
         pings
     }

@@ -14,5 +14,6 @@ pub mod channels;
 pub mod chooser;
 pub mod probe;
 pub mod rate;
+pub mod shape;
 pub mod switch;
 pub mod wire;

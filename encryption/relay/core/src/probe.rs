@@ -3,7 +3,7 @@
 //! Their key comes from the two WireGuard keys. So neither a relay nor another host at the same private address can answer.
 //!
 //! ```text
-//! kind 1 │ zero 3 │ sender 8 │ zero 4 │ time 8 │ public endpoint 18 │ padding │ HMAC-SHA256 32
+//! kind 1 │ zero 3 │ sender 8 │ zero 4 │ time 8 │ public endpoint 18 │ version 1 │ padding │ HMAC-SHA256 32
 //! ```
 //!
 //! The zeros stand where a WireGuard transport message has them, so a relay labels both alike.
@@ -19,6 +19,10 @@ use crate::wire::{MAC_BYTES, PING, PONG, decode_address, encode_address};
 
 /// The largest UDP payload on the internet.
 pub const PROBE_BYTES_MAX: usize = 1_472;
+
+/// Nodes up to 0.2.0 send no version, or pad with zeros in its place.
+const VERSION: u8 = 1;
+const VERSION_OFFSET: usize = 42;
 
 /// Names the sender to the receiver, and to nobody else.
 pub type Sender = [u8; 8];
@@ -59,6 +63,13 @@ pub fn sender_of(datagram: &[u8]) -> Option<Sender> {
     }
 }
 
+/// Whether the sender of an authentic probe answers those of every [shape](crate::shape).
+#[must_use]
+pub fn knows_shapes(datagram: &[u8]) -> bool {
+    let signed = datagram.split_last_chunk::<MAC_BYTES>();
+    signed.and_then(|(signed, _)| signed.get(VERSION_OFFSET)) >= Some(&VERSION)
+}
+
 impl Keys {
     /// Derives them from this device's private key and the other one's public key.
     #[must_use]
@@ -90,6 +101,7 @@ impl Keys {
         let nanos = u64::try_from(probe.sent.as_nanos()).unwrap_or(u64::MAX);
         datagram.extend(nanos.to_be_bytes());
         datagram.extend(encode_address(probe.public));
+        datagram.push(VERSION);
         datagram.resize(
             datagram
                 .len()
@@ -120,10 +132,42 @@ impl Keys {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shape::Shape;
 
     fn keys(own: u8, other: u8) -> Keys {
         let other = PublicKey::from(&StaticSecret::from([other; 32]));
         Keys::agree(&[own; 32], other.as_bytes())
+    }
+
+    #[test]
+    fn shaped_probes_have_the_sizes_of_wireguard_and_tell_their_version() {
+        let probe = Probe {
+            is_pong: false,
+            sent: Duration::ZERO,
+            public: None,
+        };
+        for (shape, is_pong, asked, bytes) in [
+            (Shape::Plain, false, 0, 75),
+            (Shape::Handshake, false, 0, 148),
+            (Shape::Handshake, true, 148, 92),
+            (Shape::Transport, false, 0, 96),
+            (Shape::Transport, true, 9_000, PROBE_BYTES_MAX),
+        ] {
+            let datagram = shape.wrap(is_pong, asked, |bytes| keys(1, 2).seal(probe, bytes));
+            let (found, sealed) = Shape::of(&datagram);
+            assert_eq!((found, datagram.len()), (shape, bytes));
+            assert!(keys(2, 1).open(sealed) == Some(probe) && knows_shapes(sealed));
+        }
+        for padding in [0, 9] {
+            assert!(!knows_shapes(
+                &[
+                    vec![1; VERSION_OFFSET],
+                    vec![0; padding],
+                    vec![1; MAC_BYTES]
+                ]
+                .concat()
+            ));
+        }
     }
 
     #[test]

@@ -81,6 +81,9 @@ pub struct Device {
     pub direct: Option<SocketAddr>,
     /// The two devices have exchanged packets lately. The forwarder sees only relayed ones.
     pub is_busy: bool,
+    /// Zero, unless its answer is overdue. Then it grows whenever this node's device sends more.
+    #[serde(default)]
+    pub unanswered_bytes: u64,
 }
 
 /// A report of the forwarder.
@@ -99,6 +102,9 @@ pub struct Chosen {
     pub kind: String,
     /// It takes only packets of [`NARROW_MTU_BYTES`].
     pub is_narrow: bool,
+    /// A better path passes other UDP, but not WireGuard.
+    #[serde(default)]
+    pub is_filtered: bool,
     /// The endpoint that this node's device must use.
     pub endpoint: SocketAddr,
     /// Smoothed.

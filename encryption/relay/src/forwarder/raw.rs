@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
+use clustermesh_relay_core::shape::MARKER;
 use clustermesh_relay_core::wire::FOR_FORWARDER;
 use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
@@ -16,17 +17,19 @@ const UDP_BYTES: u8 = 8;
 pub struct Raw(UdpSocket);
 
 /// The kernel shows a raw socket every UDP datagram of the host. This classic BPF program keeps only ours.
-fn filter(is_v6: bool, [first, second]: [u16; 2]) -> [SockFilter; 8] {
+fn filter(is_v6: bool, [first, second]: [u16; 2]) -> [SockFilter; 10] {
     // An IPv4 packet begins with its IP header: `ldxb 4*([0]&0xf)`. An IPv6 packet comes without: `ldx #0`.
     let find_udp = if is_v6 { 0x01 } else { 0xb1 };
-    let (ldh_x, ldb_x, jeq, jge, ret) = (0x48, 0x50, 0x15, 0x35, 0x06);
+    let (ld_x, ldh_x, ldb_x, jeq, jge, ret) = (0x40, 0x48, 0x50, 0x15, 0x35, 0x06);
     [
         SockFilter::new(find_udp, 0, 0, 0),
         SockFilter::new(ldh_x, 0, 0, 2),
         SockFilter::new(jeq, 1, 0, first.into()),
-        SockFilter::new(jeq, 0, 3, second.into()),
+        SockFilter::new(jeq, 0, 5, second.into()),
         SockFilter::new(ldb_x, 0, 0, UDP_BYTES.into()),
-        SockFilter::new(jge, 0, 1, FOR_FORWARDER.into()),
+        SockFilter::new(jge, 2, 0, FOR_FORWARDER.into()),
+        SockFilter::new(ld_x, 0, 0, u32::from(UDP_BYTES) + 4),
+        SockFilter::new(jeq, 0, 1, MARKER),
         SockFilter::new(ret, 0, 0, u32::MAX),
         SockFilter::new(ret, 0, 0, 0),
     ]
@@ -98,6 +101,12 @@ mod tests {
                     break;
                 }
             }
+            let [real, shaped] =
+                [7, MARKER].map(|index| [[4, 0, 0, 0], index.to_be_bytes()].concat());
+            for datagram in [&real, &shaped] {
+                other.send_to(datagram, own).await.unwrap();
+            }
+            assert_eq!(raw.receive(&mut buffer).await.unwrap().2, shaped);
         }
     }
 }

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant, SystemTime};
 use clustermesh_api::v1::RelayDatagram;
 use clustermesh_process::clock::since_epoch;
 use clustermesh_relay_core::chooser::{Chooser, Link, NARROW_BYTES, Path, Size};
-use clustermesh_relay_core::probe::{Probe, Sender, sender_of};
+use clustermesh_relay_core::probe::{Probe, Sender, knows_shapes, sender_of};
+use clustermesh_relay_core::shape::Shape;
 use clustermesh_relay_core::wire::runs;
 use tokio::sync::mpsc;
 
@@ -35,6 +36,7 @@ struct Remote {
     heard: Option<Path>,
     /// `None` until this agent has had a report.
     reported: Option<Option<(Path, Duration)>>,
+    is_filtered: bool,
 }
 
 impl Remote {
@@ -59,6 +61,7 @@ impl Remote {
         &self,
         network: &mut Network,
         path: Path,
+        shape: Shape,
         is_pong: bool,
         sent: Duration,
         bytes: usize,
@@ -68,12 +71,13 @@ impl Remote {
             sent,
             public: network.public_for(&self.device),
         };
-        let datagram = self.device.keys.seal(probe, bytes);
+        let datagram = shape.wrap(is_pong, bytes, |bytes| self.device.keys.seal(probe, bytes));
         network.send(&self.device, path, &datagram, datagram.len());
     }
 
     fn take_probe(&mut self, network: &mut Network, path: Path, datagram: &[u8], now: Duration) {
-        let Some(probe) = self.device.keys.open(datagram) else {
+        let (shape, sealed) = Shape::of(datagram);
+        let Some(probe) = self.device.keys.open(sealed) else {
             return;
         };
         let known = (self.claimed, self.observed);
@@ -93,7 +97,13 @@ impl Remote {
         if known != (self.claimed, self.observed) {
             self.renew_paths(network, now);
         }
-        if probe.is_pong {
+        if probe.is_pong
+            && path.address().is_some()
+            && shape != Shape::Transport
+            && knows_shapes(sealed)
+        {
+            self.chooser.note_shape_passed(path, probe.sent, shape, now);
+        } else if probe.is_pong {
             let size = match datagram.len() {
                 bytes if bytes >= network.settings.probe_bytes.min(NARROW_BYTES + 1) => Size::Full,
                 NARROW_BYTES => Size::Narrow,
@@ -104,9 +114,9 @@ impl Remote {
             if was_narrow != self.chooser.is_narrow() {
                 self.reported = None;
             }
-        } else {
+        } else if !self.chooser.is_banned(path, now) {
             self.chooser.note_ping(path, now);
-            self.probe(network, path, true, probe.sent, datagram.len());
+            self.probe(network, path, shape, true, probe.sent, datagram.len());
         }
     }
 }
@@ -180,7 +190,13 @@ impl Table {
             stamps: [Duration::ZERO; 2],
             heard: None,
             reported: None,
+            is_filtered: false,
         });
+        if device.unanswered_bytes > remote.device.unanswered_bytes {
+            remote.chooser.note_unanswered(self.now());
+        } else if device.unanswered_bytes == 0 {
+            remote.chooser.note_answered(self.now());
+        }
         (remote.device, remote.reported) = (device.clone(), None);
         remote.renew_paths(&self.network, self.now());
         let alias = alias.unwrap_or_else(|| self.free_alias());
@@ -279,7 +295,7 @@ impl Table {
 
     /// Takes a probe or a binding response that has come to a device's port.
     pub fn take_from_network(&mut self, from: SocketAddr, port: u16, datagram: &[u8]) {
-        let Some(sender) = sender_of(datagram) else {
+        let Some(sender) = sender_of(Shape::of(datagram).1) else {
             return self.network.take_binding(port, datagram);
         };
         let (now, alias) = (self.now(), self.by_sender.get(&sender));
@@ -324,12 +340,23 @@ impl Table {
             for ping in remote.chooser.poll(now) {
                 idle_probes += usize::from(!is_busy);
                 let bytes = if ping.is_full_size { full } else { 0 };
-                remote.probe(&mut self.network, ping.path, false, now, bytes);
+                remote.probe(&mut self.network, ping.path, ping.shape, false, now, bytes);
                 if bytes > NARROW_BYTES && self.network.settings.can_narrow {
-                    remote.probe(&mut self.network, ping.path, false, now, NARROW_BYTES);
+                    remote.probe(
+                        &mut self.network,
+                        ping.path,
+                        ping.shape,
+                        false,
+                        now,
+                        NARROW_BYTES,
+                    );
                 }
             }
-            let working = remote.chooser.working();
+            let (working, is_filtered) =
+                (remote.chooser.working(), remote.chooser.is_filtered(now));
+            if remote.is_filtered != is_filtered {
+                (remote.is_filtered, remote.reported) = (is_filtered, None);
+            }
             let is_news = remote.reported.is_none_or(|before| {
                 before.unzip().0 != working.unzip().0 || (reports_all && before != working)
             });
@@ -338,6 +365,7 @@ impl Table {
                 let chosen = working.map(|(path, round_trip)| Chosen {
                     kind: path.name().to_owned(),
                     is_narrow: remote.chooser.is_narrow(),
+                    is_filtered,
                     endpoint: path.address().unwrap_or(relayed),
                     round_trip_micros: round_trip.as_micros().try_into().unwrap_or(u32::MAX),
                 });

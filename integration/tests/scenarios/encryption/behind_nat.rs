@@ -397,3 +397,35 @@ async fn paths_that_lose_large_datagrams_are_used_with_a_lower_mtu() -> Result<(
     })
     .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_path_that_drops_only_wireguard_is_left_and_returns_after_the_repair() -> Result<()> {
+    Lab::within(config(1)?, async |lab| {
+        start(lab).await?;
+        add_paths(lab).await?;
+        let (pods, _servers) = pods(lab).await?;
+        move_to(lab, "direct").await?;
+        let a = lab.cluster(0);
+        let until_warning = async |is_wanted: bool| {
+            until("the warning follows the filter", || async {
+                let text = a.run_cli(&["status"]).await?;
+                ensure!(text.contains("wireguard-blocked") == is_wanted, "{text}");
+                Ok(Some(()))
+            })
+            .await
+        };
+        let wireguard = "add rule inet edge gate iifname wan0 meta l4proto udp @th,64,32 { 0x01000000, 0x02000000, 0x04000000 }";
+        // The second filter spares the probes' marker, so only real traffic shows it.
+        for (exception, warns) in [("", true), ("@th,96,32 != 0xd1c35e7b", false)] {
+            nft(a, &format!("{wireguard} {exception} drop")).await?;
+            until_path(lab, "relay-udp").await?;
+            until_first_reaches_all(&pods).await?;
+            until_warning(warns).await?;
+            move_to(lab, "direct").await?;
+            until_first_reaches_all(&pods).await?;
+            until_warning(false).await?;
+        }
+        Ok(())
+    })
+    .await
+}

@@ -91,6 +91,12 @@ impl Model {
         }
     }
 
+    /// True if this node does not answer any more.
+    #[must_use]
+    pub fn is_dead_node(&self, cluster: &str, node: &str) -> bool {
+        self.dead_nodes.contains(cluster, node)
+    }
+
     /// True if the address is known to be on a dead node.
     #[must_use]
     pub fn is_on_dead_node(&self, address: IpAddr) -> bool {

@@ -34,8 +34,16 @@ struct World {
     is_idle: bool,
     loses_large: bool,
     is_narrow: bool,
-    /// Answers under way: path, times of probe and arrival, and size.
-    flying: Vec<(Path, Duration, Duration, Size)>,
+    /// The other node knows only plain probes.
+    is_old: bool,
+    dropped_shape: Option<Shape>,
+    /// WireGuard gets no answer on paths with a lower rank.
+    wireguard_from_rank: u8,
+    /// The time without such an answer: in a row, and in all.
+    silent_ms: u64,
+    lost_ms: u64,
+    /// Answers under way: probe, times of probe and arrival, and size.
+    flying: Vec<(Ping, Duration, Duration, Size)>,
 }
 
 impl World {
@@ -46,15 +54,31 @@ impl World {
         for _ in 0..ms / TICK_MS {
             self.now += Duration::from_millis(TICK_MS);
             let (now, before) = (self.now, self.chooser.current());
-            for (path, sent, _, size) in self.flying.extract_if(.., |pong| pong.2 <= now) {
-                self.chooser.note_pong(path, sent, size, now);
+            for (Ping { path, shape, .. }, sent, _, size) in
+                self.flying.extract_if(.., |pong| pong.2 <= now)
+            {
+                if self.is_old || path.address().is_none() || shape == Shape::Transport {
+                    self.chooser.note_pong(path, sent, size, now);
+                } else {
+                    self.chooser.note_shape_passed(path, sent, shape, now);
+                }
+            }
+            if before.is_some_and(|path| path.rank() < self.wireguard_from_rank) {
+                self.silent_ms += TICK_MS;
+                self.lost_ms += TICK_MS;
+                if self.silent_ms >= 3_000 {
+                    self.chooser.note_unanswered(now);
+                }
+            } else if std::mem::take(&mut self.silent_ms) >= 3_000 {
+                self.chooser.note_answered(now);
             }
             if !self.is_idle {
                 self.chooser.note_traffic(now);
             }
             for ping in self.chooser.poll(now) {
                 probes += 1;
-                let is_lost = ping.is_full_size && self.loses_large;
+                let is_lost = (ping.is_full_size && self.loses_large)
+                    || Some(ping.shape) == self.dropped_shape;
                 if let Some(ms) = network[place(ping.path)].filter(|_| !is_lost) {
                     let arrival = now + Duration::from_millis(ms);
                     let sizes: &[Size] = match (ping.is_full_size, self.is_narrow) {
@@ -63,7 +87,7 @@ impl World {
                         (true, false) => &[Size::Narrow, Size::Full],
                     };
                     self.flying
-                        .extend(sizes.iter().map(|size| (ping.path, now, arrival, *size)));
+                        .extend(sizes.iter().map(|size| (ping, now, arrival, *size)));
                 }
             }
             moves += usize::from(before != self.chooser.current());
@@ -81,8 +105,9 @@ proptest! {
     fn after_any_history_traffic_settles_on_the_best_kind_and_stays(
         history in proptest::collection::vec((network(), 0..5_000_u64), 0..6),
         last in network(),
+        is_old: bool,
     ) {
-        let mut world = World::default();
+        let mut world = World { is_old, ..World::default() };
         for (network, ms) in history {
             world.run(network, ms);
         }
@@ -101,6 +126,10 @@ proptest! {
         world.run(before, ms);
         let after: Network = std::array::from_fn(|at| before[at].filter(|_| !dies[at]));
         world.run(after, 850);
+        // Without a relay, the successor may first have to pass two more shapes.
+        if let [None, Some(round_trip_ms), None, None, None, None] = after {
+            world.run(after, 2 * round_trip_ms.max(1).next_multiple_of(TICK_MS));
+        }
         let works = world.chooser.working().map(|(path, _)| after[place(path)].is_some());
         prop_assert_eq!(works, after.iter().any(Option::is_some).then_some(true));
     }
@@ -154,4 +183,73 @@ fn a_narrow_path_is_known_before_traffic_moves_up_and_can_widen() {
         assert_eq!(world.run([Some(10); 6], 4_500).1, 0);
         assert_eq!(world.chooser.is_narrow(), is_narrow);
     }
+}
+
+const ALL: Network = [Some(10); 6];
+
+proptest! {
+    #[test]
+    fn traffic_never_tries_a_filtered_path_and_takes_it_after_the_repair(drops_handshakes: bool, round_trip_ms in 0..400_u64) {
+        let network = [Some(round_trip_ms), None, None, None, None, Some(10)];
+        let shape = if drops_handshakes { Shape::Handshake } else { Shape::Transport };
+        let mut world = World { dropped_shape: Some(shape), ..World::default() };
+        prop_assert_eq!(world.run(network, 60_000).1, 1);
+        prop_assert!(world.kind() == Some("relay-tcp") && world.chooser.is_filtered(world.now));
+        world.dropped_shape = None;
+        world.run(network, 14_000);
+        prop_assert!(world.kind() == Some("direct") && !world.chooser.is_filtered(world.now));
+        world.run([None, None, None, None, None, Some(10)], 20_000);
+        prop_assert!(!world.chooser.is_filtered(world.now), "a closed path is no filter");
+    }
+}
+
+#[test]
+fn a_path_that_passes_only_probes_is_retried_ever_more_rarely() {
+    for (wireguard_from_rank, kind, lost_ms_max) in
+        [(2, "relay-udp", 16_000), (3, "relay-tcp", 41_000)]
+    {
+        let mut world = World {
+            is_old: true,
+            wireguard_from_rank,
+            ..World::default()
+        };
+        world.run(ALL, 3_600_000);
+        assert_eq!(world.kind(), Some(kind));
+        assert!(
+            world.chooser.is_filtered(world.now) && world.chooser.is_banned(paths()[0], world.now)
+        );
+        assert!(world.lost_ms <= lost_ms_max, "{}", world.lost_ms);
+        world.wireguard_from_rank = 0;
+        world.run(ALL, 4_500_000);
+        assert_eq!(world.kind(), Some("direct"));
+    }
+}
+
+#[test]
+fn a_dead_device_earns_its_paths_no_long_ban() {
+    for seconds in 100..130 {
+        let mut world = World {
+            wireguard_from_rank: u8::MAX,
+            ..World::default()
+        };
+        world.run(ALL, seconds * 1_000);
+        world.wireguard_from_rank = 0;
+        for _ in 0..22 {
+            world.run(ALL, 1_000);
+            assert!(!world.chooser.is_filtered(world.now));
+        }
+        assert_eq!(world.kind(), Some("direct"));
+    }
+}
+
+#[test]
+fn a_ban_ends_when_no_other_path_is_left() {
+    let mut world = World {
+        wireguard_from_rank: 2,
+        ..World::default()
+    };
+    world.run(ALL, 60_000);
+    assert_eq!(world.kind(), Some("relay-udp"));
+    world.run([Some(10), None, None, None, None, None], 5_000);
+    assert_eq!(world.kind(), Some("direct"));
 }
