@@ -2,6 +2,7 @@
 //!
 //! A kind is a file with a [`Definition`], and a line in the list `kinds!` below.
 
+mod active_cluster;
 mod admin_policy;
 mod annotations;
 mod bgp_neighbor;
@@ -46,6 +47,10 @@ use std::{borrow::Borrow, collections::BTreeMap};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+pub use active_cluster::{
+    ActiveClusterManifest, ActiveClusterSpec, DECISION_LABEL, Decision, KIND_ACTIVE_CLUSTER,
+    StoredActiveCluster,
+};
 pub use annotations::{
     AFFINITY_ANNOTATION, Affinity, AnnotationError, GLOBAL_ANNOTATION, NAT46X64_ANNOTATION,
     SHARED_ANNOTATION, ServiceAnnotations,
@@ -162,6 +167,7 @@ kinds::kinds! {
     ProxyPasswordFile(ProxyPasswordFileManifest),
     Evacuation(EvacuationManifest),
     Drill(DrillManifest),
+    ActiveCluster(ActiveClusterManifest),
     CloudNode(CloudNodeManifest),
 }
 

@@ -76,7 +76,7 @@ Examples:
   clustermesh get endpoints -n shop --cluster c2
   clustermesh get identities -o json")]
     Get(GetArgs),
-    /// Show the backends of a service, and why each gets new connections or not
+    /// Show which backends of a service get connections, or switch its active cluster
     #[command(after_help = "\
 Examples:
   clustermesh service status shop/cart

@@ -113,7 +113,11 @@ pub async fn run(global: &GlobalArgs, args: &EvacuateArgs) -> Result<()> {
 
 /// Waits until every connected node of this cluster has applied the revision. Peers are not asked: the evacuated
 /// cluster may be out of reach.
-async fn followed(client: &Client, revision: i64, limit: Duration) -> Result<MeshStatusResponse> {
+pub async fn followed(
+    client: &Client,
+    revision: i64,
+    limit: Duration,
+) -> Result<MeshStatusResponse> {
     let end = Instant::now() + limit;
     loop {
         let status = client.mesh_status().await?;

@@ -100,6 +100,7 @@ async fn run(global: &GlobalArgs, command: Command) -> anyhow::Result<()> {
         Command::Status(args) => status::run(global, &args).await,
         Command::Get(args) => get::run(global, &args).await,
         Command::Service(args) => match args.command {
+            ServiceCommand::Activate(args) => service::activate::run(global, &args).await,
             ServiceCommand::Status(args) => service::status(global, &args).await,
         },
         Command::Apply(args) => objects::apply(global, &args).await,

@@ -1,5 +1,6 @@
 //! `service status`: the backends of one service, and why each gets new connections or not.
 
+pub mod activate;
 mod backends;
 mod usage;
 
@@ -49,6 +50,14 @@ pub enum ServiceCommand {
 Examples:
   clustermesh service status shop/cart")]
     Status(ServiceStatusArgs),
+    /// Make a cluster the only one that serves an active-passive service, and reset the connections to all others
+    #[command(after_help = "\
+Run it in the service's active cluster or in a passive one. The others follow as soon as
+they are connected. It does not fence a database: stop the old primary first.
+
+Examples:
+  clustermesh service activate shop/db b")]
+    Activate(activate::ActivateArgs),
 }
 
 #[derive(Debug, Args)]

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use clustermesh_api::manifest::Decision;
 use clustermesh_api::{IdentitySplit, Record, RecordKey};
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_mesh::MapReader;
@@ -132,6 +133,11 @@ fn record(key: &[u8], value: Option<&[u8]>) -> bool {
     let Ok(record) = Record::decode(&parsed, value) else {
         return false;
     };
+    if let Record::Service(service) = &record
+        && let Some(decision) = Decision::published(service)
+    {
+        assert!(!decision.cluster.contains(char::is_control), "{decision:?}");
+    }
     let again = Record::decode(&parsed, &record.encode());
     assert!(
         again.as_ref().is_ok_and(|again| *again == record),
@@ -145,7 +151,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let address = r#"cilium/state/ip/v1/default/10.2.1.5 {"IP":"10.2.1.5","HostIP":"192.0.2.1","ID":131073,"Key":0,"Metadata":"","K8sNamespace":"shop","K8sPodName":"p"}"#;
     let range = r#"cilium/state/ip/v1/default/10.2.1.0/24 {"IP":"10.2.1.0","Mask":"////AA==","HostIP":"192.0.2.1","ID":131073}"#;
     let identity = "cilium/state/identities/v1/id/131073 k8s:app=cart;k8s:io.cilium.k8s.policy.cluster=c2;k8s:io.kubernetes.pod.namespace=shop;";
-    let service = r#"cilium/state/services/v1/c2/shop/cart {"cluster":"c2","clusterID":2,"namespace":"shop","name":"cart","frontends":{"10.96.2.1":{"http":{"Protocol":"TCP","Port":80}}},"backends":{"10.2.1.5":{"http":{"Protocol":"TCP","Port":8080}}},"labels":{},"selector":{"app":"cart"},"includeExternal":true,"shared":true}"#;
+    let service = r#"cilium/state/services/v1/c2/shop/cart {"cluster":"c2","clusterID":2,"namespace":"shop","name":"cart","frontends":{"10.96.2.1":{"http":{"Protocol":"TCP","Port":80}}},"backends":{"10.2.1.5":{"http":{"Protocol":"TCP","Port":8080}}},"labels":{"clustermesh.io/active-cluster":"{\"cluster\":\"c2\",\"generation\":1,\"commands\":{\"c2\":1}}"},"selector":{"app":"cart"},"includeExternal":true,"shared":true}"#;
     let canary = "cilium/synced/c2/cilium/state/nodes/v1 2026-01-02T03:04:05Z";
     let config = r#"cilium/cluster-config/c2 {"id":2,"capabilities":{"syncedCanaries":true,"maxConnectedClusters":255}}"#;
     let gone = "-cilium/state/nodes/v1/c2/n1";

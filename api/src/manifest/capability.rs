@@ -59,6 +59,9 @@ impl Capability {
         Self::new("service-reset-delay", "resetAfterSeconds of Services");
     /// Other agents would leave all traffic to the last preferred backend.
     pub(super) const MIN_READY: Self = Self::new("service-min-ready", "minReady of Services");
+    /// Other agents would use the passive clusters, too.
+    pub(super) const ACTIVE_CLUSTER: Self =
+        Self::new("service-active-cluster", "the active cluster of Services");
     pub(super) const SERVICE_ROUTES: Self = Self::new("service-routes", "routes between Services");
     /// Other agents would compare source ranges with a load balancer's address, and accept both versions of TLS.
     pub(super) const GATEWAY_SETTINGS: Self = Self::new(

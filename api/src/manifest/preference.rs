@@ -14,6 +14,15 @@ pub const CLUSTERS_ANNOTATION: &str = "clustermesh.io/clusters";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ClusterPreference {
+    /// Only this cluster gets connections, even while it is down. `clustermesh service activate` or a higher `generation` changes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub active: Option<String>,
+    /// The other clusters that can become active, 1 to 15. Only decisions of these clusters and of `active` are followed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub passive: Vec<String>,
+    /// A change of `active` takes effect only if this exceeds the generation in force, which `clustermesh service status` shows. Peers follow a step of up to a million.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub generation: u64,
     /// All go to the first of these clusters that has a ready backend. Clusters that are not named come last.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub order: Vec<String>,
@@ -40,7 +49,7 @@ impl ClusterPreference {
     /// True if nothing is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        !self.names_clusters() && !self.spills_over()
+        *self == Self::default()
     }
 
     /// True if the next backends can get a share while some preferred ones are ready.
@@ -52,7 +61,24 @@ impl ClusterPreference {
     /// True if it replaces the affinity.
     #[must_use]
     pub fn names_clusters(&self) -> bool {
-        !self.order.is_empty() || !self.weights.is_empty() || self.nearest
+        !self.order.is_empty() || !self.weights.is_empty() || self.nearest || self.active.is_some()
+    }
+
+    /// The clusters that can be active, and whose decisions count.
+    pub fn eligible(&self) -> impl Iterator<Item = &str> {
+        self.active.iter().chain(&self.passive).map(String::as_str)
+    }
+
+    /// Whether the cluster is one of [`Self::eligible`].
+    #[must_use]
+    pub fn is_eligible(&self, cluster: &str) -> bool {
+        self.eligible().any(|name| name == cluster)
+    }
+
+    /// True if another cluster is the active one.
+    #[must_use]
+    pub fn is_passive(&self, cluster: &str) -> bool {
+        self.active.as_ref().is_some_and(|active| active != cluster)
     }
 
     /// The rank of a cluster. New connections go only to the clusters of the lowest rank that has a ready backend. With

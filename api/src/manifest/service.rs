@@ -8,10 +8,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ApiKind, Capabilities, Capability, ClusterPreference, Definition, Descriptor, Failover, Fault,
-    InKubernetes, KIND_SERVICE, Object, Receivers, ServiceAnnotations, ServiceCheck,
-    ServiceEndpoints, SessionAffinity, SessionAffinityConfig, Stored, TrafficDistribution,
-    TrafficPolicy, check,
+    ApiKind, Capabilities, Capability, ClusterPreference, Decision, Definition, Descriptor,
+    Failover, Fault, Import, InKubernetes, KIND_SERVICE, Object, Receivers, ServiceAnnotations,
+    ServiceCheck, ServiceEndpoints, SessionAffinity, SessionAffinityConfig, Stored,
+    TrafficDistribution, TrafficPolicy, check,
 };
 
 /// A Service manifest.
@@ -225,9 +225,40 @@ pub struct ServiceStatus {
     /// Addresses from the pools, for [`ServiceType::LoadBalancer`].
     #[serde(rename = "loadBalancerIPs", skip_serializing_if = "Vec::is_empty")]
     pub load_balancer_ips: Vec<IpAddr>,
+    /// The decision about its active cluster. An exported Service has that of its import, only to publish it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub active: Option<Box<Decision>>,
+}
+
+impl StoredService {
+    /// `spec.clusters`, with the active cluster and the generation that are in force.
+    #[must_use]
+    pub fn clusters_in_force(&self) -> ClusterPreference {
+        let mut clusters = self.object.spec.clusters.clone();
+        if let Some(decision) = self
+            .status
+            .active
+            .as_ref()
+            .filter(|_| clusters.active.is_some())
+        {
+            clusters
+                .passive
+                .extend(clusters.active.replace(decision.cluster.clone()));
+            clusters.passive.retain(|name| *name != decision.cluster);
+            clusters.generation = decision.generation;
+        }
+        clusters
+    }
 }
 
 impl Object<ServiceSpec> {
+    /// The name by which peers know it. That of an import differs from its own.
+    #[must_use]
+    pub fn shared_name(&self) -> String {
+        Import::read(&self.metadata.annotations)
+            .map_or_else(|| self.metadata.name.clone(), |import| import.service)
+    }
+
     /// Reads the reserved annotations of the service.
     #[must_use]
     pub fn service_annotations(&self) -> ServiceAnnotations {
@@ -252,6 +283,7 @@ impl Definition for ServiceManifest {
             Capability::SAME_NODE,
             Capability::SOURCE_RANGES,
             Capability::RESET_DELAY,
+            Capability::ACTIVE_CLUSTER,
         ],
         listing: None,
     };
@@ -269,6 +301,10 @@ impl Definition for ServiceManifest {
         let needs = [
             spec.pods_only.then_some(Capability::PODS_ONLY),
             (spec.clusters.min_ready > 0).then_some(Capability::MIN_READY),
+            spec.clusters
+                .active
+                .as_ref()
+                .and(Some(Capability::ACTIVE_CLUSTER)),
             prefers_node.then_some(Capability::SAME_NODE),
             restricts.then_some(Capability::SOURCE_RANGES),
             spec.failover

@@ -172,6 +172,7 @@ fn predicted(service: &StoredService, backends: &[Backend], facts: &Facts) -> BT
         own_zone_first: false,
     };
     let mut chosen = BTreeSet::new();
+    let in_force = service.clusters_in_force();
     let ports = service.object.spec.ports.iter();
     for (port, v4) in ports.flat_map(|port| [(port, true), (port, false)]) {
         let vips = &service.status.cluster_ips;
@@ -179,7 +180,9 @@ fn predicted(service: &StoredService, backends: &[Backend], facts: &Facts) -> BT
         {
             continue;
         }
-        let condition = |backend: &Backend| match backend.serves(port) {
+        let condition = |backend: &Backend| match backend.serves(port)
+            && !in_force.is_passive(&backend.cluster)
+        {
             true => backend.condition,
             false => Condition::Unusable,
         };
@@ -295,6 +298,9 @@ fn why(service: &StoredService, backend: &Backend, facts: &Facts, gets: bool) ->
         );
     }
     let closed = does_not_answer(ports.filter(|port| !backend.serves(port)));
+    if !gets && service.clusters_in_force().is_passive(&backend.cluster) {
+        return format!("cluster {} is passive", backend.cluster);
+    }
     if let Some(reason) = facts.usage.avoidance(backend.address)
         && backend.is_ready()
         && closed.is_empty()
@@ -303,6 +309,9 @@ fn why(service: &StoredService, backend: &Backend, facts: &Facts, gets: bool) ->
         return reason;
     }
     match (gets, is_dead) {
+        (true, true) if service.object.spec.clusters.active.is_some() => {
+            "its node is dead, but its cluster is the active one".to_owned()
+        }
         (true, true) => "its node is dead, but there is no other backend to use".to_owned(),
         (false, true) => format!("its node does not answer {}", silent_to.join(", ")),
         (true, false) if !silent_to.is_empty() => format!(
@@ -438,12 +447,17 @@ pub fn to_text(own: &str, service: &StoredService, rows: &[Row]) -> String {
 }
 
 fn preference(service: &StoredService) -> String {
-    let clusters = &service.object.spec.clusters;
+    let clusters = service.clusters_in_force();
     let weights = clusters.weights.iter();
     let weights: Vec<String> = weights
         .map(|(name, weight)| format!("{name} {weight}"))
         .collect();
     let mut text = match (clusters.order.is_empty(), weights.is_empty()) {
+        _ if clusters.active.is_some() => format!(
+            "cluster {} is active at generation {}",
+            clusters.active.as_deref().unwrap_or_default(),
+            clusters.generation
+        ),
         _ if clusters.nearest => "each node its nearest cluster first".to_owned(),
         (false, _) => format!("clusters in the order {}", clusters.order.join(", ")),
         (_, false) => format!("weights {}", weights.join(", ")),
@@ -492,7 +506,7 @@ pub fn to_json(service: &StoredService, rows: &[Row], usage: &Usage) -> Value {
         "addresses": service.status.cluster_ips,
         "global": annotations.global,
         "affinity": annotations.affinity.to_string(),
-        "clusters": service.object.spec.clusters,
+        "clusters": service.clusters_in_force(),
         "askedNodes": Vec::from_iter(usage.by_node.keys()),
         "backends": rows.iter().map(row).collect::<Vec<_>>(),
     })

@@ -193,8 +193,10 @@ fn kept_services(
         let metadata = &service.object.metadata;
         let import = Import::read(&metadata.annotations);
         let name = import.as_ref().map_or(&metadata.name, |of| &of.service);
+        let preference = service.clusters_in_force();
         let serving: Vec<&String> = clusters
             .iter()
+            .filter(|cluster| !preference.is_passive(cluster))
             .filter(|cluster| {
                 import
                     .as_ref()

@@ -7,6 +7,7 @@
 //! Look-ups that are not by key (addresses of a node, nodes at an address) use an index in memory. Before each plan it
 //! catches up from the store's history. Large plans are carried out in steps of bounded size.
 
+pub mod active_cluster;
 pub mod address;
 pub mod allocate;
 pub mod claims;

@@ -27,7 +27,7 @@ use crate::members::{is_displaced, is_of_pod, is_reserved};
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 use crate::step::{MAX_STEP_WRITES, Step};
-use crate::{cloud, drill, egress, evacuation, load_balancer};
+use crate::{active_cluster, cloud, drill, egress, evacuation, load_balancer};
 
 /// Why one object of a list cannot be applied or deleted. Then the whole list is refused.
 #[derive(Debug, thiserror::Error)]
@@ -87,6 +87,14 @@ pub enum ApplyError {
         "{KIND_EVACUATION} {0}: no such cluster; `clustermesh status` lists this one and its peers"
     )]
     UnknownCluster(String),
+    /// A decision about an active cluster.
+    #[error("{object}: {source}")]
+    Decision {
+        /// Kind, namespace and name.
+        object: String,
+        /// The cause.
+        source: active_cluster::DecisionError,
+    },
     /// A drill that cannot start.
     #[error(transparent)]
     Drill(drill::DrillError),
@@ -215,6 +223,10 @@ pub fn plan_apply_parsed(
                 let cluster = order.metadata.name.clone();
                 evacuation::apply(&mut draft, settings, order, now_unix_ms)
                     .ok_or(ApplyError::UnknownCluster(cluster))
+            }
+            Manifest::ActiveCluster(command) => {
+                active_cluster::apply(&mut draft, &settings.name, command)
+                    .map_err(|source| ApplyError::Decision { object, source })
             }
             Manifest::Drill(order) => {
                 drill::apply(&mut draft, settings, order, now_unix_ms).map_err(ApplyError::Drill)
@@ -440,8 +452,8 @@ pub(crate) fn apply_service(
     let had_claim = before
         .as_ref()
         .is_some_and(|before| load_balancer::has_claim(&before.object));
-    let current = before
-        .map(|stored| stored.status.cluster_ips)
+    let (current, active) = before
+        .map(|stored| (stored.status.cluster_ips, stored.status.active))
         .unwrap_or_default();
     let service = format!("{namespace}/{name}");
     let request = VirtualAddressRequest {
@@ -468,9 +480,16 @@ pub(crate) fn apply_service(
         status: ServiceStatus {
             cluster_ips,
             load_balancer_ips,
+            active,
         },
     };
     let action = store(draft, key, stored.encode());
+    active_cluster::service_applied(draft, &stored.object).map_err(|source| {
+        ApplyError::Decision {
+            object: object(),
+            source,
+        }
+    })?;
     Ok(ObjectOutcome {
         kind: KIND_SERVICE.to_owned(),
         namespace,
@@ -553,7 +572,12 @@ fn delete(
                     object: object(),
                     source,
                 })?;
+            draft.guard(key.clone());
+            draft.delete(key);
+            active_cluster::service_deleted(draft, &stored.object);
+            return Ok(true);
         }
+        ManifestKind::ActiveCluster => return Ok(active_cluster::delete(draft, namespace, name)),
         ManifestKind::EgressGatewayPolicy => return Ok(egress::delete(draft, namespace, name)),
         ManifestKind::EgressIpPool => return egress::delete_pool(draft, name),
         ManifestKind::LoadBalancerPool => {

@@ -7,5 +7,5 @@ mod join;
 mod reasons;
 mod render;
 
-pub use conditions::{Survey, survey};
+pub use conditions::{Survey, name_active_clusters, survey};
 pub use join::{CONNECTOR_LABEL, Change, SERVICE_RECORD_INTERVAL_MS, ServiceJoin};

@@ -1,5 +1,6 @@
 //! Tasks of the leader: own records, the join of services, compaction of what is stale.
 
+pub mod active_clusters;
 pub mod allocations;
 pub mod drills;
 pub mod egress;

@@ -29,7 +29,7 @@ use crate::mesh::agents::{balance, membership};
 use crate::mesh::api::MeshService;
 use crate::mesh::conditions::Monitor;
 use crate::mesh::controllers::{
-    allocations, drills, egress, machines, own_records, services, sessions,
+    active_clusters, allocations, drills, egress, machines, own_records, services, sessions,
 };
 use crate::mesh::gossip::Gossip;
 use crate::mesh::peering::{DiscoveryService, Peering};
@@ -406,6 +406,15 @@ fn start_controllers(
             store.clone(),
             parts.planner.clone(),
             Arc::clone(&parts.settings),
+            metrics.controllers.clone(),
+            drain.clone(),
+        ),
+    );
+    tasks.spawn(
+        "active-clusters",
+        active_clusters::follow_peers(
+            store.clone(),
+            parts.planner.clone(),
             metrics.controllers.clone(),
             drain.clone(),
         ),

@@ -420,7 +420,7 @@ fn declaration(stored: &StoredService) -> ServiceDeclaration {
             manifest::Affinity::Local => Affinity::Local,
             manifest::Affinity::Remote => Affinity::Remote,
         },
-        clusters: spec.clusters.clone(),
+        clusters: stored.clusters_in_force(),
         failover: spec.failover,
         own_zone_first: spec.traffic_distribution.is_some(),
         own_node_first: spec.traffic_distribution

@@ -170,8 +170,17 @@ fn reason(
 ) -> String {
     let is_used = backend.places > 0;
     let text = match backend.condition {
+        _ if backend.is_passive => {
+            "its cluster is passive; `clustermesh service activate` changes that"
+        }
         _ if backend.lacks_port => "it is ready, but serves no port of this name and protocol",
         Condition::Unusable => "it is not ready",
+        _ if backend.is_on_dead_node && is_used && declaration.clusters.active.is_some() => {
+            "its node does not answer; it stays in use because its cluster is the active one"
+        }
+        Condition::Ready if is_used && declaration.clusters.active.is_some() => {
+            "ready, in the active cluster"
+        }
         _ if backend.is_on_dead_node && is_used => {
             "its node does not answer; it stays in use because no backend is on a node that answers"
         }

@@ -36,6 +36,18 @@ kinds! {
     SERVICE_MISMATCH = "service-mismatch", Warning, check "services", grace 10,
     remedy "give each port the same name and protocol in all clusters";
 
+    /// Two decisions about a Service's active cluster were made independently. Both clusters may have taken writes.
+    ACTIVE_CLUSTER_CONFLICT = "active-cluster-conflict", Error, check "services",
+    remedy "compare the data of both clusters, then confirm the right one with `clustermesh service activate`";
+
+    /// A peer has another active cluster for a Service, or only one of the two clusters has any.
+    ACTIVE_CLUSTER_DIFFERS = "active-cluster-differs", Warning, check "services", grace 10,
+    remedy "if the peer is cut off, stop the old primary; otherwise upgrade the peer, and give the Service the same `clusters` everywhere";
+
+    /// A Service's manifest names another active cluster than the decision in force.
+    ACTIVE_CLUSTER_OUTDATED = "active-cluster-outdated", Warning, check "services",
+    remedy "write the cluster and generation in force into the manifest, or a higher generation to switch";
+
     /// One port of a global Service has no usable backend in any cluster, although its other ports have.
     SERVICE_PORT_CLOSED = "service-port-closed", Warning, check "services", grace 30,
     remedy "correct its `targetPort`, or remove the port if no program uses it";

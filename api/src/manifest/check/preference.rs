@@ -4,12 +4,16 @@ use std::collections::BTreeSet;
 
 use super::{Checked, Fault, at, at_most};
 use crate::limits::{CLUSTER_WEIGHT_MAX, MAX_PEERS};
-use crate::manifest::{Affinity, Object, ServiceSpec};
+use crate::manifest::{Affinity, ClusterPreference, Object, ServiceSpec};
 use crate::names::check_cluster_name;
 
 const ORDER: &str = "spec.clusters.order";
 const WEIGHTS: &str = "spec.clusters.weights";
 const MIN_READY: &str = "spec.clusters.minReadyPercent";
+const PASSIVE: &str = "spec.clusters.passive";
+const PASSIVE_MAX: usize = 15;
+/// Tools that read JSON numbers as floats keep it exact.
+const GENERATION_MAX: u64 = 1 << 53;
 const NOTHING_PREFERRED: &str = "is for services that prefer clusters: set an order, weights, nearest, or the affinity local or remote";
 
 pub(super) fn check(service: &Object<ServiceSpec>) -> Checked {
@@ -22,6 +26,7 @@ pub(super) fn check(service: &Object<ServiceSpec>) -> Checked {
     if !annotations.global {
         return refuse("is for global services: set the annotation service.cilium.io/global");
     }
+    check_active(clusters)?;
     if clusters.min_ready_percent > 100 {
         return Err((MIN_READY.to_owned(), Fault::Check("must be 0 to 100")));
     }
@@ -67,6 +72,45 @@ pub(super) fn check(service: &Object<ServiceSpec>) -> Checked {
     Ok(())
 }
 
+fn check_active(clusters: &ClusterPreference) -> Checked {
+    let refuse = |field: &str, text| Err((format!("spec.clusters.{field}"), Fault::Check(text)));
+    let Some(active) = &clusters.active else {
+        if clusters.passive.is_empty() && clusters.generation == 0 {
+            return Ok(());
+        }
+        return refuse("active", "is required with passive and generation");
+    };
+    check_cluster_name(active).map_err(at("spec.clusters.active"))?;
+    if !clusters.order.is_empty()
+        || !clusters.weights.is_empty()
+        || clusters.nearest
+        || clusters.spills_over()
+    {
+        return refuse(
+            "active",
+            "excludes an order, weights, nearest and spill-over",
+        );
+    }
+    if clusters.passive.is_empty() {
+        return refuse(
+            "passive",
+            "must name the other clusters that can become active",
+        );
+    }
+    if clusters.generation > GENERATION_MAX {
+        return refuse("generation", "must be at most 2^53");
+    }
+    at_most(PASSIVE, clusters.passive.len(), PASSIVE_MAX)?;
+    let mut names = BTreeSet::from([active]);
+    for name in &clusters.passive {
+        check_cluster_name(name).map_err(at(PASSIVE))?;
+        if !names.insert(name) {
+            return Err((PASSIVE.to_owned(), Fault::Duplicate(name.clone())));
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use crate::manifest::{ClusterPreference, Manifest};
@@ -85,6 +129,7 @@ mod tests {
     fn an_order_or_weights_are_read_and_mistakes_are_refused() {
         for clusters in [
             r#"{"order":["a","b"]}"#,
+            r#"{"active":"a","passive":["b"],"generation":3}"#,
             r#"{"weights":{"a":9,"b":1,"c":0}}"#,
             r#"{"order":["a"],"minReadyPercent":100}"#,
             r#"{"nearest":true,"minReadyPercent":50}"#,
@@ -104,6 +149,18 @@ mod tests {
             (r#"{"order":["a"],"weights":{"a":1}}"#, GLOBAL, "not both"),
             (r#"{"order":["a"],"nearest":true}"#, GLOBAL, "has nearest"),
             (r#"{"nearest":true}"#, local, "place of the affinity"),
+            (r#"{"active":"a"}"#, GLOBAL, "passive: must name"),
+            (r#"{"passive":["a"]}"#, GLOBAL, "active: is required"),
+            (
+                r#"{"active":"a","passive":["a"]}"#,
+                GLOBAL,
+                "a occurs twice",
+            ),
+            (
+                r#"{"active":"a","order":["b"]}"#,
+                GLOBAL,
+                "excludes an order",
+            ),
             (r#"{"order":["a","a"]}"#, GLOBAL, "a occurs twice"),
             (r#"{"order":["A b"]}"#, GLOBAL, "spec.clusters.order: "),
             (r#"{"weights":{"a":1001}}"#, GLOBAL, "must be 0 to 1000"),

@@ -1,9 +1,11 @@
 //! Finds the Services that cannot take calls or cannot fail over, and says what each cluster offers them.
 
+mod active;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use clustermesh_api::keys::{Kind, LOCAL_SLICES_PREFIX, STORED_SERVICES_PREFIX};
-use clustermesh_api::manifest::{Affinity, Import, ServicePort, StoredService};
+use clustermesh_api::manifest::{Affinity, Decision, Import, ServicePort, StoredService};
 use clustermesh_api::records::{ClusterService, EndpointSlice, PortMap};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::mesh::{
@@ -14,6 +16,7 @@ use clustermesh_conditions::mesh::some_of;
 
 use super::reasons::HANGS;
 use crate::reader::Reader;
+pub use active::name_active_clusters;
 
 /// A peer chooses the names in its part of a cause. This limit keeps it from pushing the other clusters' parts out.
 const PART_CHARACTERS_MAX: usize = 256;
@@ -34,6 +37,8 @@ struct Offer {
     usable: [usize; 2],
     /// `None` if the cluster is a peer without a record of the Service. Empty for a headless one.
     declared: Option<PortMap>,
+    /// A peer's active cluster.
+    decision: Option<Decision>,
 }
 
 /// By the name of the Service.
@@ -42,7 +47,7 @@ type Offers = BTreeMap<String, Offer>;
 /// The state of all Services of a cluster.
 #[derive(Debug, Default)]
 pub struct Survey {
-    /// At most one for each Service.
+    /// At most one about each Service's backends, and those about its active cluster.
     pub conditions: Vec<Condition>,
     /// By namespace and name of a global Service, and by cluster. Peers that do not share the Service are left out.
     pub usable_backends: Vec<([String; 3], usize)>,
@@ -79,7 +84,13 @@ pub fn survey(reader: &dyn Reader, own: &str, peers: &[&str]) -> Survey {
                 Some(None) => {}
             }
         }
-        found.conditions.extend(judge(own, &service, &clusters));
+        let outage = active::outage(own, &service, &clusters);
+        found
+            .conditions
+            .extend(outage.or_else(|| judge(own, &service, &clusters)));
+        found
+            .conditions
+            .extend(active::disagreements(own, &service, &clusters));
         // An exported Service is reached under its import's name.
         if !is_global
             && !annotations.shared
@@ -195,6 +206,7 @@ impl Offer {
 
     /// The record lists only ready backends. They count if the peer publishes no slices.
     fn add_record(&mut self, record: ClusterService) {
+        self.decision = Decision::published(&record);
         self.declared = Some(record.frontends.into_values().next().unwrap_or_default());
         if !self.has_backends && !record.backends.is_empty() {
             (self.has_backends, self.has_usable) = (true, true);
@@ -302,6 +314,8 @@ fn judge(own: &str, service: &StoredService, clusters: &[(&str, Offer)]) -> Opti
     let wants_failover = deployed > 1
         || (clusters.len() > 1
             && (annotations.affinity != Affinity::None || spec.clusters.names_clusters()));
+    // A passive cluster often has no ready backend until its database is promoted.
+    let wants_failover = wants_failover && spec.clusters.active.is_none();
     let metadata = &service.object.metadata;
     let object = format!("service {}/{}", metadata.namespace, metadata.name);
     let outage = if offers().any(|offer| offer.hangs) {

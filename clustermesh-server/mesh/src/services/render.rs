@@ -9,7 +9,7 @@ use clustermesh_api::keys::{RecordKey, Tree};
 use clustermesh_api::limits::{
     ENDPOINTS_PER_SLICE, MAX_BACKENDS_PER_SERVICE, MAX_FRONTENDS_PER_SERVICE, MAX_PORTS_PER_SERVICE,
 };
-use clustermesh_api::manifest::{EXPORT_ANNOTATION, ServicePort, StoredService};
+use clustermesh_api::manifest::{DECISION_LABEL, EXPORT_ANNOTATION, ServicePort, StoredService};
 use clustermesh_api::names::check_dns_label;
 use clustermesh_api::records::{
     BackendZone, ClusterService, Endpoint, EndpointConditions, EndpointPort, EndpointSlice,
@@ -290,6 +290,12 @@ pub(super) fn service(
     let mut labels = metadata.labels.clone();
     if let Some(export) = metadata.annotations.get(EXPORT_ANNOTATION) {
         labels.insert(EXPORT_ANNOTATION.to_owned(), export.clone());
+    }
+    if let Some(decision) = &service.status.active {
+        labels.insert(
+            DECISION_LABEL.to_owned(),
+            serde_json::to_string(decision).unwrap_or_default(),
+        );
     }
     Some(ClusterService {
         cluster: settings.name.clone(),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::{Denial, MeshStatusResponse};
 use clustermesh_conditions::{Condition, causes};
-use clustermesh_mesh::services::{denials, survey};
+use clustermesh_mesh::services::{denials, name_active_clusters, survey};
 use parking_lot::Mutex;
 
 use super::{PAUSE_FACTOR, PAUSE_MAX};
@@ -82,6 +82,7 @@ impl Services {
             .flat_map(|(peer, told)| told.iter().map(move |denial| (peer.as_str(), denial)));
         found.extend(denials::conditions(&reader, own, here.chain(there)));
         causes::remove_explained(found);
+        name_active_clusters(&reader, found);
     }
 
     fn set_gauges(&self, counts: Vec<([String; 3], usize)>, before: &Series) -> Series {

@@ -6,6 +6,7 @@ use std::fmt;
 use bytes::Bytes;
 use clustermesh_api::manifest::{
     KIND_EGRESS_GATEWAY_POLICY, KIND_LOAD_BALANCER_IP, KIND_NETWORK_POLICY, KIND_SERVICE, Manifest,
+    ServiceManifest,
 };
 
 use super::{Key, Objects};
@@ -61,6 +62,10 @@ impl fmt::Display for Lack {
     }
 }
 
+fn has_active_cluster(json: &Bytes) -> bool {
+    ServiceManifest::decode(json).is_ok_and(|service| service.spec.clusters.active.is_some())
+}
+
 impl Objects {
     /// Returns the manifest that the store should have in place of such an object, and the kind of replacement.
     pub(super) fn instead(&self, key: &Key, stored: Option<&Bytes>) -> (Option<Bytes>, Instead) {
@@ -70,6 +75,8 @@ impl Objects {
                 let policy = self.policies.get(&name);
                 policy.and_then(translate::closed_policy)
             }
+            // As an ordinary Service, it would send this cluster's clients to a passive copy.
+            KIND_SERVICE if stored.is_some_and(has_active_cluster) => None,
             // Nobody else would serve its ClusterIP.
             KIND_SERVICE if self.served == Served::Every => {
                 let name = key.name();

@@ -153,6 +153,29 @@ fn after_a_failed_write_the_store_is_compared_again() {
 }
 
 #[test]
+fn a_mistyped_switchover_leaves_the_active_cluster_in_force() {
+    let mut objects = settled();
+    for (text, applied) in [
+        (r#"{"active":"a","passive":["b"]}"#, 1),
+        (r#"{"active":"b","passive":["b"]}"#, 0),
+    ] {
+        let mut changed = service("true");
+        let annotations = changed.metadata.annotations.get_or_insert_default();
+        annotations.insert("clustermesh.io/clusters".to_owned(), text.to_owned());
+        objects.see(Seen::Changed(changed));
+        let difference = objects.take_difference();
+        assert_eq!(
+            (
+                difference.apply.len(),
+                difference.delete.len(),
+                difference.left_out.len()
+            ),
+            (applied, 0, 1 - applied)
+        );
+    }
+}
+
+#[test]
 fn what_the_mesh_cannot_have_is_said_once() {
     let mut objects = settled();
     let mut odd = service("true");

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{
-    CLUSTERS_ANNOTATION, FAILOVER_ANNOTATION, Failover, ServiceSpec, SessionAffinity,
-    SessionAffinityConfig, TrafficDistribution, TrafficPolicy,
+    CLUSTERS_ANNOTATION, ClusterPreference, FAILOVER_ANNOTATION, Failover, ServiceSpec,
+    SessionAffinity, SessionAffinityConfig, TrafficDistribution, TrafficPolicy,
 };
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec as KubernetesService};
 
@@ -182,7 +182,19 @@ pub fn ignored(service: &Service, backends: &Backends, is_global: bool) -> Optio
         .filter_map(annotation)
         .any(|mode| mode.eq_ignore_ascii_case("auto"));
     let has_sctp = spec.ports.iter().flatten().any(is_sctp);
+    let has_active = annotation(&CLUSTERS_ANNOTATION)
+        .and_then(|text| ClusterPreference::from_annotation(text).ok())
+        .is_some_and(|clusters| clusters.active.is_some());
+    let is_external = matches!(spec.type_.as_deref(), Some("NodePort" | "LoadBalancer"))
+        || spec
+            .external_ips
+            .as_ref()
+            .is_some_and(|addresses| !addresses.is_empty());
     let parts = [
+        (
+            has_active && is_external && !backends.is_last_resort,
+            "the active cluster for external clients, which kube-proxy sends to this cluster's pods",
+        ),
         (
             is_global && backends.are_only_ready && spec.publish_not_ready_addresses == Some(true),
             "publishNotReadyAddresses of a global or exported Service, until the server has cluster.defaults.service_fields = true",

@@ -186,3 +186,21 @@ fn a_pods_reason_reaches_the_condition_as_bounded_text() {
         "{cause}"
     );
 }
+
+#[test]
+fn only_the_active_cluster_makes_a_service_usable() {
+    let manifest = with(
+        &cart(&[GLOBAL]),
+        "/spec/clusters",
+        json!({"active": "b", "passive": ["c1"]}),
+    );
+    let (ready, failing) = ((&manifest, Some(true)), (&manifest, Some(false)));
+    let kinds = [Kind::Services, Kind::EndpointSlices];
+    assert_eq!(found(failing, ready, &kinds), "");
+    let text = found(ready, failing, &kinds);
+    assert!(
+        text.starts_with("service-unusable")
+            && text.contains("active cluster b: no backend is ready"),
+        "{text}"
+    );
+}

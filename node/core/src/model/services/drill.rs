@@ -108,7 +108,8 @@ impl Model {
     pub fn usage_of(&self, cluster: &ClusterName, tables: &Tables) -> Usage {
         let (mut usage, cluster_id) = (Usage::default(), self.sources.id_of(cluster));
         for (service, declaration) in self.services.declarations().filter(|(_, of)| of.global) {
-            let named = self.named_backends(&service.name, declaration);
+            let mut named = self.named_backends(&service.name, declaration);
+            named.retain(|backend| !declaration.clusters.is_passive(&backend.cluster));
             let is_there = |of: &NamedBackend| *of.cluster == **cluster;
             let mut is_user = named.iter().any(is_there)
                 && named

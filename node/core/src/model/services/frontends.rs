@@ -65,6 +65,7 @@ impl Model {
             let chosen = parts.iter().flat_map(|part| &part.backends);
             let mut list: Vec<BackendValue> = chosen.map(|choice| choice.value).collect();
             self.absence.complete(&key, &mut list);
+            list.retain(|backend| !self.is_passive(declaration, backend.cluster_id));
             list.retain(|backend| !self.has_ended(ip(&backend.address)));
             let is_dead = |backend: &BackendValue| {
                 let port = u16::from_be_bytes(backend.port_be);
@@ -99,7 +100,8 @@ impl Model {
             if is_translated {
                 self.translate_list((id, &key), &mut list);
             }
-            let is_left = list.is_empty() && is_shared;
+            // kube-proxy would use this cluster's backends, although they may be passive.
+            let is_left = list.is_empty() && is_shared && declaration.clusters.active.is_none();
             if is_draining {
                 flags |= FRONTEND_DRAINING;
             }
@@ -121,6 +123,12 @@ impl Model {
                 self.drop_frontend(id, &key);
                 self.services.offer_room();
             }
+        }
+        if declaration
+            .as_deref()
+            .is_some_and(|declared| self.is_active_name_stranded(id, declared))
+        {
+            on_dead_nodes = OnDeadNodes::Used;
         }
         // The name of a headless service leads to its backends.
         let is_headless = |declaration: &ServiceDeclaration| declaration.is_headless;
@@ -157,6 +165,20 @@ impl Model {
             }
         }
         (parts, found)
+    }
+
+    /// Whether the service has another active cluster than the one with this id. A new store may not know both ids yet.
+    pub(super) fn is_passive(&self, service: &ServiceDeclaration, cluster_id: u16) -> bool {
+        service.clusters.active.as_deref().is_some_and(|active| {
+            match self
+                .sources
+                .find(active)
+                .and_then(|source| self.sources.cluster_id(source))
+            {
+                Some(active_id) => active_id != cluster_id,
+                None => self.sources.name_of_id(cluster_id).is_some(),
+            }
+        })
     }
 
     /// All backends for one port and family, before the choice.
@@ -230,6 +252,7 @@ impl Model {
         }
         let evacuated = self.sources.is_evacuated(source);
         let rank = self.rank_of(self.sources.name(source), &service.clusters);
+        let is_passive = service.clusters.is_passive(self.sources.name(source));
         let has_weight = !service.clusters.weights.is_empty();
         Some(move |endpoint: &BackendEndpoint, port: u16, protocol: u8| {
             (local || self.accepted_from(source, endpoint.address)).then(|| Choice {
@@ -240,7 +263,11 @@ impl Model {
                     cluster_id,
                 },
                 local,
-                condition: endpoint.condition,
+                condition: if is_passive {
+                    Condition::Unusable
+                } else {
+                    endpoint.condition
+                },
                 on_dead_node: self.is_given_up(endpoint.address, port, protocol),
                 evacuated,
                 rank,

@@ -6,13 +6,30 @@ use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::Address;
 
-use super::{Choice, Model};
+use super::{Choice, Model, ServiceId};
 use crate::dns::{NAMED_BACKENDS_MAX, NamedBackend, NamedPort};
 use crate::kernel::tables::address;
 use crate::lb::select::{Wish, spread};
 use crate::records::{Condition, EndpointGroup, ServiceDeclaration, ServiceName};
 
 impl Model {
+    /// Whether the name of a headless service with an active cluster leads only to dead nodes.
+    pub(super) fn is_active_name_stranded(
+        &self,
+        id: ServiceId,
+        declaration: &ServiceDeclaration,
+    ) -> bool {
+        declaration.clusters.active.is_some()
+            && self.services.list.get(&id).is_some_and(|service| {
+                let mut chosen = self.named_backends(&service.name, declaration);
+                chosen.retain(|backend| backend.is_chosen);
+                !chosen.is_empty()
+                    && chosen
+                        .iter()
+                        .all(|backend| self.is_on_dead_node(backend.address))
+            })
+    }
+
     /// Backends of a service without virtual addresses, each with a name below the service's own. The service's name
     /// leads to those backends that would get new connections from a virtual address.
     #[must_use]

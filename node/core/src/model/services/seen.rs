@@ -25,6 +25,8 @@ pub struct SeenBackend {
     pub lacks_port: bool,
     /// Its node does not answer this one.
     pub is_on_dead_node: bool,
+    /// Another cluster is the service's active one.
+    pub is_passive: bool,
     /// Its cluster is evacuated.
     pub is_evacuated: bool,
     /// The place of its cluster in the service's preference.
@@ -77,7 +79,9 @@ impl Model {
             port: u16::from_be_bytes(choice.value.port_be),
             cluster_id: choice.value.cluster_id,
             condition: choice.condition,
+            is_passive: self.is_passive(&declaration, choice.value.cluster_id),
             lacks_port: choice.condition == Condition::Unusable
+                && !self.is_passive(&declaration, choice.value.cluster_id)
                 && ready.contains(&ip(&choice.value.address)),
             is_on_dead_node: choice.on_dead_node,
             is_evacuated: choice.evacuated,

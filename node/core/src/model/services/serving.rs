@@ -85,7 +85,9 @@ impl Model {
                     endpoints.flat_map(|of| group.ports.iter().map(move |port| (of, port)));
                 let mut choices =
                     targets.filter_map(|(of, port)| choice_of(of, port.port, port.protocol));
-                if let Some(choice) = choices.find(|choice| !choice.on_dead_node) {
+                if let Some(choice) = choices
+                    .find(|choice| choice.condition == Condition::Ready && !choice.on_dead_node)
+                {
                     here |= choice.local;
                     elsewhere |= !choice.local && !choice.evacuated;
                 }

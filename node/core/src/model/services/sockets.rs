@@ -20,7 +20,7 @@ impl Model {
 
     /// True if a UDP socket that is connected to this frontend needs another backend. That is so if its backend no
     /// longer serves, or is on one of the nodes that are `gone`, and there are other backends. One that only gets no
-    /// new connections keeps its sockets.
+    /// new connections keeps its sockets, unless its cluster is passive.
     #[must_use]
     pub fn has_lost_backend(
         &self,
@@ -35,11 +35,38 @@ impl Model {
         let is_chosen = list.iter().any(|held| {
             ip(&held.address) == backend.ip() && held.port_be == backend.port().to_be_bytes()
         });
+        if !is_chosen
+            && self.is_passive_backend(key, self.real_backend(backend.ip()), backend.port())
+        {
+            return true;
+        }
         if is_chosen || list.is_empty() {
             return false;
         }
         let backend = SocketAddr::new(self.real_backend(backend.ip()), backend.port());
         !self.serves(key, backend) || self.has_ended(backend.ip()) || self.is_on(backend.ip(), gone)
+    }
+
+    fn is_passive_backend(&self, key: &FrontendKey, backend: IpAddr, port: u16) -> bool {
+        let service = self
+            .services
+            .owners
+            .get(key)
+            .and_then(|id| self.services.list.get(id));
+        let Some((service, declared)) =
+            service.and_then(|service| Some((service, service.declaration.as_deref()?)))
+        else {
+            return false;
+        };
+        service.origins.iter().any(|origin| {
+            declared
+                .clusters
+                .is_passive(self.sources.name(origin.source))
+                && origin
+                    .groups
+                    .iter()
+                    .any(|group| has(group, SocketAddr::new(backend, port)))
+        })
     }
 
     fn serves(&self, key: &FrontendKey, backend: SocketAddr) -> bool {

@@ -174,3 +174,43 @@ fn connections_on_the_standby_are_displaced_once_the_first_cluster_is_back() {
     let mut local = declared(|service| service.affinity = Affinity::Local);
     assert_eq!(displaced(&mut local, &[]), [""; 0]);
 }
+
+fn west_is_active(declaration: &mut ServiceDeclaration) {
+    declaration.clusters.active = Some("west".into());
+}
+
+#[test]
+fn no_failure_gives_a_passive_cluster_connections() {
+    let mut model = declared(west_is_active);
+    // The VIP is also kube-proxy's.
+    model.set_service_ranges(&[]);
+    model.apply(Change::Evacuation {
+        cluster: cluster("west"),
+        is_ordered: true,
+    });
+    model.set_drilled_nodes([NodeName::new("west", "w1")].into_iter().collect());
+    for dead in [&[][..], &[WEST]] {
+        silence(&mut model, dead, 0);
+        assert_eq!(backends(&model, VIP), ["10.2.0.4"]);
+        assert_eq!(model.actual().frontends.len(), 1, "it has a standby list");
+    }
+    model.apply(slice("west", "web-w", &[]));
+    settle(&mut model);
+    assert_eq!(model.actual().list_of(&frontend(VIP)).unwrap().1.len(), 0);
+}
+
+#[test]
+fn passive_pods_keep_only_their_own_names() {
+    let mut model = declared(|service| {
+        headless(service);
+        west_is_active(service);
+    });
+    silence(&mut model, &[WEST], 0);
+    assert_eq!(model.services_on_dead_nodes().count(), 1);
+    let (name, declaration) = model.declared_services().next().unwrap();
+    let named = model.named_backends(name, declaration);
+    let chosen = named
+        .iter()
+        .map(|backend| (&*backend.cluster, backend.is_chosen));
+    assert_eq!(Vec::from_iter(chosen), [("east", false), ("west", true)]);
+}

@@ -141,3 +141,19 @@ fn sockets_outlive_a_node_that_is_only_said_to_be_dead() {
     settle(&mut model);
     assert!(!is_lost(&model, "10.2.0.4", &west));
 }
+
+#[test]
+fn a_socket_leaves_a_passive_cluster_even_if_the_active_one_has_no_backend() {
+    for (active, expected) in [("east", false), ("west", true), ("north", true)] {
+        let mut model = udp();
+        let (name, declaration) = model.declared_services().next().unwrap();
+        let (service, mut declaration) = (name.clone(), Box::new(declaration.clone()));
+        declaration.clusters.active = Some(active.to_owned());
+        model.apply(Change::Service {
+            service,
+            declaration: Some(declaration),
+        });
+        settle(&mut model);
+        assert_eq!(is_lost(&model, "10.1.1.4", &DeadNodes::default()), expected);
+    }
+}
