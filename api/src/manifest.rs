@@ -92,7 +92,7 @@ pub use egress::{
 };
 pub use egress_pool::{EgressIpPoolManifest, EgressIpPoolSpec};
 pub use evacuation::{EvacuationManifest, EvacuationSpec, EvacuationStatus, StoredEvacuation};
-pub use failover::{FAILOVER_ANNOTATION, Failover, OutlierDetection};
+pub use failover::{DRAIN_SECONDS_MAX, FAILOVER_ANNOTATION, Failover, OutlierDetection};
 pub use load_balancer_ip::{
     Anycast, KIND_LOAD_BALANCER_IP, LoadBalancerIpManifest, LoadBalancerIpSpec,
     LoadBalancerIpStatus, SERVICE_NAMESPACE_LABEL, Sharing, StoredLoadBalancerIp,

@@ -110,7 +110,7 @@ Examples:
 Examples:
   clustermesh convert -f smi.yaml > converted.yaml")]
     Convert(ConvertArgs),
-    /// Send new connections to other clusters; established ones end by themselves
+    /// Send new connections to other clusters, and established ones on request
     #[command(after_help = "\
 Given in the cluster that is to be left, the order moves the clients of all clusters.
 Given in another one, it moves that cluster's own clients, also while the evacuated
@@ -121,6 +121,7 @@ cluster keeps those that it has; `clustermesh status` names it.
 Examples:
   clustermesh evacuate b
   clustermesh evacuate b --drain 60s && ssh b-node1 reboot
+  clustermesh evacuate b --drain 60s --reset
   clustermesh evacuate b --undo")]
     Evacuate(EvacuateArgs),
     /// Make some nodes treat a cluster as dead for a while, and report how their services fail over

@@ -41,6 +41,9 @@ pub struct EvacuateArgs {
     /// Return this long after the last node has followed, so that established connections have time to end
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub drain: Option<Duration>,
+    /// Reset the established TCP connections, spread over the time of --drain
+    #[arg(long, requires = "drain", conflicts_with = "undo")]
+    pub reset: bool,
     /// Longest wait for the nodes of this cluster: a number with ms, s or m
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     pub timeout: Duration,
@@ -60,7 +63,9 @@ pub async fn run(global: &GlobalArgs, args: &EvacuateArgs) -> Result<()> {
         let is_done = objects.any(|object| object.action() == Action::Deleted);
         (answer.revision, is_done)
     } else {
-        let order = order(&args.cluster).to_json();
+        let drain = args.drain.filter(|_| args.reset);
+        let seconds = drain.map(|drain| u32::try_from(drain.as_secs()).unwrap_or(u32::MAX));
+        let order = order(&args.cluster, seconds).to_json();
         (client.apply(vec![order], false).await?.revision, true)
     };
     let status = followed(&client, revision, args.timeout).await?;
@@ -158,7 +163,7 @@ pub fn has_applied(status: &MeshStatusResponse, node: &NodeStatus, revision: i64
     })
 }
 
-fn order(cluster: &str) -> Manifest {
+fn order(cluster: &str, drain_seconds: Option<u32>) -> Manifest {
     Manifest::Evacuation(EvacuationManifest {
         api_version: API_VERSION.to_owned(),
         kind: KIND_EVACUATION.to_owned(),
@@ -167,7 +172,7 @@ fn order(cluster: &str) -> Manifest {
             namespace: DEFAULT_NAMESPACE.to_owned(),
             ..Metadata::default()
         },
-        spec: EvacuationSpec {},
+        spec: EvacuationSpec { drain_seconds },
     })
 }
 
@@ -300,7 +305,7 @@ mod tests {
 
     #[test]
     fn the_order_is_a_manifest_that_the_server_takes() {
-        let order = order("b");
+        let order = order("b", Some(60));
         assert_eq!(Manifest::from_json(&order.to_json()).unwrap(), order);
     }
 }

@@ -2,6 +2,7 @@
 
 mod config;
 mod connections;
+mod departures;
 pub(crate) mod dsr;
 mod ejection;
 mod external;
@@ -42,7 +43,7 @@ metrics! {
         moved_sockets: Counter,
         /// Connected UDP sockets that the agent has ended because their backend was gone and it could not move them
         ended_sockets: Counter,
-        /// TCP connections that the agent has reset because the node of their backend was dead
+        /// TCP connections that the agent has reset because their backend was on a dead node, or in a passive or drained cluster
         reset_connections: Counter,
     }
 }

@@ -62,6 +62,10 @@ impl Capability {
     /// Other agents would use the passive clusters, too.
     pub(super) const ACTIVE_CLUSTER: Self =
         Self::new("service-active-cluster", "the active cluster of Services");
+    pub(super) const DRAINS: Self = Self::new(
+        "connection-drains",
+        "drainSeconds of Services and Evacuations",
+    );
     pub(super) const SERVICE_ROUTES: Self = Self::new("service-routes", "routes between Services");
     /// Other agents would compare source ranges with a load balancer's address, and accept both versions of TLS.
     pub(super) const GATEWAY_SETTINGS: Self = Self::new(

@@ -3,14 +3,20 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::failover::drain_fault;
 use super::{
-    ApiKind, Crd, Definition, Descriptor, Fault, InKubernetes, KIND_EVACUATION, Object, Receivers,
-    Scope, Stored,
+    ApiKind, Capabilities, Capability, Crd, Definition, Descriptor, Fault, InKubernetes,
+    KIND_EVACUATION, Object, Receivers, Scope, Stored,
 };
 
-/// Sends new connections to other clusters than the one that the manifest is named after. It has no settings.
+/// Sends new connections to other clusters than the one that the manifest is named after.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct EvacuationSpec {}
+#[serde(rename_all = "camelCase")]
+pub struct EvacuationSpec {
+    /// Established TCP connections to the cluster are reset, spread over this time, 0 to 3600. Left out: they stay.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain_seconds: Option<u32>,
+}
 
 /// The server's notes about an evacuation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,12 +47,16 @@ impl Definition for EvacuationManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[],
+        capabilities: &[Capability::DRAINS],
         listing: None,
     };
     type Stored = StoredEvacuation;
 
     fn faults(&self) -> Vec<(String, Fault)> {
-        Vec::new()
+        Vec::from_iter(drain_fault("spec.drainSeconds", self.spec.drain_seconds))
+    }
+
+    fn needs(&self) -> Capabilities {
+        Capabilities::from_iter(self.spec.drain_seconds.and(Some(Capability::DRAINS)))
     }
 }

@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::Fault;
 use super::preference::read_annotation;
 
 /// Annotation of a Kubernetes Service with the JSON of a [`Failover`], because such a Service has no field for it.
@@ -10,6 +11,14 @@ pub const FAILOVER_ANNOTATION: &str = "clustermesh.io/failover";
 
 /// Connections outlast a pause of five seconds with this, and their clients work again within 15.
 const RESET_AFTER_SECONDS_DEFAULT: u32 = 10;
+
+/// The longest time over which resets are spread.
+pub const DRAIN_SECONDS_MAX: u32 = 3_600;
+
+/// The fault of a `drainSeconds` at this path.
+pub(super) fn drain_fault(field: &str, seconds: Option<u32>) -> Option<(String, Fault)> {
+    (seconds? > DRAIN_SECONDS_MAX).then(|| (field.to_owned(), Fault::Check("must be 0 to 3600")))
+}
 
 /// Reactions of this cluster's nodes to failing backends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -21,6 +30,9 @@ pub struct Failover {
     /// Silence of a node after which its connections are reset, 1 to 3600. Left out: 10, in clusters with the default `connection_resets`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reset_after_seconds: Option<u32>,
+    /// After a fail-back or an evacuation, the TCP connections that stay behind are reset, spread over this time, 0 to 3600. Left out: they stay.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drain_seconds: Option<u32>,
     /// Each node ejects backends whose TCP handshakes fail, or take far longer than the others'; left out: none does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outlier_detection: Option<OutlierDetection>,

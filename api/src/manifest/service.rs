@@ -283,6 +283,7 @@ impl Definition for ServiceManifest {
             Capability::SAME_NODE,
             Capability::SOURCE_RANGES,
             Capability::RESET_DELAY,
+            Capability::DRAINS,
             Capability::ACTIVE_CLUSTER,
         ],
         listing: None,
@@ -305,6 +306,7 @@ impl Definition for ServiceManifest {
                 .active
                 .as_ref()
                 .and(Some(Capability::ACTIVE_CLUSTER)),
+            spec.failover.drain_seconds.and(Some(Capability::DRAINS)),
             prefers_node.then_some(Capability::SAME_NODE),
             restricts.then_some(Capability::SOURCE_RANGES),
             spec.failover

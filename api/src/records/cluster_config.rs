@@ -41,6 +41,9 @@ pub struct ClusterConfigExtension {
     /// the order, ms since 1970. Each reader decides whether to follow.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub evacuates: BTreeMap<String, i64>,
+    /// The `drainSeconds` of both kinds of evacuation, by the evacuated cluster.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub drain_seconds: BTreeMap<String, u32>,
     /// Other clusters whose pods may have the addresses of this cluster's.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub overlaps: BTreeSet<String>,
@@ -191,6 +194,17 @@ impl ClusterConfig {
     /// Sets the other clusters that should get no new connections, each with the time of the order.
     pub fn set_evacuates(&mut self, orders: BTreeMap<String, i64>) {
         self.extend(|extension| extension.evacuates = orders);
+    }
+
+    /// The time over which connections to an evacuated cluster are reset; `None`: they stay.
+    #[must_use]
+    pub fn drain_seconds(&self, cluster: &str) -> Option<u32> {
+        self.extension.as_ref()?.drain_seconds.get(cluster).copied()
+    }
+
+    /// Sets [`Self::drain_seconds`].
+    pub fn set_drain_seconds(&mut self, by_cluster: BTreeMap<String, u32>) {
+        self.extend(|extension| extension.drain_seconds = by_cluster);
     }
 
     /// Whether the cluster's operator lets pods of `cluster` have the same addresses.

@@ -3,7 +3,7 @@
 pub(crate) mod cilium;
 
 use anyhow::Result;
-use clustermesh_api::manifest::{ApiKind, Crd, InKubernetes, Scope};
+use clustermesh_api::manifest::{ApiKind, Crd, InKubernetes, KIND_EVACUATION, Scope};
 use clustermesh_kubernetes_admin::connections::{ClusterConnection, ConnectionSpec};
 use clustermesh_kubernetes_core::custom;
 use schemars::JsonSchema as _;
@@ -80,7 +80,8 @@ fn definition(kind: &ApiKind, plural: &str, versions: Vec<Value>) -> Value {
 fn version(kind: &ApiKind, crd: &Crd) -> Value {
     let settings = SchemaSettings::draft07().with(|settings| settings.inline_subschemas = true);
     let spec = structural((crd.spec)(&mut settings.into_generator()).as_value());
-    let required = if spec["properties"].is_null() {
+    // An Evacuation's name says all that it needs.
+    let required = if kind.name == KIND_EVACUATION {
         json!([])
     } else {
         json!(["spec"])

@@ -87,6 +87,12 @@ pub fn announce(reader: &dyn Reader, settings: &ClusterSettings, config: &mut Cl
     let mut orders = orders(reader);
     config.set_evacuated(orders.remove(&settings.name));
     config.set_evacuates(orders);
+    let stored = reader.list(EVACUATIONS_PREFIX.as_bytes());
+    let drains = stored.iter().filter_map(|kv| {
+        let order = StoredEvacuation::decode(&kv.value).ok()?.object;
+        Some((order.metadata.name, order.spec.drain_seconds?))
+    });
+    config.set_drain_seconds(drains.collect());
 }
 
 /// Orders that were given here: each cluster, and the time of the order.

@@ -63,8 +63,8 @@ pub enum Change {
         name: ClusterName,
         /// Its settings.
         config: Option<ClusterConfig>,
-        /// Other clusters that should get no new connections, by its operator's order.
-        evacuates: Box<[ClusterName]>,
+        /// Clusters that should get no new connections by its operator's order, each with its `drainSeconds`.
+        evacuates: Box<[(ClusterName, Option<u32>)]>,
         /// Roots of its SPIFFE trust domain, if it issues SVIDs.
         spiffe_roots: Option<Roots>,
     },

@@ -1,5 +1,6 @@
 //! Load balancing: backend selection, weights, outlier detection, and frontends for external traffic.
 
+pub mod departures;
 pub mod ejection;
 pub mod external;
 pub mod forwarding;

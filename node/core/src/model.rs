@@ -365,6 +365,8 @@ impl Model {
                 if let Some(source) = self.source(&name) {
                     for evacuated in self.sources.set_orders(source, evacuates) {
                         self.services.mark_source(evacuated);
+                        // A drain alone changes no map.
+                        self.services_changed = true;
                     }
                 }
             }

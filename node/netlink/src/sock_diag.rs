@@ -14,6 +14,7 @@ const DESTROY: u16 = 21;
 // linux/inet_diag.h
 /// State of connected UDP sockets, and of established TCP connections.
 const STATE_ESTABLISHED: u32 = 1;
+const STATE_SYN_SENT: u32 = 2;
 /// States of TCP sockets that can wait for the other end, as bits: established, FIN-WAIT-1 and -2, CLOSE-WAIT.
 const STATES_OPEN: u32 = 1 << STATE_ESTABLISHED | 1 << 4 | 1 << 5 | 1 << 8;
 /// State of TCP sockets that accept connections.
@@ -199,6 +200,14 @@ impl SocketTable {
     /// The kernel gives no answer.
     pub fn connected_tcp(&self) -> io::Result<Vec<ConnectedSocket>> {
         self.list(TCP, STATES_OPEN)
+    }
+
+    /// Returns those of [`Self::connected_tcp`], and the sockets whose SYN has no answer yet.
+    ///
+    /// # Errors
+    /// The kernel gives no answer.
+    pub fn connected_or_connecting_tcp(&self) -> io::Result<Vec<ConnectedSocket>> {
+        self.list(TCP, STATES_OPEN | 1 << STATE_SYN_SENT)
     }
 
     /// Returns all established TCP connections.

@@ -21,6 +21,7 @@ use crate::kernel::sockets::Visitor;
 use crate::netlink::sock_diag::{ConnectedSocket, SocketTable};
 
 /// The kernel's object for a connection.
+#[derive(Clone)]
 pub(super) enum Holder {
     /// A socket, and the path of its namespace.
     Socket(Arc<str>, ConnectedSocket),
@@ -51,6 +52,18 @@ impl LbFeature {
         model: &Snapshot,
         is_wanted: impl Fn(IpAddr) -> bool,
     ) -> Scan {
+        self.list_sockets_and_sessions(visitor, model, SocketTable::connected_tcp, is_wanted)
+            .await
+    }
+
+    /// The same for the sockets that `list` finds.
+    pub(super) async fn list_sockets_and_sessions(
+        &self,
+        visitor: &Visitor,
+        model: &Snapshot,
+        list: fn(&SocketTable) -> std::io::Result<Vec<ConnectedSocket>>,
+        is_wanted: impl Fn(IpAddr) -> bool,
+    ) -> Scan {
         let (mut connections, mut holders, mut outcome) = (Vec::new(), Vec::new(), Ok(()));
         let mut add = |holder| {
             let connection = self.connection_of(model, &holder)?;
@@ -61,7 +74,7 @@ impl LbFeature {
             anyhow::Ok(())
         };
         for namespace in self.namespaces().into_iter().map(Arc::<str>::from) {
-            let added = match visitor.visit(&namespace, SocketTable::connected_tcp).await {
+            let added = match visitor.visit(&namespace, list).await {
                 Ok(sockets) => block_in_place(|| {
                     let holder = |socket| Holder::Socket(Arc::clone(&namespace), socket);
                     sockets.into_iter().map(holder).try_for_each(&mut add)

@@ -1,6 +1,7 @@
 //! Load balancing as a feature of the agent.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use clustermesh_api::limits::MAX_SERVICES_NAMED;
@@ -18,9 +19,10 @@ use tokio::sync::{broadcast, watch};
 
 use super::config::LoadBalancer;
 use super::{
-    LbFeature, LbMetrics, dsr, ejection, external, outliers, resets, survey, udp_sockets,
-    unanswered,
+    LbFeature, LbMetrics, departures, dsr, ejection, external, outliers, resets, survey,
+    udp_sockets, unanswered,
 };
+use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature};
 use crate::contract::findings::{Findings, ServiceFindings};
@@ -36,6 +38,10 @@ const REFUSING_NAMED_MAX: usize = 10;
 #[tonic::async_trait(?Send)]
 impl Lifecycle for LbFeature {
     const SECTION: Option<SectionReader> = Some(SectionReader::of::<LoadBalancer>());
+
+    fn paths(config: &Config) -> Vec<PathBuf> {
+        vec![config.state_dir.join(departures::FINISHED_FILE)]
+    }
 
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
         let node = setup.node.clone();
@@ -74,6 +80,8 @@ impl Feature for LbFeature {
             Ok(visitor) => {
                 let task = resets::run(self.clone(), visitor.clone(), drain.clone());
                 drain.spawn("lb-resets", task);
+                let task = departures::run(self.clone(), visitor.clone(), drain.clone());
+                drain.spawn("lb-departures", task);
                 let task = survey::run(self.clone(), visitor.clone(), drain.clone());
                 drain.spawn("lb-survey", task);
                 let task = udp_sockets::run(self.clone(), visitor, drain.clone());

@@ -110,8 +110,23 @@ impl LbFeature {
 
         let lost = uses.iter().filter(|(_, used)| due.contains(used));
         let lost: BTreeSet<usize> = lost.map(|(index, _)| *index).collect();
+        let lost = Vec::from_iter(
+            lost.into_iter()
+                .filter_map(|index| scan.holders.get(index).cloned()),
+        );
+        let ended = self.end_connections(visitor, &lost, "dead nodes").await;
+        scan.outcome.and(ended)
+    }
+
+    /// Resets connections. `target` names their backends in the log.
+    pub(super) async fn end_connections(
+        &self,
+        visitor: &Visitor,
+        holders: &[Holder],
+        target: &str,
+    ) -> anyhow::Result<()> {
         let (mut sockets, mut sessions) = (BTreeMap::<&str, Vec<_>>::new(), Vec::new());
-        for holder in lost.into_iter().filter_map(|index| scan.holders.get(index)) {
+        for holder in holders {
             match holder {
                 Holder::Socket(namespace, socket) => {
                     sockets.entry(namespace).or_default().push(*socket)
@@ -119,7 +134,7 @@ impl LbFeature {
                 Holder::Session(key, value) => sessions.push((*key, *value)),
             }
         }
-        let mut outcome = scan.outcome;
+        let mut outcome = Ok(());
         for (namespace, sockets) in sockets {
             let count = sockets.len() as u64;
             let ended = visitor.visit(namespace, move |table| {
@@ -130,10 +145,12 @@ impl LbFeature {
                 .context("end a socket, which needs a kernel with CONFIG_INET_DIAG_DESTROY");
             if ended.is_ok() {
                 self.metrics.reset_connections.inc_by(count);
-                info!(count, namespace, "reset connections to dead nodes");
+                info!(count, namespace, "reset connections to {target}");
             }
             outcome = outcome.and(ended);
         }
-        outcome.and(tokio::task::block_in_place(|| self.end_sessions(&sessions)))
+        outcome.and(tokio::task::block_in_place(|| {
+            self.end_sessions(&sessions, target)
+        }))
     }
 }

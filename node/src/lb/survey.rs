@@ -38,9 +38,9 @@ pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
                 continue;
             };
             let is_large = model.is_large_mesh();
-            let has_order = model
-                .declared_services()
-                .any(|(_, service)| !service.clusters.order.is_empty());
+            let has_order = model.declared_services().any(|(_, service)| {
+                !service.clusters.order.is_empty() || service.clusters.active.is_some()
+            });
             if is_large || has_order || lb.findings.has(&CONNECTIONS_DISPLACED) {
                 step.note(&lb.survey(&visitor, &model).await);
             } else {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{Checked, Fault, at, at_most, check_labels, preference, reach, service_checks};
 use crate::{
     limits::MAX_PORTS_PER_SERVICE,
-    manifest::{IpFamily, Object, ServiceAnnotations, ServiceSpec},
+    manifest::{IpFamily, Object, ServiceAnnotations, ServiceSpec, failover::drain_fault},
     names::check_dns_label,
 };
 
@@ -33,6 +33,7 @@ pub(in crate::manifest) fn faults(service: &Object<ServiceSpec>) -> Vec<(String,
         reach::check(spec),
         preference::check(service),
         check_resets(spec),
+        drain_fault("spec.failover.drainSeconds", spec.failover.drain_seconds).map_or(Ok(()), Err),
         check_outlier_detection(spec),
         service_checks::check(spec),
     ]);

@@ -27,7 +27,12 @@ spec:
           spec:
             description: >-
               Sends new connections to other clusters than the one that the manifest is named
-              after. It has no settings.
+              after.
+            properties:
+              drainSeconds:
+                description: "Established TCP connections to the cluster are reset, spread over this time, 0 to 3600. Left out: they stay."
+                minimum: 0
+                type: integer
             type: object
         required: []
         type: object

@@ -4,6 +4,7 @@
 mod backends;
 mod causes;
 mod clients;
+mod departures;
 mod doubt;
 mod drill;
 mod long;

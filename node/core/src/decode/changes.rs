@@ -281,7 +281,9 @@ impl Decoder {
                 .evacuates()
                 // There are no more clusters, whatever a peer says.
                 .take(MAX_PEERS)
-                .map(|(name, _)| self.name_of(name))
+                .map(|(name, _)| name)
+                .chain(config.evacuated_since_unix_ms().and(Some(cluster)))
+                .map(|name| (self.name_of(name), config.drain_seconds(name)))
                 .collect(),
             _ => Box::default(),
         };

@@ -3,6 +3,7 @@
 mod capacity;
 mod cluster_ips;
 mod connections;
+mod departures;
 mod drill;
 mod ejected;
 mod failing;

@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 
+use clustermesh_api::manifest::DRAIN_SECONDS_MAX;
+
 use crate::records::{ClusterConfig, ClusterName};
 
 /// A source cluster's place in [`Sources`].
@@ -21,8 +23,8 @@ struct Source {
     synced: bool,
     /// The own cluster's operator wants no new connections there.
     is_evacuated: bool,
-    /// Clusters to which its operator wants no new connections.
-    evacuates: Box<[ClusterName]>,
+    /// Clusters to which its operator wants no new connections, each with its `drainSeconds`.
+    evacuates: Box<[(ClusterName, Option<u32>)]>,
 }
 
 #[derive(Clone)]
@@ -112,27 +114,39 @@ impl Sources {
     /// True if new connections are not to go there: by the order of an operator in any cluster.
     pub(super) fn is_evacuated(&self, source: SourceId) -> bool {
         self.get(source).is_some_and(|source| {
-            let is_ordered = |other: &Source| other.evacuates.contains(&source.name);
+            let is_ordered =
+                |other: &Source| other.evacuates.iter().any(|(name, _)| *name == source.name);
             source.is_evacuated
                 || source.config.is_some_and(|config| config.evacuated)
                 || self.list.iter().any(is_ordered)
         })
     }
 
-    /// Sets the clusters that a peer's operator has evacuated. Returns all clusters that this may concern.
+    /// The shortest `drainSeconds` of the orders to evacuate a cluster, by its name.
+    pub(super) fn drain_seconds(&self) -> HashMap<&str, u32> {
+        let mut shortest = HashMap::new();
+        for (name, seconds) in self.list.iter().flat_map(|source| &source.evacuates) {
+            if let Some(seconds) = *seconds {
+                let held = shortest.entry(&**name).or_insert(DRAIN_SECONDS_MAX);
+                *held = seconds.min(*held);
+            }
+        }
+        shortest
+    }
+
+    /// Sets the clusters that a source's operator has evacuated. Returns all clusters that this may concern.
     pub(super) fn set_orders(
         &mut self,
         source: SourceId,
-        orders: Box<[ClusterName]>,
+        orders: Box<[(ClusterName, Option<u32>)]>,
     ) -> Vec<SourceId> {
-        // Orders of the own cluster are records of their own.
         let entry = self.list.get_mut(usize::from(source));
-        let Some(entry) = entry.filter(|entry| source != OWN && entry.evacuates != orders) else {
+        let Some(entry) = entry.filter(|entry| entry.evacuates != orders) else {
             return Vec::new();
         };
         let before = std::mem::replace(&mut entry.evacuates, orders.clone());
         let names = before.iter().chain(&orders);
-        names.filter_map(|name| self.find(name)).collect()
+        names.filter_map(|(name, _)| self.find(name)).collect()
     }
 
     /// The own operator's order about a cluster.

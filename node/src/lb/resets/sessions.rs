@@ -28,6 +28,7 @@ impl LbFeature {
     pub(super) fn end_sessions(
         &self,
         sessions: &[(ConnectionKey, ConnectionValue)],
+        target: &str,
     ) -> anyhow::Result<()> {
         let maps = &self.node.maps;
         let (mut entries, mut open) = (Vec::new(), Vec::new());
@@ -42,7 +43,7 @@ impl LbFeature {
             self.metrics.reset_connections.inc_by(open.len() as u64);
             info!(
                 count = open.len(),
-                "reset connections of external clients to dead nodes"
+                "reset connections of external clients to {target}"
             );
         }
         for is_v4 in [true, false] {

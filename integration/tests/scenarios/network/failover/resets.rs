@@ -20,13 +20,13 @@ const DEFAULT_MS_MAX: u64 = 15_000;
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// A connection that only waits for the server. Its tool prints the server's name, and later how the connection ended.
-struct Idle {
-    tool: Child,
+pub struct Idle {
+    pub tool: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
 impl Idle {
-    async fn to(command: impl Fn() -> Command, backend: &str) -> Self {
+    pub async fn to(command: impl Fn() -> Command, backend: &str) -> Self {
         until("a connection reaches that backend", || async {
             let mut tool = command();
             let mut tool = tool.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
@@ -38,7 +38,7 @@ impl Idle {
         .unwrap()
     }
 
-    async fn until_reset(&mut self, client: &(Kind, SocketAddr)) {
+    pub async fn until_reset(&mut self, client: &(Kind, SocketAddr)) {
         let end = tokio::time::timeout(WAIT, self.lines.next_line()).await;
         let end = end.unwrap_or_else(|_| panic!("{client:?} still waits"));
         let end = end.unwrap().unwrap();

@@ -37,7 +37,7 @@ pub struct Connection {
 /// Everything by which a connection is judged. Many connections share one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BackendUse {
-    service: ServiceName,
+    pub(super) service: ServiceName,
     via: Via,
     /// The backend's real address.
     pub backend: IpAddr,
@@ -46,8 +46,7 @@ pub struct BackendUse {
 impl Model {
     /// Finds the services of connections. Each result has the index of its connection, which may belong to none or several.
     /// `earlier` results still count: a dead pod may have left its service by the time that another one is ready.
-    #[must_use]
-    pub fn backend_uses(
+    pub(super) fn all_backend_uses(
         &self,
         connections: &[Connection],
         earlier: &HashSet<BackendUse>,
@@ -111,6 +110,17 @@ impl Model {
                 }
             }
         }
+        uses
+    }
+
+    /// Finds the services whose settings apply to connections, each with the index of its connection. `earlier` results still count.
+    #[must_use]
+    pub fn backend_uses(
+        &self,
+        connections: &[Connection],
+        earlier: &HashSet<BackendUse>,
+    ) -> Vec<(usize, BackendUse)> {
+        let mut uses = self.all_backend_uses(connections, earlier);
         // A database often has a second, headless Service. Its default must not overrule the first one's setting.
         let is_explicit = |used: &BackendUse| {
             let declared = self.services.declaration(&used.service);
@@ -151,7 +161,7 @@ impl Model {
             if self.is_on_dead_node(used.backend) && has_waited(used) == Some(true) {
                 let entry = targets.entry((&used.service, used.via));
                 if !entry
-                    .or_insert_with(|| self.living_clusters(used))
+                    .or_insert_with(|| self.living_clusters(&used.service, Some(used.via)))
                     .is_empty()
                 {
                     due.insert(used.clone());
@@ -161,18 +171,23 @@ impl Model {
         due
     }
 
-    /// Returns each service with an order of clusters, and each cluster that has connections of it but gets no new ones.
+    /// Returns each service with an order or an active cluster, and each cluster that has connections of it but gets no new ones.
     #[must_use]
     pub fn displaced(&self, uses: &HashSet<BackendUse>) -> BTreeSet<(ServiceName, Box<str>)> {
         let mut targets = HashMap::new();
         let mut displaced = BTreeSet::new();
         for used in uses {
             let declared = self.services.declaration(&used.service);
-            if declared.is_some_and(|declared| !declared.clusters.order.is_empty())
-                && let Some((cluster, _)) = self.backend_node(used.backend)
+            // Replication may connect to a passive pod by its own name.
+            let is_by_frontend = matches!(used.via, Via::Frontend(_));
+            if declared.is_some_and(|declared| {
+                !declared.clusters.order.is_empty()
+                    || (is_by_frontend && declared.clusters.active.is_some())
+            }) && let Some((cluster, _)) = self.backend_node(used.backend)
             {
                 let entry = targets.entry((&used.service, used.via));
-                let chosen = entry.or_insert_with(|| self.living_clusters(used));
+                let chosen =
+                    entry.or_insert_with(|| self.living_clusters(&used.service, Some(used.via)));
                 if !chosen.is_empty() && !chosen.contains(&Some(cluster)) {
                     displaced.insert((used.service.clone(), cluster.into()));
                 }
@@ -183,14 +198,18 @@ impl Model {
 
     /// Returns the clusters with a backend on a living node to which the client would come if it connected again. `None`
     /// stands for backends on no known node.
-    fn living_clusters(&self, used: &BackendUse) -> HashSet<Option<&str>> {
-        let Some(service) = self.services.named(&used.service) else {
+    pub(super) fn living_clusters(
+        &self,
+        service: &ServiceName,
+        via: Option<Via>,
+    ) -> HashSet<Option<&str>> {
+        let Some(service) = self.services.named(service) else {
             return HashSet::new();
         };
         let frontends = service.frontends.iter().filter(|key| {
             key.protocol == PROTOCOL_TCP
                 && key.reserved & FRONTEND_STANDBY == 0
-                && !matches!(used.via, Via::Frontend(frontend) if frontend != **key)
+                && !matches!(via, Some(Via::Frontend(frontend)) if frontend != **key)
         });
         let listed = frontends
             .flat_map(|key| self.actual.backends_of(key))
@@ -208,7 +227,7 @@ impl Model {
     }
 
     /// Cluster and name of a backend's node.
-    fn backend_node(&self, backend: IpAddr) -> Option<(&str, &str)> {
+    pub(super) fn backend_node(&self, backend: IpAddr) -> Option<(&str, &str)> {
         self.node_at(self.node_of(backend)?)
     }
 }

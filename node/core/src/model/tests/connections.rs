@@ -214,3 +214,67 @@ fn passive_pods_keep_only_their_own_names() {
         .map(|backend| (&*backend.cluster, backend.is_chosen));
     assert_eq!(Vec::from_iter(chosen), [("east", false), ("west", true)]);
 }
+
+/// The drain time of the departure that resets the connection, while these nodes are dead.
+fn departs(model: &mut Model, dead: &[(&str, &str)], connection: Connection) -> Option<u32> {
+    silence(model, dead, 0);
+    let (departures, seconds): (Vec<_>, Vec<_>) = model.departures().into_iter().unzip();
+    let mut found = model
+        .departing(&departures, &[connection])
+        .into_iter()
+        .zip(seconds);
+    found.find_map(|(indexes, seconds)| indexes.contains(&0).then_some(seconds))
+}
+
+#[test]
+fn connections_leave_a_passive_cluster_at_once_and_others_only_for_a_better_one() {
+    for (clusters, drain_seconds, dead, expected) in [
+        (r#"{"active":"east"}"#, Some(30), &[EAST][..], Some(0)),
+        (r#"{"active":"west"}"#, None, &[WEST], None),
+        (r#"{"order":["east"]}"#, Some(30), &[], Some(30)),
+        (r#"{"order":["east"]}"#, None, &[], None),
+        (r#"{"order":["east"]}"#, Some(30), &[EAST], None),
+        (r#"{"order":["east"],"minReady":2}"#, Some(30), &[], None),
+        (r#"{"order":["west"]}"#, Some(30), &[WEST], None),
+        ("{}", Some(30), &[WEST], None),
+    ] {
+        for via in [by_vip().via, Via::Balancer(8080), Via::Address(8080)] {
+            let mut model = declared(|service| {
+                service.clusters = serde_json::from_str(clusters).unwrap();
+                service.failover.drain_seconds = drain_seconds;
+                if matches!(via, Via::Address(_)) {
+                    headless(service);
+                }
+            });
+            assert_eq!(
+                departs(&mut model, dead, to_west(via)),
+                expected,
+                "{clusters} {dead:?} {via:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn an_evacuation_resets_on_request_unless_the_service_forbids_it_or_has_no_other_backend() {
+    for (ordered, failover, dead, expected) in [
+        (None, "{}", &[][..], None),
+        (Some(60), "{}", &[], Some(60)),
+        (Some(60), "{}", &[EAST], None),
+        (Some(60), r#"{"resetConnections":false}"#, &[], None),
+        (None, r#"{"drainSeconds":5}"#, &[], Some(5)),
+    ] {
+        let mut model =
+            declared(|service| service.failover = Failover::from_annotation(failover).unwrap());
+        let mut order = config("west", 2);
+        if let Change::Cluster { evacuates, .. } = &mut order {
+            *evacuates = [(cluster("west"), ordered)].into();
+        }
+        model.apply(order);
+        assert_eq!(
+            departs(&mut model, dead, by_vip()),
+            expected,
+            "{ordered:?} {failover}"
+        );
+    }
+}

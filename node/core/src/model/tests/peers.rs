@@ -98,7 +98,7 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
     // By the operator of a third cluster, who also takes it back.
     model.apply(said(false));
     let third = |orders: &[&str]| Change::Cluster {
-        evacuates: orders.iter().map(|name| cluster(name)).collect(),
+        evacuates: orders.iter().map(|name| (cluster(name), None)).collect(),
         spiffe_roots: None,
         name: cluster("north"),
         config: Some(ClusterConfig {
