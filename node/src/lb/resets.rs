@@ -16,6 +16,7 @@ use tracing::{info, warn};
 
 use super::LbFeature;
 use super::connections::Holder;
+use crate::contract::inputs::Topic;
 use crate::kernel::sockets::Visitor;
 
 /// Scans for one change, if they fail.
@@ -58,9 +59,11 @@ pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
     // A node that flaps counts as dead, and may still get connections before it falls silent.
     let mut gone = lb.liveness.gone_nodes.subscribe();
     let mut silence = lb.liveness.silence.subscribe();
+    // Nobody probes a deleted node, so only a new backend can make its connections due.
+    let mut maps = lb.node.inputs.subscribe(&[Topic::Maps]);
     let (mut waiting, mut must_scan) = (Waiting::nothing(), true);
     loop {
-        if dead.borrow().is_empty() {
+        if dead.borrow().is_empty() && waiting.uses.is_empty() {
             (waiting, must_scan) = (Waiting::nothing(), false);
         }
         for attempts_left in (0..ATTEMPTS_MAX).rev() {
@@ -84,6 +87,7 @@ pub async fn run(lb: Arc<LbFeature>, visitor: Visitor, drain: Drain) {
             () = drain.draining() => return,
             Ok(()) = dead.changed() => must_scan = true,
             Ok(()) = gone.changed() => must_scan = true,
+            Ok(()) = maps.changed(), if !waiting.uses.is_empty() => {}
             Ok(()) = silence.changed(), if must_scan || !waiting.uses.is_empty() => {}
         }
     }
@@ -97,8 +101,14 @@ impl LbFeature {
         model: &Snapshot,
         waiting: &mut Waiting,
     ) -> anyhow::Result<()> {
+        let earlier = waiting.uses.iter().map(|used| used.backend);
+        let orphaned: HashSet<_> = earlier
+            .filter(|backend| model.has_no_node(*backend))
+            .collect();
         let scan = self
-            .list_connections(visitor, model, |backend| model.is_on_dead_node(backend))
+            .list_connections(visitor, model, |backend| {
+                model.is_on_dead_node(backend) || orphaned.contains(&backend)
+            })
             .await;
         let uses = model.backend_uses(&scan.connections, &waiting.uses);
         let mut silence = self.liveness.silence.borrow().clone();

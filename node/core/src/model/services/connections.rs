@@ -145,20 +145,24 @@ impl Model {
     }
 
     /// Returns the uses whose connections are reset now. A service without a backend on a living node keeps its connections:
-    /// their clients have nowhere to go, and the probes may be wrong.
+    /// their clients have nowhere to go, and the probes may be wrong. All `uses` were on dead nodes once; the wait ends if such a node is deleted.
     #[must_use]
     pub fn due_resets(&self, uses: &HashSet<BackendUse>, silence: &Silence) -> HashSet<BackendUse> {
         let by_default = self.has_default(ChangedDefault::ConnectionResets) == Some(true);
         let has_waited = |used: &BackendUse| {
             let failover = self.services.declaration(&used.service)?.failover;
-            let (cluster, node) = self.backend_node(used.backend)?;
-            let silent = silence.get(&NodeName::new(cluster, node)).copied();
+            let silent = match self.backend_node(used.backend) {
+                Some((cluster, node)) => silence.get(&NodeName::new(cluster, node)).copied(),
+                None => Some(u64::MAX),
+            };
             Some(silent.unwrap_or(0) >= u64::from(failover.reset_delay_seconds(by_default)?))
         };
         let mut targets = HashMap::new();
         let mut due = HashSet::new();
         for used in uses {
-            if self.is_on_dead_node(used.backend) && has_waited(used) == Some(true) {
+            if (self.is_on_dead_node(used.backend) || self.has_no_node(used.backend))
+                && has_waited(used) == Some(true)
+            {
                 let entry = targets.entry((&used.service, used.via));
                 if !entry
                     .or_insert_with(|| self.living_clusters(&used.service, Some(used.via)))
@@ -224,6 +228,12 @@ impl Model {
             .filter(|backend| !self.is_on_dead_node(*backend))
             .map(|backend| self.backend_node(backend).map(|(cluster, _)| cluster))
             .collect()
+    }
+
+    /// True if no known node has this address.
+    #[must_use]
+    pub fn has_no_node(&self, backend: IpAddr) -> bool {
+        self.backend_node(backend).is_none()
     }
 
     /// Cluster and name of a backend's node.

@@ -278,3 +278,18 @@ fn an_evacuation_resets_on_request_unless_the_service_forbids_it_or_has_no_other
         );
     }
 }
+
+#[test]
+fn deleting_a_dead_node_ends_the_wait_of_its_connections() {
+    let mut model = declared(|_| ());
+    let silent = silence(&mut model, &[WEST], 2);
+    let waiting = uses(&model, by_vip());
+    assert_eq!(model.due_resets(&waiting, &silent).len(), 0);
+    model.apply(Change::Node {
+        cluster: cluster("west"),
+        name: "w1".into(),
+        node: None,
+    });
+    let silent = silence(&mut model, &[], 0);
+    assert_eq!(model.due_resets(&waiting, &silent).len(), 1);
+}
