@@ -23,7 +23,7 @@ kinds! {
 
     /// Established connections remain on a cluster that the Service no longer prefers, so two clusters serve it.
     CONNECTIONS_DISPLACED = "connections-displaced", Warning, check "backends",
-    remedy "if only one cluster may serve it, make those clients reconnect";
+    remedy "make those clients reconnect; `clusters.active` or `failover.drainSeconds` does that in future";
 
     /// Connections under L7 rules or mTLS do not move to another backend when theirs fails.
     PROXY_WITHOUT_FAILOVER = "proxy-without-failover", Warning, check "proxy", grace 3,
