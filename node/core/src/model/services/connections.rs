@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 
 use clustermesh_api::defaults::ChangedDefault;
-use clustermesh_ebpf_abi::{FRONTEND_STANDBY, FrontendKey};
+use clustermesh_ebpf_abi::{FRONTEND_STANDBY, FrontendKey, NODE_INDEX_LOCAL};
 
 use super::Model;
 use crate::health::reachability::{NodeName, Silence};
@@ -238,6 +238,8 @@ impl Model {
 
     /// Cluster and name of a backend's node.
     pub(super) fn backend_node(&self, backend: IpAddr) -> Option<(&str, &str)> {
-        self.node_at(self.node_of(backend)?)
+        // The ipcache lacks this node's own pods.
+        let own = || self.is_here(backend).then_some(NODE_INDEX_LOCAL);
+        self.node_at(self.node_of(backend).or_else(own)?)
     }
 }

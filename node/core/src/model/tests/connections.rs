@@ -293,3 +293,32 @@ fn deleting_a_dead_node_ends_the_wait_of_its_connections() {
     let silent = silence(&mut model, &[], 0);
     assert_eq!(model.due_resets(&waiting, &silent).len(), 1);
 }
+
+#[test]
+fn a_backend_on_the_clients_own_node_counts_for_its_cluster() {
+    let to_own_node = Connection {
+        backend: parse("10.1.0.4"),
+        ..by_vip()
+    };
+    for (first, connection) in [("east", by_vip()), ("west", to_own_node)] {
+        let mut model = declared(|service| {
+            service.clusters.order = vec![first.into()];
+            service.failover.drain_seconds = Some(30);
+        });
+        let mut own_node = node("east", "e1", "192.0.2.1", "10.1.0.1");
+        if let Change::Node {
+            node: Some(record), ..
+        } = &mut own_node
+        {
+            record.pod_cidrs = vec!["10.1.0.0/24".parse().unwrap()];
+        }
+        model.apply(own_node);
+        model.apply(slice("east", "web-e", &[("10.1.0.4", Ready)]));
+        assert_eq!(departs(&mut model, &[], connection), Some(30), "{first}");
+        assert_eq!(
+            model.displaced(&uses(&model, connection)).len(),
+            1,
+            "{first}"
+        );
+    }
+}
