@@ -102,3 +102,19 @@ rounds:
         - backend: drop output tcp sport 8080
         - lab: delete-pod $ROW
       repair: [a: sleep 20]
+
+  - - name: node-dies-while-connected
+      kind: warning
+      calls: pass
+      untraced: true
+      backend: b2
+      setup: [client: keep_connection, lab: add-pod survivor b1 $ROW; serve survivor, a: until_ready 2]
+      inject: [lab: power-off b2, a: sleep 20]
+      repair:
+        - lab: power-on b2; start b2; serve $ROW
+        # The dead node is the only finding, also after its return.
+        - a: |
+            sleep 15
+            awk "/WARN/ && /$ROW/ && /calls-unanswered|backend-silent/ { print; exit 1 }" $LAB/a/n1/agent.log
+      about: [peer b]
+      cause: [peer-nodes-dead]
