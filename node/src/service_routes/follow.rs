@@ -11,7 +11,6 @@ use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
 use clustermesh_conditions::catalogue::features::ROUTE_NOT_APPLIED;
 use clustermesh_ebpf::abi::CONFIG_ROUTES;
 use clustermesh_node_core::Snapshot;
-use clustermesh_node_core::exclusions::{self, Part};
 use clustermesh_node_core::lb::routed::{Attachment, Consumer, Routed, in_use};
 use clustermesh_node_core::records::ServiceName;
 use clustermesh_process::feed::Entries;
@@ -105,13 +104,10 @@ impl Follower {
         let Some(are_routes_new) = node.reconciler.read(|model| self.read(model)) else {
             return Ok(false);
         };
-        let (mut applied, mut faults) = (Applied::default(), BTreeSet::new());
-        let unable = config.machine.as_ref().map(|_| Part::Vm);
-        let is_excluded = node.excludes_proxy() == Some(true);
-        if let Some(why) = unable.or(is_excluded.then_some(Part::ChainingWithoutProxy)) {
+        let mut applied = Applied::default();
+        // The condition `excluded-features` reports this.
+        if config.machine.is_some() || node.excludes_proxy() == Some(true) {
             self.attachments.clear();
-            let has_routes = !self.routes.is_empty();
-            faults.extend(exclusions::message([why, Part::ServiceRoutes]).filter(|_| has_routes));
         }
         let consumers = self.attachments.iter().filter_map(Attachment::consumer);
         applied.consumers = consumers.map(str::to_owned).collect();
@@ -123,7 +119,7 @@ impl Follower {
         }
         let routed = Routed::new(&self.attachments, &consumers, &self.earlier);
         self.earlier = routed.frontends.keys().copied().collect();
-        faults.extend(routed.faults.iter().cloned());
+        let faults = BTreeSet::from_iter(routed.faults.iter().cloned());
         if are_routes_new || routed != self.routed {
             self.served = self.served(&routed);
             (self.routed, self.published) = (routed, None);
