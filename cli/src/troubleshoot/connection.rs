@@ -259,6 +259,9 @@ async fn send_from(check: &Check<'_>, source: &Side, evidence: &mut Evidence) ->
 
     if let Name::Short(host) = &to.name {
         evidence.service = meant_service(host, &source.name);
+        evidence.has_vip = evidence
+            .service_name()
+            .is_some_and(|name| world.has_vip(&name));
         if let Some(agent) = &mut agent {
             let question = Resolve {
                 pod: source.name.clone(),

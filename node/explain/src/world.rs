@@ -468,6 +468,13 @@ impl World {
         self.service(name).is_some()
     }
 
+    /// Whether that Service exists, and is not headless.
+    #[must_use]
+    pub fn has_vip(&self, name: &Name) -> bool {
+        self.service(name)
+            .is_some_and(|(_, declaration)| !declaration.is_headless)
+    }
+
     /// Whether a node or VM of any cluster has this name.
     #[must_use]
     pub fn has_machine(&self, name: &str) -> bool {

@@ -38,6 +38,8 @@ pub struct Evidence {
     pub source: Option<Side>,
     /// `NAMESPACE/NAME` of the Service that the destination is, or may mean.
     pub service: Option<String>,
+    /// The name of such a Service resolves even without backends.
+    pub has_vip: bool,
     pub resolved: Option<Resolved>,
     pub explanation: Option<Explanation>,
     pub dialled: Option<Dialled>,

@@ -191,7 +191,9 @@ fn dns(evidence: &Evidence, resolved: &Resolved) -> Vec<Finding> {
     let mut unknown = Vec::from_iter(unknown.map(|query| query.name.as_str()));
     unknown.dedup();
     let of_service = evidence.service_condition().filter(|condition| {
-        !unknown.is_empty() && (condition.is_fault() || SERVICE_NOT_GLOBAL.matches(condition))
+        !unknown.is_empty()
+            && ((condition.is_fault() && !evidence.has_vip)
+                || SERVICE_NOT_GLOBAL.matches(condition))
     });
     let of_node = evidence.conditions.iter().find(|condition| {
         unknown.is_empty()

@@ -258,6 +258,26 @@ fn a_peers_reason_goes_before_the_pods_firewalls() {
 }
 
 #[test]
+fn missing_backends_do_not_explain_the_unknown_name_of_a_vip() {
+    let mut evidence = seen(OPEN, FAST, FAST, Some(CALLS));
+    evidence.conditions = vec![SERVICE_UNUSABLE.raise("service shop/db", "no pod")];
+    let lookup = Lookup {
+        name: "db".to_owned(),
+        server: [192, 0, 2, 53].into(),
+        reply: Reply::NotFound,
+    };
+    evidence.resolved = Some(Resolved {
+        queries: vec![lookup],
+        address: None,
+        drops: Vec::new(),
+    });
+    (evidence.explanation, evidence.dialled) = (None, None);
+    expect(&evidence, "FAILING at dns", "gives no address");
+    evidence.has_vip = true;
+    expect(&evidence, "FAILING at dns", "knows no name db");
+}
+
+#[test]
 fn a_policy_that_drops_queries_is_blamed_in_place_of_dns() {
     let server = [192, 0, 2, 53].into();
     let dropped = Dropped {
