@@ -36,6 +36,14 @@ spec:
           spec:
             description: Facts about the other cluster, and how both recognise each other.
             properties:
+              acceptedPodCIDRs:
+                description: >-
+                  Its IPv4 pods keep their real addresses within these ranges, unless those are
+                  in use here. All others are mapped.
+                items:
+                  type: string
+                maxItems: 16
+                type: array
               allowOverlap:
                 description: Pods of both clusters may have the same IPv4 range.
                 type: boolean
@@ -149,6 +157,14 @@ spec:
           spec:
             description: Facts about the other cluster, and how both recognise each other.
             properties:
+              acceptedPodCIDRs:
+                description: >-
+                  Its IPv4 pods keep their real addresses within these ranges, unless those are
+                  in use here. All others are mapped.
+                items:
+                  type: string
+                maxItems: 16
+                type: array
               allowOverlap:
                 description: Pods of both clusters may have the same IPv4 range.
                 type: boolean
