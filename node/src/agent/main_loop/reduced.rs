@@ -61,7 +61,12 @@ impl MainLoop {
     fn mapping(&self) -> Mapping {
         let known = self.node.reconciler.snapshot().zip(self.facts.as_ref());
         known.map_or_else(Mapping::default, |(model, facts)| {
-            Mapping::new(&model.nodes_of_pod_cidrs(), facts)
+            let nodes = model.nodes_of_pod_cidrs();
+            Mapping::new(&nodes, facts).with_tunnel_address(
+                &nodes,
+                &self.node.config.cluster,
+                self.underlay.of_family(true),
+            )
         })
     }
 

@@ -1,15 +1,18 @@
 //! Mapped addresses (1:1 NAT) of a machine whose kernel takes no eBPF programs.
 //!
 //! Packets to and from a peer that maps this cluster's pod CIDR carry the machine's mapped address. The rules keep no state, as
-//! the programs do: conntrack would leave a flow untranslated that began before them.
+//! the programs do: conntrack would leave a flow untranslated that began before them. Likewise, relayed nodes know
+//! the machine's end of the tunnel only by its tunnel address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use clustermesh_ebpf::abi::{NODE_STAND_IN, NodeValue, stand_in_half};
+use clustermesh_api::stand_in::tunnel_address;
+use clustermesh_ebpf::abi::{NODE_STAND_IN, NODE_TUNNEL_ADDRESS, NodeValue, stand_in_half};
 use clustermesh_nftables::End::{Destination, Source};
 use clustermesh_nftables::{Chain, Hook, Ip, Rule};
 use clustermesh_node_core::endpoints::ipam::Ipam;
+use clustermesh_node_core::kernel::tables::ip;
 use ipnetwork::IpNetwork;
 
 use super::HOST_DEVICE;
@@ -20,9 +23,17 @@ const FIRST: i32 = -500;
 /// After SNAT, by which containers get the machine's address.
 const LAST: i32 = 200;
 
-/// For each address of this machine and a mapped address of it, the pod CIDRs that know it by that one.
+/// For each address of this machine and a mapped address of it, those who know it by that one.
+type KnownTo = BTreeMap<(Ipv4Addr, Ipv4Addr), BTreeSet<IpNetwork>>;
+
+/// The addresses that the machine translates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Mapping(BTreeMap<(Ipv4Addr, Ipv4Addr), BTreeSet<IpNetwork>>);
+pub struct Mapping {
+    /// Inside the tunnel, by pod CIDR.
+    inner: KnownTo,
+    /// Of the tunnel's own packets, by their far end.
+    outer: KnownTo,
+}
 
 impl Mapping {
     /// `nodes` are those behind the pod CIDRs.
@@ -46,7 +57,7 @@ impl Mapping {
             for address in &addresses {
                 if let IpAddr::V4(real) = *address {
                     let mapped = Ipv4Addr::from_bits((first & mask) | (real.to_bits() & !mask));
-                    let known_to = mapping.0.entry((real, mapped)).or_default();
+                    let known_to = mapping.inner.entry((real, mapped)).or_default();
                     known_to.insert(*pod_cidr);
                 }
             }
@@ -54,19 +65,43 @@ impl Mapping {
         mapping
     }
 
+    /// Adds the tunnel address that stands for `underlay`.
+    #[must_use]
+    pub fn with_tunnel_address(
+        mut self,
+        nodes: &[(IpNetwork, NodeValue)],
+        cluster: &str,
+        underlay: Option<IpAddr>,
+    ) -> Self {
+        let Some(IpAddr::V4(real)) = underlay else {
+            return self;
+        };
+        let mapped = tunnel_address(cluster, real);
+        for (_, node) in nodes {
+            let end = ip(&node.endpoint);
+            if node.flags & NODE_TUNNEL_ADDRESS != 0 && end.is_ipv4() && mapped != real {
+                self.outer
+                    .entry((real, mapped))
+                    .or_default()
+                    .insert(IpNetwork::from(end));
+            }
+        }
+        self
+    }
+
     /// None without such a peer.
     pub(super) fn chains(&self) -> Vec<Chain> {
-        if self.0.is_empty() {
+        if self.inner.is_empty() && self.outer.is_empty() {
             return Vec::new();
         }
-        let coming = self.0.keys().map(|(real, mapped)| {
+        let coming = self.inner.keys().map(|(real, mapped)| {
             Rule::new()
                 .iif(HOST_DEVICE)
                 .address(Destination, IpAddr::V4(*mapped))
                 .set_address(Destination, *real)
                 .accept()
         });
-        let going = self.0.iter().map(|((real, mapped), pod_cidrs)| {
+        let going = self.inner.iter().map(|((real, mapped), pod_cidrs)| {
             Rule::new()
                 .oif(HOST_DEVICE)
                 .address(Source, IpAddr::V4(*real))
@@ -74,9 +109,27 @@ impl Mapping {
                 .set_address(Source, *mapped)
                 .accept()
         });
+        let revealed = self.outer.iter().map(|((real, mapped), ends)| {
+            Rule::new()
+                .address(Destination, IpAddr::V4(*mapped))
+                .address_in(Source, Ip::V4, ends.iter().copied())
+                .set_address(Destination, *real)
+                .accept()
+        });
+        let hidden = self.outer.iter().map(|((real, mapped), ends)| {
+            Rule::new()
+                .address(Source, IpAddr::V4(*real))
+                .address_in(Destination, Ip::V4, ends.iter().copied())
+                .set_address(Source, *mapped)
+                .accept()
+        });
         vec![
-            Chain::filter("unmapping", Hook::Prerouting, FIRST).with(coming),
-            Chain::filter("mapping", Hook::Postrouting, LAST).with(going),
+            Chain::filter("unmapping", Hook::Prerouting, FIRST)
+                .with(coming)
+                .with(revealed),
+            Chain::filter("mapping", Hook::Postrouting, LAST)
+                .with(going)
+                .with(hidden),
         ]
     }
 }
@@ -107,7 +160,7 @@ mod tests {
             node("244.0.3.0/24", NODE_STAND_IN, [244, 1, 7, 0]),
         ];
         assert!(Mapping::new(&nodes[..2], &facts).chains().is_empty());
-        let Mapping(found) = Mapping::new(&nodes, &facts);
+        let found = Mapping::new(&nodes, &facts).inner;
         let router = Ipv4Addr::new(10, 1, 7, 1);
         for (mapped, (pod_cidr, _)) in [([100, 66, 7, 1], nodes[2]), ([244, 1, 7, 1], nodes[3])] {
             let known_to = &found[&(router, Ipv4Addr::from(mapped))];

@@ -7,7 +7,7 @@ use clustermesh_integration::lab::nat::{Nat, Ports};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::{PORT, nothing_in_clear, serve, until_traffic};
-use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use clustermesh_integration::scenario::{NAMESPACE, behind_nat, until, workload};
 
 use super::{ALL, ALL_STRICT, encrypt, until_named};
 
@@ -208,5 +208,40 @@ async fn a_revoked_vm_behind_nat_sends_no_clear_text_after_a_reboot() -> Result<
             nothing_in_clear(taps).await
         },
     )
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reduced_vm_reaches_a_relayed_peer() -> Result<()> {
+    let config = LabConfig {
+        agents_per_cluster: 2,
+        ..behind_nat::config(1)?
+    };
+    Lab::within(config, async |lab| {
+        behind_nat::start(lab).await?;
+        let a = lab.cluster_mut(0);
+        a.open_enrolment().await?;
+        a.set_agent_settings("[encryption]\nmode = \"inter-cluster\"\n")
+            .await?;
+        lab.cluster(1).apply(&workload("web", "web")).await?;
+        let web = lab.cluster(1).node(0).add_pod(NAMESPACE, "web").await?;
+        let _server = web
+            .start("serve", &["serve", "--name", "web", "--tcp", "8080"])
+            .await?;
+        let to = format!("{}:8080", web.address(false)?);
+        let place = lab.add_bare_node(0).await?;
+        let vm = join(lab, place, "setpriv --bounding-set -sys_admin").await?;
+        until("the peer's pod answers", || async {
+            let mut probe = vm.traffic_command();
+            let output = probe
+                .args(["probe", "--attempts", "3", "--to", &to])
+                .output()
+                .await?;
+            let seen: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+            ensure!(seen["ok"] == 3, "{seen}");
+            Ok(Some(()))
+        })
+        .await
+    })
     .await
 }
