@@ -104,7 +104,13 @@ impl Detector {
             BTreeMap::<String, Symptoms>::new(),
         );
         let pods = lb.node.pods.borrow().clone();
+        let ejected = BTreeSet::from_iter(model.ejected().values().flatten().copied());
         for call in &judged.lasting {
+            // `backend-ejected` reports it, and no new handshake would end the streak.
+            if call.kind == UNANSWERED_FIRST_SYN && ejected.contains(&target(call).0) {
+                judged.expired.push(*call);
+                continue;
+            }
             let caller = pods.iter().find(|pod| {
                 call.source != call.destination && pod.addresses.contains(&ip(&call.source))
             });
