@@ -131,6 +131,9 @@ impl Evidence {
                 to.is_some_and(|side| side.cluster == name)
                     && (may_be_here || condition.nodes.is_empty())
             }
+            Some(("node", name)) if name.contains('/') => {
+                may_be_here && sides().any(|side| name == format!("{}/{}", side.cluster, side.node))
+            }
             Some(("pod", name)) => sides().any(|side| side.name == name),
             Some(("service" | "backend", _)) => false,
             _ => may_be_here,
