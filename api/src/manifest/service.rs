@@ -8,10 +8,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ApiKind, Capabilities, Capability, ClusterPreference, Decision, Definition, Descriptor,
-    Failover, Fault, Import, InKubernetes, KIND_SERVICE, Object, Receivers, ServiceAnnotations,
-    ServiceCheck, ServiceEndpoints, SessionAffinity, SessionAffinityConfig, Stored,
-    TrafficDistribution, TrafficPolicy, check,
+    ApiKind, CLUSTERS_ANNOTATION, Capabilities, Capability, ClusterPreference, Decision,
+    Definition, Descriptor, FAILOVER_ANNOTATION, Failover, Fault, Import, InKubernetes,
+    KIND_SERVICE, ManifestError, Object, Receivers, ServiceAnnotations, ServiceCheck,
+    ServiceEndpoints, SessionAffinity, SessionAffinityConfig, Stored, TrafficDistribution,
+    TrafficPolicy, check,
 };
 
 /// A Service manifest.
@@ -292,6 +293,30 @@ impl Definition for ServiceManifest {
 
     fn faults(&self) -> Vec<(String, Fault)> {
         check::service::faults(self)
+    }
+
+    /// Kubernetes' Services have two of the fields as annotations. A manifest means the same here.
+    fn read(json: &[u8], kind: &ApiKind, object: String) -> Result<Self, ManifestError> {
+        let mut service: Self = check::read_strictly(json, kind, object.clone())?;
+        let (annotations, spec) = (&service.metadata.annotations, &mut service.spec);
+        let refusal = |name: &str, reason: String| ManifestError::Shape {
+            object: object.clone(),
+            field: format!("annotation {name}"),
+            reason: serde::de::Error::custom(reason),
+        };
+        if let Some(text) = annotations.get(CLUSTERS_ANNOTATION)
+            && spec.clusters == ClusterPreference::default()
+        {
+            spec.clusters = ClusterPreference::from_annotation(text)
+                .map_err(|reason| refusal(CLUSTERS_ANNOTATION, reason))?;
+        }
+        if let Some(text) = annotations.get(FAILOVER_ANNOTATION)
+            && spec.failover.is_empty()
+        {
+            spec.failover = Failover::from_annotation(text)
+                .map_err(|reason| refusal(FAILOVER_ANNOTATION, reason))?;
+        }
+        Ok(service)
     }
 
     fn needs(&self) -> Capabilities {

@@ -26,6 +26,25 @@ fn only_a_global_service_needs_no_selector() {
 }
 
 #[test]
+fn annotations_give_a_service_its_clusters_and_failover() {
+    let annotated = SERVICE.replace(
+        r#""true""#,
+        r#""true", "clustermesh.io/failover": "{\"drainSeconds\": 7}",
+           "clustermesh.io/clusters": "{\"active\": \"a\", \"passive\": [\"b\"]}""#,
+    );
+    let Manifest::Service(service) = read(&annotated).unwrap() else {
+        panic!("not a Service")
+    };
+    assert_eq!(service.spec.clusters.active.as_deref(), Some("a"));
+    assert_eq!(service.spec.failover.drain_seconds, Some(7));
+    let said = refusal(&annotated.replace("passive", "standby"));
+    assert!(
+        said.contains("clustermesh.io/clusters: unknown field standby"),
+        "{said}"
+    );
+}
+
+#[test]
 fn a_service_is_read_with_defaults() {
     let Manifest::Service(service) = read(SERVICE).unwrap() else {
         panic!("not a Service")
