@@ -8,6 +8,7 @@ mod ejection;
 mod external;
 mod feature;
 mod outliers;
+mod remapped;
 mod resets;
 mod survey;
 mod udp_sockets;

@@ -35,6 +35,7 @@ mod policies;
 mod problems;
 mod proxy_health;
 mod refusing;
+pub mod remaps;
 mod remote_pods;
 mod routing;
 mod services;

@@ -19,7 +19,7 @@ use tokio::sync::{broadcast, watch};
 
 use super::config::LoadBalancer;
 use super::{
-    LbFeature, LbMetrics, departures, dsr, ejection, external, outliers, resets, survey,
+    LbFeature, LbMetrics, departures, dsr, ejection, external, outliers, remapped, resets, survey,
     udp_sockets, unanswered,
 };
 use crate::base::config::Config;
@@ -80,6 +80,8 @@ impl Feature for LbFeature {
             Ok(visitor) => {
                 let task = resets::run(self.clone(), visitor.clone(), drain.clone());
                 drain.spawn("lb-resets", task);
+                let task = remapped::run(self.clone(), visitor.clone(), drain.clone());
+                drain.spawn("lb-remapped", task);
                 let task = departures::run(self.clone(), visitor.clone(), drain.clone());
                 drain.spawn("lb-departures", task);
                 let task = survey::run(self.clone(), visitor.clone(), drain.clone());

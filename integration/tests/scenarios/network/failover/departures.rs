@@ -1,12 +1,12 @@
-//! Established connections in a switchover, a fail-back and an evacuation.
+//! Established connections in a switchover, a fail-back, an evacuation, and a change of mapped addresses.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use clustermesh_integration::lab::LabConfig;
 use clustermesh_integration::lab::pod::Pod;
-use clustermesh_integration::scenario::{NAMESPACE, until};
+use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::scenario::{NAMESPACE, behind_nat, until};
 use futures_util::future::join_all;
 use serde_json::json;
 
@@ -42,10 +42,11 @@ async fn two_clusters(fields: &str) -> Result<(World, Vec<Caller>)> {
         agents_per_cluster: 1,
         ..LabConfig::two_by_two()?
     };
-    let (world, mut callers) = (
-        World::new(config, "none", &[(0, 0), (1, 0)]).await,
-        Vec::new(),
-    );
+    populate(Lab::running(config).await?, fields).await
+}
+
+async fn populate(lab: Lab, fields: &str) -> Result<(World, Vec<Caller>)> {
+    let (world, mut callers) = (World::of(lab, "none", &[(0, 0), (1, 0)]).await, Vec::new());
     for cluster in world.lab.clusters() {
         cluster.apply(&service("none", fields)).await?;
         cluster.wait_converged().await?;
@@ -154,6 +155,39 @@ async fn a_pool_follows_a_peers_evacuation_and_the_fail_back_over_the_drain_time
     }
     caller.connect("web-a1").await;
     drop(callers);
+    world.remove().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_mapped_addresses_resets_the_clients_of_both_clusters() -> Result<()> {
+    let mut lab = Lab::build(behind_nat::config(1)?).await?;
+    for place in 0..2 {
+        lab.cluster_mut(place).set_server_edit(|text| {
+            text.replace(
+                "[[peers]]",
+                "[[peers]]\nrelay = true\naccepted_pod_cidrs = []",
+            )
+        });
+    }
+    lab.start().await?;
+    let (world, callers) = populate(lab, "").await?;
+    let mut local = callers[0].connect("web-a1").await;
+    let (none, all) = ("cidrs = []", "cidrs = [\"10.0.0.0/8\"]");
+    for (place, from, to) in [(0, none, all), (1, none, all), (0, all, none)] {
+        let outbound = callers[0].connect("web-b1").await;
+        let inbound = callers[1].connect("web-a1").await;
+        world
+            .lab
+            .cluster(place)
+            .edit_server_config(|text| text.replace(from, to))?;
+        callers[0].loses(outbound).await;
+        callers[1].loses(inbound).await;
+    }
+    ensure!(
+        local.tool.try_wait()?.is_none(),
+        "a connection within a cluster has ended"
+    );
     world.remove().await;
     Ok(())
 }
