@@ -107,7 +107,14 @@ fn fails(facts: &Facts, (from, to): Pair) -> bool {
     let is_cut = !facts.is_present(to)
         || !facts.are_linked((from, to))
         || [from, to].contains(&VM_BEHIND_NAT) && !facts.has_path((from, to));
-    facts.is_present(from) && is_cut && !is_wanted
+    // A removal from the peers may not have reached the receiver, as while its server is down.
+    let may_not_know = facts.is_unlisted((from, to))
+        && facts.is_present(to)
+        && !facts.follows(to, to)
+        && ![from, to]
+            .into_iter()
+            .any(|end| facts.has(Fact::Partitioned, end));
+    facts.is_present(from) && is_cut && !is_wanted && !may_not_know
 }
 
 /// The pairs of the cluster's members whose calls fail.
@@ -245,6 +252,13 @@ mod tests {
             CLUSTERS.map(subjects),
             [vec!["a2", "b"], vec![], vec!["a", "b"]]
         );
+    }
+
+    #[test]
+    fn a_removed_peers_calls_are_sure_to_fail_only_where_a_server_has_told_of_it() {
+        let (removed, pair) = ((Fact::Unlisted, "b"), ("bvm", "avm"));
+        assert!(fails(&facts(&[removed]), pair));
+        assert!(!fails(&facts(&[removed, (Fact::ServerDown, "a")]), pair));
     }
 
     #[test]
