@@ -39,6 +39,9 @@ pub struct Decision {
     /// The cluster that a rival decision had made active.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub overruled: Option<String>,
+    /// A command has made it, or its cluster has had a ready backend. Until then, it may be a typo in a manifest.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub confirmed: bool,
 }
 
 impl Decision {

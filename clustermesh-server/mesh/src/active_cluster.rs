@@ -3,6 +3,8 @@
 //! Decisions come from the manifest, from commands and from eligible peers. The highest generation wins, and then the cluster whose name
 //! sorts first. So neither clocks nor the order of arrival matter. Each cluster stores the winner and publishes it as its own. A decision
 //! therefore outlives the cluster that made it, and a restored store learns it again from any eligible peer.
+//!
+//! A manifest may correct a typo without a higher generation. Its decision counts as one only while no client can have used it.
 
 use std::cmp::Reverse;
 
@@ -72,6 +74,7 @@ fn merge(one: Decision, other: Decision) -> Decision {
         *known = generation.max(*known);
     }
     let overruled = if loser.cluster == winner.cluster {
+        winner.confirmed |= is_tie && loser.confirmed;
         loser.overruled.filter(|_| is_tie)
     } else {
         (is_tie || (is_command && was_unaware)).then_some(loser.cluster)
@@ -90,15 +93,24 @@ fn resolve(
         decision
             .commands
             .retain(|cluster, _| declared.is_eligible(cluster));
+        decision.overruled = decision
+            .overruled
+            .filter(|rival| declared.is_eligible(rival));
         decision
     };
+    // Peers cannot bring a corrected typo back, because only decisions for eligible clusters are followed.
+    let stands = |recorded: &Decision| {
+        recorded.generation > declared.generation
+            || (recorded.generation == declared.generation
+                && (recorded.confirmed || declared.is_eligible(&recorded.cluster)))
+    };
     let own = match recorded.map(bounded) {
-        Some(recorded) if recorded.generation >= declared.generation => recorded,
+        Some(recorded) if stands(&recorded) => recorded,
         earlier => Decision {
             cluster: declared.active.clone().unwrap_or_default(),
             generation: declared.generation,
             commands: earlier.unwrap_or_default().commands,
-            overruled: None,
+            ..Decision::default()
         },
     };
     let highest = own.generation.saturating_add(GENERATION_STEP_MAX);
@@ -156,13 +168,28 @@ fn declared(services: &[(Bytes, StoredService)]) -> Option<&ClusterPreference> {
 fn settle(draft: &mut Draft<'_>, namespace: &str, name: &str) {
     let services = services(draft, namespace, name);
     let decision = declared(&services).map(|declared| {
-        let published = declared.eligible().filter_map(|peer| {
-            let kv = draft.get(
-                format!("{}{namespace}/{name}", Kind::Services.cache_prefix(peer)).as_bytes(),
-            )?;
-            Decision::published(&ClusterService::decode(&kv.value).ok()?)
-        });
-        resolve(recorded(&*draft, namespace, name), declared, published)
+        let reader: &dyn Reader = &*draft;
+        let shared = |prefix: String| {
+            let kv = reader.get(format!("{prefix}{namespace}/{name}").as_bytes())?;
+            ClusterService::decode(&kv.value).ok()
+        };
+        // A record lists only ready backends.
+        let confirm = |mut decision: Decision| {
+            let cluster = decision.cluster.as_str();
+            let prefixes = [
+                Kind::Services.state_prefix(cluster),
+                Kind::Services.cache_prefix(cluster),
+            ];
+            let mut records = prefixes.into_iter().filter_map(shared);
+            decision.confirmed =
+                decision.confirmed || records.any(|record| !record.backends.is_empty());
+            decision
+        };
+        let published = declared
+            .eligible()
+            .filter_map(|peer| Decision::published(&shared(Kind::Services.cache_prefix(peer))?));
+        let before = recorded(reader, namespace, name).map(confirm);
+        confirm(resolve(before, declared, published))
     });
     for (key, mut service) in services {
         service.status.active = decision.clone().map(Box::new);
@@ -173,7 +200,7 @@ fn settle(draft: &mut Draft<'_>, namespace: &str, name: &str) {
     }
 }
 
-/// Plans to follow the peers' decisions about one Service.
+/// Plans to follow the peers' decisions about one Service, and the first ready backend of its active cluster.
 #[must_use]
 pub fn plan_following(reader: &dyn Reader, namespace: &str, name: &str) -> Plan<()> {
     let mut draft = Draft::new(reader);
@@ -241,6 +268,7 @@ pub(crate) fn apply(
     let mut decision = recorded(draft, &namespace, &name).ok_or(DecisionError::NoService)?;
     if decision.generation.checked_add(1) == Some(generation) {
         decision.commands.insert(own.to_owned(), generation);
+        decision.confirmed = true;
         (decision.cluster, decision.generation, decision.overruled) = (cluster, generation, None);
     } else if decision.generation != generation || decision.cluster != cluster {
         return Err(DecisionError::Generation(

@@ -119,6 +119,78 @@ fn a_manifest_switches_only_with_a_higher_generation() {
     }
 }
 
+/// The manifest for `a`, with another name in its place.
+fn mistyped(name: &str, generation: u64) -> Bytes {
+    with(
+        &manifest("a", generation),
+        "/spec/clusters/active",
+        json!(name),
+    )
+}
+
+#[test]
+fn a_corrected_manifest_ends_a_typo_in_all_clusters() {
+    for (typo, generation) in [("aa", 0), ("z", 0), ("z", 3)] {
+        let [mut a, mut b] = ["a", "b"].map(empty);
+        for lab in [&mut a, &mut b] {
+            lab.apply(&[mistyped(typo, generation)]);
+            assert_eq!(in_force(lab).cluster, typo);
+        }
+        hear(&mut a, published(&b));
+        hear(&mut b, published(&a));
+        a.apply(&[manifest("a", generation)]);
+        assert_eq!(in_force(&a).cluster, "a");
+        assert_eq!(reported(&a), ["differs"]);
+        b.apply(&[manifest("a", generation)]);
+        hear(&mut a, published(&b));
+        hear(&mut b, published(&a));
+        for lab in [&a, &b] {
+            assert_eq!(in_force(lab).cluster, "a");
+            assert_eq!(reported(lab).concat(), "");
+        }
+    }
+}
+
+#[test]
+fn a_typo_that_has_lost_is_no_rival_once_it_is_corrected() {
+    let [mut a, mut b] = ["a", "b"].map(empty);
+    a.apply(&[mistyped("z", 0)]);
+    b.apply(&[manifest("b", 0)]);
+    hear(&mut a, published(&b));
+    assert!(reported(&a).concat().contains("conflict"));
+    a.apply(&[manifest("b", 0)]);
+    assert_eq!(reported(&a).concat(), "");
+}
+
+#[test]
+fn a_typo_does_not_undo_a_command_or_a_cluster_that_has_served() {
+    let mut commanded = cluster("b");
+    activate(&mut commanded, "a");
+    commanded.apply(&[mistyped("z", 1)]);
+    assert_eq!(in_force(&commanded).cluster, "a");
+
+    for (name, prefix) in [
+        ("a", Kind::Services.state_prefix("a")),
+        ("b", Kind::Services.cache_prefix("a")),
+    ] {
+        let (mut served, mut late) = (cluster(name), cluster("c"));
+        let mut record = ClusterService::default();
+        record
+            .backends
+            .insert("10.1.0.4".to_owned(), Default::default());
+        let key = format!("{prefix}shop/db");
+        hear(&mut served, (key.clone(), record.encode()));
+        served.reader.delete(key.as_bytes());
+        hear(&mut late, published(&served));
+        late.reader.delete(published(&served).0.as_bytes());
+        for lab in [&mut served, &mut late] {
+            lab.apply(&[mistyped("z", 0)]);
+            assert_eq!(in_force(lab).cluster, "a");
+            assert_eq!(reported(lab), ["outdated"]);
+        }
+    }
+}
+
 #[test]
 fn a_decision_outlives_its_cluster_and_the_store() {
     let [mut a, mut b, mut c] = NAMES.map(cluster);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use clustermesh_api::keys::{CACHE_PREFIX, Kind, STORED_SERVICES_PREFIX};
+use clustermesh_api::keys::{CACHE_PREFIX, Kind, STATE_PREFIX, STORED_SERVICES_PREFIX};
 use clustermesh_core::KeyRange;
 use clustermesh_mesh::active_cluster::{PREFIX, is_mentioned, plan_following};
 use clustermesh_mesh::{Reader, prefix_end};
@@ -50,9 +50,10 @@ pub async fn follow_peers(
 
 /// Returns when the watch ends.
 async fn follow(store: &Store, planner: &Planner) -> Result<(), Status> {
-    // A peer's record can arrive between the plan that stores a Service and its commit.
+    // A peer's record can arrive between the plan that stores a Service and its commit. Our own record can confirm a decision.
     let prefixes = [
         format!("{CACHE_PREFIX}{}/v1/", Kind::Services),
+        format!("{STATE_PREFIX}{}/v1/", Kind::Services),
         STORED_SERVICES_PREFIX.to_owned(),
         PREFIX.to_owned(),
     ];
