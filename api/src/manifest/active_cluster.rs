@@ -17,7 +17,9 @@ pub const KIND_ACTIVE_CLUSTER: &str = "ActiveCluster";
 pub const DECISION_LABEL: &str = "clustermesh.io/active-cluster";
 
 /// Switches the Service of the same namespace and name to another cluster. That Service needs `clusters.active`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 pub struct ActiveClusterSpec {
     /// The Service's `clusters.active`, or one of its `clusters.passive`.
     pub cluster: String,
@@ -36,6 +38,9 @@ pub struct Decision {
     /// A version vector: the generation of the last known command of each cluster.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub commands: BTreeMap<String, u64>,
+    /// For a command: the decision in its cluster's manifest. That stands for earlier commands, which a rebuilt cluster has forgotten.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub declared: Option<ActiveClusterSpec>,
     /// The cluster that a rival decision had made active.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub overruled: Option<String>,
@@ -53,6 +58,7 @@ impl Decision {
             .overruled
             .iter()
             .chain([&decision.cluster])
+            .chain(decision.declared.iter().map(|declared| &declared.cluster))
             .all(|name| check_cluster_name(name).is_ok())
             && decision
                 .commands

@@ -67,14 +67,24 @@ fn merge(one: Decision, other: Decision) -> Decision {
         .commands
         .values()
         .any(|generation| *generation == winner.generation);
+    // The winner's manifest has replaced the commands up to its generation, unless the loser is that manifest's rival.
+    let replaced_generation = match &winner.declared {
+        Some(declared)
+            if declared.generation != loser.generation || declared.cluster == loser.cluster =>
+        {
+            declared.generation
+        }
+        _ => 0,
+    };
     let mut was_unaware = false;
     for (cluster, generation) in loser.commands {
         let known = winner.commands.entry(cluster).or_default();
-        was_unaware |= *known < generation;
+        was_unaware |= replaced_generation.max(*known) < generation;
         *known = generation.max(*known);
     }
     let overruled = if loser.cluster == winner.cluster {
         winner.confirmed |= is_tie && loser.confirmed;
+        winner.declared = winner.declared.max(loser.declared.filter(|_| is_tie));
         loser.overruled.filter(|_| is_tie)
     } else {
         (is_tie || (is_command && was_unaware)).then_some(loser.cluster)
@@ -269,6 +279,10 @@ pub(crate) fn apply(
     if decision.generation.checked_add(1) == Some(generation) {
         decision.commands.insert(own.to_owned(), generation);
         decision.confirmed = true;
+        decision.declared = declared.active.clone().map(|cluster| ActiveClusterSpec {
+            cluster,
+            generation: declared.generation,
+        });
         (decision.cluster, decision.generation, decision.overruled) = (cluster, generation, None);
     } else if decision.generation != generation || decision.cluster != cluster {
         return Err(DecisionError::Generation(

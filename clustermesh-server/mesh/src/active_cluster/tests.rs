@@ -237,6 +237,36 @@ fn rivals_are_reported_on_both_sides_until_the_next_decision() {
 }
 
 #[test]
+fn a_command_in_a_rebuilt_cluster_rivals_only_what_its_manifest_lacks() {
+    // Cluster a has switched to c and then to b, at generation 2.
+    for (named, generation, is_rival) in [
+        ("b", 2, false),
+        ("b", 5, false),
+        ("a", 2, true),
+        ("c", 1, true),
+    ] {
+        let [mut a, mut rebuilt] = [cluster("a"), empty("b")];
+        activate(&mut a, "c");
+        activate(&mut a, "b");
+        rebuilt.apply(&[manifest(named, generation)]);
+        activate(&mut rebuilt, "a");
+        activate(&mut rebuilt, "c");
+        let before = published(&a);
+        hear(&mut a, published(&rebuilt));
+        hear(&mut rebuilt, before);
+        for lab in [&a, &rebuilt] {
+            assert_eq!(in_force(lab).cluster, "c");
+            let found = reported(lab).concat();
+            assert_eq!(
+                found.contains("conflict"),
+                is_rival,
+                "{named} at {generation}: {found}"
+            );
+        }
+    }
+}
+
+#[test]
 fn a_peer_decides_only_within_the_local_manifest() {
     let to_stranger = with(&manifest("a", 1), "/spec/clusters/active", json!("d"));
     for (peer, theirs) in [
