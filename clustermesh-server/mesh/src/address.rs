@@ -93,6 +93,18 @@ pub fn first_free(range: AddressRange, is_taken: impl Fn(IpAddr) -> bool) -> Opt
     addresses.find(|address| !is_taken(*address))
 }
 
+/// The fewest CIDRs that have exactly the addresses of a range.
+#[must_use]
+pub fn cidrs_of(range: AddressRange) -> Vec<IpNetwork> {
+    let family = Family::of(range.first);
+    let largest_at = |first: IpAddr| {
+        let mut all = (0..=family_bits(family)).filter_map(|bits| IpNetwork::new(first, bits).ok());
+        all.find(|cidr| cidr.network() == first && bounds(*cidr).1 <= number(range.last))
+    };
+    let next = |cidr: &IpNetwork| largest_at(from_number(family, bounds(*cidr).1.checked_add(1)?)?);
+    std::iter::successors(largest_at(range.first), next).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -108,6 +120,20 @@ mod tests {
         assert_eq!(bounds(cidr("0.0.0.0/0")), (0, u128::from(u32::MAX)));
         assert_eq!(bounds(cidr("::/0")), (0, u128::MAX));
         assert_eq!(bounds(cidr("10.1.2.3/32")).0, bounds(cidr("10.1.2.3/32")).1);
+    }
+
+    proptest! {
+        #[test]
+        fn the_cidrs_of_a_range_have_exactly_its_addresses(one: u32, other in prop_oneof![any::<u32>(), Just(0), Just(u32::MAX)]) {
+            let [first, last] = [one.min(other), one.max(other)].map(|bits| IpAddr::V4(Ipv4Addr::from_bits(bits)));
+            let (found, mut next) = (cidrs_of(AddressRange { first, last }), number(first));
+            prop_assert!(found.len() <= 62);
+            for (start, end) in found.into_iter().map(bounds) {
+                prop_assert_eq!(start, next);
+                next = end + 1;
+            }
+            prop_assert_eq!(next, number(last) + 1);
+        }
     }
 
     #[test]

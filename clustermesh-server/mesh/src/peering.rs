@@ -11,6 +11,7 @@ mod config;
 mod copy;
 mod loops;
 mod owners;
+pub mod pools;
 pub mod relay;
 mod rules;
 mod stand_in;

@@ -10,7 +10,7 @@ use clustermesh_conditions::catalogue::mesh::SPIFFE_FILES_REFUSED;
 use clustermesh_conditions::mesh::{self, Progress};
 use clustermesh_conditions::servers::newer_agents;
 use clustermesh_conditions::{Conditions, Now, ObjectSeries, Registry};
-use clustermesh_mesh::peering::{aliases, relay};
+use clustermesh_mesh::peering::{aliases, pools, relay};
 use clustermesh_mesh::unsupported_rules::UnsupportedRules;
 use clustermesh_process::release;
 use parking_lot::Mutex;
@@ -125,6 +125,7 @@ impl State {
         );
         found.extend(self.copy.conditions(now.unix_ms));
         let peers = status.peers.iter().map(|peer| peer.cluster.as_str());
+        found.extend(pools::conditions(&LiveReader(store), peers.clone()));
         found.extend(relay::conditions(
             &LiveReader(store),
             &status.cluster,

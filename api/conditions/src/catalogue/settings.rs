@@ -29,10 +29,14 @@ kinds! {
     SHARED_SETTINGS_DIFFER = "shared-settings-differ", Warning, check "settings", grace 300,
     remedy "give all replicas the same file as `enrolment.agent_settings`, and restart them";
 
-    /// An accepted pod CIDR of a peer collided with this cluster's pods, VIPs, nodes, VMs or mapped pool, or with another peer. It is mapped,
+    /// An accepted pod CIDR of a peer collided with this cluster's pods, VIPs, nodes, VMs or address pools, or with another peer. It is mapped,
     /// so applications that announce their own address need names.
     POD_CIDR_TAKEN = "pod-cidr-taken", Warning, check "settings",
     remedy "remove it from the peer's accepted pod CIDRs, or run `clustermesh connect --pod-addresses mapped`. Accept it again once it is free";
+
+    /// A pool of LoadBalancer or egress addresses overlaps a peer's pod range. Pods there can get the same addresses.
+    POOL_OVERLAPS_PEER = "pool-overlaps-peer", Warning, check "settings",
+    remedy "give the pool other addresses, or map the peer's pods with `allow_overlap` and no accepted pod CIDRs";
 
     /// Only one of two clusters has `relay` for the other. Nodes with a direct path talk, and nothing is relayed.
     RELAY_ONE_SIDED = "relay-one-sided", Warning, check "relay", grace 30,

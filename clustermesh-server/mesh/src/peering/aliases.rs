@@ -15,6 +15,7 @@ use clustermesh_conditions::catalogue::settings::POD_CIDR_TAKEN;
 use ipnetwork::{IpNetwork, Ipv4Network};
 
 use super::config::{ConfigRefused, Peer};
+use super::pools;
 use super::relay::{self, config_key, config_of, local_networks};
 use crate::address::{bounds, canonical, covers, overlaps};
 use crate::settings::{AgreedRanges, ClusterSettings, MAX_CIDRS_PER_CLUSTER};
@@ -115,11 +116,16 @@ pub fn choose(
         local.extend(vips(draft));
     }
     withdraw(&mut before, &terms, &local);
+    let mut used = used(draft, settings, peer, &ours.aliases);
+    // An upgrade changes no address.
+    if !is_inherited {
+        used.extend(pools::networks(draft));
+    }
     let space = Space {
         pool: settings.mapped_pool,
         is_separate: relayed == Some(Relayed::Separate),
         terms,
-        used: used(draft, settings, peer, &ours.aliases),
+        used,
         local,
         reserved,
         before,

@@ -1,3 +1,5 @@
+use clustermesh_api::manifest::ManifestKind;
+use clustermesh_api::records::Rewriting;
 use proptest::prelude::*;
 
 use super::*;
@@ -132,6 +134,53 @@ fn an_accepted_range_stays_real_unless_it_is_in_use() {
 
     hub.1.overlapping_peers.remove("first");
     assert!(!hub.is_real("second", "10.2.0.0/16"), "it moved by itself");
+}
+
+#[test]
+fn a_range_with_a_pool_is_mapped_and_a_later_pool_is_reported() {
+    for (kind, spec) in [
+        (
+            ManifestKind::LoadBalancerPool,
+            r#"{"addresses": ["10.1.255.250-10.2.0.3"]}"#,
+        ),
+        (
+            ManifestKind::EgressIpPool,
+            r#"{"cidrs": ["10.2.200.0/28"]}"#,
+        ),
+    ] {
+        for is_later in [false, true] {
+            let mut hub = Hub::new();
+            hub.accept("far", Some("10.2.0.0/16"));
+            assert!(!is_later || hub.is_real("far", "10.2.0.0/16"));
+            let pool = format!(
+                r#"{{"apiVersion": "", "kind": "", "metadata": {{"name": "edge"}}, "spec": {spec}}}"#
+            );
+            hub.0.put(format!("{}edge", kind.prefix()), pool);
+            let mapped = hub
+                .connect("far", 2, "10.2.0.0/16")
+                .unwrap()
+                .ranges
+                .changed();
+            assert_eq!(mapped.0.is_empty(), is_later, "{spec}");
+
+            let mut copy = ClusterConfig::default();
+            copy.set_addressing(Some(Addressing {
+                pod_cidrs: vec!["10.2.0.0/16".parse().unwrap()],
+                ..Addressing::default()
+            }));
+            copy.set_rewritten(Some(Rewriting {
+                pods: mapped,
+                ..Rewriting::default()
+            }));
+            hub.0.put(config_key("far"), copy.encode());
+            let found = pools::conditions(&hub.0, ["far"].into_iter());
+            assert_eq!(found.len(), usize::from(is_later), "{found:?}");
+            assert!(
+                found.iter().all(|entry| entry.cause.ends_with("Pool edge")),
+                "{found:?}"
+            );
+        }
+    }
 }
 
 #[test]
