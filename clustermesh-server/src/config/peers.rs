@@ -1,0 +1,183 @@
+//! `[[peers]]`: the clusters that this one copies from.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use clustermesh_api::limits::MAX_PEERS;
+use clustermesh_api::names::check_cluster_name;
+use clustermesh_mesh::AgreedRanges;
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+
+use super::{Config, fault};
+
+/// Endpoints given for one peer.
+pub const MAX_ENDPOINTS_PER_PEER: usize = 16;
+
+/// `[[peers]]`.
+#[derive(Debug, Clone, PartialEq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct PeerConfig {
+    /// The peer's cluster name.
+    pub name: String,
+    /// `host:port` or `https://host:port`, tried in turn. Empty: the peer dials in, which needs `relay` and `server_name`.
+    pub endpoints: Vec<String>,
+    /// The peer's server moves between its Kubernetes nodes. If no endpoint answers, it is looked for on those.
+    #[serde(default)]
+    pub search_nodes: bool,
+    /// CA of the peer's server; default: `tls.ca`.
+    pub ca: Option<PathBuf>,
+    /// Client certificate shown to the peer; default: `tls.cert`.
+    pub cert: Option<PathBuf>,
+    /// Its key; default: `tls.key`.
+    pub key: Option<PathBuf>,
+    /// Name expected in the peer's certificate; default: the endpoint's host.
+    pub server_name: Option<String>,
+    /// `ca` has certified both clusters. This server then also shows `cert` to the peer when that one calls, and admits it by `ca`.
+    #[serde(default)]
+    pub shared_ca: bool,
+    /// Clusters that the peer's operator evacuates get no new connections from this one either. The peer's word about
+    /// itself always counts.
+    #[serde(default)]
+    pub follow_evacuations: bool,
+    /// The peer may have the id or the IPv4 pod range of this cluster or of another peer. It then gets others
+    /// here. The peer must say the same of this cluster. Default: as `relay`, because any host of ours may have an address of another network's pods.
+    pub allow_overlap: Option<bool>,
+    /// The servers relay WireGuard between nodes of the two clusters that have no direct path, once the peer says the same.
+    #[serde(default)]
+    pub relay: bool,
+    /// Both clusters only dial out, and meet at this other peer.
+    pub via: Option<String>,
+    /// The settings of that one. As a part of these, their change also renews the connections through it.
+    #[serde(skip)]
+    pub meeting_point: Option<Box<PeerConfig>>,
+    /// The peer's pod CIDRs must lie in these ranges; empty: in any that no other cluster has.
+    #[serde(default)]
+    pub pod_cidrs: Vec<IpNetwork>,
+    /// The same for the addresses of its nodes.
+    #[serde(default)]
+    pub node_cidrs: Vec<IpNetwork>,
+    /// The peer's IPv4 pod ranges within these keep their real addresses, unless they are in use here. All others are mapped.
+    pub accepted_pod_cidrs: Option<Vec<IpNetwork>>,
+}
+
+/// The DNS name in a cluster's certificate from a shared CA.
+#[must_use]
+pub fn shared_ca_name(cluster: &str) -> String {
+    format!("{cluster}.peer.clustermesh.internal")
+}
+
+impl PeerConfig {
+    /// The peer whose entry point is dialled for this one: itself, or their meeting point.
+    #[must_use]
+    pub fn entry_point(&self) -> Option<&Self> {
+        let dialled = self.meeting_point.as_deref().unwrap_or(self);
+        (dialled.relay && !dialled.endpoints.is_empty()).then_some(dialled)
+    }
+
+    /// The addresses that the peer may announce.
+    #[must_use]
+    pub fn agreed_ranges(&self) -> AgreedRanges {
+        AgreedRanges {
+            pod_cidrs: self.pod_cidrs.clone(),
+            node_cidrs: self.node_cidrs.clone(),
+            accepted_pod_cidrs: self.accepted_pod_cidrs.clone(),
+        }
+    }
+}
+
+impl Config {
+    pub(super) fn check_peers(&self) -> Result<(), (String, String)> {
+        if self.peers.len() > MAX_PEERS {
+            return Err(fault(
+                "peers",
+                format!("{} peers; the limit is {MAX_PEERS}", self.peers.len()),
+            ));
+        }
+        if self.advertise.endpoints.len() > MAX_ENDPOINTS_PER_PEER {
+            return Err(fault(
+                "advertise.endpoints",
+                format!("give at most {MAX_ENDPOINTS_PER_PEER} host:port"),
+            ));
+        }
+        for endpoint in &self.advertise.endpoints {
+            check_endpoint(endpoint).map_err(|reason| fault("advertise.endpoints", reason))?;
+        }
+        let mut names = BTreeSet::new();
+        for (index, peer) in self.peers.iter().enumerate() {
+            let key = |field: &str| format!("peers[{index}].{field}");
+            check_cluster_name(&peer.name).map_err(|error| (key("name"), error.to_string()))?;
+            if self
+                .cluster
+                .as_ref()
+                .is_some_and(|cluster| cluster.name == peer.name)
+            {
+                return Err((
+                    key("name"),
+                    format!("{:?} is this cluster's own name", peer.name),
+                ));
+            }
+            if !names.insert(peer.name.as_str()) {
+                return Err((key("name"), format!("{:?} is listed twice", peer.name)));
+            }
+            let dials_in = peer.relay && peer.server_name.is_some() && !peer.search_nodes;
+            if peer.endpoints.is_empty() && !dials_in {
+                return Err(fault(
+                    &key("endpoints"),
+                    "give a host:port. A peer that dials in needs `relay = true` and `server_name`, and no `search_nodes`",
+                ));
+            }
+            if peer.via.is_some() && !peer.endpoints.is_empty() {
+                return Err(fault(&key("via"), "it needs `endpoints = []`"));
+            }
+            if peer.endpoints.len() > MAX_ENDPOINTS_PER_PEER {
+                return Err((
+                    key("endpoints"),
+                    format!("give 1 to {MAX_ENDPOINTS_PER_PEER} host:port"),
+                ));
+            }
+            for endpoint in &peer.endpoints {
+                check_endpoint(endpoint).map_err(|reason| (key("endpoints"), reason))?;
+            }
+            if peer.cert.is_some() != peer.key.is_some() {
+                return Err((key("cert"), "cert and key come together".to_owned()));
+            }
+            if peer.shared_ca {
+                self.check_shared_ca(peer)
+                    .map_err(|(field, reason)| (key(field), reason))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The server must choose its certificate before it knows which peer calls.
+    fn check_shared_ca(&self, peer: &PeerConfig) -> Result<(), (&'static str, String)> {
+        let first = self.peers.iter().find(|of| of.shared_ca).unwrap_or(peer);
+        let is_same = self.peer_tls_paths(first) == self.peer_tls_paths(peer);
+        if peer.ca.is_none() || peer.cert.is_none() || !is_same {
+            let reason = "it needs `ca`, `cert` and `key`, the same for all such peers";
+            return Err(("shared_ca", reason.to_owned()));
+        }
+        let name = shared_ca_name(&peer.name);
+        if peer.server_name.as_ref() != Some(&name) {
+            return Err((
+                "server_name",
+                format!("with `shared_ca` it must be {name:?}"),
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn check_endpoint(endpoint: &str) -> Result<(), String> {
+    let rest = endpoint.strip_prefix("https://").unwrap_or(endpoint);
+    let authority: http::uri::Authority = rest
+        .parse()
+        .map_err(|_| format!("{endpoint:?} is not host:port"))?;
+    if authority.port_u16().is_none() || authority.host().is_empty() {
+        return Err(format!(
+            "{endpoint:?} needs a host and a port, as in \"c2.example.net:2379\""
+        ));
+    }
+    Ok(())
+}
