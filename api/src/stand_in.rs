@@ -21,6 +21,48 @@ const TUNNEL_ADDRESSES: u32 = 117_000_001;
 /// Largest cluster id that has a [fixed range](StandIns::fixed).
 const FIXED_ID_MAX: u8 = 63;
 const FIXED_BITS: u8 = 16;
+/// The prefix length of the smallest IPv4 pod CIDR that a node can have.
+const POD_RANGE_BITS_MAX: u8 = 29;
+
+/// Why an accepted range can cover no pod range of a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AcceptedRangeError {
+    /// It is not IPv4.
+    #[error("{0} has no effect, because IPv6 pods always keep their addresses: remove it")]
+    Ipv6(IpNetwork),
+    /// It is smaller than any node's pod CIDR.
+    #[error(
+        "{0} is too small to cover a pod range: name the peer's whole range, such as 10.2.0.0/16"
+    )]
+    TooSmall(IpNetwork),
+    /// The peer may have no pods there.
+    #[error("{0} lies outside the peer's pod CIDRs: name one of those")]
+    Outside(IpNetwork),
+}
+
+/// Checks the ranges in which a peer's pods keep their addresses. `pod_cidrs` confine the peer, unless there are none.
+///
+/// # Errors
+/// The first range that can have no effect.
+pub fn check_accepted(
+    accepted: &[IpNetwork],
+    pod_cidrs: &[IpNetwork],
+) -> Result<(), AcceptedRangeError> {
+    for &range in accepted {
+        let overlaps =
+            |cidr: &IpNetwork| cidr.contains(range.network()) || range.contains(cidr.network());
+        if range.is_ipv6() {
+            return Err(AcceptedRangeError::Ipv6(range));
+        }
+        if range.prefix() > POD_RANGE_BITS_MAX {
+            return Err(AcceptedRangeError::TooSmall(range));
+        }
+        if !pod_cidrs.is_empty() && !pod_cidrs.iter().any(overlaps) {
+            return Err(AcceptedRangeError::Outside(range));
+        }
+    }
+    Ok(())
+}
 
 /// Why a cluster has no [fixed range](StandIns::fixed).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

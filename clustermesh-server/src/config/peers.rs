@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clustermesh_api::limits::MAX_PEERS;
 use clustermesh_api::names::check_cluster_name;
+use clustermesh_api::stand_in::check_accepted;
 use clustermesh_mesh::AgreedRanges;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -142,6 +143,11 @@ impl Config {
             if peer.cert.is_some() != peer.key.is_some() {
                 return Err((key("cert"), "cert and key come together".to_owned()));
             }
+            check_accepted(
+                peer.accepted_pod_cidrs.as_deref().unwrap_or_default(),
+                &peer.pod_cidrs,
+            )
+            .map_err(|error| (key("accepted_pod_cidrs"), error.to_string()))?;
             if peer.shared_ca {
                 self.check_shared_ca(peer)
                     .map_err(|(field, reason)| (key(field), reason))?;

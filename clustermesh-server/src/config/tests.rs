@@ -46,6 +46,30 @@ fn refused(from: &str, to: &str) -> String {
 }
 
 #[test]
+fn an_accepted_range_must_be_able_to_cover_a_pod_range() {
+    for (accepted, limits, expected) in [
+        ("10.2.0.0/16", "", ""),
+        ("10.0.0.0/8", "'10.2.0.0/16'", ""),
+        ("10.2.0.0/16", "'10.0.0.0/8'", ""),
+        ("fd00:2::/48", "", "fd00:2::/48 has no effect"),
+        ("10.2.0.0", "", "10.2.0.0/32 is too small"),
+        ("10.3.0.0/16", "'10.2.0.0/16'", "10.3.0.0/16 lies outside"),
+    ] {
+        let text = format!("{GOOD}accepted_pod_cidrs = ['{accepted}']\npod_cidrs = [{limits}]");
+        match load(&text) {
+            Ok(_) => assert_eq!(expected, ""),
+            Err(error) => {
+                let (error, wanted) = (
+                    error.to_string(),
+                    format!("peers[0].accepted_pod_cidrs: {expected}"),
+                );
+                assert!(!expected.is_empty() && error.contains(&wanted), "{error}");
+            }
+        }
+    }
+}
+
+#[test]
 fn a_small_file_gets_the_defaults() {
     let config = load(GOOD).unwrap();
     assert_eq!(config.listen_client.port(), 2379);

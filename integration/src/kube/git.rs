@@ -41,7 +41,9 @@ pub(super) async fn git(scene: &mut Scene) -> Result<Measured> {
         json!({"a": entry(1, json!([format!("https://{ENTRY}:443")])), "b": entry(2, json!([]))});
     let mut of_a = json!({"peers": peers, "entryPoint": {"type": "LoadBalancer"}});
     // B accepts nothing, so it maps the pods of A.
-    of_a["peers"]["b"]["acceptedPodCIDRs"] = json!([family::pods(2)]);
+    if !family::is_ipv6() {
+        of_a["peers"]["b"]["acceptedPodCIDRs"] = json!([family::pods(2)]);
+    }
     let of_b = json!({"peers": peers});
     for (place, values) in [&of_a, &of_b].into_iter().enumerate() {
         scene.clusters[place]

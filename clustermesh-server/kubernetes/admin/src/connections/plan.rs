@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clustermesh_api::names::check_cluster_name;
+use clustermesh_api::stand_in::check_accepted;
 use clustermesh_kubernetes_core::peers::accepted::covers;
 use clustermesh_kubernetes_core::peers::{Clash, Facts, Peer, clashes, earlier_names, host};
 use clustermesh_process::{CertificateSubject, Organisation};
@@ -155,6 +156,12 @@ pub(super) fn read_facts(name: &str, spec: &ConnectionSpec) -> Result<Peer, Faul
         .as_ref()
         .map(|texts| read_ranges("acceptedPodCIDRs", texts))
         .transpose()?;
+    // The server would refuse its whole configuration.
+    check_accepted(
+        accepted_pod_cidrs.as_deref().unwrap_or_default(),
+        &pod_cidrs,
+    )
+    .map_err(|error| invalid(format!("acceptedPodCIDRs: {error}")))?;
     if !spec.allow_overlap
         && let Some(accepted) = &accepted_pod_cidrs
         && let Some(range) = pod_cidrs

@@ -139,6 +139,7 @@ mod tests {
             ("endpoints", json!([]), "1 to 16 addresses"),
             ("acceptedPodCIDRs", json!(["all"]), "is no range"),
             ("acceptedPodCIDRs", json!([]), "needs allowOverlap"),
+            ("acceptedPodCIDRs", json!(["10.3.0.0/16"]), "lies outside"),
             ("rely", json!(true), "unknown field `rely`"),
         ] {
             let mut west = entry(2, "10.2.0.0/16");
