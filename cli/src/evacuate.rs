@@ -16,6 +16,7 @@ use clustermesh_api::{
     },
 };
 use clustermesh_client::Client;
+use clustermesh_conditions::catalogue::mesh::DRAIN_IGNORED;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -93,6 +94,16 @@ pub async fn run(global: &GlobalArgs, args: &EvacuateArgs) -> Result<()> {
             status.cluster, args.cluster
         ));
     }
+    let object = format!("cluster {}", args.cluster);
+    let conditions = status.conditions.iter().flat_map(|list| &list.entries);
+    let warnings =
+        conditions.filter(|entry| DRAIN_IGNORED.matches(entry) && entry.object == object);
+    let warnings = Vec::from_iter(
+        warnings.map(|entry| printable(&format!("{object}: {}; {}", entry.cause, entry.remedy))),
+    );
+    for warning in &warnings {
+        output::note(warning);
+    }
     if let Some(drain) = args.drain {
         output::note(&format!(
             "waiting {} s for established connections to end",
@@ -105,6 +116,7 @@ pub async fn run(global: &GlobalArgs, args: &EvacuateArgs) -> Result<()> {
             "cluster": args.cluster,
             "evacuated": found.is_some(),
             "evacuation": found.map(to_json),
+            "warnings": warnings,
         })),
         Output::Table => {
             let text = match found {

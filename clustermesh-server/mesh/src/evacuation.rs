@@ -16,6 +16,9 @@ use clustermesh_api::manifest::{
 use clustermesh_api::records::{ClusterConfig, ClusterService, EndpointSlice};
 use clustermesh_api::v1::ObjectOutcome;
 use clustermesh_api::v1::object_outcome::Action;
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::mesh::DRAIN_IGNORED;
+use clustermesh_conditions::mesh::some_of;
 
 use crate::draft::Draft;
 use crate::keys;
@@ -160,6 +163,41 @@ pub fn evacuations(reader: &dyn Reader, settings: &ClusterSettings) -> Vec<Evacu
         .collect()
 }
 
+/// Names the peers that reset no connections, for each order of this cluster that asks for resets.
+pub fn ignored_drains<'a>(
+    reader: &dyn Reader,
+    own: &str,
+    peers: impl Iterator<Item = &'a str>,
+) -> Vec<Condition> {
+    let config =
+        |cluster: &str| ClusterConfig::decode(&reader.get(&config_key(cluster))?.value).ok();
+    let drains = config(own)
+        .and_then(|own| own.extension)
+        .unwrap_or_default()
+        .drain_seconds;
+    if drains.is_empty() {
+        return Vec::new();
+    }
+    // Each release that drains also publishes `relays`, even if it has none.
+    let is_old = |theirs: ClusterConfig| {
+        theirs
+            .addressing()
+            .is_none_or(|facts| facts.relays.is_none())
+    };
+    let old = Vec::from_iter(peers.filter(|peer| config(peer).is_some_and(is_old)));
+    if old.is_empty() {
+        return Vec::new();
+    }
+    let cause = format!(
+        "connections to it are not reset for the clients in {}, where 0.2.0 or earlier runs, or another product",
+        some_of(old.into_iter())
+    );
+    let found = drains
+        .keys()
+        .map(|cluster| DRAIN_IGNORED.raise(format!("cluster {cluster}"), &cause));
+    found.collect()
+}
+
 /// The orders to evacuate one cluster.
 #[derive(Default)]
 struct Found {
@@ -285,7 +323,7 @@ mod tests {
 
     use super::*;
     use crate::manifests::{ApplyError, plan_apply, plan_delete};
-    use crate::test_support::{Lab, commit, service};
+    use crate::test_support::{Lab, commit, service, with};
 
     fn order(cluster: &str) -> bytes::Bytes {
         serde_json::json!({
@@ -445,6 +483,38 @@ mod tests {
         assert_eq!(anew.evacuated_since_unix_ms(), Some(since));
         take_back(&mut lab, "c1");
         assert_eq!(told(&lab), None);
+    }
+
+    #[test]
+    fn a_peer_that_resets_nothing_is_named_while_an_order_asks_for_resets() {
+        let mut lab = lab();
+        let found = |lab: &Lab| ignored_drains(&lab.reader, "c1", ["c2"].into_iter());
+        lab.apply(&[order("c1")]);
+        assert_eq!(found(&lab), []);
+        lab.apply(&[with(
+            &order("c1"),
+            "/spec",
+            serde_json::json!({"drainSeconds": 5}),
+        )]);
+        let mut settings = lab.settings.clone();
+        settings
+            .peer_ranges
+            .insert("c1".to_owned(), Default::default());
+        let current = crate::peering::aliases::published(&lab.reader, &settings);
+        // Release 0.2.0 publishes its addressing only with `allow_overlap` or `relay`.
+        for (addressing, count) in [(None, 1), (Some(Default::default()), 1), (current, 0)] {
+            let mut theirs = config(&lab, "c2");
+            theirs.set_addressing(addressing);
+            lab.reader.put(config_key("c2"), theirs.encode());
+            let entries = found(&lab);
+            assert_eq!(entries.len(), count, "{entries:?}");
+            for entry in entries {
+                assert!(
+                    entry.object == "cluster c1" && entry.cause.contains("in c2,"),
+                    "{entry:?}"
+                );
+            }
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use clustermesh_conditions::catalogue::mesh::SPIFFE_FILES_REFUSED;
 use clustermesh_conditions::mesh::{self, Progress};
 use clustermesh_conditions::servers::newer_agents;
 use clustermesh_conditions::{Conditions, Now, ObjectSeries, Registry};
+use clustermesh_mesh::evacuation::ignored_drains;
 use clustermesh_mesh::peering::{aliases, pools, relay};
 use clustermesh_mesh::unsupported_rules::UnsupportedRules;
 use clustermesh_process::release;
@@ -125,6 +126,11 @@ impl State {
         );
         found.extend(self.copy.conditions(now.unix_ms));
         let peers = status.peers.iter().map(|peer| peer.cluster.as_str());
+        found.extend(ignored_drains(
+            &LiveReader(store),
+            &status.cluster,
+            peers.clone(),
+        ));
         found.extend(pools::conditions(&LiveReader(store), peers.clone()));
         found.extend(relay::conditions(
             &LiveReader(store),
