@@ -56,6 +56,7 @@ pub struct Caller {
     pub(crate) ca_removals: u64,
     certificate: Option<Arc<clustermesh_ca::Certificate>>,
     is_lapsed: bool,
+    is_at_entry_port: bool,
     /// Address that the connection comes from.
     address: Option<IpAddr>,
 }
@@ -167,6 +168,7 @@ impl Caller {
             ca_removals: 0,
             certificate: None,
             is_lapsed: false,
+            is_at_entry_port: false,
             address: None,
         }
     }
@@ -188,6 +190,7 @@ impl Caller {
             ca_removals: 0,
             certificate: None,
             is_lapsed: false,
+            is_at_entry_port: false,
             address: None,
         }
     }
@@ -213,6 +216,7 @@ impl Caller {
             ca_removals: 0,
             certificate: None,
             is_lapsed: false,
+            is_at_entry_port: false,
             address: None,
         }
     }
@@ -269,6 +273,19 @@ impl Caller {
     pub fn with_address(mut self, address: IpAddr) -> Self {
         self.address = Some(address.to_canonical());
         self
+    }
+
+    /// The same, over a connection to `listen_entry`.
+    #[must_use]
+    pub fn at_entry_port(mut self) -> Self {
+        self.is_at_entry_port = true;
+        self
+    }
+
+    /// Whether it is a machine that has come by `listen_entry`.
+    #[must_use]
+    pub const fn is_machine_at_entry_port(&self) -> bool {
+        self.is_at_entry_port && self.is_machine && matches!(self.role, Role::Node { .. })
     }
 
     /// Address that the connection comes from, as this server sees it.

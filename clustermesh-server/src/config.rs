@@ -63,7 +63,7 @@ pub struct Config {
     /// rights there. Loopback only; absent: none.
     #[serde(default, deserialize_with = "address::deserialize_some")]
     pub listen_client_clear: Option<SocketAddr>,
-    /// TCP and UDP port for an entry point. It admits only peers. Absent: none.
+    /// TCP and UDP port for an entry point. It admits peers, and VMs while those may join. Absent: none.
     #[serde(default, deserialize_with = "address::deserialize_some")]
     pub listen_entry: Option<SocketAddr>,
     /// Peers with `relay` may reach each other through this server.
@@ -333,6 +333,27 @@ impl Config {
         relayed.map(|peer| peer.name.clone()).collect()
     }
 
+    /// Whether `listen_entry` serves machines.
+    #[must_use]
+    pub fn has_entry_for_machines(&self) -> bool {
+        let admits = self
+            .enrolment
+            .as_ref()
+            .is_some_and(|section| section.machines);
+        admits && self.listen_entry.is_some()
+    }
+
+    /// The URLs that machines get for the entry point; `None` without `enrolment.entry_point`.
+    #[must_use]
+    pub fn machines_entry_points(&self) -> Option<Vec<String>> {
+        let urls = self
+            .advertise
+            .endpoints
+            .iter()
+            .map(|endpoint| url_of(endpoint));
+        self.enrolment.as_ref()?.entry_point.then(|| urls.collect())
+    }
+
     /// TLS files of the client port, of each peer, and of the replicas' port.
     #[must_use]
     pub fn all_tls_paths(&self) -> Vec<TlsPaths> {
@@ -499,6 +520,9 @@ impl Config {
     }
 
     fn check_enrolment(&self) -> Result<(), (String, String)> {
+        if self.machines_entry_points().is_some() && self.listen_entry.is_none() {
+            return Err(fault("enrolment.entry_point", "it needs listen_entry"));
+        }
         match (&self.enrolment, self.listen_enrolment, &self.cluster) {
             (None, None, _) => Ok(()),
             (Some(section), Some(_), Some(_)) => section.check(),

@@ -27,6 +27,8 @@ use clustermesh_api::v1::machines_server::MachinesServer;
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_process::{ServerTls, TlsPaths};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tonic::Status;
 use tonic::service::{Routes, RoutesBuilder};
 
 use crate::config::Config;
@@ -38,7 +40,7 @@ use crate::metrics::EnrolmentMetrics;
 use crate::store::Store;
 use crate::trust::Trust;
 
-pub use port::EnrolmentPort;
+pub use port::{EnrolmentPort, EntryEnrolment};
 
 use issuers::Issuers;
 use kubernetes::Kubernetes;
@@ -73,24 +75,44 @@ struct Shared {
     agent_settings: String,
     /// How machines reach the port.
     url: Option<String>,
+    /// The configuration with the present `[advertise]`.
+    current: watch::Receiver<Arc<Config>>,
     tls: TlsPaths,
     client_port: u16,
     metrics: EnrolmentMetrics,
 }
 
+impl Shared {
+    /// The URL in join commands; `None` if the server knows none.
+    fn join_url(&self) -> Result<Option<String>, Status> {
+        let urls = self.current.borrow().machines_entry_points();
+        let Some(urls) = urls else {
+            return Ok(self.url.clone());
+        };
+        let first = urls.into_iter().next().map(Some);
+        first.ok_or_else(|| {
+            Status::failed_precondition(
+                "machines join by the entry point, which has no address yet: wait for its load balancer, or set \
+                 entryPoint.address in the chart, or advertise.endpoints in the server's configuration",
+            )
+        })
+    }
+}
+
 /// Adds the calls of certificate holders to the client port and binds the port of those who have none yet. `None` where
-/// the configuration has no enrolment.
+/// the configuration has no enrolment. While machines may join, the entry port gets the same service.
 ///
 /// # Errors
 /// The authority or the certificate cannot be used, or the address is taken.
 pub async fn start(
-    config: &Config,
+    current: watch::Receiver<Arc<Config>>,
     (store, planner, settings, sessions): (&Store, &Planner, &Arc<ClusterSettings>, &Registry),
     trust: &Arc<Trust>,
     copy: &StoreCopy,
     client_port: &mut RoutesBuilder,
     metrics: &EnrolmentMetrics,
-) -> anyhow::Result<Option<EnrolmentPort>> {
+) -> anyhow::Result<Option<(EnrolmentPort, Option<EntryEnrolment>)>> {
+    let config = Arc::clone(&current.borrow());
     let (Some(section), Some(listen)) = (&config.enrolment, config.listen_enrolment) else {
         return Ok(None);
     };
@@ -116,6 +138,7 @@ pub async fn start(
         program: Program::new(section.program.clone()),
         agent_settings: agent_settings(section.agent_settings.as_deref())?,
         url: section.own_url(listener.local_addr()?),
+        current,
         tls: tls.clone(),
         client_port: config.listen_client.port(),
         metrics: metrics.clone(),
@@ -135,7 +158,11 @@ pub async fn start(
     }
     let tls = ServerTls::load_for_strangers(tls).context("enrolment")?;
     let routes = Routes::new(enrolment());
-    Ok(Some(EnrolmentPort::new(listener, tls, routes, shared)))
+    let at_entry = config
+        .has_entry_for_machines()
+        .then(|| EntryEnrolment::new(tls.clone(), Routes::new(enrolment()), Arc::clone(&shared)));
+    let port = EnrolmentPort::new(listener, tls, routes, shared);
+    Ok(Some((port, at_entry)))
 }
 
 /// The file's text, which must be TOML: otherwise no machine could join.
@@ -152,3 +179,7 @@ fn agent_settings(path: Option<&Path>) -> anyhow::Result<String> {
 /// Address of a caller without a certificate.
 #[derive(Debug, Clone, Copy)]
 struct CameFrom(SocketAddr);
+
+/// Marks a request that came by the entry port.
+#[derive(Debug, Clone, Copy)]
+struct ByEntryPort;

@@ -109,7 +109,7 @@ metrics! {
         connections: Gauge,
         /// Connections closed at once because of the limit
         connections_refused: Counter,
-        /// Connections that the entry port closed after their handshake: the client is no peer, or has too many
+        /// Connections that the entry port closed after their handshake: the client is neither a peer nor a VM, or has too many
         entry_refused: Counter,
         /// TLS handshakes that failed or took too long, and connections that did not begin with HTTP
         handshakes_failed as "clustermesh_server_client_port_tls_handshakes_failed": Counter,

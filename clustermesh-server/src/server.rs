@@ -171,7 +171,7 @@ impl Server {
                 cluster.name.clone(),
             )
         });
-        let enrolment_address = match settings {
+        let (enrolment_address, enrolment) = match settings {
             Some(settings) => {
                 let base = Base {
                     config,
@@ -195,7 +195,7 @@ impl Server {
             }
             None => {
                 drop(records_token);
-                None
+                (None, None)
             }
         };
         if let Some(events) = events {
@@ -227,6 +227,7 @@ impl Server {
                 pages: Pages::new(store.clone(), pages),
                 cluster: config.cluster.as_ref().map(|cluster| cluster.name.clone()),
                 limits: config.limits.clone(),
+                enrolment,
                 metrics: metrics.serve.clone(),
             },
         )

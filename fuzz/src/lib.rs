@@ -51,7 +51,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 39] = [
+pub const TARGETS: [Target; 40] = [
     Target {
         name: "trust_bundle",
         run: bundles::follow,
@@ -216,6 +216,11 @@ pub const TARGETS: [Target; 39] = [
         name: "bfd_packets",
         run: routers::bfd,
         seeds: routers::bfd_seeds,
+    },
+    Target {
+        name: "entry_port",
+        run: hellos::entry_port,
+        seeds: hellos::entry_seeds,
     },
     Target {
         name: "relay_datagram",

@@ -61,12 +61,17 @@ pub async fn find(
         .iter()
         .filter_map(|network| parse_cidr(network).ok())
         .any(|network| underlay.addresses.iter().any(|ip| network.contains(*ip)));
-    let way = way(
-        &member.seen_address,
-        &own_addresses(),
-        &underlay.addresses,
-        is_named,
-    );
+    // The nodes behind an entry point may have no route to this machine, whatever address the server sees.
+    let way = if member.by_entry_point && !is_named {
+        Way::Tunnel
+    } else {
+        way(
+            &member.seen_address,
+            &own_addresses(),
+            &underlay.addresses,
+            is_named,
+        )
+    };
     let roams = is_roaming && config.encryption.is_on();
     if let (Way::DeviceWith(seen), false) = (&way, roams) {
         let place = Place {

@@ -119,9 +119,13 @@ pub async fn enrol(asking: &Enrolling, files: &TlsPaths) -> Result<EnrolResponse
         node: asking.node.clone(),
         proof: Some(asking.proof.clone()),
     };
-    let answer = ask(asking, &request).await?;
+    let mut answer = ask(asking, &request).await?;
     if answer.waits_for_approval {
         return Err(EnrolError::Waiting);
+    }
+    if answer.by_entry_point {
+        answer.url = asking.url.trim_end_matches('/').to_owned();
+        answer.servers = vec![answer.url.clone()];
     }
     write(&files.ca, answer.ca.as_bytes(), CERTIFICATE_MODE)?;
     write(&files.cert, answer.certificate.as_bytes(), CERTIFICATE_MODE)?;

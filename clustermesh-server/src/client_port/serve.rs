@@ -43,6 +43,7 @@ use crate::connections::pending::{Evicted, PendingConnection, PendingConnections
 use crate::connections::ports::not_bound;
 use crate::connections::tcp;
 use crate::connections::wakes::on_own_wakes;
+use crate::enrolment::EntryEnrolment;
 use crate::metrics::ServeMetrics;
 use crate::response_budget::hold_until_sent;
 use crate::trust::{REFRESH, Trust};
@@ -61,6 +62,7 @@ pub struct ClientPort {
     /// On loopback, without certificates.
     clear: Option<TcpListener>,
     entry: Option<TcpListener>,
+    enrolment: Option<EntryEnrolment>,
     shared: Arc<Shared>,
 }
 
@@ -96,12 +98,14 @@ pub struct ClientPortParts {
     pub cluster: Option<String>,
     /// Bounds of connections.
     pub limits: LimitsConfig,
+    /// Enrolment at the entry port; `None` unless machines may join.
+    pub enrolment: Option<EntryEnrolment>,
     /// Counters of connections.
     pub metrics: ServeMetrics,
 }
 
 impl ClientPort {
-    /// Binds `address`, `clear` for calls without TLS, and `entry` for peers only.
+    /// Binds `address`, `clear` for calls without TLS, and `entry` for peers and machines.
     ///
     /// # Errors
     /// When an address is taken or not of this machine.
@@ -126,6 +130,7 @@ impl ClientPort {
                 Some(address) => Some(bind("listen_entry", address).await?),
                 None => None,
             },
+            enrolment: parts.enrolment,
             shared: Arc::new(Shared {
                 call_metrics: CallMetrics::new(&parts.metrics.handled)?,
                 pending: PendingConnections::new(
@@ -176,7 +181,7 @@ impl ClientPort {
         };
         let entry = async {
             if let Some(socket) = self.entry {
-                entry::accept(socket, &self.shared, &drain).await;
+                entry::accept(socket, self.enrolment, &self.shared, &drain).await;
             }
         };
         tokio::join!(serve(self.listener, Security::Tls), clear, entry);
@@ -316,7 +321,7 @@ async fn serve_http<S>(
             if security == Security::Clear && request.headers().contains_key(header::ORIGIN) {
                 return Ok(from_a_page());
             }
-            if security == Security::Entry && !entry::CALLS.contains(&request.uri().path()) {
+            if security == Security::Entry && !entry::serves(&caller, request.uri().path()) {
                 return Ok(no_such_page());
             }
             if caller.is_lapsed() && request.uri().path() != REFRESH {
@@ -333,7 +338,7 @@ async fn serve_http<S>(
             .http2()
             .max_frame_size(clustermesh_client::relay::FRAME_BYTES_MAX);
     }
-    if security == Security::Entry {
+    if security == Security::Entry && caller.peer().is_some() {
         builder
             .http2()
             .initial_stream_window_size(entry::WINDOW_BYTES)

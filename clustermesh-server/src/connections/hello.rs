@@ -16,32 +16,41 @@ pub struct Hello {
     pub server_name: Option<String>,
     /// It calls its certificate lapsed.
     pub is_lapsed: bool,
+    /// It offers HTTP/1.1, or no ALPN, as `curl` and `join` do. Agents and peers of all releases offer only HTTP/2.
+    pub is_enrolling: bool,
 }
 
 impl Hello {
+    /// Reads the first bytes of a connection; `None` if it needs more. Other bytes than a `ClientHello` wish for nothing.
+    #[must_use]
+    pub fn read(bytes: &[u8]) -> Option<Self> {
+        let mut acceptor = Acceptor::default();
+        let read = acceptor.read_tls(&mut &bytes[..]);
+        match acceptor.accept() {
+            Ok(Some(accepted)) => {
+                let hello = accepted.client_hello();
+                let offers = |wanted: &[u8]| Some(hello.alpn()?.any(|one| one == wanted));
+                Some(Self {
+                    server_name: hello.server_name().map(str::to_owned),
+                    is_lapsed: offers(LAPSED_ALPN) == Some(true),
+                    is_enrolling: offers(b"http/1.1") != Some(false),
+                })
+            }
+            Ok(None) if read.is_ok() && bytes.len() < HELLO_BYTES_MAX => None,
+            _ => Some(Self::default()),
+        }
+    }
+
     /// Reads nothing from the stream. The caller sets the timeout.
     pub async fn peek(stream: &TcpStream) -> Self {
-        let (mut hello, mut pause) = (vec![0; HELLO_BYTES_MAX], Duration::from_millis(1));
-        while let Ok(bytes @ 1..) = stream.peek(&mut hello).await {
-            let mut acceptor = Acceptor::default();
-            let read = acceptor.read_tls(&mut &hello[..bytes]);
-            match acceptor.accept() {
-                Ok(Some(accepted)) => {
-                    let hello = accepted.client_hello();
-                    return Self {
-                        server_name: hello.server_name().map(str::to_owned),
-                        is_lapsed: hello
-                            .alpn()
-                            .is_some_and(|mut all| all.any(|one| one == LAPSED_ALPN)),
-                    };
-                }
-                // A peek cannot wait for further bytes. Growing pauses keep a stalled client cheap.
-                Ok(None) if read.is_ok() && bytes < HELLO_BYTES_MAX => {
-                    tokio::time::sleep(pause).await;
-                    pause = pause.saturating_mul(2);
-                }
-                _ => break,
+        let (mut first, mut pause) = (vec![0; HELLO_BYTES_MAX], Duration::from_millis(1));
+        while let Ok(bytes @ 1..) = stream.peek(&mut first).await {
+            if let Some(hello) = Self::read(&first[..bytes]) {
+                return hello;
             }
+            // A peek cannot wait for further bytes. Growing pauses keep a stalled client cheap.
+            tokio::time::sleep(pause).await;
+            pause = pause.saturating_mul(2);
         }
         Self::default()
     }

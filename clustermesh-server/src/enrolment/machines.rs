@@ -198,7 +198,7 @@ impl Machines for MachinesService {
         )?;
         let uses = within("uses", asked.uses, 1, MAX_TOKEN_USES)?;
         let shared = &self.shared;
-        let url = shared.url.clone().ok_or_else(|| {
+        let url = shared.join_url()?.ok_or_else(|| {
             Status::failed_precondition(
                 "the server does not know how machines reach it: set enrolment.url in its configuration",
             )
@@ -348,7 +348,7 @@ impl Machines for MachinesService {
         let authority = issuing_authority(&shared.tls).ok();
         Ok(Response::new(ListRequestsResponse {
             requests,
-            url: shared.url.clone().unwrap_or_default(),
+            url: shared.join_url().ok().flatten().unwrap_or_default(),
             authority_sha256: authority
                 .map(|authority| hex::encode(certificate_sha256(&authority)))
                 .unwrap_or_default(),

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -24,7 +24,7 @@ use tonic::service::Routes;
 use tower::ServiceExt;
 use tracing::debug;
 
-use super::{CameFrom, Shared};
+use super::{ByEntryPort, CameFrom, Shared};
 use crate::connections::tcp;
 
 /// Path of the program.
@@ -90,6 +90,35 @@ struct Handler {
     routes: Routes,
     shared: Arc<Shared>,
     lives: Lives,
+    is_at_entry_port: bool,
+}
+
+/// The same service for clients of the entry port. It has limits of its own, so that the internet cannot use up those of nodes.
+#[derive(Debug)]
+pub struct EntryEnrolment {
+    handler: Arc<Handler>,
+    permits: Permits<IpAddr>,
+}
+
+impl EntryEnrolment {
+    /// Connections at once.
+    pub const CONNECTIONS_MAX: usize = CONNECTIONS_MAX;
+
+    pub(super) fn new(tls: ServerTls, routes: Routes, shared: Arc<Shared>) -> Self {
+        Self {
+            handler: Handler::new(tls, routes, shared, true),
+            permits: Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_ADDRESS_MAX),
+        }
+    }
+
+    /// Serves a connection from which nothing was read yet. It counts against the limit of `host`.
+    pub async fn serve(&self, stream: TcpStream, remote: SocketAddr, host: IpAddr) {
+        let Ok(_permit) = self.permits.take(Some(host)) else {
+            self.handler.shared.metrics.connections_refused.inc();
+            return;
+        };
+        self.handler.connection(stream, remote).await;
+    }
 }
 
 impl EnrolmentPort {
@@ -99,12 +128,7 @@ impl EnrolmentPort {
         routes: Routes,
         shared: Arc<Shared>,
     ) -> Self {
-        let handler = Arc::new(Handler {
-            tls,
-            routes: routes.prepare(),
-            shared,
-            lives: Lives::new(),
-        });
+        let handler = Handler::new(tls, routes, shared, false);
         Self { listener, handler }
     }
 
@@ -145,6 +169,21 @@ impl EnrolmentPort {
 }
 
 impl Handler {
+    fn new(
+        tls: ServerTls,
+        routes: Routes,
+        shared: Arc<Shared>,
+        is_at_entry_port: bool,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            tls,
+            routes: routes.prepare(),
+            shared,
+            lives: Lives::new(),
+            is_at_entry_port,
+        })
+    }
+
     async fn connection(self: &Arc<Self>, stream: TcpStream, remote: SocketAddr) {
         if let Err(error) = tcp::prepare(&stream) {
             debug!(%remote, %error, "TCP options");
@@ -191,6 +230,9 @@ impl Handler {
             };
         }
         request.extensions_mut().insert(CameFrom(remote));
+        if self.is_at_entry_port {
+            request.extensions_mut().insert(ByEntryPort);
+        }
         let request = request.map(Body::new);
         match self.routes.clone().oneshot(request).await {
             Ok(response) => response,

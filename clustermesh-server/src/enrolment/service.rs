@@ -27,7 +27,7 @@ use tracing::{info, warn};
 
 use super::failures::Failures;
 use super::kubernetes::{Granted, Refusal};
-use super::{CameFrom, Shared};
+use super::{ByEntryPort, CameFrom, Shared};
 use crate::auth::{Caller, Role};
 use crate::mesh::agents::membership::server_urls;
 use crate::mesh::planner::CommitError;
@@ -372,6 +372,7 @@ impl EnrolmentService {
             url: shared.url.clone().unwrap_or_default(),
             machine_networks: networks.iter().map(ToString::to_string).collect(),
             waits_for_approval: false,
+            by_entry_point: false,
         }))
     }
 
@@ -466,6 +467,7 @@ impl Enrolment for EnrolmentService {
             ));
         };
         let from = from.ip();
+        let by_entry_point = request.extensions().get::<ByEntryPort>().is_some();
         let EnrolRequest {
             signing_request,
             node,
@@ -475,6 +477,11 @@ impl Enrolment for EnrolmentService {
         check_dns_subdomain(&node)
             .map_err(|error| Status::invalid_argument(format!("node name: {error}")))?;
         if let Some(Proof::ServiceAccountToken(token)) = &proof {
+            if by_entry_point {
+                return Err(Status::permission_denied(
+                    "the entry point enrols only machines; pods ask on the port listen_enrolment",
+                ));
+            }
             return self.admit_pod(token, node, &read(&signing_request)?).await;
         }
         if !self.shared.admits_machines {
@@ -531,6 +538,7 @@ impl Enrolment for EnrolmentService {
                 self.shared.copy.flush().await;
                 let mut response = self.certificate(&request, admitted, self.of_machines(), how)?;
                 response.get_mut().seen_address = from.to_canonical().to_string();
+                response.get_mut().by_entry_point = by_entry_point;
                 Ok(response)
             }
             Err(refusal) => {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::limits::MAX_GRPC_RECV_BYTES;
-use clustermesh_api::v1::Membership;
 use clustermesh_api::v1::agent_tunnel_server::AgentTunnelServer;
 use clustermesh_api::v1::mesh_server::MeshServer;
 use clustermesh_api::v1::node_session_server::NodeSessionServer;
@@ -21,7 +20,7 @@ use tonic::service::RoutesBuilder;
 use tracing::{info, warn};
 
 use crate::config::Config;
-use crate::enrolment;
+use crate::enrolment::{self, EntryEnrolment};
 use crate::mesh::agents::ledgers::Ledgers;
 use crate::mesh::agents::session::NodeSessionService;
 use crate::mesh::agents::stream::AgentStreamService;
@@ -52,7 +51,7 @@ struct ClusterParts {
     planner: Planner,
     ledgers: Arc<Ledgers>,
     gossip: Gossip,
-    membership: watch::Receiver<Membership>,
+    membership: watch::Receiver<membership::Published>,
     /// The configuration with the present peers. `settings` says nothing about peers.
     current: watch::Receiver<Arc<Config>>,
     peers_see_all_flows: bool,
@@ -72,7 +71,7 @@ pub(super) struct Base<'a> {
 }
 
 /// Starts everything, and drops `token` once the own records are written. Returns the address where machines and nodes
-/// get certificates.
+/// get certificates, and that service for the entry port.
 pub(super) async fn start(
     base: Base<'_>,
     settings: ClusterSettings,
@@ -81,7 +80,7 @@ pub(super) async fn start(
     token: ReadyToken,
     routes: &mut RoutesBuilder,
     tasks: &mut TaskGroup,
-) -> anyhow::Result<Option<SocketAddr>> {
+) -> anyhow::Result<(Option<SocketAddr>, Option<EntryEnrolment>)> {
     let Base {
         config,
         current,
@@ -111,7 +110,7 @@ pub(super) async fn start(
         ),
         planner,
         gossip,
-        membership: membership::publish(config, store, Arc::clone(trust), tasks),
+        membership: membership::publish(current.clone(), store, Arc::clone(trust), tasks),
         current,
         peers_see_all_flows: config.peers_see_all_flows,
         agent_port: config
@@ -154,7 +153,9 @@ pub(super) async fn start(
     let sessions = &parts.gossip.sessions;
     let of = (store, &parts.planner, &parts.settings, sessions);
     trust.start(&parts.planner, routes, tasks);
-    let port = enrolment::start(config, of, trust, copy, routes, &metrics.enrolment).await?;
+    let current = parts.current.clone();
+    let ports = enrolment::start(current, of, trust, copy, routes, &metrics.enrolment).await?;
+    let (port, at_entry) = ports.unzip();
     let mut enrolment_address = None;
     if let Some(port) = port {
         let address = port.local_addr()?;
@@ -191,7 +192,7 @@ pub(super) async fn start(
     routes.add_service(discovery.max_decoding_message_size(DiscoveryService::MESSAGE_BYTES_MAX));
     tasks.spawn("peering", peering.run(parts.current.clone(), drain.clone()));
     tasks.spawn("own-overlaps", tell_overlaps(store.clone(), parts));
-    Ok(enrolment_address)
+    Ok((enrolment_address, at_entry.flatten()))
 }
 
 /// Temporary reason why the own records cannot be written.

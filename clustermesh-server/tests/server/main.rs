@@ -8,6 +8,7 @@ mod api;
 mod auth;
 mod bystander;
 mod enrolment;
+mod entry_port;
 mod etcd;
 mod gateway;
 mod group;

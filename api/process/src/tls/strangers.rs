@@ -112,7 +112,8 @@ pub fn stranger_config(known: &KnownAuthority) -> Result<ClientConfig, TlsError>
         }
     };
     let mut config = builder.with_no_client_auth();
-    config.alpn_protocols = vec![b"h2".to_vec()];
+    // The server takes h2. By the second offer, an entry port tells this client from those that have a certificate.
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }
 

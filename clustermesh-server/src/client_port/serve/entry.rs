@@ -1,4 +1,5 @@
-//! The entry port: the client port as the internet may see it. It admits only peers, and only their calls.
+//! The entry port: the client port as the internet may see it. It admits peers, and machines while those may join.
+//! Each role gets only its own calls, and a client without a certificate gets only enrolment.
 //!
 //! It shares no limit with the client port. Unfinished handshakes wait in separate pools, and displace only those of the same pool.
 
@@ -14,16 +15,21 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::{Security, Shared, serve_http, shake_hands};
+use crate::auth::Caller;
+use crate::connections::hello::Hello;
 use crate::connections::pending::PendingConnections;
 use crate::connections::tcp;
+use crate::enrolment::EntryEnrolment;
 
 /// Five replicas need about 20, and 11 more for each cluster that they meet here.
 const CONNECTIONS_OF_ONE_PEER_MAX: usize = 256;
+/// Session, relay and renewal have one each. The rest is for lost ones that have not timed out yet.
+const CONNECTIONS_OF_ONE_MACHINE_MAX: usize = 32;
 const KNOWN_ADDRESSES_MAX: usize = 4_096;
-/// Receive window of a stream. It allows 1.6 Gbit/s at a round trip of 40 ms.
+/// Receive window of a peer's stream. It allows 1.6 Gbit/s at a round trip of 40 ms.
 pub(super) const WINDOW_BYTES: u32 = 8 << 20;
 /// Everything that a peer's server calls.
-pub(super) const CALLS: [&str; 11] = [
+const PEER_CALLS: [&str; 11] = [
     "/etcdserverpb.Cluster/MemberList",
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Watch/Watch",
@@ -36,6 +42,28 @@ pub(super) const CALLS: [&str; 11] = [
     "/clustermesh.v1.Trust/Version",
     crate::trust::REFRESH,
 ];
+/// Everything that a machine's agent calls.
+const MACHINE_CALLS: [&str; 11] = [
+    "/etcdserverpb.KV/Txn",
+    "/clustermesh.v1.AgentStream/Watch",
+    "/clustermesh.v1.AgentTunnel/Answer",
+    "/clustermesh.v1.Enrolment/Renew",
+    "/clustermesh.v1.Machines/RevokeMachine",
+    "/clustermesh.v1.NodeSession/Open",
+    "/clustermesh.v1.Relay/Open",
+    "/clustermesh.v1.Svids/Sign",
+    "/clustermesh.v1.Svids/SignJwt",
+    "/clustermesh.v1.Trust/Version",
+    crate::trust::REFRESH,
+];
+
+/// Whether an admitted caller may use this path. The call then checks its rights, as on the client port.
+pub(super) fn serves(caller: &Caller, path: &str) -> bool {
+    match caller.peer() {
+        Some(_) => PEER_CALLS.contains(&path),
+        None => MACHINE_CALLS.contains(&path),
+    }
+}
 
 struct Entry {
     shared: Arc<Shared>,
@@ -43,7 +71,11 @@ struct Entry {
     known: Mutex<VecDeque<IpAddr>>,
     /// For unknown and known addresses. Each has one for silent connections, because all may share a proxy's address.
     pools: [[PendingConnections; 2]; 2],
-    permits: Permits,
+    /// Machines have their own, so that they cannot crowd out peers.
+    peers: Permits,
+    machines: Permits,
+    /// `None` unless machines may join.
+    enrolment: Option<EntryEnrolment>,
 }
 
 /// One IPv6 host has a whole /64.
@@ -54,18 +86,30 @@ fn host_of(address: IpAddr) -> IpAddr {
     }
 }
 
-pub(super) async fn accept(socket: TcpListener, shared: &Arc<Shared>, drain: &Drain) {
+pub(super) async fn accept(
+    socket: TcpListener,
+    enrolment: Option<EntryEnrolment>,
+    shared: &Arc<Shared>,
+    drain: &Drain,
+) {
     let (limits, evicted) = (&shared.limits, &shared.metrics.unfinished_evicted);
     let most = limits.max_unfinished_connections;
     let pool = || PendingConnections::new("entry port", most, evicted.clone());
+    let of_machines = match enrolment {
+        Some(_) => limits.max_connections + EntryEnrolment::CONNECTIONS_MAX,
+        None => 0,
+    };
     let entry = Arc::new(Entry {
         shared: Arc::clone(shared),
         known: Mutex::default(),
         pools: std::array::from_fn(|_| [pool(), pool().with_random_drop()]),
-        permits: Permits::new(limits.max_connections, CONNECTIONS_OF_ONE_PEER_MAX),
+        peers: Permits::new(limits.max_connections, CONNECTIONS_OF_ONE_PEER_MAX),
+        machines: Permits::new(limits.max_connections, CONNECTIONS_OF_ONE_MACHINE_MAX),
+        enrolment,
     });
     // There is always room for a newcomer, which then displaces another one.
-    let listener = Listener::queueing("the entry port", socket, limits.max_connections + 5 * most);
+    let room = limits.max_connections + of_machines + 5 * most;
+    let listener = Listener::queueing("the entry port", socket, room);
     let connection = |stream: TcpStream, remote: SocketAddr| {
         Arc::clone(&entry).serve(stream, remote, drain.clone())
     };
@@ -92,17 +136,35 @@ impl Entry {
         }
         drop(waiting);
         let mut begun = speaking.begin(host);
+        if let Some(enrolment) = &self.enrolment {
+            let hello = tokio::select! {
+                hello = timeout(limit, Hello::peek(&stream)) => hello,
+                () = begun.1.told() => return,
+            };
+            let Ok(hello) = hello else {
+                shared.metrics.handshakes_failed.inc();
+                return;
+            };
+            if hello.is_enrolling {
+                drop(begun);
+                return Box::pin(enrolment.serve(stream, remote, host)).await;
+            }
+        }
         let Some((tls, caller)) = shake_hands(shared, stream, remote, &mut begun.1).await else {
             return;
         };
+        let caller = Arc::new(Caller::clone(&caller).at_entry_port());
         let caller = shared.services.admitted(caller);
-        let permit = caller.peer().map(|_| self.permits.take(caller.holder()));
-        let Some(Ok(_permit)) = permit else {
+        let is_peer = caller.peer().is_some();
+        let is_machine = self.enrolment.is_some() && caller.is_machine_at_entry_port();
+        let permits = is_peer.then_some(&self.peers);
+        let permits = permits.or(is_machine.then_some(&self.machines));
+        let Some(Ok(_permit)) = permits.map(|permits| permits.take(caller.holder())) else {
             shared.metrics.entry_refused.inc();
             debug!(%remote, role = ?caller.role(), "the entry port has refused a connection");
             return;
         };
-        if !is_known {
+        if is_peer && !is_known {
             let mut known = self.known.lock();
             if known.len() >= KNOWN_ADDRESSES_MAX {
                 known.pop_front();

@@ -7,6 +7,7 @@ use clustermesh_api::v1::Membership;
 use clustermesh_process::TaskGroup;
 use tokio::sync::watch;
 
+use crate::auth::Caller;
 use crate::config::Config;
 use crate::store::Store;
 use crate::trust::Trust;
@@ -14,31 +15,57 @@ use crate::trust::Trust;
 /// Shorter than the time for which a removed replica still runs, so that its agents hear of its successor.
 const READ_EVERY: Duration = Duration::from_millis(250);
 
+/// The record, and the addresses of the entry point.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Published {
+    record: Membership,
+    entry_points: Vec<String>,
+}
+
+impl Published {
+    /// The record for this member. One that came by the entry point gets no other addresses. Without any, it keeps its own.
+    #[must_use]
+    pub fn for_caller(&self, caller: &Caller) -> Membership {
+        let mut record = self.record.clone();
+        if caller.is_machine_at_entry_port() {
+            record.servers.clone_from(&self.entry_points);
+            record.enrolment_url = self.entry_points.first().cloned().unwrap_or_default();
+            record.calls_vms = false;
+        }
+        record
+    }
+}
+
 /// Starts the task that keeps the record current.
 pub fn publish(
-    config: &Config,
+    current: watch::Receiver<Arc<Config>>,
     store: &Store,
     trust: Arc<Trust>,
     tasks: &mut TaskGroup,
-) -> watch::Receiver<Membership> {
+) -> watch::Receiver<Published> {
+    let config = Arc::clone(&current.borrow());
     let enrolment = config.enrolment.as_ref().zip(config.listen_enrolment);
     let url = enrolment.and_then(|(section, listen)| section.own_url(listen));
-    let agent_settings = super::shared_settings::publish(config, store, tasks);
+    let agent_settings = super::shared_settings::publish(&config, store, tasks);
     let (store, client_port) = (store.clone(), config.listen_client.port());
     let calls_vms = config.store_copy.is_some();
-    let read = move || Membership {
+    let record = move || Membership {
         calls_vms,
         trust_version: trust.version(),
         agent_settings: agent_settings(),
         servers: server_urls(&store, url.as_deref(), client_port),
         enrolment_url: url.clone().unwrap_or_default(),
     };
+    let read = move || Published {
+        record: record(),
+        entry_points: current.borrow().machines_entry_points().unwrap_or_default(),
+    };
     let (published, receiver) = watch::channel(read());
     tasks.spawn("membership", keep_current(published, read));
     receiver
 }
 
-async fn keep_current(published: watch::Sender<Membership>, read: impl Fn() -> Membership) {
+async fn keep_current(published: watch::Sender<Published>, read: impl Fn() -> Published) {
     loop {
         tokio::time::sleep(READ_EVERY).await;
         let current = read();

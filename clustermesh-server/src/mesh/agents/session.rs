@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use clustermesh_api::limits::SESSION_QUEUE_MESSAGES;
 use clustermesh_api::v1::node_session_server::NodeSession;
-use clustermesh_api::v1::{Membership, SessionRequest, SessionResponse};
+use clustermesh_api::v1::{SessionRequest, SessionResponse};
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_process::Drain;
 use parking_lot::Mutex;
@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::auth::{Caller, PERMISSION_DENIED, Role};
 use crate::mesh::agents::call_backs::CallBacks;
+use crate::mesh::agents::membership::Published;
 use crate::mesh::agents::registry::Registry;
 use crate::mesh::planner::Planner;
 use crate::metrics::SessionMetrics;
@@ -35,7 +36,7 @@ struct Shared {
     planner: Planner,
     registry: Registry,
     call_backs: CallBacks,
-    membership: watch::Receiver<Membership>,
+    membership: watch::Receiver<Published>,
     metrics: SessionMetrics,
     drain: Drain,
     /// Nodes whose sessions have ended, until they are back or lost: one wait for each, which ends when its sender
@@ -62,7 +63,7 @@ impl NodeSessionService {
         settings: Arc<ClusterSettings>,
         planner: Planner,
         registry: Registry,
-        membership: watch::Receiver<Membership>,
+        membership: watch::Receiver<Published>,
         metrics: SessionMetrics,
         drain: Drain,
     ) -> Self {

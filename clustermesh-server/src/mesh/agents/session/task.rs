@@ -363,7 +363,7 @@ impl SessionTask {
                 () = self.shared.drain.draining() => break End::Stopping,
                 // It goes ahead of claims, which a removed replica never answers.
                 Ok(()) = membership.changed(), if open.follows_membership => {
-                    let record = Answer::Membership(membership.borrow_and_update().clone());
+                    let record = Answer::Membership(membership.borrow_and_update().for_caller(&self.caller));
                     if let Err(end) = self.send(record, open.ttl).await {
                         break end;
                     }
