@@ -69,6 +69,7 @@ async fn run_once(config: Config) -> anyhow::Result<()> {
     if config.machine.is_some() {
         dial::mark_connections(egress::CONTROL_MARK);
     }
+    dial::use_proxy(config.server.proxy());
     let mut registry = Registry::default();
     let admin = config.admin;
     let opening = Box::pin(Handles::open(config, &mut registry));

@@ -23,7 +23,7 @@ use clustermesh_process::files::install;
 use tokio::time::{Instant, sleep};
 
 use crate::settings::{self, Place};
-use crate::{clock, place, resolver, service};
+use crate::{clock, place, proxy, resolver, service};
 use clustermesh_node::dns::config::Dns;
 
 /// Longest wait until the agent is a member.
@@ -159,7 +159,8 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
         node,
         proof,
     };
-    let member = admitted(&asking).await?;
+    proxy::choose(&asking.url).await;
+    let member = proxy::settle(&asking, admitted(&asking).await?).await;
     check_clock(&member)?;
     let text = settings::text(&member, &Place::default())?;
     let config = agent::parse_config(&text).context("the server's answer")?;
@@ -250,7 +251,9 @@ fn own_name(given: Option<&str>, host_name: &str) -> anyhow::Result<String> {
 
 /// Writes the whole file or nothing, even if the disk is full or `join` is killed, because `leave` reads it.
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
-    install(path, text.as_bytes(), 0o666)
+    // A proxy's URL may hold a password.
+    let is_secret = text.contains("https_proxy");
+    install(path, text.as_bytes(), if is_secret { 0o600 } else { 0o666 })
         .with_context(|| format!("cannot write {}", path.display()))
 }
 

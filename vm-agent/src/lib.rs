@@ -9,6 +9,7 @@ mod inspect;
 mod join;
 mod leave;
 mod place;
+mod proxy;
 mod resolver;
 mod service;
 mod settings;
@@ -157,6 +158,7 @@ pub fn main() -> ExitCode {
             return ExitCode::from(clustermesh_process::EXIT_BAD_CONFIGURATION);
         }
     };
+    dial::use_proxy(config.server.proxy());
     let ended = match arguments.command {
         Command::Status { output } => runtime.block_on(status::run(&config, output)),
         Command::LogLevel(args) => runtime.block_on(inspect::run(&config, Some(args))),

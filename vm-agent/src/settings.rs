@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use clustermesh_api::stand_in::POOL_OCTETS;
 use clustermesh_api::v1::EnrolResponse;
 use clustermesh_client::TlsPaths;
+use clustermesh_process::dial;
 use serde::Serialize;
 
 /// The agent's configuration.
@@ -30,6 +31,10 @@ struct Written<'a> {
 #[derive(Serialize)]
 struct Server<'a> {
     endpoints: &'a [String],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    https_proxy: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    no_proxy: Option<String>,
     tls: Tls,
 }
 
@@ -79,6 +84,15 @@ pub fn tunnel_address(seed: &impl Hash) -> Ipv4Addr {
     Ipv4Addr::new(first, rest[0], rest[1], rest[2])
 }
 
+/// Dumps recognise a password only in a URL that has a scheme.
+fn with_scheme(proxy: String) -> String {
+    if proxy.contains("://") {
+        proxy
+    } else {
+        format!("http://{proxy}")
+    }
+}
+
 /// Makes the configuration from the server's answer. The cluster's settings for all machines cannot change this
 /// machine's identity.
 ///
@@ -86,6 +100,9 @@ pub fn tunnel_address(seed: &impl Hash) -> Ipv4Addr {
 /// Those settings are no TOML.
 pub fn text(member: &EnrolResponse, place: &Place) -> anyhow::Result<String> {
     let TlsPaths { ca, cert, key } = tls_files();
+    let (https_proxy, no_proxy) = dial::proxy()
+        .map(|proxy| (with_scheme(proxy.url), proxy.exceptions))
+        .unzip();
     let written = Written {
         node: &member.node,
         cluster: &member.cluster,
@@ -93,6 +110,8 @@ pub fn text(member: &EnrolResponse, place: &Place) -> anyhow::Result<String> {
         underlay_devices: place.device.as_deref().map(|device| [device]),
         server: Server {
             endpoints: &member.servers,
+            https_proxy,
+            no_proxy,
             tls: Tls { ca, cert, key },
         },
         machine: Machine {

@@ -272,7 +272,7 @@ impl Connector {
         let stream: Box<dyn Transport> = match &self.route {
             Some(route) => route.open(&endpoint.host, endpoint.port).await?,
             None => {
-                let stream = dial::connect((endpoint.host.as_str(), endpoint.port)).await?;
+                let stream = dial::connect_server(&endpoint.host, endpoint.port).await?;
                 stream.set_nodelay(true)?;
                 Box::new(stream)
             }

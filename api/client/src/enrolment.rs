@@ -224,7 +224,7 @@ async fn connect(asking: &Enrolling) -> Result<Option<TlsStream<TcpStream>>, Cli
     };
     let stream = match timeout(
         CONNECT_TIMEOUT,
-        clustermesh_process::dial::connect((host, port)),
+        clustermesh_process::dial::connect_server(host, port),
     )
     .await
     {

@@ -38,7 +38,7 @@ pub async fn probe_servers(
 
 async fn probe(tls: ClientTls, cluster: String, endpoint: Endpoint) -> Option<String> {
     let name = endpoint.tls_name?;
-    let stream = dial::connect((endpoint.host.as_str(), endpoint.port)).await;
+    let stream = dial::connect_server(&endpoint.host, endpoint.port).await;
     let connection = tls.connect(name, stream.ok()?).await.ok()?;
     // The CA may have certified a node for its own address, or another cluster's server.
     let subject = connection.peer_subject().ok()?;

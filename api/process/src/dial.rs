@@ -3,22 +3,47 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::OnceLock;
+use std::sync::{OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use tokio::net::{TcpSocket, TcpStream, ToSocketAddrs, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::proxy::Proxy;
+
 /// As in Happy Eyeballs (RFC 8305).
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 const ADDRESSES_MAX: usize = 32;
 
 static MARK: OnceLock<u32> = OnceLock::new();
+static PROXY: RwLock<Option<Proxy>> = RwLock::new(None);
 
 /// Gives all further connections this `SO_MARK`. Only the first call counts.
 pub fn mark_connections(mark: u32) {
     MARK.get_or_init(|| mark);
+}
+
+/// Sets the proxy for all further calls of [`connect_server`].
+pub fn use_proxy(proxy: Option<Proxy>) {
+    *PROXY.write().unwrap_or_else(PoisonError::into_inner) = proxy;
+}
+
+/// The proxy of [`use_proxy`].
+#[must_use]
+pub fn proxy() -> Option<Proxy> {
+    PROXY.read().unwrap_or_else(PoisonError::into_inner).clone()
+}
+
+/// Connects to a server of the own cluster, through this process's proxy if it has one.
+///
+/// # Errors
+/// As [`connect`], or the proxy refuses.
+pub async fn connect_server(host: &str, port: u16) -> io::Result<TcpStream> {
+    match proxy() {
+        Some(proxy) => Box::pin(proxy.connect(host, port)).await,
+        None => connect((host, port)).await,
+    }
 }
 
 /// Connects to the first address of `to` that accepts.

@@ -20,6 +20,7 @@ mod metrics;
 #[cfg(target_os = "linux")]
 pub mod notify;
 pub mod permits;
+pub mod proxy;
 pub mod readiness;
 pub mod redact;
 pub mod release;

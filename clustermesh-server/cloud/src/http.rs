@@ -224,7 +224,7 @@ impl Client {
         let endpoint = request.endpoint;
         let answer = self.0.send(request.build()?).await.map_err(|error| {
             let kind = match error {
-                CaFile(_) | ProxyUrl => ErrorKind::Invalid,
+                CaFile(_) | ProxyUrl(_) => ErrorKind::Invalid,
                 TooLarge(_) => ErrorKind::Unexpected,
                 Unavailable(_) => ErrorKind::Unavailable,
             };

@@ -3,8 +3,6 @@
 //! No redirect is followed: requests carry secrets, so the configuration alone says who is asked. Each request has a
 //! connection of its own. Calls are rare, and a pooled connection that a NAT gateway has forgotten would stall a failover.
 
-mod proxy;
-
 use std::io;
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -14,6 +12,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clustermesh_process::TlsError;
+pub use clustermesh_process::proxy::Proxy;
+use clustermesh_process::proxy::{Hop, MalformedUrl};
 use clustermesh_process::tls::strangers::outside_config;
 use http::uri::Scheme;
 use http::{Request, Response, Uri};
@@ -23,7 +23,6 @@ use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-pub use proxy::{Hop, Proxy};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -47,10 +46,8 @@ pub enum Error {
     #[error(transparent)]
     CaFile(TlsError),
     /// The proxy's URL cannot be used.
-    #[error(
-        "HTTPS_PROXY or `https_proxy` is not http://[USER:PASSWORD@]HOST:PORT; correct it, or set `https_proxy = \"\"` for none"
-    )]
-    ProxyUrl,
+    #[error(transparent)]
+    ProxyUrl(#[from] MalformedUrl),
     /// The body is over this limit.
     #[error("the answer has more than {0} bytes")]
     TooLarge(usize),

@@ -160,6 +160,7 @@ fn apply(
             (new, change.entries.keys().collect())
         }
     };
+    dial::use_proxy(settings.proxy.clone());
     running.connect(settings, tasks);
     let mut table = running.table.lock();
     table.network.settings = settings.clone();

@@ -214,8 +214,23 @@ pub struct Server {
     /// Name in the server's certificate, when it is not the endpoint's host.
     #[serde(default)]
     pub server_name: Option<String>,
+    /// HTTP proxy for the connections to them; empty = none.
+    #[serde(default)]
+    pub https_proxy: String,
+    /// Hosts that are dialled without it, as in `NO_PROXY`.
+    #[serde(default)]
+    pub no_proxy: String,
     /// Certificates.
     pub tls: Option<Tls>,
+}
+
+impl Server {
+    /// The environment does not count, because a node's proxy is for the internet, and not for its own cluster.
+    #[must_use]
+    pub fn proxy(&self) -> Option<clustermesh_process::proxy::Proxy> {
+        let (url, exceptions) = (self.https_proxy.as_str(), self.no_proxy.as_str());
+        clustermesh_process::proxy::Proxy::new(Some(url), Some(exceptions), |_| None)
+    }
 }
 
 /// PEM files.

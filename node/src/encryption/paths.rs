@@ -305,6 +305,7 @@ impl Task {
         Settings {
             servers: moved.unwrap_or(client.endpoints),
             server_name: client.server_name,
+            proxy: config.server.proxy(),
             tls: client.tls.map(|tls| [tls.ca, tls.cert, tls.key]),
             interfaces: DEVICE_NAMES.map(str::to_owned).into(),
             ports: [port, port.saturating_add(1)],

@@ -44,6 +44,9 @@ pub struct Settings {
     pub servers: Vec<String>,
     /// The name in their certificates, if it is not their host.
     pub server_name: Option<String>,
+    /// The HTTP proxy that leads to them.
+    #[serde(default)]
+    pub proxy: Option<clustermesh_process::proxy::Proxy>,
     /// CA, certificate and key.
     pub tls: Option<[PathBuf; 3]>,
     /// Names of its WireGuard devices.

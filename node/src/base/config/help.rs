@@ -9,6 +9,8 @@ const OWN: &str = r#"A small configuration:
 
   [server]
   endpoints = ["https://s1.example.net:2379"] # read again while the agent runs
+  https_proxy = ""             # http://[USER:PASSWORD@]HOST:PORT of a proxy that leads to them; none
+  no_proxy = ""                # hosts that are dialled without it, as in NO_PROXY
 
   [server.tls]
   ca = "ca.crt"                # names of files are relative to this one's directory

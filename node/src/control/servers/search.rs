@@ -51,7 +51,8 @@ impl Search {
     pub(super) async fn round(&mut self, config: &Config, learnt: &Learnt) -> Vec<String> {
         let known = learnt.candidates();
         let answering = probe(config, &known).await;
-        if !answering.is_empty() {
+        // A proxy leads to no node, and its owner would see a scan.
+        if !answering.is_empty() || config.server.proxy().is_some() {
             return answering;
         }
         if self.nodes.is_none() {

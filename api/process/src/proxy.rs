@@ -1,26 +1,40 @@
-//! Pure: which connections go through the HTTP proxy.
+//! Decides which connections go through the HTTP proxy, and opens them with `CONNECT`. TLS still runs from end to end.
 
 use std::fmt;
+use std::io;
 use std::net::IpAddr;
 
 use http::uri::Scheme;
 use http::{HeaderValue, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
 use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
-use crate::Error;
+use crate::dial;
 
 const LOOPBACK: &str = "localhost,127.0.0.0/8,::1";
 /// Link-local addresses, and the IPv6 addresses and the name that AWS and GCP give their metadata services. A proxy would
 /// reach those of its own machine, and return that machine's credentials.
 const METADATA: &str =
     "169.254.0.0/16,fe80::/10,fd00:ec2::/32,fd20:ce::254,metadata.google.internal";
+const RESPONSE_BYTES_MAX: usize = 8 << 10;
+
+/// The proxy's URL cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "HTTPS_PROXY or `https_proxy` is not http://[USER:PASSWORD@]HOST:PORT; correct it, or set `https_proxy = \"\"` for none"
+)]
+pub struct MalformedUrl;
 
 /// An HTTP proxy, and the hosts that are dialled without it.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proxy {
-    url: String,
-    exceptions: String,
+    /// As in `HTTPS_PROXY`.
+    pub url: String,
+    /// As in `NO_PROXY`.
+    pub exceptions: String,
 }
 
 /// The URL may hold a password.
@@ -65,23 +79,69 @@ impl Proxy {
     ///
     /// # Errors
     /// The host needs the proxy, whose URL is malformed.
-    pub fn hop(&self, host: &str, port: u16) -> Result<Option<Hop>, Error> {
+    pub fn hop(&self, host: &str, port: u16) -> Result<Option<Hop>, MalformedUrl> {
         if is_exempt(METADATA, host, port) || is_exempt(&self.exceptions, host, port) {
             return Ok(None);
         }
-        parse(&self.url).map(Some).ok_or(Error::ProxyUrl)
+        parse(&self.url).map(Some).ok_or(MalformedUrl)
     }
 
     /// The same for a request. Plain HTTP is always direct, because the proxy would see its secrets.
     ///
     /// # Errors
     /// As [`Self::hop`].
-    pub fn hop_for(&self, url: &Uri) -> Result<Option<Hop>, Error> {
+    pub fn hop_for(&self, url: &Uri) -> Result<Option<Hop>, MalformedUrl> {
         if url.scheme() != Some(&Scheme::HTTPS) {
             return Ok(None);
         }
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
         self.hop(host, url.port_u16().unwrap_or(443))
+    }
+
+    /// Connects through the proxy, unless the host is an exception. The caller sets the timeout.
+    ///
+    /// # Errors
+    /// The proxy or the host refuses, or cannot be reached.
+    pub async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
+        let Some(hop) = self.hop(host, port).map_err(io::Error::other)? else {
+            return dial::connect((host, port)).await;
+        };
+        let (opened, proxy) = (tunnel(&hop, host, port).await, &hop.address);
+        opened.map_err(|error| io::Error::other(format!("proxy {proxy}: {error}")))
+    }
+}
+
+async fn tunnel(hop: &Hop, host: &str, port: u16) -> io::Result<TcpStream> {
+    let target = if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    };
+    let basic = hop.authorization.as_ref().and_then(|of| of.to_str().ok());
+    let header = basic.map_or_else(String::new, |basic| {
+        format!("Proxy-Authorization: {basic}\r\n")
+    });
+    let mut stream = dial::connect(hop.address.as_str()).await?;
+    let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{header}\r\n");
+    stream.write_all(request.as_bytes()).await?;
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        if head.len() >= RESPONSE_BYTES_MAX {
+            return Err(io::Error::other("its response header is too long"));
+        }
+        head.push(stream.read_u8().await?);
+    }
+    let head = String::from_utf8_lossy(&head);
+    let status = head.split_whitespace().nth(1).unwrap_or_default();
+    match status.parse::<u16>() {
+        Ok(200..300) => Ok(stream),
+        Ok(407) => Err(io::Error::other(
+            "it answers 407; put a valid USER:PASSWORD@ into its URL, percent-encoded",
+        )),
+        Ok(status) => Err(io::Error::other(format!(
+            "it answers {status}; allow CONNECT to {target} there, or add the host to NO_PROXY"
+        ))),
+        Err(_) => Err(io::Error::other("its response is not HTTP")),
     }
 }
 

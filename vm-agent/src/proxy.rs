@@ -1,0 +1,53 @@
+//! Decides whether a machine that joins reaches its servers through the proxy in `HTTPS_PROXY`.
+//!
+//! The choice holds for this process, and `join` writes it into the configuration: a service has not the shell's environment.
+
+use std::time::Duration;
+
+use clustermesh_api::v1::EnrolResponse;
+use clustermesh_client::enrolment::{Enrolling, enrol};
+use clustermesh_process::dial;
+use clustermesh_process::proxy::Proxy;
+use tokio::time::timeout;
+
+use crate::settings;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+fn host_and_port(url: &str) -> Option<(&str, u16)> {
+    let authority = url.strip_prefix("https://")?.trim_end_matches('/');
+    let (host, port) = authority.rsplit_once(':')?;
+    Some((host.trim_matches(['[', ']']), port.parse().ok()?))
+}
+
+/// Uses the environment's proxy for `url`. Many hosts have one only for the internet, so a refusal leaves a direct way open.
+pub async fn choose(url: &str) {
+    let proxy = Proxy::new(None, None, |name| std::env::var(name).ok());
+    let (Some(proxy), Some((host, port))) = (proxy, host_and_port(url)) else {
+        return;
+    };
+    if matches!(proxy.hop(host, port), Ok(None)) {
+        return;
+    }
+    let proxied = timeout(CONNECT_TIMEOUT, proxy.connect(host, port)).await;
+    if let Err(error) = proxied.unwrap_or_else(|late| Err(late.into()))
+        && let Ok(Ok(_)) = timeout(CONNECT_TIMEOUT, dial::connect((host, port))).await
+    {
+        println!("HTTPS_PROXY does not lead to {url} ({error}); connecting directly");
+        return;
+    }
+    dial::use_proxy(Some(proxy));
+}
+
+/// Only an entry point relays for a machine. Other ports must see its own address, so it asks those again without the proxy.
+pub async fn settle(asking: &Enrolling, member: EnrolResponse) -> EnrolResponse {
+    let Some(proxy) = dial::proxy().filter(|_| !member.by_entry_point) else {
+        return member;
+    };
+    dial::use_proxy(None);
+    let direct = enrol(asking, &settings::tls_files()).await;
+    direct.unwrap_or_else(|_| {
+        dial::use_proxy(Some(proxy));
+        member
+    })
+}
