@@ -7,7 +7,7 @@ use clustermesh_node_core::encryption::relay::{FRAME_BYTES_MAX, Frame, is_data, 
 use clustermesh_relay_core::channels::Channels;
 use clustermesh_relay_core::probe::{Keys, Probe, knows_shapes, sender_of};
 use clustermesh_relay_core::shape::Shape;
-use clustermesh_relay_core::switch::{Party, Switch};
+use clustermesh_relay_core::switch::{OWN_LINK, Party, Switch};
 use clustermesh_relay_core::wire::{
     Greeter, Label, binding_request, binding_response, bound_address, runs,
 };
@@ -45,10 +45,18 @@ pub(crate) fn message(bytes: &[u8]) -> bool {
     let Some(mut datagram) = message.datagram else {
         return false;
     };
-    let mut switch = Switch::new(1);
+    let mut switch = Switch::new(1).of_cluster("east".to_owned());
     let node = switch.open(Party::Node("n1".to_owned()));
     switch.open(Party::Peer("north".to_owned()));
     let west = switch.open(Party::Peer("west".to_owned()));
+    let machine = switch.open(Party::Machine("v1".to_owned()));
+    let mut own = datagram.clone();
+    if let Ok(receiver) = switch.route(machine, &mut own, Duration::ZERO) {
+        assert_eq!(own.from_node, "v1");
+        assert_eq!(own.link == OWN_LINK, [node, machine].contains(&receiver));
+        assert_eq!(own.link == OWN_LINK, own.cluster == "east");
+    }
+    switch.close(machine);
     let Ok(receiver) = switch.route(west, &mut datagram, Duration::ZERO) else {
         return false;
     };
@@ -66,14 +74,20 @@ pub(crate) fn message_seeds() -> Vec<Vec<u8>> {
         to_port: 51_872,
         data: [4_u8, 0, 0, 0].repeat(16).into(),
         segment: 32,
-        link: 2,
+        link: 0,
         udp: false,
     };
-    let message = RelayMessage {
-        datagram: Some(datagram),
-        ..RelayMessage::default()
-    };
-    vec![message.encode_to_vec()]
+    let encoded = [2, OWN_LINK].map(|link| {
+        let message = RelayMessage {
+            datagram: Some(RelayDatagram {
+                link,
+                ..datagram.clone()
+            }),
+            ..RelayMessage::default()
+        };
+        message.encode_to_vec()
+    });
+    encoded.into()
 }
 
 /// Anything that comes to the relay's UDP port, or to a forwarder's raw socket.

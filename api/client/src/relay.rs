@@ -38,6 +38,7 @@ const SILENT_HEARTBEATS_MAX: u32 = 5;
 /// Pauses after a replica has answered that it has the other link already. It may be the only replica.
 const TRY_ANOTHER: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(30));
 /// A replica dials two links to a peer. Their numbers in this metadata differ only in the lowest bit.
+/// A machine's streams all have the same number, and a replica takes one of them.
 pub const SLOT_METADATA: &str = "clustermesh-slot";
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 

@@ -62,6 +62,7 @@ fn any_node() -> impl Strategy<Value = Node> {
         sending: Some(crate::records::NodeSending::default()),
         srv6_block: "5f00::/48".to_owned(),
         behind_nat: true,
+        relayed: true,
         reduced: true,
         other_addresses: vec![[192, 0, 2, 77].into()],
         virtual_addresses: vec![[192, 0, 2, 78].into()],

@@ -134,6 +134,9 @@ pub struct NodeExtension {
     /// Other networks cannot reach its addresses, so it opens the connections itself.
     #[serde(skip_serializing_if = "is_default")]
     pub behind_nat: bool,
+    /// Its session comes by the entry point. The servers relay between it and their other nodes, until those find a better path.
+    #[serde(skip_serializing_if = "is_default")]
+    pub relayed: bool,
     /// The SRv6 block in which it has its SIDs; empty = it has none. Its cluster and its pod CIDRs decide the rest of its locator.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub srv6_block: String,

@@ -1,4 +1,5 @@
 //! `clustermesh.v1.Relay`: forwards WireGuard datagrams between this cluster's nodes and the servers of its peers.
+//! It does the same between those nodes and machines that come by the entry port.
 //!
 //! Nodes connect only to their own servers, so they need neither a peer's CA nor a route to it. Every replica relays by itself,
 //! also without a leader.
@@ -32,6 +33,7 @@ use crate::auth::{Caller, Role};
 use crate::config::{Config, PeerConfig};
 use crate::mesh::peering::{AddressBook, client_config, route_out};
 use crate::mesh::reader::StateReader;
+use crate::mesh::replica_health::ReplicaHealth;
 use crate::metrics::{ClusterLabels, RelayMetrics};
 use crate::store::Store;
 use streams::Streams;
@@ -43,11 +45,13 @@ const STREAMS_OF_ONE_MAX: usize = 16;
 const QUEUED_BYTES_MAX: usize = 64 << 20;
 /// A replica that stops relays data for so long. Nodes leave it within 0.7 s and two round trips.
 const DRAIN_FOR: Duration = Duration::from_secs(2);
+const COUNT_REPLICAS_EVERY: Duration = Duration::from_secs(1);
 
 /// The service. Clones share the streams.
 #[derive(Clone)]
 pub struct RelayService {
     store: Store,
+    replicas: ReplicaHealth,
     config: watch::Receiver<Arc<Config>>,
     streams: Arc<Mutex<Streams>>,
     permits: Arc<Permits>,
@@ -68,15 +72,23 @@ impl RelayService {
     #[must_use]
     pub fn new(
         store: &Store,
+        replicas: ReplicaHealth,
         config: watch::Receiver<Arc<Config>>,
         metrics: &RelayMetrics,
         drain: &Drain,
     ) -> Self {
-        let mbits = config.borrow().limits.max_relay_mbits_per_peer;
+        let first = Arc::clone(&config.borrow());
+        let mbits = first.limits.max_relay_mbits_per_peer;
+        let own = first
+            .cluster
+            .as_ref()
+            .filter(|_| first.has_entry_for_machines());
+        let streams = Streams::new(mbits, own.map(|own| own.name.clone()), metrics.clone());
         Self {
             store: store.clone(),
+            replicas,
             config,
-            streams: Arc::new(Mutex::new(Streams::new(mbits, metrics.clone()))),
+            streams: Arc::new(Mutex::new(streams)),
             permits: Arc::new(Permits::new(STREAMS_MAX, STREAMS_OF_ONE_MAX)),
             budget: Budget::new(QUEUED_BYTES_MAX),
             metrics: metrics.clone(),
@@ -84,13 +96,14 @@ impl RelayService {
         }
     }
 
-    /// Keeps links to each relayed peer that can be dialled, and the UDP ports while any peer is relayed. Ends with the drain.
+    /// Keeps links to each relayed peer that can be dialled, and the UDP ports while it relays for anybody. Ends with the drain.
     pub async fn run(mut self, addresses: AddressBook) {
         let mut running: HashMap<String, (PeerConfig, TaskGroup)> = HashMap::new();
         let mut listening: Option<TaskGroup> = None;
         loop {
             let config = Arc::clone(&self.config.borrow_and_update());
-            let is_relaying = config.peers.iter().any(|peer| peer.relay);
+            let is_relaying =
+                config.has_entry_for_machines() || config.peers.iter().any(|peer| peer.relay);
             listening = is_relaying.then(|| listening.unwrap_or_else(|| self.listen(&config)));
             let mut before = std::mem::take(&mut running);
             let peers = config.peers.iter();
@@ -132,7 +145,20 @@ impl RelayService {
         {
             task.spawn("relay-udp", udp::listen(Arc::clone(&self.streams), address));
         }
+        if config.has_entry_for_machines() {
+            task.spawn("relay-replicas", self.clone().count_replicas());
+        }
         task
+    }
+
+    /// Lost replicas do not count, because all VMs would keep dialling for them. Never returns.
+    async fn count_replicas(self) {
+        loop {
+            let count = self.replicas.count_reachable(&self.store);
+            let count = u32::try_from(count).unwrap_or(u32::MAX);
+            self.streams.lock().set_replicas(count);
+            tokio::time::sleep(COUNT_REPLICAS_EVERY).await;
+        }
     }
 
     fn dial(&self, config: &Config, peer: &PeerConfig, addresses: &AddressBook) -> TaskGroup {
@@ -143,7 +169,7 @@ impl RelayService {
         let (relay, party) = (self.clone(), Party::Peer(peer.name.clone()));
         let has_udp = peer.via.is_none();
         let serve = move |endpoint: String, queue, incoming| {
-            let open = relay.add(party.clone(), queue);
+            let open = relay.add(&mut relay.streams.lock(), party.clone(), queue);
             async move {
                 tokio::select! {
                     status = open.serve(incoming, None) => status,
@@ -185,9 +211,14 @@ impl RelayService {
         let config = Arc::clone(&self.config.borrow());
         let mut relayed = config.peers.iter().filter(|peer| peer.relay);
         match caller.role() {
-            Role::Node { .. } if relayed.next().is_none() => Err(Status::failed_precondition(
-                "no peer in this server's [[peers]] has `relay = true`",
-            )),
+            Role::Node { name } if caller.is_machine_at_entry_port() => {
+                Ok(Party::Machine(name.clone()))
+            }
+            Role::Node { .. } if !config.has_entry_for_machines() && relayed.next().is_none() => {
+                Err(Status::failed_precondition(
+                    "no peer in this server's [[peers]] has `relay = true`",
+                ))
+            }
             Role::Node { name } => Ok(Party::Node(name.clone())),
             Role::Peer { cluster } if relayed.any(|peer| peer.name == *cluster) => {
                 Ok(Party::Peer(cluster.clone()))
@@ -212,9 +243,9 @@ impl RelayService {
         Ok((party, permit))
     }
 
-    fn add(&self, party: Party, queue: Queue) -> Open {
+    fn add(&self, streams: &mut Streams, party: Party, queue: Queue) -> Open {
         let counted = match party.clone() {
-            Party::Node(_) => self.metrics.node_streams.clone(),
+            Party::Node(_) | Party::Machine(_) => self.metrics.node_streams.clone(),
             Party::Peer(cluster) => {
                 let labels = ClusterLabels { cluster };
                 Gauge::clone(&self.metrics.peer_streams.get_or_create(&labels))
@@ -223,7 +254,7 @@ impl RelayService {
         counted.inc();
         Open {
             relay: self.clone(),
-            id: self.streams.lock().open(party, queue),
+            id: streams.open(party, queue),
             counted,
         }
     }
@@ -279,12 +310,15 @@ impl RelayService {
         })?;
         let slot = request.metadata().get(SLOT_METADATA);
         let slot: Option<u64> = slot.and_then(|slot| slot.to_str().ok()?.parse().ok());
-        if slot.is_some_and(|slot| self.streams.lock().has_slot(slot ^ 1)) {
+        let (queue, queued) = Queue::new(&self.budget);
+        // Twins are dialled at the same moment, so one lock covers the check and the new stream.
+        let mut streams = self.streams.lock();
+        if slot.is_some_and(|slot| streams.has_twin(&party, slot)) {
             return Err(Status::already_exists("this replica has the other link"));
         }
-        let (queue, queued) = Queue::new(&self.budget);
-        let open = self.add(party.clone(), queue);
-        self.streams.lock().accept(open.id, slot);
+        let open = self.add(&mut streams, party.clone(), queue);
+        streams.accept(open.id, slot);
+        drop(streams);
         let incoming = request.into_inner();
         // Either direction may outlive the other, and each holds memory.
         let permit = Arc::new(permit);

@@ -50,6 +50,13 @@ impl ReplicaHealth {
         }
     }
 
+    /// Counts this replica, and the others that take its messages.
+    pub(super) fn count_reachable(&self, store: &Store) -> usize {
+        let (members, faults) = (store.members(), self.faults.lock());
+        let is_lost = |id| faults.contains(&(id, Fault::Unreachable));
+        members.iter().filter(|member| !is_lost(member.id)).count()
+    }
+
     pub(super) fn conditions(&self, store: &Store) -> Vec<Condition> {
         self.set(
             store.member_id(),

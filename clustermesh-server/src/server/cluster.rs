@@ -147,7 +147,14 @@ pub(super) async fn start(
     tasks.spawn("conditions", mesh.clone().watch_conditions());
     tasks.spawn("peer-denials", mesh.clone().watch_denials());
     routes.add_service(MeshServer::new(mesh).max_decoding_message_size(MAX_GRPC_RECV_BYTES));
-    let relay = RelayService::new(store, parts.current.clone(), &metrics.relay, drain);
+    let replicas = parts.gossip.replicas.clone();
+    let relay = RelayService::new(
+        store,
+        replicas,
+        parts.current.clone(),
+        &metrics.relay,
+        drain,
+    );
     routes.add_service(relay.clone());
     tasks.spawn("relay", relay.run(parts.gossip.peers.addresses.clone()));
     let sessions = &parts.gossip.sessions;

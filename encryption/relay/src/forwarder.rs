@@ -1,4 +1,4 @@
-//! The process that probes the paths to the nodes of relayed peers, and carries relayed datagrams to and from the servers.
+//! The process that probes the paths to the nodes of relayed peers and to relayed VMs, and carries relayed datagrams to and from the servers.
 //!
 //! WireGuard knows nothing of relays: a relayed node's endpoint is an *alias*, a loopback address of the forwarder.
 //! The forwarder chooses paths, and the agent gives the devices their endpoints. It has no WireGuard key, and outlives the agent.
@@ -6,6 +6,7 @@
 //! On Kubernetes, a new forwarder starts beside the old one. Servers send to a node's newest stream, and devices answer where they
 //! last heard a peer, so traffic moves over by itself. The new one is ready once it has its paths, and the old one then ends.
 
+mod dialler;
 pub mod feed;
 mod ipv6_checksum;
 mod network;
@@ -22,7 +23,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::v1::RelayMessage;
-use clustermesh_client::relay::{Queue, keep, receive};
+use clustermesh_client::relay::{Queue, receive};
 use clustermesh_client::{ClientConfig, TlsPaths};
 use clustermesh_process::budget::Budget;
 use clustermesh_process::feed::{Change, follow};
@@ -40,6 +41,7 @@ use tracing::{info, warn};
 
 use crate::hop::Hop;
 use crate::udp::{BATCH_BYTES, Socket};
+use dialler::Dialler;
 use feed::{Event, Item, LOCK, SETTINGS, SOCKET, Settings};
 use network::{Network, Stream};
 use raw::Raw;
@@ -178,7 +180,7 @@ fn apply(
 struct Running {
     table: Shared,
     budget: Budget,
-    servers: BTreeMap<String, (ClientConfig, TaskGroup)>,
+    servers: BTreeMap<(Vec<String>, bool), (ClientConfig, TaskGroup)>,
     _tasks: TaskGroup,
 }
 
@@ -214,33 +216,35 @@ impl Running {
         names.iter().any(|of| if_nametoindex(of.as_str()).is_ok())
     }
 
-    /// Keeps a stream to each replica, because a peer's link may end at any of them.
+    /// Keeps a stream to each replica, because a peer's link, or another VM's stream, may end at any of them.
     fn connect(&mut self, settings: &Settings, tasks: &Tasks) {
         let mut before = std::mem::take(&mut self.servers);
-        for url in &settings.servers {
+        let is_entry_point = settings.is_entry_point;
+        let urls_of_one = if is_entry_point { usize::MAX } else { 1 };
+        for urls in settings.servers.chunks(urls_of_one) {
             let files = settings.tls.clone();
             let config = ClientConfig {
-                endpoints: vec![url.clone()],
+                endpoints: urls.to_vec(),
                 tls: files.map(|[ca, cert, key]| TlsPaths { ca, cert, key }),
                 server_name: settings.server_name.clone(),
             };
-            let known = before.remove(url).filter(|(used, _)| *used == config);
+            let key = (urls.to_vec(), is_entry_point);
+            let known = before.remove(&key).filter(|(used, _)| *used == config);
             let server = known.unwrap_or_else(|| {
-                let (table, mut group) = (Arc::clone(&self.table), tasks.group());
-                let each =
-                    move |url, queue, incoming| serve(Arc::clone(&table), url, queue, incoming);
-                let kept = keep(
-                    config.clone(),
-                    |_| false,
-                    None,
-                    None,
-                    self.budget.clone(),
-                    each,
-                );
-                group.spawn("relay-stream", kept);
+                let dialler = Dialler {
+                    config: config.clone(),
+                    table: Arc::clone(&self.table),
+                    budget: self.budget.clone(),
+                    tasks: tasks.clone(),
+                };
+                if !is_entry_point {
+                    return (config, dialler.stream(None).task);
+                }
+                let mut group = tasks.group();
+                group.spawn("relay-streams", dialler.reach_all_replicas());
                 (config, group)
             });
-            self.servers.insert(url.clone(), server);
+            self.servers.insert(key, server);
         }
     }
 }

@@ -218,6 +218,7 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
             .as_ref()
             .is_some_and(|own| !own.agent_version.is_empty()),
         is_behind_nat: node.extension.as_ref().is_some_and(|own| own.behind_nat),
+        is_relayed: node.extension.as_ref().is_some_and(|own| own.relayed),
         nat_address: node.extension.as_ref().and_then(|own| own.nat_address),
         device_address: node.extension.as_ref().and_then(|own| own.device_address),
         egress: node.extension.as_ref().and_then(|own| own.egress.clone()),

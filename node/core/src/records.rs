@@ -91,6 +91,8 @@ pub struct NodeRecord {
     pub is_ours: bool,
     /// Its addresses lead nowhere from outside its own network: it is reached through connections that it has opened.
     pub is_behind_nat: bool,
+    /// It comes by its cluster's entry point, whose servers relay between it and their other nodes.
+    pub is_relayed: bool,
     /// Address from which its connections come, as its server sees it.
     pub nat_address: Option<IpAddr>,
     /// Its address in its own network, if `underlay` does not say it.

@@ -130,6 +130,11 @@ pub async fn run(sessions: Sessions, drain: Drain) {
                 );
             }
             signals.session_failure.send_replace(Some(failure));
+            // This replica may be cut off from its group. Behind one address, only a new connection leads to another.
+            let model = sessions.node.reconciler.snapshot();
+            if model.is_some_and(|model| model.is_relayed()) {
+                sessions.client.hang_up();
+            }
         }
         sessions.node.inputs.report_again();
         backoff.reset_if_stable(started.elapsed());

@@ -1,4 +1,5 @@
-//! Paths to the nodes of peers with `relay`. The forwarder, a process of its own, probes and chooses them.
+//! Paths to the nodes of peers with `relay`, and between nodes and VMs that come by the entry point.
+//! The forwarder, a process of its own, probes and chooses them.
 //! This task starts and feeds it, replaces it if it hangs, and gives the devices the chosen endpoints.
 
 mod hung;
@@ -21,7 +22,9 @@ use clustermesh_node_core::encryption::unanswered::Unanswered;
 use clustermesh_node_core::health::reachability::NodeName;
 use clustermesh_process::feed::{Entries, Feed};
 use clustermesh_process::{Drain, Stopwatch};
-use clustermesh_relay::forwarder::feed::{Device, Event, Item, Keys, SETTINGS, SOCKET, Settings};
+use clustermesh_relay::forwarder::feed::{
+    Device, Event, Item, Keys, SETTINGS, SOCKET, Settings, is_alias,
+};
 use clustermesh_relay::forwarder::{self, Arguments};
 use futures_util::FutureExt as _;
 use tokio::process::{Child, Command};
@@ -44,7 +47,8 @@ const SILENT_POLLS_MAX: u32 = 5;
 const HUNG_POLLS_MAX: u32 = 15;
 /// A pair of devices counts as busy for so long after its last datagram.
 const BUSY_FOR: Duration = Duration::from_secs(3);
-const NO_FORWARDER: &str = "the forwarder is not running, or hangs, so relayed peers have no paths";
+const NO_FORWARDER: &str =
+    "the forwarder is not running, or hangs, so relayed peers and VMs have no paths";
 
 /// Runs this process as the forwarder. Call it before any file is open.
 ///
@@ -144,6 +148,7 @@ struct Task {
 impl Task {
     async fn run(mut self, moved: Arc<Notify>) {
         let mut relayed = self.feature.node.signals.relayed_peers.subscribe();
+        let mut own = self.feature.signals.has_relayed_nodes.subscribe();
         let mut polls = ticks::every(POLL_EVERY);
         let mut is_idle = false;
         loop {
@@ -152,6 +157,7 @@ impl Task {
                     self.silent_polls.fetch_add(1, Ordering::Relaxed);
                 }
                 () = moved.notified() => {}
+                Ok(()) = own.changed() => {}
                 Ok(()) = relayed.changed() => {
                     self.feature.node.inputs.report_again();
                 }
@@ -167,7 +173,7 @@ impl Task {
         }
     }
 
-    /// Returns true if there is nothing to do until the relayed peers change.
+    /// Returns true if there is nothing to do until the relayed peers or nodes change.
     fn pass(&mut self, clusters: Option<Vec<String>>) -> anyhow::Result<bool> {
         let Some(devices) = self.feature.devices.clone() else {
             self.feed.publish(Entries::new()).now_or_never();
@@ -180,18 +186,18 @@ impl Task {
             self.silent_polls.store(0, Ordering::Relaxed);
             return Ok(false);
         };
-        let mut peers = report.relayable_peers();
-        peers.retain(|peer| *peer.cluster != *self.feature.node.config.cluster);
-        let (peers, others): (Vec<_>, Vec<_>) = peers
-            .into_iter()
-            .partition(|peer| clusters.iter().any(|name| **name == *peer.cluster));
+        let is_idle = clusters.is_empty() && report.census.relayed == 0;
+        let (peers, others): (Vec<_>, Vec<_>) =
+            report.relayable_peers().into_iter().partition(|peer| {
+                peer.is_relayed || clusters.iter().any(|name| **name == *peer.cluster)
+            });
         let mut entries = self.entries(&devices, &peers);
-        if !clusters.is_empty() {
+        if !is_idle {
             entries.insert(SETTINGS.to_owned(), Item::Settings(self.settings()).into());
         }
         // Endpoints must not wait for the confirmation.
         self.feed.publish(entries).now_or_never();
-        let (is_served, is_idle) = (*self.feed.serving().borrow(), clusters.is_empty());
+        let is_served = *self.feed.serving().borrow();
         let is_alive = is_served && self.silent_polls.load(Ordering::Relaxed) <= SILENT_POLLS_MAX;
         let lacks_forwarder = !is_alive && !is_idle;
         self.feature.findings.set(
@@ -234,7 +240,12 @@ impl Task {
         // An earlier setting may have left them on a relay.
         let mut is_clean = true;
         for peer in others {
-            if let (Some(_), Some(direct)) = (peer.status.endpoint.filter(is_relayed), peer.direct)
+            // Within the cluster, other loopback ports belong to `[relay]`.
+            let is_own = *peer.cluster == *self.feature.node.config.cluster;
+            let is_left = |endpoint| is_alias(endpoint) || (!is_own && is_relayed(&endpoint));
+            if let Some(direct) = peer
+                .direct
+                .filter(|_| peer.status.endpoint.is_some_and(is_left))
             {
                 devices.send_to(&peer.key, direct)?;
                 is_clean = false;
@@ -290,6 +301,7 @@ impl Task {
                 direct: peer.direct,
                 is_busy: now < known.busy_until,
                 unanswered_bytes: known.unanswered.bytes(),
+                is_on_demand: peer.is_relayed,
             };
             entries.insert(peer.key.to_string(), Item::Device(device).into());
             self.known.insert(peer.key, known);
@@ -302,8 +314,10 @@ impl Task {
         let (client, port) = (config.client(), config.encryption.port);
         let moved = signals.server_endpoints.borrow().clone();
         let mtu = signals.underlay.borrow().wireguard_mtu as usize;
+        let model = self.feature.node.reconciler.snapshot();
         Settings {
             servers: moved.unwrap_or(client.endpoints),
+            is_entry_point: model.is_some_and(|model| model.is_relayed()),
             server_name: client.server_name,
             proxy: config.server.proxy(),
             tls: client.tls.map(|tls| [tls.ca, tls.cert, tls.key]),

@@ -108,6 +108,7 @@ mod tests {
             endpoint: [192, 0, 2, 1].into(),
             dials_in: false,
             is_held_open,
+            is_relayed: false,
             allowed_ips: BTreeSet::new(),
             protection: Protection::Clear,
             node_index: 1,

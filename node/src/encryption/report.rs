@@ -80,6 +80,8 @@ pub struct RelayablePeer {
     pub own_epoch: u32,
     /// Address at which it may be reached directly; `None` = only its own datagrams show where it is.
     pub direct: Option<SocketAddr>,
+    /// See [`WireguardPeer::is_relayed`].
+    pub is_relayed: bool,
     /// State of this node's device.
     pub status: PeerStatus,
 }
@@ -160,16 +162,17 @@ impl Report {
                 port: peer.key.port,
                 own_epoch: device.epoch,
                 direct: (!peer.dials_in).then(|| super::peers::endpoint(peer)),
+                is_relayed: peer.is_relayed,
                 status: *status,
             })
         });
         known.collect()
     }
 
-    /// The same for one cluster.
+    /// The same for one cluster, without the devices whose paths the forwarder chooses.
     pub fn peers_of(&self, cluster: &str) -> Vec<RelayablePeer> {
         let mut peers = self.relayable_peers();
-        peers.retain(|peer| *peer.cluster == *cluster);
+        peers.retain(|peer| *peer.cluster == *cluster && !peer.is_relayed);
         peers
     }
 
@@ -318,9 +321,10 @@ impl Report {
 
     /// Returns the kind of path and its round trip in microseconds. Without `relay`, that is the median of the node's cluster.
     fn path_to(&self, peer: &WireguardPeer, status: &PeerStatus) -> Option<(&str, u32)> {
-        if self.relayed.iter().any(|name| **name == *peer.cluster) {
+        if peer.is_relayed || self.relayed.iter().any(|name| **name == *peer.cluster) {
             let chosen = self.paths.get(&PublicKey(peer.key.key));
-            let chosen = chosen.filter(|_| !self.lacks_forwarder)?;
+            let chosen =
+                chosen.filter(|chosen| !self.lacks_forwarder && !chosen.kind.is_empty())?;
             return Some((chosen.kind.as_str(), chosen.round_trip_micros));
         }
         status.last_handshake?;
@@ -482,6 +486,7 @@ mod tests {
             endpoint: [192, 0, 2, key].into(),
             dials_in: false,
             is_held_open: false,
+            is_relayed: false,
             allowed_ips: BTreeSet::new(),
             protection,
             node_index: key.into(),

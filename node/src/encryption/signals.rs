@@ -11,6 +11,8 @@ pub struct DeviceSignals {
     pub attached: watch::Sender<()>,
     /// Reasons why devices that strict mode guards have no program.
     pub unguarded: watch::Sender<Vec<String>>,
+    /// The forwarder must choose the path to a node of this cluster. The task writes it.
+    pub has_relayed_nodes: watch::Sender<bool>,
 }
 
 impl DeviceSignals {

@@ -217,6 +217,9 @@ impl Task {
                 (self.is_large && (self.configured.is_some() || !polls)).then_some(0)
             }
         };
+        let has_relayed = self.encryption.lock().report.census.relayed > 0;
+        let signal = &self.feature.signals.has_relayed_nodes;
+        signal.send_if_modified(|held| std::mem::replace(held, has_relayed) != has_relayed);
         if polls || handled.is_none() {
             self.poll(now, handled.is_none())?;
         }
@@ -248,7 +251,9 @@ impl Task {
             .borrow()
             .clone()
             .unwrap_or_default();
-        watched.extend((!config.relay.servers.is_empty()).then(|| config.cluster.clone()));
+        let watches_own =
+            !config.relay.servers.is_empty() || *feature.signals.has_relayed_nodes.borrow();
+        watched.extend(watches_own.then(|| config.cluster.clone()));
         let seen = self
             .seen
             .take()

@@ -134,7 +134,8 @@ pub fn plan_hello_from(
         // Nodes reach a machine of these networks under its own address, whatever the server sees.
         let is_reached = underlay.iter().any(|own| settings.is_machines(*own));
         let seen = seen.filter(|seen| is_hidden || (is_translated(hello, *seen) && !is_reached));
-        extension.behind_nat = is_hidden || seen.is_some();
+        extension.relayed = hello.by_entry_point;
+        extension.behind_nat = is_hidden || seen.is_some() || (extension.relayed && !is_reached);
         extension.nat_address = seen.map(|seen| seen.to_canonical());
         extension.device_address = parse_address(&hello.device_address)
             .ok()

@@ -51,6 +51,8 @@ enum Presence {
 pub struct Vm {
     address: Option<IpAddr>,
     encrypts_host: bool,
+    /// The entry point outlasts the servers.
+    has_entry_point: bool,
     presence: Presence,
 }
 
@@ -73,6 +75,7 @@ pub fn read_vms(reader: &dyn Reader, cluster: &str) -> Vec<(String, Vm)> {
             Vm {
                 address: call_address(&record),
                 encrypts_host: record.encryption_key != 0,
+                has_entry_point: record.extension.as_ref().is_some_and(|own| own.relayed),
                 presence,
             },
         ))
@@ -160,7 +163,7 @@ impl Calls {
     ) -> Vec<(String, IpAddr)> {
         let mut before = std::mem::take(&mut self.0);
         for (name, vm) in vms {
-            if !has_stable_address || vm.presence != Presence::Connected {
+            if !(has_stable_address || vm.has_entry_point) || vm.presence != Presence::Connected {
                 let known = before.remove(&name).filter(|entry| entry.vm == vm);
                 self.0.insert(
                     name,
@@ -223,6 +226,7 @@ mod tests {
         Vm {
             address: Some([192, 0, 2, 1].into()),
             encrypts_host: false,
+            has_entry_point: false,
             presence,
         }
     }

@@ -10,7 +10,7 @@ use clustermesh_api::v1::{RelayDatagram, RelayLink, RelayLinks, RelayMessage, Re
 use clustermesh_client::relay::Queue;
 use clustermesh_relay::hop::Hop;
 use clustermesh_relay::udp::{Batch, Flow, Socket};
-use clustermesh_relay_core::switch::{Dropped, Party, StreamId, Switch, is_probe};
+use clustermesh_relay_core::switch::{Dropped, OWN_LINK, Party, StreamId, Switch, is_probe};
 use clustermesh_relay_core::wire::{Devices, Greeter, Label, Tag, binding_response, runs, tag_of};
 
 use crate::metrics::{ClusterLabels, ReasonLabels, RelayMetrics};
@@ -36,12 +36,17 @@ struct Stream {
     check_at: Duration,
     /// The version of the links that its node has.
     told: u64,
+    /// The number that all streams of its forwarder have, behind a load balancer.
+    slot: Option<u64>,
 }
 
 pub(super) struct Streams {
     switch: Switch,
     streams: HashMap<StreamId, Stream>,
     links: BTreeMap<StreamId, Link>,
+    /// Listed only while machines may come by the entry port.
+    own_link: Option<RelayLink>,
+    replicas: u32,
     /// Counts changes of the listed links.
     version: u64,
     /// The streams that peers and nodes have dialled.
@@ -51,12 +56,19 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    pub fn new(mbits_per_peer: u32, metrics: RelayMetrics) -> Self {
+    /// With `own_cluster`, it also relays within that one.
+    pub fn new(mbits_per_peer: u32, own_cluster: Option<String>, metrics: RelayMetrics) -> Self {
         Self {
-            switch: Switch::new(mbits_per_peer),
+            switch: Switch::new(mbits_per_peer).of_cluster(own_cluster.clone().unwrap_or_default()),
             streams: HashMap::new(),
             links: BTreeMap::new(),
-            version: 0,
+            replicas: 0,
+            version: own_cluster.is_some().into(),
+            own_link: own_cluster.map(|cluster| RelayLink {
+                id: OWN_LINK,
+                cluster,
+                ..RelayLink::default()
+            }),
             accepted: HashMap::new(),
             begun: Instant::now(),
             metrics,
@@ -71,6 +83,7 @@ impl Streams {
                 hop: Hop::new(queue),
                 check_at: Duration::ZERO,
                 told: 0,
+                slot: None,
             },
         );
         if let Party::Peer(cluster) = party {
@@ -100,15 +113,22 @@ impl Streams {
         self.switch.drain();
     }
 
+    pub fn set_replicas(&mut self, replicas: u32) {
+        self.version += u64::from(self.replicas != replicas);
+        self.replicas = replicas;
+    }
+
     /// Changed links go to a node with its heartbeat, so a peer that flaps causes one list a second. Peers get none.
     pub fn heartbeat(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
         let is_news = stream.told != self.version && !self.links.contains_key(&id);
+        let listed = self.links.values().map(|link| &link.listed);
         let message = RelayMessage {
             links: is_news.then(|| RelayLinks {
-                links: self.links.values().map(|of| of.listed.clone()).collect(),
+                links: listed.chain(&self.own_link).cloned().collect(),
+                replicas: self.replicas,
             }),
             ..RelayMessage::default()
         };
@@ -134,8 +154,16 @@ impl Streams {
         }
     }
 
-    pub fn has_slot(&self, slot: u64) -> bool {
-        self.links.values().any(|link| link.slot == Some(slot))
+    /// Whether the caller has a stream here already, and dials this one to reach another replica.
+    pub fn has_twin(&self, party: &Party, slot: u64) -> bool {
+        match party {
+            Party::Peer(_) => self.links.values().any(|link| link.slot == Some(slot ^ 1)),
+            Party::Node(name) | Party::Machine(name) => {
+                let ids = self.switch.streams_of(name).iter();
+                ids.filter_map(|id| self.streams.get(id))
+                    .any(|stream| stream.slot == Some(slot))
+            }
+        }
     }
 
     /// Offers UDP to the peer or node that has dialled this stream.
@@ -148,7 +176,7 @@ impl Streams {
             let greeter = Some(Greeter::new(tag, &key, false));
             match self.links.get_mut(&id) {
                 Some(link) => (link.greeter, link.slot) = (greeter, slot),
-                None => stream.hop.channels.greeter = greeter,
+                None => (stream.hop.channels.greeter, stream.slot) = (greeter, slot),
             }
             self.accepted.insert(tag, id);
             let (tag, key) = (Bytes::copy_from_slice(&tag), Bytes::copy_from_slice(&key));
@@ -226,6 +254,10 @@ impl Streams {
         datagram: &[u8],
     ) -> Option<()> {
         let id = dialled.or_else(|| self.accepted.get(&tag_of(datagram)?).copied())?;
+        if let (None, Some(response)) = (dialled, binding_response(datagram, flow.remote)) {
+            socket.send(flow, &response, response.len());
+            return Some(());
+        }
         let Some(link) = self.links.get_mut(&id) else {
             let (hop, now) = (&mut self.streams.get_mut(&id)?.hop, self.begun.elapsed());
             hop.channels.accept(datagram, now).then_some(())?;
@@ -233,10 +265,6 @@ impl Streams {
             hop.greet(datagram.len(), now);
             return Some(());
         };
-        if let (None, Some(response)) = (dialled, binding_response(datagram, flow.remote)) {
-            socket.send(flow, &response, response.len());
-            return Some(());
-        }
         let greeter = link.greeter.as_mut()?;
         greeter.accept(datagram).then_some(())?;
         let before = link.listed.clone();

@@ -205,9 +205,30 @@ pub struct Chooser {
     is_used: bool,
     awake_until: Duration,
     ban: Ban,
+    waits_for_traffic: bool,
 }
 
 impl Chooser {
+    /// Searches no path before there is traffic. Otherwise thousands of VMs would all probe each other through the servers.
+    #[must_use]
+    pub fn on_demand() -> Self {
+        Self {
+            waits_for_traffic: true,
+            ..Self::default()
+        }
+    }
+
+    /// A relay for traffic before any probe is answered, if it searches on demand. It prefers the path on which the other one was `heard`.
+    #[must_use]
+    pub fn first_guess(&self, heard: Option<Path>) -> Option<Path> {
+        if !self.waits_for_traffic {
+            return heard;
+        }
+        let paths = self.candidates.iter().map(|candidate| candidate.path);
+        let relays = paths.filter(|path| path.address().is_none());
+        relays.max_by_key(|path| Some(*path) == heard)
+    }
+
     /// Sets the possible paths.
     pub fn set_paths(&mut self, paths: &[Path], now: Duration) {
         let had = self.candidates.len();
@@ -220,7 +241,7 @@ impl Chooser {
             }
         }
         self.current = self.current.filter(|path| paths.contains(path));
-        if is_changed {
+        if is_changed && !self.waits_for_traffic {
             self.awake_until = now + AWAKE_FOR;
         }
     }

@@ -8,6 +8,8 @@
 //! A *link* is a stream between two servers. Nodes probe every path from end to end, and name the link in each datagram.
 //! So servers learn no routes, and one mechanism notices the failure of any hop. Bulk traffic bypasses the outer two TLS hops by [`channels`].
 //!
+//! A VM that comes by the entry point takes the same paths to its own cluster's nodes. Their link ends at the server where it begins.
+//!
 //! Time comes in as a duration since any fixed moment.
 
 pub mod channels;

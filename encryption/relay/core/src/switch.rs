@@ -1,6 +1,6 @@
 //! Decides where a replica forwards datagrams: from a node to a link, or from a link to a node.
 //!
-//! It never forwards between two peers or two own nodes.
+//! It never forwards between two peers. Of two own nodes, one must be a machine at the entry port.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,12 +23,26 @@ const CHARGED_BYTES_MIN: usize = 512;
 pub enum Party {
     /// A node of this cluster.
     Node(String),
+    /// The same, if it is a machine that has come by the entry port.
+    Machine(String),
     /// A server of that cluster.
     Peer(String),
 }
 
 /// Number of a stream. None is used twice.
 pub type StreamId = u64;
+
+/// The link that stands for the own cluster. It ends at the same replica.
+pub const OWN_LINK: StreamId = u64::MAX;
+
+/// The rate that a batch uses.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Account {
+    ToPeer(String),
+    FromPeer(String),
+    /// The sender, within the own cluster.
+    Node(String),
+}
 
 /// Why datagrams are not forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -42,7 +56,7 @@ pub enum Dropped {
     /// The receiver's queue is full.
     #[error("full")]
     Full,
-    /// The peer has used up its rate.
+    /// The peer, or a sender within the cluster, has used up its rate.
     #[error("rate-limit")]
     RateLimit,
     /// They came by UDP, and belong to no link.
@@ -57,8 +71,9 @@ pub struct Switch {
     parties: BTreeMap<StreamId, Party>,
     /// The oldest first; never empty.
     nodes: BTreeMap<String, Vec<StreamId>>,
-    /// By peer, direction and whether they count probes. Otherwise a path would seem down whenever it is full.
-    buckets: BTreeMap<(String, bool, bool), Bucket>,
+    /// Probes have their own. Otherwise a path would seem down whenever it is full.
+    buckets: BTreeMap<(Account, bool), Bucket>,
+    cluster: String,
     mbits_per_peer: u32,
     is_draining: bool,
 }
@@ -73,10 +88,33 @@ impl Switch {
         }
     }
 
+    /// Names the own cluster, for the batches on [`OWN_LINK`].
+    #[must_use]
+    pub fn of_cluster(self, cluster: String) -> Self {
+        Self { cluster, ..self }
+    }
+
+    /// The streams of a node, the oldest first.
+    #[must_use]
+    pub fn streams_of(&self, node: &str) -> &[StreamId] {
+        self.nodes.get(node).map_or(&[], Vec::as_slice)
+    }
+
+    fn newest(&self, node: &str) -> Result<StreamId, Dropped> {
+        self.streams_of(node)
+            .last()
+            .copied()
+            .ok_or(Dropped::NoRoute)
+    }
+
+    fn is_machine(&self, stream: StreamId) -> bool {
+        matches!(self.parties.get(&stream), Some(Party::Machine(_)))
+    }
+
     /// Adds a stream.
     pub fn open(&mut self, party: Party) -> StreamId {
         self.opened += 1;
-        if let Party::Node(name) = &party {
+        if let Party::Node(name) | Party::Machine(name) = &party {
             let streams = self.nodes.entry(name.clone()).or_default();
             streams.push(self.opened);
         }
@@ -86,12 +124,16 @@ impl Switch {
 
     /// Removes a stream.
     pub fn close(&mut self, stream: StreamId) {
-        if let Some(Party::Node(name)) = self.parties.remove(&stream)
+        if let Some(Party::Node(name) | Party::Machine(name)) = self.parties.remove(&stream)
             && let Some(streams) = self.nodes.get_mut(&name)
         {
             streams.retain(|open| *open != stream);
             if streams.is_empty() {
                 self.nodes.remove(&name);
+                for is_probe in [false, true] {
+                    self.buckets
+                        .remove(&(Account::Node(name.clone()), is_probe));
+                }
             }
         }
     }
@@ -124,23 +166,35 @@ impl Switch {
         {
             return Err(Dropped::NoRoute);
         }
-        let (receiver, is_inbound) = match self.parties.get(&stream).ok_or(Dropped::NoRoute)? {
-            Party::Node(name) => {
+        let (receiver, account) = match self.parties.get(&stream).ok_or(Dropped::NoRoute)? {
+            Party::Node(name) | Party::Machine(name) if batch.link == OWN_LINK => {
+                let receiver = self.newest(&batch.to_node)?;
+                if !self.is_machine(stream) && !self.is_machine(receiver) {
+                    return Err(Dropped::NoRoute);
+                }
+                batch.cluster.clone_from(&self.cluster);
+                batch.from_node.clone_from(name);
+                batch.udp = false;
+                (receiver, Account::Node(name.clone()))
+            }
+            Party::Node(name) | Party::Machine(name) => {
                 let Some(Party::Peer(cluster)) = self.parties.get(&batch.link) else {
                     return Err(Dropped::NoRoute);
                 };
                 batch.cluster.clone_from(cluster);
                 batch.from_node.clone_from(name);
-                (batch.link, false)
+                (batch.link, Account::ToPeer(cluster.clone()))
             }
             Party::Peer(cluster) => {
                 batch.cluster.clone_from(cluster);
                 batch.link = stream;
-                let newest = self.nodes.get(&batch.to_node).and_then(|open| open.last());
-                (*newest.ok_or(Dropped::NoRoute)?, true)
+                (
+                    self.newest(&batch.to_node)?,
+                    Account::FromPeer(cluster.clone()),
+                )
             }
         };
-        let key = (batch.cluster.clone(), is_inbound, is_probe(batch));
+        let key = (account, is_probe(batch));
         let (bucket, bytes) = (self.buckets.entry(key).or_default(), batch.data.len());
         let taken = bucket.take(bytes.max(CHARGED_BYTES_MIN), self.mbits_per_peer, now);
         taken.map(|()| receiver).map_err(|_| Dropped::RateLimit)
@@ -232,7 +286,43 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_machine_past_its_rate_loses_only_its_own_data() {
+        let mut switch = Switch::new(8);
+        switch.open(Party::Node("n1".into()));
+        let machines = ["v1", "v2"].map(|name| switch.open(Party::Machine(name.into())));
+        let sent = RelayDatagram {
+            link: OWN_LINK,
+            ..batch(4, "n1")
+        };
+        for stream in machines {
+            let routed = (0..500).map(|_| switch.route(stream, &mut sent.clone(), Duration::ZERO));
+            assert_eq!(routed.flatten().count(), 101);
+            switch.close(stream);
+        }
+        assert!(switch.buckets.is_empty());
+    }
+
     proptest! {
+        #[test]
+        fn own_nodes_talk_only_if_one_is_a_machine_and_under_their_true_names(
+            are_machines in any::<[bool; 3]>(),
+            from in 0..3_usize,
+            to in 0..3_usize,
+        ) {
+            let mut switch = Switch::new(1_000).of_cluster("east".into());
+            let streams = [0_usize, 1, 2].map(|number| {
+                let party = if are_machines[number] { Party::Machine } else { Party::Node };
+                switch.open(party(number.to_string()))
+            });
+            let mut sent = RelayDatagram { link: OWN_LINK, udp: true, ..batch(4, &to.to_string()) };
+            let receiver = switch.route(streams[from], &mut sent, Duration::ZERO).ok();
+            prop_assert_eq!(receiver, (are_machines[from] || are_machines[to]).then_some(streams[to]));
+            if receiver.is_some() {
+                prop_assert_eq!((sent.cluster.as_str(), sent.from_node, sent.udp), ("east", from.to_string(), false));
+            }
+        }
+
         #[test]
         fn datagrams_pass_only_between_a_node_and_a_peer_under_their_true_names(
             steps in proptest::collection::vec((0..6_u8, 0..9_u64, 0..9_u64, "[ab]"), 0..60),

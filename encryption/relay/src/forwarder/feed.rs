@@ -42,6 +42,9 @@ pub enum Item {
 pub struct Settings {
     /// URLs of all replicas of its server.
     pub servers: Vec<String>,
+    /// Those URLs lead to an entry point, where each connection may end at any replica.
+    #[serde(default)]
+    pub is_entry_point: bool,
     /// The name in their certificates, if it is not their host.
     pub server_name: Option<String>,
     /// The HTTP proxy that leads to them.
@@ -87,6 +90,9 @@ pub struct Device {
     /// Zero, unless its answer is overdue. Then it grows whenever this node's device sends more.
     #[serde(default)]
     pub unanswered_bytes: u64,
+    /// Its path is searched only when there is traffic. Until then, its endpoint is the forwarder.
+    #[serde(default)]
+    pub is_on_demand: bool,
 }
 
 /// A report of the forwarder.
@@ -101,7 +107,7 @@ pub enum Event {
 /// A working path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chosen {
-    /// `direct`, `public`, `relay-udp` or `relay-tcp`.
+    /// `direct`, `public`, `relay-udp` or `relay-tcp`. It is empty before a search on demand.
     pub kind: String,
     /// It takes only packets of [`NARROW_MTU_BYTES`].
     pub is_narrow: bool,

@@ -8,7 +8,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use clustermesh_api::v1::{RelayDatagram, RelayLink, RelayMessage};
 use clustermesh_relay_core::chooser::{Link, Path};
-use clustermesh_relay_core::wire::{Greeter, Label, Nonce, binding_request, bound_address, runs};
+use clustermesh_relay_core::switch::OWN_LINK;
+use clustermesh_relay_core::wire::{
+    Greeter, Label, Nonce, Tag, binding_request, bound_address, runs,
+};
 
 use super::feed::{Device, Settings};
 use super::raw::Raw;
@@ -19,6 +22,8 @@ use crate::udp::Batch;
 pub struct Stream {
     pub hop: Hop,
     links: Vec<RelayLink>,
+    /// The replicas that this one reaches, with itself; 0 until it says so.
+    pub replicas: u32,
     begun: Instant,
 }
 
@@ -27,6 +32,7 @@ impl Stream {
         Self {
             hop,
             links: Vec::new(),
+            replicas: 0,
             begun: Instant::now(),
         }
     }
@@ -35,7 +41,7 @@ impl Stream {
     pub fn take(&mut self, message: RelayMessage) -> Option<RelayDatagram> {
         let channels = &mut self.hop.channels;
         if let Some(listed) = message.links {
-            self.links = listed.links;
+            (self.links, self.replicas) = (listed.links, listed.replicas);
         }
         if let Some(offer) = message.udp_offer {
             channels.greeter = Some(Greeter::new(*offer.tag.first_chunk()?, &offer.key, true));
@@ -44,6 +50,14 @@ impl Stream {
         message
             .datagram
             .inspect(|batch| channels.note_received(batch, now))
+    }
+
+    /// The address that answers binding requests for this link, and their tag. For the own cluster, that is the dialled entry point.
+    fn reflector(&self, link: &RelayLink, is_entry_point: bool) -> Option<(SocketAddr, Tag)> {
+        if link.id == OWN_LINK && is_entry_point {
+            return Some((self.hop.udp.as_ref()?.1.remote, self.hop.channels.tag()?));
+        }
+        Some((link.reflector.parse().ok()?, *link.tag.first_chunk()?))
     }
 
     /// Takes the replica's UDP, and returns its batches.
@@ -141,24 +155,24 @@ impl Network {
 
     /// Asks each peer's entry point for this node's public endpoints.
     pub fn ask_for_bindings(&mut self) {
-        let mut by_peer: BTreeMap<&String, Vec<&RelayLink>> = BTreeMap::new();
-        let links = self.streams.values().flat_map(|open| &open.links);
-        for link in links.filter(|link| !link.reflector.is_empty()) {
-            by_peer.entry(&link.cluster).or_default().push(link);
+        let mut by_peer: BTreeMap<&String, Vec<(SocketAddr, Tag)>> = BTreeMap::new();
+        for open in self.streams.values() {
+            for link in &open.links {
+                if let Some(reflector) = open.reflector(link, self.settings.is_entry_point) {
+                    by_peer.entry(&link.cluster).or_default().push(reflector);
+                }
+            }
         }
         self.seen.retain(|(_, peer), _| by_peer.contains_key(peer));
         self.asked.clear();
         self.rounds += 1;
         for (peer, links) in by_peer {
             // A load balancer picks the replica, which knows only the tags of its own links.
-            let link = links[self.rounds % links.len()];
-            let (Ok(to), Some(tag)) = (link.reflector.parse(), link.tag.first_chunk()) else {
-                continue;
-            };
+            let (to, tag) = links[self.rounds % links.len()];
             let nonce: Nonce = rand::random();
             self.asked.insert(peer.clone(), nonce);
             for port in self.settings.ports {
-                self.send_raw(port, to, &binding_request(*tag, nonce));
+                self.send_raw(port, to, &binding_request(tag, nonce));
             }
         }
     }

@@ -184,7 +184,11 @@ impl Table {
         let mut remote = known.unwrap_or_else(|| Remote {
             key: key.to_owned(),
             device: device.clone(),
-            chooser: Chooser::default(),
+            chooser: if device.is_on_demand {
+                Chooser::on_demand()
+            } else {
+                Chooser::default()
+            },
             claimed: None,
             observed: None,
             stamps: [Duration::ZERO; 2],
@@ -247,7 +251,10 @@ impl Table {
         let remote = remote.filter(|remote| remote.device.own_port == from.port());
         let is_sent = remote.and_then(|remote| {
             remote.chooser.note_traffic(now);
-            let path = remote.chooser.current().or(remote.heard)?;
+            let chooser = &remote.chooser;
+            let path = chooser
+                .current()
+                .or_else(|| chooser.first_guess(remote.heard))?;
             let network = &mut self.network;
             Some(network.send(&remote.device, path, batch.data, batch.segment))
         });
@@ -368,6 +375,16 @@ impl Table {
                     is_filtered,
                     endpoint: path.address().unwrap_or(relayed),
                     round_trip_micros: round_trip.as_micros().try_into().unwrap_or(u32::MAX),
+                });
+                let is_waiting = remote.device.is_on_demand && remote.chooser.current().is_none();
+                let chosen = chosen.or_else(|| {
+                    is_waiting.then(|| Chosen {
+                        kind: String::new(),
+                        is_narrow: false,
+                        is_filtered: false,
+                        endpoint: relayed,
+                        round_trip_micros: 0,
+                    })
                 });
                 place.send(Event::Path(remote.key.clone(), chosen));
                 remote.reported = Some(working);

@@ -24,6 +24,8 @@ pub struct Census {
     pub withheld: u32,
     /// They get them through WireGuard.
     pub encrypted: u32,
+    /// Those of this cluster to which the forwarder chooses the path.
+    pub relayed: u32,
     /// By whether they are of this cluster, and by their oldest and newest epoch.
     epochs: SharedMap<(bool, u32, u32), u32>,
     /// Those of other clusters, by cluster, newest epoch and oldest epoch.
@@ -36,6 +38,11 @@ impl Census {
         let mut traffic = Vec::from_iter(nodes.keyless.iter().map(|node| node.protection));
         for keys in nodes.peers.chunk_by(|a, b| a.node_index == b.node_index) {
             traffic.push(keys[0].protection);
+            if keys[0].is_relayed {
+                self.relayed = self
+                    .relayed
+                    .saturating_add_signed(if is_added { 1 } else { -1 });
+            }
             if let Some((oldest, newest)) =
                 PeerKeys::epochs_of(&Vec::from_iter(keys.iter().map(|of| of.key)))
             {

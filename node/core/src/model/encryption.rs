@@ -66,6 +66,8 @@ pub struct WireguardPeer {
     pub dials_in: bool,
     /// It needs keepalives: this node's NAT would forget the way back, or no traffic causes the first handshake.
     pub is_held_open: bool,
+    /// It is of this cluster, and one of the two comes by the entry point. The forwarder then chooses their path.
+    pub is_relayed: bool,
     /// Addresses that may come from it.
     pub allowed_ips: BTreeSet<IpNetwork>,
     /// How packets to the node travel now.
@@ -280,6 +282,8 @@ impl Model {
             let protection = self.protection(source, node.name, record);
             let awaits_handshake =
                 protection == Protection::Clear && self.is_covered(source, record);
+            // The relay reaches both at any time, and keepalives between all pairs would load the servers.
+            let is_relayed = source == OWN && (record.is_relayed || self.nodes.is_relayed);
             let keys = record.keys.iter();
             let usable = keys.filter(|key| self.is_holder(source, node.name, record, &key.key));
             peers.extend(usable.map(|key| WireguardPeer {
@@ -288,7 +292,8 @@ impl Model {
                 key: *key,
                 endpoint: self.device_of(source, record).unwrap_or(endpoint),
                 dials_in: record.is_behind_nat && !self.nodes.is_behind_nat,
-                is_held_open: self.nodes.is_behind_nat || awaits_handshake,
+                is_held_open: (self.nodes.is_behind_nat && !is_relayed) || awaits_handshake,
+                is_relayed,
                 allowed_ips: allowed_ips.clone(),
                 protection,
                 node_index: node.index,
@@ -387,6 +392,17 @@ impl Model {
             self.nodes_changed = true;
             self.renew_nodes(|_| true);
         }
+    }
+
+    pub(super) const fn set_relayed(&mut self, is_relayed: bool) {
+        self.nodes_changed |= self.nodes.is_relayed != is_relayed;
+        self.nodes.is_relayed = is_relayed;
+    }
+
+    /// Whether this node comes by its cluster's entry point, by its record.
+    #[must_use]
+    pub const fn is_relayed(&self) -> bool {
+        self.nodes.is_relayed
     }
 
     /// Says that this node is a VM or connector. Call it before the first record.

@@ -60,6 +60,8 @@ pub(super) struct Nodes {
     pub(super) dead: Shared<HashSet<u32>>,
     /// This node itself is behind a NAT, by its own record.
     pub(super) is_behind_nat: bool,
+    /// It comes by the entry point, by its own record.
+    pub(super) is_relayed: bool,
     /// Address from which its connections come then.
     pub(super) nat_address: Option<IpAddr>,
     /// This node's own record names addresses of one family only: IPv4 or not.
@@ -342,6 +344,7 @@ impl Model {
             // A revoked VM loses its record but not its NAT, so it must go on encrypting.
             if let Some(own) = own {
                 self.set_behind_nat(own.is_behind_nat, own.nat_address);
+                self.set_relayed(own.is_relayed);
                 self.set_unlisted(false);
             }
             self.follow_own_record(own);

@@ -208,12 +208,13 @@ impl SessionTask {
         let first = timeout(HELLO_TIMEOUT, requests.message())
             .await
             .map_err(|_| Status::deadline_exceeded("no Hello came"))??;
-        let Some(Asked::Hello(hello)) = first.and_then(|request| request.message) else {
+        let Some(Asked::Hello(mut hello)) = first.and_then(|request| request.message) else {
             return Ok(Err((
                 Reason::Invalid,
                 "a session begins with Hello".to_owned(),
             )));
         };
+        hello.by_entry_point = self.caller.is_machine_at_entry_port();
         if hello.node != self.node {
             let message = format!(
                 "the certificate is node {:?}'s, Hello says {:?}; use that node's certificate or name",

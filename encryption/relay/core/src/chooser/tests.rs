@@ -253,3 +253,16 @@ fn a_ban_ends_when_no_other_path_is_left() {
     world.run([Some(10), None, None, None, None, None], 5_000);
     assert_eq!(world.kind(), Some("direct"));
 }
+
+#[test]
+fn on_demand_nothing_is_probed_before_traffic_and_that_takes_a_relay() {
+    let relay = |stream| Path::RelayTcp(Link { stream, id: 1 });
+    let direct = Path::Direct(([192, 0, 2, 1], 51_871).into());
+    let (mut chooser, now) = (Chooser::on_demand(), Duration::from_secs(100));
+    chooser.set_paths(&[relay(1), relay(2), direct], now);
+    assert!(chooser.poll(now).is_empty());
+    assert_eq!(chooser.first_guess(Some(relay(1))), Some(relay(1)));
+    assert_eq!(chooser.first_guess(Some(relay(9))), Some(relay(2)));
+    chooser.note_traffic(now);
+    assert_eq!(chooser.poll(now).len(), 3);
+}

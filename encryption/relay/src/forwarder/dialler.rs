@@ -1,0 +1,84 @@
+//! Opens the forwarder's streams: one to a replica, or one to each replica behind an entry point.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use clustermesh_client::ClientConfig;
+use clustermesh_client::relay::keep;
+use clustermesh_process::budget::Budget;
+use clustermesh_process::{TaskGroup, Tasks};
+use tokio::time::sleep;
+
+use super::{Shared, serve};
+
+/// Streams through an entry point.
+const REPLICAS_MAX: usize = 16;
+const COUNT_EVERY: Duration = Duration::from_secs(1);
+
+pub struct Dialler {
+    pub config: ClientConfig,
+    pub table: Shared,
+    pub budget: Budget,
+    pub tasks: Tasks,
+}
+
+/// A stream that is opened again and again, until this is dropped.
+pub struct Kept {
+    pub task: TaskGroup,
+    is_open: Arc<AtomicBool>,
+}
+
+impl Dialler {
+    pub fn stream(&self, slot: Option<u64>) -> Kept {
+        let (table, is_open) = (Arc::clone(&self.table), Arc::new(AtomicBool::new(false)));
+        let shared = Arc::clone(&is_open);
+        let each = move |url, queue, incoming| {
+            let served = serve(Arc::clone(&table), url, queue, incoming);
+            let is_open = Arc::clone(&shared);
+            async move {
+                is_open.store(true, Ordering::Relaxed);
+                let status = served.await;
+                is_open.store(false, Ordering::Relaxed);
+                status
+            }
+        };
+        let kept = keep(
+            self.config.clone(),
+            |_| false,
+            None,
+            slot,
+            self.budget.clone(),
+            each,
+        );
+        let mut task = self.tasks.group();
+        task.spawn("relay-stream", kept);
+        Kept { task, is_open }
+    }
+
+    /// A replica that is cut off knows of too few.
+    fn replicas(&self) -> usize {
+        let table = self.table.lock();
+        let told = table.network.streams.values().map(|open| open.replicas);
+        (told.max().unwrap_or(0) as usize).clamp(1, REPLICAS_MAX)
+    }
+
+    /// Keeps as many streams as there are replicas. A replica refuses a second one, which then dials again. Never returns.
+    pub async fn reach_all_replicas(mut self) {
+        let (slot, mut streams) = (rand::random::<u64>(), Vec::<Kept>::new());
+        loop {
+            let wanted = self.replicas();
+            let mut surplus = streams.len().saturating_sub(wanted);
+            streams.retain(|kept| {
+                let ends = surplus > 0 && !kept.is_open.load(Ordering::Relaxed);
+                surplus -= usize::from(ends);
+                !ends
+            });
+            while streams.len() < wanted {
+                self.config.endpoints.rotate_left(1);
+                streams.push(self.stream(Some(slot)));
+            }
+            sleep(COUNT_EVERY).await;
+        }
+    }
+}
