@@ -171,7 +171,7 @@ encryption:
 entryPoint:
   # Type of the Service clustermesh-entry-point: LoadBalancer, NodePort or ClusterIP. Empty: there is none.
   type: ""
-  # HOST:PORT that other clusters dial. It must lead to that Service, or to `targetPort` of the servers.
+  # HOST:PORT that other clusters and VMs dial. It must lead to that Service, or to `targetPort` of the servers.
   # Empty: the load balancer's address, or the nodes' ExternalIPs with the node port.
   address: ""
   # Port of the Service
@@ -180,7 +180,7 @@ entryPoint:
   nodePort: 0
   # The Service has the same port for UDP, which relays faster. Some load balancers refuse mixed protocols
   udp: false
-  # Port on the servers' nodes, TCP and UDP. It admits only peers
+  # Port on the servers' nodes, TCP and UDP. It admits peers, and VMs that may join there: docs/guides/vms.md
   targetPort: 12382
   # Its annotations, such as those for a cloud's load balancer
   annotations: {}
@@ -346,7 +346,7 @@ machines:
   enabled: false
   # Enrolment port. The cluster's own nodes get their certificates there too, even if VMs may not join
   port: 12381
-  # Name or address by which machines reach the servers' nodes; empty: the address of the node whose server made the token
+  # Name or address by which machines reach the servers' nodes; empty: a new cluster's entry point, or else the node whose server made the token
   host: ""
 
 node:

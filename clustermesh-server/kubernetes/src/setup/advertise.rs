@@ -1,9 +1,9 @@
-//! Keeps the server's `[advertise]` equal to the addresses of the entry point, so that peers follow them.
+//! Keeps the server's `[advertise]` equal to the addresses of the entry point, so that peers and VMs follow them.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use clustermesh_kubernetes_admin::cluster::{CONFIG, Said as _};
+use clustermesh_kubernetes_admin::cluster::{CONFIG, Said as _, authority};
 use clustermesh_kubernetes_admin::connect::advertised;
 use clustermesh_process::LastFault;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -13,20 +13,28 @@ use toml::{Table, Value};
 use tracing::warn;
 
 use super::peers::{ADVERTISE, BASE};
+use super::pod_certificates::{
+    self, ENTRY_HOSTS, Keys, certified_hosts, enrolment_has, entry_hosts,
+};
 use super::{ServerArgs, replace, settings};
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 /// A look that has listed many Nodes is followed by a pause this many times as long.
 const PAUSE_FACTOR: u32 = 30;
 const PAUSE_MAX: Duration = Duration::from_secs(120);
+const CERTIFIED_HOSTS_MAX: usize = 32;
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Does not end.
 pub(super) async fn follow(client: &Client, args: &ServerArgs) {
-    let mut last = LastFault::default();
+    let (mut last, mut certified) = (LastFault::default(), Vec::new());
     loop {
         let begun = Instant::now();
-        let looked = timeout(LOOK_TIMEOUT, look(client, args)).await;
+        let both = async {
+            look(client, args).await?;
+            certify(client, args, &mut certified).await
+        };
+        let looked = timeout(LOOK_TIMEOUT, both).await;
         let mut pause = LOOK_INTERVAL;
         match looked.context("the API server does not answer").flatten() {
             Ok(()) => {
@@ -35,7 +43,7 @@ pub(super) async fn follow(client: &Client, args: &ServerArgs) {
             }
             Err(error) if last.raise(&error) => warn!(
                 error = last.current(),
-                "cannot find the entry point's addresses, so peers keep the last ones; trying again"
+                "cannot find the entry point's addresses, so peers and VMs keep the last ones; trying again"
             ),
             Err(_) => {}
         }
@@ -43,14 +51,37 @@ pub(super) async fn follow(client: &Client, args: &ServerArgs) {
     }
 }
 
+/// Issues the server's certificate anew when VMs get a host that is not `certified`. Earlier ones stay, because VMs may still dial them.
+async fn certify(client: &Client, args: &ServerArgs, certified: &mut Vec<String>) -> Result<()> {
+    let mut hosts = entry_hosts(&settings(&args.out.join("server.toml"))?);
+    if hosts.iter().any(|host| !certified.contains(host)) {
+        let mut earlier = certified_hosts(args);
+        earlier.retain(|host| !hosts.contains(host));
+        hosts.extend(earlier);
+        hosts.truncate(CERTIFIED_HOSTS_MAX);
+        replace(
+            &args.out.join(ENTRY_HOSTS),
+            hosts.join("\n").as_bytes(),
+            0o600,
+        )?;
+        let ca = authority(client, &args.namespace).await?;
+        let ca = ca.context("the Secret of the CA is gone")?;
+        pod_certificates::issue(client, args, &ca, Keys::Keep).await?;
+        *certified = hosts;
+    }
+    Ok(())
+}
+
 async fn look(client: &Client, args: &ServerArgs) -> Result<()> {
     let path = args.out.join("server.toml");
-    let has_no_peer = settings(&path)?
+    let server = settings(&path)?;
+    let has_no_peer = server
         .get("peers")
         .and_then(Value::as_array)
         .is_none_or(Vec::is_empty);
+    let is_unused = has_no_peer && !enrolment_has(&server, "entry_point");
     // The operator's own section wins.
-    if has_no_peer || settings(&args.out.join(BASE))?.contains_key(ADVERTISE) {
+    if is_unused || settings(&args.out.join(BASE))?.contains_key(ADVERTISE) {
         return Ok(());
     }
     let maps = Api::<ConfigMap>::namespaced(client.clone(), &args.namespace);

@@ -1,6 +1,7 @@
 //! [`ChangedDefault::InterClusterEncryption`], which agents and VMs need before they can ask the store.
 //!
 //! The server's first pod therefore notes it in the CA's ConfigMap, which outlives chart and store. Each start passes it on to the store.
+//! It also notes whether VMs join by the entry point, because an upgrade must not open enrolment to the internet.
 
 use anyhow::Result;
 use clustermesh_api::defaults::ChangedDefault;
@@ -13,19 +14,25 @@ use super::record::Record;
 use super::{ServerArgs, settings};
 
 pub(super) const KEY: &str = ChangedDefault::InterClusterEncryption.name();
+const ENTRY_POINT_KEY: &str = "vm_entry_point";
 
-/// Decides whether the cluster has the default. Call it before anything else is published.
-pub(super) async fn decide(client: &Client, args: &ServerArgs) -> Result<bool> {
+/// Decides whether the cluster encrypts by default, and whether its VMs join by the entry point. Call it before anything else is published.
+pub(super) async fn decide(client: &Client, args: &ServerArgs) -> Result<(bool, bool)> {
     let record = Record::read(client, &args.namespace).await?;
     let is_on = resolve(&record, &settings(&args.settings)?);
+    let noted = record.0.get(ENTRY_POINT_KEY);
+    let uses_entry_point = record.0.is_empty() || noted.is_some_and(|text| text == "true");
     cluster::publish(
         client,
         &args.namespace,
         "clustermesh-defaults",
-        &[(KEY, is_on.to_string())],
+        &[
+            (KEY, is_on.to_string()),
+            (ENTRY_POINT_KEY, uses_entry_point.to_string()),
+        ],
     )
     .await?;
-    Ok(is_on)
+    Ok((is_on, uses_entry_point))
 }
 
 fn resolve(record: &Record, server: &Table) -> bool {

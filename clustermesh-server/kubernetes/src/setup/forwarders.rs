@@ -1,4 +1,4 @@
-//! Labels all nodes while the server has a relayed peer. The forwarder's DaemonSet selects that label, so it has no pods otherwise.
+//! Labels all nodes while the server relays for a peer, or may do so for VMs. The forwarder's DaemonSet selects that label, so it has no pods otherwise.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 use toml::Value;
 use tracing::warn;
 
+use super::pod_certificates::enrolment_has;
 use super::{ServerArgs, settings};
 
 const LABEL: &str = "clustermesh.io/forwarder";
@@ -38,7 +39,9 @@ pub(super) async fn follow(client: &Client, args: &ServerArgs) {
 }
 
 async fn look(client: &Client, args: &ServerArgs, may_have_labels: &mut bool) -> Result<()> {
-    let is_wanted = has_relayed_peer(&settings(&args.out.join("server.toml"))?);
+    let server = settings(&args.out.join("server.toml"))?;
+    let relays_vms = enrolment_has(&server, "entry_point") && enrolment_has(&server, "machines");
+    let is_wanted = relays_vms || has_relayed_peer(&server);
     *may_have_labels |= is_wanted;
     if !*may_have_labels {
         return Ok(());

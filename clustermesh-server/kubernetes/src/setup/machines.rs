@@ -31,6 +31,9 @@ pub struct MachineArgs {
     /// Name or address by which machines reach the enrolment port [default: the node's address]
     #[arg(long, value_name = "HOST")]
     pub machines_host: Option<String>,
+    /// The entry point's address outlives the nodes
+    #[arg(long)]
+    pub stable_entry_point: bool,
 }
 
 /// Completes the server's configuration so that machines can join, if the chart says so. `address` is the node's.
@@ -62,6 +65,33 @@ pub(super) fn admit(
     enrolment
         .entry("url")
         .or_insert_with(|| url(&host, args.giving.enrolment_port).into());
+    Ok(())
+}
+
+/// Lets machines join by a stable entry point, unless the operator has named another address for them.
+pub(super) fn prefer_entry_point(
+    args: &ServerArgs,
+    encrypts: bool,
+    table: &mut Table,
+) -> Result<()> {
+    let wishes = &args.machines;
+    if !wishes.machines || !wishes.stable_entry_point || wishes.machines_host.is_some() {
+        return Ok(());
+    }
+    let own = settings(&args.settings)?;
+    let has_url = own
+        .get("enrolment")
+        .is_some_and(|table| table.get("url").is_some());
+    // The relay carries only encrypted traffic.
+    let mut agents = settings(&args.settings.with_file_name(AGENT_SETTINGS))?;
+    apply_defaults(&mut agents, encrypts)?;
+    let mode = agents
+        .get("encryption")
+        .and_then(|table| table.get("mode")?.as_str());
+    if !has_url && mode.is_some_and(|mode| mode != "off") {
+        let enrolment = section(table, "enrolment")?;
+        enrolment.entry("entry_point").or_insert(true.into());
+    }
     Ok(())
 }
 
@@ -171,6 +201,27 @@ mod tests {
                         [encryption]\nmode = \"all\"\ncontrol_ports = [12379, 12381]\n\
                         [relay.servers]\nn1 = \"192.0.2.1:8443\"";
         assert_eq!(shared, expected.parse::<Table>().unwrap());
+    }
+
+    #[test]
+    fn machines_join_by_the_entry_point_unless_they_have_a_host_or_no_encryption() {
+        let dir = tempfile::tempdir().unwrap();
+        let (entry, host) = ("--stable-entry-point", "--machines-host=mesh.example.net");
+        for (mode, flags, expected) in [
+            ("inter-cluster", &["--machines", entry][..], true),
+            ("inter-cluster", &["--machines", entry, host][..], false),
+            ("inter-cluster", &["--machines"][..], false),
+            ("inter-cluster", &[entry][..], false),
+            ("off", &["--machines", entry][..], false),
+        ] {
+            let agents = format!("encryption.mode = '{mode}'");
+            std::fs::write(dir.path().join(AGENT_SETTINGS), agents).unwrap();
+            let args = args(dir.path(), flags);
+            let mut table = admitted(&args);
+            prefer_entry_point(&args, false, &mut table).unwrap();
+            let is_set = table["enrolment"].get("entry_point").is_some();
+            assert_eq!(is_set, expected, "{mode} {flags:?}");
+        }
     }
 
     #[test]

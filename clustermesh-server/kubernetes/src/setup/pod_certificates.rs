@@ -12,6 +12,9 @@ use kube::Client;
 
 use super::{ServerArgs, replace, seats};
 
+/// The hosts of the entry point that the server's certificate names, one in each line.
+pub(super) const ENTRY_HOSTS: &str = "entry-hosts";
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Keys {
     New,
@@ -28,6 +31,36 @@ pub(super) async fn issue(client: &Client, args: &ServerArgs, ca: &Pair, keys: K
         keys,
         generation(args),
     )
+}
+
+/// Whether the server's configuration has `enrolment.KEY = true`.
+pub(super) fn enrolment_has(server: &toml::Table, key: &str) -> bool {
+    server
+        .get("enrolment")
+        .and_then(|table| table.get(key)?.as_bool())
+        == Some(true)
+}
+
+/// The hosts of the entry point, if machines join by it. They verify the host that they dial.
+pub(super) fn entry_hosts(server: &toml::Table) -> Vec<String> {
+    let endpoints = server
+        .get("advertise")
+        .filter(|_| enrolment_has(server, "entry_point"));
+    let endpoints = endpoints.and_then(|table| table.get("endpoints")?.as_array());
+    let host = |endpoint: &toml::Value| {
+        let (host, _) = endpoint
+            .as_str()?
+            .trim_start_matches("https://")
+            .rsplit_once(':')?;
+        Some(host.trim_matches(['[', ']']).to_owned())
+    };
+    endpoints.into_iter().flatten().filter_map(host).collect()
+}
+
+/// Reads [`ENTRY_HOSTS`].
+pub(super) fn certified_hosts(args: &ServerArgs) -> Vec<String> {
+    let text = std::fs::read_to_string(args.out.join(ENTRY_HOSTS)).unwrap_or_default();
+    text.lines().map(str::to_owned).collect()
 }
 
 /// The generation in the server's certificate.
@@ -68,6 +101,7 @@ pub(super) fn write(
     ];
     names.extend(addresses.iter().map(IpAddr::to_string));
     names.extend(args.machines.machines_host.clone());
+    names.extend(certified_hosts(args));
     names.push(server_name(&args.cluster));
     names.extend(generation.map(Generation::host_name));
     let subject = |profile| Subject::new(profile, &args.cluster, &args.node);
@@ -85,4 +119,20 @@ pub(super) fn write(
         replace(&file("key"), pair.key.as_bytes(), 0o600)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_entry_point_is_certified_only_for_machines() {
+        let advertised = "advertise.endpoints = ['https://lb.example:443', '[2001:db8::1]:443']";
+        let hosts = |more: &str| entry_hosts(&format!("{advertised}\n{more}").parse().unwrap());
+        assert_eq!(
+            hosts("enrolment.entry_point = true"),
+            ["lb.example", "2001:db8::1"]
+        );
+        assert!(hosts("enrolment.machines = true").is_empty());
+    }
 }

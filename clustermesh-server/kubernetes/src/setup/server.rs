@@ -105,7 +105,7 @@ pub struct ServerArgs {
 pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     authority::check_not_pruned(client, args).await?;
     record::check_name(client, args).await?;
-    let encrypts = defaults::decide(client, args).await?;
+    let (encrypts, uses_entry_point) = defaults::decide(client, args).await?;
     let node = seats::own_node(client, args).await?;
     let pair = authority::open(client, args).await?;
     let addresses = cluster::internal_addresses(&node);
@@ -141,6 +141,9 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
         start,
     };
     let mut table = complete(args, place)?;
+    if uses_entry_point {
+        machines::prefer_entry_point(args, encrypts, &mut table)?;
+    }
     super::copy::configure(client, args, generation.number, &mut table).await?;
     super::spiffe::fetch(client, args).await;
     peers::begin(args, &table, &peers)?;

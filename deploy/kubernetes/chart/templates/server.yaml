@@ -115,6 +115,13 @@ spec:
             {{- end }}
             {{- if .Values.machines.enabled }}
             - --machines
+            {{- if .Values.entryPoint.address }}
+            - --stable-entry-point
+            {{- else }}
+            {{- if eq .Values.entryPoint.type "LoadBalancer" }}
+            - --stable-entry-point
+            {{- end }}
+            {{- end }}
             {{- end }}
             {{- if .Values.machines.host }}
             - --machines-host={{ .Values.machines.host }}
