@@ -13,7 +13,9 @@ use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP, ServiceName};
 use clustermesh_process::feed::Entries;
 use clustermesh_proxy_core::access::passwords_key;
 use clustermesh_proxy_core::feed;
-use clustermesh_proxy_core::route::{Item, SPARES_PREFIX, backends_key, certificate_key, udp_key};
+use clustermesh_proxy_core::route::{
+    Item, SPARES_PREFIX, backends_key, certificate_key, spill_over_key, udp_key,
+};
 
 /// Lists of backends, by their keys.
 pub(crate) type Backends = BTreeMap<String, Vec<Vec<SocketAddr>>>;
@@ -192,10 +194,18 @@ impl Served {
             (source.endpoints.is_empty() && !spares.is_empty())
                 .then(|| (format!("{SPARES_PREFIX}{key}"), vec![spares]))
         });
+        let spill_overs = self.services.iter().filter_map(|(key, source)| {
+            let (health, helpers) = model.proxy_spill_over(&source.name, source.port)?;
+            source
+                .endpoints
+                .is_empty()
+                .then(|| (spill_over_key(key, health), vec![helpers]))
+        });
         self.services
             .iter()
             .map(|(key, of)| (key.clone(), list(of)))
             .chain(spares)
+            .chain(spill_overs)
             .collect()
     }
 

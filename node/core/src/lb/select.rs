@@ -65,6 +65,8 @@ pub struct Part<C> {
     pub backends: Vec<C>,
     /// Their share, compared with that of the other parts; never 0.
     pub share: u32,
+    /// The ready backends in thousandths of those that the service demands, so it can exceed 1000. `None` without spill-over.
+    pub health: Option<u32>,
 }
 
 /// The use of backends on dead nodes.
@@ -153,7 +155,7 @@ pub fn spread<C: Candidate + Clone>(
             c.rank() == first.rank()
                 && (wish.affinity == Affinity::None || c.is_local() == first.is_local())
         };
-        let mut share = left;
+        let (mut share, mut part_health) = (left, None);
         if are_ready && (wish.min_ready_percent > 0 || wish.min_ready > 0) {
             let all = candidates
                 .iter()
@@ -164,6 +166,7 @@ pub fn spread<C: Candidate + Clone>(
                 (u64::from(wish.min_ready_percent) * all).max(u64::from(wish.min_ready) * 100);
             let health = WHOLE.saturating_mul(100).saturating_mul(ready) / wanted.max(1);
             share = health.clamp(1, left);
+            part_health = u32::try_from(health).ok();
         }
         left -= share;
         candidates.retain(|c| !is_alike(c));
@@ -173,6 +176,7 @@ pub fn spread<C: Candidate + Clone>(
         parts.push(Part {
             backends: used,
             share: u32::try_from(share).unwrap_or(1),
+            health: part_health,
         });
     }
     (parts, on_dead_nodes)

@@ -108,8 +108,8 @@ pub(super) struct Services {
     own_ranges: Option<Vec<IpNetwork>>,
     /// Frontends with outlier detection.
     watched: Shared<BTreeMap<FrontendKey, Watched>>,
-    /// Some of the backends that would follow if those in use failed, for each TCP frontend that has any.
-    spares: SharedMap<FrontendKey, Vec<BackendValue>>,
+    /// For each TCP frontend that has any.
+    spares: SharedMap<FrontendKey, ejected::Spares>,
     /// Backends of a UDP port have changed.
     has_new_udp_lists: bool,
     /// Changes with every service.

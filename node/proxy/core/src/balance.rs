@@ -6,7 +6,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -35,6 +35,9 @@ const EJECTION: Duration = Duration::from_secs(2);
 const DOUBLINGS_MAX: u32 = 5;
 /// A backend that has served so long since its last ejection starts again with the shortest.
 const FORGIVEN_AFTER: Duration = Duration::from_secs(60);
+
+/// The health of preferred backends that are just as many as their Service demands.
+const FULL_HEALTH: u64 = 1_000;
 
 /// Retries may be this share of the recent requests, plus the reserve.
 const BUDGET_RATIO: f64 = 0.2;
@@ -153,6 +156,15 @@ impl Backend {
     }
 }
 
+/// A Service's `minReady` and `minReadyPercent`, as the agent has applied them to the list.
+#[derive(Debug)]
+struct SpillOver {
+    /// Of the preferred backends while none is ejected. Above [`FULL_HEALTH`], some can be missed.
+    health: u32,
+    /// The backends of the list that are not preferred.
+    helpers: HashSet<SocketAddr>,
+}
+
 /// The backends of one Service's port, and what this node has seen of them.
 #[derive(Debug, Default)]
 pub struct Balancer {
@@ -164,6 +176,7 @@ pub struct Balancer {
     ejected: usize,
     /// The backends that the Service prefers next. They take over when the others cannot make up for the ejected ones.
     spares: Option<Box<Self>>,
+    spill_over: Option<SpillOver>,
     is_spare: bool,
     requests: f64,
     retries: f64,
@@ -204,6 +217,19 @@ impl Balancer {
         self.keep_cap();
     }
 
+    /// Lets the Service's demand decide how much of the ejected backends' share leaves the preferred ones.
+    pub fn set_spill_over(&mut self, health: u32, helpers: &[Vec<SocketAddr>]) {
+        let helpers = helpers.iter().flatten().copied().collect();
+        self.spill_over = Some(SpillOver { health, helpers });
+        self.keep_cap();
+    }
+
+    /// Undoes that, unless another `health` has been set since.
+    pub fn end_spill_over(&mut self, health: u32) {
+        self.spill_over.take_if(|held| held.health == health);
+        self.keep_cap();
+    }
+
     fn keep_cap(&mut self) {
         let most = self.ejected_max();
         self.ejected = 0;
@@ -214,7 +240,11 @@ impl Balancer {
     }
 
     fn ejected_max(&self) -> usize {
-        if self.is_spare || self.spares.is_some() {
+        let has_helpers = self
+            .spill_over
+            .as_ref()
+            .is_some_and(|spill_over| !spill_over.helpers.is_empty());
+        if self.is_spare || self.spares.is_some() || has_helpers {
             self.backends.len()
         } else {
             self.bearable()
@@ -222,9 +252,12 @@ impl Balancer {
     }
 
     fn spares_in_use(&self) -> Option<&Self> {
-        self.spares
-            .as_deref()
-            .filter(|_| self.ejected > self.bearable())
+        let tolerated = if self.spill_over.is_some() {
+            0
+        } else {
+            self.bearable()
+        };
+        self.spares.as_deref().filter(|_| self.ejected > tolerated)
     }
 
     /// The rest can carry the load of a third of the backends, or of one of two.
@@ -261,6 +294,12 @@ impl Balancer {
         let mut random = Random(random);
         let is_new = |of: &Backend| fits(of.address);
         let is_good = |of: &Backend| is_new(of) && of.is_available(now);
+        if let Some(spill_over) = self.spill_over.as_ref().filter(|_| self.ejected > 0) {
+            // If the others fail too, the few that are left still cannot carry everything.
+            return self
+                .choose_spilling(spill_over, now, &mut random, &is_new)
+                .or_else(|| Some(self.search(&mut random, is_new)?.0.address));
+        }
         let spare = self.spares_in_use().and_then(|spares| {
             // The spares get the share of the ejected backends.
             let (drawn, _) = self.entry(random.below(self.entries.len()))?;
@@ -276,6 +315,42 @@ impl Balancer {
         spare
             .or_else(|| self.choose_good(now, &mut random, &is_good))
             .or_else(|| Some(self.search(&mut random, is_new)?.0.address))
+    }
+
+    /// The preferred backends keep the share that the agent would give them if the ejected ones were not ready.
+    fn choose_spilling(
+        &self,
+        spill_over: &SpillOver,
+        now: Duration,
+        random: &mut Random,
+        fits: &impl Fn(&Backend) -> bool,
+    ) -> Option<SocketAddr> {
+        let is_good = |backend: &Backend| fits(backend) && backend.is_available(now);
+        let is_preferred = |backend: &Backend| !spill_over.helpers.contains(&backend.address);
+        let preferred = || self.backends.iter().filter(|backend| is_preferred(backend));
+        let all = preferred().count() as u64;
+        let ready = preferred()
+            .filter(|backend| backend.is_available(now))
+            .count() as u64;
+        let spares = self.spares.as_deref();
+        let helpers = self
+            .backends
+            .iter()
+            .filter(|backend| !is_preferred(backend));
+        let others = helpers.chain(spares.into_iter().flat_map(|spares| &spares.backends));
+        // A policy may deny them, or a retry may have tried them.
+        let others = others.filter(|backend| fits(backend)).count() as u64;
+        // None of the others gets more than a preferred one, as when all clusters together have too few.
+        let share = (u64::from(spill_over.health) * ready / all.max(1))
+            .max(FULL_HEALTH * ready / (ready + others).max(1));
+        let stays = random.draw() % FULL_HEALTH < share;
+        let is_meant = |backend: &Backend| is_preferred(backend) == stays && is_good(backend);
+        self.choose_good(now, random, &is_meant)
+            // A retry may have tried all of them.
+            .or_else(|| {
+                self.choose_good(now, random, &|backend: &Backend| stays && is_good(backend))
+            })
+            .or_else(|| spares?.choose_good(now, random, &is_good))
     }
 
     fn choose_good(

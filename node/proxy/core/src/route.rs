@@ -84,6 +84,16 @@ pub enum Item {
 /// Before a [`backends_key`], it names the list of that port's spares. Earlier proxies never use such a list.
 pub const SPARES_PREFIX: &str = "spares/";
 
+const SPILL_OVER_PREFIX: &str = "spill-over/";
+
+/// The key of the backends that are in a port's list only by spill-over. It carries `health`, because earlier proxies refuse new items.
+///
+/// `health` is the number of ready preferred backends, in thousandths of those that the Service demands.
+#[must_use]
+pub fn spill_over_key(backends_key: &str, health: u32) -> String {
+    format!("{SPILL_OVER_PREFIX}{health}/{backends_key}")
+}
+
 /// The key of the backends of a Service's port. `own` is the namespace of the route.
 #[must_use]
 pub fn backends_key(service: &Reference, own: &str, port: u16) -> String {
@@ -193,6 +203,18 @@ impl Router {
                 balancer.with(|all| all.set_spares(key, groups));
             } else if let Some(balancer) = self.balancers.get(key) {
                 balancer.with(|all| all.set_spares(key, &[]));
+            }
+            return;
+        }
+        if let Some(rest) = key.strip_prefix(SPILL_OVER_PREFIX)
+            && let Some((health, key)) = rest.split_once('/')
+            && let Ok(health) = health.parse()
+        {
+            if let Some(Item::Backends(groups)) = item {
+                let balancer = self.balancers.entry(key.to_owned()).or_default();
+                balancer.with(|all| all.set_spill_over(health, groups));
+            } else if let Some(balancer) = self.balancers.get(key) {
+                balancer.with(|all| all.end_spill_over(health));
             }
             return;
         }

@@ -17,6 +17,17 @@ use crate::shared::Shared;
 /// Spares of one frontend. Each node has another subset.
 const SPARES_MAX: usize = 32;
 
+/// The backends that can take over from a frontend's preferred ones.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Spares {
+    /// Some of those that would follow if all in use failed.
+    unused: Vec<BackendValue>,
+    /// Those that are in use only by spill-over.
+    helpers: Vec<BackendValue>,
+    /// [`Part::health`] of the preferred ones.
+    health: Option<u32>,
+}
+
 impl Model {
     /// The TCP frontends whose service has outlier detection.
     #[must_use]
@@ -43,19 +54,32 @@ impl Model {
 
     /// The backends that the proxy uses in place of those that it has ejected itself.
     #[must_use]
-    pub fn proxy_spares(
+    pub fn proxy_spares(&self, service: &ServiceName, port: (u16, u8)) -> Vec<SocketAddr> {
+        let spares = self.spares_at(service, port).into_iter();
+        spares
+            .flat_map(|spares| &spares.unused)
+            .map(socket)
+            .collect()
+    }
+
+    /// For a service with spill-over: [`Part::health`] of its preferred backends, and the other ones in its list.
+    #[must_use]
+    pub fn proxy_spill_over(
         &self,
         service: &ServiceName,
-        (port, protocol): (u16, u8),
-    ) -> Vec<SocketAddr> {
-        let declared = self.services.declaration(service).into_iter();
-        let mut vips = declared.flat_map(|declaration| &declaration.addresses);
-        let spares = vips.find_map(|vip| {
+        port: (u16, u8),
+    ) -> Option<(u32, Vec<SocketAddr>)> {
+        let spares = self.spares_at(service, port)?;
+        Some((spares.health?, spares.helpers.iter().map(socket).collect()))
+    }
+
+    fn spares_at(&self, service: &ServiceName, (port, protocol): (u16, u8)) -> Option<&Spares> {
+        let mut vips = self.services.declaration(service)?.addresses.iter();
+        vips.find_map(|vip| {
             self.services
                 .spares
                 .get(&frontend_key(*vip, port, protocol))
-        });
-        spares.into_iter().flatten().map(socket).collect()
+        })
     }
 
     /// Counts the ejected backends as not ready, and chooses `parts` again. Notes the spares for the proxy.
@@ -99,14 +123,24 @@ impl Model {
             *parts = self.choose(choices.to_vec(), declaration).0;
             spares = self.spares_of(parts, choices, declaration);
         }
-        spares.retain(|spare| key.reserved == 0 && !is_foreign(key, spare));
-        if self.services.spares.get(key).map_or(&[][..], Vec::as_slice) != spares {
+        let helpers = backends(parts.get(1..).unwrap_or_default());
+        let mut helpers = Vec::from_iter(helpers.copied());
+        helpers.sort_unstable();
+        for list in [&mut spares, &mut helpers] {
+            list.retain(|spare| key.reserved == 0 && !is_foreign(key, spare));
+        }
+        let spares = (!spares.is_empty() || !helpers.is_empty()).then(|| Spares {
+            unused: spares,
+            helpers,
+            health: parts.first().and_then(|part| part.health),
+        });
+        if self.services.spares.get(key) != spares.as_ref() {
             // No map changes with them, so nothing else would wake the proxy's feed.
             self.services_changed |= has_routes;
-            if spares.is_empty() {
-                self.services.spares.remove(key);
-            } else {
+            if let Some(spares) = spares {
                 self.services.spares.insert(*key, spares);
+            } else {
+                self.services.spares.remove(key);
             }
         }
         watched

@@ -178,8 +178,17 @@ fn ejected_backends_count_as_not_ready_for_the_preference() {
         settle(&mut model);
         let socket = |host: &&str| SocketAddr::new(parse(host), 8080);
         assert_eq!(model.proxy_spares(&name, (80, 6)), [socket(&"10.2.0.4")]);
+        let spill_over = |health, helpers| (min_ready > 0).then_some((health, helpers));
+        assert_eq!(
+            model.proxy_spill_over(&name, (80, 6)),
+            spill_over(1_000, vec![])
+        );
         model.set_ejected([(frontend(VIP), ejected.iter().map(socket).collect())].into());
         settle(&mut model);
+        assert_eq!(
+            model.proxy_spill_over(&name, (80, 6)),
+            spill_over(500, vec![socket(&"10.2.0.4")])
+        );
         let mut used = backends(&model, VIP);
         used.dedup();
         assert_eq!(used, expected);

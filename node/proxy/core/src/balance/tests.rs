@@ -6,6 +6,7 @@ use std::collections::BinaryHeap;
 use proptest::prelude::*;
 
 use super::*;
+use crate::route::{Item, Router, SPARES_PREFIX, spill_over_key};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -167,5 +168,54 @@ fn spares_get_the_share_that_the_preferred_backends_cannot_make_up_for() {
         let share = percent(&sent[..4_000], &[9]);
         assert!(expected.contains(&share), "{failing:?}: {share}");
         assert_eq!(percent(&sent[11_000..], &[9]), 0, "{failing:?}");
+    }
+}
+
+#[test]
+fn ejected_backends_count_as_not_ready_for_spill_over() {
+    const NEXT: &[u16] = &[6, 7, 8, 9];
+    // `minReady` is 4, or 1 at the health of 4000.
+    for (preferred, helpers, health, failing, expected, recovered) in [
+        (&[0, 1, 2, 3][..], &[][..], 1_000, &[0][..], 22..=28, 0..=0),
+        (&[0, 1, 2, 3], &[], 4_000, &[0, 1, 2], 0..=0, 0..=0),
+        (&[0, 1], &[6, 7], 500, &[0], 62..=70, 43..=57),
+        (&[0, 1], &[6, 7], 500, &[0, 1], 98..=100, 43..=57),
+    ] {
+        let list = |groups: &[&[u16]]| {
+            let group = |numbers: &&[u16]| Vec::from_iter(numbers.iter().copied().map(address));
+            Item::Backends(groups.iter().map(group).collect())
+        };
+        let mut router = Router::default();
+        router.set("web", Some(&list(&[preferred, helpers])));
+        if helpers.is_empty() {
+            router.set(&format!("{SPARES_PREFIX}web"), Some(&list(&[NEXT])));
+        }
+        // The feed may remove the previous key after it has set the next.
+        router.set(&spill_over_key("web", 1), Some(&list(&[])));
+        router.set(&spill_over_key("web", health), Some(&list(&[helpers])));
+        router.set(&spill_over_key("web", 1), None);
+        let serve = |to: u16, now: Duration| (MS, failing.contains(&to) && now.as_secs() < 40);
+        let balancer = router.balancer("web").unwrap();
+        let sent = balancer.with(|all| load(all, 1, (12_000, MS * 10), serve));
+        let shares = [&sent[..4_000], &sent[11_000..]].map(|part| percent(part, NEXT));
+        assert!(
+            expected.contains(&shares[0]) && recovered.contains(&shares[1]),
+            "{health} {failing:?}: {shares:?}"
+        );
+    }
+}
+
+#[test]
+fn nothing_spills_to_an_ejected_backend_if_no_other_fits() {
+    let mut balancer = balancer(&[&[0, 1, 2, 3]]);
+    balancer.set_spares("web", &[vec![address(9)]]);
+    balancer.set_spill_over(1_000, &[]);
+    for _ in 0..FAILURES_MAX {
+        balancer.begin(address(0));
+        balancer.finish(address(0), MS, MS, Outcome::Failed);
+    }
+    for random in 0..200 {
+        let chosen = balancer.choose(MS, random, &[address(9)]).unwrap();
+        assert!((1..=3).contains(&chosen.port()), "{chosen}");
     }
 }
