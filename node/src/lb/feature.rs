@@ -131,6 +131,7 @@ impl Feature for LbFeature {
         self.ignored_settings.add_to(found, || {
             let mut ignored = self.ignored_dsr_annotations();
             ignored.extend(self.ignored_failover_settings());
+            ignored.extend(self.ignored_outlier_detection());
             ignored
         });
         let model = self.node.reconciler.snapshot();
@@ -160,6 +161,18 @@ impl Feature for LbFeature {
 }
 
 impl LbFeature {
+    fn ignored_outlier_detection(&self) -> Vec<Condition> {
+        let model = self.node.reconciler.snapshot();
+        let services = model.iter().flat_map(|model| model.unwatched_services());
+        let found = services.take(MAX_SERVICES_NAMED).map(|(name, reason)| {
+            let cause = format!("failover.outlierDetection ejects no backend: {reason}");
+            SETTING_IGNORED
+                .raise(format!("service {name}"), cause)
+                .with_remedy("rely on the Service's health checks there, or remove the setting")
+        });
+        found.collect()
+    }
+
     fn ignored_failover_settings(&self) -> Option<Condition> {
         if self.node.config.node_probe_interval_ms != 0 {
             return None;

@@ -35,6 +35,27 @@ impl Model {
         &self.services.watched
     }
 
+    /// The services whose outlier detection measures nothing on this node, each with the reason.
+    pub fn unwatched_services(&self) -> impl Iterator<Item = (&ServiceName, &'static str)> {
+        self.services.declared().filter_map(|(name, declared)| {
+            declared.failover.outlier_detection?;
+            let reason = if declared.is_headless {
+                "the Service is headless, and only calls to a ClusterIP are measured"
+            } else if self.nodes.is_reduced {
+                "a VM in reduced mode measures no handshakes"
+            } else if declared
+                .ports
+                .iter()
+                .all(|port| port.protocol != PROTOCOL_TCP)
+            {
+                "the Service has no TCP port"
+            } else {
+                return None;
+            };
+            Some((name, reason))
+        })
+    }
+
     /// Sets the backends that outlier detection has ejected. True if services may change.
     pub fn set_ejected(&mut self, ejected: Ejected) -> bool {
         let before = std::mem::replace(&mut self.ejected, Shared::new(ejected));

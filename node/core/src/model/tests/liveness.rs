@@ -156,6 +156,41 @@ fn ejected_backends_leave_within_the_cap_and_stay_watched() {
 }
 
 #[test]
+fn a_service_whose_outlier_detection_measures_nothing_is_named() {
+    for (is_on, is_headless, is_reduced, protocol, expected) in [
+        (true, false, false, 6, None),
+        (false, true, true, 17, None),
+        (true, true, false, 6, Some("headless")),
+        (true, false, true, 6, Some("reduced mode")),
+        (true, false, false, 17, Some("no TCP port")),
+    ] {
+        let mut web = service(VIP, Affinity::None);
+        let Change::Service {
+            declaration: Some(declaration),
+            ..
+        } = &mut web
+        else {
+            panic!("no Service")
+        };
+        declaration.failover.outlier_detection = is_on.then(Default::default);
+        declaration.is_headless = is_headless;
+        declaration.ports[0].protocol = protocol;
+        let mut model = listed(vec![web], Tables::default());
+        if is_reduced {
+            model.set_reduced();
+        }
+        let found = Vec::from_iter(model.unwatched_services());
+        assert_eq!(found.len(), usize::from(expected.is_some()), "{found:?}");
+        for ((name, reason), expected) in found.into_iter().zip(expected) {
+            assert!(
+                &*name.name == "web" && reason.contains(expected),
+                "{reason}"
+            );
+        }
+    }
+}
+
+#[test]
 fn ejected_backends_count_as_not_ready_for_the_preference() {
     for (ejected, min_ready, expected) in [
         (&["10.1.0.4"][..], 0, &["10.1.1.4"][..]),
