@@ -46,6 +46,8 @@ metrics! {
         ended_sockets: Counter,
         /// TCP connections that the agent has reset because their backend was on a dead node, or in a passive or drained cluster
         reset_connections: Counter,
+        /// Deleted nodes of peers that were forgotten beyond 16,384. If one returns with other mapped addresses, its connections get no reset
+        forgotten_peer_nodes: Counter,
     }
 }
 

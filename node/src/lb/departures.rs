@@ -109,7 +109,7 @@ impl LbFeature {
     }
 
     /// Since the scan, a pod may have ended, or an external client may have reused its port for another backend.
-    fn may_exist(&self, holder: &Holder) -> bool {
+    pub(super) fn may_exist(&self, holder: &Holder) -> bool {
         let maps = &self.node.maps;
         match holder {
             Holder::Socket(namespace, _) => {

@@ -39,6 +39,7 @@ mod peers;
 mod pods;
 mod properties;
 mod reach;
+mod remaps;
 mod remote_pods;
 mod retained;
 mod shares;
