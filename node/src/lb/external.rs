@@ -19,8 +19,8 @@ use clustermesh_ebpf::abi::{FrontendKey, OutsideValue, SourceRangeKey};
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::kernel::plan::changes;
 use clustermesh_node_core::lb::external::{
-    EXTERNAL_WANTED_MAX, ExternalAddresses, LocalBackends, Outside, health_ports, is_of_pod,
-    outside,
+    EXTERNAL_WANTED_MAX, ExternalAddresses, LocalBackends, NODE_HEALTH_PORT, Outside, health_ports,
+    is_of_pod, outside,
 };
 use clustermesh_process::Drain;
 use clustermesh_process::step::{Purpose, Step};
@@ -139,6 +139,18 @@ pub async fn run(lb: Arc<LbFeature>, mut input: Input, drain: Drain) {
             Ok(()) = facts.changed() => {}
             () = tokio::time::sleep(COMPARED_EVERY) => {}
         }
+    }
+}
+
+/// Answers the probes of cloud load balancers until the drain.
+///
+/// The answer depends on no server. Otherwise an outage of the servers would take all nodes out of the load balancer.
+pub async fn answer_probes(lb: Arc<LbFeature>, drain: Drain) {
+    // The entries of an earlier run work, too.
+    let serves = || *lb.is_filled.borrow() || matches!(lb.node.maps.outside.is_empty(), Ok(false));
+    tokio::select! {
+        () = drain.draining() => {}
+        () = health_check::answer_for_node(NODE_HEALTH_PORT, serves) => {}
     }
 }
 

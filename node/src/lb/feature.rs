@@ -98,6 +98,10 @@ impl Feature for LbFeature {
             }
         }
         if self.node.config.kube_proxy_replacement {
+            if self.node.config.machine.is_none() {
+                let task = external::answer_probes(self.clone(), drain.clone());
+                drain.spawn("lb-node-health", task);
+            }
             let topics = &[Topic::Services, Topic::Maps];
             let input = self.node.inputs.track("lb", topics);
             drain.spawn("lb", external::run(self, input, drain.clone()));

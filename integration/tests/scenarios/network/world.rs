@@ -377,11 +377,11 @@ async fn where_a_service_says_so_the_outside_gets_pods_of_the_node_by_which_it_c
         let service = open_service("local", 80, HOST_PORT, &more);
         cluster.apply(&service).await.unwrap();
     };
-    let health = async |expected: &str| {
+    let health = async |port: u16, expected: &str| {
         until("the node says whether it has backends", || async {
             let mut curl = command_in(world, None, Path::new("curl"));
             curl.args(["--silent", "--max-time", "5", "--write-out", "%{http_code}"]);
-            curl.arg(format!("http://{v4}:{HEALTH_PORT}/healthz"));
+            curl.arg(format!("http://{v4}:{port}/healthz"));
             let Ok(output) = run(&mut curl).await else {
                 return Ok(None);
             };
@@ -392,10 +392,12 @@ async fn where_a_service_says_so_the_outside_gets_pods_of_the_node_by_which_it_c
         .unwrap();
     };
     apply(near.name()).await;
-    health("200").await;
+    health(HEALTH_PORT, "200").await;
     machine_connects(world, node.binaries(), &v4, HOST_PORT).await;
     apply(far.name()).await;
-    health("503").await;
+    health(HEALTH_PORT, "503").await;
+    // kube-proxy's port speaks for the node, whatever backends it has.
+    health(10_256, "200").await;
     let mut probe = command_in(
         world,
         None,

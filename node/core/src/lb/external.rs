@@ -37,6 +37,9 @@ pub const UNPRIVILEGED_FIRST: u16 = 1_024;
 /// Ports that connections of pods may get when they leave with this node's address: those above Kubernetes' node ports.
 pub const SOURCE_PORTS: RangeInclusive<u16> = 32_768..=u16::MAX;
 
+/// kube-proxy's health port. Cloud load balancers probe it for the Services without a `healthCheckNodePort`.
+pub const NODE_HEALTH_PORT: u16 = 10_256;
+
 /// Addresses that this node uses for clients outside the mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExternalAddresses {

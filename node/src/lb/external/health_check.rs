@@ -1,4 +1,4 @@
-//! Ports on which external load balancers ask whether this node has backends of a service (`healthCheckNodePort`).
+//! Ports on which external load balancers ask whether this node serves NodePorts, or has backends of a service (`healthCheckNodePort`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,17 +8,20 @@ use std::time::Duration;
 use clustermesh_node_core::lb::external::LocalBackends;
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Listener, TaskGroup, Tasks};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+use tracing::info;
 
 /// Requests that one port answers at a time; more wait in the kernel's backlog.
 const QUESTIONS_MAX: usize = 32;
 /// Longest request head that is read, bytes.
 const HEAD_BYTES_MAX: usize = 4_096;
 const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
+/// Pause between two attempts to open the node's own port.
+const OPEN_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// The open ports. They close when this is dropped.
 #[derive(Default)]
@@ -49,7 +52,10 @@ impl HealthPorts {
                 Ok(socket) => {
                     let (state, seen) = watch::channel(backends.clone());
                     let mut _server = tasks.group();
-                    _server.spawn("lb-health-check", serve(socket, seen));
+                    _server.spawn(
+                        "lb-health-check",
+                        serve(socket, move || answer(&seen.borrow())),
+                    );
                     self.0.insert(port, Port { state, _server });
                 }
                 Err(error) => {
@@ -59,6 +65,27 @@ impl HealthPorts {
         }
         OPEN.note(&outcome);
     }
+}
+
+/// Answers 200 at `port`, from the moment when the node `serves_node_ports`. Until then the port is closed, which fails a probe too.
+///
+/// A taken port is no fault: during a migration, kube-proxy still answers there.
+pub async fn answer_for_node(port: u16, serves_node_ports: impl Fn() -> bool) {
+    let mut is_logged = false;
+    let socket = loop {
+        if serves_node_ports() {
+            match listen(port).await {
+                Ok(socket) => break socket,
+                Err(error) if !is_logged => {
+                    info!(port, %error, "cannot open kube-proxy's health port; the agent answers there once it is free");
+                    is_logged = true;
+                }
+                Err(_) => {}
+            }
+        }
+        sleep(OPEN_AGAIN_AFTER).await;
+    };
+    serve(socket, || response("200 OK", &json!({"healthy": true}))).await;
 }
 
 /// Listens on all addresses of both families, or of IPv4 if the machine has no IPv6.
@@ -71,10 +98,10 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
     }
 }
 
-async fn serve(socket: TcpListener, state: watch::Receiver<LocalBackends>) {
+async fn serve(socket: TcpListener, answer: impl Fn() -> String) {
     let listener = Listener::queueing("a health-check port", socket, QUESTIONS_MAX);
     let respond = move |stream, _| {
-        let text = answer(&state.borrow());
+        let text = answer();
         // A client that does not read its answer is dropped.
         async move { drop(timeout(ANSWERED_WITHIN, talk(stream, &text)).await) }
     };
@@ -106,8 +133,12 @@ fn answer(backends: &LocalBackends) -> String {
         "service": {"namespace": backends.service.namespace, "name": backends.service.name},
         "localEndpoints": backends.count,
         "serviceProxyHealthy": true,
-    })
-    .to_string();
+    });
+    response(status, &body)
+}
+
+fn response(status: &str, body: &Value) -> String {
+    let body = body.to_string();
     format!(
         "HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}",
         body.len()
@@ -128,6 +159,37 @@ mod tests {
         let mut text = String::new();
         stream.read_to_string(&mut text).await.unwrap();
         text
+    }
+
+    #[tokio::test]
+    async fn the_node_answers_once_another_program_has_released_the_port() {
+        // A socket that does not listen keeps others from getting the port by chance.
+        let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+        reserved.set_reuseaddr(true).unwrap();
+        reserved.bind((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
+        let port = reserved.local_addr().unwrap().port();
+        let other = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+            .await
+            .unwrap();
+        let (attempts, mut seen) = watch::channel(0);
+        let task = tokio::spawn(answer_for_node(port, move || {
+            attempts.send_modify(|count| *count += 1);
+            true
+        }));
+        let answered = async {
+            drop(seen.wait_for(|count| *count >= 2).await.unwrap());
+            drop(other);
+            while TcpStream::connect((Ipv4Addr::LOCALHOST, port))
+                .await
+                .is_err()
+            {
+                sleep(Duration::from_millis(20)).await;
+            }
+            ask(port).await
+        };
+        let text = timeout(Duration::from_secs(60), answered).await.unwrap();
+        assert!(text.starts_with("HTTP/1.1 200 "), "{text}");
+        task.abort();
     }
 
     #[tokio::test]

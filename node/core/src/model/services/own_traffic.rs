@@ -10,6 +10,7 @@ use clustermesh_nftables::Protocol::{Tcp, Udp};
 use clustermesh_nftables::{Rule, tcp};
 
 use super::{Model, OWN};
+use crate::lb::external::NODE_HEALTH_PORT;
 use crate::policy::OwnTraffic;
 use crate::records::ServiceDeclaration;
 
@@ -159,7 +160,11 @@ impl Model {
     /// Health checks of load balancers, and the clients of other nodes' NodePorts whose backend is this host.
     fn traffic_of_services(&self, pod_devices: &str) -> OwnTraffic {
         let declarations = self.services.declarations();
-        let health_ports = Vec::from_iter(declarations.filter_map(|(_, of)| of.health_port));
+        let health_ports = declarations.filter_map(|(_, declared)| {
+            let of_node = (!declared.node_ports.is_empty()).then_some(NODE_HEALTH_PORT);
+            declared.health_port.or(of_node)
+        });
+        let health_ports = Vec::from_iter(BTreeSet::from_iter(health_ports));
         let served = self.served_ports(|_| true);
         let mut traffic = OwnTraffic {
             coming: vec![Rule::new().ports(&[Tcp], Destination, &health_ports)],

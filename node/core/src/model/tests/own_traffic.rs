@@ -99,6 +99,22 @@ fn a_health_check_node_port_is_open_while_a_service_has_it() {
 }
 
 #[test]
+fn the_nodes_health_port_is_open_while_a_service_has_node_ports() {
+    let mut model = listed(two_clusters(), Tables::default());
+    let node_port = crate::records::NodePort {
+        node_port: 30_080,
+        port: 80,
+        protocol: 6,
+    };
+    for node_ports in [vec![node_port], Vec::new()] {
+        let is_open = !node_ports.is_empty();
+        declare(&mut model, |declared| declared.node_ports = node_ports);
+        let checks = Rule::new().ports(&[Tcp], Destination, &[10_256]);
+        assert_eq!(accepts(&model, checks), [is_open, false]);
+    }
+}
+
+#[test]
 fn only_a_gateway_of_an_egress_policy_may_send_its_checks() {
     let mut model = listed(two_clusters(), Tables::default());
     for (cluster, node, passes) in [
