@@ -202,6 +202,10 @@ fn wanted(node: &Node, pods: &[StoredEndpoint]) -> Option<Wanted> {
     };
     let pods = pods.iter().map(|pod| (&*pod.addresses, &*pod.host_ports));
     wanted.outside.add_host_ports(pods, &entrance);
+    if let Some(model) = model.filter(|_| node.config.machine.is_none()) {
+        let services = model.declared_services().map(|(_, service)| service);
+        wanted.outside.add_localhost(services, &entrance);
+    }
     Some(wanted)
 }
 
@@ -409,8 +413,8 @@ mod tests {
                 .await
                 .unwrap(),
         );
-        // The node port, and the VIP.
-        assert_eq!(fixture.maps.outside.len().unwrap(), 2);
+        // The node port at the node's address and at 127.0.0.1, and the VIP.
+        assert_eq!(fixture.maps.outside.len().unwrap(), 3);
         let frontends = fixture.maps.frontends.entries().unwrap();
         let (service, list) = frontends.first().unwrap();
         let external = fixture.maps.outside.entries().unwrap();

@@ -407,6 +407,13 @@ async fn where_a_service_says_so_the_outside_gets_pods_of_the_node_by_which_it_c
     let output = run(probe.arg(format!("{v4}:{HOST_PORT}"))).await.unwrap();
     let report = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(report.contains("\"ok\":0"), "{report}");
+    let mut probe = node.traffic_command();
+    probe.args(["probe", "--attempts", "3", "--to"]);
+    let output = run(probe.arg(format!("127.0.0.1:{HOST_PORT}")))
+        .await
+        .unwrap();
+    let report = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(report.contains("\"ok\":3"), "at localhost: {report}");
     // Pods still get any backend.
     connects(client, &v4, HOST_PORT).await;
     drop(servers);

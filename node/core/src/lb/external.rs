@@ -8,13 +8,13 @@ mod host_ports;
 mod source_ranges;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
 use clustermesh_ebpf_abi::{
-    BackendKey, FRONTEND_DRAINING, FRONTEND_EXTERNAL, FRONTEND_HERE, FrontendKey, MAGLEV_PAGES_MAX,
-    MAGLEV_TABLES_MAX, OUTSIDE_DSR, OUTSIDE_FOREIGN, OUTSIDE_LOCAL, OUTSIDE_MAX, OutsideValue,
-    SourceRangeKey,
+    BackendKey, FRONTEND_DRAINING, FRONTEND_EXTERNAL, FRONTEND_HERE, FRONTEND_HOST, FrontendKey,
+    MAGLEV_PAGES_MAX, MAGLEV_TABLES_MAX, OUTSIDE_DSR, OUTSIDE_FOREIGN, OUTSIDE_LOCAL, OUTSIDE_MAX,
+    OutsideValue, SourceRangeKey,
 };
 use ipnetwork::IpNetwork;
 
@@ -37,6 +37,8 @@ pub const UNPRIVILEGED_FIRST: u16 = 1_024;
 /// Ports that connections of pods may get when they leave with this node's address: those above Kubernetes' node ports.
 pub const SOURCE_PORTS: RangeInclusive<u16> = 32_768..=u16::MAX;
 
+/// Kubernetes' default range of NodePorts. A manifest may name any port, and must not take that of a host's program at 127.0.0.1.
+const LOCALHOST_NODE_PORTS: RangeInclusive<u16> = 30_000..=32_767;
 /// kube-proxy's health port. Cloud load balancers probe it for the Services without a `healthCheckNodePort`.
 pub const NODE_HEALTH_PORT: u16 = 10_256;
 
@@ -80,6 +82,37 @@ pub struct Outside {
 }
 
 impl Outside {
+    /// Repeats the NodePorts at 127.0.0.1 for the host's own sockets, as kube-proxy does. They take only the room that all else has left.
+    pub fn add_localhost<'a>(
+        &mut self,
+        services: impl Iterator<Item = &'a ServiceDeclaration>,
+        entrance: &ExternalAddresses,
+    ) {
+        let Some(own) = entrance.addresses.iter().find(|ip| ip.is_ipv4()) else {
+            return;
+        };
+        for port in services.flat_map(|service| &service.node_ports) {
+            let at = |ip| frontend_key(ip, port.node_port, port.protocol);
+            if LOCALHOST_NODE_PORTS.contains(&port.node_port)
+                && let Some(&value) = self.frontends.get(&at(*own))
+                && self.frontends.len() < EXTERNAL_WANTED_MAX
+            {
+                let key = FrontendKey {
+                    reserved: FRONTEND_HOST,
+                    ..at(Ipv4Addr::LOCALHOST.into())
+                };
+                let frontend_tag = key.tag();
+                self.frontends.insert(
+                    key,
+                    OutsideValue {
+                        frontend_tag,
+                        ..value
+                    },
+                );
+            }
+        }
+    }
+
     /// Adds a frontend that leads to `service`, unless it is taken or the map is full.
     fn insert(&mut self, frontend: FrontendKey, service: FrontendKey, source: IpAddr, flags: u32) {
         if self.frontends.contains_key(&frontend) {
@@ -447,6 +480,33 @@ mod tests {
             |(key, value)| value.frontend_tag == key.tag() && value.source == v4_mapped(ROUTER)
         ));
         assert_eq!(found.lists, BTreeSet::from([5]));
+    }
+
+    #[test]
+    fn only_node_ports_are_at_localhost_and_only_for_the_host() {
+        let mut service = service(VIRTUAL);
+        // It would take the port of the host's own resolver.
+        service.node_ports.push(NodePort {
+            node_port: 53,
+            port: 53,
+            protocol: PROTOCOL_UDP,
+        });
+        let mut found = wanted(&service, &entrance());
+        let before = found.frontends.clone();
+        found.add_localhost([&service].into_iter(), &entrance());
+        found.frontends.retain(|key, _| !before.contains_key(key));
+        let key = FrontendKey {
+            reserved: FRONTEND_HOST,
+            ..frontend([127, 0, 0, 1], 30_080, PROTOCOL_TCP)
+        };
+        let added = found
+            .frontends
+            .iter()
+            .map(|(key, value)| (*key, value.frontend_tag, value.service));
+        assert_eq!(
+            Vec::from_iter(added),
+            [(key, key.tag(), frontend(VIRTUAL, 80, PROTOCOL_TCP))]
+        );
     }
 
     #[test]
