@@ -4,6 +4,7 @@
 //! the transaction. When a guard fails, it plans again with a newer one.
 
 mod identity;
+mod machine_block;
 mod pod_cidr;
 mod preemption;
 pub(crate) mod reserved;
@@ -223,6 +224,7 @@ fn join(cidrs: impl Iterator<Item = IpNetwork>) -> String {
 /// Keys of the allocator's bookkeeping; agents and peers never see them.
 mod keys {
     use super::{Bytes, Family, IpAddr, IpNetwork};
+    pub(super) use crate::block_index::POD_CIDRS;
     use crate::identity_usage::QUARANTINE_PREFIX;
 
     /// Value: the quarantine of a freed number.
@@ -246,8 +248,6 @@ mod keys {
     pub(super) fn virtual_address_cursor(family: Family) -> Bytes {
         format!("clustermesh.io/alloc/cursor/vip-{}", family.name()).into()
     }
-
-    pub(super) const POD_CIDRS: &str = "clustermesh.io/alloc/podcidrs/";
 
     pub(super) fn pod_cidr(cidr: IpNetwork) -> Bytes {
         format!("{POD_CIDRS}{cidr}").into()

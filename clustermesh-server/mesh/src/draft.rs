@@ -9,6 +9,7 @@ use bytes::Bytes;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::v1::object_outcome::Action;
 
+use crate::block_index::BlockIndex;
 use crate::identity_usage::IdentityUsage;
 use crate::keys::{ALL_NODES_PREFIXES, OWN_ADDRESSES_PREFIX, own_address};
 use crate::reader::{Kv, Reader};
@@ -186,6 +187,10 @@ impl Reader for Draft<'_> {
 
     fn identity_usage(&self) -> Arc<IdentityUsage> {
         self.base.identity_usage()
+    }
+
+    fn blocks(&self) -> Arc<BlockIndex> {
+        self.base.blocks()
     }
 
     fn uncommitted(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8])) {

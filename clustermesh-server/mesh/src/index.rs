@@ -11,6 +11,7 @@ use bytes::Bytes;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, IpIdentityPair, Node};
 
+use crate::block_index::{BlockIndex, POD_CIDRS};
 use crate::identity_usage::{self, IdentityUsage};
 use crate::keys::{ALL_NODES_PREFIXES, is_of_node, own_address};
 use crate::reader::Reader;
@@ -28,6 +29,7 @@ pub struct ClusterIndex {
     key_holders: BTreeSet<([u8; 32], Bytes)>,
     node_keys: HashMap<Bytes, Vec<[u8; 32]>>,
     identities: Arc<IdentityUsage>,
+    blocks: Arc<BlockIndex>,
 }
 
 impl ClusterIndex {
@@ -47,6 +49,7 @@ impl ClusterIndex {
         for prefix in ALL_NODES_PREFIXES
             .into_iter()
             .chain(identity_usage::PREFIXES)
+            .chain([POD_CIDRS])
         {
             reader.scan(prefix.as_bytes(), &mut |kv| {
                 index.apply(&kv.key, Some(&kv.value));
@@ -72,6 +75,7 @@ impl ClusterIndex {
     /// counts as absent.
     pub fn apply(&mut self, key: &[u8], value: Option<&[u8]>) {
         Arc::make_mut(&mut self.identities).apply(key, value);
+        Arc::make_mut(&mut self.blocks).apply(key, value);
         if let Some(address) = own_address(key) {
             let node = value
                 .and_then(|value| IpIdentityPair::decode(value).ok())
@@ -142,6 +146,12 @@ impl ClusterIndex {
     #[must_use]
     pub fn identity_usage(&self) -> Arc<IdentityUsage> {
         Arc::clone(&self.identities)
+    }
+
+    /// The pod CIDRs that are given out. Drop it before the next change too.
+    #[must_use]
+    pub fn blocks(&self) -> Arc<BlockIndex> {
+        Arc::clone(&self.blocks)
     }
 
     /// Addresses whose records name `node` as their machine, in order.

@@ -30,6 +30,7 @@ pub mod store_copy;
 pub mod trust;
 pub mod unsupported_rules;
 
+mod block_index;
 mod draft;
 mod holders;
 mod identity_usage;
@@ -43,6 +44,7 @@ mod step;
 mod test_support;
 mod txn;
 
+pub use block_index::BlockIndex;
 pub use draft::Draft;
 pub use identity_usage::IdentityUsage;
 pub use index::ClusterIndex;

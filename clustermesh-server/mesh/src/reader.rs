@@ -9,6 +9,7 @@ use bytes::Bytes;
 use clustermesh_api::keys::Kind;
 use clustermesh_api::records::{AddressType, IpIdentityPair, Node};
 
+use crate::block_index::{BlockIndex, POD_CIDRS};
 use crate::identity_usage::{self, IdentityUsage};
 use crate::keys::{ALL_NODES_PREFIXES, OWN_ADDRESSES_PREFIX, own_address};
 
@@ -56,6 +57,15 @@ pub trait Reader {
             });
         }
         Arc::new(usage)
+    }
+
+    /// The pod CIDRs that are given out, without [`Reader::uncommitted`] writes. An index saves reading all records.
+    fn blocks(&self) -> Arc<BlockIndex> {
+        let mut index = BlockIndex::default();
+        for kv in self.list(POD_CIDRS.as_bytes()) {
+            index.apply(&kv.key, Some(&kv.value));
+        }
+        Arc::new(index)
     }
 
     /// Calls `visit` with each key and value that plans of the same transaction put below `prefix`.
@@ -138,6 +148,10 @@ impl<V: Reader + ?Sized> Reader for &V {
 
     fn identity_usage(&self) -> Arc<IdentityUsage> {
         (**self).identity_usage()
+    }
+
+    fn blocks(&self) -> Arc<BlockIndex> {
+        (**self).blocks()
     }
 
     fn uncommitted(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8])) {

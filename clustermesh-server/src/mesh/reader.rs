@@ -10,7 +10,7 @@ use bytes::Bytes;
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_core::{EventKind, State};
-use clustermesh_mesh::{ClusterIndex, IdentityUsage, Kv, Reader, prefix_end};
+use clustermesh_mesh::{BlockIndex, ClusterIndex, IdentityUsage, Kv, Reader, prefix_end};
 
 use crate::store::Store;
 
@@ -138,6 +138,10 @@ impl Reader for IndexedReader<'_> {
 
     fn identity_usage(&self) -> Arc<IdentityUsage> {
         self.asked(ClusterIndex::identity_usage)
+    }
+
+    fn blocks(&self) -> Arc<BlockIndex> {
+        self.asked(ClusterIndex::blocks)
     }
 
     fn addresses_of(&self, node: &str) -> BTreeSet<IpAddr> {

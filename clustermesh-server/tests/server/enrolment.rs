@@ -267,7 +267,8 @@ async fn a_machine_whose_block_a_node_takes_loses_its_session_and_gets_another_b
     let machine = cluster.client(own);
     let mut session = machine.node_session(greeting("db", "test")).await.unwrap();
     let first = soon("an answer", session.responses.next()).await.unwrap();
-    let taken = block(first.unwrap().message);
+    let of_machine = block(first.unwrap().message);
+    let taken = of_machine.replace(".252/30", ".0/24");
     let chained = Hello {
         underlay_addresses: vec!["192.0.2.1".to_owned()],
         pod_cidrs_held: vec![taken.clone()],
@@ -283,7 +284,7 @@ async fn a_machine_whose_block_a_node_takes_loses_its_session_and_gets_another_b
     session.sender.send(beat).await.unwrap();
     let error = soon("the end", session.responses.next()).await.unwrap_err();
     assert!(error.to_string().contains("a node has taken"), "{error}");
-    assert_ne!(block(hello(&machine, "db").await), taken);
+    assert_ne!(block(hello(&machine, "db").await), of_machine);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,15 +1,20 @@
 //! Pod CIDRs of nodes: one block of each family from the cluster's ranges.
 
+use std::collections::BTreeSet;
+
 use clustermesh_api::ledger::Owner;
 use clustermesh_api::manifest::CloudNodeSpec;
 use clustermesh_api::records::Node;
 use ipnetwork::IpNetwork;
-use serde::{Deserialize, Serialize};
 
-use super::{AllocateError, Plan, join, keys, plan, preemption, read_json, reserved, write_json};
+use super::{
+    AllocateError, Plan, join, keys, machine_block, plan, preemption, read_json, reserved,
+    write_json,
+};
 use crate::address::{
     FAMILIES, Family, bounds, canonical, covers, family_bits, from_number, overlaps,
 };
+use crate::block_index::{Block, block_of};
 use crate::draft::Draft;
 use crate::members::member;
 use crate::reader::Reader;
@@ -48,11 +53,6 @@ impl NodePodCidrs {
     }
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-struct Block {
-    node: String,
-}
-
 /// The node of a block's record; `None` for other records.
 pub(crate) fn block_holder(key: &str, value: &str) -> Option<String> {
     key.strip_prefix(keys::POD_CIDRS)?;
@@ -75,6 +75,23 @@ fn blocks(reader: &dyn Reader) -> Result<Vec<(IpNetwork, String)>, AllocateError
             Ok((cidr, read_json::<Block>(&kv.key, &kv.value)?.node))
         })
         .collect()
+}
+
+/// The blocks of one node, including those that the reader has only planned.
+fn held_by(reader: &dyn Reader, node: &str) -> Result<Vec<IpNetwork>, AllocateError> {
+    let mut candidates = reader.blocks().held_by(node);
+    reader.uncommitted(keys::POD_CIDRS.as_bytes(), &mut |key, _| {
+        candidates.extend(block_of(key));
+    });
+    let mut held = Vec::new();
+    for cidr in candidates {
+        if let Some(kv) = reader.get(&keys::pod_cidr(cidr))
+            && read_json::<Block>(&kv.key, &kv.value)?.node == node
+        {
+            held.push(cidr);
+        }
+    }
+    Ok(held)
 }
 
 /// Refuses ranges under which a node with running pods would get another block. A dual-stack cluster may drop a family.
@@ -103,10 +120,12 @@ pub(super) fn check_ranges(
     Ok(())
 }
 
-/// The blocks that are given out, and all that the ranges hold, in the family that holds fewer.
+/// The node-sized blocks that are in use, and all that the ranges hold, in the family that holds fewer. Machines share such blocks.
 #[must_use]
 pub fn pod_cidr_usage(reader: &dyn Reader, settings: &ClusterSettings) -> (usize, u64) {
     let given = reader.list(keys::POD_CIDRS.as_bytes());
+    let given = given.iter().filter_map(|kv| block_of(&kv.key));
+    let used = BTreeSet::from_iter(given.map(|cidr| machine_block::enclosing(settings, cidr)));
     let families = FAMILIES.map(|family| {
         let bits = settings
             .pod_cidrs(family)
@@ -114,9 +133,7 @@ pub fn pod_cidr_usage(reader: &dyn Reader, settings: &ClusterSettings) -> (usize
         let limit = bits
             .map(|bits| 2_u64.saturating_pow(bits.into()))
             .fold(0, u64::saturating_add);
-        let own = given
-            .iter()
-            .filter(|kv| kv.key.contains(&b':') == (family == Family::IPv6));
+        let own = used.iter().filter(|cidr| Family::of(cidr.ip()) == family);
         (own.count(), limit)
     });
     let used = families.into_iter().filter(|(_, limit)| *limit > 0);
@@ -126,21 +143,18 @@ pub fn pod_cidr_usage(reader: &dyn Reader, settings: &ClusterSettings) -> (usize
 /// Blocks that the node has now.
 ///
 /// # Errors
-/// Bookkeeping is damaged.
+/// The record of one of them is damaged.
 pub fn pod_cidrs(reader: &dyn Reader, node: &str) -> Result<NodePodCidrs, AllocateError> {
     let mut own = NodePodCidrs::default();
-    for (cidr, _) in blocks(reader)?
-        .into_iter()
-        .filter(|(_, holder)| holder == node)
-    {
+    for cidr in held_by(reader, node)? {
         *own.slot(Family::of(cidr.ip())) = Some(cidr);
     }
     Ok(own)
 }
 
 /// Gives the node one block of each family that the cluster has. It keeps the block that it has. Otherwise it gets
-/// one that it held before (`held`) if that is free, else the first free one. Machines that joined by a token get the last
-/// free one, because Kubernetes gives its nodes blocks from the first on. If none is free, a node takes a machine's.
+/// one that it held before (`held`) if that is free, else the first free one. Machines that joined by a token get a small one
+/// from the end of the range. If none is free, a node takes a machine's.
 ///
 /// # Errors
 /// No block is free, or the cluster has no pod CIDR.
@@ -159,11 +173,16 @@ pub fn assign_pod_cidrs(
         }
         return Ok(own);
     }
-    let given = blocks(draft)?;
+    // A machine displaces nobody, so the index has all that it needs.
+    let given = match member(draft, node) {
+        Some(_) => None,
+        None => Some(blocks(draft)?),
+    };
     let mut own = NodePodCidrs::default();
     for family in FAMILIES {
         if settings.pod_cidrs(family).next().is_some() {
-            *own.slot(family) = Some(block(draft, settings, node, held, &given, family)?);
+            let cidr = block(draft, settings, node, held, given.as_deref(), family)?;
+            *own.slot(family) = Some(cidr);
         }
     }
     Ok(own)
@@ -225,7 +244,14 @@ pub(crate) fn reserve_pod_cidr(
     let held = machine.prefixes();
     let held = held.filter_map(|prefix| IpNetwork::new(prefix.ip(), mask).ok());
     let held = Vec::from_iter(held);
-    block(draft, &narrowed, node, &held, &given, Family::IPv4)
+    block(
+        draft,
+        &narrowed,
+        node,
+        &held,
+        Some(given.as_slice()),
+        Family::IPv4,
+    )
 }
 
 /// Returns the blocks that the node's record names, if the node really has them and needs no others. This avoids
@@ -270,70 +296,44 @@ pub fn plan_pod_cidrs(
     })
 }
 
+/// `given` are all blocks with their holders, or `None` for a machine.
 fn block(
     draft: &mut Draft<'_>,
     settings: &ClusterSettings,
     node: &str,
     held: &[IpNetwork],
-    given: &[(IpNetwork, String)],
+    given: Option<&[(IpNetwork, String)]>,
     family: Family,
 ) -> Result<IpNetwork, AllocateError> {
+    let mut own = held_by(draft, node)?;
+    own.retain(|cidr| Family::of(cidr.ip()) == family);
     let inside = |cidr: IpNetwork| settings.pod_cidrs(family).any(|range| covers(range, cidr));
-    let own = given
-        .iter()
-        .find(|(cidr, holder)| holder == node && inside(*cidr));
-    if let Some((cidr, _)) = own {
-        draft.guard(keys::pod_cidr(*cidr));
-        return Ok(*cidr);
+    if let Some(&cidr) = own.iter().find(|cidr| inside(**cidr)) {
+        draft.guard(keys::pod_cidr(cidr));
+        return Ok(cidr);
     }
-    let is_machine = member(draft, node).is_some();
-    let mask = settings.node_mask(family);
-    let free = |cidr: IpNetwork| !given.iter().any(|(taken, _)| overlaps(*taken, cidr));
-    let is_usable = |cidr: IpNetwork| {
-        cidr == canonical(cidr) && cidr.prefix() == mask && inside(cidr) && free(cidr)
+    let (chosen, mask) = match given {
+        Some(given) => (
+            node_block(draft, settings, node, held, given, family),
+            settings.node_mask(family),
+        ),
+        None => (
+            machine_block::choose(draft, settings, node, held, family),
+            machine_block::mask(settings, family),
+        ),
     };
-    let next_free = if is_machine { last_free } else { first_free };
-    let cidr = held
-        .iter()
-        .map(|cidr| canonical(*cidr))
-        .find(|cidr| is_usable(*cidr))
-        .or_else(|| {
-            draft.note_allocation();
-            reserved::choose::<IpNetwork>(&*draft, Owner::Node(node), is_usable, |is_reserved| {
-                let mut taken = given.to_vec();
-                loop {
-                    let cidr = next_free(settings, family, &taken)?;
-                    if !is_reserved(cidr) {
-                        return Some(cidr);
-                    }
-                    taken.push((cidr, String::new()));
-                }
-            })
-        })
-        .or_else(|| {
-            // A free block may be reserved after a restore. That ends by itself.
-            if is_machine || next_free(settings, family, given).is_some() {
-                return None;
-            }
-            let cidr = preemption::choose(draft, settings, family, given)?;
-            preemption::vacate(draft, settings, cidr, given);
-            Some(cidr)
-        })
-        .ok_or_else(|| AllocateError::PodCidrsExhausted {
-            node: node.to_owned(),
-            mask,
-            cidrs: join(settings.pod_cidrs(family)),
-        })?;
+    let cidr = chosen.ok_or_else(|| AllocateError::PodCidrsExhausted {
+        node: node.to_owned(),
+        mask,
+        cidrs: join(settings.pod_cidrs(family)),
+    })?;
     // Blocks of another size could overlap without having the same key, so no other block may appear meanwhile.
     draft.guard_prefix(keys::POD_CIDRS);
     let key = keys::pod_cidr(cidr);
     draft.guard(key.clone());
     // A block outside the cluster's ranges comes from older settings. The node gets another one in its place.
-    for (old, _) in given
-        .iter()
-        .filter(|(old, holder)| holder == node && Family::of(old.ip()) == family)
-    {
-        draft.delete(keys::pod_cidr(*old));
+    for old in own {
+        draft.delete(keys::pod_cidr(old));
     }
     draft.put(
         key,
@@ -342,6 +342,48 @@ fn block(
         }),
     );
     Ok(cidr)
+}
+
+fn node_block(
+    draft: &mut Draft<'_>,
+    settings: &ClusterSettings,
+    node: &str,
+    held: &[IpNetwork],
+    given: &[(IpNetwork, String)],
+    family: Family,
+) -> Option<IpNetwork> {
+    let is_usable = |cidr: IpNetwork| {
+        cidr == canonical(cidr)
+            && cidr.prefix() == settings.node_mask(family)
+            && settings.pod_cidrs(family).any(|range| covers(range, cidr))
+            && !given.iter().any(|(taken, _)| overlaps(*taken, cidr))
+    };
+    held.iter()
+        .map(|cidr| canonical(*cidr))
+        .find(|cidr| is_usable(*cidr))
+        .or_else(|| {
+            draft.note_allocation();
+            reserved::choose::<IpNetwork>(&*draft, Owner::Node(node), is_usable, |is_reserved| {
+                let mut taken = given.to_vec();
+                loop {
+                    let cidr = first_free(settings, family, &taken)?;
+                    if !is_reserved(cidr) && !machine_block::parts(settings, cidr).any(is_reserved)
+                    {
+                        return Some(cidr);
+                    }
+                    taken.push((cidr, String::new()));
+                }
+            })
+        })
+        .or_else(|| {
+            // A free block may be reserved after a restore. That ends by itself.
+            if first_free(settings, family, given).is_some() {
+                return None;
+            }
+            let cidr = preemption::choose(draft, settings, family, given)?;
+            preemption::vacate(draft, settings, cidr, given);
+            Some(cidr)
+        })
 }
 
 /// First and last address of each block of a family, as numbers.
@@ -353,35 +395,6 @@ fn sorted(given: &[(IpNetwork, String)], family: Family) -> Vec<(u128, u128)> {
         .collect();
     taken.sort_unstable();
     taken
-}
-
-/// The highest free block, ranges in the order of the settings.
-fn last_free(
-    settings: &ClusterSettings,
-    family: Family,
-    given: &[(IpNetwork, String)],
-) -> Option<IpNetwork> {
-    let mask = settings.node_mask(family);
-    let size = 1_u128.checked_shl(u32::from(family_bits(family) - mask))?;
-    let taken = sorted(given, family);
-    settings.pod_cidrs(family).find_map(|range| {
-        let (first, last) = bounds(range);
-        let mut candidate = last.checked_sub(size - 1)?;
-        for &(taken_first, taken_last) in taken.iter().rev() {
-            if taken_first > candidate + (size - 1) {
-                continue;
-            }
-            if taken_last < candidate {
-                break;
-            }
-            // The block before the one that is taken; blocks are aligned to their size.
-            candidate = (taken_first - taken_first % size).checked_sub(size)?;
-        }
-        (candidate >= first)
-            .then(|| from_number(family, candidate))
-            .flatten()
-            .and_then(|address| IpNetwork::new(address, mask).ok())
-    })
 }
 
 /// The lowest free block, ranges in the order of the settings.

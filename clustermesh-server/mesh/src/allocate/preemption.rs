@@ -3,11 +3,13 @@
 //! A machine runs no pods, so another block serves it as well. It stays a member, and gets one with its next session.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use clustermesh_api::records::{Node, Session, SessionState};
 use ipnetwork::IpNetwork;
 
-use crate::address::{Family, canonical, covers, overlaps};
+use super::machine_block::enclosing;
+use crate::address::{Family, covers, overlaps};
 use crate::draft::Draft;
 use crate::holders::clear_endpoints;
 use crate::keys;
@@ -16,7 +18,7 @@ use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 
 /// The order in which machines lose their blocks in a full range. Times are in ms since 1970.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     AwaySince(i64),
     /// The newest member has had its address for the shortest time.
@@ -36,7 +38,7 @@ fn rank(reader: &dyn Reader, holder: &str) -> Option<Rank> {
     }))
 }
 
-/// Chooses a block for a node when none is free. `given` are all blocks with their holders.
+/// Chooses a block for a node when none is free: the one with the fewest connected machines. `given` are all blocks with their holders.
 pub(super) fn choose(
     reader: &dyn Reader,
     settings: &ClusterSettings,
@@ -46,13 +48,14 @@ pub(super) fn choose(
     let mut candidates: Vec<(Rank, IpNetwork)> = given
         .iter()
         .filter(|(cidr, _)| Family::of(cidr.ip()) == family)
-        .filter_map(|(cidr, holder)| {
-            // The machine's block may be from a time with another mask.
-            let block = IpNetwork::new(cidr.ip(), settings.node_mask(family)).ok()?;
-            Some((rank(reader, holder)?, canonical(block)))
-        })
+        .filter_map(|(cidr, holder)| Some((rank(reader, holder)?, enclosing(settings, *cidr))))
         .collect();
-    candidates.sort_unstable();
+    let mut connected = BTreeMap::<IpNetwork, usize>::new();
+    for (rank, block) in &candidates {
+        *connected.entry(*block).or_default() +=
+            usize::from(matches!(rank, Rank::Connected { .. }));
+    }
+    candidates.sort_unstable_by_key(|&(rank, block)| (connected.get(&block).copied(), rank, block));
     candidates
         .into_iter()
         .map(|(_, block)| block)

@@ -8,6 +8,7 @@ use crate::claims::plan_session;
 use crate::downtime::tests::beat_at;
 use crate::test_support::{Lab, commit, is_cut_off, workload as pod};
 
+mod blocks;
 mod ownership;
 mod precedence;
 mod selectors;
@@ -350,9 +351,9 @@ fn machines_get_blocks_that_kubernetes_gives_its_nodes_last() {
         assert!(own.v6.is_some());
     }
     let expected = [
-        "10.1.255.0/24",
+        "10.1.255.252/30",
         "10.1.0.0/24",
-        "10.1.254.0/24",
+        "10.1.255.248/30",
         "10.1.1.0/24",
     ];
     assert_eq!(blocks, expected);

@@ -10,7 +10,7 @@ use crate::members::stored_workload;
 use crate::test_support::{claim, with};
 
 /// Addresses of the first machine, and of a pod on the first node.
-const OF_MACHINE: &str = "10.1.255.1";
+const OF_MACHINE: &str = "10.1.255.253";
 const OF_POD: &str = "10.1.0.4";
 
 /// Node `n1`, and the machine `db-0` with its endpoint.

@@ -25,7 +25,7 @@ fn small() -> Lab {
 fn joined() -> Lab {
     let mut lab = small();
     add_machine(&mut lab, "db", OF_MACHINE);
-    lab.endpoint("db", "db", "10.1.3.1");
+    lab.endpoint("db", "db", "10.1.3.253");
     lab
 }
 
@@ -84,12 +84,12 @@ fn a_chained_node_takes_its_block_and_the_machine_gets_another_one() {
     assert!(has_yielded(&lab, "db") && !has_yielded(&lab, "n1"));
     assert!(
         lab.reader
-            .get(&keys::address([10, 1, 3, 1].into()))
+            .get(&keys::address([10, 1, 3, 253].into()))
             .is_none()
     );
     let mut returning = hello("db", OF_MACHINE);
-    returning.pod_cidrs_held = vec!["10.1.3.0/24".to_owned()];
-    assert_eq!(greet(&mut lab, &returning).unwrap(), "10.1.2.0/24");
+    returning.pod_cidrs_held = vec!["10.1.3.252/30".to_owned()];
+    assert_eq!(greet(&mut lab, &returning).unwrap(), "10.1.2.252/30");
     assert_eq!(pod_cidrs(&lab.reader, "db").unwrap().v6, v6);
     // A node takes one block, and none of another node.
     greet(&mut lab, &chained("n1", "192.0.2.2", "10.1.2.0/24")).unwrap_err();
@@ -101,11 +101,14 @@ fn a_chained_node_takes_its_block_and_the_machine_gets_another_one() {
 fn in_a_full_range_dead_machines_yield_first_and_then_the_newest() {
     let mut lab = small();
     for number in 0..4 {
-        add_machine(
-            &mut lab,
-            &format!("vm{number}"),
-            &format!("192.0.2.1{number}"),
-        );
+        let (name, underlay) = (format!("vm{number}"), format!("192.0.2.1{number}"));
+        lab.now_unix_ms += 1;
+        join(&mut lab, &asked(&name, &name)).unwrap();
+        // Each fills a node's block, as those of earlier releases do.
+        let mut asks = hello(&name, &underlay);
+        asks.pod_cidrs_held = vec![format!("10.1.{number}.0/24")];
+        greet(&mut lab, &asks).unwrap();
+        lab.connect(&name);
     }
     lose_session(&mut lab, "vm2", 20);
     lose_session(&mut lab, "vm1", 10);
@@ -132,7 +135,7 @@ fn a_node_takes_the_address_of_a_machine_that_is_away_or_at_which_it_is_seen() {
         assert!(has_yielded(&lab, "db"));
         greet(&mut lab, &hello("db", OF_MACHINE)).unwrap_err();
         let block = greet(&mut lab, &hello("db", "192.0.2.8")).unwrap();
-        assert_eq!(block, "10.1.3.0/24");
+        assert_eq!(block, "10.1.3.252/30");
     }
 }
 
