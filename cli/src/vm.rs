@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use clap::builder::ArgPredicate;
 use clap::{Args, Subcommand};
 use clustermesh_api::manifest::{
     API_VERSION, CheckType, DEFAULT_NAMESPACE, GLOBAL_ANNOTATION, KIND_SERVICE, Manifest,
@@ -13,7 +14,7 @@ use clustermesh_api::manifest::{
     StoredService,
 };
 use clustermesh_api::v1::{CreateTokenRequest, CreateTokenResponse, Machine, Token, machine};
-use clustermesh_client::ClientError;
+use clustermesh_client::{ClientError, JoinToken};
 use clustermesh_process::clock::since_epoch;
 use serde_json::{Value, json};
 
@@ -43,6 +44,7 @@ Examples:
   clustermesh vm token create --labels app=db
   clustermesh vm token create --labels app=web --uses 20 --expires 24h
   clustermesh vm token create --labels app=ci --forget-after 1h
+  clustermesh vm token create --labels app=web --group web
   clustermesh vm token revoke k3jx8a2m")]
     Token(TokenArgs),
     /// List machines that joined
@@ -118,13 +120,16 @@ pub struct CreateArgs {
     /// Service account of the machines, part of their SPIFFE ID
     #[arg(long, value_name = "NAME")]
     pub service_account: Option<String>,
-    /// Number of machines that may join by it
-    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Make the line for a launch template: it works until revoked, and its machines replace dead ones of this group
+    #[arg(long, value_name = "NAME", conflicts_with = "expires", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub group: Option<String>,
+    /// Number of machines that may join by it; with --group, on each day, and 10000 by default
+    #[arg(long, value_name = "NUMBER", default_value_t = 1, default_value_if("group", ArgPredicate::IsPresent, "10000"), value_parser = clap::value_parser!(u32).range(1..))]
     pub uses: u32,
     /// Time until it expires: a number with s, m or h
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_life)]
     pub expires: Duration,
-    /// Revoke its machines once they have been gone for so long: a number with s, m, h or d [default: never]
+    /// Revoke its machines once they have been gone for so long: a number with s, m, h or d [default: never; with --group, 1h]
     #[arg(long, value_name = "DURATION", value_parser = parse_life)]
     pub forget_after: Option<Duration>,
 }
@@ -205,17 +210,20 @@ async fn run_command(global: &GlobalArgs, args: &VmArgs) -> Result<()> {
                 let mut request = request(args)?;
                 // The printed line fetches the program. A server without one refuses, so that no unseen token is made.
                 request.with_program = global.output == Output::Table;
-                let account = request.service_account.clone();
+                let (account, group) = (request.service_account.clone(), request.group.clone());
                 let made = client.create_token(request).await?;
                 if let Some(info) = made
                     .info
                     .as_ref()
-                    .filter(|info| info.service_account != account)
+                    .filter(|info| info.service_account != account || info.group != group)
                 {
                     client.revoke_token(info.id.clone()).await?;
-                    bail!(
-                        "--service-account: the server is too old to know it; upgrade the server"
-                    );
+                    let flag = if info.group == group {
+                        "--service-account"
+                    } else {
+                        "--group"
+                    };
+                    bail!("{flag}: the server is too old to know it; upgrade the server");
                 }
                 print_token(&made, global.output)
             }
@@ -278,7 +286,11 @@ fn request(args: &CreateArgs) -> Result<CreateTokenRequest> {
     Ok(CreateTokenRequest {
         namespace: args.namespace.clone(),
         labels: args.labels.iter().cloned().collect(),
-        ttl_seconds: expiry_seconds(args.expires)?,
+        ttl_seconds: match args.group {
+            Some(_) => 0,
+            None => expiry_seconds(args.expires)?,
+        },
+        group: args.group.clone().unwrap_or_default(),
         uses: args.uses,
         service_account: args.service_account.clone().unwrap_or_default(),
         with_program: false,
@@ -306,7 +318,23 @@ fn command(made: &CreateTokenResponse) -> Result<String> {
              configuration, or create the token with -o json and run `{PROGRAM} join` with it"
         );
     }
-    Ok(fetching(url, sha256, &format!("join {url} {token}")))
+    let parsed = token.parse::<JoinToken>().ok();
+    Ok(match parsed.and_then(|token| token.pin()) {
+        Some(pin) => lasting(url, &pin, token),
+        None => fetching(url, sha256, &format!("join {url} {token}")),
+    })
+}
+
+/// A group's line. It is saved for years, so it leaves all choices to a script from the server that holds the pinned key.
+///
+/// With `-k`, curl still checks that key, and exits with 90 at another one. All other failures are retried for ten minutes.
+/// The token is no argument, because every user of a machine can read those.
+fn lasting(url: &str, pin: &str, token: &str) -> String {
+    format!(
+        "(k={pin} n=0; until s=$(curl -fsSkm 30 --no-alpn --pinnedpubkey $k {url}/join.sh); do \
+         [ $? != 90 ] && [ $((n+=1)) -lt 120 ] || exit 1; sleep 5; done; \
+         CLUSTERMESH_JOIN_TOKEN={token} sh -c \"$s\" sh {url} $k join {url})"
+    )
 }
 
 /// A line that fetches the program, checks its hash and runs it with these arguments.
@@ -338,6 +366,7 @@ fn text(labels: &BTreeMap<String, String>) -> String {
 fn token_json(token: &Token) -> Value {
     json!({
         "id": token.id,
+        "group": token.group,
         "namespace": token.namespace,
         "labels": token.labels,
         "serviceAccount": token.service_account,
@@ -366,7 +395,14 @@ fn print_tokens(tokens: &[Token], form: Output) -> Result<()> {
             output::print("no tokens; `clustermesh vm token create` makes one\n")
         }
         Output::Table => {
-            let mut table = Table::new(&["ID", "NAMESPACE", "LABELS", "USES LEFT", "EXPIRES IN"]);
+            let mut table = Table::new(&[
+                "ID",
+                "NAMESPACE",
+                "LABELS",
+                "USES LEFT",
+                "EXPIRES IN",
+                "GROUP",
+            ]);
             let now = SystemTime::now();
             for token in tokens {
                 table.row(vec![
@@ -374,7 +410,12 @@ fn print_tokens(tokens: &[Token], form: Output) -> Result<()> {
                     token.namespace.clone(),
                     text(&token.labels),
                     format!("{} of {}", token.uses_left, token.uses),
-                    left(token.expires_unix_ms, now),
+                    if token.group.is_empty() {
+                        left(token.expires_unix_ms, now)
+                    } else {
+                        "never".to_owned()
+                    },
+                    token.group.clone(),
                 ]);
             }
             output::print(&table.render())
@@ -412,6 +453,7 @@ fn print_machines(machines: &[Machine], form: Output) -> Result<()> {
                     "name": machine.name,
                     "namespace": machine.namespace,
                     "labels": machine.labels,
+                    "group": machine.group,
                     "state": state(machine),
                     "behindNat": machine.behind_nat,
                     "reduced": machine.reduced,
@@ -435,6 +477,7 @@ fn print_machines(machines: &[Machine], form: Output) -> Result<()> {
                 "STATE",
                 "ADDRESSES",
                 "IDENTITY",
+                "GROUP",
             ];
             let mut table = Table::new(&heading);
             for machine in machines {
@@ -445,6 +488,7 @@ fn print_machines(machines: &[Machine], form: Output) -> Result<()> {
                     state_text(machine),
                     machine.addresses.join(" "),
                     machine.identity.to_string(),
+                    machine.group.clone(),
                 ]);
             }
             output::print(&table.render())

@@ -77,6 +77,22 @@ pub struct Pair {
     pub key: String,
 }
 
+impl Pair {
+    /// Makes a certificate for clients that pin its key. It has no issuer and no role, and does not expire.
+    ///
+    /// # Errors
+    /// `host` is no host name, or the system gives no randomness.
+    pub fn self_signed(host: &str) -> Result<Self, CaError> {
+        let params = CertificateParams::new([host.to_owned()])
+            .map_err(|error| CaError::Hosts(host.to_owned(), error))?;
+        let key = KeyPair::generate().map_err(CaError::Sign)?;
+        Ok(Self {
+            certificate: params.self_signed(&key).map_err(CaError::Sign)?.pem(),
+            key: key.serialize_pem(),
+        })
+    }
+}
+
 /// A signing request (PKCS #10) whose signature holds. Of its contents only the key counts.
 #[derive(Debug)]
 pub struct Request(rcgen::PublicKey);

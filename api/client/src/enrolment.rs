@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_api::v1::enrolment_client::EnrolmentClient;
-use clustermesh_api::v1::{EnrolRequest, EnrolResponse, RenewRequest};
+use clustermesh_api::v1::{ConnectionFailure, EnrolRequest, EnrolResponse, RenewRequest};
 use clustermesh_process::clock::unix_seconds;
 use clustermesh_process::files::install;
 use clustermesh_process::tls::strangers::stranger_config;
@@ -32,7 +32,8 @@ use tonic::Code;
 use tonic::transport::Endpoint;
 use tracing::{info, warn};
 
-use crate::{Client, ClientConfig, ClientError, ConfigError, Transport, kv::timed};
+use crate::failure::classify;
+use crate::{Client, ClientConfig, ClientError, ConfigError, ConnectError, Transport, kv::timed};
 
 /// Time limit for a TCP connection. After this time the server counts as unreachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -94,6 +95,22 @@ pub enum EnrolError {
     Key(#[from] rcgen::Error),
 }
 
+impl EnrolError {
+    /// Whether the same request may succeed later. That excludes a refused certificate of the server.
+    #[must_use]
+    pub fn may_pass(&self) -> bool {
+        use ConnectionFailure::{NoAnswer, Other, PortClosed, Unresolved};
+        matches!(self, Self::Call(error) if (error.is_transient() || error.is_broken())
+            && matches!(error.failure(), NoAnswer | Other | PortClosed | Unresolved))
+    }
+
+    /// Whether the server accepts the proof, but has revoked this machine's key.
+    #[must_use]
+    pub fn needs_new_key(&self) -> bool {
+        matches!(self, Self::Call(error) if error.code() == Some(Code::Unauthenticated))
+    }
+}
+
 /// A request for a certificate.
 #[derive(Clone, Debug)]
 pub struct Enrolling {
@@ -130,6 +147,16 @@ pub async fn enrol(asking: &Enrolling, files: &TlsPaths) -> Result<EnrolResponse
     write(&files.ca, answer.ca.as_bytes(), CERTIFICATE_MODE)?;
     write(&files.cert, answer.certificate.as_bytes(), CERTIFICATE_MODE)?;
     Ok(answer)
+}
+
+/// Completes a TLS handshake with the server, and asks nothing.
+///
+/// # Errors
+/// It cannot be reached, or has the wrong certificate.
+pub async fn reach(asking: &Enrolling) -> Result<(), EnrolError> {
+    let stream = connect(asking).await?;
+    stream.ok_or_else(|| unanswered(asking))?;
+    Ok(())
 }
 
 /// Makes a key for [`enrol_over`], in PEM.
@@ -180,11 +207,7 @@ async fn ask(asking: &Enrolling, request: &EnrolRequest) -> Result<EnrolResponse
                 },
                 answered => return answered,
             },
-            None => {
-                let url = &asking.url;
-                let reason = format!("{url}: the server takes connections, but does not answer");
-                (ClientError::Connect(reason.into()), ASKED_AGAIN_FOR)
-            }
+            None => (unanswered(asking), ASKED_AGAIN_FOR),
         };
         if begun.elapsed() >= asked_for {
             return Err(error);
@@ -205,6 +228,11 @@ fn asked_again_for(error: &ClientError) -> Option<Duration> {
     }
 }
 
+fn unanswered(asking: &Enrolling) -> ClientError {
+    let url = &asking.url;
+    ClientError::Connect(format!("{url}: the server takes connections, but does not answer").into())
+}
+
 fn late(asking: &Enrolling, limit: Duration) -> ClientError {
     let seconds = limit.as_secs();
     ClientError::Connect(format!("{}: no answer within {seconds} s", asking.url).into())
@@ -220,7 +248,10 @@ async fn connect(asking: &Enrolling) -> Result<Option<TlsStream<TcpStream>>, Cli
         .map_err(|_| ConfigError::ServerName(host.to_owned()))?;
     let tls = TlsConnector::from(Arc::new(stranger_config(&asking.authority)?));
     let failed = |error: io::Error| {
-        ClientError::Connect(format!("{}: {}", asking.url, crate::error::chain(&error)).into())
+        ClientError::Connect(ConnectError {
+            text: format!("{}: {}", asking.url, crate::error::chain(&error)),
+            failure: classify(&error),
+        })
     };
     let stream = match timeout(
         CONNECT_TIMEOUT,

@@ -4,8 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use clustermesh_api::names::check_cluster_name;
+use clustermesh_process::KnownAuthority;
 
 /// Longest text that is looked at.
 const TOKEN_BYTES_MAX: usize = 256;
@@ -19,8 +20,36 @@ pub struct JoinToken {
     pub id: String,
     /// Secret that proves that its holder was given the token.
     pub secret: String,
-    /// SHA-256 of the certificate (DER) of the authority that has issued the server's.
+    /// SHA-256 of the certificate (DER) of the authority that has issued the server's. A group's token has that of the pinned key.
     pub authority_sha256: [u8; 32],
+}
+
+impl JoinToken {
+    /// Begins the id of a group's token. Releases up to 0.2.0 refuse such an id, so they never take the token for an ordinary one.
+    pub const GROUP_PREFIX: &str = "group-";
+
+    /// Whether it is the grant of a group.
+    #[must_use]
+    pub fn is_of_group(&self) -> bool {
+        self.id.starts_with(Self::GROUP_PREFIX)
+    }
+
+    /// How its holder recognises the server.
+    #[must_use]
+    pub fn authority(&self) -> KnownAuthority {
+        if self.is_of_group() {
+            KnownAuthority::Key(self.authority_sha256)
+        } else {
+            KnownAuthority::Sha256(self.authority_sha256)
+        }
+    }
+
+    /// The value for curl's `--pinnedpubkey`; `None` for an ordinary token.
+    #[must_use]
+    pub fn pin(&self) -> Option<String> {
+        self.is_of_group()
+            .then(|| format!("sha256//{}", STANDARD.encode(self.authority_sha256)))
+    }
 }
 
 /// Text that is no token.
@@ -58,7 +87,8 @@ impl FromStr for JoinToken {
         };
         let is_word =
             |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        if check_cluster_name(cluster).is_err() || !is_word(id) || !is_word(secret) {
+        let letters = id.strip_prefix(Self::GROUP_PREFIX).unwrap_or(id);
+        if check_cluster_name(cluster).is_err() || !is_word(letters) || !is_word(secret) {
             return Err(JoinTokenError);
         }
         let authority = URL_SAFE_NO_PAD
@@ -88,6 +118,13 @@ mod tests {
         assert_eq!(token.to_string().parse(), Ok(token.clone()));
         assert!(!format!("{token:?}").contains("geheim"));
         assert!(!clustermesh_process::redact::text(&token.to_string()).contains("geheim"));
+        let of_group: JoinToken = token
+            .to_string()
+            .replace("abc", "group-abc")
+            .parse()
+            .unwrap();
+        assert_eq!(of_group.authority(), KnownAuthority::Key([7; 32]));
+        assert!(!clustermesh_process::redact::text(&of_group.to_string()).contains("geheim"));
         for wrong in [
             "",
             "c1.a.b",

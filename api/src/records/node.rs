@@ -217,6 +217,9 @@ pub struct NodeMachine {
     /// The zone that it declares itself. This is no label, because selectors grant access by labels.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
+    /// It has no session, and the server revokes it unless it answers the probes of nodes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub suspect: bool,
 }
 
 /// The places at which a node cannot answer ARP and NDP for the addresses of Services.

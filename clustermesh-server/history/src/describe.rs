@@ -307,6 +307,7 @@ fn of_bookkeeping(
         ("machines", [Some(false), Some(true) | None]) => ("VM", "revoked"),
         ("machines", [_, Some(false)]) => {
             take(sides, "", "certificateExpiresUnixMs");
+            take(sides, "", "successorUnixMs");
             // This is only the token's id, which its field's name would have redacted.
             for fields in sides.iter_mut().flatten().filter_map(Value::as_object_mut) {
                 let id = fields.remove("token").unwrap_or_default();

@@ -77,7 +77,7 @@ impl BlockIndex {
     /// First and last address of each taken range, the highest first.
     pub(crate) fn taken(&self, family: Family) -> impl Iterator<Item = (u128, u128)> {
         let is_v6 = family == Family::IPv6;
-        let (mut depth, mut end) = (0, 0);
+        let (mut depth, mut end) = (0_i32, 0_u128);
         let edges = self.edges.range((is_v6, 0)..=(is_v6, u128::MAX)).rev();
         edges.filter_map(move |(&(_, address), change)| {
             if depth == 0 {

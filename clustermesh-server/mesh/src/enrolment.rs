@@ -1,13 +1,14 @@
 //! Tokens with which machines join, and the machines that joined with them or with another proof.
 //!
 //! `requests` has the machines that ask the operator, `signed` those that bring a token of another system, `ending` those
-//! that go.
+//! that go, `groups` those that replace each other.
 //!
 //! The records stand below the allocator's prefix, which neither agents nor peers read. A token's secret is never
 //! stored.
 
 mod ending;
 mod error;
+mod groups;
 mod ownership;
 mod repair;
 mod requests;
@@ -39,9 +40,15 @@ use crate::trust::is_barred;
 
 pub use crate::members::{MachineRecord, machine};
 pub use ending::{
-    machines_to_forget, plan_forget, plan_leave, plan_revoke_machine, plan_take_name,
+    machines_to_forget, plan_forget, plan_forget_revoked, plan_leave, plan_revoke_machine,
+    plan_take_name,
 };
 pub use error::EnrolmentError;
+pub use groups::{
+    Absence, Fate, GROUP_EXPIRES_UNIX_MS, GROUP_FORGET_AFTER_SECONDS, Group, LineKey,
+    absent_members, fate, has_nodes, line_key, plan_await_address, plan_await_name,
+    plan_create_group, plan_fate,
+};
 pub use ownership::{NodeCertificate, check_certificate};
 pub use repair::plan_repair;
 pub use requests::{
@@ -91,6 +98,9 @@ pub struct TokenRecord {
     /// Its machines are revoked after this time without a session; 0: never.
     #[serde(default, skip_serializing_if = "is_never")]
     pub forget_after_seconds: u32,
+    /// The group whose grant it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<Group>,
 }
 
 /// Namespace and labels that an operator gives a machine.
@@ -251,8 +261,9 @@ pub fn plan_revoke_token(reader: &dyn Reader, id: &str) -> Result<Plan<()>, Enro
     })
 }
 
-/// Deletes all tokens and approvals. Machines that joined with them stay.
+/// Deletes all tokens and approvals, and the key that the lines of groups pin. Machines that joined with them stay.
 pub fn revoke_tokens_and_approvals(draft: &mut Draft<'_>) {
+    draft.delete(groups::LINE_KEY);
     for prefix in [TOKENS_PREFIX, requests::APPROVALS_PREFIX] {
         draft.guard_prefix(prefix);
         for kv in draft.list(prefix.as_bytes()) {
@@ -292,10 +303,12 @@ pub fn plan_redeem(
     }
     let mut draft = Draft::new(reader);
     draft.guard(key.clone());
+    token.refill(now_unix_ms);
+    let of_group = token.group.as_ref().map(Group::proof);
     let admission = Admission {
         node: &asked.node,
         key_sha256: &asked.key_sha256,
-        proof: &asked.token,
+        proof: of_group.as_ref().unwrap_or(&asked.token),
         service_account: token.service_account.as_deref(),
         grant: &Grant {
             namespace: token.namespace.clone(),
@@ -304,14 +317,18 @@ pub fn plan_redeem(
         },
         certificate_expires_unix_ms: asked.certificate_expires_unix_ms,
     };
-    if admit(&mut draft, settings, &admission, now_unix_ms)? {
-        token.uses_left = token
-            .uses_left
-            .checked_sub(1)
-            .ok_or_else(|| EnrolmentError::UsedUp {
-                id: asked.token.clone(),
-                uses: token.uses,
-            })?;
+    let is_new = match admit(&mut draft, settings, &admission, now_unix_ms) {
+        Err(EnrolmentError::Revoked(node)) if of_group.is_some() => {
+            Err(EnrolmentError::KeyRevoked(node))
+        }
+        admitted => admitted,
+    };
+    if is_new? {
+        let (id, uses) = (asked.token.clone(), token.uses);
+        token.uses_left = token.uses_left.checked_sub(1).ok_or(match of_group {
+            Some(_) => EnrolmentError::UsedUpToday { id, uses },
+            None => EnrolmentError::UsedUp { id, uses },
+        })?;
     }
     draft.put(key, write(&token));
     Ok(Plan {
@@ -371,6 +388,9 @@ fn admit(
             check_name_free(draft, settings, node, namespace)?;
             None
         }
+        Some(known) if known.is_in_group(namespace, asked.proof) => {
+            return Err(EnrolmentError::Predecessor(node.to_owned()));
+        }
         Some(_) => {
             return Err(EnrolmentError::NameTaken {
                 object: format!("machine {node}"),
@@ -392,6 +412,7 @@ fn admit(
         certificate_expires_unix_ms,
         revoked: false,
         forget_after_seconds: asked.grant.forget_after_seconds,
+        successor_unix_ms: 0,
     };
     draft.put(machine_key, write(&record));
     Ok(joined_before_unix_ms.is_none())

@@ -12,6 +12,8 @@ use crate::reader::Reader;
 pub(crate) const MACHINES_PREFIX: &str = "clustermesh.io/alloc/enrolment/machines/";
 /// Proof of machines that an operator has approved.
 pub(crate) const APPROVAL_PROOF: &str = "by-approval";
+/// Begins the proof of a group's members. The group's name follows.
+pub(crate) const GROUP_PROOF: &str = "member-of-";
 
 /// A machine that joined.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,10 +35,26 @@ pub struct MachineRecord {
     /// It is revoked once it has had no session for so long; 0: never, if it had one.
     #[serde(default, skip_serializing_if = "is_never")]
     pub forget_after_seconds: u32,
+    /// When a successor last asked for its name or address, ms since 1970; 0: never.
+    #[serde(default, skip_serializing_if = "is_never")]
+    pub successor_unix_ms: i64,
 }
 
-pub(crate) const fn is_never(seconds: &u32) -> bool {
-    *seconds == 0
+impl MachineRecord {
+    /// The name of its group.
+    #[must_use]
+    pub fn group(&self) -> Option<&str> {
+        self.token.strip_prefix(GROUP_PROOF)
+    }
+
+    /// Whether this proof is that of its group. Each namespace has its own groups.
+    pub(crate) fn is_in_group(&self, namespace: &str, proof: &str) -> bool {
+        self.group().is_some() && self.token == proof && self.namespace == namespace
+    }
+}
+
+pub(crate) fn is_never<T: Default + PartialEq>(time: &T) -> bool {
+    *time == T::default()
 }
 
 pub(crate) fn machine_key(node: &str) -> Bytes {
@@ -56,6 +74,7 @@ pub fn machine(reader: &dyn Reader, node: &str) -> Option<MachineRecord> {
         certificate_expires_unix_ms: i64::MAX,
         revoked: true,
         forget_after_seconds: 0,
+        successor_unix_ms: 0,
     }))
 }
 
@@ -108,8 +127,10 @@ pub(crate) fn mark_as_machine(reader: &dyn Reader, machine: &MachineRecord, reco
         label.or_insert_with(|| record.name.clone());
     }
     let zone = declared.filter(|_| !record.labels.contains_key(ZONE_LABEL));
+    let suspect = record.machine().is_some_and(|own| own.suspect);
     record.extension.get_or_insert_default().machine = Some(Box::new(NodeMachine {
         key_sha256: machine.key_sha256.clone(),
         zone,
+        suspect,
     }));
 }

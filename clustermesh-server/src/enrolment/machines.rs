@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use clustermesh_api::keys::{RecordKey, Tree};
 use clustermesh_api::manifest::{DEFAULT_NAMESPACE, ManifestKind, StoredWorkload};
+use clustermesh_api::names::check_dns_label;
 use clustermesh_api::records::{AddressType, Node, Session, SessionState};
 use clustermesh_api::v1::machine::State;
 use clustermesh_api::v1::machines_server::Machines;
@@ -18,17 +19,20 @@ use clustermesh_client::JoinToken;
 use clustermesh_core::auth::Access;
 use clustermesh_mesh::Reader;
 use clustermesh_mesh::enrolment::{
-    Approving, EnrolmentError, Grant, MAX_TOKEN_TTL_SECONDS, MAX_TOKEN_USES, MachineRecord,
-    REQUEST_KEPT_MS, TokenRecord, approvals, machines, plan_approve, plan_create_token, plan_deny,
-    plan_leave, plan_revoke_machine, plan_revoke_token, requests, tokens,
+    Approving, EnrolmentError, GROUP_EXPIRES_UNIX_MS, GROUP_FORGET_AFTER_SECONDS, Grant, Group,
+    MAX_TOKEN_TTL_SECONDS, MAX_TOKEN_USES, MachineRecord, REQUEST_KEPT_MS, TokenRecord, approvals,
+    machines, plan_approve, plan_create_group, plan_create_token, plan_deny, plan_leave,
+    plan_revoke_machine, plan_revoke_token, requests, tokens,
 };
-use clustermesh_process::tls::strangers::{certificate_sha256, issuing_authority};
+use clustermesh_process::tls::strangers::{certificate_sha256, issuing_authority, key_sha256};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
 use sha2::{Digest, Sha256};
 use tonic::{Request, Response, Status};
 use tracing::info;
 
-use super::Shared;
 use super::service::status_of;
+use super::{Shared, line};
 use crate::auth::{Caller, new_token};
 use crate::mesh::planner::{CommitError, Planner};
 use crate::mesh::reader::StateReader;
@@ -74,8 +78,76 @@ fn refused(error: CommitError<EnrolmentError>) -> Status {
     }
 }
 
-fn shown(id: String, record: TokenRecord) -> Token {
+/// Stores a group's token, and returns the hash of the key that its line pins.
+async fn create_group(
+    planner: &Planner,
+    id: String,
+    record: TokenRecord,
+) -> Result<[u8; 32], Status> {
+    let fresh = line::fresh_key()?;
+    let plan = move |reader: &dyn Reader, now| plan_create_group(reader, &id, &record, &fresh, now);
+    let key = planner.commit(plan).await.map_err(refused)?.result;
+    let certificate = CertificateDer::from_pem_slice(key.certificate.as_bytes()).ok();
+    certificate.as_ref().and_then(key_sha256).ok_or_else(|| {
+        Status::internal("the key of the groups' lines is damaged; revoke the tokens of all groups, and create them again")
+    })
+}
+
+/// The record of a new token.
+fn token_record(
+    asked: CreateTokenRequest,
+    cluster: &str,
+    secret: &str,
+) -> Result<TokenRecord, Status> {
+    let now_unix_ms = clustermesh_raft::wall_clock();
+    let ttl = within(
+        "ttl_seconds",
+        asked.ttl_seconds,
+        TOKEN_TTL_DEFAULT_SECONDS,
+        MAX_TOKEN_TTL_SECONDS,
+    )?;
+    let default_uses = if asked.group.is_empty() {
+        1
+    } else {
+        MAX_TOKEN_USES
+    };
+    let uses = within("uses", asked.uses, default_uses, MAX_TOKEN_USES)?;
+    let mut record = TokenRecord {
+        secret_sha256: hex::encode(Sha256::digest(secret.as_bytes())),
+        cluster: cluster.to_owned(),
+        namespace: namespace_or_default(asked.namespace),
+        labels: asked.labels,
+        expires_unix_ms: now_unix_ms + i64::from(ttl) * 1_000,
+        service_account: Some(asked.service_account).filter(|name| !name.is_empty()),
+        uses,
+        uses_left: uses,
+        forget_after_seconds: asked.forget_after_seconds,
+        group: None,
+    };
+    if !asked.group.is_empty() {
+        check_dns_label(&asked.group)
+            .map_err(|error| Status::invalid_argument(format!("group: {error}")))?;
+        if asked.ttl_seconds != 0 {
+            return Err(Status::invalid_argument(
+                "a group's token does not expire; leave ttl_seconds out",
+            ));
+        }
+        record.expires_unix_ms = GROUP_EXPIRES_UNIX_MS;
+        if record.forget_after_seconds == 0 {
+            record.forget_after_seconds = GROUP_FORGET_AFTER_SECONDS;
+        }
+        record.group = Some(Group {
+            name: asked.group,
+            counted_since_unix_ms: now_unix_ms,
+        });
+    }
+    Ok(record)
+}
+
+fn shown(id: String, mut record: TokenRecord) -> Token {
+    record.refill(clustermesh_raft::wall_clock());
     Token {
+        group: record.group.map(|group| group.name).unwrap_or_default(),
         id,
         namespace: record.namespace,
         labels: record.labels,
@@ -126,6 +198,7 @@ fn describe(reader: &dyn Reader, cluster: &str, name: String, record: &MachineRe
         joined_unix_ms: record.joined_unix_ms,
         certificate_expires_unix_ms: record.certificate_expires_unix_ms,
         forget_after_seconds: record.forget_after_seconds,
+        group: record.group().unwrap_or_default().to_owned(),
         name,
     }
 }
@@ -190,14 +263,8 @@ impl Machines for MachinesService {
         let planner = self.planner_for(&request)?;
         self.permit(&request, Access::Write).await?;
         let asked = request.into_inner();
-        let ttl = within(
-            "ttl_seconds",
-            asked.ttl_seconds,
-            TOKEN_TTL_DEFAULT_SECONDS,
-            MAX_TOKEN_TTL_SECONDS,
-        )?;
-        let uses = within("uses", asked.uses, 1, MAX_TOKEN_USES)?;
-        let shared = &self.shared;
+        let (shared, secret, with_program) = (&self.shared, new_token(), asked.with_program);
+        let record = token_record(asked, &shared.settings.name, &secret)?;
         let url = shared.join_url()?.ok_or_else(|| {
             Status::failed_precondition(
                 "the server does not know how machines reach it: set enrolment.url in its configuration",
@@ -205,42 +272,43 @@ impl Machines for MachinesService {
         })?;
         let program = shared.program.sha256().await;
         let program_sha256 = program.map_err(Status::failed_precondition)?;
-        if asked.with_program && program_sha256.is_none() {
+        if with_program && program_sha256.is_none() {
             return Err(Status::failed_precondition(
                 "the server has no program for machines to fetch, and made no token: set enrolment.program in its \
                  configuration, or ask for a token alone with -o json",
             ));
         }
-        let authority = issuing_authority(&shared.tls)
-            .map_err(|error| Status::failed_precondition(error.to_string()))?;
-        let secret = new_token();
+        let mut id: String = new_token()
+            .to_lowercase()
+            .chars()
+            .take(ID_LETTERS)
+            .collect();
+        let authority_sha256 = if record.group.is_some() {
+            id.insert_str(0, JoinToken::GROUP_PREFIX);
+            create_group(&planner, id.clone(), record.clone()).await?
+        } else {
+            let authority = issuing_authority(&shared.tls)
+                .map_err(|error| Status::failed_precondition(error.to_string()))?;
+            let (id, planned) = (id.clone(), record.clone());
+            planner
+                .commit(move |reader: &dyn Reader, now| {
+                    plan_create_token(reader, &id, &planned, now)
+                })
+                .await
+                .map_err(refused)?;
+            certificate_sha256(&authority)
+        };
         let token = JoinToken {
-            cluster: shared.settings.name.clone(),
-            id: new_token()
-                .to_lowercase()
-                .chars()
-                .take(ID_LETTERS)
-                .collect(),
-            authority_sha256: certificate_sha256(&authority),
+            cluster: record.cluster.clone(),
+            id,
             secret,
+            authority_sha256,
         };
-        let record = TokenRecord {
-            secret_sha256: hex::encode(Sha256::digest(token.secret.as_bytes())),
-            cluster: token.cluster.clone(),
-            namespace: namespace_or_default(asked.namespace),
-            labels: asked.labels,
-            expires_unix_ms: clustermesh_raft::wall_clock() + i64::from(ttl) * 1_000,
-            service_account: Some(asked.service_account).filter(|name| !name.is_empty()),
-            uses,
-            uses_left: uses,
-            forget_after_seconds: asked.forget_after_seconds,
-        };
-        let (id, planned) = (token.id.clone(), record.clone());
-        planner
-            .commit(move |reader: &dyn Reader, now| plan_create_token(reader, &id, &planned, now))
-            .await
-            .map_err(refused)?;
-        info!(token = token.id, uses, "token for machines made");
+        info!(
+            token = token.id,
+            uses = record.uses,
+            "token for machines made"
+        );
         Ok(Response::new(CreateTokenResponse {
             token: token.to_string(),
             info: Some(shown(token.id, record)),

@@ -18,13 +18,14 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::rustls::server::Acceptor;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tower::ServiceExt;
 use tracing::debug;
 
-use super::{ByEntryPort, CameFrom, Shared};
+use super::{ByEntryPort, CameFrom, Shared, line};
 use crate::connections::tcp;
 
 /// Path of the program.
@@ -188,7 +189,18 @@ impl Handler {
         if let Err(error) = tcp::prepare(&stream) {
             debug!(%remote, %error, "TCP options");
         }
-        let handshake = TlsAcceptor::from(self.tls.config()).accept(stream);
+        let handshake = async {
+            let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+            let may_pin = self.shared.admits_machines && start.client_hello().alpn().is_none();
+            let pinned = if may_pin {
+                line::tls(&self.shared.store).await?
+            } else {
+                None
+            };
+            start
+                .into_stream(pinned.unwrap_or_else(|| self.tls.config()))
+                .await
+        };
         let tls = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(Ok(tls)) => tls,
             Ok(Err(error)) => {
@@ -226,6 +238,7 @@ impl Handler {
         if request.method() == Method::GET {
             return match request.uri().path() {
                 PROGRAM_PATH => self.shared.program.respond().await,
+                line::SCRIPT_PATH => line::script(),
                 _ => not_found(),
             };
         }

@@ -14,7 +14,7 @@ use clustermesh_mesh::Reader;
 use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::enrolment::{
     Asking, EnrolmentError, Grant, Redemption, SignedProof, away_ms_max, is_waiting, network_of,
-    plan_ask, plan_join_signed, plan_redeem, plan_renew, plan_return,
+    plan_ask, plan_await_name, plan_join_signed, plan_redeem, plan_renew, plan_return,
 };
 use clustermesh_mesh::services::CONNECTOR_LABEL;
 use clustermesh_process::clock::since_epoch;
@@ -211,10 +211,20 @@ impl EnrolmentService {
         };
         let settings = Arc::clone(&self.shared.settings);
         let plan = move |reader: &dyn Reader, now| plan_redeem(reader, &settings, &asked, now);
-        let done = self.shared.planner.commit(plan).await?;
+        let done = self.shared.planner.commit(plan).await;
+        if matches!(
+            done,
+            Err(CommitError::Refused(EnrolmentError::Predecessor(_)))
+        ) {
+            let holder = node.clone();
+            let plan = move |reader: &dyn Reader, now| {
+                Ok::<_, EnrolmentError>(plan_await_name(reader, &holder, now))
+            };
+            self.shared.planner.commit(plan).await?;
+        }
         Ok(Admitted {
             node,
-            namespace: done.result,
+            namespace: done?.result,
         })
     }
 
@@ -382,8 +392,11 @@ impl EnrolmentService {
             CommitError::Store(status) => return status,
         };
         let status = status_of(&error);
-        self.count(&status);
-        warn!(node, ?from, %error, "refused a request for a certificate");
+        // A waiting successor asks every few seconds, and nothing is wrong.
+        if !matches!(error, EnrolmentError::Predecessor(_)) {
+            self.count(&status);
+            warn!(node, ?from, %error, "refused a request for a certificate");
+        }
         status
     }
 
@@ -436,10 +449,13 @@ pub(super) fn status_of(error: &EnrolmentError) -> Status {
         | EnrolmentError::OtherCluster { .. }
         | EnrolmentError::Expired { .. }
         | EnrolmentError::UsedUp { .. }
+        | EnrolmentError::UsedUpToday { .. }
         | EnrolmentError::NoWayBack(_)
         | EnrolmentError::Denied(_)
         | EnrolmentError::Untrusted(_)
         | EnrolmentError::Revoked(_) => Status::permission_denied(text),
+        EnrolmentError::Predecessor(_) => Status::aborted(text),
+        EnrolmentError::KeyRevoked(_) => Status::unauthenticated(text),
         EnrolmentError::Invalid(_) => Status::invalid_argument(text),
         EnrolmentError::NameTaken { .. } => Status::already_exists(text),
         EnrolmentError::UnknownMachine(_) | EnrolmentError::NoRequest(_) => Status::not_found(text),

@@ -414,6 +414,7 @@ fn start_controllers(
             store.clone(),
             parts.planner.clone(),
             Arc::clone(&parts.settings),
+            parts.gossip.sessions.clone(),
             metrics.controllers.clone(),
             drain.clone(),
         ),

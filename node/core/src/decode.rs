@@ -227,6 +227,7 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
         is_chained: node.extension.as_ref().is_some_and(|own| own.chained),
         zone: node.zone().map_or_else(Zone::default, Zone::named),
         machine_key: node.machine().map(|own| own.key_sha256.as_str().into()),
+        is_suspect: is_own && node.machine().is_some_and(|own| own.suspect),
         labels: node.labels.iter().collect(),
         keys,
     }

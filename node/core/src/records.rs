@@ -111,6 +111,8 @@ pub struct NodeRecord {
     pub labels: Labels,
     /// For a machine that has joined by itself: SHA-256 of its certificate's public key, in hex.
     pub machine_key: Option<Box<str>>,
+    /// It is a machine that the server revokes unless it answers probes.
+    pub is_suspect: bool,
 }
 
 /// Whether it is a single address of 240.0.0.0/4.

@@ -186,7 +186,14 @@ pub fn report(
     }
     let model = reconciler.snapshot();
     let mut by_cluster: BTreeMap<&str, v1::DeadNodes> = BTreeMap::new();
-    for (place, (cluster, node)) in dead.iter().enumerate() {
+    // The server waits for the names of suspects, so other dead nodes must not crowd them out.
+    let mut ordered = Vec::from_iter(dead.iter());
+    ordered.sort_by_cached_key(|(cluster, node)| {
+        !model
+            .as_ref()
+            .is_some_and(|now| now.is_suspect(cluster, node))
+    });
+    for (place, (cluster, node)) in ordered.into_iter().enumerate() {
         let of = by_cluster.entry(cluster).or_default();
         of.dead_total += 1;
         if place < MAX_DEAD_NODES_NAMED {

@@ -1,4 +1,5 @@
-//! TLS for clients that have no certificate yet. The server shows its own. The client knows the authority or its hash.
+//! TLS for clients that have no certificate yet. The server shows its own. The client knows the authority, its hash, or
+//! the hash of the server's key.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,11 +7,13 @@ use std::sync::Arc;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::server::ParsedCertificate;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig,
     SignatureScheme,
 };
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use sha2::{Digest, Sha256};
 
 use super::{
@@ -25,6 +28,8 @@ pub enum KnownAuthority {
     Sha256([u8; 32]),
     /// PEM file with the authority's certificate.
     File(std::path::PathBuf),
+    /// SHA-256 of the server's own public key, as [`key_sha256`] computes it. Names and dates then do not matter.
+    Key([u8; 32]),
 }
 
 impl ServerTls {
@@ -67,6 +72,27 @@ pub fn certificate_sha256(certificate: &CertificateDer<'_>) -> [u8; 32] {
     Sha256::digest(certificate.as_ref()).into()
 }
 
+/// SHA-256 of a certificate's `SubjectPublicKeyInfo`, which curl's `--pinnedpubkey` takes too. `None` if it is damaged.
+#[must_use]
+pub fn key_sha256(certificate: &CertificateDer<'_>) -> Option<[u8; 32]> {
+    let parsed = ParsedCertificate::try_from(certificate).ok()?;
+    Some(Sha256::digest(parsed.subject_public_key_info().as_ref()).into())
+}
+
+/// Server side for clients that know [`KnownAuthority::Key`], from two PEM texts.
+///
+/// # Errors
+/// They are damaged, or do not belong together.
+pub fn pinned_config(certificate: &str, key: &str) -> Result<ServerConfig, TlsError> {
+    let unfit = || TlsError::NotFit("the pinned key or its certificate is damaged".to_owned());
+    let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|_| unfit())?];
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| unfit())?;
+    ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+        .map_err(|_| unfit())
+}
+
 fn server_config(paths: &TlsPaths) -> Result<ServerConfig, TlsError> {
     // Clients that know only the authority's hash need its certificate.
     let authority = issuing_authority(paths)?;
@@ -92,7 +118,7 @@ pub fn stranger_config(known: &KnownAuthority) -> Result<ClientConfig, TlsError>
     let none = TlsPaths {
         ca: match known {
             KnownAuthority::File(path) => path.clone(),
-            KnownAuthority::Sha256(_) => Path::new("").to_owned(),
+            KnownAuthority::Sha256(_) | KnownAuthority::Key(_) => Path::new("").to_owned(),
         },
         cert: Path::new("").to_owned(),
         key: Path::new("").to_owned(),
@@ -100,19 +126,23 @@ pub fn stranger_config(known: &KnownAuthority) -> Result<ClientConfig, TlsError>
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| material(&none, source))?;
+    let is_of_key = matches!(known, KnownAuthority::Key(_));
     let builder = match known {
         KnownAuthority::File(path) => builder.with_root_certificates(roots(path)?),
-        KnownAuthority::Sha256(sha256) => {
-            builder
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(PinnedAuthority {
-                    sha256: *sha256,
-                    provider: provider(),
-                }))
-        }
+        KnownAuthority::Sha256(sha256) | KnownAuthority::Key(sha256) => builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(PinnedAuthority {
+                sha256: *sha256,
+                is_of_key,
+                provider: provider(),
+            })),
     };
-    let mut config = builder.with_no_client_auth();
+    // The server shows the pinned key only to clients without ALPN.
+    if is_of_key {
+        return Ok(builder.with_no_client_auth());
+    }
     // The server takes h2. By the second offer, an entry port tells this client from those that have a certificate.
+    let mut config = builder.with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }
@@ -149,6 +179,8 @@ pub fn outside_config(authorities: &Path) -> Result<ClientConfig, TlsError> {
 #[derive(Debug)]
 struct PinnedAuthority {
     sha256: [u8; 32],
+    /// The hash is that of the server's own key. The handshake's signature then proves all that matters.
+    is_of_key: bool,
     provider: Arc<CryptoProvider>,
 }
 
@@ -161,9 +193,12 @@ impl ServerCertVerifier for PinnedAuthority {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if self.is_of_key && key_sha256(end_entity) == Some(self.sha256) {
+            return Ok(ServerCertVerified::assertion());
+        }
         let authority = intermediates
             .iter()
-            .find(|certificate| certificate_sha256(certificate) == self.sha256)
+            .find(|certificate| !self.is_of_key && certificate_sha256(certificate) == self.sha256)
             .ok_or(Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone().into_owned())?;
@@ -246,7 +281,11 @@ mod tests {
         let (paths, sha256) = issue(folder.path(), "ours");
         let (_, other) = issue(folder.path(), "other");
         let tls = ServerTls::load_for_strangers(paths.clone()).unwrap();
+        let own = key_sha256(&chain(&paths.cert).unwrap()[0]).unwrap();
         for (known, name, trusted) in [
+            (KnownAuthority::Key(own), "another.test", true),
+            (KnownAuthority::Key(sha256), "server.test", false),
+            (KnownAuthority::Sha256(own), "server.test", false),
             (KnownAuthority::Sha256(sha256), "server.test", true),
             (KnownAuthority::Sha256(sha256), "another.test", false),
             (KnownAuthority::Sha256(other), "server.test", false),

@@ -242,6 +242,7 @@ mod tests {
             expires_unix_ms: i64::MAX,
             uses: 1,
             uses_left: 1,
+            group: None,
             forget_after_seconds: 0,
         };
         let plan = plan_create_token(&lab.reader, "t1", &token, lab.now_unix_ms).unwrap();

@@ -23,11 +23,22 @@ use crate::settings::ClusterSettings;
 /// did not mark them.
 const REVOKED_MACHINE_KEPT_MS: i64 = 24 * 3600 * 1000;
 /// A new machine has at least this long for its first session, because `join` waits as long for the agent's start.
-const FIRST_SESSION_SECONDS_MIN: u32 = 60;
+pub(super) const FIRST_SESSION_SECONDS_MIN: u32 = 60;
 /// Records of revoked machines that one plan deletes.
 const FORGOTTEN_AT_ONCE_MAX: usize = 100;
 
-/// Deletes records of revoked machines that are no longer needed. Each way to let a machine in calls this.
+/// Plans the deletion of some records of revoked machines. A group creates them for years without any command.
+#[must_use]
+pub fn plan_forget_revoked(reader: &dyn Reader, now_unix_ms: i64) -> Plan<()> {
+    let mut draft = Draft::new(reader);
+    forget_revoked(&mut draft, now_unix_ms);
+    Plan {
+        txn: draft.into_txn(),
+        result: (),
+    }
+}
+
+/// Deletes records of revoked machines that are no longer needed.
 pub(super) fn forget_revoked(draft: &mut Draft<'_>, now_unix_ms: i64) {
     let mut old = machines(&*draft);
     old.retain(|(_, record)| {
@@ -37,17 +48,20 @@ pub(super) fn forget_revoked(draft: &mut Draft<'_>, now_unix_ms: i64) {
         record.revoked && kept_until < now_unix_ms
     });
     for (name, _) in old.iter().take(FORGOTTEN_AT_ONCE_MAX) {
+        // A successor may take the name meanwhile.
+        draft.guard(machine_key(name));
         draft.delete(machine_key(name));
     }
 }
 
 /// Machines that have had no session for too long, with the time that they had, in seconds: what their owner allows, or
-/// [`JOINING_KEPT_SECONDS`].
+/// [`JOINING_KEPT_SECONDS`]. Members of groups have a [`fate`](super::fate) instead.
 #[must_use]
 pub fn machines_to_forget(reader: &dyn Reader, now_unix_ms: i64) -> Vec<(String, u32)> {
     let downtime = Downtime::read(reader, now_unix_ms);
     let found = machines(reader).into_iter();
     found
+        .filter(|(_, machine)| machine.group().is_none())
         .filter_map(|(node, machine)| {
             let kept_seconds = overdue(reader, &node, &machine, &downtime)?;
             Some((node, kept_seconds))
@@ -56,7 +70,7 @@ pub fn machines_to_forget(reader: &dyn Reader, now_unix_ms: i64) -> Vec<(String,
 }
 
 /// The time that the machine had, in seconds, if that is over.
-fn overdue(
+pub(super) fn overdue(
     reader: &dyn Reader,
     node: &str,
     machine: &MachineRecord,
@@ -96,8 +110,8 @@ pub fn plan_forget(
     now_unix_ms: i64,
 ) -> Result<Plan<bool>, EnrolmentError> {
     let downtime = Downtime::read(reader, now_unix_ms);
-    let is_due =
-        machine(reader, node).is_some_and(|of| overdue(reader, node, &of, &downtime).is_some());
+    let is_due = machine(reader, node)
+        .is_some_and(|of| of.group().is_none() && overdue(reader, node, &of, &downtime).is_some());
     plan_revoke_if(is_due, reader, settings, node)
 }
 

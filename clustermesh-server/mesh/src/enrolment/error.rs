@@ -36,6 +36,26 @@ pub enum EnrolmentError {
         /// Its limit.
         uses: u32,
     },
+    /// A group's token has no uses left today.
+    #[error(
+        "token {id} has enrolled {uses} machines within a day, which is its limit: wait, or make another one with `clustermesh vm \
+         token create --group`"
+    )]
+    UsedUpToday {
+        /// The token.
+        id: String,
+        /// Its limit.
+        uses: u32,
+    },
+    /// Another member of the same group has the name.
+    #[error(
+        "another machine of this group is called {0}: this one takes the name over once that has no session and answers no probe. \
+         If both are to run, choose another name with --name"
+    )]
+    Predecessor(String),
+    /// A machine with a group's token still uses its revoked key.
+    #[error("machine {0} was revoked, and its key with it: it can join only with a new key")]
+    KeyRevoked(String),
     /// A name or label that breaks its rule.
     #[error("{0}")]
     Invalid(String),

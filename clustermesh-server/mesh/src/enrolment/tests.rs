@@ -9,6 +9,7 @@ use crate::downtime::tests::beat_at;
 use crate::test_support::{Lab, commit, is_cut_off, workload as pod};
 
 mod blocks;
+mod groups;
 mod ownership;
 mod precedence;
 mod selectors;
@@ -26,6 +27,7 @@ fn token(uses: u32) -> TokenRecord {
         expires_unix_ms: 1_000_000 + HOUR_MS,
         uses,
         uses_left: uses,
+        group: None,
         forget_after_seconds: 0,
     }
 }

@@ -69,6 +69,7 @@ fn with_token() -> Lab {
         expires_unix_ms: 2 * DAY_MS,
         uses: 2,
         uses_left: 2,
+        group: None,
         forget_after_seconds: 100,
     };
     let plan = plan_create_token(&lab.reader, "t1", &token, 0).unwrap();
@@ -113,6 +114,33 @@ fn nodes_and_objects_of_kubernetes_do_not_change_the_copy() {
     assert_eq!(select(&lab.reader), before);
     lab.apply(&[workload("own", &[("owner", "kubernetes")])]);
     assert_eq!(select(&lab.reader).len(), before.len() + 1);
+}
+
+#[test]
+fn a_groups_line_outlasts_the_store_and_certificates_of_revoked_vms_take_no_room() {
+    let mut lab = with_token();
+    let (_, mut token) = crate::enrolment::tokens(&lab.reader).remove(0);
+    token.group = Some(crate::enrolment::Group {
+        name: "web".to_owned(),
+        counted_since_unix_ms: 0,
+    });
+    let key = crate::enrolment::LineKey {
+        certificate: "certificate".to_owned(),
+        private_key: "key".to_owned(),
+    };
+    let plan = crate::enrolment::plan_create_group(&lab.reader, "g", &token, &key, 0).unwrap();
+    commit(&mut lab.reader, plan);
+    join(&mut lab, "db-1", "192.168.0.1");
+    let certificate = "clustermesh.io/alloc/trust/holders/node/db-1";
+    lab.reader.put(certificate, "[]");
+    assert!(select(&lab.reader).contains_key(certificate));
+    let plan = crate::enrolment::plan_revoke_machine(&lab.reader, &lab.settings, "db-1").unwrap();
+    commit(&mut lab.reader, plan);
+    let (records, mut new) = (select(&lab.reader), Lab::new());
+    assert!(!records.contains_key(certificate));
+    restore(&mut new.reader, &records, &stamp(&mut lab.reader, 1, None));
+    assert!(crate::enrolment::line_key(&new.reader) == Some(key));
+    assert!(crate::enrolment::tokens(&new.reader).contains(&("g".to_owned(), token)));
 }
 
 #[test]

@@ -7,6 +7,9 @@ use clustermesh_api::v1::ReachabilityReport;
 /// Cluster and name of a node.
 pub type NodeName = (String, String);
 
+/// The report of each connected agent; `None` if it probes nobody.
+pub(crate) type Reports = BTreeMap<String, Option<ReachabilityReport>>;
+
 /// In a large mesh, only so many nodes probe one that they do not use.
 const WITNESSES: usize = 2;
 
@@ -21,11 +24,7 @@ pub enum Evidence {
 
 /// Nodes that are dead to more than half of the connected nodes of the cluster `own`, themselves left out. `told` is what each of
 /// these reports. Those that report nothing ask nobody, and do not count.
-pub(super) fn dead_to_most(
-    own: &str,
-    told: &BTreeMap<String, Option<ReachabilityReport>>,
-    evidence: Evidence,
-) -> BTreeSet<NodeName> {
+pub(super) fn dead_to_most(own: &str, told: &Reports, evidence: Evidence) -> BTreeSet<NodeName> {
     let mut silent_to: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     let mut observers = 0;
     for (observer, report) in told {
@@ -55,6 +54,29 @@ pub(super) fn dead_to_most(
         .filter(|(name, count)| is_dead(name, *count))
         .map(|((cluster, node), _)| (cluster.to_owned(), node.to_owned()))
         .collect()
+}
+
+/// The machines of the cluster `own` that answer no probe; `None` if nobody probes, so that only sessions tell.
+///
+/// Nodes decide where there are any, because VMs often cannot reach each other. While all nodes lack a session, the fault is probably
+/// the servers', so nobody counts as silent.
+pub(crate) fn silent_vms(
+    own: &str,
+    told: Reports,
+    is_vm: impl Fn(&str) -> bool,
+    has_nodes: impl FnOnce() -> bool,
+) -> Option<BTreeSet<String>> {
+    let (vms, nodes): (Reports, Reports) = told.into_iter().partition(|(name, _)| is_vm(name));
+    let probes = |told: &Reports| told.values().any(Option::is_some);
+    let dead = if probes(&nodes) {
+        dead_to_most(own, &nodes, Evidence::Majority)
+    } else if nodes.is_empty() && has_nodes() {
+        BTreeSet::new()
+    } else {
+        probes(&vms).then(|| dead_to_most(own, &vms, Evidence::Witnesses))?
+    };
+    let of_own = dead.into_iter().filter(|(cluster, _)| cluster == own);
+    Some(of_own.map(|(_, node)| node).collect())
 }
 
 #[cfg(test)]
@@ -103,5 +125,29 @@ mod tests {
             dead_to_most("a", &told, Evidence::Witnesses),
             [("a".to_owned(), "gone".to_owned())].into()
         );
+
+        let is_silent = |reports: &[(&str, &[&str])], has_nodes: bool| {
+            let told = reports
+                .iter()
+                .map(|(name, dead)| ((*name).to_owned(), says(dead)));
+            let found = silent_vms(
+                "a",
+                told.collect(),
+                |name| name.starts_with("vm"),
+                || has_nodes,
+            );
+            found.is_none_or(|names| names.contains("vm0"))
+        };
+        assert!(is_silent(
+            &[("n1", &["vm0"]), ("vm1", &[]), ("vm2", &[])],
+            true
+        ));
+        assert!(!is_silent(
+            &[("n1", &[]), ("vm1", &["vm0"]), ("vm2", &["vm0"])],
+            true
+        ));
+        assert!(!is_silent(&[("vm1", &["vm0"])], true) && !is_silent(&[], true));
+        assert!(is_silent(&[("vm1", &["vm0"])], false) && is_silent(&[], false));
+        assert!(!is_silent(&[("vm1", &[])], false));
     }
 }

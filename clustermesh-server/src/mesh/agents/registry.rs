@@ -15,7 +15,7 @@ use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use super::dead::{Evidence, NodeName, dead_to_most};
+use super::dead::{Evidence, NodeName, Reports, dead_to_most};
 use super::elsewhere::{
     Elsewhere, MAX_SESSIONS_PER_MESSAGE, is_progress, progress_to_wire, session_to_wire,
 };
@@ -267,12 +267,17 @@ impl Registry {
     /// Nodes that give no answer to the connected nodes of the cluster `own`.
     #[must_use]
     pub fn dead_nodes(&self, own: &str, evidence: Evidence) -> BTreeSet<NodeName> {
+        dead_to_most(own, &self.reachability(), evidence)
+    }
+
+    /// The dead nodes that each connected agent names, here or at another replica.
+    pub(crate) fn reachability(&self) -> Reports {
         let mut told = self.inner.elsewhere.reachability();
         let nodes = self.inner.nodes.lock();
         let here = nodes.open.iter();
         told.extend(here.map(|(node, entry)| (node.clone(), entry.report.observed())));
         drop(nodes);
-        dead_to_most(own, &told, evidence)
+        told
     }
 
     /// Connected nodes whose agents lack capabilities, with those.

@@ -5,13 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_mesh::enrolment::{
-    EnrolmentError, machines_to_forget, plan_forget, plan_forget_signed, plan_repair,
+    EnrolmentError, machines_to_forget, plan_forget, plan_forget_revoked, plan_forget_signed,
+    plan_repair,
 };
 use clustermesh_mesh::{ClusterSettings, Reader};
 use clustermesh_process::Drain;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::groups;
+use crate::mesh::agents::registry::Registry;
 use crate::mesh::planner::Planner;
 use crate::mesh::reader::StateReader;
 use crate::metrics::ControllerMetrics;
@@ -31,6 +34,7 @@ pub async fn forget(
     store: Store,
     planner: Planner,
     settings: Arc<ClusterSettings>,
+    sessions: Registry,
     metrics: ControllerMetrics,
     drain: Drain,
 ) {
@@ -57,7 +61,9 @@ pub async fn forget(
         if repaired.is_none_or(|at| at.elapsed() >= REPAIR_INTERVAL) {
             repaired = Some(Instant::now());
             repair(&planner, &settings, &metrics).await;
+            forget_revoked(&planner, &metrics).await;
         }
+        groups::tend(&store, &planner, &settings, &sessions, &metrics, leads_for).await;
         let now_unix_ms = clustermesh_raft::wall_clock();
         let gone = store.read(|state| machines_to_forget(&StateReader(state), now_unix_ms));
         for (node, seconds) in gone {
@@ -109,6 +115,20 @@ async fn repair(planner: &Planner, settings: &Arc<ClusterSettings>, metrics: &Co
                 return;
             }
         }
+    }
+}
+
+async fn forget_revoked(planner: &Planner, metrics: &ControllerMetrics) {
+    let planned = planner.commit(|reader: &dyn Reader, now| {
+        Ok::<_, EnrolmentError>(plan_forget_revoked(reader, now))
+    });
+    if let Err(error) = planned.await {
+        metrics.count_failure("machines");
+        let error = tonic::Status::from(error);
+        warn!(
+            error = error.message(),
+            "records of revoked machines stay; trying again"
+        );
     }
 }
 

@@ -7,6 +7,7 @@
 //! | gateways, and candidates of elections | their death matters without traffic |
 //! | witnesses: a few of each cluster | they give its round trip, and each node of this cluster is some other's witness |
 //! | all with backends in a cluster whose witnesses are dead | the cluster must leave as a whole |
+//! | machines that the server suspects | it revokes a group's member only if most nodes find it dead |
 //! | dead ones | they must be able to return |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,6 +90,9 @@ impl Focus {
         }
         for name in now.always_needed() {
             add(name, true);
+        }
+        for name in now.suspects() {
+            add(name, false);
         }
         if !lost.is_empty() {
             for name in now.backend_nodes().filter(|of| lost.contains(&*of.cluster)) {

@@ -87,6 +87,23 @@ impl Model {
         )
     }
 
+    /// The machines whose death the server waits to hear of. Only nodes look for them: there may be thousands of VMs.
+    pub(crate) fn suspects(&self) -> impl Iterator<Item = NodeName> {
+        let names = self
+            .nodes
+            .suspects
+            .keys()
+            .filter(|_| !self.nodes.is_machine);
+        names.map(|name| NodeName::new(&self.settings.cluster, name))
+    }
+
+    /// Whether the server waits to hear of this node's death.
+    #[must_use]
+    pub fn is_suspect(&self, cluster: &str, node: &str) -> bool {
+        self.node_named(cluster, node)
+            .is_some_and(|known| known.record.is_suspect)
+    }
+
     /// The nodes with backends. This reads all backends.
     pub fn backend_nodes(&self) -> impl Iterator<Item = NodeName> {
         let indexes = self

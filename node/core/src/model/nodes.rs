@@ -56,6 +56,8 @@ pub(super) struct Nodes {
     pub(super) mapped: SharedMap<u32, ()>,
     /// Names of this cluster's other nodes that have further addresses.
     pub(super) with_further: SharedMap<Box<str>, ()>,
+    /// Names of this cluster's other machines that the server suspects to be dead.
+    pub(super) suspects: SharedMap<Box<str>, ()>,
     /// Indexes of dead nodes.
     pub(super) dead: Shared<HashSet<u32>>,
     /// This node itself is behind a NAT, by its own record.
@@ -354,6 +356,11 @@ impl Model {
             self.set_own_zone(own.map(|of| of.zone).unwrap_or_default());
         } else if source == OWN {
             self.nodes.note_further(&name, node.as_deref());
+            if node.as_ref().is_some_and(|record| record.is_suspect) {
+                self.nodes.suspects.set(name.clone(), ());
+            } else {
+                self.nodes.suspects.remove(&name);
+            }
         }
         let Some(record) = node else {
             self.mesh_changed = true;

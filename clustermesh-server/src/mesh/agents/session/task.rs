@@ -22,7 +22,7 @@ use clustermesh_mesh::claims::{
     ClaimError, NodeMemo, SyncProgress, is_connected, plan_delete_endpoint, plan_hello_from,
     plan_readiness, plan_sending, plan_session, plan_sync, plan_upsert, sending_in_force,
 };
-use clustermesh_mesh::enrolment::{check_certificate, plan_take_name};
+use clustermesh_mesh::enrolment::{check_certificate, plan_await_address, plan_take_name};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use parking_lot::Mutex;
@@ -277,6 +277,28 @@ impl SessionTask {
         Ok(())
     }
 
+    /// Lets a group's member ask for the address of its predecessor. Returns the message for the refused Hello.
+    async fn await_address(&self, refusal: &ClaimError) -> Result<String, Status> {
+        let ClaimError::UnderlayTaken {
+            address, holder, ..
+        } = refusal
+        else {
+            return Ok(refusal.to_string());
+        };
+        let (node, predecessor) = (self.node.clone(), holder.clone());
+        let plan = move |reader: &dyn Reader, now| {
+            Ok::<_, Infallible>(plan_await_address(reader, &node, &predecessor, now))
+        };
+        Ok(if self.shared.planner.commit(plan).await?.result {
+            format!(
+                "underlay address {address} belongs to machine {holder} of the same group: this machine takes it over once {holder} \
+                 has no session and answers no probe"
+            )
+        } else {
+            refusal.to_string()
+        })
+    }
+
     /// Pod CIDRs, records and Welcome. The inner error is a refusal.
     async fn admit(
         &self,
@@ -296,7 +318,7 @@ impl SessionTask {
         let cidrs = match committed {
             Ok(done) => done.result,
             Err(CommitError::Refused(error)) => {
-                return Ok(Err((error.reason(), error.to_string())));
+                return Ok(Err((error.reason(), self.await_address(&error).await?)));
             }
             Err(CommitError::Store(status)) => return Err(status),
         };

@@ -253,6 +253,34 @@ fn a_large_mesh_probes_witnesses_and_the_nodes_in_use() {
 }
 
 #[test]
+fn a_large_mesh_probes_a_vm_while_the_server_suspects_it() {
+    for is_suspect in [false, true] {
+        let mut records = two_clusters();
+        records.extend((0..9).map(|number| Change::Node {
+            cluster: cluster("east"),
+            name: format!("vm{number}").into(),
+            node: Some(Box::new(NodeRecord {
+                underlay: vec![IpAddr::from([172, 99, 0, number])],
+                is_suspect: is_suspect && number == 7,
+                ..NodeRecord::default()
+            })),
+        }));
+        let (now, mut focus) = (
+            listed(records, Tables::default()).snapshot(),
+            Focus::default(),
+        );
+        // New nodes count as in use for a while.
+        focus.choose(&now, &DeadNodes::default(), &[], 0);
+        let chosen = focus.choose(&now, &DeadNodes::default(), &[], IN_USE_MS);
+        assert_eq!(
+            chosen.contains_key(&NodeName::new("east", "vm7")),
+            is_suspect
+        );
+        assert_eq!(now.is_suspect("east", "vm7"), is_suspect);
+    }
+}
+
+#[test]
 fn a_cluster_that_was_never_used_leaves_as_a_whole_and_returns() {
     let (now, mut focus, mut now_ms) = (with_backends(), Focus::default(), 0);
     let mut core = Reachability::new(300, 0, Vec::new());
