@@ -1,5 +1,9 @@
 //! `join`: a token or another proof becomes a certificate, a configuration and a running agent.
 
+mod edits;
+mod member;
+mod patience;
+
 use std::fs;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -18,16 +22,21 @@ use clustermesh_node::control::{command, servers};
 use clustermesh_node::kernel::host::remove_tunnel_address;
 use clustermesh_node::kernel::reduced;
 use clustermesh_node::netlink;
-use clustermesh_process::KnownAuthority;
 use clustermesh_process::files::install;
+use clustermesh_process::{KnownAuthority, dial};
 use tokio::time::{Instant, sleep};
 
 use crate::settings::{self, Place};
 use crate::{clock, place, proxy, resolver, service};
 use clustermesh_node::dns::config::Dns;
+pub use member::is_healthy;
+use member::is_member;
+use patience::Patience;
 
-/// Longest wait until the agent is a member.
+/// Longest wait until the agent is a member, unless it may have to wait for a predecessor's address.
 const MEMBER_WAIT: Duration = Duration::from_secs(60);
+/// An agent's problems in its first seconds are not worth a message.
+const QUIET_WAIT: Duration = Duration::from_secs(5);
 /// Longest wait for the operator, after which the server forgets the request.
 const APPROVAL_WAIT: Duration = Duration::from_secs(24 * 3_600);
 /// Pause between two questions whether the operator has decided. The server takes its time for each answer, too.
@@ -46,6 +55,7 @@ pub struct JoinArgs {
     /// https://HOST:PORT of the cluster's `listen_enrolment`
     pub url: String,
     /// Token of `clustermesh vm token create`
+    #[arg(env = service::TOKEN_VARIABLE, hide_env_values = true)]
     #[arg(required_unless_present_any = ["request", "jwt"], conflicts_with_all = ["request", "jwt"])]
     pub token: Option<JoinToken>,
     /// Ask the operator instead, and wait for `clustermesh vm approve`
@@ -63,6 +73,9 @@ pub struct JoinArgs {
     /// Keep connections when this machine changes its network, as laptops do; needs encryption, and is on behind a NAT
     #[arg(long)]
     pub roaming: bool,
+    /// Longest wait for a server that is down, or for the death of a group's member whose name or address this machine needs
+    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
+    pub wait_seconds: u32,
 }
 
 /// A hash of 32 bytes.
@@ -81,8 +94,7 @@ fn parse_sha256(text: &str) -> Result<Sha256, String> {
 /// The proof, and the authority of the server that may see it.
 fn proof(args: &JoinArgs) -> anyhow::Result<(Proof, KnownAuthority)> {
     if let Some(token) = &args.token {
-        let authority = KnownAuthority::Sha256(token.authority_sha256);
-        return Ok((Proof::Token(token.to_string()), authority));
+        return Ok((Proof::Token(token.to_string()), token.authority()));
     }
     let Sha256(authority) = args.authority.context("--authority is missing")?;
     let proof = match &args.jwt {
@@ -111,7 +123,7 @@ fn signed_token(path: &Path) -> anyhow::Result<String> {
 }
 
 /// Gets the certificate. If the operator has to decide, says what to do and waits.
-async fn admitted(asking: &Enrolling) -> anyhow::Result<EnrolResponse> {
+async fn admitted(asking: &Enrolling, patience: &mut Patience) -> anyhow::Result<EnrolResponse> {
     let files = settings::tls_files();
     if matches!(asking.proof, Proof::Approval(_)) {
         let key = key_sha256(&files).map_err(explained)?;
@@ -123,13 +135,28 @@ async fn admitted(asking: &Enrolling) -> anyhow::Result<EnrolResponse> {
         );
     }
     let begun = Instant::now();
-    let mut waits = false;
+    let (mut waits, mut has_new_key) = (false, false);
     loop {
         match enrol(asking, &files).await {
             Err(EnrolError::Waiting) if begun.elapsed() < APPROVAL_WAIT => waits = true,
             // The server may have restarted in the meantime.
             Err(EnrolError::Call(error))
                 if waits && error.is_transient() && begun.elapsed() < APPROVAL_WAIT => {}
+            Err(error) if error.may_pass() => {
+                patience.wait(error).await?;
+                // While the server was down, nothing showed whether the proxy leads there.
+                dial::use_proxy(None);
+                proxy::choose(&asking.url).await;
+                continue;
+            }
+            // A group's member that was off for long has been revoked, and its boot script runs the line again.
+            Err(error) if error.needs_new_key() && !has_new_key => {
+                println!("This machine was revoked; it joins again with a new key");
+                fs::remove_file(&files.key)
+                    .with_context(|| format!("cannot remove {}", files.key.display()))?;
+                has_new_key = true;
+                continue;
+            }
             done => return done.map_err(explained),
         }
         sleep(ASK_INTERVAL).await;
@@ -145,7 +172,7 @@ pub fn show_key() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Joins, starts the agent and waits until the machine is a member.
+/// Joins, starts the agent and waits until the machine is a member. A healthy member stays as it is.
 ///
 /// # Errors
 /// The server refuses the proof, a file cannot be written, or the agent does not get ready.
@@ -160,7 +187,12 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
         proof,
     };
     proxy::choose(&asking.url).await;
-    let member = proxy::settle(&asking, admitted(&asking).await?).await;
+    let mut patience = Patience::new(Duration::from_secs(args.wait_seconds.into()));
+    if let Some(text) = member::unchanged(args, &asking, config_path, &mut patience).await? {
+        println!("{text}");
+        return Ok(());
+    }
+    let member = proxy::settle(&asking, admitted(&asking, &mut patience).await?).await;
     check_clock(&member)?;
     let text = settings::text(&member, &Place::default())?;
     let config = agent::parse_config(&text).context("the server's answer")?;
@@ -168,8 +200,14 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     if needs_encryption && !config.encryption.is_on() {
         println!("{}", nat_needs_encryption(&member.seen_address));
     }
-    let text = settings::text(&member, &place)?;
-    let config = agent::parse_config(&text).context("the server's answer")?;
+    let fresh = settings::text(&member, &place)?;
+    let text = edits::kept(config_path, &fresh)?;
+    let config = agent::parse_config(&text).with_context(|| {
+        format!(
+            "the server's answer, with any edits in {}",
+            config_path.display()
+        )
+    })?;
     if reduced::is_expected(&config) {
         reduced::check(&config)?;
     }
@@ -184,10 +222,15 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     };
     servers::store_joined(&config, &record)
         .with_context(|| format!("cannot write to {}", config.state_dir.display()))?;
-    shared::store_joined(&config.state_dir, &text)?;
+    shared::store_joined(&config.state_dir, &fresh)?;
     write(config_path, &text)?;
+    edits::note(&fresh)?;
     let agent = service::start(config_path).await?;
-    let status = wait_until_member(&config, agent).await?;
+    let limit = match &args.token {
+        Some(token) if token.is_of_group() => patience.left().max(MEMBER_WAIT),
+        _ => MEMBER_WAIT,
+    };
+    let status = wait_until_member(&config, agent, limit, &mut patience).await?;
     println!("{}", greeting(&member, &status));
     if let Some(text) = reduced_mode(&status) {
         println!("{text}");
@@ -257,16 +300,11 @@ fn write(path: &Path, text: &str) -> anyhow::Result<()> {
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Whether the server has registered this machine, and the kernel holds the mesh's records.
-fn is_member(status: &AgentStatusResponse) -> bool {
-    status.server_connected
-        && !status.applied.is_empty()
-        && status.endpoints.iter().any(|endpoint| endpoint.registered)
-}
-
 async fn wait_until_member(
     config: &Config,
     mut agent: Option<service::Started>,
+    limit: Duration,
+    patience: &mut Patience,
 ) -> anyhow::Result<AgentStatusResponse> {
     let begun = Instant::now();
     loop {
@@ -282,8 +320,14 @@ async fn wait_until_member(
                 service::log_hint()
             );
         }
-        if begun.elapsed() > MEMBER_WAIT {
-            let seconds = MEMBER_WAIT.as_secs();
+        if let Ok(status) = &seen
+            && !status.server_problem.is_empty()
+            && begun.elapsed() > QUIET_WAIT
+        {
+            patience.tell(&status.server_problem);
+        }
+        if begun.elapsed() > limit {
+            let seconds = limit.as_secs();
             let reason = match seen {
                 Ok(status) if status.server_connected && !status.policy_faults.is_empty() => {
                     status.policy_faults.join("; ")

@@ -53,6 +53,9 @@ struct Arguments {
 enum Command {
     /// Make this machine a member, and start its agent
     Join(Box<join::JoinArgs>),
+    /// Exit with 0 if this machine is a healthy member; the script of a group's line asks
+    #[command(hide = true)]
+    IsMember,
     /// Print the hash of this machine's key, for `clustermesh vm approve NAME --machine-key` before it joins
     Key,
     /// Run the agent in the foreground; the service does
@@ -160,6 +163,8 @@ pub fn main() -> ExitCode {
     };
     dial::use_proxy(config.server.proxy());
     let ended = match arguments.command {
+        Command::IsMember if runtime.block_on(join::is_healthy(&config)) => Ok(()),
+        Command::IsMember => Err(anyhow::anyhow!("this machine is no healthy member")),
         Command::Status { output } => runtime.block_on(status::run(&config, output)),
         Command::LogLevel(args) => runtime.block_on(inspect::run(&config, Some(args))),
         Command::Config => runtime.block_on(inspect::run(&config, None)),

@@ -25,6 +25,8 @@ const ENABLED_FOLDER: &str = "/etc/systemd/system/multi-user.target.wants";
 const UNIT_TEXT: &str = include_str!("../../deploy/systemd/clustermesh-vm.service");
 /// The shell writes its process id before it becomes the program. So `leave` finds the agent even if `join` was killed.
 const START: &str = "echo $$ > \"$0\" && exec \"$@\"";
+/// Passes a token to `join`. The agent must not keep it.
+pub const TOKEN_VARIABLE: &str = "CLUSTERMESH_JOIN_TOKEN";
 /// Log of the agent on a machine without systemd.
 pub const LOG_FILE: &str = "/var/log/clustermesh-vm.log";
 /// Process id of the agent on a machine without systemd.
@@ -97,6 +99,7 @@ pub async fn start(config: &Path) -> anyhow::Result<Option<Started>> {
         .arg("--config")
         .arg(config)
         .arg("run")
+        .env_remove(TOKEN_VARIABLE)
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)

@@ -141,7 +141,9 @@ async fn machines_without_a_token_join_by_approval_and_by_a_signed_token() {
     let line = line.replace("--request", "--jwt /tmp/jwt --name ci-1");
     let said = runner.paste(&line).await.unwrap();
     assert!(said.contains("ci-1 is a member"), "{said}");
-    let again = runner.paste_in_vain(&line.replace("ci-1", "ci-2")).await;
+    let again = runner
+        .paste_in_vain(&line.replace("ci-1", "ci-2 --config /tmp/other.toml"))
+        .await;
     let said = again.unwrap();
     assert!(said.contains("another machine"), "{said}");
 }

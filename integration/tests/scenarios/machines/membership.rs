@@ -205,6 +205,10 @@ async fn tokens_that_do_not_fit_let_nobody_in_and_say_why() {
     machine.paste(&good).await.unwrap();
     let again = good.replace(" join ", " join --name db-2 ");
     let said = machine.paste_in_vain(&again).await.unwrap();
+    assert!(said.contains("member of cluster a as db-1"), "{said}");
+    // Without its configuration it is no member, so the server is asked.
+    let again = again.replace(" join ", " join --config /tmp/other.toml ");
+    let said = machine.paste_in_vain(&again).await.unwrap();
     assert!(said.contains("its limit"), "{said}");
     assert_eq!(a.machines().await.unwrap().len(), 1);
 

@@ -1,0 +1,73 @@
+//! `join` on a machine that has joined before. Configuration management and boot scripts repeat it all the time.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::ensure;
+use clustermesh_api::v1::AgentStatusResponse;
+use clustermesh_client::enrolment::{Enrolling, reach};
+use clustermesh_node::agent;
+use clustermesh_node::base::config::Config;
+use clustermesh_node::control::command;
+use tokio::time::{Instant, sleep};
+
+use super::JoinArgs;
+use super::patience::Patience;
+
+/// A running agent has this long to return to a server that has just restarted.
+const RETURN_WAIT: Duration = Duration::from_secs(15);
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Whether the server has registered this machine, and the kernel holds the mesh's records.
+pub fn is_member(status: &AgentStatusResponse) -> bool {
+    status.server_connected
+        && !status.applied.is_empty()
+        && status.endpoints.iter().any(|endpoint| endpoint.registered)
+}
+
+/// Whether this machine is a healthy member now.
+pub async fn is_healthy(config: &Config) -> bool {
+    let status = command::ask_status(config).await;
+    status.is_ok_and(|status| is_member(&status))
+}
+
+/// Returns the message for a healthy member, and `None` if the machine has to join.
+///
+/// # Errors
+/// The arguments ask a healthy member to become another one, or the server stays away.
+pub async fn unchanged(
+    args: &JoinArgs,
+    asking: &Enrolling,
+    config_path: &Path,
+    patience: &mut Patience,
+) -> anyhow::Result<Option<String>> {
+    let Ok(config) = agent::load_config(config_path) else {
+        return Ok(None);
+    };
+    let mut reached: Option<Instant> = None;
+    loop {
+        match command::ask_status(&config).await {
+            Ok(status) if is_member(&status) => break,
+            Ok(_) if reached.is_none_or(|since| since.elapsed() < RETURN_WAIT) => {}
+            _ => return Ok(None),
+        }
+        if reached.is_none() {
+            match reach(asking).await {
+                Err(error) if error.may_pass() => patience.wait(error).await?,
+                _ => reached = Some(Instant::now()),
+            }
+        }
+        sleep(LOOK_INTERVAL).await;
+    }
+    let (node, cluster) = (&config.node, &config.cluster);
+    let (token, name) = (args.token.as_ref(), args.name.as_ref());
+    ensure!(
+        token.is_none_or(|token| token.cluster == *cluster) && name.is_none_or(|name| name == node),
+        "this machine is a member of cluster {cluster} as {node}: run `clustermesh-vm leave` before it joins another cluster, or \
+         under another name"
+    );
+    Ok(Some(format!(
+        "{node} is a member of cluster {cluster} already; nothing was changed. To join with other labels or options, run \
+         `clustermesh-vm leave` first"
+    )))
+}
