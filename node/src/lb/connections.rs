@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use clustermesh_ebpf::abi::{
     CONNECTION_ASKED, CONNECTION_DSR, CONNECTION_ENDED, CONNECTION_MOVED, CONNECTION_OF_CLIENT,
-    ConnectionKey, ConnectionValue, FRONTEND_HOST, FrontendKey, INGRESS_MARK,
-    PROXY_ROUTED_MARK_BIT, moved_slot,
+    CONNECTION_OF_POD, CONNECTION_PROXIED, ConnectionKey, ConnectionValue, FRONTEND_HOST,
+    FrontendKey, INGRESS_MARK, PROXY_ROUTED_MARK_BIT, moved_slot,
 };
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::Snapshot;
@@ -19,6 +19,9 @@ use tokio::task::block_in_place;
 use super::LbFeature;
 use crate::kernel::sockets::Visitor;
 use crate::netlink::sock_diag::{ConnectedSocket, SocketTable};
+
+/// [`ConnectionKey::reserved`] of a connection that an mTLS tunnel carries.
+const OF_MTLS: [u8; 2] = [2, 0];
 
 /// The kernel's object for a connection.
 #[derive(Clone)]
@@ -135,11 +138,12 @@ impl LbFeature {
                     None if is_balanced => (Via::Balancer(peer.port()), None),
                     None => (Via::Address(peer.port()), None),
                 };
-                (
-                    via,
-                    moved.unwrap_or(peer.ip().to_canonical()),
-                    socket.quiet_ms,
-                )
+                let sent = moved.unwrap_or(key_of(own, peer, CONNECTION_OF_POD));
+                let backend = ip(&sent.destination);
+                // Only a dead node needs signs of life, and this node's own proxy gives none.
+                let is_witness = model.is_on_dead_node(model.real_backend(backend))
+                    && !ends_at_proxy(maps, sent)?;
+                (via, backend, socket.quiet_ms.filter(|_| is_witness))
             }
         };
         let backend = model.real_backend(backend);
@@ -173,17 +177,41 @@ fn frontend_of(
     ))
 }
 
-/// The backend that a connection has if its SYN was moved. Its socket knows only the first one.
-fn moved_to(maps: &Maps, own: SocketAddr, peer: SocketAddr) -> Result<Option<IpAddr>, Error> {
-    let key = ConnectionKey {
+fn key_of(own: SocketAddr, peer: SocketAddr, kind: u8) -> ConnectionKey {
+    ConnectionKey {
         source: address(own.ip()),
         destination: address(peer.ip()),
         source_port_be: own.port().to_be_bytes(),
         destination_port_be: peer.port().to_be_bytes(),
         protocol: PROTOCOL_TCP,
-        kind: CONNECTION_MOVED,
+        kind,
         reserved: [0; 2],
+    }
+}
+
+fn entry_of(maps: &Maps, key: &ConnectionKey) -> Result<Option<ConnectionValue>, Error> {
+    match maps.kept_connections.get(key)? {
+        None => maps.connections.get(key),
+        kept => Ok(kept),
+    }
+}
+
+/// Whether this node's proxy acknowledges a pod's connection in place of the backend.
+fn ends_at_proxy(maps: &Maps, sent: ConnectionKey) -> Result<bool, Error> {
+    let tunnelled = ConnectionKey {
+        reserved: OF_MTLS,
+        ..sent
     };
+    let flags = entry_of(maps, &sent)?.map_or(0, |entry| entry.flags);
+    Ok(flags & CONNECTION_PROXIED != 0 || entry_of(maps, &tunnelled)?.is_some())
+}
+
+/// A connection as policies see it, if its SYN was moved. Its socket knows only the first backend.
+fn moved_to(
+    maps: &Maps,
+    own: SocketAddr,
+    peer: SocketAddr,
+) -> Result<Option<ConnectionKey>, Error> {
     // Without the mark, an entry is left from an earlier connection.
     if maps
         .moved_ports
@@ -192,11 +220,17 @@ fn moved_to(maps: &Maps, own: SocketAddr, peer: SocketAddr) -> Result<Option<IpA
     {
         return Ok(None);
     }
-    let entry = match maps.kept_connections.get(&key)? {
-        None => maps.connections.get(&key)?,
-        kept => kept,
-    };
-    Ok(entry.map(|entry| ip(&entry.destination)))
+    let entry = entry_of(maps, &key_of(own, peer, CONNECTION_MOVED))?;
+    Ok(entry.map(|entry| after_nat(own, peer, &entry)))
+}
+
+fn after_nat(own: SocketAddr, peer: SocketAddr, session: &ConnectionValue) -> ConnectionKey {
+    ConnectionKey {
+        source_port_be: session.source_port_be,
+        destination: session.destination,
+        destination_port_be: session.destination_port_be,
+        ..key_of(own, peer, CONNECTION_OF_POD)
+    }
 }
 
 #[cfg(test)]
@@ -205,22 +239,37 @@ mod tests {
     use crate::fixture::Fixture;
 
     #[test]
+    fn http_rules_and_mtls_end_a_connection_at_the_proxy() {
+        let fixture = Fixture::new("");
+        let maps = &fixture.maps;
+        for (port, reserved, flags, expected) in [
+            (1, [0; 2], 0, false),
+            (2, [0; 2], CONNECTION_PROXIED, true),
+            (3, OF_MTLS, 0, true),
+        ] {
+            let [own, peer] = [1, 2].map(|node| SocketAddr::from(([10, 1, node, 4], port)));
+            let sent = key_of(own, peer, CONNECTION_OF_POD);
+            let value = ConnectionValue {
+                flags,
+                ..ConnectionValue::default()
+            };
+            let key = ConnectionKey { reserved, ..sent };
+            maps.kept_connections.upsert(&[(key, value)]).unwrap();
+            assert_eq!(ends_at_proxy(maps, sent).unwrap(), expected, "{port}");
+        }
+    }
+
+    #[test]
     fn a_moved_connection_counts_for_its_new_backend() {
         let fixture = Fixture::new("");
         let maps = &fixture.maps;
         let [own, first, new]: [SocketAddr; 3] =
             ["10.1.1.4:40000", "10.1.2.4:80", "10.1.3.4:80"].map(|end| end.parse().unwrap());
-        let key = ConnectionKey {
-            source: address(own.ip()),
-            destination: address(first.ip()),
-            source_port_be: 40_000_u16.to_be_bytes(),
-            destination_port_be: [0, 80],
-            protocol: PROTOCOL_TCP,
-            kind: CONNECTION_MOVED,
-            reserved: [0; 2],
-        };
+        let key = key_of(own, first, CONNECTION_MOVED);
         let value = ConnectionValue {
             destination: address(new.ip()),
+            source_port_be: own.port().to_be_bytes(),
+            destination_port_be: [0, 80],
             ..ConnectionValue::default()
         };
         maps.kept_connections.upsert(&[(key, value)]).unwrap();
@@ -228,7 +277,8 @@ mod tests {
         maps.moved_ports
             .upsert(&[(moved_slot(40_000_u16.to_be()), 1)])
             .unwrap();
-        assert_eq!(moved_to(maps, own, first).unwrap(), Some(new.ip()));
+        let sent = key_of(own, new, CONNECTION_OF_POD);
+        assert_eq!(moved_to(maps, own, first).unwrap(), Some(sent));
         assert_eq!(moved_to(maps, own, new).unwrap(), None);
     }
 }
