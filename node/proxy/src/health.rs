@@ -24,7 +24,7 @@ fn shared() -> MutexGuard<'static, Shared> {
 }
 
 thread_local! {
-    /// Every request waits on this, so threads do not share it.
+    /// Every request reads this, so threads do not share it.
     static LOSSES: watch::Receiver<Arc<Losses>> = {
         let mut shared = shared();
         let (sender, receiver) = watch::channel(Arc::clone(&shared.losses));
@@ -62,14 +62,17 @@ pub fn epoch() -> u64 {
     read(Losses::epoch)
 }
 
+/// Returns as soon as the condition holds.
+pub async fn until(holds: impl Fn(&Losses) -> bool) {
+    let mut losses = LOSSES.with(Clone::clone);
+    // The sender stays as long as any receiver.
+    let _ = losses.wait_for(|losses| holds(losses)).await.map(drop);
+}
+
 /// Returns when the node of this address dies.
 pub async fn until_lost(address: IpAddr) {
-    let (mut losses, since) = (LOSSES.with(Clone::clone), epoch());
-    // The sender stays as long as any receiver.
-    let _ = losses
-        .wait_for(|of| of.is_lost(address, since))
-        .await
-        .map(drop);
+    let since = epoch();
+    until(|losses| losses.is_lost(address, since)).await;
 }
 
 /// See [`Event::Refused`].

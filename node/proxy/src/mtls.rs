@@ -138,7 +138,7 @@ impl Mtls {
                 Unprepared::Silent
             }
             // Its node is dead, so the client's next SYN moves to another backend.
-            Refusal::Tunnel if crate::health::read(|of| of.is_lost(server, 0)) => {
+            Refusal::Tunnel if crate::health::read(|losses| losses.is_dead(server)) => {
                 Unprepared::Silent
             }
             _ => Unprepared::Refused,

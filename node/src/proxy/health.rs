@@ -1,6 +1,8 @@
 //! Tells the proxy of dead nodes, and of changes of egress gateways.
 
+use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 use clustermesh_proxy_core::feed::{Item, Telemetry};
 use clustermesh_proxy_core::health::Health;
@@ -8,6 +10,9 @@ use clustermesh_proxy_core::health::Health;
 use super::ProxyFeature;
 use crate::contract::inputs::Topic;
 use crate::health::HealthFeature;
+
+/// While nodes are dead, a reading visits all backends. Changes of records may cause such readings for one part in so many of the time.
+const READING_SHARE: u32 = 20;
 
 pub(super) async fn run(proxy: Arc<ProxyFeature>) -> anyhow::Result<()> {
     let (inputs, reconciler) = (&proxy.node.inputs, &proxy.node.reconciler);
@@ -18,15 +23,21 @@ pub(super) async fn run(proxy: Arc<ProxyFeature>) -> anyhow::Result<()> {
         .liveness
         .dead_nodes
         .subscribe();
-    let (mut maps, mut egress) = (
-        inputs.subscribe(&[Topic::Maps]),
+    let (mut records, mut egress) = (
+        inputs.subscribe(&[Topic::Maps, Topic::Services]),
         inputs.subscribe(&[Topic::Egress]),
     );
     let (mut egress_digest, mut published) = (0, None);
+    let mut known = HashSet::new();
     loop {
-        let ranges = reconciler.read(|snapshot| snapshot.dead_ranges());
+        let begun = Instant::now();
+        let found = reconciler
+            .read(|snapshot| (snapshot.dead_ranges(), snapshot.spared_backends(&mut known)));
+        let rest = tokio::time::sleep(begun.elapsed() * READING_SHARE);
+        let (ranges, spared) = found.unwrap_or_default();
         let health = Some(Health {
-            dead: ranges.unwrap_or_default(),
+            dead: ranges,
+            spared,
             egress_digest,
         });
         if published != health {
@@ -42,7 +53,7 @@ pub(super) async fn run(proxy: Arc<ProxyFeature>) -> anyhow::Result<()> {
         }
         tokio::select! {
             changed = dead.changed() => changed?,
-            changed = maps.changed() => changed?,
+            changed = async { rest.await; records.changed().await } => changed?,
             // Only now do new connections take the new gateways.
             changed = egress.changed() => {
                 changed?;

@@ -12,6 +12,7 @@ mod moved;
 mod paths;
 mod picture;
 mod ports;
+mod proxied;
 mod resets;
 mod stalled;
 mod troubleshoot;

@@ -1,7 +1,7 @@
 //! The agent's knowledge of paths, and which connections it outdates.
 //!
-//! Only changes count. A node that was dead before a request began is tried all the same. The agent has then listed its backend for
-//! want of others, and its probes may be wrong.
+//! A node that was dead before a connect began is tried all the same. The agent has then listed its backend for want of others, and its
+//! probes may be wrong.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 pub struct Health {
     /// The addresses of dead nodes and of their pods.
     pub dead: BTreeSet<IpNetwork>,
+    /// The backends there whose Services keep their connections beyond the default time. Requests wait for them, too.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub spared: BTreeSet<IpAddr>,
     /// Changes when new connections of pods take other egress gateways.
     pub egress_digest: u64,
 }
@@ -25,6 +28,7 @@ pub struct Losses {
     died: BTreeMap<IpNetwork, u64>,
     /// The prefix lengths in `died`.
     lengths: BTreeSet<u8>,
+    spared: BTreeSet<IpAddr>,
     egress_digest: u64,
     rerouted: u64,
 }
@@ -54,6 +58,7 @@ impl Losses {
             epoch,
             died: dead.map(died).collect(),
             lengths: health.dead.iter().map(IpNetwork::prefix).collect(),
+            spared: health.spared.clone(),
             egress_digest: health.egress_digest,
             rerouted: if is_rerouted { epoch } else { self.rerouted },
         }
@@ -64,6 +69,18 @@ impl Losses {
     pub fn is_lost(&self, address: IpAddr, since: u64) -> bool {
         let died = |length: &u8| self.died.get(&range_of(address, *length)?);
         self.epoch > since && self.lengths.iter().filter_map(died).any(|at| *at > since)
+    }
+
+    /// Whether the node of an address is dead now.
+    #[must_use]
+    pub fn is_dead(&self, address: IpAddr) -> bool {
+        self.is_lost(address, 0)
+    }
+
+    /// See [`Health::spared`].
+    #[must_use]
+    pub fn is_spared(&self, backend: IpAddr) -> bool {
+        self.spared.contains(&backend)
     }
 
     /// Whether egress gateways have changed after that epoch.
@@ -82,6 +99,7 @@ mod tests {
         let health = |dead: &[&str], egress_digest| Health {
             dead: dead.iter().map(|range| range.parse().unwrap()).collect(),
             egress_digest,
+            ..Health::default()
         };
         let [a, b] = [1, 2].map(|node| IpAddr::from([10, 0, node, 7]));
         let first = Losses::default().after(&health(&["10.0.1.0/24"], 0));

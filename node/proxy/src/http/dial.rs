@@ -5,14 +5,18 @@ use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use clustermesh_proxy_core::health::Losses;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Upstream;
 use crate::health;
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+/// The same if the backend's node is dead and no other backend can take over. The SYN at seven seconds then ends a pause of five.
+const PAUSED_CONNECT_WITHIN: Duration = Duration::from_secs(10);
 
 /// A connection whose last ACK the kernel delays. Dropping it resets it, and the server's program then has not seen it.
 #[derive(Debug)]
@@ -83,8 +87,8 @@ async fn connect(socket: Socket, upstream: &Upstream) -> io::Result<TcpStream> {
     let stream = TcpSocket::from_std_stream(socket.into()).connect(upstream.address);
     let connected = tokio::select! {
         biased;
-        connected = tokio::time::timeout(upstream.connect_within.unwrap_or(CONNECT_WITHIN), stream) => connected?,
-        () = health::until_lost(upstream.address.ip()) => Err(io::Error::new(io::ErrorKind::TimedOut, "its node is dead")),
+        connected = stream => connected,
+        () = until_given_up(upstream) => Err(io::ErrorKind::TimedOut.into()),
     };
     connected.inspect_err(|error| {
         // The eBPF programs see the refusals of transparent connections themselves.
@@ -92,4 +96,20 @@ async fn connect(socket: Socket, upstream: &Upstream) -> io::Result<TcpStream> {
             health::report_refusal(upstream.address, false);
         }
     })
+}
+
+/// Returns at the timeout, or when the backend's node dies, so that the caller can try another backend.
+async fn until_given_up(upstream: &Upstream) {
+    let (backend, epoch, began) = (upstream.address.ip(), health::epoch(), Instant::now());
+    // A redirected client has an open connection to this very server.
+    let is_bound = |losses: &Losses| {
+        losses.is_dead(backend) && (upstream.dedicated.is_some() || losses.is_spared(backend))
+    };
+    let dies = health::until(|losses| losses.is_lost(backend, epoch) || is_bound(losses));
+    let _ = timeout(upstream.connect_within.unwrap_or(CONNECT_WITHIN), dies).await;
+    if health::read(is_bound) {
+        let deadline = began + upstream.connect_within.unwrap_or(PAUSED_CONNECT_WITHIN);
+        let is_replaced = health::until(|losses| losses.is_dead(backend) && !is_bound(losses));
+        let _ = timeout_at(deadline, is_replaced).await;
+    }
 }

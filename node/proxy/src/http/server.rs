@@ -276,7 +276,7 @@ fn refuse(status: StatusCode, text: &str) -> Response<Body> {
 }
 
 /// hyper removes the header in HTTP/2.
-fn close_after(response: &mut Response<Body>) {
+pub(super) fn close_after(response: &mut Response<Body>) {
     let close = HeaderValue::from_static("close");
     response.headers_mut().insert(CONNECTION, close);
 }

@@ -1,11 +1,12 @@
-//! Finds dead nodes while the agent is down, by the connection on which a request waits.
+//! Decides when a request stops waiting for a dead node, by the connection on which it waits. It looks only while the agent is down,
+//! or after the agent has declared the node dead.
 //!
 //! A live node's kernel acknowledges data and answers keepalive probes, however slow its program is. A new handshake would prove
 //! nothing: a server whose accept queue is full drops SYNs.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, ready};
@@ -18,7 +19,7 @@ use tokio::time::sleep;
 
 use super::tcp_info::TcpInfo;
 use super::{HalfOpen, gather};
-use crate::liveness;
+use crate::{health, liveness};
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The requests on one connection share their looks, so its probes are at least so far apart.
@@ -27,14 +28,16 @@ const LOOK_LASTS: Duration = Duration::from_millis(200);
 const PROBE_AFTER: Duration = Duration::from_secs(1);
 /// Neither a request nor a connection counts as silent earlier.
 const SILENT_AFTER: Duration = Duration::from_millis(2_250);
+/// A request that cannot move waits so much longer. After a pause of five seconds, the next retransmission may take five more.
+const PAUSE_MAX: Duration = Duration::from_secs(9);
 /// So many probes, or so many retransmissions, must have got no answer.
 const PROBES_LOST: u8 = 5;
 const RETRANSMITS_LOST: u8 = 3;
-/// The kernel's own probes go on afterwards. They give a connection minutes, as a tunnel's other users expect.
+/// The kernel's own probes go on afterwards, and find the end of a pause. They give a connection minutes, as a tunnel's other users expect.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(PROBE_AFTER)
-    .with_interval(Duration::from_secs(15))
-    .with_retries(16);
+    .with_interval(Duration::from_secs(2))
+    .with_retries(120);
 
 /// The client and the server of a connection.
 type Ends = (SocketAddr, SocketAddr);
@@ -111,6 +114,15 @@ impl Drop for Carried {
     }
 }
 
+/// Why a request no longer waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Loss {
+    /// Another backend takes it.
+    Moved,
+    /// The silence has lasted longer than a pause.
+    GivenUp,
+}
+
 /// The connection on which one request waits.
 #[derive(Default)]
 pub(crate) struct Awaited(Mutex<Option<Witness>>);
@@ -125,19 +137,41 @@ impl Awaited {
         lock(&self.0).is_none()
     }
 
-    /// Returns when no agent watches the nodes, and the other end of the connection no longer answers.
-    pub(crate) async fn until_silent(&self) {
+    /// Returns when the request should end. While the node seems dead, `moves` is asked whether another backend takes the request.
+    pub(crate) async fn until_lost(&self, backend: IpAddr, moves: impl Fn() -> bool) -> Loss {
         let began = Instant::now();
         sleep(PROBE_AFTER).await;
+        let (mut has_died, mut silent_since) = (false, None::<Instant>);
         loop {
-            // Boxed, because it would make the future of every request large.
-            Box::pin(liveness::until_agent_is_away()).await;
+            // A dead node that is deleted no longer counts as dead, so the looks go on.
+            if !has_died {
+                // Boxed, because it would make the future of every request large.
+                has_died = Box::pin(until_in_doubt(backend)).await;
+            }
+            let (is_dead, is_spared) =
+                health::read(|losses| (losses.is_dead(backend), losses.is_spared(backend)));
             let witness = lock(&self.0).clone();
-            if witness.is_some_and(|of| of.is_silent()) && began.elapsed() >= SILENT_AFTER {
-                return;
+            let is_silent = !is_spared
+                && witness.is_some_and(|witness| witness.is_silent())
+                && began.elapsed() >= SILENT_AFTER;
+            if (is_dead || is_silent) && !self.is_connecting() && moves() {
+                return Loss::Moved;
+            }
+            silent_since = is_silent.then(|| silent_since.unwrap_or_else(Instant::now));
+            if silent_since.is_some_and(|since| since.elapsed() >= PAUSE_MAX) {
+                return Loss::GivenUp;
             }
             sleep(LOOK_EVERY).await;
         }
+    }
+}
+
+/// Returns true when the backend's node is dead, and false when no agent would say so.
+async fn until_in_doubt(backend: IpAddr) -> bool {
+    tokio::select! {
+        biased;
+        () = health::until(|losses| losses.is_dead(backend)) => true,
+        () = liveness::until_agent_is_away() => false,
     }
 }
 
@@ -258,8 +292,8 @@ mod tests {
         let (awaited, carried) = (Awaited::default(), tunnel.carry(client, server));
         awaited.set(&witness);
         deafen(&other_proxy);
-        let found = timeout(Duration::from_secs(60), awaited.until_silent());
-        found.await.unwrap();
+        let lost = awaited.until_lost(server.ip(), || true);
+        timeout(Duration::from_secs(60), lost).await.unwrap();
         drop(carried);
         assert!(!witness.is_silent());
     }

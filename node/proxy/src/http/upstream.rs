@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use clustermesh_ebpf_abi::PROXY_EGRESS_MARK_BIT;
 use clustermesh_proxy_core::head;
 use clustermesh_proxy_core::policy::Connection;
-use http::header::{CONNECTION, HOST, TRANSFER_ENCODING, UPGRADE};
+use http::header::{HOST, TRANSFER_ENCODING, UPGRADE};
 use http::uri::{Authority, Scheme};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::Body as _;
@@ -14,6 +14,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tracing::debug;
 
+use super::server::close_after;
 use super::silence::Awaited;
 use super::{Body, Dedicated, HalfOpen, Replay, Tls, answer, lease, pool};
 use crate::health;
@@ -92,11 +93,11 @@ impl Upstream {
 
     /// Whether a connection of that epoch has lost its backend's node, or may have a former egress gateway.
     pub(super) fn is_outdated(&self, epoch: u64) -> bool {
-        // A client's own connection keeps its gateway, as it does without the proxy.
-        let follows_egress = self.dedicated.is_none();
-        health::read(|of| {
-            of.is_lost(self.address.ip(), epoch) || (follows_egress && of.is_rerouted(epoch))
-        })
+        // A client's own connection keeps its gateway and outlasts a pause, as it does without the proxy.
+        self.dedicated.is_none()
+            && health::read(|losses| {
+                losses.is_lost(self.address.ip(), epoch) || losses.is_rerouted(epoch)
+            })
     }
 }
 
@@ -162,7 +163,12 @@ pub async fn forward(
         upstream.protocol.kept_bytes_max(),
     );
     *request.body_mut() = replay.body();
-    forward_kept(request, &replay, upstream, &Awaited::default()).await
+    let awaited = Awaited::default();
+    tokio::select! {
+        biased;
+        response = forward_kept(request, &replay, upstream, &awaited) => response,
+        _ = awaited.until_lost(upstream.address.ip(), || false) => Err(ForwardError::NodeLost),
+    }
 }
 
 /// As [`forward`], for a redirected client. If its server is gone, an HTTP/1 connection ends, so that the next one can fail over.
@@ -175,7 +181,11 @@ pub(crate) async fn forward_redirected(
             ForwardError::NodeLost | ForwardError::Exchange(_) => Some(SERVER_LOST),
             _ => error.is_unsent().then_some(SERVER_GONE),
         };
+        let is_dead = matches!(error, ForwardError::NodeLost);
         let mut response = error.into_response();
+        if is_dead {
+            close_after(&mut response);
+        }
         if let Some((name, value)) = status {
             response
                 .headers_mut()
@@ -184,9 +194,7 @@ pub(crate) async fn forward_redirected(
         response
     });
     if is_server_gone(&response) {
-        response
-            .headers_mut()
-            .insert(CONNECTION, HeaderValue::from_static("close"));
+        close_after(&mut response);
     }
     response
 }
@@ -209,7 +217,7 @@ pub(crate) fn is_server_lost(response: &Response<Body>) -> bool {
             .is_some_and(|of| of == SERVER_LOST.1)
 }
 
-/// As [`forward`], for a request whose body comes from `replay`.
+/// As [`forward`], for a request whose body comes from `replay`. The caller watches `awaited` for the death of the node.
 pub(crate) async fn forward_kept(
     request: &mut Request<Body>,
     replay: &Replay,
@@ -219,28 +227,15 @@ pub(crate) async fn forward_kept(
     let is_connect = request.method() == Method::CONNECT;
     let may_switch = is_connect || request.headers().contains_key(UPGRADE);
     let client = may_switch.then(|| hyper::upgrade::on(&mut *request));
-    let exchange = async move {
-        match upstream.protocol {
-            Protocol::Http1 | Protocol::Http1Cased => {
-                as_http1(request);
-                pool::send_http1(request, upstream, awaited).await
-            }
-            Protocol::H2c => {
-                as_http2(request, upstream).ok_or(ForwardError::Protocol)?;
-                lease::send(request, replay, upstream, awaited).await
-            }
+    let mut response = match upstream.protocol {
+        Protocol::Http1 | Protocol::Http1Cased => {
+            as_http1(request);
+            pool::send_http1(request, upstream, awaited).await?
         }
-    };
-    let lost = async {
-        health::until_lost(upstream.address.ip()).await;
-        // A connect that is under way ends first, so its request counts as unsent.
-        tokio::task::yield_now().await;
-    };
-    let mut response = tokio::select! {
-        biased;
-        response = exchange => response?,
-        () = lost => return Err(ForwardError::NodeLost),
-        () = awaited.until_silent() => return Err(ForwardError::NodeLost),
+        Protocol::H2c => {
+            as_http2(request, upstream).ok_or(ForwardError::Protocol)?;
+            lease::send(request, replay, upstream, awaited).await?
+        }
     };
     let status = response.status();
     let protocol = response.headers().get(UPGRADE).cloned();

@@ -15,9 +15,9 @@ use super::clients::{BOTH, Clients, Kind};
 use super::world::{NODE_MS_MAX, PORT, World, service};
 
 /// With default settings, applications work again within this time.
-const DEFAULT_MS_MAX: u64 = 15_000;
+pub const DEFAULT_MS_MAX: u64 = 15_000;
 /// Their connections outlast a pause of this length.
-const PAUSE: Duration = Duration::from_secs(5);
+pub const PAUSE: Duration = Duration::from_secs(5);
 
 /// A connection that only waits for the server. Its tool prints the server's name, and later how the connection ended.
 pub struct Idle {

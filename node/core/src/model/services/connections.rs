@@ -5,9 +5,10 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 
 use clustermesh_api::defaults::ChangedDefault;
+use clustermesh_api::manifest::Failover;
 use clustermesh_ebpf_abi::{FRONTEND_STANDBY, FrontendKey, NODE_INDEX_LOCAL};
 
-use super::Model;
+use super::{Model, addresses};
 use crate::health::reachability::{NodeName, Silence};
 use crate::kernel::tables::ip;
 use crate::records::{PROTOCOL_TCP, ServiceName};
@@ -173,6 +174,59 @@ impl Model {
             }
         }
         due
+    }
+
+    /// The backends on dead nodes whose connections outlast the default time, by a setting or for want of another backend.
+    /// The proxy ends the waiting requests of all others by itself.
+    ///
+    /// The caller keeps `known`, the services of backends on dead nodes, because a dead pod may leave its service.
+    #[must_use]
+    pub fn spared_backends(&self, known: &mut HashSet<(ServiceName, IpAddr)>) -> BTreeSet<IpAddr> {
+        known.retain(|(_, backend)| self.is_on_dead_node(*backend));
+        if self.nodes.dead.is_empty() {
+            return BTreeSet::new();
+        }
+        for (service, _) in self.services.declarations() {
+            let origins = service.origins.iter();
+            let backends = origins.flat_map(|origin| addresses(&origin.groups));
+            let dead = backends.filter(|backend| self.is_on_dead_node(*backend));
+            known.extend(dead.map(|backend| (service.name.clone(), backend)));
+        }
+        // A setting goes before the default, and then the shortest time applies.
+        let (mut by_service, mut verdicts) = (HashMap::new(), HashMap::<_, (bool, bool)>::new());
+        for (service, backend) in known.iter() {
+            let of_service = by_service.entry(service);
+            let verdict = *of_service.or_insert_with(|| self.ends_requests(service));
+            let strongest = verdicts.entry(*backend).or_default();
+            *strongest = verdict.max(*strongest);
+        }
+        verdicts.retain(|_, (_, ends)| !*ends);
+        let translation = self.translated();
+        let translated = |backend| translation.and_then(|known| known.find(backend));
+        let spared = verdicts.into_keys();
+        spared
+            .flat_map(|backend| translated(backend).into_iter().chain([backend]))
+            .collect()
+    }
+
+    /// Whether a service has a setting for resets, and whether its requests to dead nodes end by the default time.
+    fn ends_requests(&self, service: &ServiceName) -> (bool, bool) {
+        let declared = self.services.declaration(service);
+        let failover = declared
+            .map(|declared| declared.failover)
+            .unwrap_or_default();
+        // The requests of upgraded clusters never hung.
+        if !failover.has_reset_setting()
+            && (declared.is_none()
+                || self.has_default(ChangedDefault::ConnectionResets) != Some(true))
+        {
+            return (false, true);
+        }
+        let delay = failover.reset_delay_seconds(true);
+        let ends = delay.is_some()
+            && delay <= Failover::default().reset_delay_seconds(true)
+            && !self.living_clusters(service, None).is_empty();
+        (failover.has_reset_setting(), ends)
     }
 
     /// Returns each service with an order or an active cluster, and each cluster that has connections of it but gets no new ones.

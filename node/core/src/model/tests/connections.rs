@@ -120,6 +120,38 @@ fn nothing_is_reset_until_the_client_has_somewhere_to_go() {
 }
 
 #[test]
+fn requests_wait_for_a_backend_whose_connections_outlast_the_default_time() {
+    for (setting, dead, expected) in [
+        ("{}", &[WEST][..], &[][..]),
+        ("{}", &[WEST, EAST], &["10.1.1.4", "10.2.0.4"]),
+        (r#"{"resetConnections":true}"#, &[WEST], &[]),
+        (r#"{"resetAfterSeconds":45}"#, &[WEST], &["10.2.0.4"]),
+        (r#"{"resetConnections":false}"#, &[WEST], &["10.2.0.4"]),
+        (r#"{"resetConnections":false}"#, &[], &[]),
+    ] {
+        let failover = Failover::from_annotation(setting).unwrap();
+        let mut model = declared(|service| service.failover = failover);
+        let mut known = HashSet::new();
+        let mut spared = |model: &Model| {
+            Vec::from_iter(
+                model
+                    .spared_backends(&mut known)
+                    .iter()
+                    .map(ToString::to_string),
+            )
+        };
+        silence(&mut model, dead, 0);
+        assert_eq!(spared(&model), expected, "{setting} {dead:?}");
+        model.apply(slice("west", "web-w", &[]));
+        settle(&mut model);
+        assert_eq!(spared(&model), expected, "{setting} without the pod");
+        model.policies.set_defaults(Defaults::default());
+        let expected = if setting == "{}" { &[][..] } else { expected };
+        assert_eq!(spared(&model), expected, "{setting} in an upgraded cluster");
+    }
+}
+
+#[test]
 fn a_connection_to_a_pods_address_counts_only_at_the_ports_of_a_headless_service() {
     let reset = |mut model, port| reset_after(&mut model, &[WEST], to_west(Via::Address(port)));
     assert_eq!(reset(declared(|_| ()), 8080), None);

@@ -47,15 +47,21 @@ impl<'a> Retries<'a> {
         self.asked.map_or(0, |_| REPLAY_BYTES_MAX)
     }
 
-    /// Uses up a retry, and returns the wait before it. `None` if the request is not tried again.
-    pub fn after(&mut self, ended: Ended, random: u64) -> Option<Duration> {
+    /// Whether the request is tried again after such an end.
+    #[must_use]
+    pub fn allows(&self, ended: Ended) -> bool {
         let is_wanted = match (self.asked, ended) {
             (Some(asked), Ended::Status(status)) => asked.codes.contains(&status.as_u16()),
             (Some(_), _) => true,
             (None, ended) => self.is_safe && matches!(ended, Ended::Broken),
         };
         let attempts = self.asked.and_then(|asked| asked.attempts);
-        if !is_wanted || self.used >= attempts.unwrap_or(ATTEMPTS_DEFAULT) {
+        is_wanted && self.used < attempts.unwrap_or(ATTEMPTS_DEFAULT)
+    }
+
+    /// Uses up a retry, and returns the wait before it. `None` if the request is not tried again.
+    pub fn after(&mut self, ended: Ended, random: u64) -> Option<Duration> {
+        if !self.allows(ended) {
             return None;
         }
         let shortest = self.asked.map_or(Duration::ZERO, |asked| {

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::Shared;
 use crate::gateway::policy;
 use crate::health;
-use crate::http::silence::Awaited;
+use crate::http::silence::{Awaited, Loss};
 use crate::http::{
     Body, ForwardError, Protocol, Replay, Tls, Upstream, answer, forward_kept, is_server_gone,
     is_server_lost, with_head_of,
@@ -236,8 +236,8 @@ impl Forwarder {
                 while awaited.is_connecting() {
                     sleep(MOVE_AFTER).await;
                     // A lost packet must not end a session.
-                    let is_bound =
-                        pinned == Some(address) && !health::read(|of| of.is_lost(address.ip(), 0));
+                    let is_bound = pinned == Some(address)
+                        && !health::read(|losses| losses.is_dead(address.ip()));
                     if awaited.is_connecting()
                         && !is_bound
                         && self.has_other(&plan.destination, address, &tried)
@@ -247,10 +247,29 @@ impl Forwarder {
                 }
                 false
             };
+            // A request that cannot be repeated elsewhere loses nothing by waiting out a pause.
+            let takes_retry = || {
+                retries.allows(Ended::Broken)
+                    && replay.is_whole()
+                    && self.has_other(&plan.destination, address, &tried)
+                    && balancer.with(|all| all.take_retry(now()))
+            };
             let sent = tokio::select! {
                 biased;
                 sent = forward_kept(&mut copy, &replay, &upstream, &awaited) => sent.map_err(Failure::Forward),
                 () = replay.timed_out(total, idle) => Err(Failure::TimedOut),
+                loss = awaited.until_lost(address.ip(), takes_retry) => {
+                    if loss == Loss::Moved {
+                        // The request has waited for a second, so it needs no backoff.
+                        retries.after(Ended::Broken, 0);
+                        Fault::Retried.count();
+                        attempt.outcome = Outcome::Failed;
+                        tried.push(address);
+                        body = replay.body();
+                        continue;
+                    }
+                    Err(Failure::Forward(ForwardError::NodeLost))
+                }
                 true = overdue, if moves < MOVES_MAX => {
                     // It may only be slow, so it does not count as unreachable.
                     Fault::Retried.count();
@@ -322,7 +341,7 @@ impl Forwarder {
         self.state.read().router.balancer(&to.backends).cloned()
     }
 
-    /// Whether a backend is left beside the `current` one and those that were `tried`.
+    /// Whether a backend on a living node is left beside the `current` one and those that were `tried`.
     pub(super) fn has_other(
         &self,
         to: &Destination,
@@ -335,7 +354,12 @@ impl Forwarder {
                 .as_ref()
                 .is_none_or(|of| of.allows(address, Transport::Tcp))
         };
-        let fits = |of| of != current && !tried.contains(&of) && allows(of);
+        let fits = |other: SocketAddr| {
+            other != current
+                && !tried.contains(&other)
+                && allows(other)
+                && !health::read(|losses| losses.is_dead(other.ip()))
+        };
         self.balancer(to)
             .is_some_and(|of| of.with(|all| all.choose_among(now(), 0, fits).is_some()))
     }

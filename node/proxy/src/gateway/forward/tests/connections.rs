@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use clustermesh_proxy_core::health::Health;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{SendRequest, handshake};
 use hyper::service::service_fn;
@@ -11,7 +10,6 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 use tokio::net::TcpStream;
 
 use super::*;
-use crate::health;
 
 /// Only ends a hang.
 pub(super) async fn patiently<T>(work: impl Future<Output = T>) -> T {
@@ -172,33 +170,6 @@ async fn a_large_upload_outlives_a_goaway() {
     gateway.lead_to("HTTP2", backend).await;
     let large = "x".repeat(3 << 20);
     assert!(patiently(gateway.ask(full(&large))).await.ends_with(&large));
-}
-
-#[tokio::test]
-async fn a_request_that_waits_on_a_dead_node_ends_or_is_repeated_if_that_is_safe() {
-    // Health is shared by the process, and no other test has this address.
-    let silent = TcpListener::bind("127.0.74.1:0").await.unwrap();
-    for (method, expected) in [("GET", 200_u16), ("POST", 502)] {
-        health::set(&Health::default());
-        let gateway = Gateway::new();
-        gateway.service("web", &[silent.local_addr().unwrap()]);
-        gateway.route(json!({}));
-        let request = Request::builder().method(method).body(full("")).unwrap();
-        let dies = async {
-            let (mut io, _) = silent.accept().await.unwrap();
-            io.read_u8().await.unwrap();
-            let serve = |_: Request<Body>| async { answer(StatusCode::OK, "") };
-            gateway.service("web", &[gateway.backend(None, serve).await]);
-            health::set(&Health {
-                dead: ["127.0.74.0/24".parse().unwrap()].into(),
-                egress_digest: 0,
-            });
-            io
-        };
-        let (response, _open) =
-            tokio::join!(patiently(gateway.connection.clone().handle(request)), dies);
-        assert_eq!(response.status(), expected, "{method}");
-    }
 }
 
 #[tokio::test]

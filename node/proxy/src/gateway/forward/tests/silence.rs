@@ -1,13 +1,16 @@
-//! Backends that are silent, and those that are only slow. No agent runs.
+//! Backends that are silent, and those that are only slow.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
+use clustermesh_proxy_core::health::Health;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use super::connections::patiently;
 use super::*;
+use crate::health;
 use crate::http::silence::deafen;
 
 const DONE: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ndone";
@@ -119,4 +122,54 @@ async fn a_backend_whose_handshake_is_late_gets_the_request_if_the_others_refuse
         got = patiently(futures_util::future::join_all(all)) => assert_eq!(got, ["200 done"; 10]),
         () = backend => {}
     }
+}
+
+/// Sends a request to the only backend, whose node pauses once it has got it. Then a second backend comes, and answers with 204.
+async fn status_after_pause(method: &str, backend: IpAddr, seconds: u64) -> u16 {
+    let (gateway, listener) = (
+        Gateway::new(),
+        TcpListener::bind((backend, 0)).await.unwrap(),
+    );
+    gateway.service("web", &[listener.local_addr().unwrap()]);
+    gateway.route(json!({}));
+    let pauses = async {
+        let (mut io, _) = listener.accept().await.unwrap();
+        io.read_u8().await.unwrap();
+        socket2::SockRef::from(&io).set_tcp_quickack(true).unwrap();
+        deafen(&io);
+        gateway.service("web", &[gateway.answering(204, "").await]);
+        sleep(Duration::from_secs(seconds)).await;
+        socket2::SockRef::from(&io).detach_filter().unwrap();
+        // Later than the end of a wait that has missed the recovery.
+        sleep(Duration::from_secs(13_u64.saturating_sub(seconds))).await;
+        io.write_all(DONE).await.unwrap();
+        std::future::pending::<u16>().await
+    };
+    let request = Request::builder().method(method).body(full("")).unwrap();
+    tokio::select! {
+        response = gateway.connection.clone().handle(request) => response.status().as_u16(),
+        status = pauses => status,
+    }
+}
+
+#[tokio::test]
+async fn a_request_waits_out_a_pause_unless_it_can_be_repeated_elsewhere() {
+    // Health is shared by the process, and no other test has these addresses.
+    let [dead, spared] = [1, 2].map(|host| IpAddr::from([127, 0, 74, host]));
+    health::set(&Health {
+        dead: ["127.0.74.0/24".parse().unwrap()].into(),
+        spared: [spared].into(),
+        egress_digest: 0,
+    });
+    let cases = [
+        ("GET", dead, 5, 204),
+        ("POST", dead, 5, 200),
+        ("POST", dead, 40, 502),
+        ("POST", spared, 15, 200),
+    ];
+    let checks = cases.map(|(method, backend, seconds, expected)| async move {
+        let status = status_after_pause(method, backend, seconds).await;
+        assert_eq!(status, expected, "{method} {backend} {seconds} s");
+    });
+    patiently(futures_util::future::join_all(checks)).await;
 }
