@@ -10,7 +10,7 @@ mod cnitool;
 mod continuity;
 mod convergence;
 mod dsr;
-mod failover;
+pub mod failover;
 mod full_maps;
 mod gateway;
 mod interop;

@@ -17,6 +17,7 @@ use clustermesh_node_core::records::PROTOCOL_TCP;
 use tokio::task::block_in_place;
 
 use super::LbFeature;
+use crate::kernel::host::ipam_of;
 use crate::kernel::sockets::Visitor;
 use crate::netlink::sock_diag::{ConnectedSocket, SocketTable};
 
@@ -76,11 +77,22 @@ impl LbFeature {
             }
             anyhow::Ok(())
         };
+        // A connector also has sockets in its own cluster's network, whose addresses may equal those of a peer.
+        let mesh_side = model.is_connector().then(|| {
+            let facts = self.node.signals.facts.borrow();
+            Vec::from_iter(facts.iter().flat_map(|facts| ipam_of(facts).routers()))
+        });
+        let is_in_mesh = |socket: &ConnectedSocket| {
+            let is_own =
+                |own: &Vec<IpAddr>| socket.ends().is_some_and(|ends| own.contains(&ends.0.ip()));
+            mesh_side.as_ref().is_none_or(is_own)
+        };
         for namespace in self.namespaces().into_iter().map(Arc::<str>::from) {
             let added = match visitor.visit(&namespace, list).await {
                 Ok(sockets) => block_in_place(|| {
                     let holder = |socket| Holder::Socket(Arc::clone(&namespace), socket);
-                    sockets.into_iter().map(holder).try_for_each(&mut add)
+                    let sockets = sockets.into_iter().filter(is_in_mesh);
+                    sockets.map(holder).try_for_each(&mut add)
                 }),
                 // The sockets of a pod that ends go away with it.
                 Err(_) if !namespace.is_empty() && !Path::new(&*namespace).exists() => Ok(()),

@@ -17,6 +17,8 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
+use crate::network::failover::resets::{Idle, only_these_end};
+
 /// The ClusterIP of the exported Service, and that of the import.
 const EXPORTED: &str = "10.96.0.7";
 const IMPORTED: &str = "10.96.0.9";
@@ -248,6 +250,37 @@ async fn connectors_export_import_and_fail_over() {
 #[tokio::test(flavor = "multi_thread")]
 async fn with_the_peers_pod_range_connectors_export_import_and_fail_over() {
     exports_imports_and_fails_over(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connector_resets_the_connections_of_an_import_to_a_dead_node() {
+    let mut lab = bare_clusters(2, false).await;
+    lab.cluster_mut(0).open_enrolment().await.unwrap();
+    for place in 0..2 {
+        let node = lab.cluster_mut(1).node_mut(place);
+        node.start_agent().await.unwrap();
+    }
+    let (a, b) = (lab.cluster(0), lab.cluster(1));
+    let connector = Connector::start(a, 0).await;
+    import(a, "db", "b").await;
+    let manifest = service("db", json!({}), json!({"selector": {"app": "db"}}), 80);
+    b.apply(&manifest).await.unwrap();
+    let idle = || {
+        let mut command = a.node(1).traffic_command();
+        command.args(["idle", "--to", &connector.import()]);
+        command
+    };
+    let mut backends = Vec::new();
+    for (place, name) in ["db-0", "db-1"].into_iter().enumerate() {
+        b.apply(&workload(name, "db")).await.unwrap();
+        let pod = b.node(place).add_pod(NAMESPACE, name).await.unwrap();
+        let serve = ["serve", "--name", name, "--tcp", "80"];
+        backends.push((pod.start("serve", &serve).await.unwrap(), pod));
+    }
+    let (kept, lost) = (Idle::to(idle, "db-0").await, Idle::to(idle, "db-1").await);
+    only_these_end(b, &mut [lost], &mut [kept]).await;
+    drop((backends, connector));
+    assert_eq!(lab.remove().await, Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,7 +13,7 @@ mod paths;
 mod picture;
 mod ports;
 mod proxied;
-mod resets;
+pub mod resets;
 mod stalled;
 mod troubleshoot;
 mod udp;

@@ -248,13 +248,18 @@ impl Objects {
         service.spec.ports = ports.collect();
         service.spec.cluster_ips = cluster_ips;
         if Import::read(&service.metadata.annotations).is_some() {
-            let is_ignored = spec.traffic_distribution.is_some() || !spec.failover.is_empty();
-            notes.extend(is_ignored.then_some("they ignore trafficDistribution and failover"));
+            let mut failover = spec.failover;
+            let is_ignored =
+                failover.outlier_detection.take().is_some() || spec.traffic_distribution.is_some();
+            notes.extend(
+                is_ignored.then_some("they ignore trafficDistribution and outlierDetection"),
+            );
             service.spec = ServiceSpec {
                 selector: spec.selector,
                 session_affinity: spec.session_affinity,
                 session_affinity_config: spec.session_affinity_config,
                 clusters: spec.clusters,
+                failover,
                 ..service.spec
             };
         } else {

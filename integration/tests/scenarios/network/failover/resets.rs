@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clustermesh_integration::lab::LabConfig;
+use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::promise;
 use clustermesh_integration::scenario::{NAMESPACE, WAIT, until};
 use clustermesh_integration::traffic::dial::now_ms;
@@ -46,6 +47,25 @@ impl Idle {
             ["connection aborted", "connection reset"].contains(&&*end),
             "{client:?}: {end}"
         );
+    }
+}
+
+/// Cuts the power of a cluster's second node. The `lost` connections must outlast a pause and then end, and the `kept` ones must stay.
+pub async fn only_these_end(cluster: &Cluster, lost: &mut [Idle], kept: &mut [Idle]) {
+    let event_ms = now_ms();
+    cluster.power_off_node(1).await.unwrap();
+    let ends = lost.iter_mut().enumerate().map(|(index, idle)| async move {
+        let end = tokio::time::timeout(WAIT, idle.lines.next_line()).await;
+        let took_ms = now_ms() - event_ms;
+        assert!(
+            end.is_ok() && Duration::from_millis(took_ms) > PAUSE,
+            "connection {index}: {end:?} after {took_ms} ms"
+        );
+        promise::check("connections are reset by default", took_ms, DEFAULT_MS_MAX).unwrap();
+    });
+    futures_util::future::join_all(ends).await;
+    for idle in kept {
+        assert_eq!(idle.tool.try_wait().unwrap(), None);
     }
 }
 

@@ -52,10 +52,6 @@ impl Model {
         connections: &[Connection],
         earlier: &HashSet<BackendUse>,
     ) -> Vec<(usize, BackendUse)> {
-        // A connector also has sockets in its own cluster's network, whose addresses may equal those of a peer.
-        if self.is_connector() {
-            return Vec::new();
-        }
         let mut uses = Vec::new();
         let mut add = |index, service: &ServiceName, via, backend| {
             let service = service.clone();

@@ -105,6 +105,23 @@ fn the_mesh_has_only_exports_and_imports_and_an_export_needs_a_ready_pod() {
 }
 
 #[test]
+fn an_import_takes_the_resets_of_its_local_export_but_no_outlier_detection() {
+    let mut objects = cluster(BTreeMap::new());
+    let mut metadata = in_shop("db");
+    let failover = json!({"resetAfterSeconds": 30, "outlierDetection": {}});
+    metadata["annotations"] = json!({"clustermesh.io/failover": failover.to_string()});
+    let spec = json!({"clusterIPs": ["10.96.0.10"], "ports": [{"port": 80}]});
+    see::<Service>(&mut objects, json!({"metadata": metadata, "spec": spec}));
+    see::<ServiceExport>(&mut objects, json!({"metadata": in_shop("db")}));
+    let all = written(&mut objects);
+    let import = all
+        .values()
+        .find(|service| service["spec"]["clusterIPs"] == json!(["10.96.0.9"]));
+    let failover = &import.unwrap()["spec"]["failover"];
+    assert_eq!(*failover, json!({"resetAfterSeconds": 30}));
+}
+
+#[test]
 fn a_new_controller_keeps_the_stored_ports_and_gives_none_twice() {
     let mut first = cluster(BTreeMap::new());
     let all = written(&mut first);
