@@ -1,13 +1,14 @@
 //! Lists the established TCP connections of this node's clients, each with its backend.
 
+use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
 use clustermesh_ebpf::abi::{
     CONNECTION_ASKED, CONNECTION_DSR, CONNECTION_ENDED, CONNECTION_MOVED, CONNECTION_OF_CLIENT,
-    CONNECTION_OF_POD, CONNECTION_PROXIED, ConnectionKey, ConnectionValue, FRONTEND_HOST,
-    FrontendKey, INGRESS_MARK, PROXY_ROUTED_MARK_BIT, moved_slot,
+    CONNECTION_OF_POD, CONNECTION_PROXIED, CONNECTION_SIDECAR, ConnectionKey, ConnectionValue,
+    FRONTEND_HOST, FrontendKey, INGRESS_MARK, PROXY_ROUTED_MARK_BIT, moved_slot,
 };
 use clustermesh_ebpf::{Error, Maps};
 use clustermesh_node_core::Snapshot;
@@ -69,8 +70,9 @@ impl LbFeature {
         is_wanted: impl Fn(IpAddr) -> bool,
     ) -> Scan {
         let (mut connections, mut holders, mut outcome) = (Vec::new(), Vec::new(), Ok(()));
+        let sidecars = self.namespaces_with_sidecars();
         let mut add = |holder| {
-            let connection = self.connection_of(model, &holder)?;
+            let connection = self.connection_of(model, &holder, &sidecars)?;
             if let Some(connection) = connection.filter(|found| is_wanted(found.backend)) {
                 connections.push(connection);
                 holders.push(holder);
@@ -89,7 +91,10 @@ impl LbFeature {
         };
         for namespace in self.namespaces().into_iter().map(Arc::<str>::from) {
             let added = match visitor.visit(&namespace, list).await {
-                Ok(sockets) => block_in_place(|| {
+                Ok(mut sockets) => block_in_place(|| {
+                    if sidecars.contains(&*namespace) {
+                        drop_intercepted(&mut sockets);
+                    }
                     let holder = |socket| Holder::Socket(Arc::clone(&namespace), socket);
                     let sockets = sockets.into_iter().filter(is_in_mesh);
                     sockets.map(holder).try_for_each(&mut add)
@@ -120,10 +125,17 @@ impl LbFeature {
         }
     }
 
+    fn namespaces_with_sidecars(&self) -> HashSet<String> {
+        let pods = self.node.pods.borrow();
+        let with_sidecars = pods.iter().filter(|pod| pod.sidecar.cookie != 0);
+        with_sidecars.map(|pod| pod.netns.clone()).collect()
+    }
+
     fn connection_of(
         &self,
         model: &Snapshot,
         holder: &Holder,
+        sidecars: &HashSet<String>,
     ) -> Result<Option<Connection>, Error> {
         let maps = &self.node.maps;
         let (via, backend, quiet_ms) = match holder {
@@ -131,13 +143,13 @@ impl LbFeature {
                 let via = frontend_of(maps, model, ip(&key.destination), key.destination_port_be)?;
                 (via, ip(&value.destination), None)
             }
-            Holder::Socket(_, socket) => {
+            Holder::Socket(namespace, socket) => {
                 let Some((own, peer)) = socket.ends() else {
                     return Ok(None);
                 };
                 let is_balanced = matches!(socket.mark, INGRESS_MARK | PROXY_ROUTED_MARK_BIT)
                     || self.node.signals.reduced.borrow().is_some();
-                let (via, moved) = match maps.tcp_choices.get(&socket.cookie)? {
+                let (via, translated) = match maps.tcp_choices.get(&socket.cookie)? {
                     Some(choice) => (
                         frontend_of(
                             maps,
@@ -148,9 +160,20 @@ impl LbFeature {
                         moved_to(maps, own, peer)?,
                     ),
                     None if is_balanced => (Via::Balancer(peer.port()), None),
+                    None if sidecars.contains(&**namespace) => {
+                        match entry_of(maps, &key_of(own, peer, CONNECTION_SIDECAR))? {
+                            Some(session) => {
+                                let sent = after_nat(own, peer, &session);
+                                let (vip, port_be) =
+                                    (peer.ip().to_canonical(), peer.port().to_be_bytes());
+                                (frontend_of(maps, model, vip, port_be)?, Some(sent))
+                            }
+                            None => (Via::Sidecar(peer.port()), None),
+                        }
+                    }
                     None => (Via::Address(peer.port()), None),
                 };
-                let sent = moved.unwrap_or(key_of(own, peer, CONNECTION_OF_POD));
+                let sent = translated.unwrap_or(key_of(own, peer, CONNECTION_OF_POD));
                 let backend = ip(&sent.destination);
                 // Only a dead node needs signs of life, and this node's own proxy gives none.
                 let is_witness = model.is_on_dead_node(model.real_backend(backend))
@@ -245,6 +268,18 @@ fn after_nat(own: SocketAddr, peer: SocketAddr, session: &ConnectionValue) -> Co
     }
 }
 
+/// Leaves out the connections whose other end is in the same pod. A sidecar has intercepted them, whatever their sockets name.
+fn drop_intercepted(sockets: &mut Vec<ConnectedSocket>) {
+    let canonical = |end: SocketAddr| (end.ip().to_canonical(), end.port());
+    let ends = sockets.iter().filter_map(ConnectedSocket::ends);
+    let peers: HashSet<_> = ends.map(|(_, peer)| canonical(peer)).collect();
+    sockets.retain(|socket| {
+        socket
+            .ends()
+            .is_some_and(|(own, _)| !peers.contains(&canonical(own)))
+    });
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -269,6 +304,21 @@ mod tests {
             maps.kept_connections.upsert(&[(key, value)]).unwrap();
             assert_eq!(ends_at_proxy(maps, sent).unwrap(), expected, "{port}");
         }
+    }
+
+    #[test]
+    fn a_connection_that_ends_in_its_own_namespace_is_left_out() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let own = client.local_addr().unwrap();
+        let _accepted = listener.accept().unwrap();
+        let mut both = SocketTable::open().unwrap().connected_tcp().unwrap();
+        let mut alone = both.clone();
+        let is_clients = |socket: &ConnectedSocket| socket.ends().unwrap().0 == own;
+        alone.retain(is_clients);
+        drop_intercepted(&mut both);
+        drop_intercepted(&mut alone);
+        assert!(!both.iter().any(is_clients) && alone.iter().any(is_clients));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
+use super::failover::resets::{Idle, only_these_end};
 use crate::verdict::Drops;
 
 /// The redirection of one product, for IPv4: HAProxy 2.6 cannot read the original destination of an IPv6 connection.
@@ -309,4 +310,51 @@ async fn sidecars_see_vips_and_their_pods_have_global_services_and_policies() {
         ..LabConfig::two_by_two().unwrap()
     };
     Lab::within(config, scenario).await.unwrap();
+}
+
+async fn idle(client: &Pod, to: &str, backend: &str) -> Idle {
+    let tool = || {
+        let mut command = client.traffic_command();
+        command.args(["idle", "--to", to]);
+        command
+    };
+    Idle::to(tool, backend).await
+}
+
+async fn lose_a_node(lab: &mut Lab) -> Result<()> {
+    lab.start().await?;
+    let a = lab.cluster(0);
+    let manifests = [
+        service("web"),
+        workload("near", "web"),
+        workload("far", "web"),
+        injected("istio"),
+        injected("chooser"),
+    ];
+    a.apply(&manifests.concat()).await?;
+    let istio = a.node(0).add_pod(NAMESPACE, "istio").await?;
+    let _sidecar = start_sidecar(lab, &istio, &PRODUCTS[0]).await?;
+    // It connects as a sidecar does that selects the pod itself.
+    let chooser = a.node(0).add_pod(NAMESPACE, "chooser").await?;
+    let near = a.node(0).add_pod(NAMESPACE, "near").await?;
+    let far = a.node(1).add_pod(NAMESPACE, "far").await?;
+    let _servers = [serve(&near, "near").await?, serve(&far, "far").await?];
+    a.wait_converged().await?;
+    let (mut kept, mut lost) = (Vec::new(), Vec::new());
+    for (backend, connections) in [(&near, &mut kept), (&far, &mut lost)] {
+        for vip in vips(lab, "web", 80).await? {
+            connections.push(idle(&istio, &vip, backend.name()).await);
+        }
+        let address = format!("{}:8080", backend.address(false)?);
+        connections.push(idle(&chooser, &address, backend.name()).await);
+    }
+    only_these_end(a, &mut lost, &mut kept).await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_of_sidecars_to_a_dead_node_are_reset() {
+    Lab::within(LabConfig::one_cluster(2).unwrap(), lose_a_node)
+        .await
+        .unwrap();
 }

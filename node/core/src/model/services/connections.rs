@@ -13,6 +13,9 @@ use crate::health::reachability::{NodeName, Silence};
 use crate::kernel::tables::ip;
 use crate::records::{PROTOCOL_TCP, ServiceName};
 
+/// The ports at which sidecars take the tunnels of others, whatever the service's port: Istio's HBONE, and Linkerd's inbound proxy.
+const SIDECAR_PORTS: [u16; 2] = [15_008, 4_143];
+
 /// How a connection came to its backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Via {
@@ -22,6 +25,9 @@ pub enum Via {
     Balancer(u16),
     /// The client named the backend and this port. It counts only for headless services.
     Address(u16),
+    /// A pod's sidecar may have chosen it. It counts as [`Self::Balancer`] when its node dies. Otherwise it counts as
+    /// [`Self::Address`], because a sidecar follows none of our preferences.
+    Sidecar(u16),
 }
 
 /// An established TCP connection of a client on this node.
@@ -73,7 +79,7 @@ impl Model {
                         add(index, &service.name, via, backend);
                     }
                 }
-                Via::Balancer(port) | Via::Address(port) => {
+                Via::Balancer(port) | Via::Address(port) | Via::Sidecar(port) => {
                     by_backend
                         .entry(backend)
                         .or_default()
@@ -99,8 +105,14 @@ impl Model {
                 };
                 for backend in group.endpoints.iter().map(|endpoint| endpoint.address) {
                     for &(index, via, port) in by_backend.get(&backend).into_iter().flatten() {
-                        if serves(port) && (declared.is_headless || matches!(via, Via::Balancer(_)))
-                        {
+                        let counts = match via {
+                            Via::Sidecar(_) if self.is_on_dead_node(backend) => {
+                                serves(port) || SIDECAR_PORTS.contains(&port)
+                            }
+                            Via::Balancer(_) => serves(port),
+                            _ => serves(port) && declared.is_headless,
+                        };
+                        if counts {
                             add(index, &service.name, via, backend);
                         }
                     }

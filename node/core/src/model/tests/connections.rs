@@ -160,6 +160,17 @@ fn a_connection_to_a_pods_address_counts_only_at_the_ports_of_a_headless_service
 }
 
 #[test]
+fn the_choice_of_a_sidecar_counts_only_while_its_node_is_dead() {
+    let mut model = declared(|_| ());
+    for (port, expected) in [(8080, Some(10)), (15_008, Some(10)), (22, None)] {
+        let connection = to_west(Via::Sidecar(port));
+        assert_eq!(reset_after(&mut model, &[WEST], connection), expected);
+        silence(&mut model, &[], 0);
+        assert_eq!(uses(&model, connection).len(), 0);
+    }
+}
+
+#[test]
 fn the_default_of_a_second_service_does_not_overrule_a_setting() {
     let mut model = declared(|service| service.failover.reset_after_seconds = Some(45));
     model.apply(named_service("second", "172.20.0.2", Affinity::None));
