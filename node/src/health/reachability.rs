@@ -20,6 +20,7 @@ use clustermesh_node_core::health::reachability::knocks::{TCP_PROBE_WAIT_MS, Tcp
 use clustermesh_node_core::health::reachability::{DeadNodes, NodeName, Reachability, Silence};
 use clustermesh_node_core::lb::nearest::Nearest;
 use clustermesh_node_core::{Observation, Snapshot};
+use clustermesh_process::clock::unix_ms;
 use clustermesh_process::step::{Purpose, Step};
 use clustermesh_process::{Drain, Stopwatch};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -286,6 +287,7 @@ impl Task {
         };
         self.drills.refresh(&self.core, &now);
         let now_ms = self.clock.now_ms();
+        self.core.set_unix_time(unix_ms(), now_ms);
         self.is_large = now.is_large_mesh();
         let were_dead = std::mem::take(&mut self.were_dead);
         if self.is_large {
@@ -321,7 +323,15 @@ impl Task {
         self.publish();
         let gone = self.core.gone(GONE_AFTER_MS, now_ms);
         send_if_new(&self.liveness.gone_nodes, gone);
-        send_if_new(&self.liveness.silence, self.core.silence(now_ms));
+        let silence = self.core.silence(now_ms);
+        // A node that flaps answers and stays dead. Its stored silence is then too long.
+        if silence
+            .values()
+            .any(|seconds| *seconds <= REFRESH_EVERY.as_secs())
+        {
+            self.unstored.get_or_insert_with(Instant::now);
+        }
+        send_if_new(&self.liveness.silence, silence);
         self.order_clusters(now_ms);
     }
 

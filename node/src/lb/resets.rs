@@ -26,7 +26,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The connections to dead nodes that the last scan has left open.
 struct Waiting {
     uses: HashSet<BackendUse>,
-    /// The nodes' silence at that scan, by probes and sockets together.
+    /// The nodes' silence at that scan, by the sockets alone. That of the probes leaps after a restart of the agent.
     silence: Silence,
     scanned: Instant,
 }
@@ -42,11 +42,11 @@ impl Waiting {
 
     /// Whether a reset is due, unless a socket has received something since the scan.
     fn may_be_due(&self, model: &Snapshot, mut silence: Silence) -> bool {
-        // Both numbers are rounded down, and that of the probes has lagged.
-        let passed = self.scanned.elapsed().as_secs() + 4;
+        // Both numbers are rounded down.
+        let passed = self.scanned.elapsed().as_secs() + 2;
         for (node, seconds) in &mut silence {
             if let Some(then) = self.silence.get(node) {
-                *seconds = (then + passed).min(*seconds);
+                *seconds = then.saturating_add(passed).min(*seconds);
             }
         }
         !model.due_resets(&self.uses, &silence).is_empty()
@@ -112,11 +112,14 @@ impl LbFeature {
             .await;
         let uses = model.backend_uses(&scan.connections, &waiting.uses);
         let mut silence = self.liveness.silence.borrow().clone();
+        let mut of_sockets =
+            Silence::from_iter(silence.keys().map(|node| (node.clone(), u64::MAX)));
+        model.overrule_probes(&mut of_sockets, &scan.connections);
         model.overrule_probes(&mut silence, &scan.connections);
         waiting.uses = uses.iter().map(|(_, used)| used.clone()).collect();
         let due = model.due_resets(&waiting.uses, &silence);
         waiting.uses.retain(|used| !due.contains(used));
-        (waiting.silence, waiting.scanned) = (silence, Instant::now());
+        (waiting.silence, waiting.scanned) = (of_sockets, Instant::now());
 
         let lost = uses.iter().filter(|(_, used)| due.contains(used));
         let lost: BTreeSet<usize> = lost.map(|(index, _)| *index).collect();

@@ -22,6 +22,7 @@ pub mod loss;
 mod names;
 mod round_trips;
 mod schedule;
+mod silence;
 
 use knocks::TcpProbeState;
 pub use names::{DeadNodes, NodeName, Silence};
@@ -106,6 +107,9 @@ pub struct KnownNode {
     /// It is dead and has never answered an echo request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unheard: bool,
+    /// The last sign of life of a dead node, Unix time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent_since_ms: Option<u64>,
 }
 
 /// Silence that makes a death.
@@ -168,6 +172,8 @@ struct Node {
     died_ms: u64,
     /// The last sign of life, or when it was first probed.
     heard_ms: u64,
+    /// The silence before `heard_ms` that an earlier run has seen.
+    earlier_silence_ms: u64,
     /// It has answered an echo request.
     is_proven: bool,
     knocking: TcpProbeState,
@@ -181,6 +187,7 @@ impl Node {
             rank: number.wrapping_mul(0x9e37_79b9_7f4a_7c15),
             slot: None,
             heard_ms: now_ms,
+            earlier_silence_ms: 0,
             is_proven: life != Life::Unproven,
             knocking: TcpProbeState::default(),
             backends: backends::State::default(),
@@ -204,6 +211,13 @@ impl Node {
     /// An answer to what was sent before this is overdue.
     const fn overdue_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.round_trip_ms + GRACE_MS)
+    }
+
+    /// The requests in a row whose answers are overdue.
+    fn lost(&self, now_ms: u64) -> usize {
+        let overdue_ms = self.overdue_ms(now_ms);
+        let sent = self.unanswered.iter().map(|(_, sent_ms)| *sent_ms);
+        sent.filter(|sent_ms| *sent_ms <= overdue_ms).count()
     }
 
     fn has_overdue(&self, now_ms: u64) -> bool {
@@ -241,9 +255,7 @@ impl Node {
 
     /// Draws the conclusions of silence; true if the node has died.
     fn evaluate(&mut self, now_ms: u64, interval_ms: u64, patience: Patience) -> bool {
-        let overdue_ms = self.overdue_ms(now_ms);
-        let sent = self.unanswered.iter().map(|(_, sent_ms)| *sent_ms);
-        let lost = sent.filter(|sent_ms| *sent_ms <= overdue_ms).count();
+        let lost = self.lost(now_ms);
         match &mut self.life {
             // A long hold-down takes hundreds of requests, and even a good link loses some of those.
             Life::Dead { answers, .. }
@@ -280,7 +292,7 @@ impl Node {
         let took_ms = took_ms.min(ROUND_TRIP_MS_MAX);
         self.round_trip_ms = took_ms.max(self.round_trip_ms - self.round_trip_ms / 8);
         self.samples.add(took_ms);
-        self.heard_ms = now_ms;
+        (self.heard_ms, self.earlier_silence_ms) = (now_ms, 0);
         let hold_ms = self.hold_ms();
         if !self.is_proven && (is_echo || self.life == Life::Unproven) {
             self.is_proven = is_echo;
@@ -324,6 +336,8 @@ pub struct Reachability {
     waiting: HashMap<u16, Arc<NodeName>>,
     next_sequence: u16,
     polled_ms: Option<u64>,
+    /// The Unix time at which `now_ms` was 0.
+    origin_ms: u64,
     has_news: bool,
 }
 
@@ -345,6 +359,7 @@ impl Reachability {
             waiting: HashMap::new(),
             next_sequence: first_sequence,
             polled_ms: None,
+            origin_ms: 0,
             has_news: false,
         }
     }
@@ -385,6 +400,10 @@ impl Reachability {
         self.has_news |= life != Life::Unproven;
         self.added += 1;
         let mut node = Box::new(Node::new(target, self.added, life, now_ms));
+        let since_ms = known.as_ref().and_then(|known| known.silent_since_ms);
+        node.earlier_silence_ms = since_ms.map_or(0, |since_ms| {
+            (self.origin_ms + now_ms).saturating_sub(since_ms)
+        });
         node.is_proven = known.is_some_and(|known| !known.is_unheard);
         node.knocking.door = target.door;
         self.schedule.update(&mut node, now_ms);
@@ -408,7 +427,8 @@ impl Reachability {
         }
         self.has_news |= node.life != Life::Unproven;
         if node.life != Life::Unproven && self.known.len() < KNOWN_MAX {
-            self.known.insert(name.clone(), known(name, &node));
+            self.known
+                .insert(name.clone(), known(name, &node, self.origin_ms));
         }
     }
 
@@ -562,41 +582,12 @@ impl Reachability {
             .collect()
     }
 
-    /// The dead nodes that have given no sign of life for so long: unlike a path that flaps.
-    #[must_use]
-    pub fn gone(&self, silence_ms: u64, now_ms: u64) -> DeadNodes {
-        let dead = self
-            .schedule
-            .dead
-            .values()
-            .filter_map(|name| self.nodes.get(name));
-        let gone = dead.filter(|node| now_ms.saturating_sub(node.heard_ms) >= silence_ms);
-        gone.map(|node| NodeName::clone(&node.name)).collect()
-    }
-
-    /// How long each dead node has been silent. One that answers again stays dead for a while, but is not silent.
-    #[must_use]
-    pub fn silence(&self, now_ms: u64) -> Silence {
-        let dead = self
-            .schedule
-            .dead
-            .values()
-            .filter_map(|name| self.nodes.get(name));
-        dead.map(|node| {
-            (
-                NodeName::clone(&node.name),
-                now_ms.saturating_sub(node.heard_ms) / 1_000,
-            )
-        })
-        .collect()
-    }
-
     /// The nodes about which something is known, for the next run.
     #[must_use]
     pub fn known(&self) -> Vec<KnownNode> {
         let nodes = self.nodes.iter();
         let proven = nodes.filter(|(_, node)| node.life != Life::Unproven);
-        let seen = proven.map(|(name, node)| known(name, node));
+        let seen = proven.map(|(name, node)| known(name, node, self.origin_ms));
         let mut all: Vec<KnownNode> = seen.chain(self.known.values().cloned()).collect();
         all.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         all
@@ -616,12 +607,14 @@ fn forget(waiting: &mut HashMap<u16, Arc<NodeName>>, sequence: u16, name: &NodeN
     }
 }
 
-fn known(name: &NodeName, node: &Node) -> KnownNode {
+fn known(name: &NodeName, node: &Node, origin_ms: u64) -> KnownNode {
+    let since_ms = (origin_ms + node.heard_ms).saturating_sub(node.earlier_silence_ms);
     KnownNode {
         name: name.clone(),
         address: node.address,
         is_dead: node.is_dead(),
         is_unheard: !node.is_proven,
+        silent_since_ms: node.is_dead().then_some(since_ms),
     }
 }
 

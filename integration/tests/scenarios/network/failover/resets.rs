@@ -9,6 +9,7 @@ use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::promise;
 use clustermesh_integration::scenario::{NAMESPACE, WAIT, until};
 use clustermesh_integration::traffic::dial::now_ms;
+use nix::sys::signal::Signal;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
@@ -125,6 +126,36 @@ async fn by_default_idle_connections_outlast_a_pause_and_are_then_reset() {
     );
     promise::check("connections are reset by default", last_ms, DEFAULT_MS_MAX).unwrap();
     clients.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_of_the_agent_does_not_delay_a_reset() -> anyhow::Result<()> {
+    let mut world = World::new(LabConfig::one_cluster(2)?, "none", &[(0, 0), (0, 1)]).await;
+    let a = world.lab.cluster(0);
+    let pod = a.node(0).add_pod(NAMESPACE, "client").await?;
+    let vip = a.service_address(NAMESPACE, "web", false).await?;
+    let client = (Kind::Pod, SocketAddr::new(vip.parse()?, 80));
+    let tool = || {
+        let mut command = pod.traffic_command();
+        command.args(["idle", "--to", &client.1.to_string()]);
+        command
+    };
+    let mut idle = Idle::to(tool, BOTH[1]).await;
+    let event_ms = now_ms();
+    let cut_ms = world.power_off_node(0, 1, event_ms).await;
+    tokio::time::sleep(PAUSE).await;
+    let node = world.lab.cluster_mut(0).node_mut(0);
+    node.stop_agent(Signal::SIGKILL).await?;
+    tokio::time::sleep(PAUSE / 2).await;
+    let restart_ms = now_ms();
+    node.start_agent().await?;
+    idle.until_reset(&client).await;
+    let (waited_ms, took_ms) = (now_ms() - restart_ms, now_ms() - event_ms - cut_ms);
+    assert!(waited_ms < 10_000, "the new agent took {waited_ms} ms");
+    promise::check("connections are reset by default", took_ms, DEFAULT_MS_MAX)?;
+    drop(pod);
+    world.remove().await;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

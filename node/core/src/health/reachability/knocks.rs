@@ -77,7 +77,7 @@ impl Reachability {
             Some(true) => {
                 knocking.lost = 0;
                 knocking.has_refused = true;
-                node.heard_ms = now_ms;
+                (node.heard_ms, node.earlier_silence_ms) = (now_ms, 0);
                 if node.is_dead() {
                     node.life = Life::Unproven;
                     self.has_news = true;

@@ -281,6 +281,23 @@ fn the_time_in_which_this_process_stood_still_is_no_silence() {
 }
 
 #[test]
+fn the_next_run_continues_the_silence_of_a_node_that_still_does_not_answer() {
+    let mut world = World::new(2, 5);
+    world.run(2_000, |_, _| true);
+    world.run(4_000, |_, _| false);
+    let mut next = World::after(0, 5, world.core.known());
+    // The agent was down for 3.5 seconds.
+    next.core.set_unix_time(9_500, 0);
+    next.core.set_targets([target(1, true), target(2, true)], 0);
+    let seconds = |world: &World| Vec::from_iter(world.core.silence(world.now_ms).into_values());
+    assert_eq!(seconds(&next), [0, 0]);
+    next.run(2_000, |to, _| to == address(1));
+    assert_eq!(seconds(&next), [9]);
+    next.run(2_100, |_, _| false);
+    assert_eq!(seconds(&next), [2, 11]);
+}
+
+#[test]
 fn the_next_run_knows_who_was_dead_and_who_only_seemed_to_be_gone() {
     let mut world = World::new(2, 5);
     world.run(2_000, |_, _| true);
@@ -289,7 +306,9 @@ fn the_next_run_knows_who_was_dead_and_who_only_seemed_to_be_gone() {
     assert!(!world.core.take_news());
     let stored = serde_json::to_vec(&world.core.known()).unwrap();
     let known: Vec<KnownNode> = serde_json::from_slice(&stored).unwrap();
-    let mut next = World::after(2, 5, known.clone());
+    let mut next = World::after(0, 5, known.clone());
+    next.core.set_unix_time(world.now_ms, 0);
+    next.core.set_targets([target(1, true), target(2, true)], 0);
     assert!(next.core.dead().contains("west", "w2"));
     // Its record is not there for a moment.
     next.core.set_targets([target(1, true)], next.now_ms);
