@@ -30,6 +30,8 @@ pub enum ChangedDefault {
     ConnectionResets,
     /// A VM that is not revoked returns by its key, however long it was away.
     UnlimitedVmReturn,
+    /// VMs encrypt to their own cluster, unless the shared settings say otherwise.
+    VmEncryption,
 }
 
 impl ChangedDefault {
@@ -46,6 +48,7 @@ impl ChangedDefault {
         Self::ChainedProxy,
         Self::ConnectionResets,
         Self::UnlimitedVmReturn,
+        Self::VmEncryption,
     ];
 
     /// Its key in the server's `[cluster.defaults]`, and its name in the store.
@@ -63,6 +66,7 @@ impl ChangedDefault {
             Self::ChainedProxy => "chained_proxy",
             Self::ConnectionResets => "connection_resets",
             Self::UnlimitedVmReturn => "unlimited_vm_return",
+            Self::VmEncryption => "vm_encryption",
         }
     }
 
@@ -95,6 +99,9 @@ impl ChangedDefault {
             }
             Self::UnlimitedVmReturn => {
                 "a VM needs a new token seven days after its certificate has expired, unless enrolment.return_seconds is set"
+            }
+            Self::VmEncryption => {
+                "a VM that is not behind NAT exchanges clear text with its own cluster, unless encryption.mode is \"all\""
             }
             Self::NginxRouting => {
                 "routes normalise paths and refuse %2F, wildcard hosts serve other hosts' missing paths, and ssl-client-* headers pass"

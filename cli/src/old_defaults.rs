@@ -117,6 +117,14 @@ async fn dependents(
                 .map(|vm| format!("absent VM {}", vm.name))
                 .collect()),
         },
+        ChangedDefault::VmEncryption => match client.machines().await {
+            Err(error) if error.is_unimplemented() => Ok(Vec::new()),
+            listed => Ok(listed?
+                .iter()
+                .filter(|vm| vm.state() != machine::State::Revoked)
+                .map(|vm| format!("VM {}", vm.name))
+                .collect()),
+        },
         ChangedDefault::LocalExports => {
             Ok(services(client).await?
                 .map(|service| service.object.metadata)

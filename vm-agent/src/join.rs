@@ -16,6 +16,7 @@ use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_api::v1::{AgentStatusResponse, EnrolResponse, Membership};
 use clustermesh_client::JoinToken;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol, key_sha256, validity};
+use clustermesh_conditions::catalogue::settings::VM_UNENCRYPTED;
 use clustermesh_node::agent;
 use clustermesh_node::base::config::{Config, shared};
 use clustermesh_node::control::{command, servers};
@@ -232,6 +233,7 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     };
     let status = wait_until_member(&config, agent, limit, &mut patience).await?;
     println!("{}", greeting(&member, &status));
+    crate::status::warn_of(&status, &VM_UNENCRYPTED);
     if let Some(text) = reduced_mode(&status) {
         println!("{text}");
     }

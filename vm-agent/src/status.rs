@@ -1,7 +1,9 @@
 //! `status`: what the agent knows, and what only this machine's files say.
 
 use anyhow::Context as _;
+use clustermesh_api::v1::AgentStatusResponse;
 use clustermesh_client::enrolment::validity;
+use clustermesh_conditions::{Kind, released};
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::command::{self, Output};
 use serde_json::json;
@@ -34,4 +36,12 @@ pub async fn run(config: &Config, output: Output) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Prints the agent's conditions of one kind, also pending ones.
+pub fn warn_of(status: &AgentStatusResponse, kind: &Kind) {
+    let conditions = released::of_agent(status);
+    for condition in conditions.iter().filter(|found| kind.matches(found)) {
+        println!("Warning: {condition}\n  Remedy: {}", condition.remedy);
+    }
 }

@@ -30,8 +30,9 @@ use super::kubernetes::{Granted, Refusal};
 use super::{ByEntryPort, CameFrom, Shared};
 use crate::auth::{Caller, Role};
 use crate::mesh::agents::membership::server_urls;
+use crate::mesh::agents::vm_encryption;
 use crate::mesh::planner::CommitError;
-use crate::mesh::reader::StateReader;
+use crate::mesh::reader::{LiveReader, StateReader};
 use crate::metrics::ReasonLabels;
 
 /// A machine that waits for the operator gets an answer after this time, so that it asks seldom.
@@ -376,7 +377,10 @@ impl EnrolmentService {
             },
             namespace: admitted.namespace,
             node,
-            settings: shared.agent_settings.clone(),
+            settings: match vm_encryption::is_default(&LiveReader(&shared.store), cluster) {
+                Some(false) => shared.agent_settings.clone(),
+                _ => vm_encryption::added_to(&shared.agent_settings, cluster),
+            },
             seen_address: String::new(),
             now_unix_ms: clustermesh_raft::wall_clock(),
             url: shared.url.clone().unwrap_or_default(),

@@ -24,3 +24,4 @@ pub mod session;
 pub mod shared_settings;
 pub mod stream;
 pub mod traffic;
+pub mod vm_encryption;

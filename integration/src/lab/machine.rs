@@ -54,6 +54,10 @@ exec chroot . sleep infinity
 /// Settings for [`Cluster::set_agent_settings`]: machines encrypt everything, and accept nothing in clear.
 pub const ENCRYPTED: &str = "[encryption]\nmode = \"all\"\nstrict = true\n";
 
+/// An operator whose nodes do not encrypt tells the VMs so. They would otherwise warn of each node.
+const UNENCRYPTED: &str = "encryption.mode = \"off\"\n";
+const AGENT_SETTINGS: &str = "agent_settings = ";
+
 /// Starts the agent as at boot, on a machine without systemd.
 pub const START: &str = "setsid sh -c 'echo $$ > /run/clustermesh-vm.pid; exec clustermesh-vm run' \
                      < /dev/null > /var/log/clustermesh-vm.log 2>&1 &";
@@ -97,7 +101,7 @@ pub struct Machine {
 }
 
 impl Cluster {
-    /// Lets every replica enrol machines, and restarts it.
+    /// Lets every replica enrol machines, and restarts it. They encrypt only if a node does.
     ///
     /// # Errors
     /// When a replica does not end or get ready.
@@ -108,13 +112,19 @@ impl Cluster {
         let program = program.display().to_string();
         let built = self.binaries().join("clustermesh-vm").display().to_string();
         sh("strip", &["-o", &program, &built]).await?;
+        let mut shared = String::new();
+        if !self.encrypts() {
+            let file = pki.join("unencrypted.toml");
+            std::fs::write(&file, UNENCRYPTED)?;
+            shared = format!("{AGENT_SETTINGS}\"{}\"\n", file.display());
+        }
         let pki = pki.display();
         for replica in self.replicas() {
             let url = format!("https://{}:{ENROLMENT_PORT}", replica.address());
             replica.edit_config(|config| {
                 format!(
                     "listen_enrolment = \"0.0.0.0:{ENROLMENT_PORT}\"\n{config}\n[enrolment]\nca_cert = \"{pki}/ca.crt\"\n\
-                     ca_key = \"{pki}/ca.key\"\nurl = \"{url}\"\nprogram = \"{program}\"\n"
+                     ca_key = \"{pki}/ca.key\"\nurl = \"{url}\"\nprogram = \"{program}\"\n{shared}"
                 )
             })?;
         }
@@ -168,11 +178,27 @@ impl Cluster {
     /// When a replica does not end or get ready.
     pub async fn set_agent_settings(&mut self, settings: &str) -> Result<()> {
         let file = self.authority()?.join("machines.toml");
+        let is_mode = |line: &str| line.trim_start_matches("encryption.").starts_with("mode");
+        let settings = if self.encrypts() || settings.lines().any(is_mode) {
+            settings.to_owned()
+        } else if settings.contains("[encryption]\n") {
+            settings.replace("[encryption]\n", "[encryption]\nmode = \"off\"\n")
+        } else {
+            format!("{UNENCRYPTED}{settings}")
+        };
         std::fs::write(&file, settings)?;
-        let setting = format!("agent_settings = \"{}\"\n", file.display());
-        self.edit_server_config(|config| config.replace(&setting, "") + &setting)?;
+        let setting = format!("{AGENT_SETTINGS}\"{}\"\n", file.display());
+        self.edit_server_config(|config| {
+            let lines = config.split_inclusive('\n');
+            String::from_iter(lines.filter(|line| !line.starts_with(AGENT_SETTINGS))) + &setting
+        })?;
         self.stop_server(Signal::SIGTERM).await?;
         self.restart_server().await
+    }
+
+    fn encrypts(&self) -> bool {
+        let mut nodes = self.nodes().iter();
+        nodes.any(|node| node.config_text().contains("[encryption]"))
     }
 
     /// The machines that have joined, as the operator's command lists them.

@@ -4,6 +4,7 @@ mod addresses;
 mod ca;
 mod connectors;
 mod dns;
+mod encryption;
 mod joining;
 mod membership;
 pub(crate) mod moved_server;

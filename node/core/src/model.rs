@@ -42,6 +42,7 @@ mod services;
 mod sources;
 mod srv6;
 mod tracing;
+mod vms;
 mod vpn;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};

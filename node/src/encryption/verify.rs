@@ -150,6 +150,7 @@ type Asked = (IpAddr, Option<Duration>);
 fn proof(node: &ProvableNode, asked: Option<Asked>, grown: Option<Counted>) -> EncryptionProof {
     let answer = asked.and_then(|(_, answer)| answer);
     let (result, problem) = match problem(node, asked, grown) {
+        _ if node.leaves_vm_in_clear => ("failed", vm_in_clear(&node.cluster)),
         _ if !node.is_covered => ("exempt", String::new()),
         None => ("encrypted", String::new()),
         Some(problem) => ("failed", problem),
@@ -166,6 +167,14 @@ fn proof(node: &ProvableNode, asked: Option<Asked>, grown: Option<Counted>) -> E
         received_bytes: grown.map_or(0, |grown| grown.received),
         problem,
     }
+}
+
+fn vm_in_clear(cluster: &str) -> String {
+    format!(
+        "a VM exchanges clear text with its own cluster: set `cluster.defaults.vm_encryption = true` on the servers, and leave \
+         `encryption.mode` on in the VM's settings. If the network between them is trusted, set \
+         `encryption.clusters.{cluster} = \"off\"` in the shared settings"
+    )
 }
 
 /// Returns what is wrong on the path to a node and what to do about it.
@@ -240,6 +249,7 @@ mod tests {
             node: "n1".into(),
             addresses: vec!["10.2.0.1".parse().unwrap()],
             is_covered: true,
+            leaves_vm_in_clear: false,
             protection: Protection::Encrypted { ifindex: 7 },
             kernel_ifindex: Some(7),
             keys: vec![NodeKey {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::settings::{
-    ENCRYPTION_PENDING, STRICT_CUTS_OFF, STRICT_PENDING,
+    ENCRYPTION_PENDING, STRICT_CUTS_OFF, STRICT_PENDING, VM_UNENCRYPTED,
 };
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::model::Mismatch;
@@ -49,6 +49,10 @@ fn raise(mismatch: Mismatch, object: String) -> Condition {
         Mismatch::HasNoKey => (
             &STRICT_CUTS_OFF,
             "encryption is off there, so strict mode drops the traffic",
+        ),
+        Mismatch::KeylessAtHome => (
+            &VM_UNENCRYPTED,
+            "encryption is off there, so a VM exchanges clear text with it",
         ),
         Mismatch::DemandsKey => (
             &STRICT_CUTS_OFF,

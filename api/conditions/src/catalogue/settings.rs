@@ -13,6 +13,11 @@ kinds! {
     STRICT_CUTS_OFF = "strict-cuts-off", Critical, check "encryption", grace 10, wait Always,
     remedy "set `encryption.mode` on the node that lacks it, or remove `encryption.strict` until all have it";
 
+    /// A VM should encrypt to its own cluster, but a node there has no WireGuard key. The two exchange clear text.
+    VM_UNENCRYPTED = "vm-unencrypted", Warning, check "encryption", grace 30,
+    remedy "set `encryption.mode = \"inter-cluster\"` on that node. To do without encryption, set `encryption.mode = \"off\"` in the \
+        servers' `enrolment.agent_settings`";
+
     /// Two nodes now have `routing = "direct"`, but a natively routed probe gets no answer. They go on using the tunnel.
     ROUTING_PENDING = "routing-pending", Error, check "settings", grace 30, wait UntilTimeout,
     remedy "give the network routes to both nodes' pod CIDRs, and let ICMP echo pass between those. Do so before a node reboots or joins";

@@ -16,6 +16,7 @@ use clustermesh_process::TaskGroup;
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
+use super::vm_encryption;
 use crate::config::Config;
 use crate::mesh::reader::{LiveReader, StateReader};
 use crate::store::Store;
@@ -47,7 +48,7 @@ impl Stored {
     }
 }
 
-/// Stores this replica's text. Returns a reader of the stored one, which says nothing before that write.
+/// Stores this replica's text. Returns a reader of the stored one with the cluster's defaults, which says nothing before that write.
 pub(super) fn publish(
     config: &Config,
     store: &Store,
@@ -66,11 +67,25 @@ pub(super) fn publish(
             write(store.clone(), text, Arc::clone(&is_written)),
         );
     }
+    let admits_vms = config.listen_enrolment.is_some()
+        && config.enrolment.as_ref().is_some_and(|of| of.machines);
+    let cluster = config.cluster.as_ref().map(|cluster| cluster.name.clone());
+    let (has_file, cluster) = (path.is_some(), cluster.unwrap_or_default());
     move || {
-        if !is_written.load(Ordering::Acquire) {
+        let reader = LiveReader(&store);
+        let encrypts = admits_vms && vm_encryption::is_default(&reader, &cluster)?;
+        let text = if is_written.load(Ordering::Acquire) {
+            Stored::read(&reader)?.text
+        } else if encrypts && !has_file && Stored::read(&reader).is_none() {
+            // The cluster has never had shared settings, so this takes none from a VM.
+            String::new()
+        } else {
             return None;
-        }
-        Some(Stored::read(&LiveReader(&store))?.text)
+        };
+        Some(match encrypts {
+            true => vm_encryption::added_to(&text, &cluster),
+            false => text,
+        })
     }
 }
 

@@ -109,6 +109,8 @@ pub struct ProvableNode {
     pub addresses: Vec<IpAddr>,
     /// Whether the settings want packets to it encrypted.
     pub is_covered: bool,
+    /// They do not, one of the two is a VM of this cluster, and neither exempts the cluster by name.
+    pub leaves_vm_in_clear: bool,
     /// How packets to it travel.
     pub protection: Protection,
     /// The WireGuard device into which the kernel sends them; `None`: into none.
@@ -338,6 +340,7 @@ impl Model {
                 // A machine's router address is a workload's, which policies may close.
                 addresses: [&record.health[..], &record.routers].concat(),
                 is_covered: self.is_covered(node.source, record),
+                leaves_vm_in_clear: self.leaves_vm_in_clear(node.source, record),
                 protection: self.protection(node.source, node.name, record),
                 kernel_ifindex: encrypted.map(|value| value.egress_ifindex),
                 keys: record.keys.clone(),
@@ -370,7 +373,9 @@ impl Model {
     /// Whether packets to the node must be encrypted.
     pub(super) fn is_covered(&self, source: SourceId, record: &NodeRecord) -> bool {
         let (settings, cluster) = (&self.settings.encryption, self.sources.name(source));
-        self.needs_wireguard(record) || settings.covers(cluster, source == OWN)
+        self.needs_wireguard(record)
+            || settings.covers(cluster, source == OWN)
+            || self.is_encrypting_vm(source, record)
     }
 
     /// A NAT between two nodes lets nothing but WireGuard through, so the settings count only where one of the two has no
@@ -380,7 +385,7 @@ impl Model {
         (has_nat && self.have_devices(record)) || record.has_tunnel_address()
     }
 
-    fn have_devices(&self, record: &NodeRecord) -> bool {
+    pub(super) fn have_devices(&self, record: &NodeRecord) -> bool {
         !self.wireguard.own_keys.is_empty() && !record.keys.is_empty()
     }
 

@@ -30,6 +30,8 @@ pub enum Mismatch {
     HasNoKey,
     /// That node's strict mode cuts this one off, because this one has no key.
     DemandsKey,
+    /// This VM exchanges clear text with that node of its own cluster, which has no key.
+    KeylessAtHome,
 }
 
 /// Encryption settings that this node might take.
@@ -85,7 +87,7 @@ impl Model {
     }
 
     /// The node's settings, if they encrypt its traffic to this node.
-    fn covering_settings<'a>(
+    pub(super) fn covering_settings<'a>(
         &self,
         source: SourceId,
         record: &'a NodeRecord,
@@ -181,11 +183,14 @@ impl Model {
         if !self.is_covered(source, record) {
             return None;
         }
+        if record.keys.is_empty() && !is_strict {
+            return (source == OWN && self.is_vm()).then_some(Mismatch::KeylessAtHome);
+        }
         if self.may_await_key(source, record) {
-            return is_strict.then_some(Mismatch::AwaitsKey);
+            return Some(Mismatch::AwaitsKey);
         }
         if record.keys.is_empty() {
-            return is_strict.then_some(Mismatch::HasNoKey);
+            return Some(Mismatch::HasNoKey);
         }
         let flags = self.wanted.nodes.get(&node.index)?.flags;
         if flags & (NODE_ENCRYPTED | NODE_WITHHELD) == 0 {
