@@ -3,7 +3,8 @@
 use clustermesh_node_core::dns::dns64::Dns64;
 use clustermesh_node_core::dns::stub::{self, ResolvConf};
 use clustermesh_node_core::dns::{
-    NamedPort, NamedService, Names, Reply, UDP_ANSWER_BYTES_MAX, answer, failure, is_response_to,
+    ClusterNames, MoreNames, NamedPort, NamedService, Names, Reply, UDP_ANSWER_BYTES_MAX, answer,
+    answer_with, failure, is_response_to,
 };
 use clustermesh_node_core::nat64::Prefix;
 
@@ -59,9 +60,16 @@ pub(crate) fn message(bytes: &[u8]) -> bool {
     }
     drop(stub::reply(bytes, bytes));
     let names = names();
+    let vm = ("db-1.eu".to_owned(), vec![[10, 1, 255, 1].into()]);
+    let cluster = ClusterNames::of_declared("cluster.local", [], |_, _| Vec::new());
+    let _servers = cluster.servers_for(bytes);
+    let more = MoreNames {
+        vms: [("east".to_owned(), [vm].into())].into(),
+        cluster: Some(cluster),
+    };
     let mut is_read = false;
     for (names, by_udp) in [(Some(&names), true), (Some(&names), false), (None, true)] {
-        let reply = answer(names, bytes, by_udp);
+        let reply = answer_with(names, &more, bytes, by_udp);
         if let Reply::Answer {
             bytes: answered, ..
         } = &reply

@@ -14,6 +14,7 @@ mod firewall;
 mod forward;
 pub(crate) mod imports;
 mod listen;
+mod more;
 mod pending;
 mod port;
 mod redirect;
@@ -29,7 +30,7 @@ use crate::base::state::NodeFacts;
 use crate::kernel::host::ipam_of;
 use config::Dns;
 
-pub use clustermesh_node_core::dns::PROBE_NAME;
+pub use clustermesh_node_core::dns::{PROBE_NAME, stub::ResolvConf};
 pub use feature::DnsFeature;
 
 /// Limit of TCP connections, all clients together.
@@ -46,6 +47,9 @@ const RESOLVED_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 53);
 
 /// The names of services, for a start without the server.
 const NAMES_FILE: &str = "names.json";
+
+/// The same for the names of VMs, and those in the cluster's own domain.
+const MORE_NAMES_FILE: &str = "more-names.json";
 
 /// Each forwarded query has a socket for each upstream that it waits for.
 fn raise_file_limit() {

@@ -29,7 +29,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::settings::{self, Place};
 use crate::{clock, place, proxy, resolver, service};
-use clustermesh_node::dns::config::Dns;
 pub use member::is_healthy;
 use member::is_member;
 use patience::Patience;
@@ -202,7 +201,7 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
         println!("{}", nat_needs_encryption(&member.seen_address));
     }
     let fresh = settings::text(&member, &place)?;
-    let text = edits::kept(config_path, &fresh)?;
+    let text = resolver::domain::leave_to_host(edits::kept(config_path, &fresh)?)?;
     let config = agent::parse_config(&text).with_context(|| {
         format!(
             "the server's answer, with any edits in {}",
@@ -238,10 +237,7 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
         println!("{text}");
     }
     if let Some(address) = resolver::agent_address(&status) {
-        println!(
-            "{}",
-            resolver::add(address, config.section::<Dns>().port).await
-        );
+        println!("{}", resolver::add(address, &config).await);
     }
     Ok(())
 }

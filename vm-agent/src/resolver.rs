@@ -1,6 +1,7 @@
 //! Names of services on the machine: `join` writes the agent into `resolv.conf` as the first resolver, `leave` removes
 //! it.
 
+pub mod domain;
 pub mod effect;
 pub mod resolved;
 pub mod upkeep;
@@ -13,6 +14,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clustermesh_api::v1::AgentStatusResponse;
+use clustermesh_node::base::config::Config;
+use clustermesh_node::dns::config::Dns;
 use tokio::time::{Instant, sleep};
 
 use effect::{Names, Setup};
@@ -39,22 +42,23 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Makes the machine ask the agent for names. The agent passes on unknown names to the earlier resolvers. Returns a
 /// text for people that says how services are reached, or what is left to do. The machine is a member in any case.
-pub async fn add(agent: IpAddr, port: u16) -> String {
-    if port != PORT || !starts_answering(agent).await {
+pub async fn add(agent: IpAddr, config: &Config) -> String {
+    let dns = config.section::<Dns>();
+    if dns.port != PORT || !starts_answering(agent).await {
         return format!(
             "Programs on this machine cannot reach services by name: its agent does not answer on {agent} port {PORT}. \
              `clustermesh-vm doctor` says whether another program has that port; see also {}",
             crate::service::log_hint()
         );
     }
-    if let Err(text) = configure(agent) {
+    if let Err(text) = configure(agent, &dns.cluster_domain) {
         return text;
     }
     let begun = Instant::now();
     loop {
         let names = Names::observe(agent).await;
         let Some((found, remedy)) = names.problem(agent) else {
-            return "Services are reached as NAME.NAMESPACE.svc.clusterset.local".to_owned();
+            return domain::describe(config);
         };
         // systemd-resolved takes a moment to use a new server.
         if !matches!(names.setup, Setup::Resolved { .. }) || begun.elapsed() > ANSWER_WAIT {
@@ -67,9 +71,9 @@ pub async fn add(agent: IpAddr, port: u16) -> String {
 }
 
 /// Leads the machine's queries to the agent. The error is a text for people.
-fn configure(agent: IpAddr) -> Result<(), String> {
+fn configure(agent: IpAddr, cluster_domain: &str) -> Result<(), String> {
     if resolved::is_in_charge() {
-        return resolved::tell(agent).map_err(|error| {
+        return resolved::tell(agent, cluster_domain).map_err(|error| {
             format!(
                 "{error:#}. Programs here cannot reach services by name until the agent is registered with \
                  systemd-resolved; it keeps trying"

@@ -8,6 +8,7 @@ mod encryption;
 mod joining;
 mod membership;
 pub(crate) mod moved_server;
+mod names;
 mod nat;
 mod reduced;
 mod spiffe;

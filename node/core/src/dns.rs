@@ -5,6 +5,7 @@
 //! name of its own, with its cluster: `POD.CLUSTER.SERVICE.NAMESPACE.svc.clusterset.local`.
 
 pub mod dns64;
+mod more;
 pub mod pending;
 pub mod stub;
 pub mod upstreams;
@@ -21,6 +22,7 @@ use hickory_proto::serialize::binary::{
     BinDecodable as _, BinDecoder, BinEncodable as _, BinEncoder,
 };
 
+pub use more::{ClusterNames, MoreNames, VmNames};
 pub use zone::{NamedBackend, NamedPort, NamedService, Names};
 
 /// Domain of the names that hold in the whole mesh.
@@ -79,11 +81,19 @@ pub fn screen(query: &[u8]) -> Option<Reply> {
 /// Answers one query. Without `names` nothing is known yet, and the asker is to try again.
 #[must_use]
 pub fn answer(names: Option<&Names>, query: &[u8], by_udp: bool) -> Reply {
+    answer_with(names, &MoreNames::default(), query, by_udp)
+}
+
+/// Like [`answer`], also for the names of VMs and those in the cluster's own domain.
+#[must_use]
+pub fn answer_with(names: Option<&Names>, more: &MoreNames, query: &[u8], by_udp: bool) -> Reply {
     let (asked, question) = match question(query) {
         Ok((header, question)) => (header.metadata, question),
         Err(reply) => return reply,
     };
-    let is_ours = labels_below_domain(&question.name).is_some()
+    let found = more.find(&question.name);
+    let is_ours = found.is_some()
+        || labels_below(&question.name, MESH_DOMAIN).is_some()
         || names.is_some_and(|names| names.pointer(&question).is_some());
     if !is_ours {
         return Reply::Forward;
@@ -99,7 +109,7 @@ pub fn answer(names: Option<&Names>, query: &[u8], by_udp: bool) -> Reply {
             return encode(&response, u16::MAX);
         }
     }
-    zone::fill(&mut response, names, &question);
+    zone::fill(&mut response, names, found, &question);
     response.add_query(question);
     let bytes_max = if by_udp {
         request.max_payload().min(UDP_ANSWER_BYTES_MAX)
@@ -235,11 +245,11 @@ fn addresses(owner: &Name, found: &[IpAddr], wanted: RecordType) -> Vec<Record> 
         .collect()
 }
 
-/// The labels before [`MESH_DOMAIN`], in lower case; `None` for names of other domains.
-fn labels_below_domain(name: &Name) -> Option<Vec<String>> {
+/// The labels before `domain`, in lower case; `None` for names of other domains.
+fn labels_below(name: &Name, domain: &str) -> Option<Vec<String>> {
     let mut labels = labels_of(name);
-    for domain in MESH_DOMAIN.rsplit('.') {
-        if labels.pop().as_deref() != Some(domain) {
+    for label in domain.rsplit('.') {
+        if labels.pop().as_deref() != Some(label) {
             return None;
         }
     }

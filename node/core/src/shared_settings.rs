@@ -9,7 +9,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The keys that follow the server. None names a program, a file or a user, so a server gains no control of the host by them.
-pub const KEYS: [&str; 21] = [
+pub const KEYS: [&str; 22] = [
+    "dns.cluster_domain",
     "encryption.clusters",
     "encryption.control_ports",
     "encryption.keepalive_seconds",

@@ -2,7 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
+use clustermesh_api::names::check_dns_subdomain;
+use clustermesh_node_core::dns::MESH_DOMAIN;
 use serde::{Deserialize, Serialize};
 
 use crate::base::config::section::Section;
@@ -26,6 +28,8 @@ pub struct Dns {
     pub standby_port: u16,
     /// Resolvers for names outside the mesh; empty = those of the machine's `resolv.conf`.
     pub upstreams: Vec<Upstream>,
+    /// On a VM, the domain in which its cluster's Services have names too; empty = none.
+    pub cluster_domain: String,
 }
 
 impl Default for Dns {
@@ -35,6 +39,7 @@ impl Default for Dns {
             port: PORT_DEFAULT,
             standby_port: STANDBY_PORT_DEFAULT,
             upstreams: Vec::new(),
+            cluster_domain: "cluster.local".to_owned(),
         }
     }
 }
@@ -66,7 +71,8 @@ impl Section for Dns {
   enabled = true               # false: the agent runs no resolver
   port = 53                    # UDP and TCP, on the node's router addresses
   standby_port = 153           # the same for `clustermesh-node resolver`, which answers while the agent is down
-  upstreams = []               # resolvers for all other names; none: those of /etc/resolv.conf"#;
+  upstreams = []               # resolvers for all other names; none: those of /etc/resolv.conf
+  cluster_domain = "cluster.local" # on a VM, NAME.NAMESPACE.svc in this domain resolves too; "" = the host keeps the whole domain"#;
 
     fn check(&self) -> anyhow::Result<()> {
         if self.port == 0 {
@@ -77,6 +83,14 @@ impl Section for Dns {
         }
         if self.upstreams.len() > UPSTREAMS_MAX {
             bail!("dns.upstreams has more than {UPSTREAMS_MAX} resolvers");
+        }
+        if !self.cluster_domain.is_empty() {
+            check_dns_subdomain(&self.cluster_domain).context("dns.cluster_domain")?;
+        }
+        if self.cluster_domain == MESH_DOMAIN {
+            bail!(
+                "dns.cluster_domain is {MESH_DOMAIN}, which holds the global Services: name the cluster's own domain"
+            );
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use super::listen::Listeners;
 use super::port::PORT_FILE;
 use super::resolver::{self, AgentResolver, DnsMetrics};
 use super::standby::{STANDBY_FILE, STANDBY_HEARD_FILE};
-use super::{NAMES_FILE, containers, fallback, redirect};
+use super::{MORE_NAMES_FILE, NAMES_FILE, containers, fallback, redirect};
 use crate::base::config::Config;
 use crate::base::config::section::SectionReader;
 use crate::contract::feature::{Admission, Feature, Ports};
@@ -73,9 +73,15 @@ impl Lifecycle for DnsFeature {
     }
 
     fn paths(config: &Config) -> Vec<PathBuf> {
-        [NAMES_FILE, PORT_FILE, STANDBY_FILE, STANDBY_HEARD_FILE]
-            .map(|name| config.state_dir.join(name))
-            .into()
+        [
+            NAMES_FILE,
+            MORE_NAMES_FILE,
+            PORT_FILE,
+            STANDBY_FILE,
+            STANDBY_HEARD_FILE,
+        ]
+        .map(|name| config.state_dir.join(name))
+        .into()
     }
 }
 

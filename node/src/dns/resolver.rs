@@ -9,7 +9,7 @@ use std::time::Instant;
 use anyhow::Context as _;
 use clustermesh_conditions::catalogue::features::{DNS_NOT_LISTENING, DNS_UPSTREAM_UNHEALTHY};
 use clustermesh_ebpf::abi::{IDENTITY_WORLD, POLICED_MTLS};
-use clustermesh_node_core::dns::{Names, Reply, answer, failure, hidden};
+use clustermesh_node_core::dns::{Names, Reply, failure, hidden};
 use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP, ServiceDeclaration, ServiceName};
 use clustermesh_process::permits::{Permit, Permits};
 use clustermesh_process::{Drain, Stopwatch};
@@ -26,6 +26,7 @@ use super::config::Dns;
 use super::containers::machine_address;
 use super::forward::Forwarder;
 use super::listen::{Client, Listeners, Resolver};
+use super::more::{self, More};
 use super::pending::Queries;
 use super::port::{FREE_FOR_MS, Holder, PORT_FILE, PortGuard};
 use super::redirect::{self, Redirected};
@@ -36,7 +37,7 @@ use super::{
 use crate::base::metrics::{Counters, label, metrics};
 use crate::base::ticks;
 use crate::contract::findings::Findings;
-use crate::contract::inputs::Input;
+use crate::contract::inputs::{Input, Topic};
 use crate::contract::node::Node;
 use crate::flows::{Answered, FlowsFeature};
 use crate::kernel::host::HOST_DEVICE;
@@ -72,6 +73,7 @@ pub struct AgentResolver {
     /// Gets the answers; `None` while Hubble is off.
     flows: Option<Arc<FlowsFeature>>,
     names: RwLock<Option<Arc<Names>>>,
+    more: More,
     permits: Permits,
     pending: Queries,
     forwarder: Forwarder,
@@ -112,6 +114,7 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
     }
     let mut checks = ticks::every(CHECK_EVERY);
     let mut is_stored = true;
+    let (mut nodes, mut knows_vms) = (resolver.node.inputs.subscribe(&[Topic::Mesh]), false);
     let is_reduced = resolver.node.signals.reduced.borrow().is_some();
     loop {
         tokio::select! {
@@ -133,6 +136,10 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
                 if !is_stored {
                     is_stored = resolver.store();
                 }
+                if nodes.borrow_and_update().has_changed() || !knows_vms {
+                    knows_vms = resolver.more.follow_vms(&resolver.node);
+                }
+                resolver.more.store(&resolver.node);
                 let reconciler = &resolver.node.reconciler;
                 let has_new_addresses = resolver.policy.hear_of(standby::take_heard(&resolver.node.files)).is_some();
                 let has_new_cache = resolver.policy.find_dns_caches();
@@ -152,6 +159,7 @@ pub async fn run(resolver: Arc<AgentResolver>, mut input: Input, drain: Drain) {
     // Pods get answers until the process ends.
     listening.listeners.detach();
     resolver.policy.store_other_names();
+    resolver.more.store(&resolver.node);
     if !is_stored {
         resolver.store();
     }
@@ -198,6 +206,7 @@ impl AgentResolver {
             policy: node.features.get()?,
             findings: Findings::new(&node.inputs),
             flows: Some(node.features.get::<FlowsFeature>()?).filter(|of| of.outside.is_some()),
+            more: More::open(&node),
             node,
             metrics,
             resolvers: watch::Sender::new(None),
@@ -273,13 +282,12 @@ impl AgentResolver {
 
     /// Returns whether a client runs on this host, in its network or in a container of this VM.
     fn is_local(&self, client: IpAddr) -> bool {
-        client.is_loopback()
-            || self
-                .containers
-                .borrow()
-                .iter()
-                .flatten()
-                .any(|network| network.contains(client))
+        client.is_loopback() || self.is_container(client)
+    }
+
+    fn is_container(&self, client: IpAddr) -> bool {
+        let networks = self.containers.borrow();
+        networks.iter().flatten().any(|of| of.contains(client))
     }
 
     /// Returns the address of the workload whose policies apply to a client.
@@ -299,11 +307,16 @@ impl AgentResolver {
             let model = self.node.reconciler.snapshot();
             let model = model.as_ref().filter(|model| model.is_listed())?;
             let backends = |name: &_, declaration: &_| model.named_backends(name, declaration);
+            let cluster = &self.node.config.cluster;
             if self.node.signals.reduced.borrow().is_some() {
                 let led = model.declared_services().map(led_to_backends);
                 let led: Vec<(ServiceName, ServiceDeclaration)> = led.collect();
-                Names::of_declared(led.iter().map(|(name, service)| (name, service)), backends)
+                let services = || led.iter().map(|(name, service)| (name, service));
+                self.more.follow_services(model, cluster, services());
+                Names::of_declared(services(), backends)
             } else {
+                self.more
+                    .follow_services(model, cluster, model.declared_services());
                 Names::of_declared(model.declared_services(), backends)
             }
         };
@@ -457,7 +470,8 @@ impl Resolver for AgentResolver {
         let reply = if let Some(Redirected { server, asker }) = &client.redirected {
             redirect::check(self.policy.dns_rules().get(asker), server, query)
         } else if self.policy.may_ask(self.workload_of(client.address), query) {
-            answer(self.names().as_deref(), query, client.by_udp)
+            self.more
+                .answer(self.names().as_deref(), query, client.by_udp)
         } else {
             self.count("policy_denied");
             return Ok(hidden(query));
@@ -476,18 +490,29 @@ impl Resolver for AgentResolver {
     }
 
     async fn forward(&self, client: &Client, query: &[u8]) -> Option<Vec<u8>> {
+        let of_cluster = self.more.servers_for(query);
+        let is_of_cluster = of_cluster.is_some();
         let upstreams = || {
             let own = self.resolvers.borrow().clone().unwrap_or_default();
             let config = &self.node.config.section::<Dns>();
-            forward::upstreams(config, Path::new(forward::RESOLV_CONF), &own)
+            let found = forward::upstreams(config, Path::new(forward::RESOLV_CONF), &own);
+            // The query of a container has not come through systemd-resolved.
+            match is_of_cluster && !self.is_container(client.address) {
+                true => more::past_resolved(found, &own),
+                false => found,
+            }
         };
         let started = Instant::now();
         let prefix = Nat64::dns64(&self.node);
-        let answered = match self.proxy_for(client).await {
-            Some((proxy, server)) => {
+        let answered = match (self.proxy_for(client).await, of_cluster) {
+            (Some((proxy, server)), _) => {
                 forward::ask_as_pod(proxy, client.address, server, query).await
             }
-            None => {
+            // Boxed, because every waiting query has this future.
+            (None, Some(servers)) => {
+                Box::pin(more::forward(client, query, servers, upstreams())).await
+            }
+            (None, None) => {
                 self.forwarder
                     .forward_for(client, upstreams, prefix, query)
                     .await

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use anyhow::Context as _;
 use clustermesh_node_core::dns::{
-    NamedService, Names, Reply, answer, answer_known, failure, hidden,
+    MoreNames, NamedService, Names, Reply, answer_known, answer_with, failure, hidden,
 };
 use clustermesh_node_core::nat64::Prefix;
 use clustermesh_node_core::policy::{FqdnAddress, FqdnCache, answered};
@@ -27,7 +27,7 @@ use super::forward::Forwarder;
 use super::listen::{Client, Listeners, Resolver};
 use super::pending::Queries;
 use super::redirect::{self, Redirected};
-use super::{CHECK_EVERY, CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX, NAMES_FILE};
+use super::{CHECK_EVERY, CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX, MORE_NAMES_FILE, NAMES_FILE};
 use crate::base::state::{self, StateFiles};
 use crate::base::ticks;
 use crate::netlink::Originals;
@@ -105,6 +105,7 @@ impl<T: Default> WatchedFile<T> {
 struct Standby {
     orders: WatchedFile<Orders>,
     names: WatchedFile<Option<Names>>,
+    more: WatchedFile<MoreNames>,
     known: WatchedFile<FqdnCache>,
     heard_file: Mutex<PathBuf>,
     permits: Permits,
@@ -177,6 +178,7 @@ impl Standby {
         Self {
             orders: WatchedFile::new(state_dir.join(STANDBY_FILE)),
             names: WatchedFile::new(state_dir.join(NAMES_FILE)),
+            more: WatchedFile::new(state_dir.join(MORE_NAMES_FILE)),
             known: WatchedFile::new(state_dir.join(POLICY_NAMES_FILE)),
             heard_file: Mutex::new(state_dir.join(STANDBY_HEARD_FILE)),
             permits: Permits::new(CONNECTIONS_MAX, CONNECTIONS_OF_ONE_MAX),
@@ -269,7 +271,8 @@ impl Resolver for Standby {
             let names = self
                 .names
                 .get(|services: Vec<NamedService>| Some(Names::new(services)));
-            answer(Option::as_ref(&names), query, by_udp)
+            let more = self.more.get(|stored: MoreNames| stored);
+            answer_with(Option::as_ref(&names), &more, query, by_udp)
         };
         match reply {
             Reply::Answer { bytes, .. } => Ok(Some(bytes)),

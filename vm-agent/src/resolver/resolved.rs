@@ -1,4 +1,4 @@
-//! Makes systemd-resolved ask the agent for names of services, and for nothing else, if it answers the machine's
+//! Makes systemd-resolved ask the agent for the domains of services, and for nothing else, if it answers the machine's
 //! programs.
 
 use std::fs;
@@ -44,16 +44,21 @@ pub fn knows_agent() -> bool {
 
 /// Makes systemd-resolved ask the agent. It forgets that when the agent's device disappears.
 ///
+/// It asks all devices with the longest matching domain at once, and takes the first positive answer. So `svc.` before the
+/// `cluster_domain` would take those names from another device that has the same domain.
+///
 /// # Errors
 /// `resolvectl` is missing or fails.
-pub fn tell(agent: IpAddr) -> anyhow::Result<()> {
-    let agent = agent.to_string();
+pub fn tell(agent: IpAddr, cluster_domain: &str) -> anyhow::Result<()> {
+    let (agent, own) = (agent.to_string(), format!("~{cluster_domain}"));
+    let mut domains = vec!["domain", HOST_DEVICE, DOMAIN];
+    domains.extend((!cluster_domain.is_empty()).then_some(own.as_str()));
     for arguments in [
-        ["dns", HOST_DEVICE, &agent],
-        ["domain", HOST_DEVICE, DOMAIN],
-        ["default-route", HOST_DEVICE, "no"],
+        vec!["dns", HOST_DEVICE, &agent],
+        domains,
+        vec!["default-route", HOST_DEVICE, "no"],
     ] {
-        let output = Command::new("resolvectl").args(arguments).output();
+        let output = Command::new("resolvectl").args(&arguments).output();
         let output = output.context("cannot run resolvectl")?;
         ensure!(
             output.status.success(),

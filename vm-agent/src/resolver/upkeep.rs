@@ -41,7 +41,7 @@ pub async fn run(config: &Config) {
             } else if told == Some(agent) && resolved::knows_agent() {
                 Ok(false)
             } else {
-                let outcome = resolved::tell(agent);
+                let outcome = resolved::tell(agent, &config.section::<Dns>().cluster_domain);
                 told = outcome.is_ok().then_some(agent);
                 outcome.map(|()| resolved::knows_agent())
             };

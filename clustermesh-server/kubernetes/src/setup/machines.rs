@@ -113,6 +113,9 @@ fn shared(agents: &Table, server_port: u16, enrolment_port: u16) -> Result<Table
         let relay = section(&mut shared, "relay")?;
         relay.insert("servers".to_owned(), relays.clone());
     }
+    if let Some(domain) = agents.get("dns").and_then(|dns| dns.get("cluster_domain")) {
+        section(&mut shared, "dns")?.insert("cluster_domain".to_owned(), domain.clone());
+    }
     let encryption = section(&mut shared, "encryption")?;
     for key in OF_POD {
         encryption.remove(key);
@@ -222,6 +225,14 @@ mod tests {
             let is_set = table["enrolment"].get("entry_point").is_some();
             assert_eq!(is_set, expected, "{mode} {flags:?}");
         }
+    }
+
+    #[test]
+    fn machines_get_the_clusters_domain_but_not_the_nodes_resolvers() {
+        let agents = "dns = { cluster_domain = 'corp.test', upstreams = ['192.0.2.53'] }";
+        let shared = shared(&agents.parse().unwrap(), 1, 2).unwrap();
+        let expected: Table = "cluster_domain = 'corp.test'".parse().unwrap();
+        assert_eq!(shared["dns"].as_table(), Some(&expected));
     }
 
     #[test]

@@ -516,6 +516,28 @@ async fn a_packaged_agent_works_in_its_sandbox_is_upgraded_in_place_and_removed_
     .await
     .unwrap();
 
+    // The cluster's own domain resolves too, and another device keeps its names there.
+    let vip = a.service_address(NAMESPACE, "web", false).await.unwrap();
+    let vpn = "ip link add vpn0 up type veth peer name vpn1; ip link set vpn1 up; ip address add 192.0.2.53/24 dev vpn0";
+    machine.paste(vpn).await.unwrap();
+    let of_vpn = super::names::own_server(&lab, &machine, "192.0.2.53", "names.log").unwrap();
+    let domain = "resolvectl dns vpn0 192.0.2.53 && resolvectl domain vpn0 '~cluster.local'";
+    machine.paste(domain).await.unwrap();
+    for (name, address) in [
+        ("web.shop.svc.cluster.local", vip.as_str()),
+        ("printer.cluster.local", "192.0.2.1"),
+        ("old.other.svc.cluster.local", "192.0.2.2"),
+    ] {
+        let resolved = super::names::until_resolves(&machine, name, address);
+        resolved.await.unwrap();
+    }
+    // A query that looped between the two resolvers would time out.
+    let unknown = machine.paste_in_vain("resolvectl query none.shop.svc.cluster.local");
+    let said = unknown.await.unwrap();
+    assert!(said.contains("not found"), "{said}");
+    drop(of_vpn);
+    machine.paste("ip link del vpn0").await.unwrap();
+
     // With this link, programs ask the upstream servers past systemd-resolved.
     let bypass =
         "mv /etc/resolv.conf /tmp/stub && ln -s /run/systemd/resolve/resolv.conf /etc/resolv.conf";

@@ -435,3 +435,51 @@ fn a_name_with_known_addresses_gets_those_of_its_last_answer() {
         assert_eq!(found, expected, "{name} {kind} {now}");
     }
 }
+
+#[test]
+fn vms_have_names_and_the_clusters_domain_has_only_known_services() {
+    let mut dns = declared("coredns", false);
+    dns.0.namespace = "kube-system".into();
+    dns.1.labels = [("k8s-app".to_owned(), "kube-dns".to_owned())].into();
+    dns.1.addresses = vec![IpAddr::from([10, 96, 0, 10])];
+    // A tenant's Service with that label gets no queries.
+    let mut private = declared("private", false);
+    private.1.labels.clone_from(&dns.1.labels);
+    let services = [(&dns.0, &dns.1), (&private.0, &private.1)];
+    let cluster = ClusterNames::of_declared("corp.test", services, |_, _| Vec::new());
+    let vm = ("db-1.eu".to_owned(), vec![IpAddr::from([10, 2, 255, 1])]);
+    let more = MoreNames {
+        vms: [("west".to_owned(), [vm].into())].into(),
+        cluster: Some(cluster.clone()),
+    };
+    let query = |name: &str| stub::query(7, name, false).unwrap();
+    for (name, expected) in [
+        ("DB-1.eu.west.vm.clusterset.local", "found [10.2.255.1]"),
+        ("eu.west.vm.clusterset.local", "nodata []"),
+        ("west.vm.clusterset.local", "nodata []"),
+        ("db-1.eu.east.vm.clusterset.local", "nxdomain []"),
+        ("private.shop.svc.clusterset.local", "nxdomain []"),
+        ("private.shop.svc.corp.test", "found [10.96.0.7]"),
+        ("_http._tcp.private.shop.svc.corp.test", "nodata []"),
+        ("db-0.private.shop.svc.corp.test", "Forward"),
+        ("other.shop.svc.corp.test", "Forward"),
+        ("printer.corp.test", "Forward"),
+        ("private.shop.svc.cluster.local", "Forward"),
+    ] {
+        let found = match answer_with(Some(&names()), &more, &query(name), true) {
+            Reply::Answer { bytes, outcome } => {
+                let response = Message::from_vec(&bytes).unwrap();
+                format!("{outcome} {:?}", Vec::from_iter(addresses_in(&response)))
+            }
+            other => format!("{other:?}"),
+        };
+        assert_eq!(found, expected, "{name}");
+    }
+    for (name, expected) in [
+        ("other.shop.svc.corp.test", Some(&dns.1.addresses[..])),
+        ("printer.corp.test", Some(&[][..])),
+        ("example.test", None),
+    ] {
+        assert_eq!(cluster.servers_for(&query(name)), expected, "{name}");
+    }
+}

@@ -8,7 +8,7 @@ use hickory_proto::rr::rdata::{PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use serde::{Deserialize, Serialize};
 
-use super::{MESH_DOMAIN, TTL_SECONDS, addresses, labels_below_domain};
+use super::{MESH_DOMAIN, TTL_SECONDS, addresses, labels_below};
 use crate::records::{PROTOCOL_UDP, ServiceDeclaration, ServiceName, ServicePort};
 
 /// Version of the specification, which the record `dns-version` names.
@@ -47,22 +47,52 @@ pub struct NamedBackend {
 }
 
 impl NamedService {
-    fn full_name(&self) -> String {
-        format!("{}.{}.svc.{MESH_DOMAIN}.", self.name, self.namespace)
+    pub(super) fn new(
+        name: &ServiceName,
+        declaration: &ServiceDeclaration,
+        backends: Vec<NamedBackend>,
+    ) -> Self {
+        let ports = declaration.ports.iter();
+        Self {
+            namespace: name.namespace.to_string(),
+            name: match &declaration.import {
+                Some(import) => import.service.clone(),
+                None => name.name.to_string(),
+            },
+            addresses: declaration.addresses.clone(),
+            ports: ports.map(|port| NamedPort::new(port, port.port)).collect(),
+            backends,
+        }
     }
 
-    fn name_of(&self, backend: &NamedBackend) -> String {
-        let (hostname, cluster) = (&backend.hostname, &backend.cluster);
-        format!("{hostname}.{cluster}.{}", self.full_name())
+    fn full_name(&self, domain: &str) -> String {
+        format!("{}.{}.svc.{domain}.", self.name, self.namespace)
+    }
+
+    fn name_of(&self, backend: &NamedBackend, domain: &str) -> String {
+        let (hostname, service) = (&backend.hostname, self.full_name(domain));
+        match domain {
+            MESH_DOMAIN => format!("{hostname}.{}.{service}", backend.cluster),
+            _ => format!("{hostname}.{service}"),
+        }
+    }
+
+    /// The port for the labels of an SRV record, such as `_http` and `_tcp`.
+    pub(super) fn port(&self, port: &str, protocol: &str) -> Option<Found<'_>> {
+        let wanted = port.strip_prefix('_').filter(|name| !name.is_empty())?;
+        let mut ports = self.ports.iter();
+        let port = ports
+            .find(|port| port.protocol() == protocol && port.name.eq_ignore_ascii_case(wanted))?;
+        Some(Found::Port(self, port))
     }
 
     /// A headless service without backends has no records at all.
-    fn exists(&self) -> bool {
+    pub(super) fn exists(&self) -> bool {
         !self.addresses.is_empty() || !self.backends.is_empty()
     }
 
     /// Addresses to which the service's own name leads.
-    fn addresses(&self) -> Vec<IpAddr> {
+    pub(super) fn addresses(&self) -> Vec<IpAddr> {
         let chosen = self.chosen().map(|backend| backend.address);
         self.addresses.iter().copied().chain(chosen).collect()
     }
@@ -121,9 +151,10 @@ impl Names {
         }
         for service in names.services.values() {
             let vips = service.addresses.iter();
-            let vips = vips.map(|address| (*address, service.full_name()));
+            let vips = vips.map(|address| (*address, service.full_name(MESH_DOMAIN)));
             let backends = service.backends.iter();
-            let backends = backends.map(|backend| (backend.address, service.name_of(backend)));
+            let backends =
+                backends.map(|backend| (backend.address, service.name_of(backend, MESH_DOMAIN)));
             names.pointers.extend(vips.chain(backends));
         }
         names
@@ -138,19 +169,7 @@ impl Names {
         // Of two services with one name the later counts, so an import takes the name from the local service.
         let (imports, others): (Vec<_>, Vec<_>) = global.partition(|(_, of)| of.import.is_some());
         let all = others.into_iter().chain(imports);
-        Self::new(all.map(|(name, declaration)| {
-            let ports = declaration.ports.iter();
-            NamedService {
-                namespace: name.namespace.to_string(),
-                name: match &declaration.import {
-                    Some(import) => import.service.clone(),
-                    None => name.name.to_string(),
-                },
-                addresses: declaration.addresses.clone(),
-                ports: ports.map(|port| NamedPort::new(port, port.port)).collect(),
-                backends: backends(name, declaration),
-            }
-        }))
+        Self::new(all.map(|(name, of)| NamedService::new(name, of, backends(name, of))))
     }
 
     /// The answer to a PTR query for an address that has a name here. Other reverse queries are for the upstream resolvers.
@@ -200,14 +219,7 @@ impl Names {
                 service(namespace, name).and_then(|service| service.backends_of(cluster, None))
             }
             [port, protocol, name, namespace, "svc"] if protocol.starts_with('_') => {
-                service(namespace, name).and_then(|service| {
-                    let wanted = port.strip_prefix('_').filter(|name| !name.is_empty())?;
-                    let mut ports = service.ports.iter();
-                    let port = ports.find(|port| {
-                        port.protocol() == protocol && port.name.eq_ignore_ascii_case(wanted)
-                    })?;
-                    Some(Found::Port(service, port))
-                })
+                service(namespace, name).and_then(|service| service.port(port, protocol))
             }
             [hostname, cluster, name, namespace, "svc"] => service(namespace, name)
                 .and_then(|service| service.backends_of(cluster, Some(hostname))),
@@ -232,7 +244,7 @@ impl NamedPort {
     }
 }
 
-enum Found<'a> {
+pub(super) enum Found<'a> {
     /// The domain itself.
     Domain,
     Version,
@@ -245,8 +257,13 @@ enum Found<'a> {
     Nothing,
 }
 
-/// Fills in what the records say about the question.
-pub(super) fn fill(response: &mut Message, names: Option<&Names>, question: &Query) {
+/// Fills in what the records say about the question. `known` is what the caller has found itself, with its domain.
+pub(super) fn fill(
+    response: &mut Message,
+    names: Option<&Names>,
+    known: Option<(Found<'_>, &str)>,
+    question: &Query,
+) {
     if question.query_class != DNSClass::IN {
         response.metadata.response_code = ResponseCode::Refused;
         return;
@@ -259,32 +276,33 @@ pub(super) fn fill(response: &mut Message, names: Option<&Names>, question: &Que
     let (owner, kind) = (&question.name, question.query_type);
     let asks = |wanted: RecordType| kind == wanted || kind == RecordType::ANY;
     let record = |data: RData| Record::from_rdata(owner.clone(), TTL_SECONDS, data);
-    let Some(labels) = labels_below_domain(owner) else {
+    let in_mesh = || Some((names.find(&labels_below(owner, MESH_DOMAIN)?), MESH_DOMAIN));
+    let Some((found, domain)) = known.or_else(in_mesh) else {
         let target = names.pointer(question);
         let target = target.map(|name| record(RData::PTR(PTR(name))));
         response.answers.extend(target);
         return;
     };
-    match names.find(&labels) {
-        Found::Domain if asks(RecordType::SOA) => response.answers.extend(authority()),
+    match found {
+        Found::Domain if asks(RecordType::SOA) => response.answers.extend(authority(domain)),
         Found::Version if asks(RecordType::TXT) => {
             let version = TXT::try_from(SCHEMA_VERSION.to_owned());
             response.answers.extend(version.map(RData::TXT).map(record));
         }
         Found::Service(service) if kind == RecordType::SRV => {
-            add_targets(response, owner, service, None);
+            add_targets(response, owner, domain, service, None);
         }
         Found::Service(service) => response.answers = addresses(owner, &service.addresses(), kind),
         Found::Backends(found) => response.answers = addresses(owner, &found, kind),
         Found::Port(service, port) if asks(RecordType::SRV) => {
-            add_targets(response, owner, service, Some(&port.name));
+            add_targets(response, owner, domain, service, Some(&port.name));
         }
         Found::Domain | Found::Version | Found::Between | Found::Port(..) => {}
         Found::Nothing => response.metadata.response_code = ResponseCode::NXDomain,
     }
     if response.answers.is_empty() {
         // It says for how long there is nothing (RFC 2308).
-        response.authorities.extend(authority());
+        response.authorities.extend(authority(domain));
     } else {
         // Most clients use the first record, so rotate the answers by query ID.
         let first = usize::from(response.metadata.id) % response.answers.len();
@@ -294,7 +312,13 @@ pub(super) fn fill(response: &mut Message, names: Option<&Names>, question: &Que
 
 /// Adds SRV records for the port of that name, or for all ports. They lead to the service's own name, or without a VIP to those
 /// of its backends. A number that TCP and UDP share has one record.
-fn add_targets(response: &mut Message, owner: &Name, service: &NamedService, port: Option<&str>) {
+fn add_targets(
+    response: &mut Message,
+    owner: &Name,
+    domain: &str,
+    service: &NamedService,
+    port: Option<&str>,
+) {
     let mut targets: BTreeMap<String, (BTreeSet<u16>, Vec<IpAddr>)> = BTreeMap::new();
     let mut add = |name: String, ports: &[NamedPort], found: &[IpAddr]| {
         for of in ports {
@@ -307,10 +331,18 @@ fn add_targets(response: &mut Message, owner: &Name, service: &NamedService, por
         }
     };
     if !service.addresses.is_empty() {
-        add(service.full_name(), &service.ports, &service.addresses);
+        add(
+            service.full_name(domain),
+            &service.ports,
+            &service.addresses,
+        );
     }
     for backend in service.chosen() {
-        add(service.name_of(backend), &backend.ports, &[backend.address]);
+        add(
+            service.name_of(backend, domain),
+            &backend.ports,
+            &[backend.address],
+        );
     }
     for (name, (ports, found)) in targets {
         let Ok(target) = Name::from_ascii(name) else {
@@ -326,21 +358,21 @@ fn add_targets(response: &mut Message, owner: &Name, service: &NamedService, por
     }
 }
 
-/// The domain's own record. `None` never comes: its names are constant.
-fn authority() -> Option<Record> {
+/// The domain's own record; `None` if its name is too long for that.
+fn authority(domain: &str) -> Option<Record> {
     const REFRESH_SECONDS: i32 = 7_200;
     const RETRY_SECONDS: i32 = 1_800;
     const EXPIRE_SECONDS: i32 = 86_400;
-    let name = |text: &str| Name::from_ascii(text).ok();
+    let name = |start: &str| Name::from_ascii(format!("{start}{domain}.")).ok();
     let soa = SOA::new(
-        name("ns.dns.clusterset.local.")?,
-        name("hostmaster.clusterset.local.")?,
+        name("ns.dns.")?,
+        name("hostmaster.")?,
         1,
         REFRESH_SECONDS,
         RETRY_SECONDS,
         EXPIRE_SECONDS,
         TTL_SECONDS,
     );
-    let owner = name("clusterset.local.")?;
+    let owner = name("")?;
     Some(Record::from_rdata(owner, TTL_SECONDS, RData::SOA(soa)))
 }

@@ -1,8 +1,10 @@
-//! VMs may be in any network, so their traffic with their own cluster needs encryption where that between nodes does not.
+//! The VMs of the mesh. They may be in any network, so their traffic with their own cluster needs encryption where that between
+//! nodes does not.
 
 use super::Model;
 use super::sources::{OWN, SourceId};
 use crate::connector::CONNECTOR_LABEL;
+use crate::dns::VmNames;
 use crate::records::NodeRecord;
 use crate::settings::EncryptionSettings;
 
@@ -12,6 +14,20 @@ fn is_of_vm(record: &NodeRecord) -> bool {
 }
 
 impl Model {
+    /// The addresses of all VMs in the mesh, this one included.
+    #[must_use]
+    pub fn vm_names(&self) -> VmNames {
+        let mut names = VmNames::new();
+        for ((source, name), node) in self.nodes.by_name.iter() {
+            if node.index.is_some() && is_of_vm(&node.record) {
+                let cluster = names.entry(self.sources.name(*source).to_owned());
+                let addresses = node.record.routers.clone();
+                cluster.or_default().insert(name.to_string(), addresses);
+            }
+        }
+        names
+    }
+
     pub(super) fn is_vm(&self) -> bool {
         self.nodes.is_machine && !self.is_connector()
     }

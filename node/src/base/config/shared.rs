@@ -131,7 +131,7 @@ mod tests {
             .unwrap()
             .parse()
             .unwrap();
-        let expected = "[encryption]\nmode = 'all'\nclusters.west = 'on'\n[relay]";
+        let expected = "[encryption]\nmode = 'all'\nclusters.west = 'on'\n[dns]\n[relay]";
         assert_eq!(merged, expected.parse::<Table>().unwrap());
     }
 }
