@@ -49,8 +49,8 @@ const ECHOES: [u8; 2] = [0, 8];
 /// All settings.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
-struct Connector {
-    enabled: bool,
+pub(crate) struct Connector {
+    pub enabled: bool,
     ready_socket: PathBuf,
 }
 

@@ -13,6 +13,7 @@ mod change;
 mod conditions;
 mod datapath;
 mod devices;
+mod exceptions;
 mod feature;
 mod further_addresses;
 mod handshakes;
@@ -49,6 +50,7 @@ pub(crate) struct EncryptionFeature {
     left_over: watch::Sender<Vec<u32>>,
     /// True if the host's packets to some nodes have a size limit, or may have one from an earlier run.
     has_size_limits: AtomicBool,
+    pub exceptions: exceptions::ExceptionGuard,
     findings: Findings,
     device_metrics: metrics::DeviceMetrics,
     relay_metrics: relay::RelayMetrics,

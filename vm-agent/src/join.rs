@@ -73,6 +73,9 @@ pub struct JoinArgs {
     /// Keep connections when this machine changes its network, as laptops do; needs encryption, and is on behind a NAT
     #[arg(long)]
     pub roaming: bool,
+    /// Leave this part of the cluster's pod range to the host's own routes, as long as no node or VM has it; may be repeated
+    #[arg(long, value_name = "CIDR", value_parser = crate::routes::parse_exception)]
+    pub except_route: Vec<String>,
     /// Longest wait for a server that is down, or for the death of a group's member whose name or address this machine needs
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     pub wait_seconds: u32,
@@ -202,6 +205,7 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     }
     let fresh = settings::text(&member, &place)?;
     let text = resolver::domain::leave_to_host(edits::kept(config_path, &fresh)?)?;
+    let text = crate::routes::with_exceptions(text, &args.except_route)?;
     let config = agent::parse_config(&text).with_context(|| {
         format!(
             "the server's answer, with any edits in {}",
@@ -225,6 +229,7 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     shared::store_joined(&config.state_dir, &fresh)?;
     write(config_path, &text)?;
     edits::note(&fresh)?;
+    crate::routes::announce(&member, &config);
     let agent = service::start(config_path).await?;
     let limit = match &args.token {
         Some(token) if token.is_of_group() => patience.left().max(MEMBER_WAIT),
@@ -233,6 +238,7 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     let status = wait_until_member(&config, agent, limit, &mut patience).await?;
     println!("{}", greeting(&member, &status));
     crate::status::warn_of(&status, &VM_UNENCRYPTED);
+    crate::routes::show(&status).await;
     if let Some(text) = reduced_mode(&status) {
         println!("{text}");
     }

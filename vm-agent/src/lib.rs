@@ -11,6 +11,7 @@ mod leave;
 mod place;
 mod proxy;
 mod resolver;
+mod routes;
 mod service;
 mod settings;
 mod status;

@@ -386,6 +386,7 @@ impl EnrolmentService {
             url: shared.url.clone().unwrap_or_default(),
             machine_networks: networks.iter().map(ToString::to_string).collect(),
             waits_for_approval: false,
+            pod_ranges: Vec::from_iter(shared.settings.pod_cidrs.iter().map(ToString::to_string)),
             by_entry_point: false,
         }))
     }

@@ -11,6 +11,7 @@ pub(crate) mod moved_server;
 mod names;
 mod nat;
 mod reduced;
+mod routes;
 mod spiffe;
 mod systemd;
 mod year;

@@ -21,6 +21,7 @@ pub mod exclusions;
 mod fair;
 mod hashes;
 pub mod health;
+pub mod host_routes;
 mod intervals;
 pub mod kernel;
 pub mod labels;

@@ -24,7 +24,7 @@ use rtnetlink::{Handle, RouteMessageBuilder};
 use super::list::list;
 use super::{NetlinkError, interface_name, sysctl};
 
-pub use scan::{held_routes, routes_of};
+pub use scan::{ForeignRoute, foreign_routes, held_routes, routes_of};
 pub(crate) use scan::{routes_by, routes_in};
 
 /// Protocol number of our routes and rules (`RTPROT_*`, free range). We never change those with another number.

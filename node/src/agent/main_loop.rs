@@ -3,6 +3,7 @@
 
 mod checks;
 mod devices;
+mod host_routes;
 mod kill_switch;
 mod reduced;
 mod repair;
@@ -21,6 +22,7 @@ use clustermesh_api::stand_in::tunnel_address;
 use clustermesh_ebpf::Datapath;
 use clustermesh_ebpf::abi::{IdentitySplit, LAYOUT_VERSION};
 use clustermesh_node_core::decode::Decoder;
+use clustermesh_node_core::host_routes::HostRoute;
 use clustermesh_process::step::{Purpose, Step};
 
 use clustermesh_node_core::{
@@ -116,6 +118,8 @@ pub(super) struct MainLoop {
     routes: Input,
     /// Pod CIDRs of other nodes. They stay during a listing.
     remote_cidrs: host::RemoteCidrs,
+    /// On a VM, other programs' routes when all routes were last compared.
+    host_routes: Vec<HostRoute>,
     /// The snapshot that the routes match.
     routed: Option<Snapshot>,
     /// The tunnels of routes as they were last written, in reduced mode.
@@ -175,6 +179,7 @@ impl MainLoop {
             routes_sampled: Vec::new(),
             route_writer: netlink::connect_with_port()?,
             remote_cidrs: host::RemoteCidrs::default(),
+            host_routes: Vec::new(),
             tunnel_tables: TunnelTables::default(),
             kill_switch: KillSwitch::default(),
         };

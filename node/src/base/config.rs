@@ -17,6 +17,7 @@ use clustermesh_node_core::endpoints::locations::{
 };
 use clustermesh_node_core::endpoints::readiness::{INTERVAL_MS_DEFAULT, INTERVAL_MS_MIN};
 use clustermesh_node_core::health::reachability;
+use clustermesh_node_core::host_routes::{ENTRIES_MAX, RouteSettings};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use toml::de::{DeTable, Deserializer};
@@ -166,6 +167,9 @@ pub struct Config {
     /// Relays, and this node as one.
     #[serde(default)]
     pub relay: Relay,
+    /// On a VM, the addresses that the host keeps or gives up.
+    #[serde(default)]
+    pub routes: RouteSettings,
     #[serde(skip)]
     sections: Sections,
 }
@@ -477,6 +481,17 @@ impl Config {
             bail!(
                 "cloud_addresses does not work with pod_cidrs, because the machine's subnet decides about the pod CIDR"
             );
+        }
+        let routes = config
+            .routes
+            .except
+            .len()
+            .max(config.routes.take_over.len());
+        if routes > ENTRIES_MAX {
+            bail!("a list in [routes] has more than {ENTRIES_MAX} prefixes");
+        }
+        if routes > 0 && config.machine.is_none() {
+            bail!("[routes] is only for VMs: remove it");
         }
         srv6::check(&config)?;
         if !config.translates_pods() && !config.masquerade_except.is_empty() {

@@ -21,10 +21,10 @@ use super::metrics::DeviceMetrics;
 use super::relay::{self, RelayMetrics};
 use super::signals::DeviceSignals;
 use super::strict_mode::{self, MESH_CHANGES_FILE, MESH_FILE, MeshGuard};
-use super::{EncryptionFeature, further_addresses, left_over, paths, task, verify};
+use super::{EncryptionFeature, exceptions, further_addresses, left_over, paths, task, verify};
 use crate::base::config::Config;
 use crate::base::threads;
-use crate::contract::feature::{Admission, Feature, Ports};
+use crate::contract::feature::{Admission, Feature, Ports, Round, Stage};
 use crate::contract::findings::Findings;
 use crate::contract::inputs::Topic;
 use crate::contract::lifecycle::{Lifecycle, Setup, Uninstall};
@@ -47,6 +47,7 @@ impl EncryptionFeature {
             signals: DeviceSignals::default(),
             left_over: watch::Sender::new(left_over.unwrap_or_default()),
             has_size_limits: true.into(),
+            exceptions: exceptions::ExceptionGuard::default(),
             findings: Findings::new(&node.inputs),
             device_metrics: DeviceMetrics::register(registry),
             relay_metrics: RelayMetrics::register(registry),
@@ -131,6 +132,7 @@ impl Lifecycle for EncryptionFeature {
 
     async fn uninstall(host: &Uninstall<'_>) -> anyhow::Result<()> {
         remove_devices(host.netlink).await?;
+        netlink::delete_table(exceptions::TABLE).await?;
         Ok(netlink::delete_table(further_addresses::TABLE).await?)
     }
 
@@ -171,6 +173,14 @@ impl Feature for EncryptionFeature {
             &self.relay_metrics,
             drain,
         )
+    }
+
+    fn reconcile(&self, round: &mut Round<'_>) -> bool {
+        if round.stage == Stage::BeforeAddresses {
+            self.exceptions
+                .follow(&self.node, &self.findings, round.snapshot);
+        }
+        true
     }
 
     async fn admit<'a>(&'a self, pod: &mut Admission<'a>) -> Result<(), CniError> {

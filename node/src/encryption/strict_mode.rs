@@ -142,10 +142,12 @@ impl MeshGuard {
         let settings = &config.encryption;
         let underlay = self.node.signals.underlay.borrow().addresses.clone();
         let is_listed = self.node.reconciler.read(|_| ()).is_some();
+        // The learnt pod CIDRs stay guarded within an exception.
+        let ranges = config.routes.without_exceptions(&facts.cluster_pod_cidrs);
         let mut inner = self.lock();
         let fixed = FixedPrefixes {
             cluster: &config.cluster,
-            ranges: &facts.cluster_pod_cidrs,
+            ranges: &ranges,
             services: &facts.service_cidrs,
             listed: &settings.strict_cidrs,
             addresses: &underlay,

@@ -59,6 +59,11 @@ kinds! {
     PODS_MISROUTED = "pods-misrouted", Error, check "host", grace 6,
     remedy "a routing rule of another program, such as a VPN, may precede ours: see `ip rule`, and give it a priority above 3000";
 
+    /// The mesh takes addresses for which a VM has a route of its own, or an exception. Other hosts with those addresses are unreachable from it.
+    ROUTE_CONFLICT = "route-conflict", Warning, check "host",
+    remedy "if the VM needs those hosts, give the pods other addresses: for a peer, map them. Otherwise add the host's route to \
+        `routes.take_over` in /etc/clustermesh/vm.toml, and restart the agent";
+
     /// An eBPF program of other software runs before ours, and may drop or redirect the mesh's packets.
     FOREIGN_PROGRAM = "foreign-program", Warning, check "host",
     remedy "remove it, or restart this agent, which puts its programs first";

@@ -20,6 +20,7 @@ type Header = [u8; 12];
 const PREFIX_LENGTH: usize = 1;
 const TABLE: usize = 4;
 const PROTOCOL: usize = 5;
+const TYPE: usize = 7;
 const RTAX_MTU: u16 = 2;
 
 /// Gives `note` the header and the attributes of each route, until it returns false for that family.
@@ -149,4 +150,38 @@ pub async fn held_routes(index: u32) -> Result<BTreeMap<(Table, IpNetwork), Rout
         },
     )
     .await
+}
+
+/// A unicast route of another program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ForeignRoute {
+    /// Its prefix.
+    pub destination: IpNetwork,
+    /// The outgoing device, if it has only one.
+    pub device: Option<u32>,
+    /// It is in the main table.
+    pub is_main: bool,
+}
+
+/// Returns at most `limit` such routes of each address family, from all tables, without default routes.
+///
+/// # Errors
+/// The kernel refused the question.
+pub async fn foreign_routes(limit: usize) -> Result<Vec<ForeignRoute>, NetlinkError> {
+    let note = move |found: &mut [Vec<ForeignRoute>; 2], header: &Header, attributes: &[u8]| {
+        let found = &mut found[usize::from(i32::from(header[0]) == libc::AF_INET6)];
+        if header[PROTOCOL] != ROUTE_PROTOCOL
+            && header[TYPE] == libc::RTN_UNICAST
+            && let Some(Ok(destination)) = address(attributes, libc::RTA_DST)
+                .map(|to| IpNetwork::new(to, header[PREFIX_LENGTH]))
+        {
+            found.push(ForeignRoute {
+                destination,
+                device: number(find(attributes, libc::RTA_OIF), u32::from_ne_bytes),
+                is_main: header[TABLE] == libc::RT_TABLE_MAIN,
+            });
+        }
+        found.len() < limit
+    };
+    Ok(scan(libc::RT_TABLE_UNSPEC, note).await?.concat())
 }

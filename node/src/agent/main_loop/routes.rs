@@ -67,6 +67,7 @@ impl MainLoop {
             && now.is_settled()
             && let Some(delta) = now.remote_pod_cidrs_since(&before)
             && !self.has_translated_range(&delta)
+            && !self.concerns_host_routes(facts, &delta)
             && host::change_routes(
                 &self.route_writer.0,
                 self.pair,
@@ -113,6 +114,7 @@ impl MainLoop {
             .read(Snapshot::clone)
             .or(self.routed.take());
         self.arm_kill_switch(now.as_ref()).await;
+        self.read_host_routes().await?;
         let Some(facts) = &self.facts else {
             return Ok(());
         };
@@ -133,6 +135,7 @@ impl MainLoop {
             let has_v6 = facts.pod_cidr_v6.is_some();
             remote.translated = nat64::routes(&self.node, &self.underlay, has_v6);
         }
+        self.share_with_host(facts, &mut remote);
         let tunnels = self.is_reduced().then(|| self.tunnels());
         if let Some(tunnels) = &tunnels {
             // Earlier ways into WireGuard stay until no route needs them.

@@ -64,6 +64,10 @@ Settings that may stand above [server], with their defaults:
   conf_dir = "/etc/cni/net.d"  # the agent keeps a copy of the first configuration there, with its plugin appended
   results_dir = "/var/lib/cni/results" # the container runtime's; the agent adopts the pods that it names
 
+  [routes]                     # only on a VM; see docs/guides/vms.md#routes
+  except = []                  # CIDRs in the cluster's pod range that stay with the host's routes, unless a node or VM has them
+  take_over = []               # routes of the host from which the mesh may take addresses without a warning
+
   [encryption]                 # WireGuard encryption between nodes; see docs/guides/encryption.md
   mode = "off"                 # "off", "inter-cluster" or "all"
   nodes = false                # also encrypt the nodes' own traffic to each other

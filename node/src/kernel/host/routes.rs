@@ -1,6 +1,6 @@
 //! The host's addresses in the mesh, and its routes to pods of this and other nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_ebpf::abi::{RULE_PRIORITY, RULE_PRIORITY_VPC};
@@ -28,6 +28,10 @@ pub struct RemoteCidrs {
     pub complete: bool,
     /// The ranges by which NAT64 shows each address family to the other, each with its MTU, bytes.
     pub translated: Vec<(IpNetwork, u32)>,
+    /// On a VM, the parts of the cluster's pod ranges that the mesh takes; `None` = all.
+    pub ranges: Option<Vec<IpNetwork>>,
+    /// On a VM, the destinations of other programs' routes in the main table. Ours would replace those for good.
+    pub foreign: BTreeSet<IpNetwork>,
 }
 
 /// Returns an empty allocator, which knows the node's router and health addresses.
@@ -130,7 +134,8 @@ pub async fn ensure_addresses_and_routes(
     let own = [facts.pod_cidr_v4, facts.pod_cidr_v6];
 
     let mut wanted: BTreeMap<(Table, IpNetwork), u32> = BTreeMap::new();
-    let ranges = facts.cluster_pod_cidrs.iter().map(|cidr| (*cidr, 0));
+    let ranges = remote.ranges.as_ref().unwrap_or(&facts.cluster_pod_cidrs);
+    let ranges = ranges.iter().map(|cidr| (*cidr, 0));
     let own = own.into_iter().flatten().map(|cidr| (cidr, 0));
     // Another CNI plugin has the routes to this node's pods, and to the rest of the cluster's range.
     let (ranges, own) = (
@@ -149,6 +154,7 @@ pub async fn ensure_addresses_and_routes(
     for (range, mtu) in &remote.translated {
         wanted.extend([Table::Main, Table::First].map(|table| ((table, *range), *mtu)));
     }
+    wanted.retain(|(table, cidr), _| *table != Table::Main || !remote.foreign.contains(cidr));
     let held = netlink::held_routes(pair.host_ifindex).await?;
     for (place, mtu) in &wanted {
         let (table, destination) = *place;
@@ -179,9 +185,11 @@ pub async fn ensure_addresses_and_routes(
     }
     // A restarted agent does not know the other clusters' ranges before the first listing. Losing the server removes no
     // route.
+    let is_range =
+        |cidr: &IpNetwork| remote.ranges.is_some() && facts.cluster_pod_cidrs.contains(cidr);
     let gone = held
         .keys()
-        .filter(|held| remote.complete && !wanted.contains_key(held));
+        .filter(|held| (remote.complete || is_range(&held.1)) && !wanted.contains_key(held));
     for gone in gone {
         let (table, destination) = *gone;
         netlink::delete_route(handle, pair.host_ifindex, table, destination).await?;
