@@ -92,11 +92,15 @@ pub fn choose(
         .unwrap_or(theirs.id);
 
     let relayed = relay::entry(draft, settings, peer);
-    // Agents of earlier releases translate only to the fixed range. They know no relay.
+    // A connection from before 0.2.0 has the fixed range without a stored choice, and keeps it. New ones avoid it, because VPNs and
+    // carriers use 100.64.0.0/10.
+    let copy = config_of(draft, peer);
+    let is_inherited = before.is_none() && copy.is_some_and(|copy| copy.has_stand_ins());
     let both = settings.pod_cidrs.iter().chain(&facts.pod_cidrs).copied();
     let fixed = StandIns::fixed(both, settings.id, theirs.id).ok();
-    let fixed =
-        fixed.filter(|_| id == theirs.id && settings.mapped_pool.is_none() && relayed.is_none());
+    let fixed = fixed.filter(|_| {
+        is_inherited && id == theirs.id && settings.mapped_pool.is_none() && relayed.is_none()
+    });
     let reserved = [
         &settings.pod_cidrs[..],
         &settings.service_cidrs,

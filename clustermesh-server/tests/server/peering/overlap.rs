@@ -43,7 +43,7 @@ async fn equal_addresses_are_copied_only_while_both_clusters_allow_it_and_both_s
     a.add_peer(&b);
     a.restart(&pki).await;
     let (at_a, at_b) = (a.operator(&pki), b.operator(&pki));
-    let pod = "cilium/cache/ip/v1/c1/100.65.1.4";
+    let pod = "cilium/cache/ip/v1/c1/244.0.1.4";
 
     // Only the second one allows it.
     let seen = until_warned(&at_b, |text| {

@@ -78,9 +78,12 @@ impl Hub {
 fn a_peer_keeps_what_is_free_and_gets_aliases_for_the_rest() {
     let mut hub = Hub::new();
     hub.1.relayed_peers.insert("far".to_owned());
+    let mut of_earlier_release = ClusterConfig::default();
+    of_earlier_release.set_stand_ins(true);
+    hub.0.put(config_key("fixed"), of_earlier_release.encode());
     for (peer, id, range, expected) in [
         ("fixed", 2, "10.1.0.0/16", "2 100.66.0.0/16"),
-        ("high", 116, "10.1.0.0/16", "116 244.0.0.0/16"),
+        ("new", 16, "10.1.0.0/16", "16 244.0.0.0/16"),
         ("twin", 1, "10.1.0.0/16", "255 244.1.0.0/16"),
         ("free", 3, "10.3.0.0/16", "3 10.3.0.0/16"),
         ("third", 3, "10.3.0.0/20", "254 244.2.0.0/20"),
@@ -92,7 +95,8 @@ fn a_peer_keeps_what_is_free_and_gets_aliases_for_the_rest() {
     ] {
         assert_eq!(hub.shown(peer, id, range), expected, "{peer}");
     }
-    hub.1.overlapping_peers.remove("high");
+    hub.1.overlapping_peers.remove("new");
+    assert_eq!(hub.shown("fixed", 2, "10.1.0.0/16"), "2 100.66.0.0/16");
     assert_eq!(hub.shown("twin", 1, "10.1.0.0/16"), "255 244.1.0.0/16");
     hub.1.pod_cidrs.push("10.3.0.0/16".parse().unwrap());
     assert_eq!(hub.shown("free", 3, "10.3.0.0/16"), "3 244.0.0.0/16");
