@@ -5,6 +5,7 @@ mod ca;
 mod connectors;
 mod dns;
 mod encryption;
+mod entry_point;
 mod joining;
 mod membership;
 pub(crate) mod moved_server;
