@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs what a fresh Debian or Ubuntu with rustup lacks, for the purposes that are named. Does nothing where all is there.
-# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, apps, kafka, kube, conformance, image, rpm, roots, release, arm64, kernels, browser, site, websockets, moto, proxies, fabric)
+# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, apps, kafka, kube, provisioning, conformance, image, rpm, roots, release, arm64, kernels, browser, site, websockets, moto, proxies, fabric)
 set -euo pipefail
 
 tested() { sed -n "s/^$1 //p" "$(dirname "$0")/../ebpf/compiler"; }
@@ -358,6 +358,12 @@ for_apps() {
         *) postgres=16 && packages libevent-2.1-7t64 libicu74 ;;
     esac
     unpack pgbouncer apps usr/sbin/pgbouncer "postgresql-$postgres" "postgresql-client-$postgres" redis-server redis-tools nats-server nginx
+}
+
+# For the examples of the guide to groups. cloud-init is only unpacked: installed, it would configure this machine at its next boot.
+for_provisioning() {
+    packages ansible-core python3-{configobj,jinja2,jsonpatch,jsonschema,netifaces,oauthlib,requests,serial,yaml}
+    unpack cloud-init cloud-init usr/bin/cloud-init
 }
 
 for_kafka() {

@@ -6,6 +6,7 @@ mod connectors;
 mod dns;
 mod encryption;
 mod entry_point;
+mod groups;
 mod joining;
 mod membership;
 pub(crate) mod moved_server;
