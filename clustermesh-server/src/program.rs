@@ -249,6 +249,10 @@ fn load(arguments: &RunArguments) -> Result<Config, String> {
     if !arguments.check_config {
         // The server's certificate may have expired while it was off. This renews it.
         drop(crate::trust::Files::open(&config));
+        // Each agent has a connection, and some container runtimes allow only 1,024 open files.
+        if let Err(error) = clustermesh_process::raise_file_limit() {
+            tracing::warn!(%error, "cannot raise the limit of open files; a large cluster may run out of connections");
+        }
     }
     crate::certificates::check(&config)
         .map_err(|reason| format!("{}: {reason}", arguments.config.display()))?;
