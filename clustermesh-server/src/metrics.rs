@@ -221,7 +221,7 @@ metrics! {
         identities_limit: Gauge,
         /// Allocated and quarantined identities of the namespace that has the most; on the leader only
         identities_of_largest_namespace: Family<NamespaceLabels, Gauge>,
-        /// Pod CIDRs of nodes and VMs, in the family with the lower limit; on the leader only
+        /// Node-sized blocks that nodes and VMs use, in the family with the lower limit; on the leader only
         pod_cidrs_allocated: Gauge,
         /// Pod CIDRs that the ranges of that family hold; on the leader only
         pod_cidrs_limit: Gauge,
