@@ -237,7 +237,9 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     };
     let status = wait_until_member(&config, agent, limit, &mut patience).await?;
     println!("{}", greeting(&member, &status));
-    crate::status::warn_of(&status, &VM_UNENCRYPTED);
+    if crate::status::warn_of(&status, &VM_UNENCRYPTED) && needs_encryption {
+        println!("{}", nat_needs_encryption(&member.seen_address));
+    }
     crate::routes::show(&status).await;
     if let Some(text) = reduced_mode(&status) {
         println!("{text}");

@@ -38,10 +38,12 @@ pub async fn run(config: &Config, output: Output) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints the agent's conditions of one kind, also pending ones.
-pub fn warn_of(status: &AgentStatusResponse, kind: &Kind) {
-    let conditions = released::of_agent(status);
-    for condition in conditions.iter().filter(|found| kind.matches(found)) {
+/// Prints the agent's conditions of one kind, also pending ones. Returns whether there are any.
+pub fn warn_of(status: &AgentStatusResponse, kind: &Kind) -> bool {
+    let mut conditions = released::of_agent(status);
+    conditions.retain(|found| kind.matches(found));
+    for condition in &conditions {
         println!("Warning: {condition}\n  Remedy: {}", condition.remedy);
     }
+    !conditions.is_empty()
 }

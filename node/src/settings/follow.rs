@@ -76,9 +76,12 @@ impl Step<'_> {
     /// Stores the best state that works. Returns whether that changes the values in force.
     fn take(&self, offer: &str, found: &mut Vec<Condition>) -> anyhow::Result<bool> {
         let config = &*self.node.config;
-        let offered = shared::written(offer)
+        let mut offered = shared::written(offer)
             .context("enrolment.agent_settings of the server")?
             .values;
+        if self.now.is_connector() {
+            leave_out_own_cluster(&mut offered, &config.cluster);
+        }
         let text = std::fs::read_to_string(&config.file)
             .with_context(|| format!("cannot read {}", config.file.display()))?;
         let file =
@@ -169,6 +172,19 @@ impl Step<'_> {
         let far =
             nodes.find(|(_, address)| !networks.iter().any(|network| network.contains(*address)));
         far.map(|(name, _)| name)
+    }
+}
+
+/// The servers turn the own cluster on for VMs. A connector encrypts there anyway, and a restart for it would stop its traffic.
+fn leave_out_own_cluster(offered: &mut Values, cluster: &str) {
+    const KEY: &str = "encryption.clusters";
+    let clusters = offered.get(KEY).map(|text| text.parse::<toml::Value>());
+    if let Some(Ok(toml::Value::Table(mut clusters))) = clusters {
+        clusters.remove(cluster);
+        match clusters.is_empty() {
+            true => offered.remove(KEY),
+            false => offered.insert(KEY.to_owned(), toml::Value::Table(clusters).to_string()),
+        };
     }
 }
 

@@ -52,7 +52,7 @@ fn raise(mismatch: Mismatch, object: String) -> Condition {
         ),
         Mismatch::KeylessAtHome => (
             &VM_UNENCRYPTED,
-            "encryption is off there, so a VM exchanges clear text with it",
+            "encryption is off there, so a VM exchanges clear text with it, or from behind NAT cannot reach it",
         ),
         Mismatch::DemandsKey => (
             &STRICT_CUTS_OFF,

@@ -77,6 +77,8 @@ async fn a_machine_behind_a_nat_is_reached_through_its_own_connection() {
     };
     let mut lab = Lab::running(config).await.unwrap();
     lab.cluster_mut(0).open_enrolment().await.unwrap();
+    let off = "[encryption]\nmode = \"off\"\n";
+    lab.cluster_mut(0).set_agent_settings(off).await.unwrap();
     let a = lab.cluster(0);
     let nat = Nat::before(&lab, a.node(1), Ports::Changed).await.unwrap();
     a.apply(&workload("web", "web")).await.unwrap();

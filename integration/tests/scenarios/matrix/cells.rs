@@ -12,7 +12,7 @@ use Trait::*;
 pub enum Feature {
     WireGuard,
     NativeRouting,
-    /// Of cluster `a`. WireGuard then encrypts only between the clusters.
+    /// Of cluster `a`. WireGuard then encrypts only between the clusters, and to the VM.
     Chaining,
     KubeProxyReplacement,
     Dsr,

@@ -98,7 +98,9 @@ pub fn promise(plan: Plan, cell: Cell) -> Promise {
     let is_between_hosts = !sender.is_pod() && server.has(HostNetwork);
     // vms.md, "Behind NAT": its traffic is encrypted whatever `mode` says.
     let has_nat = plan.has(VmBehindNat) && [sender, server].contains(&VM);
-    let is_covered = crosses_clusters || has_nat || !plan.has(Chaining) && !is_between_hosts;
+    // vms.md, "Encryption"
+    let is_covered_within = !plan.has(Chaining) || [sender, server].contains(&VM);
+    let is_covered = crosses_clusters || has_nat || is_covered_within && !is_between_hosts;
     let mut promise = Promise {
         sender,
         connects: is_own_node || may_leave && is_admitted && !lacks_mtls,
