@@ -66,6 +66,7 @@ pub(crate) fn message(bytes: &[u8]) -> bool {
     let more = MoreNames {
         vms: [("east".to_owned(), [vm].into())].into(),
         cluster: Some(cluster),
+        is_domain_of_host: false,
     };
     let mut is_read = false;
     for (names, by_udp) in [(Some(&names), true), (Some(&names), false), (None, true)] {

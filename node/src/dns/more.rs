@@ -15,7 +15,7 @@ use tracing::debug;
 use super::config::{Dns, PORT_DEFAULT};
 use super::forward::{self, ForwardError, Forwarder};
 use super::listen::Client;
-use super::{MORE_NAMES_FILE, RESOLVED_ADDRESS, RESOLVED_CONF};
+use super::{MORE_NAMES_FILE, RESOLVED_ADDRESS, RESOLVED_CONF, ResolvConf};
 use crate::contract::node::Node;
 
 /// The host's own names in the cluster's domain wait no longer for the cluster's DNS server.
@@ -33,15 +33,20 @@ impl More {
         let domain = Some(node.config.section::<Dns>().cluster_domain.clone())
             .filter(|domain| !domain.is_empty() && node.config.machine.is_some());
         // Without the file, these names are unknown until the records are listed.
-        let stored = node.files.read_or_default(MORE_NAMES_FILE);
-        let mut names: MoreNames = stored.unwrap_or_default();
+        let stored: Option<MoreNames> = node.files.read(MORE_NAMES_FILE).unwrap_or_default();
+        // `join` notes the host's use of the domain in the configuration, but those of earlier releases did not.
+        let is_domain_of_host = stored.as_ref().is_none_or(|held| held.is_domain_of_host)
+            && domain.as_deref().is_some_and(is_searched);
+        let mut names = stored.unwrap_or_default();
+        let is_stored = names.is_domain_of_host == is_domain_of_host;
+        names.is_domain_of_host = is_domain_of_host;
         names
             .cluster
             .take_if(|held| Some(&held.domain) != domain.as_ref());
         Self {
             names: RwLock::new(names),
             domain,
-            is_stored: true.into(),
+            is_stored: is_stored.into(),
         }
     }
 
@@ -68,7 +73,8 @@ impl More {
         cluster: &str,
         services: impl IntoIterator<Item = (&'a ServiceName, &'a ServiceDeclaration)>,
     ) {
-        let Some(domain) = &self.domain else {
+        let is_ours = |_: &&String| !self.names.read().is_domain_of_host;
+        let Some(domain) = self.domain.as_ref().filter(is_ours) else {
             return;
         };
         let backends = |name: &ServiceName, declaration: &ServiceDeclaration| {
@@ -119,6 +125,11 @@ impl More {
         let with_port = |address| SocketAddr::new(address, PORT_DEFAULT);
         Some(servers.into_iter().map(with_port).collect())
     }
+}
+
+fn is_searched(domain: &str) -> bool {
+    let text = std::fs::read_to_string(forward::RESOLV_CONF).unwrap_or_default();
+    ResolvConf::parse(&text).searches_services(domain)
 }
 
 /// Replaces systemd-resolved by its own upstream servers. It sends the cluster's domain to this agent, so the query would loop.

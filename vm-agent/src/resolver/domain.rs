@@ -37,10 +37,7 @@ pub fn leave_to_host(text: String) -> anyhow::Result<String> {
 
 /// A file that names the agent may have got the domain for the mesh's sake.
 fn searches_services(resolv_conf: &str, domain: &str) -> bool {
-    let end = format!(".svc.{domain}");
-    let search = ResolvConf::parse(resolv_conf).search;
-    let is_below = |entry: &String| format!(".{}", entry.trim_end_matches('.')).ends_with(&end);
-    !resolv_conf.contains(super::MARK) && search.iter().any(is_below)
+    !resolv_conf.contains(super::MARK) && ResolvConf::parse(resolv_conf).searches_services(domain)
 }
 
 /// Says which names work.

@@ -1,7 +1,7 @@
 //! Services by their names in the cluster's own domain, and VMs by theirs.
 
 use anyhow::{Context as _, Result, ensure};
-use clustermesh_integration::lab::machine::Machine;
+use clustermesh_integration::lab::machine::{Machine, START};
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
@@ -92,6 +92,13 @@ async fn vms_resolve_the_clusters_domain_without_taking_it_and_have_names() -> R
             machines.push(machine);
         }
 
+        // An earlier release has left neither the key nor the file. Its VM keeps the domain after the upgrade.
+        let as_upgraded = "pid=$(cat /run/clustermesh-vm.pid); kill -KILL $pid
+            while [ -e /proc/$pid/exe ]; do sleep 0.1; done
+            sed -i /^cluster_domain/d /etc/clustermesh/vm.toml; rm -f /var/lib/clustermesh/vm/more-names.json";
+        machines[2].paste(as_upgraded).await?;
+        machines[2].paste(START).await?;
+
         let listed = a.machines().await?;
         let first = listed.iter().find(|vm| vm["name"] == "db-1");
         let first = first.and_then(|vm| vm["addresses"][0].as_str());
@@ -99,6 +106,7 @@ async fn vms_resolve_the_clusters_domain_without_taking_it_and_have_names() -> R
         for machine in &machines {
             until_resolves(machine, "db-1.a.vm.clusterset.local", first).await?;
         }
+        until_resolves(&machines[2], "plain.shop.svc.cluster.local", "192.0.2.3").await?;
         let _vm_serves = machines[0].serve(80)?;
         b.apply(&workload("client", "client")).await?;
         let remote = b.node(0).add_pod(NAMESPACE, "client").await?;

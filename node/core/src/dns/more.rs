@@ -21,6 +21,8 @@ pub struct MoreNames {
     pub vms: VmNames,
     /// Only a VM has them, because pods ask their cluster's DNS server.
     pub cluster: Option<ClusterNames>,
+    /// The host searched the cluster's domain before an agent first answered there, so it keeps those names.
+    pub is_domain_of_host: bool,
 }
 
 /// The Services of the own cluster, named as Kubernetes does. Other names in that domain are not ours, because the host may

@@ -52,6 +52,14 @@ impl ResolvConf {
         }
     }
 
+    /// Whether it searches for Kubernetes' Services in a cluster's `domain`, as a pod's does.
+    #[must_use]
+    pub fn searches_services(&self, domain: &str) -> bool {
+        let end = format!(".svc.{domain}");
+        let mut entries = self.search.iter().map(|entry| entry.trim_end_matches('.'));
+        entries.any(|entry| format!(".{entry}").ends_with(&end))
+    }
+
     /// The full names that a lookup of `name` tries, in their order.
     #[must_use]
     pub fn candidates(&self, name: &str) -> Vec<String> {

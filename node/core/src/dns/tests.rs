@@ -451,6 +451,7 @@ fn vms_have_names_and_the_clusters_domain_has_only_known_services() {
     let more = MoreNames {
         vms: [("west".to_owned(), [vm].into())].into(),
         cluster: Some(cluster.clone()),
+        is_domain_of_host: false,
     };
     let query = |name: &str| stub::query(7, name, false).unwrap();
     for (name, expected) in [
