@@ -63,7 +63,7 @@ pub struct Config {
     /// rights there. Loopback only; absent: none.
     #[serde(default, deserialize_with = "address::deserialize_some")]
     pub listen_client_clear: Option<SocketAddr>,
-    /// TCP and UDP port for an entry point. It admits peers, and VMs while those may join. Absent: none.
+    /// TCP and UDP port for an entry point. It admits peers, and VMs with `enrolment.entry_point`. Absent: none.
     #[serde(default, deserialize_with = "address::deserialize_some")]
     pub listen_entry: Option<SocketAddr>,
     /// Peers with `relay` may reach each other through this server.
@@ -339,7 +339,7 @@ impl Config {
         let admits = self
             .enrolment
             .as_ref()
-            .is_some_and(|section| section.machines);
+            .is_some_and(|section| section.machines && section.entry_point);
         admits && self.listen_entry.is_some()
     }
 

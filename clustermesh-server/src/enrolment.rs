@@ -102,7 +102,7 @@ impl Shared {
 }
 
 /// Adds the calls of certificate holders to the client port and binds the port of those who have none yet. `None` where
-/// the configuration has no enrolment. While machines may join, the entry port gets the same service.
+/// the configuration has no enrolment. With `enrolment.entry_point`, the entry port gets the same service.
 ///
 /// # Errors
 /// The authority or the certificate cannot be used, or the address is taken.

@@ -29,9 +29,9 @@ pub struct EnrolmentSection {
     pub next_ca_cert: Option<PathBuf>,
     /// PEM file with its key, readable for its owner only.
     pub next_ca_key: Option<PathBuf>,
-    /// How machines reach `listen_enrolment` or `listen_entry`, `https://HOST:PORT`; default: `listen_enrolment`, if that is one address.
+    /// How machines reach `listen_enrolment`, `https://HOST:PORT`; default: `listen_enrolment`, if that is one address.
     pub url: Option<String>,
-    /// `advertise.endpoints` lead to `listen_entry`. Join commands then have the first one in place of `url`, and machines follow their changes.
+    /// Machines may also join at `listen_entry`, to which `advertise.endpoints` lead. Join commands then have the first one in place of `url`.
     #[serde(default)]
     pub entry_point: bool,
     /// The program `clustermesh-vm`, which machines fetch from here.

@@ -20,12 +20,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::rustls::server::Acceptor;
+use tokio_rustls::server::TlsStream;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tower::ServiceExt;
 use tracing::debug;
 
 use super::{ByEntryPort, CameFrom, Shared, line};
+use crate::connections::pending::{Evicted, PendingConnection};
 use crate::connections::tcp;
 
 /// Path of the program.
@@ -46,6 +48,8 @@ const LONG_DOWNLOADS_MAX: usize = 512;
 const LONG_DOWNLOADS_OF_ONE_ADDRESS_MAX: usize = 64;
 /// Calls of one connection at once.
 const STREAMS_MAX: u32 = 4;
+/// Buffer of a connection at the entry port. Strangers can begin downloads there, and read nothing.
+const ENTRY_BUFFER_BYTES: usize = 32 << 10;
 /// Headers of one request.
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
 
@@ -112,13 +116,28 @@ impl EntryEnrolment {
         }
     }
 
-    /// Serves a connection from which nothing was read yet. It counts against the limit of `host`.
-    pub async fn serve(&self, stream: TcpStream, remote: SocketAddr, host: IpAddr) {
+    /// Serves a connection from which nothing was read yet. A newcomer may displace it during the handshake, and
+    /// afterwards it counts against the limit of `host`.
+    pub async fn serve(
+        &self,
+        stream: TcpStream,
+        remote: SocketAddr,
+        host: IpAddr,
+        (pending, mut evicted): (PendingConnection, Evicted),
+    ) {
+        let shaken = tokio::select! {
+            shaken = self.handler.shake_hands(stream, remote) => shaken,
+            () = evicted.told() => None,
+        };
+        drop(pending);
+        let Some(tls) = shaken else {
+            return;
+        };
         let Ok(_permit) = self.permits.take(Some(host)) else {
             self.handler.shared.metrics.connections_refused.inc();
             return;
         };
-        self.handler.connection(stream, remote).await;
+        self.handler.connection(tls, remote).await;
     }
 }
 
@@ -163,7 +182,11 @@ impl EnrolmentPort {
         );
         let connection = |stream, remote| {
             let handler = Arc::clone(&self.handler);
-            async move { handler.connection(stream, remote).await }
+            async move {
+                if let Some(tls) = handler.shake_hands(stream, remote).await {
+                    handler.connection(tls, remote).await;
+                }
+            }
         };
         listener.serve(&drain, connection).await;
     }
@@ -185,7 +208,11 @@ impl Handler {
         })
     }
 
-    async fn connection(self: &Arc<Self>, stream: TcpStream, remote: SocketAddr) {
+    async fn shake_hands(
+        &self,
+        stream: TcpStream,
+        remote: SocketAddr,
+    ) -> Option<TlsStream<TcpStream>> {
         if let Err(error) = tcp::prepare(&stream) {
             debug!(%remote, %error, "TCP options");
         }
@@ -201,18 +228,16 @@ impl Handler {
                 .into_stream(pinned.unwrap_or_else(|| self.tls.config()))
                 .await
         };
-        let tls = match timeout(HANDSHAKE_TIMEOUT, handshake).await {
-            Ok(Ok(tls)) => tls,
-            Ok(Err(error)) => {
-                self.shared.metrics.handshakes_failed.inc();
-                debug!(%remote, %error, "TLS handshake on the enrolment port");
-                return;
-            }
-            Err(_) => {
-                self.shared.metrics.handshakes_failed.inc();
-                return;
-            }
-        };
+        match timeout(HANDSHAKE_TIMEOUT, handshake).await {
+            Ok(Ok(tls)) => return Some(tls),
+            Ok(Err(error)) => debug!(%remote, %error, "TLS handshake on the enrolment port"),
+            Err(_) => debug!(%remote, "TLS handshake on the enrolment port timed out"),
+        }
+        self.shared.metrics.handshakes_failed.inc();
+        None
+    }
+
+    async fn connection(self: &Arc<Self>, tls: TlsStream<TcpStream>, remote: SocketAddr) {
         let is_download = AtomicBool::new(false);
         let service = service_fn(|request: Request<Incoming>| {
             let this = Arc::clone(self);
@@ -221,7 +246,14 @@ impl Handler {
             }
             async move { Ok::<_, Infallible>(this.answer(request, remote).await) }
         });
-        let builder = builder();
+        let mut builder = builder();
+        if self.is_at_entry_port {
+            builder.http1().max_buf_size(ENTRY_BUFFER_BYTES);
+            builder
+                .http2()
+                .max_concurrent_streams(1)
+                .max_send_buf_size(ENTRY_BUFFER_BYTES);
+        }
         let connection = builder.serve_connection(TokioIo::new(tls), service);
         let limit = self.lives.end(holder(remote), &is_download);
         tokio::select! {

@@ -15,8 +15,8 @@ use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use tonic::body::Body;
 
-/// Read from the file at once.
-const CHUNK_BYTES: usize = 256 << 10;
+/// Read from the file at once. Each stalled download holds a few.
+const CHUNK_BYTES: usize = 32 << 10;
 
 /// The file, if the configuration names one.
 #[derive(Debug)]

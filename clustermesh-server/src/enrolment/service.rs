@@ -195,21 +195,50 @@ impl EnrolmentService {
         self.certificate(request, admitted, self.of_machines(), "as a connector")
     }
 
+    fn redemption(
+        &self,
+        token: &str,
+        node: &str,
+        request: &SigningRequest,
+    ) -> Result<Redemption, EnrolmentError> {
+        let token: JoinToken = token.parse().map_err(|_| EnrolmentError::UnknownToken)?;
+        Ok(Redemption {
+            secret_sha256: hex::encode(Sha256::digest(token.secret.as_bytes())),
+            cluster: token.cluster,
+            token: token.id,
+            key_sha256: key_sha256(request),
+            certificate_expires_unix_ms: self.expiry(SystemTime::now()),
+            node: node.to_owned(),
+        })
+    }
+
+    /// Whether this replica's own records know the token's secret or the key. Neither can be guessed.
+    fn is_known(&self, proof: Option<&Proof>, node: &str, signing_request: &[u8]) -> bool {
+        let Ok(request) = SigningRequest::from_der(signing_request) else {
+            return false;
+        };
+        let (now, away_ms_max) = (clustermesh_raft::wall_clock(), self.away_ms_max());
+        let planned = self.shared.store.read(|state| match proof {
+            Some(Proof::Token(token)) => {
+                let asked = self.redemption(token, node, &request)?;
+                plan_redeem(&StateReader(state), &self.shared.settings, &asked, now)
+            }
+            Some(Proof::KnownKey(true)) => {
+                let key = key_sha256(&request);
+                plan_return(&StateReader(state), node, &key, now, away_ms_max, now)
+            }
+            _ => Err(EnrolmentError::UnknownToken),
+        });
+        !planned.is_err_and(|error| is_failure(&CommitError::Refused(error)))
+    }
+
     async fn redeem(
         &self,
         token: &str,
         node: String,
         request: &SigningRequest,
     ) -> Result<Admitted, EnrolmentRefusal> {
-        let token: JoinToken = token.parse().map_err(|_| EnrolmentError::UnknownToken)?;
-        let asked = Redemption {
-            secret_sha256: hex::encode(Sha256::digest(token.secret.as_bytes())),
-            cluster: token.cluster,
-            token: token.id,
-            key_sha256: key_sha256(request),
-            certificate_expires_unix_ms: self.expiry(SystemTime::now()),
-            node: node.clone(),
-        };
+        let asked = self.redemption(token, &node, request)?;
         let settings = Arc::clone(&self.shared.settings);
         let plan = move |reader: &dyn Reader, now| plan_redeem(reader, &settings, &asked, now);
         let done = self.shared.planner.commit(plan).await;
@@ -514,7 +543,10 @@ impl Enrolment for EnrolmentService {
         let wait = failures
             .lock()
             .wait_seconds(from, clustermesh_raft::wall_clock());
-        if let Some(seconds) = wait {
+        // A load balancer may give all machines the address of one that guesses.
+        if let Some(seconds) = wait
+            && !(by_entry_point && self.is_known(proof.as_ref(), &node, &signing_request))
+        {
             return Err(Status::resource_exhausted(format!(
                 "too many failed attempts from {from}; try again in {seconds} s"
             )));

@@ -47,11 +47,26 @@ async fn a_machine_gets_only_its_own_calls_and_only_while_machines_may_join() {
     let error = enrol(&pod, &files(&folder, "n1")).await.unwrap_err();
     assert!(error.to_string().contains("only machines"), "{error}");
 
-    cluster.stop().await;
-    cluster.extra = format!("{}machines = false\n", cluster.extra).leak();
-    cluster.restart(&pki).await;
-    let error = enrol(&asking(&made, "db-2"), &files(&folder, "db-2")).await;
-    assert_eq!(code(&error.unwrap_err()), None);
-    let error = renew(&client(entry, own.clone()), &own).await.unwrap_err();
-    assert_ne!(code(&error), Some(Code::Unimplemented), "{error}");
+    // A guesser must wait. A machine with a token does not, though it has the same address.
+    let (second, mut guess) = (files(&folder, "db-2"), asking(&made, "db-2"));
+    guess.proof = Proof::KnownKey(true);
+    for attempt in 0..11 {
+        let error = enrol(&guess, &second).await.unwrap_err();
+        assert_eq!(code(&error) == Some(Code::ResourceExhausted), attempt == 10);
+    }
+    enrol(&asking(&made, "db-2"), &second).await.unwrap();
+
+    let open = cluster.extra;
+    for closed in [
+        format!("{open}machines = false\n"),
+        open.replace("entry_point = true", ""),
+    ] {
+        cluster.stop().await;
+        cluster.extra = closed.leak();
+        cluster.restart(&pki).await;
+        let error = enrol(&asking(&made, "db-2"), &second).await.unwrap_err();
+        assert_eq!(code(&error), None, "{error}");
+        let error = renew(&client(entry, own.clone()), &own).await.unwrap_err();
+        assert_ne!(code(&error), Some(Code::Unimplemented), "{error}");
+    }
 }

@@ -1,4 +1,4 @@
-//! The entry port: the client port as the internet may see it. It admits peers, and machines while those may join.
+//! The entry port: the client port as the internet may see it. It admits peers, and machines if they may join there.
 //! Each role gets only its own calls, and a client without a certificate gets only enrolment.
 //!
 //! It shares no limit with the client port. Unfinished handshakes wait in separate pools, and displace only those of the same pool.
@@ -146,8 +146,7 @@ impl Entry {
                 return;
             };
             if hello.is_enrolling {
-                drop(begun);
-                return Box::pin(enrolment.serve(stream, remote, host)).await;
+                return Box::pin(enrolment.serve(stream, remote, host, begun)).await;
             }
         }
         let Some((tls, caller)) = shake_hands(shared, stream, remote, &mut begun.1).await else {
