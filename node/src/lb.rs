@@ -20,6 +20,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{broadcast, watch};
 
+use crate::base::config::Config;
 use crate::base::metrics::{Counters, metrics};
 use crate::contract::findings::{Findings, ServiceFindings};
 use crate::contract::node::Node;
@@ -64,6 +65,11 @@ pub struct LbFeature {
     /// Reports of the proxy. Each repeats with the next refusal, so some may be lost.
     refusals: broadcast::Sender<(SocketAddr, bool)>,
     metrics: LbMetrics,
+}
+
+/// Whether the agent answers at kube-proxy's health port. A VM never had one.
+pub(crate) const fn has_health_port(config: &Config) -> bool {
+    config.kube_proxy_replacement && config.machine.is_none()
 }
 
 impl LbFeature {

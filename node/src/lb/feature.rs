@@ -98,7 +98,7 @@ impl Feature for LbFeature {
             }
         }
         if self.node.config.kube_proxy_replacement {
-            if self.node.config.machine.is_none() {
+            if super::has_health_port(&self.node.config) {
                 let task = external::answer_probes(self.clone(), drain.clone());
                 drain.spawn("lb-node-health", task);
             }

@@ -74,8 +74,9 @@ struct Compiled {
 impl Compiled {
     fn is_stale(&self, node: &Node) -> bool {
         let now = || {
-            node.reconciler
-                .read(|snapshot| snapshot.own_traffic(POD_DEVICES))
+            node.reconciler.read(|snapshot| {
+                snapshot.own_traffic(POD_DEVICES, crate::lb::has_health_port(&node.config))
+            })
         };
         self.names_pods || (self.own_traffic.is_some() && self.own_traffic != now())
     }
@@ -352,8 +353,8 @@ fn compile_policies(
     server_ports.sort_unstable();
     server_ports.dedup();
     let exempts = is_own && model.has_default(ChangedDefault::HostPolicyExemptions)?;
-    let own_traffic =
-        (exempts || (is_own && policies.has_strict_peers)).then(|| model.own_traffic(POD_DEVICES));
+    let own_traffic = (exempts || (is_own && policies.has_strict_peers))
+        .then(|| model.own_traffic(POD_DEVICES, crate::lb::has_health_port(&node.config)));
     let mut passing = own_traffic.clone().unwrap_or_default();
     if !exempts {
         // Deny rules still need the ports of Services.

@@ -18,10 +18,10 @@ use crate::records::ServiceDeclaration;
 const BFD_PORTS: [u16; 2] = [3_784, 4_784];
 
 impl Model {
-    /// That traffic of this node. The mesh's packets come by `pod_devices`.
+    /// That traffic of this node. The mesh's packets come by `pod_devices`. With `has_health_port`, the agent answers at [`NODE_HEALTH_PORT`].
     #[must_use]
-    pub fn own_traffic(&self, pod_devices: &str) -> OwnTraffic {
-        let mut traffic = self.traffic_of_services(pod_devices);
+    pub fn own_traffic(&self, pod_devices: &str, has_health_port: bool) -> OwnTraffic {
+        let mut traffic = self.traffic_of_services(pod_devices, has_health_port);
         let OwnTraffic { coming, going, .. } = &mut traffic;
         going.extend([
             Rule::new().mark(MARK_MASK, &[PROBE_MARK]),
@@ -158,10 +158,11 @@ impl Model {
     }
 
     /// Health checks of load balancers, and the clients of other nodes' NodePorts whose backend is this host.
-    fn traffic_of_services(&self, pod_devices: &str) -> OwnTraffic {
+    fn traffic_of_services(&self, pod_devices: &str, has_health_port: bool) -> OwnTraffic {
         let declarations = self.services.declarations();
         let health_ports = declarations.filter_map(|(_, declared)| {
-            let of_node = (!declared.node_ports.is_empty()).then_some(NODE_HEALTH_PORT);
+            let of_node =
+                (has_health_port && !declared.node_ports.is_empty()).then_some(NODE_HEALTH_PORT);
             declared.health_port.or(of_node)
         });
         let health_ports = Vec::from_iter(BTreeSet::from_iter(health_ports));

@@ -39,7 +39,7 @@ fn accepts(model: &Model, packets: Rule) -> [bool; 2] {
         relay_port: None,
         server_ports: &[],
         dns_port: 53,
-        own_traffic: &model.own_traffic("cm_*"),
+        own_traffic: &model.own_traffic("cm_*", true),
         mode: HostMode::Drop,
     });
     let table = format!("{table:?}");
@@ -111,6 +111,8 @@ fn the_nodes_health_port_is_open_while_a_service_has_node_ports() {
         declare(&mut model, |declared| declared.node_ports = node_ports);
         let checks = Rule::new().ports(&[Tcp], Destination, &[10_256]);
         assert_eq!(accepts(&model, checks), [is_open, false]);
+        let depends_on_agent = model.own_traffic("cm_*", false) != model.own_traffic("cm_*", true);
+        assert_eq!(depends_on_agent, is_open);
     }
 }
 
@@ -152,11 +154,11 @@ fn node_ports_of_other_nodes_reach_this_host_by_a_set_that_follows_the_nodes() {
         .in_set(Source, Ip::V4, "health")
         .ports(&[Tcp], Destination, &[8_080]);
     assert_eq!(accepts(&model, clients.clone()), [false; 2]);
-    assert!(!model.own_traffic("cm_*").needs_health);
+    assert!(!model.own_traffic("cm_*", true).needs_health);
     model.apply(slice("east", "web-e", &[("192.0.2.1", Ready)]));
     assert_eq!(accepts(&model, clients), [true, false]);
 
-    let before = model.own_traffic("cm_*");
+    let before = model.own_traffic("cm_*", true);
     // This node, another one, and a VM.
     for number in [1, 2, 3_u8] {
         model.apply(Change::Node {
@@ -170,7 +172,7 @@ fn node_ports_of_other_nodes_reach_this_host_by_a_set_that_follows_the_nodes() {
             })),
         });
     }
-    assert!(before.needs_health && model.own_traffic("cm_*") == before);
+    assert!(before.needs_health && model.own_traffic("cm_*", true) == before);
     let (records, health) = (model.policies(), Some(model.health_addresses_since(None)));
     let expected = Set::addresses("health", Ip::V4, [parse("10.1.2.2")]);
     let sets = HostSets::new(records, "east", &[], [], health.clone()).sets();
