@@ -328,7 +328,13 @@ async fn expired_certificates_renew_but_revoked_forged_and_barred_ones_do_not() 
     // A known key gets one call, and another key under a known name gets none.
     let (admin, lapsed) = (pki.join("a/admin"), "h2,clustermesh-lapsed");
     assert!(version_page(a, &admin, "h2").await?.contains("200 OK"));
-    assert!(version_page(a, &admin, lapsed).await?.contains("404"));
+    // The server stores the keys that it has seen in the background, and closes the connection until then.
+    let page = until("the server knows the operator's key", || async {
+        let page = version_page(a, &admin, lapsed).await?;
+        Ok((!page.is_empty()).then_some(page))
+    })
+    .await?;
+    assert!(page.contains("404"), "{page}");
     let foreign = pki.join("foreign");
     a.make_authority(&foreign).await?;
     a.issue_operator_certificate_from(&foreign).await?;
