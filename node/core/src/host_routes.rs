@@ -201,7 +201,7 @@ mod tests {
             let routes = Vec::from_iter(host.iter().copied().map(route));
             let parts = settings.range_routes(&[range], &blocks, &routes);
             for address in (0..=255).map(|last| IpAddr::from([10, 1, 0, last])) {
-                let longest = |all: &[IpNetwork]| all.iter().filter(|of| of.contains(address)).map(|of| of.prefix()).max();
+                let longest = |all: &[IpNetwork]| all.iter().filter(|cidr| cidr.contains(address)).map(|cidr| cidr.prefix()).max();
                 // The blocks are in a table that comes first.
                 if longest(&blocks).is_none() {
                     let is_kept = longest(&settings.except).is_some() || longest(&host) >= Some(24);
@@ -210,9 +210,9 @@ mod tests {
             }
             prop_assert!(parts.iter().all(|part| !host.contains(part)));
             let conflicts = settings.conflicts(&blocks, &routes);
-            let claims = settings.except.iter().map(|of| (Claim::Exception(*of), *of));
-            let guarded = routes.iter().filter(|of| settings.guards(of));
-            for (claim, prefix) in claims.chain(guarded.map(|of| (Claim::Route(*of), of.destination))) {
+            let claims = settings.except.iter().map(|cidr| (Claim::Exception(*cidr), *cidr));
+            let guarded = routes.iter().filter(|route| settings.guards(route));
+            for (claim, prefix) in claims.chain(guarded.map(|route| (Claim::Route(*route), route.destination))) {
                 let named = conflicts.iter().find(|(found, _)| *found == claim);
                 prop_assert_eq!(named.is_some(), blocks.iter().any(|block| overlap(*block, prefix)));
                 prop_assert!(named.is_none_or(|(_, block)| overlap(*block, prefix)));

@@ -82,11 +82,13 @@ impl More {
             // As in Kubernetes, a headless Service has only its own cluster's pods in this domain.
             if model
                 .declared_service(name)
-                .is_some_and(|of| of.is_headless)
+                .is_some_and(|service| service.is_headless)
             {
                 found.retain(|backend| backend.cluster == cluster);
                 if !found.iter().any(|backend| backend.is_chosen) {
-                    found.iter_mut().for_each(|of| of.is_chosen = true);
+                    found
+                        .iter_mut()
+                        .for_each(|backend| backend.is_chosen = true);
                 }
             }
             found

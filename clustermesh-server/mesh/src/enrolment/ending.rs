@@ -110,8 +110,9 @@ pub fn plan_forget(
     now_unix_ms: i64,
 ) -> Result<Plan<bool>, EnrolmentError> {
     let downtime = Downtime::read(reader, now_unix_ms);
-    let is_due = machine(reader, node)
-        .is_some_and(|of| of.group().is_none() && overdue(reader, node, &of, &downtime).is_some());
+    let is_due = machine(reader, node).is_some_and(|record| {
+        record.group().is_none() && overdue(reader, node, &record, &downtime).is_some()
+    });
     plan_revoke_if(is_due, reader, settings, node)
 }
 

@@ -68,7 +68,10 @@ pub(super) fn publish(
         );
     }
     let admits_vms = config.listen_enrolment.is_some()
-        && config.enrolment.as_ref().is_some_and(|of| of.machines);
+        && config
+            .enrolment
+            .as_ref()
+            .is_some_and(|section| section.machines);
     let cluster = config.cluster.as_ref().map(|cluster| cluster.name.clone());
     let (has_file, cluster) = (path.is_some(), cluster.unwrap_or_default());
     move || {

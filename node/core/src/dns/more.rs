@@ -87,7 +87,7 @@ impl ClusterNames {
                 let named = service
                     .backends
                     .iter()
-                    .filter(|of| of.hostname == *hostname);
+                    .filter(|pod| pod.hostname == *hostname);
                 let found = Vec::from_iter(named.map(|backend| backend.address));
                 (!found.is_empty()).then_some(Found::Backends(found))
             }
