@@ -40,8 +40,13 @@ const RECEIVE_QUEUE_AT: usize = 4 + ID_BYTES + 4;
 const INFO: u16 = 2;
 /// Offset in a request of the bits that ask for attributes.
 const EXTENSIONS_AT: usize = 2;
-/// Offsets of `tcpi_last_data_recv` and `tcpi_last_ack_recv` (linux/tcp.h).
-const LAST_RECEIVED_AT: [usize; 2] = [52, 56];
+/// Offsets of `tcpi_retransmits`, `tcpi_last_data_sent`, `tcpi_last_data_recv` and `tcpi_last_ack_recv` (linux/tcp.h).
+const TIMEOUTS_AT: usize = 2;
+const DATA_SENT_AT: usize = 44;
+const DATA_RECEIVED_AT: usize = 52;
+const ACK_RECEIVED_AT: usize = 56;
+/// Retransmission timeouts in a row that a pause of five seconds causes.
+const TIMEOUTS_MAX: u8 = 4;
 /// Stands for any cookie.
 const NO_COOKIE: [u8; 8] = [0xff; 8];
 
@@ -58,7 +63,7 @@ pub struct ConnectedSocket {
     pub cookie: u64,
     /// Its `SO_MARK`.
     pub mark: u32,
-    /// Time since a TCP socket has received its last segment.
+    /// Time since a TCP socket has last received new data, or an acknowledgement of its own.
     pub quiet_ms: Option<u32>,
 }
 
@@ -324,15 +329,26 @@ fn receiver(protocol: u8, address: SocketAddr) -> SocketId {
     id
 }
 
+/// Reads [`ConnectedSocket::quiet_ms`] from a `tcp_info`.
+fn quiet_ms(info: &[u8]) -> Option<u32> {
+    let age_ms = |at| raw::number(info.get(at..at + 4), u32::from_ne_bytes);
+    let received_ms = age_ms(DATA_RECEIVED_AT)?;
+    if *info.get(TIMEOUTS_AT)? > TIMEOUTS_MAX {
+        return Some(received_ms);
+    }
+    // A host that no longer receives keeps retransmitting, and each such segment repeats an old acknowledgement.
+    let acknowledged_ms = age_ms(ACK_RECEIVED_AT)?.max(age_ms(DATA_SENT_AT)?);
+    Some(received_ms.min(acknowledged_ms))
+}
+
 /// Parses an answer.
 fn connected(protocol: u8, answer: &[u8]) -> Option<ConnectedSocket> {
     let id: SocketId = *answer.get(4..)?.first_chunk()?;
     // `INET_DIAG_MARK`, behind the `inet_diag_msg`.
     let mark = answer.get(72..).and_then(|all| crate::raw::find(all, 15));
     let info = answer.get(72..).and_then(|all| raw::find(all, INFO));
-    let age_ms = |at| raw::number(info?.get(at..at + 4), u32::from_ne_bytes);
     Some(ConnectedSocket {
-        quiet_ms: LAST_RECEIVED_AT.into_iter().filter_map(age_ms).min(),
+        quiet_ms: info.and_then(quiet_ms),
         mark: crate::raw::number(mark, u32::from_ne_bytes).unwrap_or(0),
         family: *answer.first()?,
         protocol,
@@ -414,6 +430,38 @@ mod tests {
         server.write_all(b"x").unwrap();
         client.peek(&mut [0]).unwrap();
         assert!(quiet_ms() <= sent.elapsed().as_millis() + slack_ms);
+    }
+
+    #[test]
+    fn only_progress_ends_the_quiet_of_a_connection() {
+        for (case, timeouts, [sent_ms, received_ms, ack_ms], expected_ms) in [
+            ("download", 0, [9_000, 10, 10], 10),
+            ("upload", 0, [5, 9_000, 10], 10),
+            ("paused upload", 4, [100, 9_000, 4_000], 4_000),
+            (
+                "waiting, with repeated segments",
+                0,
+                [9_100, 9_000, 10],
+                9_000,
+            ),
+            (
+                "sending, with repeated segments",
+                5,
+                [100, 9_000, 10],
+                9_000,
+            ),
+        ] {
+            let mut info = [0; 60];
+            info[TIMEOUTS_AT] = timeouts;
+            for (at, age_ms) in [
+                (DATA_SENT_AT, sent_ms),
+                (DATA_RECEIVED_AT, received_ms),
+                (ACK_RECEIVED_AT, ack_ms),
+            ] {
+                info[at..at + 4].copy_from_slice(&u32::to_ne_bytes(age_ms));
+            }
+            assert_eq!(quiet_ms(&info), Some(expected_ms), "{case}");
+        }
     }
 
     #[test]

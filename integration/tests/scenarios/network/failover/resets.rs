@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clustermesh_integration::lab::LabConfig;
 use clustermesh_integration::lab::cluster::Cluster;
+use clustermesh_integration::lab::host::sh;
 use clustermesh_integration::promise;
 use clustermesh_integration::scenario::{NAMESPACE, WAIT, until};
 use clustermesh_integration::traffic::dial::now_ms;
@@ -14,7 +15,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
 use super::clients::{BOTH, Clients, Kind};
-use super::world::{NODE_MS_MAX, PORT, World, service};
+use super::world::{BEFORE, NODE_MS_MAX, PORT, World, service};
 
 /// With default settings, applications work again within this time.
 pub const DEFAULT_MS_MAX: u64 = 15_000;
@@ -154,6 +155,42 @@ async fn a_restart_of_the_agent_does_not_delay_a_reset() -> anyhow::Result<()> {
     assert!(waited_ms < 10_000, "the new agent took {waited_ms} ms");
     promise::check("connections are reset by default", took_ms, DEFAULT_MS_MAX)?;
     drop(pod);
+    world.remove().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retransmissions_of_a_node_that_receives_nothing_do_not_delay_a_reset() -> anyhow::Result<()>
+{
+    let world = World::new(LabConfig::one_cluster(2)?, "none", &[(0, 0), (0, 1)]).await;
+    let a = world.lab.cluster(0);
+    let pod = a.node(0).add_pod(NAMESPACE, "client").await?;
+    let vip = a.service_address(NAMESPACE, "web", false).await?;
+    let client = (Kind::Pod, SocketAddr::new(vip.parse()?, 80));
+    let tool = || {
+        let mut command = pod.traffic_command();
+        command.args(["idle", "--to", &client.1.to_string()]);
+        command
+    };
+    let mut idle = Idle::to(tool, BOTH[1]).await;
+    // Each request acknowledges the last echo, so the backend is left with one to retransmit.
+    let backend = format!("{}:{PORT}", world.server(BOTH[1]).1.address(false)?);
+    let stream = pod.start("stream", &["stream", "--to", &backend]).await?;
+    tokio::time::sleep(BEFORE).await;
+    let event_ms = now_ms();
+    let cut = format!(
+        "-n {} qdisc add dev {} root pfifo limit 0",
+        a.router_netns(),
+        a.node(1).name()
+    );
+    sh("tc", &Vec::from_iter(cut.split(' '))).await?;
+    idle.until_reset(&client).await;
+    promise::check(
+        "connections are reset by default",
+        now_ms() - event_ms,
+        DEFAULT_MS_MAX,
+    )?;
+    drop((stream, pod));
     world.remove().await;
     Ok(())
 }

@@ -37,7 +37,7 @@ pub struct Connection {
     pub via: Via,
     /// The backend's real address.
     pub backend: IpAddr,
-    /// Time since its last segment from the backend; `None` if that is unknown.
+    /// Time since the backend has last sent new data on it, or acknowledged some; `None` if that is unknown.
     pub quiet_ms: Option<u32>,
 }
 
