@@ -210,6 +210,9 @@ fn serve(arguments: &RunArguments) -> ExitCode {
             );
             return ExitCode::from(EXIT_BAD_CONFIGURATION);
         }
+        for warning in config.taken_ranges() {
+            eprintln!("{}: warning: {warning}", arguments.config.display());
+        }
         println!("{}: the configuration is good", arguments.config.display());
         return ExitCode::SUCCESS;
     }

@@ -88,6 +88,29 @@ impl PeerConfig {
 }
 
 impl Config {
+    /// Warnings for accepted ranges that lie within this cluster's own. They are no errors, because the server maps such pods.
+    #[must_use]
+    pub fn taken_ranges(&self) -> Vec<String> {
+        let own = self.cluster.iter().flat_map(|cluster| {
+            let pods = cluster.pod_cidr_v4.iter().chain(&cluster.pod_networks);
+            pods.chain(&cluster.service_cidr_v4)
+        });
+        let mut warnings = Vec::new();
+        for (index, peer) in self.peers.iter().enumerate() {
+            for range in peer.accepted_pod_cidrs.iter().flatten() {
+                if let IpNetwork::V4(range) = *range
+                    && let Some(taken) = own.clone().find(|own| range.is_subnet_of(**own))
+                {
+                    warnings.push(format!(
+                        "peers[{index}].accepted_pod_cidrs: this cluster uses {taken}, so the pods of {} cannot keep addresses in {range}: remove that entry",
+                        peer.name
+                    ));
+                }
+            }
+        }
+        warnings
+    }
+
     pub(super) fn check_peers(&self) -> Result<(), (String, String)> {
         if self.peers.len() > MAX_PEERS {
             return Err(fault(

@@ -70,6 +70,19 @@ fn an_accepted_range_must_be_able_to_cover_a_pod_range() {
 }
 
 #[test]
+fn an_accepted_range_within_our_own_gets_a_warning() {
+    for (accepted, expected) in [
+        ("10.1.0.0/16", 1),
+        ("10.101.4.0/24", 1),
+        ("10.2.0.0/16", 0),
+        ("10.0.0.0/8", 0),
+    ] {
+        let config = load(&format!("{GOOD}accepted_pod_cidrs = ['{accepted}']")).unwrap();
+        assert_eq!(config.taken_ranges().len(), expected, "{accepted}");
+    }
+}
+
+#[test]
 fn a_small_file_gets_the_defaults() {
     let config = load(GOOD).unwrap();
     assert_eq!(config.listen_client.port(), 2379);
