@@ -66,7 +66,7 @@ pub fn no_quorum() -> Condition {
 
 fn of_node(status: &MeshStatusResponse, silence: &Silence, node: &NodeStatus) -> Vec<Condition> {
     let mut found = Vec::new();
-    let is_connected = node.state() == node_status::State::Connected;
+    let is_connected = node.state() == node_status::State::Connected && !node.is_overdue;
     let witnesses = silence.silent_to(&status.cluster, &node.node);
     match (
         is_connected,
@@ -89,6 +89,9 @@ fn of_node(status: &MeshStatusResponse, silence: &Silence, node: &NodeStatus) ->
                     .raise("", cause)
                     .with_remedy(diagnosis.remedy),
             );
+        }
+        (false, true, None) if node.is_overdue => {
+            found.push(AGENT_DISCONNECTED.raise("", "the agent has missed a heartbeat"));
         }
         (false, true, None) => {
             found.push(AGENT_DISCONNECTED.raise("", "the agent is not connected"))

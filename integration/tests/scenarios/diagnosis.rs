@@ -9,7 +9,10 @@ mod table;
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
-use clustermesh_integration::lab::Lab;
+use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::promise;
+use clustermesh_integration::scenario::until;
+use clustermesh_integration::traffic::dial::now_ms;
 
 use scene::Scene;
 use table::Table;
@@ -99,4 +102,26 @@ fn the_tables_demand_the_right_cause_for_nine_faults_in_ten() -> Result<()> {
     println!("{missed} of {faults} faults get a wrong cause");
     ensure!(faults >= 30 && missed * 10 <= faults);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_misses_a_node_that_no_other_node_probes() -> Result<()> {
+    Lab::within(LabConfig::one_cluster(1)?, async |lab| {
+        lab.start().await?;
+        let cluster = lab.cluster(0);
+        let is_missed = || async {
+            let printed = cluster.run_cli(&["status"]).await?;
+            anyhow::Ok(printed.contains("agent-disconnected"))
+        };
+        cluster.wait_converged().await?;
+        ensure!(!is_missed().await?);
+        cluster.power_off_node(0).await?;
+        let cut_ms = now_ms();
+        until("status misses the node", || async {
+            Ok(is_missed().await?.then_some(()))
+        })
+        .await?;
+        promise::check("status misses a lone node", now_ms() - cut_ms, 12_000)
+    })
+    .await
 }

@@ -40,7 +40,7 @@ pub(super) fn find(
             PEER_CUT_OFF
                 .raise(object, path.finding())
                 .with_remedy(format!(
-                    "{}. The peer must also have this cluster in its [[peers]]",
+                    "check that its nodes run. If they do: {}. The peer must also have this cluster in its [[peers]]",
                     path.remedy()
                 )),
         );

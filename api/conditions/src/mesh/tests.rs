@@ -68,6 +68,9 @@ fn assert_found(code: &str, words: &str, cause: fn(&mut MeshStatusResponse)) {
 fn one_cause_makes_one_entry() {
     assert_eq!(find(&healthy()), Conditions::default());
     assert_found("no-quorum", "more than half", |status| status.stale = true);
+    assert_found("agent-disconnected", "heartbeat", |status| {
+        status.nodes[1].is_overdue = true;
+    });
     assert_found("peer-nodes-dead", "51871", |status| {
         _ = lose(status, "b", &["m2"])
     });

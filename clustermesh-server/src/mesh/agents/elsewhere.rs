@@ -245,6 +245,7 @@ fn session_from_wire(open: wire::OpenSession) -> (String, Session) {
         conditions: open.conditions,
         bgp_sessions: open.bgp_sessions,
         won_addresses: open.won_addresses,
+        is_overdue: open.is_overdue,
         ..Report::default()
     };
     let session = Session {
@@ -273,6 +274,7 @@ pub(super) fn session_to_wire(node: &str, instance_id: &str, report: &Report) ->
         conditions: report.conditions.clone(),
         bgp_sessions: report.bgp_sessions.clone(),
         won_addresses: report.won_addresses.clone(),
+        is_overdue: report.is_overdue,
     }
 }
 

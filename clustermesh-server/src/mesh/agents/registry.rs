@@ -385,6 +385,19 @@ impl Registry {
 }
 
 impl OpenSession {
+    /// Notes that the agent has missed a heartbeat, or is heard again.
+    pub fn set_overdue(&self, is_overdue: bool) {
+        let mut nodes = self.registry.inner.nodes.lock();
+        let version = nodes.next_version();
+        let entry = nodes.open.get_mut(&self.node);
+        if let Some(entry) = entry.filter(|entry| entry.serial == self.serial) {
+            (entry.version, entry.whole_version) = (version, version);
+            entry.report.is_overdue = is_overdue;
+        }
+        drop(nodes);
+        self.registry.bump_here();
+    }
+
     /// Takes a report.
     pub fn applied(&self, told: ReportApplied) {
         let ReportApplied {

@@ -46,6 +46,8 @@ pub struct Report {
     pub bgp_sessions: Vec<BgpSession>,
     /// LoadBalancer addresses that it wants from the cloud.
     pub won_addresses: Vec<String>,
+    /// Its agent has missed a heartbeat.
+    pub is_overdue: bool,
     /// The result of [`Self::missing`], which each Apply asks of every node.
     pub lacking: OnceLock<Capabilities>,
 }

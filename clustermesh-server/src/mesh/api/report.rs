@@ -210,6 +210,7 @@ fn node(shared: &Shared, recorded: RecordedNode) -> NodeStatus {
         problems: report.problems,
         conditions: report.conditions,
         handshake_failure: 0,
+        is_overdue: report.is_overdue,
         bgp_sessions: report.bgp_sessions,
         won_addresses: report.won_addresses,
         cloud_addresses: record

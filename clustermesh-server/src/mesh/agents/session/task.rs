@@ -373,8 +373,15 @@ impl SessionTask {
         let mut last = Instant::now();
         let mut membership = self.shared.membership.clone();
         membership.mark_changed();
+        let mut is_overdue = false;
         let end = loop {
-            let deadline = last + open.ttl;
+            // Heartbeats come three times in a time to live. A cluster's only node has no witness that would miss it sooner.
+            let deadline = last
+                + if is_overdue {
+                    open.ttl
+                } else {
+                    open.ttl * 3 / 5
+                };
             tokio::select! {
                 biased;
                 // First: what an agent said before its newer session must not undo what it says there.
@@ -403,11 +410,19 @@ impl SessionTask {
                 },
                 request = timeout_at(deadline, requests.message()), if pending.len() < SESSION_QUEUE_MESSAGES => {
                     let message = match request {
-                        Err(_) => break End::Silent,
+                        Err(_) if is_overdue => break End::Silent,
+                        Err(_) => {
+                            is_overdue = true;
+                            open.session.set_overdue(true);
+                            continue;
+                        }
                         Ok(Ok(Some(request))) => request.message,
                         Ok(Ok(None) | Err(_)) => break End::Disconnected,
                     };
                     last = Instant::now();
+                    if std::mem::take(&mut is_overdue) {
+                        open.session.set_overdue(false);
+                    }
                     match self.take(open, message).await {
                         Ok(Some(outcome)) => pending.push_back(outcome),
                         Ok(None) => {}
