@@ -149,7 +149,8 @@ async fn admitted(asking: &Enrolling, patience: &mut Patience) -> anyhow::Result
                 patience.wait(error).await?;
                 // While the server was down, nothing showed whether the proxy leads there.
                 dial::use_proxy(None);
-                proxy::choose(&asking.url).await;
+                // The first choice has found a path, so a failure here is the server's outage.
+                let _ = proxy::choose(&asking.url).await;
                 continue;
             }
             // A group's member that was off for long has been revoked, and its boot script runs the line again.
@@ -189,7 +190,7 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
         node,
         proof,
     };
-    proxy::choose(&asking.url).await;
+    proxy::choose(&asking.url).await?;
     let mut patience = Patience::new(Duration::from_secs(args.wait_seconds.into()));
     if let Some(text) = member::unchanged(args, &asking, config_path, &mut patience).await? {
         println!("{text}");

@@ -2,8 +2,10 @@
 //!
 //! The choice holds for this process, and `join` writes it into the configuration: a service has not the shell's environment.
 
+use std::io;
 use std::time::Duration;
 
+use anyhow::bail;
 use clustermesh_api::v1::EnrolResponse;
 use clustermesh_client::enrolment::{Enrolling, enrol};
 use clustermesh_process::dial;
@@ -21,22 +23,33 @@ fn host_and_port(url: &str) -> Option<(&str, u16)> {
 }
 
 /// Uses the environment's proxy for `url`. Many hosts have one only for the internet, so a refusal leaves a direct way open.
-pub async fn choose(url: &str) {
+///
+/// # Errors
+/// The server does not answer directly, and the proxy's URL or its credentials are wrong. Waiting would not help.
+pub async fn choose(url: &str) -> anyhow::Result<()> {
     let proxy = Proxy::new(None, None, |name| std::env::var(name).ok());
     let (Some(proxy), Some((host, port))) = (proxy, host_and_port(url)) else {
-        return;
+        return Ok(());
     };
     if matches!(proxy.hop(host, port), Ok(None)) {
-        return;
+        return Ok(());
     }
     let proxied = timeout(CONNECT_TIMEOUT, proxy.connect(host, port)).await;
-    if let Err(error) = proxied.unwrap_or_else(|late| Err(late.into()))
-        && let Ok(Ok(_)) = timeout(CONNECT_TIMEOUT, dial::connect((host, port))).await
-    {
-        println!("HTTPS_PROXY does not lead to {url} ({error}); connecting directly");
-        return;
+    if let Err(error) = proxied.unwrap_or_else(|late| Err(late.into())) {
+        let direct = timeout(CONNECT_TIMEOUT, dial::connect((host, port))).await;
+        if let Ok(Ok(_)) = direct {
+            println!("HTTPS_PROXY does not lead to {url} ({error}); connecting directly");
+            return Ok(());
+        }
+        // A refusal shows a direct path to a server that restarts.
+        let is_refused =
+            matches!(&direct, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused);
+        if error.kind() == io::ErrorKind::InvalidInput && !is_refused {
+            bail!("{url} does not answer directly, and HTTPS_PROXY does not lead there: {error}");
+        }
     }
     dial::use_proxy(Some(proxy));
+    Ok(())
 }
 
 /// Only an entry point relays for a machine. Other ports must see its own address, so it asks those again without the proxy.

@@ -101,13 +101,20 @@ impl Proxy {
     /// Connects through the proxy, unless the host is an exception. The caller sets the timeout.
     ///
     /// # Errors
-    /// The proxy or the host refuses, or cannot be reached.
+    /// The proxy or the host refuses, or cannot be reached. `InvalidInput` means that the proxy's URL or its credentials are wrong.
     pub async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
-        let Some(hop) = self.hop(host, port).map_err(io::Error::other)? else {
+        let invalid = |error| io::Error::new(io::ErrorKind::InvalidInput, error);
+        let Some(hop) = self.hop(host, port).map_err(invalid)? else {
             return dial::connect((host, port)).await;
         };
         let (opened, proxy) = (tunnel(&hop, host, port).await, &hop.address);
-        opened.map_err(|error| io::Error::other(format!("proxy {proxy}: {error}")))
+        opened.map_err(|error| {
+            let kind = match error.kind() {
+                kind @ io::ErrorKind::InvalidInput => kind,
+                _ => io::ErrorKind::Other,
+            };
+            io::Error::new(kind, format!("proxy {proxy}: {error}"))
+        })
     }
 }
 
@@ -135,7 +142,8 @@ async fn tunnel(hop: &Hop, host: &str, port: u16) -> io::Result<TcpStream> {
     let status = head.split_whitespace().nth(1).unwrap_or_default();
     match status.parse::<u16>() {
         Ok(200..300) => Ok(stream),
-        Ok(407) => Err(io::Error::other(
+        Ok(407) => Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
             "it answers 407; put a valid USER:PASSWORD@ into its URL, percent-encoded",
         )),
         Ok(status) => Err(io::Error::other(format!(

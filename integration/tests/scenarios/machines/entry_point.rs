@@ -28,7 +28,9 @@ class Tunnel(socketserver.BaseRequestHandler):
         head = b""
         while not head.endswith(b"\r\n\r\n") and (byte := self.request.recv(1)):
             head += byte
-        if base64.b64encode(b"vm:secret") not in head or head.split()[:2] != [b"CONNECT", allowed.encode()]:
+        if base64.b64encode(b"vm:secret") not in head:
+            return self.request.sendall(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n")
+        if head.split()[:2] != [b"CONNECT", allowed.encode()]:
             return self.request.sendall(b"HTTP/1.1 403 Forbidden\r\n\r\n")
         host, port = allowed.split(":")
         with socket.create_connection((host, int(port))) as far:
@@ -268,6 +270,19 @@ async fn a_vm_behind_a_proxy_joins_renews_talks_and_leaves() -> Result<()> {
     assert!(a.node(0).forwarder_pid().is_err());
 
     let machine = Machine::boot(a.node(1), "db-1").await?;
+    // A `join` that retries ends by the timeout, without these words.
+    for (url, cause) in [
+        (format!("http://vm:wrong@{proxy_host}:443"), "answers 407"),
+        (format!("socks5://{proxy_host}:443"), "is not http://"),
+    ] {
+        let join = line(a).await?;
+        let (_, arguments) = join.split_once("clustermesh-vm join ").context("no join")?;
+        let arguments = arguments.trim_end_matches(')');
+        let pasted = format!("HTTPS_PROXY={url} timeout 60 /lab/clustermesh-vm join {arguments}");
+        let said = machine.paste_in_vain(&pasted).await?;
+        let is_named = said.contains("does not answer directly") && said.contains(cause);
+        ensure!(is_named, "{said}");
+    }
     let before = format!("export HTTPS_PROXY=http://vm:secret@{proxy_host}:443; ");
     let vm = Vm::join(a, machine, "db-1", &before).await?;
     vm.until_path(a, &web, "db-1", "relay-tcp").await?;
