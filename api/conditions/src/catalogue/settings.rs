@@ -13,7 +13,7 @@ kinds! {
     STRICT_CUTS_OFF = "strict-cuts-off", Critical, check "encryption", grace 10, wait Always,
     remedy "set `encryption.mode` on the node that lacks it, or remove `encryption.strict` until all have it";
 
-    /// A VM should encrypt to its own cluster, but a node there has no WireGuard key. The two exchange clear text.
+    /// A VM should encrypt to its own cluster, but a node there has no WireGuard key, or is too old to answer in kind. It sends clear text.
     VM_UNENCRYPTED = "vm-unencrypted", Warning, check "encryption", grace 30,
     remedy "set `encryption.mode = \"inter-cluster\"` on that node. To do without encryption, set `encryption.mode = \"off\"` in the \
         servers' `enrolment.agent_settings`";

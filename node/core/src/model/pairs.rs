@@ -32,6 +32,8 @@ pub enum Mismatch {
     DemandsKey,
     /// This VM exchanges clear text with that node of its own cluster, which has no key.
     KeylessAtHome,
+    /// This VM encrypts to that node of its own cluster, whose agent is too old to do the same.
+    AnswersInClear,
 }
 
 /// Encryption settings that this node might take.
@@ -195,6 +197,9 @@ impl Model {
         let flags = self.wanted.nodes.get(&node.index)?.flags;
         if flags & (NODE_ENCRYPTED | NODE_WITHHELD) == 0 {
             return Some(Mismatch::AwaitsHandshake);
+        }
+        if !is_strict && self.is_answered_in_clear(source, record) {
+            return Some(Mismatch::AnswersInClear);
         }
         let accepts_host = self.nodes.encrypts_host && flags & NODE_HOST_CLEAR != 0;
         (is_strict && (flags & NODE_CLEAR_REFUSED == 0 || accepts_host))
