@@ -2,6 +2,7 @@
 //!
 //! The server's first pod therefore notes it in the CA's ConfigMap, which outlives chart and store. Each start passes it on to the store.
 //! It also notes whether VMs join by the entry point, because an upgrade must not open enrolment to the internet.
+//! That is no [`ChangedDefault`]: a closed port is safe, so `status` must not urge anybody to open it.
 
 use anyhow::Result;
 use clustermesh_api::defaults::ChangedDefault;
