@@ -104,7 +104,13 @@ impl Year {
     async fn live(&self, mesh: &mut Mesh<'_>) -> Result<BTreeSet<Check>> {
         let begun = Instant::now();
         mesh.install().await.context("installation")?;
-        let mut checker = Checker::new(mesh, self.patience).await?;
+        let (is_this_build, upgraded) = (
+            self.programs == binaries_folder()?,
+            self.schedule.upgraded(),
+        );
+        let is_new = |cluster: &&str| is_this_build && !upgraded.contains(cluster);
+        let oracle = oracle::Oracle::new(CLUSTERS.into_iter().filter(is_new).collect());
+        let mut checker = Checker::new(mesh, oracle, self.patience).await?;
         let (mut failed, mut failures, mut now) = (BTreeSet::new(), 0, 0);
         let steps = [
             vec![(Step::Jump(0), Facts::default())],

@@ -97,7 +97,7 @@ fn member(name: &str) -> Option<Name> {
 }
 
 impl Checker {
-    pub async fn new(mesh: &Mesh<'_>, patience: Duration) -> Result<Self> {
+    pub async fn new(mesh: &Mesh<'_>, oracle: Oracle, patience: Duration) -> Result<Self> {
         let mut services = BTreeMap::new();
         for cluster in CLUSTERS {
             mesh.apply(cluster, &files::news(FIRST_NEWS_PORT)).await?;
@@ -129,7 +129,7 @@ impl Checker {
             findings: Vec::new(),
             longest_silence: Duration::ZERO,
             slowest: None,
-            oracle: Oracle::default(),
+            oracle,
             patience,
             skipped_seconds: 0,
             services,

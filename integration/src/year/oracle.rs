@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::facts::{
-    CLUSTERS, Fact, Facts, Name, Pair, VM_BEHIND_NAT, cluster_of, members_of, pairs,
+    CLUSTERS, Fact, Facts, Name, Pair, VM_BEHIND_NAT, VMS, cluster_of, members_of, pairs,
 };
 
 /// A prohibition binds after so many rounds. The first one's check proves that the records have arrived, and the
@@ -23,9 +23,19 @@ struct Round {
 #[derive(Debug, Default)]
 pub struct Oracle {
     rounds: Vec<Round>,
+    new_clusters: Vec<Name>,
 }
 
 impl Oracle {
+    /// The `new_clusters` are created by this release. The others keep their old defaults.
+    #[must_use]
+    pub const fn new(new_clusters: Vec<Name>) -> Self {
+        Self {
+            rounds: Vec::new(),
+            new_clusters,
+        }
+    }
+
     /// Begins a round that ends with these facts.
     pub fn advance(&mut self, facts: &Facts) {
         let none = Round::default();
@@ -43,9 +53,12 @@ impl Oracle {
         });
         let encrypted = pairs().filter(|&(from, to)| {
             let is_member = |end| !facts.has(Fact::Removed, end);
+            let has_vm = VMS.contains(&from) || VMS.contains(&to);
+            let is_wanted = facts.has(Fact::EncryptsAll, from)
+                || has_vm && self.new_clusters.contains(&cluster_of(from));
             cluster_of(from) != cluster_of(to)
                 || [from, to].contains(&VM_BEHIND_NAT)
-                || facts.has(Fact::EncryptsAll, from) && is_member(from) && is_member(to)
+                || is_wanted && is_member(from) && is_member(to)
         });
         let round = Round {
             talking: talking.collect(),
@@ -237,6 +250,17 @@ mod tests {
             );
             assert_eq!(oracle.is_encrypted(("avm", "a1"), round), round == 4);
         }
+    }
+
+    #[test]
+    fn a_routed_vm_encrypts_to_a_new_cluster_while_it_is_a_member() {
+        let mut oracle = Oracle::new(vec!["a"]);
+        oracle.advance(&Facts::default());
+        oracle.advance(&facts(&[(Fact::Removed, "avm")]));
+        for pair in [("avm", "a1"), ("a2", "avm")] {
+            assert!(oracle.is_encrypted(pair, 1) && !oracle.is_encrypted(pair, 2));
+        }
+        assert!(!oracle.is_encrypted(("a1", "a2"), 1));
     }
 
     #[test]
