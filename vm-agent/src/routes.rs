@@ -57,7 +57,7 @@ pub fn announce(member: &EnrolResponse, config: &Config) {
         );
     } else {
         println!(
-            "Routing {ranges} into the mesh, except {}",
+            "Routing {ranges} into the mesh, except {}. No exception holds for VIPs, or for the pod CIDR of a node or VM",
             except.join(", ")
         );
     }

@@ -61,7 +61,9 @@ async fn keeps_its_hosts(launcher: &str, encryption: &'static str) -> Result<()>
 
         let pod = web.address(false)?;
         let tap = Capture::open(lab, a, a.node(1), &format!("host {pod} or udp port 8472")).await?;
-        let flags = format!("join --except-route 10.50.99.0/24 --except-route {pod} ");
+        let flags = format!(
+            "join --except-route 10.50.99.0/24 --except-route {pod} --except-route 10.101.0.9 "
+        );
         let join = line(a, &[])
             .await
             .replace("join https", &format!("{flags}https"));
@@ -80,6 +82,8 @@ async fn keeps_its_hosts(launcher: &str, encryption: &'static str) -> Result<()>
             "Routing 10.50.0.0/16",
             "route 244.0.0.0/24",
             exception.as_str(),
+            "exception 10.101.0.9/32",
+            "outside the range of VIPs",
         ] {
             ensure!(said.contains(part), "{part} is not in: {said}");
         }

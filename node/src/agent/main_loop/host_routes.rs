@@ -92,7 +92,8 @@ impl MainLoop {
 fn raise(facts: &NodeFacts, claim: Claim, taken: IpNetwork) -> Condition {
     let has = |ranges: &[IpNetwork]| ranges.iter().copied().find(|range| overlap(*range, taken));
     let own = has(&facts.cluster_pod_cidrs);
-    let holder = match (own, has(&facts.service_cidrs)) {
+    let vips = has(&facts.service_cidrs);
+    let holder = match (own, vips) {
         (Some(range), _) => format!("in this cluster's pod range {range}"),
         (None, Some(_)) => "for this cluster's VIPs".to_owned(),
         (None, None) => "for pods".to_owned(),
@@ -116,7 +117,10 @@ fn raise(facts: &NodeFacts, claim: Claim, taken: IpNetwork) -> Condition {
             let cause = format!(
                 "the mesh takes {taken} {holder} all the same, because its traffic would otherwise leave unencrypted"
             );
-            let remedy = "narrow the entry in `routes.except`, or free those addresses: replace the node that has them, or map the peer";
+            let remedy = match vips {
+                Some(_) => "narrow the entry in `routes.except`, or give those hosts addresses outside the range of VIPs",
+                None => "narrow the entry in `routes.except`, or free those addresses: replace the node that has them, or map the peer",
+            };
             ROUTE_CONFLICT
                 .raise(format!("exception {except}"), cause)
                 .with_remedy(remedy)
