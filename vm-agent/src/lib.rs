@@ -2,6 +2,7 @@
 //!
 //! The agent itself is the node's library, with the machine as its one endpoint.
 
+mod boot;
 mod clock;
 mod connector;
 mod doctor;
@@ -26,6 +27,7 @@ use clustermesh_node::agent;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::{command, servers};
 use clustermesh_node::egress::CONTROL_MARK;
+use clustermesh_node::kernel::host::arm_at_boot;
 use clustermesh_process::{dial, drain, install_crypto_provider, logging, notify};
 
 use settings::CONFIG_FILE;
@@ -59,6 +61,9 @@ enum Command {
     IsMember,
     /// Print the hash of this machine's key, for `clustermesh vm approve NAME --machine-key` before it joins
     Key,
+    /// Drop clear text to the mesh until the agent runs; a unit does at each boot
+    #[command(hide = true)]
+    Guard,
     /// Run the agent in the foreground; the service does
     Run,
     /// Carry the exported and imported Services of a cluster whose nodes have no agent; the chart's pods do
@@ -166,6 +171,7 @@ pub fn main() -> ExitCode {
     let ended = match arguments.command {
         Command::IsMember if runtime.block_on(join::is_healthy(&config)) => Ok(()),
         Command::IsMember => Err(anyhow::anyhow!("this machine is no healthy member")),
+        Command::Guard => arm_at_boot(&config.state_dir),
         Command::Status { output } => runtime.block_on(status::run(&config, output)),
         Command::LogLevel(args) => runtime.block_on(inspect::run(&config, Some(args))),
         Command::Config => runtime.block_on(inspect::run(&config, None)),

@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::{Instant, sleep};
 
-use crate::clock;
+use crate::{boot, clock};
 
 /// This folder exists only while systemd manages the machine (systemd(1)).
 const SYSTEMD: &str = "/run/systemd/system";
@@ -130,6 +130,7 @@ pub async fn stop() -> anyhow::Result<()> {
     let own = Path::new(UNIT_FOLDER).join(UNIT);
     let packaged = Path::new(PACKAGED_UNIT_FOLDER).join(UNIT);
     let has_systemd = Path::new(SYSTEMD).is_dir();
+    boot::remove()?;
     if has_systemd && (own.exists() || packaged.exists()) {
         systemctl(&["disable", "--now", UNIT])?;
     }
@@ -194,6 +195,7 @@ fn start_unit(program: &Path, config: &Path) -> anyhow::Result<()> {
         systemctl(&["daemon-reload"])?;
     }
     systemctl(&["enable", UNIT])?;
+    boot::install(program, config)?;
     let begun_unix_s = clock::now_unix_s();
     systemctl(&["restart", UNIT])
         .map_err(|error| anyhow!("{error:#}\n{}", last_errors(&journal(begun_unix_s))))

@@ -215,7 +215,11 @@ impl MainLoop {
         tokio::pin!(stop);
         loop {
             tokio::select! {
-                signal = &mut stop => return signal.context("signals"),
+                signal = &mut stop => {
+                    // A large mesh stores it only every ten minutes.
+                    self.store_kill_switch(node.reconciler.snapshot().as_ref());
+                    return signal.context("signals");
+                }
                 failed = drain.failed() => return Err(failed.into()),
                 () = beats.tick() => heartbeat.beat(),
                 () = polls.tick() => {

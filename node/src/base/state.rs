@@ -38,11 +38,14 @@ const DAMAGED_FILE: &str = "damaged";
 pub const SHARED_NETWORKS_FILE: &str = "shared-networks.json";
 /// The servers' addresses, as this member has learnt them.
 pub const MEMBERSHIP_FILE: &str = "membership.json";
+/// The destinations that a VM guards from its next boot on.
+pub(crate) const KILL_SWITCH_FILE: &str = "kill-switch.json";
 /// The first agent creates it, and nothing writes to it.
 pub(crate) const LOCK_FILE: &str = "lock";
 /// The files that belong to no feature.
-pub const FILES: [&str; 9] = [
+pub const FILES: [&str; 10] = [
     clustermesh_process::generation::FENCES_FILE,
+    KILL_SWITCH_FILE,
     MEMBERSHIP_FILE,
     DAMAGED_FILE,
     LEDGER_FILE,

@@ -17,6 +17,7 @@ mod uplinks;
 pub(crate) use conditions::{
     nodes_over_ipv6, programs_before_ours, queue_without_packets, silent_nodes, tunnel_port,
 };
+pub use kill_switch::arm_at_boot;
 pub(crate) use kill_switch::{KillSwitch, remove_kill_switch};
 pub use last_session::{last_session, remember_session};
 pub use own_addresses::{HostAddresses, device_with, host_addresses, is_behind_nat, own_addresses};

@@ -18,7 +18,7 @@ const NAMED_MAX: usize = 8;
 
 impl MainLoop {
     /// A connector shares its addresses with its own cluster on purpose.
-    fn is_vm(&self) -> bool {
+    pub(super) fn is_vm(&self) -> bool {
         let config = &self.node.config;
         config.machine.is_some() && !config.section::<Connector>().enabled
     }
@@ -118,8 +118,12 @@ fn raise(facts: &NodeFacts, claim: Claim, taken: IpNetwork) -> Condition {
                 "the mesh takes {taken} {holder} all the same, because its traffic would otherwise leave unencrypted"
             );
             let remedy = match vips {
-                Some(_) => "narrow the entry in `routes.except`, or give those hosts addresses outside the range of VIPs",
-                None => "narrow the entry in `routes.except`, or free those addresses: replace the node that has them, or map the peer",
+                Some(_) => {
+                    "narrow the entry in `routes.except`, or give those hosts addresses outside the range of VIPs"
+                }
+                None => {
+                    "narrow the entry in `routes.except`, or free those addresses: replace the node that has them, or map the peer"
+                }
             };
             ROUTE_CONFLICT
                 .raise(format!("exception {except}"), cause)

@@ -1,9 +1,13 @@
 //! Keeps the kill switch ahead of the routes that it guards.
 
+use std::collections::BTreeSet;
+
 use clustermesh_conditions::catalogue::wireguard::KILL_SWITCH_MISSING;
 use clustermesh_nftables::Ip;
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::encryption::kill_switch::{Carrier, Rules};
+use clustermesh_node_core::kernel::tables;
+use ipnetwork::IpNetwork;
 use tracing::debug;
 
 use super::MainLoop;
@@ -11,6 +15,31 @@ use crate::kernel::host::{self, HOST_DEVICE};
 use crate::nat64;
 
 impl MainLoop {
+    /// A VM's programs may start before its agent, unlike pods. So it stores the destinations that they must not reach in clear text.
+    pub(super) fn store_kill_switch(&mut self, now: Option<&Snapshot>) {
+        let (Some(now), Some(facts)) = (now.filter(|_| self.is_vm()), &self.facts) else {
+            return;
+        };
+        let (mut guarded, encrypts) = (BTreeSet::new(), self.node.config.encryption.is_on());
+        if encrypts {
+            guarded = now.encrypted_pod_cidrs();
+        }
+        if !guarded.is_empty() {
+            // The boot may depend on other hosts in the ranges of pods and VIPs, so only the addresses in use count.
+            let frontends = now
+                .wanted()
+                .frontends
+                .keys()
+                .map(|key| tables::ip(&key.address));
+            let vips =
+                frontends.filter(|ip| facts.service_cidrs.iter().any(|range| range.contains(*ip)));
+            guarded.extend(vips.map(IpNetwork::from));
+        }
+        let is_complete = !encrypts || (now.is_listed() && now.is_trusted());
+        self.kill_switch
+            .store(&self.node.files, guarded, is_complete);
+    }
+
     /// Guards the destinations of a snapshot. A failure is only a warning, because without their routes all packets would leak.
     pub(super) async fn arm_kill_switch(&mut self, now: Option<&Snapshot>) {
         if !self.node.config.encryption.is_on() {

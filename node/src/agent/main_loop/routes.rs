@@ -114,6 +114,7 @@ impl MainLoop {
             .read(Snapshot::clone)
             .or(self.routed.take());
         self.arm_kill_switch(now.as_ref()).await;
+        self.store_kill_switch(now.as_ref());
         self.read_host_routes().await?;
         let Some(facts) = &self.facts else {
             return Ok(());

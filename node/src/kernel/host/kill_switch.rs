@@ -1,10 +1,16 @@
 //! Keeps the tables of the [kill switch](clustermesh_node_core::encryption::kill_switch). They stay while no agent runs.
 
-use clustermesh_nftables::TableId;
-use clustermesh_node_core::Snapshot;
-use clustermesh_node_core::encryption::kill_switch::Rules;
-use clustermesh_node_core::masquerade::Members;
+use std::collections::BTreeSet;
+use std::path::Path;
 
+use clustermesh_nftables::{Batch, Ip, TableId};
+use clustermesh_node_core::Snapshot;
+use clustermesh_node_core::encryption::kill_switch::{Carrier, Rules};
+use clustermesh_node_core::masquerade::Members;
+use ipnetwork::IpNetwork;
+
+use super::HOST_DEVICE;
+use crate::base::state::{self, KILL_SWITCH_FILE, StateFiles};
 use crate::netlink::{self, Keeper, NetlinkError, Wanted};
 
 const TABLE: TableId = TableId::inet("clustermesh_plaintext");
@@ -15,6 +21,8 @@ const INTERIM_TABLE: TableId = TableId::inet("clustermesh_plaintext_interim");
 pub struct KillSwitch {
     settled: KeptTable,
     interim: KeptTable,
+    /// The contents of [`KILL_SWITCH_FILE`], once this run has needed them.
+    stored: Option<BTreeSet<IpNetwork>>,
 }
 
 impl Default for KillSwitch {
@@ -22,6 +30,7 @@ impl Default for KillSwitch {
         Self {
             settled: KeptTable::new(TABLE),
             interim: KeptTable::new(INTERIM_TABLE),
+            stored: None,
         }
     }
 }
@@ -34,6 +43,25 @@ impl KillSwitch {
         }
         self.settled.follow(rules, now).await?;
         self.interim.remove().await
+    }
+
+    /// Stores the destinations for [`arm_at_boot`]. The earlier ones stay unless these are complete.
+    pub fn store(
+        &mut self,
+        files: &StateFiles,
+        mut guarded: BTreeSet<IpNetwork>,
+        is_complete: bool,
+    ) {
+        // A damaged file is replaced as soon as there is something to guard.
+        let read = || files.read_or_default(KILL_SWITCH_FILE).unwrap_or_default();
+        let stored = self.stored.get_or_insert_with(read);
+        if !is_complete {
+            guarded.extend(stored.iter().copied());
+        }
+        if *stored != guarded {
+            files.write_behind(KILL_SWITCH_FILE, guarded.clone());
+            *stored = guarded;
+        }
     }
 
     /// Undoes what other programs have changed in the tables.
@@ -104,6 +132,27 @@ impl KeptTable {
         }
         Ok(())
     }
+}
+
+/// Guards the destinations of a VM's last run, until its agent has complete records again.
+///
+/// # Errors
+/// The file cannot be read, or the kernel refuses the table.
+pub fn arm_at_boot(state_dir: &Path) -> anyhow::Result<()> {
+    let guarded: Vec<IpNetwork> =
+        state::read(&state_dir.join(KILL_SWITCH_FILE))?.unwrap_or_default();
+    if guarded.is_empty() {
+        return Ok(());
+    }
+    let rules = Rules {
+        only_from: None,
+        versions: Ip::BOTH.into(),
+        services: Vec::new(),
+        translated: Vec::new(),
+        carrier: Carrier::Programs(HOST_DEVICE),
+    };
+    let table = rules.table(TABLE, &Members::from_iter(guarded));
+    Ok(netlink::commit_blocking(&Batch::replace(&table))?)
 }
 
 /// Removes both tables without an agent.
