@@ -10,13 +10,14 @@ use clustermesh_node::base::config::Config;
 use clustermesh_node::control::command;
 use clustermesh_node::dns::config::Dns;
 use clustermesh_process::step::{Purpose, Step};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use super::{FILE, agent_address, first_server, read, readdress, resolved};
 use crate::settings::STATE_DIR;
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
+const PAUSE_MIN: Duration = Duration::from_millis(250);
 
 /// This file exists once `resolv.conf` has named the agent. The owner of a machine where it never did may do without names.
 pub(super) fn marker() -> PathBuf {
@@ -31,7 +32,10 @@ pub async fn run(config: &Config) {
     );
     // `knows_agent` is true after the first command of `tell`, even if the others have failed.
     let mut told = None;
+    let begun = Instant::now();
     loop {
+        // After a boot, no name of the mesh resolves until the agent first answers here.
+        let mut pause = (begun.elapsed() / 10).clamp(PAUSE_MIN, CHECK_EVERY);
         if config.section::<Dns>().enabled
             && let Ok(status) = command::ask_status(config).await
             && let Some(agent) = agent_address(&status)
@@ -46,11 +50,12 @@ pub async fn run(config: &Config) {
                 outcome.map(|()| resolved::knows_agent())
             };
             step.note(&changed);
+            pause = CHECK_EVERY;
             if matches!(changed, Ok(true)) {
                 info!(%agent, "this machine's resolver asks the agent for services");
             }
         }
-        sleep(CHECK_EVERY).await;
+        sleep(pause).await;
     }
 }
 
