@@ -105,6 +105,10 @@ pub const MAX_PORTS_PER_SERVICE: usize = 128;
 pub const MAX_EXTERNAL_IPS_PER_SERVICE: usize = 16;
 /// Backends in one service that are no workloads.
 pub const MAX_ENDPOINTS_PER_SERVICE: usize = 4096;
+/// Ports of exported hosts in one cluster.
+pub const MAX_EXPORTED_PORTS: usize = 1024;
+/// The same in one namespace.
+pub const MAX_EXPORTED_PORTS_PER_NAMESPACE: usize = 128;
 /// Source ranges of one service.
 pub const MAX_SOURCE_RANGES_PER_SERVICE: usize = 1024;
 /// Longest timeout of a session affinity, as in Kubernetes.

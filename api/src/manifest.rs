@@ -130,8 +130,8 @@ pub use proxy_route::{
 };
 pub use proxy_settings::{Compression, GatewaySettings, TlsVersion};
 pub use reach::{
-    ClientIpConfig, EndpointPort, ServiceEndpoints, SessionAffinity, SessionAffinityConfig,
-    TrafficPolicy,
+    ClientIpConfig, EndpointPort, ExportedHost, ExportedPort, ServiceEndpoints, SessionAffinity,
+    SessionAffinityConfig, TrafficPolicy,
 };
 pub use service::{
     IpFamily, NoAddress, Protocol, ServiceManifest, ServicePort, ServiceSpec, ServiceStatus,

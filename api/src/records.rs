@@ -20,7 +20,7 @@ pub use cluster_config::{
 };
 pub use endpoint_slice::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForZone,
-    NOT_READY_ANNOTATION, SERVICE_NAME_LABEL,
+    HOST_BY_NODES, HOST_DIRECT, HOST_LABEL, NOT_READY_ANNOTATION, SERVICE_NAME_LABEL,
 };
 pub use error::{DecodeError, IdentityError};
 pub use identity::{

@@ -100,3 +100,29 @@ pub struct EndpointPort {
     /// Number.
     pub port: u16,
 }
+
+/// One of those backends that other clusters may use. They reach it through this cluster's nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportedHost {
+    /// Its address.
+    pub address: IpAddr,
+    /// Its ports.
+    pub ports: Vec<ExportedPort>,
+    /// As [`ServiceEndpoints::terminating`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub terminating: bool,
+}
+
+/// A port of an exported host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ExportedPort {
+    /// Name of the service's port.
+    pub name: String,
+    /// Protocol.
+    pub protocol: Protocol,
+    /// Number at the host.
+    pub port: u16,
+    /// The port that leads there from each node's router address. It is unique in the cluster.
+    pub router_port: u16,
+}

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ApiKind, CLUSTERS_ANNOTATION, Capabilities, Capability, ClusterPreference, Decision,
-    Definition, Descriptor, FAILOVER_ANNOTATION, Failover, Fault, Import, InKubernetes,
-    KIND_SERVICE, ManifestError, Object, Receivers, ServiceAnnotations, ServiceCheck,
+    Definition, Descriptor, ExportedHost, FAILOVER_ANNOTATION, Failover, Fault, Import,
+    InKubernetes, KIND_SERVICE, ManifestError, Object, Receivers, ServiceAnnotations, ServiceCheck,
     ServiceEndpoints, SessionAffinity, SessionAffinityConfig, Stored, TrafficDistribution,
     TrafficPolicy, check,
 };
@@ -76,7 +76,7 @@ pub struct ServiceSpec {
     /// HTTP port on which every node says whether it has backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health_check_node_port: Option<u16>,
-    /// Backends that are not workloads. They replace the selector.
+    /// Backends that are not workloads. They replace the selector. Other clusters use those within the server's `cluster.exportable_ranges`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<ServiceEndpoints>,
     /// Only pods are balanced. kube-proxy serves the same addresses for processes in a node's own network.
@@ -229,6 +229,12 @@ pub struct ServiceStatus {
     /// The decision about its active cluster. An exported Service has that of its import, only to publish it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub active: Option<Box<Decision>>,
+    /// Those of `spec.endpoints` that other clusters may use.
+    #[serde(rename = "exportedHosts", skip_serializing_if = "Vec::is_empty")]
+    pub exported_hosts: Vec<ExportedHost>,
+    /// Why they may not use the first of the others.
+    #[serde(rename = "exportRefusal", skip_serializing_if = "Option::is_none")]
+    pub export_refusal: Option<String>,
 }
 
 impl StoredService {

@@ -14,6 +14,13 @@ const ZSTD_LEVEL: i32 = 3;
 /// Label of a slice that names its service.
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
+/// Label of a slice that stands for a host without an agent.
+pub const HOST_LABEL: &str = "clustermesh.io/host";
+/// Its value if the endpoints are the nodes that lead there. Those are for other clusters only.
+pub const HOST_BY_NODES: &str = "by-nodes";
+/// Its value if the endpoint is the host itself.
+pub const HOST_DIRECT: &str = "direct";
+
 /// Annotation of a slice, or of a pod's Workload, that says why backends are not ready.
 pub const NOT_READY_ANNOTATION: &str = "clustermesh.io/not-ready";
 
@@ -153,6 +160,14 @@ impl EndpointSlice {
     #[must_use]
     pub fn service_name(&self) -> Option<&str> {
         self.labels.get(SERVICE_NAME_LABEL).map(String::as_str)
+    }
+
+    /// Whether it has [`HOST_LABEL`] with this value.
+    #[must_use]
+    pub fn is_of_host(&self, way: &str) -> bool {
+        self.labels
+            .get(HOST_LABEL)
+            .is_some_and(|value| value == way)
     }
 
     /// Why some of its endpoints are not ready, if its cluster says so. A peer writes this text, so only a short run of printable ASCII is kept.

@@ -481,6 +481,7 @@ pub(crate) fn apply_service(
             cluster_ips,
             load_balancer_ips,
             active,
+            ..ServiceStatus::default()
         },
     };
     let action = store(draft, key, stored.encode());

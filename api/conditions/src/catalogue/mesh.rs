@@ -20,6 +20,14 @@ kinds! {
     SERVICE_NOT_GLOBAL = "service-not-global", Warning, check "services", grace 10,
     remedy "to use the peer's backends, annotate it here with `service.cilium.io/global: \"true\"`";
 
+    /// A global Service names a host that may not be exported. Only this cluster's clients use that host.
+    HOST_NOT_EXPORTED = "host-not-exported", Warning, check "services",
+    remedy "correct the address, or have an operator add its range to the server's `cluster.exportable_ranges` (Helm: `cluster.exportableRanges`)";
+
+    /// An exported host fails its health checks from the nodes, or no node has checked it. Other clusters do not use it at those ports.
+    HOST_DOWN = "host-down", Warning, check "services", grace 5,
+    remedy "check that the host runs, and that firewalls and host policies let the nodes reach it; upgrade agents of 0.2.0";
+
     /// Network policies or strict mTLS, here or in a peer, drop calls to a global Service. That may be intended.
     CALLS_DENIED = "calls-denied", Warning, check "policies", grace 5,
     remedy "allow these calls, or stop the caller; `clustermesh explain` in the cluster that drops them names the missing rule";
