@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clustermesh_api::v1::{RelayDatagram, RelayMessage};
-use clustermesh_node_core::encryption::relay::{FRAME_BYTES_MAX, Frame, is_data, is_handshake};
 use clustermesh_relay_core::channels::Channels;
+use clustermesh_relay_core::frame::{FRAME_BYTES_MAX, Frame};
 use clustermesh_relay_core::probe::{Keys, Probe, knows_shapes, sender_of};
 use clustermesh_relay_core::shape::Shape;
 use clustermesh_relay_core::switch::{OWN_LINK, Party, Switch};
@@ -17,7 +17,6 @@ pub(crate) fn frame(bytes: &[u8]) -> bool {
     let Some(frame) = Frame::decode(bytes) else {
         return false;
     };
-    assert!(!(is_data(frame.datagram) && is_handshake(frame.datagram)));
     // A relay passes on the same datagram.
     match frame.encode() {
         Some(encoded) => assert_eq!(encoded.get(2..), Some(bytes)),

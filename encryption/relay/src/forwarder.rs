@@ -1,4 +1,4 @@
-//! The process that probes the paths to the nodes of relayed peers and to relayed VMs, and carries relayed datagrams to and from the servers.
+//! The process that probes the paths to the nodes of relayed peers and within the cluster, and carries datagrams to and from relays.
 //!
 //! WireGuard knows nothing of relays: a relayed node's endpoint is an *alias*, a loopback address of the forwarder.
 //! The forwarder chooses paths, and the agent gives the devices their endpoints. It has no WireGuard key, and outlives the agent.
@@ -10,6 +10,7 @@ mod dialler;
 pub mod feed;
 mod ipv6_checksum;
 mod network;
+mod node_relay;
 mod raw;
 mod table;
 
@@ -44,6 +45,7 @@ use crate::udp::{BATCH_BYTES, Socket};
 use dialler::Dialler;
 use feed::{Event, Item, LOCK, SETTINGS, SOCKET, Settings};
 use network::{Network, Stream};
+use node_relay::NodeRelay;
 use raw::Raw;
 use table::Table;
 
@@ -154,7 +156,10 @@ fn apply(
     let Some(Item::Settings(settings)) = item(SETTINGS) else {
         return Ok(None);
     };
-    let kept = running.filter(|of| of.table.lock().network.settings.ports == settings.ports);
+    let kept = running.filter(|running| {
+        let used = &running.table.lock().network.settings;
+        used.ports == settings.ports && used.node_relays == settings.node_relays
+    });
     let (mut running, keys): (_, Vec<&String>) = match kept {
         Some(running) => (running, change.changed.iter().collect()),
         None => {
@@ -176,7 +181,7 @@ fn apply(
     Ok(Some(running))
 }
 
-/// The sockets and tasks. They exist only while a peer is relayed.
+/// The sockets and tasks. They exist only while a peer or a node may need a relay.
 struct Running {
     table: Shared,
     budget: Budget,
@@ -203,9 +208,21 @@ impl Running {
         }
         group.spawn("devices", read_devices(loopback, Arc::clone(&table)));
         group.spawn("paths", tick(events, Arc::clone(&table)));
+        let budget = Budget::new(QUEUED_BYTES_MAX);
+        for (number, (node, address)) in settings.node_relays.clone().into_iter().enumerate() {
+            table
+                .lock()
+                .network
+                .node_relays
+                .push(NodeRelay::new(&budget));
+            group.spawn(
+                "node-relay",
+                node_relay::keep(Arc::clone(&table), number, node, address),
+            );
+        }
         Ok(Self {
             table,
-            budget: Budget::new(QUEUED_BYTES_MAX),
+            budget,
             servers: BTreeMap::new(),
             _tasks: group,
         })

@@ -1,4 +1,4 @@
-//! Decides about key rotation, relays, the kill switch, and the prefixes that strict mode guards.
+//! Decides about key rotation, silent peers, the kill switch, and the prefixes that strict mode guards.
 
 pub mod census;
 pub mod kill_switch;
@@ -6,6 +6,5 @@ pub mod laggards;
 pub mod lockout;
 pub mod mesh_prefixes;
 pub mod pairing;
-pub mod relay;
 pub mod rotation;
 pub mod unanswered;

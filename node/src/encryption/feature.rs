@@ -166,13 +166,7 @@ impl Feature for EncryptionFeature {
             );
         }
         paths::start(Arc::clone(&self), drain)?;
-        relay::start(
-            node,
-            &self.findings,
-            self.devices.clone(),
-            &self.relay_metrics,
-            drain,
-        )
+        relay::start(node, &self.relay_metrics, drain)
     }
 
     fn reconcile(&self, round: &mut Round<'_>) -> bool {

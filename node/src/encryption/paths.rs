@@ -1,18 +1,19 @@
-//! Paths to the nodes of peers with `relay`, and between nodes and VMs that come by the entry point.
+//! Paths to the nodes of peers with `relay`, between nodes and VMs that come by the entry point, and in a cluster with `relay.servers`.
 //! The forwarder, a process of its own, probes and chooses them.
 //! This task starts and feeds it, replaces it if it hangs, and gives the devices the chosen endpoints.
 
 mod hung;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::SocketAddr;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
 use clustermesh_conditions::catalogue::wireguard::{
-    FORWARDER_DOWN, RELAY_PATHS_FAIL, WIREGUARD_BLOCKED,
+    FORWARDER_DOWN, RELAY_PATHS_FAIL, RELAY_UNREACHABLE, WIREGUARD_BLOCKED,
 };
 use clustermesh_ebpf::abi::{CONTROL_MARK, WIREGUARD_MARK};
 use clustermesh_encryption::close_range::close_inherited;
@@ -20,10 +21,11 @@ use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_encryption_core::message::TRANSPORT_OVERHEAD_BYTES;
 use clustermesh_node_core::encryption::unanswered::Unanswered;
 use clustermesh_node_core::health::reachability::NodeName;
+use clustermesh_process::clock::since_epoch;
 use clustermesh_process::feed::{Entries, Feed};
 use clustermesh_process::{Drain, Stopwatch};
 use clustermesh_relay::forwarder::feed::{
-    Device, Event, Item, Keys, SETTINGS, SOCKET, Settings, is_alias,
+    Chosen, Device, Event, Item, Keys, SETTINGS, SOCKET, Settings,
 };
 use clustermesh_relay::forwarder::{self, Arguments};
 use futures_util::FutureExt as _;
@@ -33,7 +35,8 @@ use tracing::debug;
 
 use super::EncryptionFeature;
 use super::devices::{DEVICE_NAMES, Encryption};
-use super::report::{RelayablePeer, is_relayed};
+use super::peers::has_session;
+use super::report::{RelayablePeer, Report, is_relayed};
 use crate::base::root_socket::listen_for_root;
 use crate::base::ticks;
 use crate::contract::node::Node;
@@ -41,6 +44,8 @@ use crate::contract::node::Node;
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// A running forwarder finds a new agent within this time.
 const RECONNECTS_WITHIN: Duration = Duration::from_secs(1);
+/// A new agent waits so long for a server before it uses `relay.servers` without one.
+const SERVER_WAIT_MS: u64 = 3_000;
 /// After so many polls without a report, the forwarder counts as hung.
 const SILENT_POLLS_MAX: u32 = 5;
 /// After so many it is killed. Polls stand still while the machine or this agent does, which a clock would not.
@@ -107,6 +112,14 @@ pub(super) fn start(feature: Arc<EncryptionFeature>, drain: &Drain) -> anyhow::R
 fn take(feature: &EncryptionFeature, moved: &Notify, event: Event) {
     let (key, chosen) = match event {
         Event::Counted(counts) => return feature.relay_metrics.add(counts),
+        Event::RelayFaults(faults) => {
+            let raise = |(node, cause): (String, String)| {
+                RELAY_UNREACHABLE.raise(format!("relay {node}"), cause)
+            };
+            return feature
+                .findings
+                .replace(RELAY_UNREACHABLE.code, faults.into_iter().map(raise));
+        }
         Event::Path(key, chosen) => (PublicKey::from_base64(&key), chosen),
     };
     let (Some(devices), Ok(key)) = (&feature.devices, key) else {
@@ -123,6 +136,10 @@ fn take(feature: &EncryptionFeature, moved: &Notify, event: Event) {
         }
         paths.insert(key, chosen);
     }
+}
+
+fn is_on_loopback(peer: &RelayablePeer) -> bool {
+    peer.status.endpoint.as_ref().is_some_and(is_relayed)
 }
 
 /// A device of a peer's node.
@@ -180,26 +197,35 @@ impl Task {
             return Ok(true);
         };
         let report = devices.report();
+        let clusters = clusters.or_else(|| self.clusters_without_server(&report));
         // Until then, a running forwarder keeps what the last agent gave it.
         let Some(clusters) = clusters.filter(|_| report.is_listed) else {
             // One without settings sends no reports.
             self.silent_polls.store(0, Ordering::Relaxed);
             return Ok(false);
         };
-        let is_idle = clusters.is_empty() && report.census.relayed == 0;
+        let uses_servers = !clusters.is_empty() || report.census.relayed > 0;
+        let settings = self.settings(uses_servers);
+        let has_node_relays = !settings.node_relays.is_empty();
+        if !has_node_relays {
+            self.feature.findings.set(&RELAY_UNREACHABLE, None);
+        }
+        let is_idle = !uses_servers && !has_node_relays;
         let (peers, others): (Vec<_>, Vec<_>) =
             report.relayable_peers().into_iter().partition(|peer| {
-                peer.is_relayed || clusters.iter().any(|name| **name == *peer.cluster)
+                peer.is_relayed
+                    || (has_node_relays && self.uses_node_relays(peer))
+                    || clusters.iter().any(|name| **name == *peer.cluster)
             });
         let mut entries = self.entries(&devices, &peers);
         if !is_idle {
-            entries.insert(SETTINGS.to_owned(), Item::Settings(self.settings()).into());
+            entries.insert(SETTINGS.to_owned(), Item::Settings(settings).into());
         }
         // Endpoints must not wait for the confirmation.
         self.feed.publish(entries).now_or_never();
         let is_served = *self.feed.serving().borrow();
-        let is_alive = is_served && self.silent_polls.load(Ordering::Relaxed) <= SILENT_POLLS_MAX;
-        let lacks_forwarder = !is_alive && !is_idle;
+        let is_silent = self.silent_polls.load(Ordering::Relaxed) > SILENT_POLLS_MAX;
+        let lacks_forwarder = (!is_served || is_silent) && !is_idle;
         self.feature.findings.set(
             &FORWARDER_DOWN,
             lacks_forwarder.then(|| NO_FORWARDER.to_owned()),
@@ -232,7 +258,7 @@ impl Task {
             published.send_replace(narrow);
         }
         for peer in &peers {
-            let wanted = paths.get(&peer.key).map(|path| path.endpoint);
+            let wanted = self.endpoint_for(peer, paths.get(&peer.key), is_silent);
             if let Some(wanted) = wanted.filter(|wanted| peer.status.endpoint != Some(*wanted)) {
                 devices.send_to(&peer.key, wanted)?;
             }
@@ -240,13 +266,7 @@ impl Task {
         // An earlier setting may have left them on a relay.
         let mut is_clean = true;
         for peer in others {
-            // Within the cluster, other loopback ports belong to `[relay]`.
-            let is_own = *peer.cluster == *self.feature.node.config.cluster;
-            let is_left = |endpoint| is_alias(endpoint) || (!is_own && is_relayed(&endpoint));
-            if let Some(direct) = peer
-                .direct
-                .filter(|_| peer.status.endpoint.is_some_and(is_left))
-            {
+            if let Some(direct) = peer.direct.filter(|_| is_on_loopback(&peer)) {
                 devices.send_to(&peer.key, direct)?;
                 is_clean = false;
             }
@@ -260,6 +280,46 @@ impl Task {
             self.start_forwarder()?;
         }
         Ok(is_idle && is_clean && !self.has_child())
+    }
+
+    /// Nodes relay also while no server names the relayed peers. Those that use the forwarder now then stay with it.
+    fn clusters_without_server(&self, report: &Report) -> Option<Vec<String>> {
+        let config = &self.feature.node.config;
+        if config.relay.servers.is_empty() || self.clock.now_ms() < SERVER_WAIT_MS {
+            return None;
+        }
+        let peers = report.relayable_peers();
+        let relayed = peers
+            .iter()
+            .filter(|peer| *peer.cluster != *config.cluster && is_on_loopback(peer));
+        let clusters = BTreeSet::from_iter(relayed.map(|peer| peer.cluster.to_string()));
+        Some(Vec::from_iter(clusters))
+    }
+
+    /// Whether the peer's relays are those of `relay.servers`, if there are any.
+    fn uses_node_relays(&self, peer: &RelayablePeer) -> bool {
+        !peer.is_relayed && *peer.cluster == *self.feature.node.config.cluster
+    }
+
+    /// Returns `None` if the device may stay where it has last heard the peer. `is_silent` says that the forwarder is.
+    fn endpoint_for(
+        &self,
+        peer: &RelayablePeer,
+        chosen: Option<&Chosen>,
+        is_silent: bool,
+    ) -> Option<SocketAddr> {
+        if !self.uses_node_relays(peer) {
+            return Some(chosen?.endpoint);
+        }
+        // Most of these pairs have a direct path, which must not depend on the forwarder.
+        if is_silent {
+            return peer.direct.filter(|_| is_on_loopback(peer));
+        }
+        let (chosen, known) = (chosen?, self.known.get(&peer.key)?);
+        let has_session = has_session(&peer.status, since_epoch(SystemTime::now()));
+        // A port on loopback may be that of an earlier agent or forwarder.
+        let must_move = is_on_loopback(peer) || known.unanswered.is_stalled(has_session);
+        (!chosen.kind.is_empty() || must_move).then_some(chosen.endpoint)
     }
 
     fn entries(&mut self, devices: &Encryption, peers: &[RelayablePeer]) -> Entries<Item> {
@@ -302,6 +362,7 @@ impl Task {
                 is_busy: now < known.busy_until,
                 unanswered_bytes: known.unanswered.bytes(),
                 is_on_demand: peer.is_relayed,
+                uses_node_relays: self.uses_node_relays(peer),
             };
             entries.insert(peer.key.to_string(), Item::Device(device).into());
             self.known.insert(peer.key, known);
@@ -309,15 +370,26 @@ impl Task {
         entries
     }
 
-    fn settings(&self) -> Settings {
+    fn settings(&self, uses_servers: bool) -> Settings {
         let (config, signals) = (&self.feature.node.config, &self.feature.node.signals);
         let (client, port) = (config.client(), config.encryption.port);
         let moved = signals.server_endpoints.borrow().clone();
         let mtu = signals.underlay.borrow().wireguard_mtu as usize;
         let model = self.feature.node.reconciler.snapshot();
+        let is_entry_point = model.is_some_and(|model| model.is_relayed());
         Settings {
-            servers: moved.unwrap_or(client.endpoints),
-            is_entry_point: model.is_some_and(|model| model.is_relayed()),
+            cluster: config.cluster.clone(),
+            node_relays: if is_entry_point {
+                BTreeMap::new()
+            } else {
+                config.relay.servers.clone()
+            },
+            servers: if uses_servers {
+                moved.unwrap_or(client.endpoints)
+            } else {
+                Vec::new()
+            },
+            is_entry_point,
             server_name: client.server_name,
             proxy: config.server.proxy(),
             tls: client.tls.map(|tls| [tls.ca, tls.cert, tls.key]),

@@ -22,6 +22,7 @@ use clustermesh_relay::forwarder::feed::Chosen;
 
 use super::handshakes::Handshakes;
 use super::metrics::DeviceMetrics;
+use super::peers::has_session;
 use crate::base::config::encryption::Encryption as Settings;
 use crate::base::metrics::{Gauges, labels};
 
@@ -167,13 +168,6 @@ impl Report {
             })
         });
         known.collect()
-    }
-
-    /// The same for one cluster, without the devices whose paths the forwarder chooses.
-    pub fn peers_of(&self, cluster: &str) -> Vec<RelayablePeer> {
-        let mut peers = self.relayable_peers();
-        peers.retain(|peer| *peer.cluster == *cluster && !peer.is_relayed);
-        peers
     }
 
     /// Returns how long the first handshake under this key has been awaited; `None` if it is not.
@@ -329,7 +323,8 @@ impl Report {
         }
         status.last_handshake?;
         if is_relayed(&status.endpoint?) {
-            return Some(("relay-tcp", 0));
+            // An idle peer waits at the forwarder, whatever its path will be.
+            return has_session(status, since_epoch(SystemTime::now())).then_some(("relay-tcp", 0));
         }
         let micros = self
             .round_trips
@@ -370,7 +365,11 @@ impl Report {
     /// Counts the devices of other nodes to which this node sends through a relay.
     pub fn relayed_devices(&self) -> usize {
         let peers = self.devices.iter().flat_map(|device| &device.status.peers);
+        let now = since_epoch(SystemTime::now());
+        let is_unsearched =
+            |key: &PublicKey| self.paths.get(key).is_some_and(|path| path.kind.is_empty());
         peers
+            .filter(|(key, status)| has_session(status, now) || !is_unsearched(key))
             .filter_map(|(_, status)| status.endpoint)
             .filter(is_relayed)
             .count()

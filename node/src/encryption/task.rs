@@ -90,7 +90,7 @@ pub async fn run(
     }
 }
 
-/// The only task that changes the devices, apart from the endpoints that `relay` and `paths` choose.
+/// The only task that changes the devices, apart from the endpoints that `paths` chooses.
 struct Task {
     feature: Arc<EncryptionFeature>,
     encryption: Arc<Encryption>,

@@ -1,4 +1,5 @@
-//! Labels all nodes while the server relays for a peer, or may do so for VMs. The forwarder's DaemonSet selects that label, so it has no pods otherwise.
+//! Labels all nodes while the server relays for a peer, or may do so for VMs, or the agents have `relay.servers`.
+//! The forwarder's DaemonSet selects that label, so it has no pods otherwise.
 
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use toml::Value;
 use tracing::warn;
 
+use super::machines::AGENT_SETTINGS;
 use super::pod_certificates::enrolment_has;
 use super::{ServerArgs, settings};
 
@@ -41,7 +43,12 @@ pub(super) async fn follow(client: &Client, args: &ServerArgs) {
 async fn look(client: &Client, args: &ServerArgs, may_have_labels: &mut bool) -> Result<()> {
     let server = settings(&args.out.join("server.toml"))?;
     let relays_vms = enrolment_has(&server, "entry_point") && enrolment_has(&server, "machines");
-    let is_wanted = relays_vms || has_relayed_peer(&server);
+    let agents = settings(&args.settings.with_file_name(AGENT_SETTINGS))?;
+    let relays = agents
+        .get("relay")
+        .and_then(|relay| relay.get("servers")?.as_table());
+    let has_relays = relays.is_some_and(|relays| !relays.is_empty());
+    let is_wanted = relays_vms || has_relays || has_relayed_peer(&server);
     *may_have_labels |= is_wanted;
     if !*may_have_labels {
         return Ok(());

@@ -5,6 +5,8 @@
 //!
 //! A firewall may pass other UDP and drop WireGuard. So probes between the nodes take each [`Shape`] in turn, and only answers of the
 //! last one count. If WireGuard still gets no answer, the path is banned.
+//!
+//! Within a cluster, agents up to 0.2.0 answer no probes. WireGuard then chooses: it gets each datagram on all paths, and answers on the first.
 
 mod ban;
 
@@ -21,6 +23,9 @@ const PROBE_EVERY: Duration = Duration::from_millis(150);
 const DOWN_AFTER: Duration = Duration::from_millis(450);
 /// An older answer does not show that a path works now.
 const FRESH_FOR: Duration = Duration::from_secs(1);
+/// After this time, a node may have left the relay on which it was heard. Nodes behind a NAT send every 25 seconds.
+const HEARD_FOR: Duration = Duration::from_secs(30);
+const KEEPALIVE_BYTES: usize = 32;
 /// Better paths are looked for until this long after the last traffic.
 const AWAKE_FOR: Duration = Duration::from_secs(30);
 /// A path that is down gets a new attempt after a second for each failure. These are the limits, with and without a working path.
@@ -57,6 +62,8 @@ pub enum Path {
     RelayUdp(Link),
     /// Through their stream.
     RelayTcp(Link),
+    /// Through a node of the own cluster, by its place in `relay.servers`.
+    NodeRelay(usize),
 }
 
 impl Path {
@@ -67,7 +74,7 @@ impl Path {
             Self::Direct(_) => "direct",
             Self::Public(_) => "public",
             Self::RelayUdp(_) => "relay-udp",
-            Self::RelayTcp(_) => "relay-tcp",
+            Self::RelayTcp(_) | Self::NodeRelay(_) => "relay-tcp",
         }
     }
 
@@ -76,7 +83,7 @@ impl Path {
     pub const fn address(self) -> Option<SocketAddr> {
         match self {
             Self::Direct(address) | Self::Public(address) => Some(address),
-            Self::RelayUdp(_) | Self::RelayTcp(_) => None,
+            Self::RelayUdp(_) | Self::RelayTcp(_) | Self::NodeRelay(_) => None,
         }
     }
 
@@ -85,8 +92,12 @@ impl Path {
             Self::Direct(_) => 0,
             Self::Public(_) => 1,
             Self::RelayUdp(_) => 2,
-            Self::RelayTcp(_) => 3,
+            Self::RelayTcp(_) | Self::NodeRelay(_) => 3,
         }
+    }
+
+    const fn is_tcp(self) -> bool {
+        matches!(self, Self::RelayTcp(_) | Self::NodeRelay(_))
     }
 }
 
@@ -206,6 +217,10 @@ pub struct Chooser {
     awake_until: Duration,
     ban: Ban,
     waits_for_traffic: bool,
+    /// The other node may answer no probes.
+    may_be_mute: bool,
+    /// The path and time of its last relayed datagram.
+    heard: Option<(Path, Duration)>,
 }
 
 impl Chooser {
@@ -218,9 +233,42 @@ impl Chooser {
         }
     }
 
-    /// A relay for traffic before any probe is answered, if it searches on demand. It prefers the path on which the other one was `heard`.
+    /// The same for a node that may answer no probes.
     #[must_use]
-    pub fn first_guess(&self, heard: Option<Path>) -> Option<Path> {
+    pub fn with_fallback() -> Self {
+        Self {
+            may_be_mute: true,
+            ..Self::on_demand()
+        }
+    }
+
+    /// The paths for a datagram of the device.
+    pub fn paths_for(&self, datagram: &[u8], now: Duration) -> impl Iterator<Item = Path> {
+        let all = self.candidates.iter().map(|candidate| candidate.path);
+        let only = if self.may_be_mute {
+            // Handshakes take all paths, and so lead back to a direct one.
+            let is_handshake = matches!(datagram, [1 | 2, 0, 0, 0, ..]);
+            let heard = self.heard.filter(|(path, at)| {
+                !is_handshake && now < *at + HEARD_FOR && all.clone().any(|known| known == *path)
+            });
+            self.working().or(heard).map(|(path, _)| path)
+        } else {
+            self.current.or_else(|| self.first_guess())
+        };
+        let takes_all = self.may_be_mute && only.is_none();
+        only.into_iter().chain(all.filter(move |_| takes_all))
+    }
+
+    /// Whether the device should send to the forwarder, although no path is known to work.
+    #[must_use]
+    pub fn is_guessing(&self) -> bool {
+        self.working().is_none()
+            && (self.may_be_mute || (self.waits_for_traffic && self.current.is_none()))
+    }
+
+    /// A relay for traffic before any probe is answered, if it searches on demand. It prefers the path on which the other one was heard.
+    fn first_guess(&self) -> Option<Path> {
+        let heard = self.heard.map(|(path, _)| path);
         if !self.waits_for_traffic {
             return heard;
         }
@@ -250,6 +298,19 @@ impl Chooser {
     pub fn note_traffic(&mut self, now: Duration) {
         self.is_used = true;
         self.awake_until = now + AWAKE_FOR;
+    }
+
+    /// Notes datagrams of either device. Within a cluster, a node behind NAT sends keepalives to all, so those start no search.
+    pub fn note_datagrams(&mut self, data: &[u8], now: Duration) {
+        if !self.may_be_mute || data.len() != KEEPALIVE_BYTES {
+            self.note_traffic(now);
+        }
+    }
+
+    /// Notes relayed datagrams of the other device.
+    pub fn note_heard(&mut self, path: Path, data: &[u8], now: Duration) {
+        self.heard = Some((path, now));
+        self.note_datagrams(data, now);
     }
 
     /// Notes that the device has sent again, although an answer of the other one is overdue.
@@ -380,7 +441,7 @@ impl Chooser {
             candidate.waiting_since.get_or_insert(now);
             let is_full_size = (candidate.is_measuring()
                 || candidate.answers.is_multiple_of(FULL_SIZE_EVERY))
-                && !matches!(path, Path::RelayTcp(_))
+                && !path.is_tcp()
                 && candidate.shape != Shape::Handshake;
             pings.push(Ping {
                 path,
@@ -423,9 +484,17 @@ impl Chooser {
     /// Never moves between working paths of one kind, because each move can reorder packets.
     fn choose(&mut self, now: Duration) {
         let working = self.working();
+        // A direct path needs three shapes. Traffic may be on it already, and a relay that answers sooner must not take that away.
+        let is_direct_near = self
+            .candidates
+            .iter()
+            .any(|other| other.shape != Shape::Plain && other.answers == 0);
         let better = self.candidates.iter().filter(|other| {
             let is_proven = other.answers >= ANSWERS_TO_MOVE_UP;
+            let must_wait =
+                self.may_be_mute && other.path.is_tcp() && (!is_proven || is_direct_near);
             other.is_fresh(now)
+                && !must_wait
                 && working.is_none_or(|(path, _)| is_proven && other.path.rank() < path.rank())
         });
         if let Some(best) = better.min_by_key(|other| (other.path.rank(), other.round_trip)) {

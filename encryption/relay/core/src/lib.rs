@@ -9,11 +9,13 @@
 //! So servers learn no routes, and one mechanism notices the failure of any hop. Bulk traffic bypasses the outer two TLS hops by [`channels`].
 //!
 //! A VM that comes by the entry point takes the same paths to its own cluster's nodes. Their link ends at the server where it begins.
+//! Other nodes of one cluster may have a node as their relay, which takes [`frame`]s.
 //!
 //! Time comes in as a duration since any fixed moment.
 
 pub mod channels;
 pub mod chooser;
+pub mod frame;
 pub mod probe;
 pub mod rate;
 pub mod shape;

@@ -1,5 +1,6 @@
 //! The messages between the agent and the forwarder.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
@@ -40,7 +41,13 @@ pub enum Item {
 /// This node.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// URLs of all replicas of its server.
+    /// Its cluster.
+    #[serde(default)]
+    pub cluster: String,
+    /// `relay.servers`: the addresses of the nodes that relay, by their names.
+    #[serde(default)]
+    pub node_relays: BTreeMap<String, String>,
+    /// URLs of all replicas of its server; none if it relays nothing for this node.
     pub servers: Vec<String>,
     /// Those URLs lead to an entry point, where each connection may end at any replica.
     #[serde(default)]
@@ -93,6 +100,9 @@ pub struct Device {
     /// Its path is searched only when there is traffic. Until then, its endpoint is the forwarder.
     #[serde(default)]
     pub is_on_demand: bool,
+    /// Its relays are [`Settings::node_relays`], not the servers. It may run a release that answers no probes.
+    #[serde(default)]
+    pub uses_node_relays: bool,
 }
 
 /// A report of the forwarder.
@@ -102,12 +112,14 @@ pub enum Event {
     Path(String, Option<Chosen>),
     /// Datagrams since the last such report. It comes every second, as a heartbeat.
     Counted(Counts),
+    /// The [`Settings::node_relays`] without a connection, and the reasons. It comes every second while there are such settings.
+    RelayFaults(BTreeMap<String, String>),
 }
 
 /// A working path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chosen {
-    /// `direct`, `public`, `relay-udp` or `relay-tcp`. It is empty before a search on demand.
+    /// `direct`, `public`, `relay-udp` or `relay-tcp`. It is empty before a search on demand, and if the node answers no probes.
     pub kind: String,
     /// It takes only packets of [`NARROW_MTU_BYTES`].
     pub is_narrow: bool,

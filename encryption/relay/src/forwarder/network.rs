@@ -1,4 +1,4 @@
-//! The forwarder's ways out: raw sockets, and a stream to each replica. Also this node's public endpoints.
+//! The forwarder's ways out: raw sockets, a stream to each replica, and the nodes that relay. Also this node's public endpoints.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,6 +14,7 @@ use clustermesh_relay_core::wire::{
 };
 
 use super::feed::{Device, Settings};
+use super::node_relay::NodeRelay;
 use super::raw::Raw;
 use crate::hop::Hop;
 use crate::udp::Batch;
@@ -79,6 +80,8 @@ impl Stream {
 pub struct Network {
     pub settings: Settings,
     pub streams: BTreeMap<u64, Stream>,
+    /// In the order of the settings.
+    pub node_relays: Vec<NodeRelay>,
     /// For IPv4 and IPv6.
     raw: [Option<Arc<Raw>>; 2],
     /// The last binding request to each peer's entry point.
@@ -93,6 +96,7 @@ impl Network {
         Self {
             settings,
             streams: BTreeMap::new(),
+            node_relays: Vec::new(),
             raw,
             asked: BTreeMap::new(),
             seen: BTreeMap::new(),
@@ -100,11 +104,22 @@ impl Network {
         }
     }
 
-    /// Returns the relayed paths to a peer.
-    pub fn paths_to(&self, cluster: &str) -> Vec<Path> {
+    /// Returns the relayed paths to a device.
+    pub fn paths_to(&self, device: &Device) -> Vec<Path> {
+        if device.uses_node_relays {
+            let relays = self.node_relays.iter().enumerate();
+            let connected = relays.filter(|(_, relay)| relay.queue.is_some());
+            return connected
+                .map(|(number, _)| Path::NodeRelay(number))
+                .collect();
+        }
         let mut paths = Vec::new();
         for (&stream, open) in &self.streams {
-            for of in open.links.iter().filter(|link| link.cluster == cluster) {
+            for of in open
+                .links
+                .iter()
+                .filter(|link| link.cluster == device.cluster)
+            {
                 let link = Link { stream, id: of.id };
                 paths.extend(of.udp.then_some(Path::RelayUdp(link)));
                 paths.push(Path::RelayTcp(link));
@@ -119,6 +134,11 @@ impl Network {
             Path::Direct(address) | Path::Public(address) => {
                 let mut datagrams = data.chunks(segment);
                 return datagrams.all(|one| self.send_raw(to.own_port, address, one));
+            }
+            Path::NodeRelay(number) => {
+                let relay = self.node_relays.get(number);
+                return relay
+                    .is_some_and(|relay| data.chunks(segment).all(|one| relay.send(to, one)));
             }
             Path::RelayUdp(link) => (link, true),
             Path::RelayTcp(link) => (link, false),
@@ -136,6 +156,13 @@ impl Network {
         };
         let stream = self.streams.get_mut(&link.stream);
         stream.is_some_and(|open| open.hop.send(batch, open.begun.elapsed()))
+    }
+
+    /// Returns the reason for each node that relays and has no connection.
+    pub fn relay_faults(&self) -> BTreeMap<String, String> {
+        let relays = self.settings.node_relays.keys().zip(&self.node_relays);
+        let faults = relays.filter_map(|(node, relay)| Some((node.clone(), relay.fault.clone()?)));
+        faults.collect()
     }
 
     /// Greets the replicas with which there is bulk traffic.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use clustermesh_api::v1::RelayDatagram;
 use clustermesh_process::clock::since_epoch;
 use clustermesh_relay_core::chooser::{Chooser, Link, NARROW_BYTES, Path, Size};
+use clustermesh_relay_core::frame::Frame;
 use clustermesh_relay_core::probe::{Probe, Sender, knows_shapes, sender_of};
 use clustermesh_relay_core::shape::Shape;
 use clustermesh_relay_core::wire::runs;
@@ -23,6 +24,9 @@ const IDLE_PROBES_MAX: usize = 64;
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 const BINDINGS_EVERY: Duration = Duration::from_secs(10);
 
+/// Cluster, node and port of a device.
+type Name = (String, String, u32);
+
 struct Remote {
     key: String,
     device: Device,
@@ -32,8 +36,6 @@ struct Remote {
     observed: Option<SocketAddr>,
     /// The times of the probes that have set those two, by its clock. Replays change neither.
     stamps: [Duration; 2],
-    /// The path of its last relayed datagram. It serves until a probe is answered.
-    heard: Option<Path>,
     /// `None` until this agent has had a report.
     reported: Option<Option<(Path, Duration)>>,
     is_filtered: bool,
@@ -52,7 +54,7 @@ impl Remote {
         // A replayed probe from elsewhere must not displace the endpoint in use.
         let used = self.chooser.working().and_then(|(path, _)| path.address());
         let addresses = [self.device.direct, self.claimed, self.observed, used];
-        let mut paths = network.paths_to(&self.device.cluster);
+        let mut paths = network.paths_to(&self.device);
         paths.extend(addresses.into_iter().flatten().map(|to| self.path_to(to)));
         self.chooser.set_paths(&paths, now);
     }
@@ -129,7 +131,7 @@ pub struct Table {
     remotes: BTreeMap<IpAddr, Remote>,
     by_key: HashMap<String, IpAddr>,
     by_sender: HashMap<Sender, IpAddr>,
-    by_name: HashMap<(String, String, u32), IpAddr>,
+    by_name: HashMap<Name, IpAddr>,
     last_alias: u32,
     /// The first idle device that the last tick had no probes left for.
     resume_at: Option<IpAddr>,
@@ -140,7 +142,7 @@ pub struct Table {
     bindings_at: Duration,
 }
 
-fn name_of(device: &Device) -> (String, String, u32) {
+fn name_of(device: &Device) -> Name {
     let port = device.port.into();
     (device.cluster.clone(), device.node.clone(), port)
 }
@@ -181,10 +183,13 @@ impl Table {
             }
         }
         let Some(device) = device else { return };
+        let known = known.filter(|known| known.device.uses_node_relays == device.uses_node_relays);
         let mut remote = known.unwrap_or_else(|| Remote {
             key: key.to_owned(),
             device: device.clone(),
-            chooser: if device.is_on_demand {
+            chooser: if device.uses_node_relays {
+                Chooser::with_fallback()
+            } else if device.is_on_demand {
                 Chooser::on_demand()
             } else {
                 Chooser::default()
@@ -192,7 +197,6 @@ impl Table {
             claimed: None,
             observed: None,
             stamps: [Duration::ZERO; 2],
-            heard: None,
             reported: None,
             is_filtered: false,
         });
@@ -228,7 +232,7 @@ impl Table {
             .for_each(|remote| remote.reported = None);
         self.remotes
             .values()
-            .all(|remote| remote.chooser.working().is_some())
+            .all(|remote| remote.chooser.working().is_some() || remote.device.uses_node_relays)
     }
 
     /// Call this after a change of streams or links.
@@ -250,13 +254,11 @@ impl Table {
         // Other programs of this machine may send here, too.
         let remote = remote.filter(|remote| remote.device.own_port == from.port());
         let is_sent = remote.and_then(|remote| {
-            remote.chooser.note_traffic(now);
-            let chooser = &remote.chooser;
-            let path = chooser
-                .current()
-                .or_else(|| chooser.first_guess(remote.heard))?;
-            let network = &mut self.network;
-            Some(network.send(&remote.device, path, batch.data, batch.segment))
+            remote.chooser.note_datagrams(batch.data, now);
+            let (network, paths) = (&mut self.network, remote.chooser.paths_for(batch.data, now));
+            let sent =
+                paths.map(|path| network.send(&remote.device, path, batch.data, batch.segment));
+            sent.reduce(|one, other| one || other)
         });
         *match is_sent {
             Some(true) => &mut self.counts.sent,
@@ -266,31 +268,49 @@ impl Table {
     }
 
     pub fn take_from_relay(&mut self, stream: u64, batch: RelayDatagram) {
-        let (now, segment, id) = (self.now(), batch.segment.max(1) as usize, batch.link);
+        let (segment, id) = (batch.segment.max(1) as usize, batch.link);
         let path = if batch.udp {
             Path::RelayUdp(Link { stream, id })
         } else {
             Path::RelayTcp(Link { stream, id })
         };
         let name = (batch.cluster, batch.from_node, batch.from_port);
-        let alias = self.by_name.get(&name).copied();
+        self.take_relayed(path, &name, &batch.data, segment);
+    }
+
+    pub fn take_from_node_relay(&mut self, number: usize, frame: &[u8]) {
+        let Some(frame) = Frame::decode(frame) else {
+            self.counts.unknown += 1;
+            return;
+        };
+        let cluster = self.network.settings.cluster.clone();
+        let name = (cluster, frame.node.to_owned(), frame.from_port.into());
+        self.take_relayed(
+            Path::NodeRelay(number),
+            &name,
+            frame.datagram,
+            frame.datagram.len(),
+        );
+    }
+
+    fn take_relayed(&mut self, path: Path, from: &Name, data: &[u8], segment: usize) {
+        let (now, alias) = (self.now(), self.by_name.get(from).copied());
         let Some(remote) = alias.and_then(|alias| self.remotes.get_mut(&alias)) else {
-            self.counts.unknown += batch.data.len().div_ceil(segment) as u64;
+            self.counts.unknown += data.len().div_ceil(segment) as u64;
             return;
         };
         let flow = Flow {
             remote: (Ipv4Addr::LOCALHOST, remote.device.own_port).into(),
             local: alias,
         };
-        for (are_probes, run) in runs(&batch.data, segment, |one| sender_of(one).is_some()) {
+        for (are_probes, run) in runs(data, segment, |one| sender_of(one).is_some()) {
             if are_probes {
                 for probe in run.chunks(segment) {
                     remote.take_probe(&mut self.network, path, probe, now);
                 }
                 continue;
             }
-            remote.heard = Some(path);
-            remote.chooser.note_traffic(now);
+            remote.chooser.note_heard(path, run, now);
             let count = run.len().div_ceil(segment) as u64;
             if self.loopback.send(flow, run, segment) {
                 self.counts.received += count;
@@ -327,6 +347,9 @@ impl Table {
             self.report_at = now + REPORT_EVERY;
             if events.try_send(Event::Counted(self.counts)).is_ok() {
                 self.counts = Counts::default();
+            }
+            if !self.network.node_relays.is_empty() {
+                let _ = events.try_send(Event::RelayFaults(self.network.relay_faults()));
             }
         }
         let (mut idle_probes, full) = (0, self.network.settings.probe_bytes);
@@ -376,9 +399,8 @@ impl Table {
                     endpoint: path.address().unwrap_or(relayed),
                     round_trip_micros: round_trip.as_micros().try_into().unwrap_or(u32::MAX),
                 });
-                let is_waiting = remote.device.is_on_demand && remote.chooser.current().is_none();
                 let chosen = chosen.or_else(|| {
-                    is_waiting.then(|| Chosen {
+                    remote.chooser.is_guessing().then(|| Chosen {
                         kind: String::new(),
                         is_narrow: false,
                         is_filtered: false,

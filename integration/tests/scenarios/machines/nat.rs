@@ -239,9 +239,22 @@ async fn machines_without_a_direct_way_use_a_relay_until_there_is_one() {
     })
     .await
     .unwrap();
-    assert!(endpoint.starts_with("127.0.0.1:"), "{endpoint}");
+    // Each relayed peer has an address of its own, because a device limits the handshakes of one address.
+    assert!(endpoint.starts_with("127.64.0."), "{endpoint}");
+    let status = a.node(0).encryption_status().await.unwrap();
+    let mut peers = status["peers"].as_array().unwrap().iter();
+    let peer = peers.find(|peer| peer["node"] == names[1]).unwrap();
+    assert_eq!(peer["path"], "relay-tcp", "{status}");
 
-    // Datagrams pass now, and the relay ends. The next handshake takes the direct way.
+    // The relay needs no server, also when its agent restarts.
+    let a = lab.cluster_mut(0);
+    a.stop_server(Signal::SIGTERM).await.unwrap();
+    a.node_mut(0).stop_agent(Signal::SIGTERM).await.unwrap();
+    a.node_mut(0).start_agent().await.unwrap();
+    until_both_reach(&web, &machines[1], addresses[1]).await;
+    a.restart_server().await.unwrap();
+
+    // Datagrams pass now, and the relay ends. Probes find the direct way.
     nats[1].open().await.unwrap();
     let node = lab.cluster_mut(0).node_mut(0);
     node.stop_agent(Signal::SIGTERM).await.unwrap();

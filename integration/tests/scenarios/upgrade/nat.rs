@@ -36,6 +36,16 @@ async fn until_all_reach_all(pod: &Pod, vms: &[Machine], servers: &[SocketAddr])
 test_since!(V0_1_2, vms_behind_nat_and_their_relay_work_at_each_step);
 
 async fn vms_behind_nat_and_their_relay_work_at_each_step(version: &str) -> Result<()> {
+    upgrade_in_order(version, ["server", "relay", "db-1", "db-2"]).await
+}
+
+test_since!(V0_2_0, upgraded_vms_reach_a_node_and_relay_of_the_release);
+
+async fn upgraded_vms_reach_a_node_and_relay_of_the_release(version: &str) -> Result<()> {
+    upgrade_in_order(version, ["server", "db-2", "db-1", "relay"]).await
+}
+
+async fn upgrade_in_order(version: &str, steps: [&str; 4]) -> Result<()> {
     let today = binaries_folder()?;
     let config = LabConfig {
         agents_per_cluster: 1,
@@ -84,7 +94,7 @@ async fn vms_behind_nat_and_their_relay_work_at_each_step(version: &str) -> Resu
     // The relayed VM loses contact while its relay restarts, so only the first one gets a connection to keep.
     let stream = ["stream", "--to", &servers[0].to_string(), "--every-ms=50"];
     let stream = web.start("stream", &stream).await?;
-    for step in ["server", "relay", "db-1", "db-2"] {
+    for step in steps {
         println!("upgrading: {step}");
         let a = lab.cluster_mut(0);
         match step {

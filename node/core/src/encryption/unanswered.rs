@@ -7,6 +7,12 @@ const ANSWER_MS_MAX: u64 = 18_000;
 /// The limit for a node that has also stopped answering echo requests.
 const DEAD_NODE_MS_MAX: u64 = 2_500;
 
+/// Whether more than keepalives have passed between two readings of the received and the sent bytes.
+#[must_use]
+pub const fn is_traffic(before: (u64, u64), after: (u64, u64)) -> bool {
+    after.0.abs_diff(before.0) >= ASKING_BYTES_MIN || after.1.abs_diff(before.1) >= ASKING_BYTES_MIN
+}
+
 /// The silence of one peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Unanswered {
@@ -36,6 +42,18 @@ impl Unanswered {
         }
     }
 
+    /// Whether the device should leave a direct path that no probe has tried. `reading` has the received and the sent bytes.
+    #[must_use]
+    pub const fn is_stalled(
+        &self,
+        reading: (u64, u64),
+        has_session: bool,
+        has_route: bool,
+    ) -> bool {
+        let has_asked = self.since_ms.is_some() || (reading.0 == 0 && reading.1 > 0);
+        self.bytes > 0 || (!has_session && (has_asked || !has_route))
+    }
+
     /// The bytes sent since an answer has become overdue.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
@@ -57,8 +75,28 @@ mod tests {
                 is_dead,
                 second * 1_000,
             );
-            unanswered.bytes() > 0
+            unanswered.is_stalled(counters(*second), true, true)
         })
+    }
+
+    #[test]
+    fn a_peer_without_a_session_is_stalled_by_a_lost_handshake_or_a_missing_route() {
+        let mut unanswered = Unanswered::default();
+        for (reading, has_route, expected) in [
+            ((0, 0), true, false),
+            ((92, 180), true, false),
+            ((0, 148), true, true),
+            ((0, 0), false, true),
+        ] {
+            assert_eq!(
+                unanswered.is_stalled(reading, false, has_route),
+                expected,
+                "{reading:?}"
+            );
+        }
+        unanswered.note((92, 180), (92, 328), false, 0);
+        assert!(unanswered.is_stalled((92, 328), false, true));
+        assert!(is_traffic((92, 180), (92, 328)) && !is_traffic((92, 180), (124, 212)));
     }
 
     proptest::proptest! {

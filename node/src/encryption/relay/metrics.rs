@@ -32,8 +32,6 @@ pub enum Outcome {
     Full,
     /// It is malformed or too long.
     Malformed,
-    /// It came late, after the direct path had begun to work.
-    Late,
 }
 
 impl Outcome {
@@ -45,7 +43,6 @@ impl Outcome {
             Self::Unknown => "unknown",
             Self::Full => "full",
             Self::Malformed => "malformed",
-            Self::Late => "late",
         }
     }
 }

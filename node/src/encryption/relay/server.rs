@@ -8,12 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clustermesh_api::names::hubble_server_name;
-use clustermesh_node_core::encryption::relay::Frame;
 use clustermesh_process::budget::{Budget, Share};
 use clustermesh_process::permits::Permits;
 use clustermesh_process::{
     CertificateSubject, Drain, Listener, Organisation, ServerTls, TlsConnection,
 };
+use clustermesh_relay::frames::{Frame, QUEUE_FRAMES_MAX, Waiting, carry};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use super::metrics::{Outcome, RelayMetrics};
-use super::wire::{self, QUEUE_FRAMES_MAX, Waiting};
 use crate::base::tls_port::{bind_when_free, handshake, machine_key};
 use crate::contract::node::Node;
 
@@ -189,7 +188,7 @@ impl Clients {
     async fn converse<S: AsyncRead + AsyncWrite>(&self, stream: S, node: &str) -> io::Error {
         let (queue, mut frames) = mpsc::channel(QUEUE_FRAMES_MAX);
         let _entry = self.enter(node, queue);
-        wire::carry(stream, &mut frames, |frame| {
+        carry(stream, &mut frames, |frame| {
             self.metrics.count(self.forward(node, frame));
         })
         .await

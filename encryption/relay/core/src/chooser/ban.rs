@@ -55,7 +55,7 @@ impl Ban {
             return;
         }
         // No firewall sees into TLS, so the fault is not the path's.
-        if matches!(path, Path::RelayTcp(_)) {
+        if path.is_tcp() {
             (self.until, self.count) = (self.until.min(now), 0);
             return;
         }

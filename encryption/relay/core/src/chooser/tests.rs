@@ -261,8 +261,52 @@ fn on_demand_nothing_is_probed_before_traffic_and_that_takes_a_relay() {
     let (mut chooser, now) = (Chooser::on_demand(), Duration::from_secs(100));
     chooser.set_paths(&[relay(1), relay(2), direct], now);
     assert!(chooser.poll(now).is_empty());
-    assert_eq!(chooser.first_guess(Some(relay(1))), Some(relay(1)));
-    assert_eq!(chooser.first_guess(Some(relay(9))), Some(relay(2)));
-    chooser.note_traffic(now);
+    for (heard, taken) in [(1, 1), (9, 2)] {
+        chooser.note_heard(relay(heard), DATA, now);
+        assert!(chooser.paths_for(DATA, now).eq([relay(taken)]));
+    }
     assert_eq!(chooser.poll(now).len(), 3);
+}
+
+const DATA: &[u8] = &[4, 0, 0, 0];
+const INITIATION: &[u8] = &[1, 0, 0, 0];
+
+#[test]
+fn a_node_that_answers_no_probes_gets_all_paths_until_it_is_heard_on_a_relay() {
+    let all = [paths()[0], Path::NodeRelay(0), Path::NodeRelay(1)];
+    let (mut chooser, now) = (Chooser::with_fallback(), Duration::from_secs(100));
+    chooser.set_paths(&all, now);
+    // This needs no counter of the device, which the kernel's does not raise without a route.
+    assert!(chooser.is_guessing() && chooser.poll(now).is_empty());
+    assert!(chooser.paths_for(DATA, now).eq(all));
+    chooser.note_heard(all[2], &[4; KEEPALIVE_BYTES], now);
+    assert!(chooser.poll(now).is_empty(), "a keepalive starts no search");
+    assert!(chooser.paths_for(DATA, now).eq([all[2]]));
+    assert!(chooser.paths_for(INITIATION, now).eq(all));
+    assert!(chooser.paths_for(DATA, now + HEARD_FOR).eq(all));
+    chooser.set_paths(&all[..2], now);
+    assert!(chooser.paths_for(DATA, now).eq([all[0], all[1]]));
+}
+
+proptest! {
+    #[test]
+    fn a_faster_relay_takes_no_traffic_from_a_direct_path(direct_ms in 0..250_u64, relay_ms in 0..100_u64) {
+        let mut world = World { chooser: Chooser::with_fallback(), ..World::default() };
+        let (_, moves) = world.run([Some(direct_ms), None, None, None, None, Some(relay_ms)], 5_000);
+        prop_assert_eq!((moves, world.kind()), (1, Some("direct")));
+    }
+
+    /// Its agent is upgraded and rolled back.
+    #[test]
+    fn probes_choose_while_they_are_answered_and_wireguard_otherwise(history in proptest::collection::vec(network(), 1..5)) {
+        let mut world = World { chooser: Chooser::with_fallback(), ..World::default() };
+        for network in history {
+            world.run(network, 13_000);
+            let best = network.iter().position(Option::is_some);
+            let taken = Vec::from_iter(world.chooser.paths_for(INITIATION, world.now).map(Path::name));
+            prop_assert_eq!(taken, Vec::from_iter(best.map_or(paths().to_vec(), |best| vec![paths()[best]]).into_iter().map(Path::name)));
+            world.run([None; 6], 1_000);
+            prop_assert!(world.chooser.is_guessing() && world.chooser.paths_for(DATA, world.now).eq(paths()));
+        }
+    }
 }

@@ -4,8 +4,9 @@
 use std::io;
 use std::time::Duration;
 
-use clustermesh_node_core::encryption::relay::FRAME_BYTES_MAX;
 use clustermesh_process::budget::Reserved;
+use clustermesh_relay_core::frame::FRAME_BYTES_MAX;
+pub use clustermesh_relay_core::frame::Frame;
 use tokio::io::{
     AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader, BufWriter,
 };
