@@ -27,7 +27,7 @@ use super::turn::Turn;
 
 /// How often to call [`Tunnels::tick`].
 pub const TICK: Duration = Duration::from_millis(100);
-/// First keepalives in one tick. If all were sent at once, the answers of many peers would look like a flood.
+/// Keepalives in one tick that are a peer's first, or need a handshake. If all were sent at once, the answers of many peers would look like a flood.
 const GREETINGS_PER_TICK_MAX: usize = 10;
 /// Shortest accepted interval between two initiations of one peer, as in Linux.
 const INITIATION_INTERVAL_MIN: Duration = Duration::from_millis(20);
@@ -291,12 +291,14 @@ impl Remote {
                 self.initiated = None;
             }
         }
-        let is_greeting = *greetings > 0 && std::mem::take(&mut self.is_keepalive_due);
-        *greetings -= usize::from(is_greeting);
         let is_quiet = self
             .keepalive
             .is_some_and(|interval| now.monotonic >= self.peer.last_active() + interval);
-        if is_greeting || is_quiet {
+        // A keepalive that needs a handshake waits for its turn, as the first one does.
+        self.is_keepalive_due |= is_quiet && !self.can_seal() && self.wanted_until.is_none();
+        let is_greeting = *greetings > 0 && std::mem::take(&mut self.is_keepalive_due);
+        *greetings -= usize::from(is_greeting);
+        if is_greeting || (is_quiet && self.can_seal()) {
             if self.can_seal() {
                 self.act(Action::Keepalive, out);
             } else if self.wanted_until.is_none() {

@@ -226,9 +226,14 @@ fn persistent_keepalives_connect_at_once_and_go_by_their_interval_until_they_are
 
 #[test]
 fn many_peers_are_greeted_ten_in_a_tick() {
+    greet_many(None);
+    greet_many(Some(25));
+}
+
+fn greet_many(later_seconds: Option<u16>) {
     let mut device = World::new().a;
     for number in 2..27 {
-        for persistent_keepalive_seconds in [Some(25), None] {
+        for persistent_keepalive_seconds in [Some(25), later_seconds] {
             let config = PeerConfig {
                 persistent_keepalive_seconds,
                 ..PeerConfig::new(key(number).public())
@@ -236,6 +241,7 @@ fn many_peers_are_greeted_ten_in_a_tick() {
             device.tunnels.set_peer(&config, Turn::Open);
         }
     }
+    clock::advance(Duration::from_secs(26));
     for greeted in [10, 20, 25, 25] {
         device.tick();
         assert_eq!(device.initiations, greeted);
