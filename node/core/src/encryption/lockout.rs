@@ -4,9 +4,12 @@
 //! handshake from our side needs no clock, but cannot find a peer with a new NAT mapping. Only removing the peer clears the timestamp.
 //!
 //! [`Restarts`] acts within seconds, by the peer's record. [`Lockouts`] needs no record, but must wait until the session is dead.
+//!
+//! [`Restarts`] also makes a node behind NAT dial a new device, which cannot reach it. Keepalives get no answer, so they show no loss.
 
 use std::collections::BTreeMap;
 
+use crate::WireguardPeer;
 use crate::records::{NodeKey, WireguardKey};
 
 /// No session outlasts this silence.
@@ -27,6 +30,13 @@ pub struct Restarts {
 }
 
 impl Restarts {
+    /// The keys to watch. The device in user space locks nobody out, so it watches only the peers that it must dial.
+    #[must_use]
+    pub fn keys_of(peers: &[WireguardPeer], is_kernel: bool) -> Vec<NodeKey> {
+        let watched = peers.iter().filter(|peer| is_kernel || peer.is_held_open);
+        watched.map(|peer| peer.key).collect()
+    }
+
     /// Takes the keys of records, in place of the `old` ones; `None` = of all. Only a peer that `has_answered` has left a timestamp.
     pub fn note(
         &mut self,
@@ -148,6 +158,40 @@ mod tests {
             let is_locked_out = ids[0] != ids[1] && !ids.contains(&0) && has_answered && !is_heard;
             prop_assert_eq!(resets, Vec::from_iter(is_locked_out.then_some(2)));
             prop_assert!(!restarts.has_suspects());
+        }
+    }
+
+    #[test]
+    fn an_idle_node_behind_nat_redials_a_new_device_with_either_backend() {
+        for (is_kernel, is_held_open, expected) in [
+            (false, true, 1),
+            (true, true, 1),
+            (true, false, 1),
+            (false, false, 0),
+        ] {
+            let mut restarts = Restarts::default();
+            for device_id in [1, 2] {
+                let peer = WireguardPeer {
+                    cluster: "a".into(),
+                    node: "n1".into(),
+                    key: NodeKey {
+                        epoch: 0,
+                        key: [1; 32],
+                        port: 1,
+                        device_id,
+                    },
+                    endpoint: [192, 0, 2, 1].into(),
+                    dials_in: false,
+                    is_held_open,
+                    is_relayed: false,
+                    allowed_ips: [].into(),
+                    protection: crate::Protection::Clear,
+                    node_index: 1,
+                };
+                restarts.note(None, &Restarts::keys_of(&[peer], is_kernel), |_| true);
+            }
+            let due = (0..3).flat_map(|second| restarts.due(second * 1_000, |_| Some(92)));
+            assert_eq!(due.count(), expected, "{is_kernel} {is_held_open}");
         }
     }
 

@@ -18,26 +18,26 @@ impl Encryption {
         old: Option<&[WireguardPeer]>,
         new: &[WireguardPeer],
     ) {
-        if self.backend == Backend::Kernel {
-            let keys = |peers: &[WireguardPeer]| Vec::from_iter(peers.iter().map(|peer| peer.key));
-            let known = self.state().peers;
-            restarts.note(old.map(keys).as_deref(), &keys(new), |key| {
-                known.get(key).is_some_and(|peer| peer.has_answered)
-            });
-        }
+        let keys =
+            |peers: &[WireguardPeer]| Restarts::keys_of(peers, self.backend == Backend::Kernel);
+        let known = self.state().peers;
+        restarts.note(old.map(keys).as_deref(), &keys(new), |key| {
+            known.get(key).is_some_and(|peer| peer.has_answered)
+        });
     }
 
     /// Makes the kernel forget the timestamps of peers that may be locked out. Our own device answers an outdated one by itself.
+    /// Either device so greets a peer whose own device is new.
     pub(in crate::encryption) fn end_lockouts(
         &self,
         lockouts: &mut Lockouts,
         restarts: &mut Restarts,
         now_ms: u64,
     ) -> Result<(), DeviceError> {
-        if self.backend != Backend::Kernel {
-            return Ok(());
+        let mut due = Vec::new();
+        if self.backend == Backend::Kernel {
+            due = lockouts.due(now_ms, &self.peers_behind_nat());
         }
-        let mut due = lockouts.due(now_ms, &self.peers_behind_nat());
         due.extend(restarts.due(now_ms, |key| {
             let inner = self.lock();
             let mut peers = inner
