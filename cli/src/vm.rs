@@ -129,7 +129,7 @@ pub struct CreateArgs {
     /// Time until it expires: a number with s, m or h
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_life)]
     pub expires: Duration,
-    /// Revoke its machines once they have been gone for so long: a number with s, m, h or d [default: never; with --group, 1h]
+    /// Revoke its machines, or remove a group's, once they have been gone for so long: a number with s, m, h or d [default: never; with --group, 1h]
     #[arg(long, value_name = "DURATION", value_parser = parse_life)]
     pub forget_after: Option<Duration>,
 }
@@ -429,6 +429,7 @@ fn state(machine: &Machine) -> &'static str {
         machine::State::Connected => "connected",
         machine::State::Stale => "stale",
         machine::State::Revoked => "revoked",
+        machine::State::Removed => "removed",
     }
 }
 

@@ -136,7 +136,7 @@ fn groups(machines: &[Machine]) -> Vec<(String, Vec<&Machine>)> {
         let mut groups = BTreeMap::<String, Vec<&Machine>>::new();
         for vm in machines
             .iter()
-            .filter(|vm| vm.state() != machine::State::Revoked)
+            .filter(|vm| ![machine::State::Revoked, machine::State::Removed].contains(&vm.state()))
         {
             groups.entry(key(vm)).or_default().push(vm);
         }

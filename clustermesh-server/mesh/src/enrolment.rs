@@ -1,13 +1,14 @@
 //! Tokens with which machines join, and the machines that joined with them or with another proof.
 //!
 //! `requests` has the machines that ask the operator, `signed` those that bring a token of another system, `ending` those
-//! that go, `groups` those that replace each other.
+//! that go, `groups` those that replace each other. `fate` decides what time does to them.
 //!
 //! The records stand below the allocator's prefix, which neither agents nor peers read. A token's secret is never
 //! stored.
 
 mod ending;
 mod error;
+mod fate;
 mod groups;
 mod ownership;
 mod repair;
@@ -38,16 +39,13 @@ use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
 use crate::trust::is_barred;
 
-pub use crate::members::{MachineRecord, machine};
-pub use ending::{
-    machines_to_forget, plan_forget, plan_forget_revoked, plan_leave, plan_revoke_machine,
-    plan_take_name,
-};
+pub use crate::members::{MachineRecord, is_removed, machine, machine_name};
+pub use ending::{plan_leave, plan_revoke_machine, plan_take_name};
 pub use error::EnrolmentError;
+pub use fate::{Agenda, Fate, fate, plan_fate, plan_revoke_removed};
 pub use groups::{
-    Absence, Fate, GROUP_EXPIRES_UNIX_MS, GROUP_FORGET_AFTER_SECONDS, Group, LineKey,
-    absent_members, fate, has_nodes, line_key, plan_await_address, plan_await_name,
-    plan_create_group, plan_fate,
+    GROUP_EXPIRES_UNIX_MS, GROUP_FORGET_AFTER_SECONDS, Group, LineKey, has_nodes, line_key,
+    plan_await_address, plan_await_name, plan_create_group,
 };
 pub use ownership::{NodeCertificate, check_certificate};
 pub use repair::plan_repair;
@@ -57,7 +55,7 @@ pub use requests::{
 };
 pub use signed::{SignedProof, plan_forget_signed, plan_join_signed};
 
-use ending::{clear_records, forget_revoked};
+use ending::clear_records;
 
 const TOKENS_PREFIX: &str = "clustermesh.io/alloc/enrolment/tokens/";
 
@@ -225,7 +223,6 @@ pub fn plan_create_token(
     let account = token.service_account.as_deref();
     workload(&token.namespace, "machine", &token.labels, account)?;
     let mut draft = Draft::new(reader);
-    forget_revoked(&mut draft, now_unix_ms);
     let mut count = 0;
     for (old, record) in tokens(reader) {
         if record.expires_unix_ms + EXPIRED_TOKEN_KEPT_MS < now_unix_ms {
@@ -374,6 +371,7 @@ fn admit(
         }
         Some(known)
             if !known.revoked
+                && !known.is_removed()
                 && known.token == asked.proof
                 && known.namespace == *namespace
                 && known.key_sha256 == asked.key_sha256
@@ -411,6 +409,7 @@ fn admit(
         joined_unix_ms: joined_before_unix_ms.unwrap_or(now_unix_ms),
         certificate_expires_unix_ms,
         revoked: false,
+        removed_unix_ms: 0,
         forget_after_seconds: asked.grant.forget_after_seconds,
         successor_unix_ms: 0,
     };

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use clustermesh_api::keys::{ALLOC_PREFIX, READINESS_PREFIX};
+use clustermesh_api::keys::READINESS_PREFIX;
 use clustermesh_api::records::IpIdentityPair;
 use serde::{Deserialize, Serialize};
 
@@ -14,13 +14,15 @@ use crate::draft::Draft;
 use crate::keys;
 use crate::reader::Reader;
 
+pub(crate) const HOLDERS_PREFIX: &str = "clustermesh.io/alloc/endpoints/";
+
 /// Addresses of one Workload, by node. More than one node has some while a Workload moves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Holders(pub(crate) BTreeMap<String, BTreeSet<IpAddr>>);
 
 fn key(namespace: &str, name: &str) -> Bytes {
-    format!("{ALLOC_PREFIX}endpoints/{namespace}/{name}").into()
+    format!("{HOLDERS_PREFIX}{namespace}/{name}").into()
 }
 
 impl Holders {

@@ -32,7 +32,10 @@ pub struct MachineRecord {
     /// It gets no more sessions or certificates.
     #[serde(default)]
     pub revoked: bool,
-    /// It is revoked once it has had no session for so long; 0: never, if it had one.
+    /// When it lost its place in the mesh for its silence, ms since 1970; 0: it has one.
+    #[serde(default, skip_serializing_if = "is_never")]
+    pub removed_unix_ms: i64,
+    /// It is revoked, or in a group removed, once it has had no session for so long; 0: never, if it had one.
     #[serde(default, skip_serializing_if = "is_never")]
     pub forget_after_seconds: u32,
     /// When a successor last asked for its name or address, ms since 1970; 0: never.
@@ -41,6 +44,12 @@ pub struct MachineRecord {
 }
 
 impl MachineRecord {
+    /// Whether it has lost its place in the mesh, and may return.
+    #[must_use]
+    pub const fn is_removed(&self) -> bool {
+        self.removed_unix_ms != 0 && !self.revoked
+    }
+
     /// The name of its group.
     #[must_use]
     pub fn group(&self) -> Option<&str> {
@@ -61,6 +70,12 @@ pub(crate) fn machine_key(node: &str) -> Bytes {
     format!("{MACHINES_PREFIX}{node}").into()
 }
 
+/// The name of the machine whose record has this key.
+#[must_use]
+pub fn machine_name(key: &[u8]) -> Option<&str> {
+    str::from_utf8(key.strip_prefix(MACHINES_PREFIX.as_bytes())?).ok()
+}
+
 /// The machine of this name. A damaged record counts as a revoked machine, so that it gives no access.
 #[must_use]
 pub fn machine(reader: &dyn Reader, node: &str) -> Option<MachineRecord> {
@@ -73,6 +88,7 @@ pub fn machine(reader: &dyn Reader, node: &str) -> Option<MachineRecord> {
         joined_unix_ms: 0,
         certificate_expires_unix_ms: i64::MAX,
         revoked: true,
+        removed_unix_ms: 0,
         forget_after_seconds: 0,
         successor_unix_ms: 0,
     }))
@@ -81,6 +97,24 @@ pub fn machine(reader: &dyn Reader, node: &str) -> Option<MachineRecord> {
 /// The machine that holds this node name now.
 pub(crate) fn member(reader: &dyn Reader, node: &str) -> Option<MachineRecord> {
     machine(reader, node).filter(|machine| !machine.revoked)
+}
+
+/// Whether this is the name of a machine that [is removed](MachineRecord::is_removed).
+#[must_use]
+pub fn is_removed(reader: &dyn Reader, node: &str) -> bool {
+    machine(reader, node).is_some_and(|machine| machine.is_removed())
+}
+
+/// Ends a machine's removal.
+pub(crate) fn note_return(draft: &mut Draft<'_>, node: &str, machine: &MachineRecord) {
+    if machine.is_removed() {
+        let returned = MachineRecord {
+            removed_unix_ms: 0,
+            ..machine.clone()
+        };
+        let value = serde_json::to_vec(&returned).unwrap_or_default();
+        draft.put(machine_key(node), value);
+    }
 }
 
 /// Makes a plan depend on whether a machine holds this name.

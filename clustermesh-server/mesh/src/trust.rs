@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::allocate::Plan;
+use crate::members::is_removed;
 use crate::{Draft, Reader, keys, sessions};
 
 const ORDERS_KEY: &str = "clustermesh.io/alloc/trust/orders";
@@ -291,7 +292,9 @@ fn survey(reader: &dyn Reader, roster: &Roster, now_ms: i64) -> (Vec<Holder>, Ve
             let is_valid = keys.iter().any(|seen| seen.not_after >= now_ms / 1_000);
             keys.retain(|seen| !roster.revoked.contains(&seen.serial));
             let is_revoked = was_seen && keys.is_empty() && kind != Kind::Server;
-            if !expected.contains(name) && !is_valid {
+            // No rotation waits for a removed machine, but it needs its record to return.
+            let may_return = || kind == Kind::Node && is_removed(reader, name);
+            if !expected.contains(name) && !is_valid && !may_return() {
                 ended.push(kind.prefix() + name);
             } else if (expected.contains(name) || admits_others) && !is_revoked {
                 let is_connected = match kind {

@@ -35,7 +35,7 @@ use super::service::status_of;
 use super::{Shared, line};
 use crate::auth::{Caller, new_token};
 use crate::mesh::planner::{CommitError, Planner};
-use crate::mesh::reader::StateReader;
+use crate::mesh::reader::{LiveReader, StateReader};
 
 /// Life of a token when none is asked for.
 const TOKEN_TTL_DEFAULT_SECONDS: u32 = 3_600;
@@ -180,6 +180,7 @@ fn describe(reader: &dyn Reader, cluster: &str, name: String, record: &MachineRe
         _ if record.revoked => State::Revoked,
         Some(SessionState::Connected) => State::Connected,
         Some(SessionState::Stale) => State::Stale,
+        None if record.is_removed() => State::Removed,
         None => State::Joining,
     };
     let addresses = node.iter().flat_map(|node| {
@@ -352,14 +353,16 @@ impl Machines for MachinesService {
         request: Request<ListMachinesRequest>,
     ) -> Result<Response<ListMachinesResponse>, Status> {
         self.permit(&request, Access::Read).await?;
-        let cluster = &self.shared.settings.name;
-        let machines = self.shared.store.read(|state| {
-            let reader = StateReader(state);
+        let shared = Arc::clone(&self.shared);
+        // With thousands of machines, neither a worker nor the state's lock can be spared for so long.
+        let listed = tokio::task::spawn_blocking(move || {
+            let (reader, cluster) = (LiveReader(&shared.store), &shared.settings.name);
             let found = machines(&reader).into_iter();
-            found
-                .map(|(name, record)| describe(&reader, cluster, name, &record))
-                .collect()
+            Vec::from_iter(found.map(|(name, record)| describe(&reader, cluster, name, &record)))
         });
+        let machines = listed
+            .await
+            .map_err(|error| Status::internal(format!("cannot list the machines: {error}")))?;
         Ok(Response::new(ListMachinesResponse { machines }))
     }
 

@@ -4,7 +4,6 @@ pub mod active_clusters;
 pub mod allocations;
 pub mod drills;
 pub mod egress;
-mod groups;
 pub mod machines;
 pub mod own_records;
 pub mod services;

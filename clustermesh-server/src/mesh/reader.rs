@@ -78,6 +78,26 @@ impl Reader for LiveReader<'_> {
     }
 }
 
+/// A place in the store's history, for a task that would otherwise read all records in each round.
+#[derive(Debug, Default)]
+pub struct ChangedKeys {
+    revision: i64,
+}
+
+impl ChangedKeys {
+    /// The keys that were put or deleted since the last call. `None` at the first one, or if the history does not tell.
+    pub fn take(&mut self, store: &Store) -> Option<Vec<Bytes>> {
+        let groups = store.read(|state| {
+            let since = std::mem::replace(&mut self.revision, state.revision());
+            let is_known = (1..=state.revision()).contains(&since);
+            is_known.then(|| state.history(since, usize::MAX).ok())?
+        })?;
+        let events = groups.iter().flat_map(|group| &group.events);
+        let keys = events.map(|event| Bytes::copy_from_slice(event.key()));
+        Some(keys.collect())
+    }
+}
+
 /// A state with an index over it, which is brought up to the state's revision when a planner asks it.
 #[derive(Debug)]
 pub struct IndexedReader<'a> {

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use clustermesh_ca::{Authority, Certificate};
+use clustermesh_mesh::enrolment::is_removed;
 use clustermesh_mesh::trust::{Kind, Seen, is_member, keys_of, orders, with_seen};
 use clustermesh_process::identity::{is_machine, user_id};
 use clustermesh_process::{CertificateSubject, Organisation};
@@ -227,7 +228,8 @@ impl Trust {
             .chain(&view.bundle.former)
             .any(|ca| held.is_signed_by(ca));
         let belongs = match named.kind {
-            Kind::Node => self.read(|reader| is_member(reader, &named.name)),
+            Kind::Node => self
+                .read(|reader| is_member(reader, &named.name) || is_removed(reader, &named.name)),
             Kind::Peer => {
                 self.life_max(&named, &held).is_some() || !self.config().only_listed_peers
             }

@@ -3,7 +3,6 @@
 
 use clustermesh_api::records::Node;
 
-use super::machines;
 use crate::allocate::Plan;
 use crate::claims::rivals;
 use crate::draft::Draft;
@@ -15,25 +14,26 @@ use crate::members::{
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 
-/// Plans the repair of as many machines as fit into one step. The result has their names; call it again until that is empty.
+/// Plans the repair of these machines. The result names those that needed it.
 #[must_use]
-pub fn plan_repair(reader: &dyn Reader, settings: &ClusterSettings) -> Plan<Vec<String>> {
+pub fn plan_repair(
+    reader: &dyn Reader,
+    settings: &ClusterSettings,
+    names: &[String],
+) -> Plan<Vec<String>> {
     let mut draft = Draft::new(reader);
     let mut repaired = Vec::new();
-    for (name, machine) in machines(reader) {
-        if draft.is_full_step() {
-            break;
-        }
-        if machine.revoked {
+    for name in names {
+        let Some(machine) = member(reader, name) else {
             continue;
-        }
+        };
         let before = draft.writes();
-        repair_workload(&mut draft, &name, &machine);
-        repair_node(&mut draft, settings, &name, &machine);
+        repair_workload(&mut draft, name, &machine);
+        repair_node(&mut draft, settings, name, &machine);
         if draft.writes() > before {
-            guard_machine(&mut draft, &name);
-            draft.guard(keys::workload(&machine.namespace, &name));
-            repaired.push(name);
+            guard_machine(&mut draft, name);
+            draft.guard(keys::workload(&machine.namespace, name));
+            repaired.push(name.clone());
         }
     }
     Plan {

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Admission, EnrolmentError, Grant, admit, check_name_free, check_node_name, forget_revoked,
-    listed, plan_return, read, workload, write,
+    Admission, EnrolmentError, Grant, admit, check_name_free, check_node_name, listed, plan_return,
+    read, workload, write,
 };
 use crate::allocate::Plan;
 use crate::draft::Draft;
@@ -386,7 +386,6 @@ pub fn plan_approve(
         draft.delete(key);
     }
     draft.put(approval_key(node), write(&approval));
-    forget_revoked(&mut draft, now_unix_ms);
     Ok(Plan {
         txn: draft.into_txn(),
         result: key_sha256,

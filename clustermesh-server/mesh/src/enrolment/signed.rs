@@ -3,9 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Admission, EnrolmentError, Grant, admit, forget_revoked, listed, machines, read, write,
-};
+use super::{Admission, EnrolmentError, Grant, admit, listed, machines, read, write};
 use crate::allocate::Plan;
 use crate::draft::Draft;
 use crate::reader::Reader;
@@ -152,7 +150,6 @@ pub fn plan_join_signed(
             Some(count) if count < asked.machines_max => count,
             // Some of them may have ended.
             _ => {
-                forget_revoked(&mut draft, now_unix_ms);
                 let all = machines(reader).into_iter();
                 all.filter(|(_, machine)| !machine.revoked && machine.token == proof)
                     .count()
@@ -246,17 +243,6 @@ mod tests {
         assert!(!forget(&mut lab));
         join(&mut lab, &third).unwrap();
         assert_eq!(listed::<Used>(&lab.reader, USED_PREFIX).len(), 1);
-        // So are revoked machines, once their certificates have ended.
-        let plan = plan_revoke_machine(&lab.reader, &lab.settings, "ci-2").unwrap();
-        commit(&mut lab.reader, plan);
-        assert_eq!(machines(&lab.reader).len(), 3);
-        lab.now_unix_ms += 48 * HOUR_MS;
-        join(&mut lab, &proof("ci-4", "4", "4")).unwrap();
-        let names: Vec<String> = machines(&lab.reader)
-            .into_iter()
-            .map(|(name, _)| name)
-            .collect();
-        assert_eq!(names, ["ci-3", "ci-4"]);
     }
 
     /// Counts how often all machines are read.

@@ -61,7 +61,25 @@ fn is_revoked(reader: &dyn Reader, node: &str) -> bool {
 }
 
 fn repair(lab: &mut Lab) -> Vec<String> {
-    let plan = plan_repair(&lab.reader, &lab.settings);
+    let names = Agenda::default().note(&lab.reader, None);
+    let plan = plan_repair(&lab.reader, &lab.settings, &names);
+    commit(&mut lab.reader, plan)
+}
+
+/// The machines whose time is over, with that time in seconds.
+fn expired(lab: &Lab, now: i64) -> Vec<(String, u32)> {
+    let all = machines(&lab.reader).into_iter();
+    all.filter_map(
+        |(node, _)| match fate(&lab.reader, &lab.settings, &node, false, now)? {
+            Fate::Expired { seconds } => Some((node, seconds)),
+            _ => None,
+        },
+    )
+    .collect()
+}
+
+fn take_step(lab: &mut Lab, node: &str, is_silent: bool, now: i64) -> Option<Fate> {
+    let plan = plan_fate(&lab.reader, &lab.settings, node, is_silent, now).unwrap();
     commit(&mut lab.reader, plan)
 }
 
@@ -203,8 +221,7 @@ fn revoked_machines_are_forgotten_a_day_after_their_last_certificate() {
     commit(&mut lab.reader, plan);
     for (later_ms, left) in [(47 * HOUR_MS, 1), (49 * HOUR_MS, 0)] {
         let now = lab.now_unix_ms + later_ms;
-        let plan = plan_create_token(&lab.reader, "t2", &token(1), now).unwrap();
-        commit(&mut lab.reader, plan);
+        take_step(&mut lab, "db-1", false, now);
         assert_eq!(machines(&lab.reader).len(), left);
     }
 }
@@ -262,19 +279,15 @@ fn a_dead_machine_is_forgotten_after_the_time_that_its_token_says() {
             commit(&mut lab.reader, plan);
         }
     }
-    let due = |lab: &Lab, now| machines_to_forget(&lab.reader, now);
-    assert_eq!(due(&lab, 1_059_999), []);
-    assert_eq!(due(&lab, 1_060_000), [("never-there".to_owned(), 60)]);
-    assert_eq!(due(&lab, 1_090_000).len(), 2);
-    let forget = |lab: &mut Lab, node: &str| {
-        let plan = plan_forget(&lab.reader, &lab.settings, node, 1_090_000).unwrap();
-        commit(&mut lab.reader, plan)
-    };
+    assert_eq!(expired(&lab, 1_059_999), []);
+    assert_eq!(expired(&lab, 1_060_000), [("never-there".to_owned(), 60)]);
+    assert_eq!(expired(&lab, 1_090_000).len(), 2);
+    let forget = |lab: &mut Lab, node: &str| take_step(lab, node, false, 1_090_000).is_some();
     assert!(forget(&mut lab, "dead") && forget(&mut lab, "never-there"));
     assert!(!forget(&mut lab, "alive") && !forget(&mut lab, "dead-too"));
     assert!(is_revoked(&lab.reader, "dead") && !is_revoked(&lab.reader, "alive"));
     assert!(lab.reader.get(&keys::workload("shop", "dead")).is_none());
-    assert_eq!(due(&lab, 2_000_000), []);
+    assert_eq!(expired(&lab, 2_000_000), []);
 }
 
 #[test]
@@ -292,7 +305,7 @@ fn an_outage_of_the_servers_does_not_count_against_a_machine() {
         let now = lab.now_unix_ms + 400 * 24 * HOUR_MS + minute * 60_000;
         let back = plan_return(&lab.reader, "db-1", "k1", now, HOUR_MS, now);
         assert_eq!(back.is_ok(), minute < 60);
-        assert_eq!(machines_to_forget(&lab.reader, now).is_empty(), minute < 60);
+        assert_eq!(expired(&lab, now).is_empty(), minute < 60);
         beat_at(&mut lab.reader, [now]);
     }
 }
@@ -307,7 +320,7 @@ fn a_short_time_to_forget_does_not_end_a_machine_whose_agent_still_starts() {
     let plan = plan_create_token(&lab.reader, "t1", &brief, 0).unwrap();
     commit(&mut lab.reader, plan);
     join(&mut lab, &asked("slow", "k")).unwrap();
-    let due = |later_ms| machines_to_forget(&lab.reader, lab.now_unix_ms + later_ms);
+    let due = |later_ms| expired(&lab, lab.now_unix_ms + later_ms);
     assert_eq!(due(59_999), []);
     assert_eq!(due(60_000), [("slow".to_owned(), 60)]);
 }
@@ -322,7 +335,7 @@ fn a_machine_that_was_let_in_and_never_came_is_forgotten_after_a_day() {
     // An agent that cannot open a session renews its certificate all the same.
     let plan = plan_renew(&lab.reader, "late", "late", lab.now_unix_ms + 2 * day).unwrap();
     commit(&mut lab.reader, plan);
-    let due = |lab: &Lab, later_ms| machines_to_forget(&lab.reader, lab.now_unix_ms + later_ms);
+    let due = |lab: &Lab, later_ms| expired(lab, lab.now_unix_ms + later_ms);
     assert_eq!(due(&lab, day - 1), []);
     assert_eq!(
         due(&lab, day),
@@ -330,8 +343,8 @@ fn a_machine_that_was_let_in_and_never_came_is_forgotten_after_a_day() {
     );
     assert_eq!(due(&lab, 2 * day).len(), 2);
     let now = lab.now_unix_ms + day;
-    let plan = plan_forget(&lab.reader, &lab.settings, "killed", now).unwrap();
-    assert!(commit(&mut lab.reader, plan) && is_revoked(&lab.reader, "killed"));
+    take_step(&mut lab, "killed", false, now);
+    assert!(is_revoked(&lab.reader, "killed"));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use clustermesh_api::keys::{AWAITED_NODES_KEY, WORKLOADS_PREFIX};
 use clustermesh_api::manifest::StoredWorkload;
 
 use crate::holders::Holders;
-use crate::members::member;
+use crate::members::{is_removed, member};
 use crate::sessions::is_connected;
 use crate::{Reader, Txn};
 
@@ -62,7 +62,7 @@ pub fn awaited_nodes(reader: &dyn Reader, store_id: u64) -> Option<BTreeSet<Stri
             .ok()?
             .strip_prefix(WORKLOADS_PREFIX)?;
         let (namespace, name) = path.split_once('/')?;
-        if Holders::read(reader, namespace, name).0.is_empty() {
+        if Holders::read(reader, namespace, name).0.is_empty() && !is_removed(reader, name) {
             let placed = StoredWorkload::decode(&record.value).ok()?.object.spec.node;
             // Any other Workload without a node could be running anywhere.
             nodes.insert(placed.or_else(|| member(reader, name).map(|_| name.to_owned()))?);

@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use crate::allocate::block_holder;
 use crate::keys::{self, OWN_NODES_PREFIX};
-use crate::members::{MachineRecord, machine_key};
+use crate::members::machine_key;
 use crate::trust;
 
 /// Values by key. The copy is this map as JSON.
@@ -153,14 +153,10 @@ impl Selection {
                 self.candidates
                     .get(&keys::node(&self.cluster, path.split_once('/')?.0))?;
             }
-            // An autoscaling group may revoke thousands of VMs a day, and their certificates are large.
+            // An autoscaling group may lose thousands of VMs a day, and their certificates are large.
             if let Some(node) = key.strip_prefix(&certificates) {
-                let record = self.candidates.get(&machine_key(node))?;
-                if serde_json::from_slice::<MachineRecord>(record)
-                    .is_ok_and(|machine| machine.revoked)
-                {
-                    return None;
-                }
+                self.candidates.get(&machine_key(node))?;
+                self.candidates.get(&keys::session(node))?;
             }
             let node = key.strip_prefix(SESSIONS_PREFIX);
             let node = node.map(str::to_owned).or_else(|| block_holder(key, value));

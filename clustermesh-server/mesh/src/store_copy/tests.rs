@@ -6,8 +6,8 @@ use super::*;
 use crate::MapReader;
 use crate::allocate::pod_cidrs;
 use crate::enrolment::{
-    Redemption, TokenRecord, machines_to_forget, plan_create_token, plan_leave, plan_redeem,
-    plan_revoke_machine, tokens,
+    Redemption, TokenRecord, fate, plan_create_token, plan_leave, plan_redeem, plan_revoke_machine,
+    tokens,
 };
 use crate::test_support::{Lab, commit, is_cut_off, service, with, workload};
 
@@ -181,8 +181,8 @@ fn an_empty_store_gets_the_same_numbers_and_gives_vms_time_to_return() {
         assert!(!values(&new).is_empty(), "{prefix}");
         assert_eq!(values(&new), values(&lab));
     }
-    assert!(machines_to_forget(&new.reader, DAY_MS + 99_000).is_empty());
-    assert_eq!(machines_to_forget(&new.reader, DAY_MS + 100_000).len(), 1);
+    let has_expired = |now| fate(&new.reader, &new.settings, "db-1", false, now).is_some();
+    assert!(!has_expired(DAY_MS + 99_000) && has_expired(DAY_MS + 100_000));
     assert!(
         plan_leave(&new.reader, &new.settings, "db-1", "run")
             .unwrap()

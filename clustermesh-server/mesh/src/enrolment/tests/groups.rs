@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::claims::{ClaimError, plan_hello_from};
 use crate::test_support::hello;
+use crate::trust::{Kind, Roster, Seen, plan_forget, plan_orders, plan_seen};
 
 const ADDRESS: &str = "192.0.2.7";
 const DAY_MS: i64 = 24 * HOUR_MS;
@@ -64,12 +65,7 @@ fn fleet() -> Lab {
 
 fn step(lab: &mut Lab, is_silent: bool) -> Option<Fate> {
     let now = lab.now_unix_ms;
-    let absence = Absence {
-        is_silent,
-        is_of_whole_group: absent_members(&lab.reader, now).contains(&("old".to_owned(), true)),
-    };
-    let plan = plan_fate(&lab.reader, &lab.settings, "old", absence, now).unwrap();
-    commit(&mut lab.reader, plan)
+    take_step(lab, "old", is_silent, now)
 }
 
 /// One attempt of a successor for the name or the address of `old`, as the server handles it.
@@ -157,48 +153,121 @@ fn a_machine_has_a_minute_for_its_first_session() {
     }
 }
 
-#[test]
-fn an_overdue_member_goes_only_once_it_is_silent_and_returns_with_another_key() {
+/// The fleet after `old` was silent for an hour.
+fn with_removed_member() -> Lab {
     let mut lab = fleet();
     lose_session(&mut lab, "old");
-    join(&mut lab, &by("next", "other", "other")).unwrap();
-    lab.connect("other");
-    lab.now_unix_ms += HOUR_MS;
-    assert_eq!(machines_to_forget(&lab.reader, lab.now_unix_ms), []);
+    lab.now_unix_ms += HOUR_MS - 1;
+    assert_eq!(step(&mut lab, true), None);
+    lab.now_unix_ms += 1;
     assert_eq!(step(&mut lab, false), Some(Fate::Suspected));
-    assert_eq!(step(&mut lab, true), Some(Fate::Forgotten));
-    let refusal = EnrolmentError::KeyRevoked("old".to_owned());
-    assert_eq!(join(&mut lab, &by("web", "old", "k1")), Err(refusal));
-    let mut later = lab.reader.clone();
-    let plan = plan_forget_revoked(&later, lab.now_unix_ms + 3 * DAY_MS);
-    commit(&mut later, plan);
-    assert_eq!(machine(&later, "old"), None);
-    join(&mut lab, &by("web", "old", "k2")).unwrap();
+    assert_eq!(step(&mut lab, true), Some(Fate::Removed));
+    assert_eq!(step(&mut lab, true), None);
+    lab
 }
 
 #[test]
-fn a_group_that_is_cut_off_as_a_whole_has_a_day_and_time_to_return() {
-    for (returns, patience_ms) in [(false, 22 * HOUR_MS), (true, 120_000)] {
-        let mut lab = fleet();
-        lose_session(&mut lab, "old");
-        lab.now_unix_ms += 2 * HOUR_MS;
-        if returns {
-            join(&mut lab, &by("web", "first", "first")).unwrap();
-            let now = lab.now_unix_ms;
-            let plan = plan_session(
-                &lab.reader,
-                "first",
-                SessionState::Connected,
-                "run",
-                15,
-                now,
-            );
-            commit(&mut lab.reader, plan);
+fn a_silent_member_loses_its_addresses_and_returns_by_its_key_within_a_week() {
+    let mut lab = with_removed_member();
+    assert!(lab.reader.get(&keys::node("c1", "old")).is_none());
+    assert_eq!(pod_cidrs(&lab.reader, "old").unwrap().v4, None);
+    lab.now_unix_ms += 7 * DAY_MS - 1;
+    assert_eq!(step(&mut lab, true), None);
+    let now = lab.now_unix_ms;
+    // After a forced rotation in the past, only a key on record may return.
+    let seen = Seen {
+        key_id: "k1".to_owned(),
+        ..Seen::default()
+    };
+    let plan = plan_seen(&lab.reader, &[(Kind::Node, "old".to_owned(), seen)]);
+    commit(&mut lab.reader, plan);
+    let plan = plan_orders(&lab.reader, |orders| {
+        _ = orders.barred.insert("ca".to_owned())
+    });
+    commit(&mut lab.reader, plan);
+    let plan = plan_forget(&lab.reader, &Roster::default(), now, 100);
+    commit(&mut lab.reader, plan);
+    let back = |key, now| plan_return(&lab.reader, "old", key, now, i64::MAX, now).is_ok();
+    assert!(back("k1", now) && !back("k2", now));
+    let too_late = fate(&lab.reader, &lab.settings, "old", true, now + 1);
+    assert!(matches!(too_late, Some(Fate::Expired { .. })));
+
+    lab.node("old", ADDRESS);
+    assert!(!is_removed(&lab.reader, "old"));
+    lab.connect("old");
+    lab.now_unix_ms += 400 * DAY_MS;
+    assert_eq!(step(&mut lab, true), None);
+    assert!(!is_cut_off(&lab.reader, "old", "k1"));
+    lose_session(&mut lab, "old");
+    assert_eq!(step(&mut lab, true), None);
+}
+
+#[test]
+fn a_removed_member_ends_with_a_successor_or_the_last_token_of_its_group() {
+    let mut lab = with_removed_member();
+    assert!(!attempt(&mut lab, "next", true));
+    assert_eq!(step(&mut lab, false), Some(Fate::Replaced));
+    assert!(attempt(&mut lab, "next", true));
+
+    let mut lab = with_removed_member();
+    for (id, is_last) in [("web", false), ("next", true)] {
+        let plan = plan_revoke_token(&lab.reader, id).unwrap();
+        commit(&mut lab.reader, plan);
+        step(&mut lab, false);
+        assert_eq!(is_cut_off(&lab.reader, "old", "k1"), is_last);
+    }
+    create(&mut lab, "later", "shop", "web");
+    let refusal = EnrolmentError::KeyRevoked("old".to_owned());
+    assert_eq!(join(&mut lab, &by("later", "old", "k1")), Err(refusal));
+}
+
+#[test]
+fn only_five_thousand_members_stay_removed() {
+    let (mut lab, mut agenda) = (with_removed_member(), Agenda::default());
+    let mut later = machine(&lab.reader, "old").unwrap();
+    later.removed_unix_ms += 1;
+    for number in 0..5_000 {
+        let key = machine_key(&format!("later-{number}"));
+        lab.reader.put(key, write(&later));
+    }
+    for expected in [vec!["old"], vec![]] {
+        agenda.note(&lab.reader, None);
+        agenda.due(&lab.reader, &lab.settings, lab.now_unix_ms);
+        assert_eq!(agenda.surplus(), expected);
+        let plan = plan_revoke_removed(&lab.reader, &lab.settings, "old").unwrap();
+        commit(&mut lab.reader, plan);
+    }
+}
+
+proptest! {
+    #[test]
+    fn the_agenda_finds_what_a_look_at_all_machines_finds(
+        events in prop::collection::vec((0..7_u8, 0..4_u32, any::<bool>()), 1..40),
+    ) {
+        let (mut lab, mut agenda) = (fleet(), Agenda::default());
+        join(&mut lab, &asked("plain", "k3")).unwrap();
+        agenda.note(&lab.reader, None);
+        for (event, size, choice) in events {
+            let before = lab.reader.list(b"c");
+            let (node, now) = (if choice { "old" } else { "plain" }, lab.now_unix_ms);
+            match event {
+                0 => lab.connect(node),
+                1 => lose_session(&mut lab, node),
+                2 => {
+                    let plan = plan_await_name(&lab.reader, node, now);
+                    commit(&mut lab.reader, plan);
+                }
+                3 => lab.reader.delete(&token_key(if choice { "web" } else { "next" })),
+                4 => _ = take_step(&mut lab, node, size > 0, now),
+                _ => lab.now_unix_ms += 20_000 * 32_i64.pow(size),
+            }
+            let after = lab.reader.list(b"c");
+            let changed = before.iter().chain(&after).filter(|kv| before.contains(kv) != after.contains(kv));
+            agenda.note(&lab.reader, Some(changed.map(|kv| kv.key.clone()).collect()));
+            let mut expected = Vec::from_iter(machines(&lab.reader).into_iter().map(|(name, _)| name));
+            expected.retain(|name| fate(&lab.reader, &lab.settings, name, true, lab.now_unix_ms).is_some());
+            prop_assert_eq!(agenda.due(&lab.reader, &lab.settings, lab.now_unix_ms), expected);
         }
-        lab.now_unix_ms += patience_ms - 1;
-        assert_eq!(step(&mut lab, true), None);
-        lab.now_unix_ms += 1;
-        assert_eq!(step(&mut lab, true), Some(Fate::Forgotten));
     }
 }
 
