@@ -5,6 +5,7 @@
 //! off in the same way, although its certificate is still valid. So is one that the store does not know: it has joined
 //! after the snapshot that was restored. And so is a cluster that is no peer any more.
 
+use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clustermesh_mesh::claims::ClaimError;
-use clustermesh_mesh::enrolment::check_certificate;
+use clustermesh_mesh::enrolment::{check_certificate, machine_name};
 use http::{HeaderMap, Request, Response};
 use hyper::body::Frame;
 use parking_lot::Mutex;
@@ -25,7 +26,7 @@ use tower::ServiceExt;
 use crate::auth::{Caller, ReadingPeers, SharedCa};
 use crate::etcd::{KvService, Unary};
 use crate::mesh::peering::PeerStatuses;
-use crate::mesh::reader::StateReader;
+use crate::mesh::reader::{ChangedKeys, StateReader};
 use crate::mesh::store_copy::StoreCopy;
 use crate::response_budget::ResponseBudget;
 use crate::store::Store;
@@ -120,7 +121,7 @@ impl Services {
         {
             conditions.node = None;
         }
-        if let Err(status) = conditions.check(&self.store) {
+        if let Err(status) = conditions.check(&self.store, |_| true) {
             return status.into_http();
         }
         let request = request.map(Body::new);
@@ -137,10 +138,10 @@ impl Services {
         }
         if conditions.can_end() {
             response.map(|body| {
-                let call = Arc::new((conditions, self.store.clone()));
+                let call = Arc::new(conditions);
                 Body::new(While {
                     body: Some(body),
-                    refusal: self.open.watch(&call),
+                    refusal: self.open.watch(&call, &self.store),
                     _call: call,
                 })
             })
@@ -171,12 +172,17 @@ impl Conditions {
         self.needs_leader || self.node.is_some() || self.peer.is_some()
     }
 
-    fn check(&self, store: &Store) -> Result<(), Status> {
+    /// Reads a node's record only if it `may_have_changed`.
+    fn check(&self, store: &Store, may_have_changed: impl Fn(&str) -> bool) -> Result<(), Status> {
         if self.needs_leader {
             store.check_leader()?;
         }
         if let Some((caller, listed)) = &self.peer {
             listed.check(caller).map_err(Status::permission_denied)?;
+        }
+        let node = self.node.as_deref().and_then(Caller::node);
+        if !node.is_some_and(may_have_changed) {
+            return Ok(());
         }
         let checked = self.check_node(store);
         checked.map_err(|error| Status::permission_denied(error.to_string()))
@@ -197,30 +203,47 @@ impl Conditions {
 #[derive(Debug, Clone, Default)]
 struct OpenCalls(Arc<Mutex<Vec<OpenCall>>>);
 
-type OpenCall = (Weak<(Conditions, Store)>, oneshot::Sender<Status>);
+#[derive(Debug)]
+struct OpenCall {
+    conditions: Weak<Conditions>,
+    refusal: oneshot::Sender<Status>,
+    /// Its machine's record may have changed before it came here.
+    is_new: bool,
+}
 
 impl OpenCalls {
     /// The result gets the reason once the conditions fail.
-    fn watch(&self, call: &Arc<(Conditions, Store)>) -> oneshot::Receiver<Status> {
+    fn watch(&self, conditions: &Arc<Conditions>, store: &Store) -> oneshot::Receiver<Status> {
         let (sender, refusal) = oneshot::channel();
         let mut calls = self.0.lock();
-        calls.push((Arc::downgrade(call), sender));
+        calls.push(OpenCall {
+            conditions: Arc::downgrade(conditions),
+            refusal: sender,
+            is_new: true,
+        });
         if calls.len() == 1 {
-            tokio::spawn(self.clone().check());
+            tokio::spawn(self.clone().check(store.clone()));
         }
         refusal
     }
 
-    async fn check(self) {
+    async fn check(self, store: Store) {
+        let mut changes = ChangedKeys::default();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
+            let keys = changes.take(&store);
+            let machines = keys.iter().flatten().filter_map(|key| machine_name(key));
+            let machines = BTreeSet::from_iter(machines);
             let mut calls = self.0.lock();
-            for (call, sender) in std::mem::take(&mut *calls) {
-                match call.upgrade().map(|of| of.0.check(&of.1)) {
+            for mut call in std::mem::take(&mut *calls) {
+                let is_unknown = std::mem::take(&mut call.is_new) || keys.is_none();
+                let may_have_changed = |node: &str| is_unknown || machines.contains(node);
+                let conditions = call.conditions.upgrade();
+                match conditions.map(|conditions| conditions.check(&store, may_have_changed)) {
                     None => {}
-                    Some(Ok(())) => calls.push((call, sender)),
+                    Some(Ok(())) => calls.push(call),
                     // The call may have ended meanwhile.
-                    Some(Err(status)) => _ = sender.send(status),
+                    Some(Err(status)) => _ = call.refusal.send(status),
                 }
             }
             if calls.is_empty() {

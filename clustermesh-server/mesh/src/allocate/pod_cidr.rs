@@ -1,7 +1,5 @@
 //! Pod CIDRs of nodes: one block of each family from the cluster's ranges.
 
-use std::collections::BTreeSet;
-
 use clustermesh_api::ledger::Owner;
 use clustermesh_api::manifest::CloudNodeSpec;
 use clustermesh_api::records::Node;
@@ -123,9 +121,7 @@ pub(super) fn check_ranges(
 /// The node-sized blocks that are in use, and all that the ranges hold, in the family that holds fewer. Machines share such blocks.
 #[must_use]
 pub fn pod_cidr_usage(reader: &dyn Reader, settings: &ClusterSettings) -> (usize, u64) {
-    let given = reader.list(keys::POD_CIDRS.as_bytes());
-    let given = given.iter().filter_map(|kv| block_of(&kv.key));
-    let used = BTreeSet::from_iter(given.map(|cidr| machine_block::enclosing(settings, cidr)));
+    let index = reader.blocks();
     let families = FAMILIES.map(|family| {
         let bits = settings
             .pod_cidrs(family)
@@ -133,8 +129,14 @@ pub fn pod_cidr_usage(reader: &dyn Reader, settings: &ClusterSettings) -> (usize
         let limit = bits
             .map(|bits| 2_u64.saturating_pow(bits.into()))
             .fold(0, u64::saturating_add);
-        let own = used.iter().filter(|cidr| Family::of(cidr.ip()) == family);
-        (own.count(), limit)
+        let host_bits = family_bits(family).saturating_sub(settings.node_mask(family));
+        let number = |address: u128| address.checked_shr(host_bits.into()).unwrap_or(0);
+        let (mut used, mut above) = (0_u128, None);
+        for (first, last) in index.taken(family) {
+            let is_counted = above.replace(number(first)) == Some(number(last));
+            used = used.saturating_add(number(last) - number(first) + u128::from(!is_counted));
+        }
+        (usize::try_from(used).unwrap_or(usize::MAX), limit)
     });
     let used = families.into_iter().filter(|(_, limit)| *limit > 0);
     used.min_by_key(|(_, limit)| *limit).unwrap_or_default()

@@ -48,10 +48,16 @@ impl Shared {
     /// Begins to wait for a node; a wait before it ends.
     fn begin_losing(&self, node: &str) -> oneshot::Receiver<()> {
         let (replaced_by_drop, wait) = oneshot::channel();
-        let mut losing = self.losing.lock();
-        losing.retain(|_, wait| !wait.is_closed());
-        losing.insert(node.to_owned(), replaced_by_drop);
+        self.losing.lock().insert(node.to_owned(), replaced_by_drop);
         wait
+    }
+
+    /// Forgets a wait that is over, but not a later one.
+    fn end_losing(&self, node: &str) {
+        let mut losing = self.losing.lock();
+        if losing.get(node).is_some_and(oneshot::Sender::is_closed) {
+            losing.remove(node);
+        }
     }
 }
 

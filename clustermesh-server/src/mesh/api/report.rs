@@ -12,7 +12,7 @@ use clustermesh_mesh::evacuation::evacuations;
 use clustermesh_mesh::{Reader, drill, prefix_end};
 
 use super::Shared;
-use crate::mesh::reader::StateReader;
+use crate::mesh::reader::{LiveReader, StateReader};
 use crate::version::VERSION;
 
 /// Services that keep an evacuated cluster's backends are named up to this number.
@@ -28,23 +28,21 @@ struct RecordedNode {
 
 /// All nodes on record, by name.
 fn recorded_nodes(shared: &Shared) -> Vec<RecordedNode> {
-    shared.store.read(|state| {
-        let reader = StateReader(state);
-        reader
-            .list(Kind::Nodes.state_prefix(&shared.settings.name).as_bytes())
-            .into_iter()
-            .filter_map(|kv| {
-                let record = Node::decode(&kv.value).ok()?;
-                let key = RecordKey::Session {
-                    node: record.name.clone(),
-                };
-                let session = reader
-                    .get(&key.to_bytes())
-                    .and_then(|kv| Session::decode(&kv.value).ok());
-                Some(RecordedNode { record, session })
-            })
-            .collect()
-    })
+    let reader = LiveReader(&shared.store);
+    reader
+        .list(Kind::Nodes.state_prefix(&shared.settings.name).as_bytes())
+        .into_iter()
+        .filter_map(|kv| {
+            let record = Node::decode(&kv.value).ok()?;
+            let key = RecordKey::Session {
+                node: record.name.clone(),
+            };
+            let session = reader
+                .get(&key.to_bytes())
+                .and_then(|kv| Session::decode(&kv.value).ok());
+            Some(RecordedNode { record, session })
+        })
+        .collect()
 }
 
 pub(super) fn status(shared: &Shared) -> MeshStatusResponse {

@@ -4,21 +4,22 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clustermesh_api::keys::{RecordKey, SESSIONS_PREFIX};
 use clustermesh_api::limits::{
     SESSION_TTL_DEFAULT_SECONDS, SESSION_TTL_MAX_SECONDS, SESSION_TTL_MIN_SECONDS,
 };
 use clustermesh_api::records::{Session, SessionState};
+use clustermesh_mesh::Reader;
 use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::claims::plan_session;
-use clustermesh_mesh::{Kv, Reader};
 use clustermesh_process::Drain;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::mesh::agents::registry::Registry;
 use crate::mesh::planner::Planner;
-use crate::mesh::reader::StateReader;
+use crate::mesh::reader::{ChangedKeys, LiveReader};
 use crate::metrics::SessionMetrics;
 use crate::store::Store;
 
@@ -38,7 +39,7 @@ pub async fn keep_true(
     drain: Drain,
 ) {
     let mut wrong: BTreeMap<String, Instant> = BTreeMap::new();
-    let mut recorded = (0, Vec::new());
+    let (mut recorded, mut changes) = (BTreeMap::new(), ChangedKeys::default());
     loop {
         tokio::select! {
             () = tokio::time::sleep(LOOK_INTERVAL) => {}
@@ -46,14 +47,11 @@ pub async fn keep_true(
         }
         if !store.is_leader() {
             wrong.clear();
+            changes = ChangedKeys::default();
             continue;
         }
-        let revision = store.revision();
-        if recorded.0 != revision {
-            let records = store.read(|state| StateReader(state).list(SESSIONS_PREFIX.as_bytes()));
-            recorded = (revision, records.iter().filter_map(parse).collect());
-        }
-        let due = due(&recorded.1, &mut wrong, Instant::now(), |node| {
+        follow(&mut recorded, &LiveReader(&store), changes.take(&store));
+        let due = due(&recorded, &mut wrong, Instant::now(), |node| {
             registry.is_open(node)
         });
         for (node, session) in due {
@@ -62,10 +60,26 @@ pub async fn keep_true(
     }
 }
 
-fn parse(kv: &Kv) -> Option<(String, Session)> {
-    match (RecordKey::parse(&kv.key), Session::decode(&kv.value)) {
-        (Ok(RecordKey::Session { node }), Ok(session)) => Some((node, session)),
-        _ => None,
+/// Reads the sessions whose keys have `changed`; `None` stands for all.
+fn follow(
+    recorded: &mut BTreeMap<String, Session>,
+    reader: &dyn Reader,
+    changed: Option<Vec<Bytes>>,
+) {
+    let prefix = SESSIONS_PREFIX.as_bytes();
+    let changed = changed.unwrap_or_else(|| {
+        recorded.clear();
+        reader.list(prefix).into_iter().map(|kv| kv.key).collect()
+    });
+    for key in changed.iter().filter(|key| key.starts_with(prefix)) {
+        let Ok(RecordKey::Session { node }) = RecordKey::parse(key) else {
+            continue;
+        };
+        let stored = reader.get(key);
+        match stored.and_then(|kv| Session::decode(&kv.value).ok()) {
+            Some(session) => recorded.insert(node, session),
+            None => recorded.remove(&node),
+        };
     }
 }
 
@@ -83,7 +97,7 @@ fn grace(session: &Session) -> Duration {
 
 /// Records that have been wrong for too long. `wrong` says since when each one is.
 fn due(
-    recorded: &[(String, Session)],
+    recorded: &BTreeMap<String, Session>,
     wrong: &mut BTreeMap<String, Instant>,
     now: Instant,
     is_open: impl Fn(&str) -> bool,
@@ -179,7 +193,7 @@ mod tests {
 
     #[test]
     fn a_node_has_its_own_time_to_live_to_come_back() {
-        let recorded: Vec<_> = [("slow", 120), ("old", 0), ("quick", 5)]
+        let recorded: BTreeMap<_, _> = [("slow", 120), ("old", 0), ("quick", 5)]
             .map(|(node, ttl)| (node.to_owned(), session(SessionState::Connected, ttl)))
             .into();
         let mut wrong = BTreeMap::new();
@@ -197,15 +211,15 @@ mod tests {
         // It was back in between: its time begins anew.
         assert_eq!(at(100), ["old", "quick"]);
         assert_eq!(at(120), ["old", "quick"]);
-        assert_eq!(at(240), ["slow", "old", "quick"]);
+        assert_eq!(at(240), ["old", "quick", "slow"]);
     }
 
     #[test]
     fn a_stale_node_with_an_open_session_is_connected_again() {
-        let recorded = [
+        let recorded = BTreeMap::from([
             ("back".to_owned(), session(SessionState::Stale, 5)),
             ("gone".to_owned(), session(SessionState::Stale, 5)),
-        ];
+        ]);
         let mut wrong = BTreeMap::new();
         let start = Instant::now();
         let mut at = |now| names(due(&recorded, &mut wrong, now, |node| node == "back"));

@@ -592,6 +592,7 @@ async fn lose(shared: &Shared, node: &str, instance_id: &str, ttl: Duration, dea
         _ = superseded => return,
         () = shared.drain.draining() => return,
     }
+    shared.end_losing(node);
     if !is_lost() {
         return;
     }
