@@ -8,19 +8,22 @@ use anyhow::{Context as _, Result, ensure};
 use nix::unistd::Pid;
 
 use super::Machine;
-use crate::lab::host::command_in;
+use crate::lab::host::{command_in, run_unchecked, sh};
 use crate::lab::node::Node;
 use crate::lab::process::Process;
+use crate::wait::WAIT;
 
 /// Longest time until systemd answers.
 const BOOT_SECONDS_MAX: u64 = 60;
 
-/// Makes the root folder and becomes its first process. Arguments: root folder, host name, folder of the lab's tools,
-/// folder of the system.
+/// Makes the root folder at the first boot, and becomes its first process. Arguments: folder of the disk, host name, folder of
+/// the lab's tools.
 const SET_UP: &str = r#"
 set -eu
-root=$1 name=$2 tools=$3 system=$4
-mount -t tmpfs machine "$root"
+disk=$1 name=$2 tools=$3
+root=$disk/root system=$(readlink "$disk/system")
+mkdir -p "$root" "$disk/local/bin"
+mount --bind "$root" "$root"
 cd "$root"
 mkdir -p usr etc/systemd/system var/lib/dpkg var/log run tmp root proc sys dev lab layers
 for folder in usr var/lib/dpkg; do
@@ -29,17 +32,22 @@ for folder in usr var/lib/dpkg; do
 done
 # It forbids packages to start their services, where this machine is a container.
 rm -f usr/sbin/policy-rc.d
-mount -t tmpfs machine usr/local
-mkdir usr/local/bin
-for folder in bin sbin lib lib32 lib64; do
-  if [ -L "$system/$folder" ]; then cp -P "$system/$folder" .; fi
-done
-if [ "$system" = / ]; then
-  cp /etc/passwd /etc/group /etc/nsswitch.conf etc/
-else
-  tar -C "$system" --exclude=var/lib/dpkg -c etc var | tar -x
+mount --bind "$disk/local" usr/local
+if [ ! -e etc/passwd ]; then
+  for folder in bin sbin lib lib32 lib64; do
+    if [ -L "$system/$folder" ]; then cp -P "$system/$folder" .; fi
+  done
+  if [ "$system" = / ]; then
+    cp /etc/passwd /etc/group /etc/nsswitch.conf etc/
+    mkdir etc/systemd/network
+  else
+    tar -C "$system" --exclude=var/lib/dpkg -c etc var | tar -x
+  fi
+  touch etc/machine-id var/log/dpkg.log
+  ln -s /usr/lib/systemd/system/multi-user.target etc/systemd/system/default.target
+  # The kernel is that of the lab.
+  for unit in binfmt modules-load pstore sysctl; do ln -sf /dev/null "etc/systemd/system/systemd-$unit.service"; done
 fi
-touch etc/machine-id var/log/dpkg.log
 mount --bind "$tools" lab
 mount -t tmpfs machine run
 mount -t tmpfs machine dev
@@ -48,16 +56,34 @@ for device in null zero full random urandom tty net/tun; do touch "dev/$device";
 mount -t devpts -o newinstance,ptmxmode=0666 devpts dev/pts
 ln -s pts/ptmx dev/ptmx
 mount -t proc proc proc
+# Only the settings of its network are the machine's own.
+mount --bind proc/sys proc/sys
+mount --bind proc/sys/net proc/sys/net
+mount -o remount,bind,ro proc/sys
+cat proc/sys/kernel/random/uuid >run/boot_id
+mount --bind run/boot_id proc/sys/kernel/random/boot_id
 mount -t sysfs sys sys
+# This also tells systemd-networkd not to wait for udev.
+mount -o remount,bind,ro sys
 mount -t bpf bpf sys/fs/bpf
 mount -t cgroup2 none sys/fs/cgroup
 hostname "$name"
-ln -s /usr/lib/systemd/system/multi-user.target etc/systemd/system/default.target
 mkdir old
 pivot_root . old
 umount -l old
 rmdir old
 exec env -i container=lab PATH=/usr/bin:/usr/sbin /usr/lib/systemd/systemd --show-status=no
+"#;
+
+/// Replaces the network namespace `$0` by an empty one that has its `eth0`.
+const RESET_NETWORK: &str = r#"
+set -eu
+ip netns add "$0-off"
+ip -n "$0" link set eth0 netns "$0-off"
+ip netns delete "$0"
+ip netns add "$0"
+ip -n "$0-off" link set eth0 netns "$0"
+ip netns delete "$0-off"
 "#;
 
 impl Machine {
@@ -74,17 +100,39 @@ impl Machine {
     /// # Errors
     /// When its systemd does not get ready.
     pub async fn boot_system(node: &Node, name: &str, system: &Path) -> Result<Self> {
-        let folder = node.folder().join("machine");
-        std::fs::create_dir_all(&folder)?;
+        let disk = node.folder().join("machine");
+        std::fs::create_dir_all(&disk)?;
+        sh(
+            "mount",
+            &["-t", "tmpfs", "machine", &disk.display().to_string()],
+        )
+        .await?;
+        std::os::unix::fs::symlink(system, disk.join("system"))?;
+        Self::start_systemd(node, name).await
+    }
+
+    /// Lets systemd shut the machine down, and boots it from its files alone. The machine must configure its network itself.
+    ///
+    /// # Errors
+    /// When it does not end, or as [`Self::boot_system`].
+    pub async fn reboot(self, node: &Node) -> Result<Self> {
+        // The shutdown may end the command before its answer.
+        run_unchecked(self.command("systemctl").arg("reboot")).await?;
+        let ended = tokio::time::timeout(WAIT, self.holder.wait()).await;
+        ended.context("systemd does not shut down")??;
+        sh("sh", &["-c", RESET_NETWORK, node.netns()]).await?;
+        Self::start_systemd(node, &self.name).await
+    }
+
+    async fn start_systemd(node: &Node, name: &str) -> Result<Self> {
         let mut command = command_in(node.netns(), Some(node.cgroup()), Path::new("unshare"));
         command
             .args(["--mount", "--uts", "--ipc", "--pid", "--cgroup"])
             .args(["--fork", "--kill-child", "--propagation", "private"])
             .args(["sh", "-c", SET_UP, "machine"])
-            .arg(&folder)
+            .arg(node.folder().join("machine"))
             .arg(name)
-            .arg(node.binaries())
-            .arg(system);
+            .arg(node.binaries());
         let log = node.folder().join("machine.log");
         let holder = Process::start(&format!("machine {name}"), &mut command, &log)?;
         let begun = Instant::now();
