@@ -106,8 +106,8 @@ setup-fabric: ## Install FRR, GoBGP, keepalived and tayga, for `make test-fabric
 setup-apps: ## Unpack PostgreSQL, PgBouncer, Redis, NATS and nginx, for `make test-apps`
 	@deploy/setup.sh apps
 
-setup-machines: ## Install Ansible and unpack cloud-init, for `make test-machines`
-	@deploy/setup.sh provisioning
+setup-machines: ## Install Ansible and systemd, and fetch cloud-init and systemd-resolved, for `make test-machines`
+	@deploy/setup.sh provisioning systemd
 
 setup-kafka: ## Install kcat, Java and a Kafka broker, for `make test-kafka`
 	@deploy/setup.sh kafka

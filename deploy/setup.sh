@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs what a fresh Debian or Ubuntu with rustup lacks, for the purposes that are named. Does nothing where all is there.
-# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, apps, kafka, kube, provisioning, conformance, image, rpm, roots, release, arm64, kernels, browser, site, websockets, moto, proxies, fabric)
+# Usage: setup.sh PURPOSE...    (build, demo, test, go, monitoring, lint, apps, kafka, kube, provisioning, systemd, conformance, image, rpm, roots, release, arm64, kernels, browser, site, websockets, moto, proxies, fabric)
 set -euo pipefail
 
 tested() { sed -n "s/^$1 //p" "$(dirname "$0")/../ebpf/compiler"; }
@@ -187,17 +187,18 @@ python_client() {
 
 for_test() {
     for_demo
-    packages tshark iptables containernetworking-plugins bpftool wireguard-tools protobuf-compiler libprotobuf-dev python3-venv systemd dbus strace
+    packages tshark iptables containernetworking-plugins bpftool wireguard-tools protobuf-compiler libprotobuf-dev python3-venv strace
     packages runc crun busybox-static socat
-    for_resolved
+    for_systemd
     for_haproxy
     for_monitoring
     prebuilt_tool cargo-nextest "$cargo_nextest_version" --features default-no-update
 }
 
-# Machines of the lab install it. On this one it would take over /etc/resolv.conf.
-for_resolved() {
+# Machines of the lab install systemd-resolved. On this one it would take over /etc/resolv.conf.
+for_systemd() {
     local target=$tools/systemd-resolved.deb fetched
+    packages systemd dbus python3
     [ ! -e "$target" ] || return 0
     [ -z "$planning" ] || { to_download+=(systemd-resolved); return; }
     mkdir -p "$tools"

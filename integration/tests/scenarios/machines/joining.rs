@@ -457,21 +457,7 @@ async fn a_packaged_agent_works_in_its_sandbox_is_upgraded_in_place_and_removed_
     a.apply(&service).await.unwrap();
 
     let machine = Machine::boot_systemd(a.node(1), "db-1").await.unwrap();
-    // deploy/setup.sh stores the package below this folder.
-    let cache = std::env::var_os("XDG_CACHE_HOME").map_or_else(
-        || std::env::home_dir().unwrap().join(".cache"),
-        PathBuf::from,
-    );
-    let resolved = cache.join("clustermesh/tools/systemd-resolved.deb");
-    assert!(
-        resolved.exists(),
-        "{resolved:?} is missing: make setup-test"
-    );
-    std::fs::copy(resolved, machine.root().join("tmp/resolved.deb")).unwrap();
-    // The patch level may differ from that of this machine's systemd. D-Bus must reload to know the new user.
-    let install = "dpkg --force-depends -i /tmp/resolved.deb && systemctl reload dbus && \
-                   systemctl restart systemd-resolved";
-    machine.paste(install).await.unwrap();
+    super::systemd::install_resolved(&machine).await.unwrap();
     let folder = tempfile::tempdir().unwrap();
     let package = package(folder.path()).await;
     std::fs::copy(package, machine.root().join("tmp/agent.deb")).unwrap();

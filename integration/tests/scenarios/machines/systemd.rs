@@ -1,9 +1,23 @@
 //! A VM with systemd that joins by the pasted command, and later gets the package.
 
+mod networkd;
+
+use anyhow::{Context as _, Result};
 use clustermesh_integration::lab::machine::Machine;
+use clustermesh_integration::scenario::routers::unpacked;
 use clustermesh_integration::scenario::{NAMESPACE, until};
 
 use super::joining::{lab, line, package};
+
+/// Installs and starts systemd-resolved.
+pub(super) async fn install_resolved(machine: &Machine) -> Result<()> {
+    let package = unpacked("systemd-resolved.deb").context("run make setup-machines")?;
+    std::fs::copy(package, machine.root().join("tmp/resolved.deb"))?;
+    // The patch level may differ from that of this machine's systemd. D-Bus must reload to know the new user.
+    let install = "dpkg --force-depends -i /tmp/resolved.deb && systemctl reload dbus && \
+                   systemctl restart systemd-resolved";
+    machine.paste(install).await.map(drop)
+}
 
 /// Asks for a name while the old agent has ended and the new one waits. Prints the answer's code.
 const ASK_IN_A_RESTART: &str = r#"set -e
