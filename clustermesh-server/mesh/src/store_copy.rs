@@ -19,7 +19,7 @@ use crate::{Draft, Reader, Txn};
 
 pub use awaited::{APPLIED_KEY, Recovery, awaited_nodes, plan_awaited};
 pub use restore::{Restored, awaits_nodes, plan_restore, warning};
-pub use selection::{Records, Selection};
+pub use selection::{Records, Selection, merge};
 pub use vms::{call_address, copied_vms};
 
 /// Bookkeeping of the copy, which is not copied.

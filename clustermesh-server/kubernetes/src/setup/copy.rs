@@ -1,7 +1,7 @@
 //! The set-up's part in the store's copy, which the server itself writes and restores: its settings, and the checks before a start.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufReader, Read};
+use std::io::Read;
 
 use anyhow::{Context as _, Result, bail};
 use clustermesh_client::{ClientConfig, TlsPaths, probe_servers, referral};
@@ -9,10 +9,10 @@ use clustermesh_kubernetes_admin::cluster::{self, Said as _};
 use clustermesh_kubernetes_core::peers::Peer;
 use clustermesh_mesh::peering::addresses::{self, PeerAddresses};
 use clustermesh_mesh::store_copy::layout::{
-    DATA_KEY, HEAD, HEADER, ORIGINAL_GONE, ORIGINAL_SEEN, PARTS_MAX, PLAIN_BYTES_MAX,
+    DATA_KEY, HEAD, HEADER, ORIGINAL_GONE, ORIGINAL_SEEN, PLAIN_BYTES_MAX, part_names,
 };
-use clustermesh_mesh::store_copy::{Records, call_address, copied_vms};
-use flate2::read::GzDecoder;
+use clustermesh_mesh::store_copy::{Records, call_address, copied_vms, merge};
+use flate2::read::MultiGzDecoder;
 use futures_util::future::join_all;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams};
@@ -44,10 +44,11 @@ struct Header {
     stamp: serde_json::Value,
     lacks: Vec<String>,
     servers: Vec<String>,
-    /// Of the compressed records.
-    bytes: usize,
-    /// Names the Secrets of further parts.
-    slot: char,
+    /// Of the compressed base.
+    #[serde(default, rename = "baseBytes")]
+    base_bytes: usize,
+    /// Names the Secrets of its parts.
+    slot: Option<char>,
     /// The Secret's UID when the server wrote it.
     uid: String,
 }
@@ -71,19 +72,18 @@ async fn records(
 ) -> Result<Records> {
     let secrets = Api::<Secret>::namespaced(client.clone(), &args.namespace);
     let part = |secret: &Secret| Some(secret.data.as_ref()?.get(DATA_KEY)?.0.clone());
-    let mut packed = part(head).unwrap_or_default();
-    for number in 1..PARTS_MAX {
-        if packed.len() >= header.bytes {
-            break;
-        }
-        let name = format!("{HEAD}-{}{number}", header.slot);
+    let mut packed = Vec::new();
+    for name in part_names(header.slot.unwrap_or('a'), header.base_bytes) {
         let secret = secrets.get_opt(&name).await.said();
         let secret =
             secret.with_context(|| format!("cannot read Secret {}/{name}", args.namespace))?;
         packed.extend(secret.as_ref().and_then(part).unwrap_or_default());
     }
-    let plain = Read::take(GzDecoder::new(packed.as_slice()), PLAIN_BYTES_MAX);
-    Ok(serde_json::from_reader(BufReader::new(plain)).unwrap_or_default())
+    packed.extend(part(head).unwrap_or_default());
+    let mut plain = Vec::new();
+    let mut limited = Read::take(MultiGzDecoder::new(packed.as_slice()), PLAIN_BYTES_MAX);
+    let read = limited.read_to_end(&mut plain).ok();
+    Ok(read.and_then(|_| merge(&plain).ok()).unwrap_or_default())
 }
 
 pub(super) async fn exists(client: &Client, args: &ServerArgs) -> Result<bool> {

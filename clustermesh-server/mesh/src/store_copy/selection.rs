@@ -19,6 +19,24 @@ use crate::trust;
 /// Values by key. The copy is this map as JSON.
 pub type Records = BTreeMap<String, String>;
 
+/// Reads JSON objects that follow each other. A later value replaces an earlier one, and `null` deletes it.
+///
+/// # Errors
+/// They are damaged.
+pub fn merge(plain: &[u8]) -> serde_json::Result<Records> {
+    let mut records = Records::new();
+    for changes in serde_json::Deserializer::from_slice(plain).into_iter() {
+        let changes: BTreeMap<String, Option<String>> = changes?;
+        for (key, value) in changes {
+            match value {
+                Some(value) => records.insert(key, value),
+                None => records.remove(&key),
+            };
+        }
+    }
+    Ok(records)
+}
+
 /// The `metadata.owner` of the controller's manifests.
 const KUBERNETES: &str = "kubernetes";
 
@@ -146,6 +164,24 @@ impl Selection {
     /// The copy: [`Records`] as JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
+        super::json(&self.records())
+    }
+
+    /// The JSON from which [`merge`] makes the copy, if it follows that of `base`.
+    #[must_use]
+    pub fn encode_changes(&self, base: &Records) -> Vec<u8> {
+        let (mut records, mut changes) = (self.records(), BTreeMap::new());
+        for (key, before) in base {
+            let present = records.remove(key.as_str());
+            if present != Some(before.as_str()) {
+                changes.insert(key.as_str(), present);
+            }
+        }
+        changes.extend(records.into_iter().map(|(key, value)| (key, Some(value))));
+        super::json(&changes)
+    }
+
+    fn records(&self) -> BTreeMap<&str, &str> {
         let certificates = trust::Kind::Node.prefix();
         let records = self.candidates.iter().filter_map(|(key, value)| {
             let (key, value) = (str::from_utf8(key).ok()?, str::from_utf8(value).ok()?);
@@ -163,6 +199,6 @@ impl Selection {
             node.is_none_or(|node| self.candidates.contains_key(&machine_key(&node)))
                 .then_some((key, value))
         });
-        super::json(&BTreeMap::from_iter(records))
+        records.collect()
     }
 }

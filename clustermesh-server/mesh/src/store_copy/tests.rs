@@ -92,6 +92,21 @@ fn join(lab: &mut Lab, node: &str, address: &str) {
     lab.connect(node);
 }
 
+proptest! {
+    #[test]
+    fn a_base_and_its_changes_merge_to_the_copy(
+        [base, present] in prop::array::uniform2(prop::collection::btree_map("clustermesh\\.io/alloc/[a-f]", "[xy]?", 0..6)),
+    ) {
+        let mut selection = Selection::new("c1");
+        for (key, value) in &present {
+            selection.apply(key.as_bytes(), Some(value.clone().into()));
+        }
+        let plain = [json(&base), selection.encode_changes(&base)].concat();
+        prop_assert_eq!(selection.encode_changes(&present), b"{}");
+        prop_assert_eq!(merge(&plain).unwrap(), present);
+    }
+}
+
 #[test]
 fn nodes_and_objects_of_kubernetes_do_not_change_the_copy() {
     let mut lab = with_token();

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use clustermesh_api::keys::{CILIUM_PREFIX, OWN_PREFIX, SECRETS_PREFIX};
 use clustermesh_core::{EventKind, KeyRange, State};
 use clustermesh_mesh::store_copy::layout::PLAIN_BYTES_MAX;
-use clustermesh_mesh::store_copy::{Position, Records, Selection, Writer};
+use clustermesh_mesh::store_copy::{Position, Records, Selection, Writer, merge};
 use clustermesh_mesh::{Reader as _, prefix_end};
 use flate2::Compression;
-use flate2::read::{GzDecoder, GzEncoder};
+use flate2::read::{GzEncoder, MultiGzDecoder};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -18,6 +18,16 @@ use super::CopyError;
 use super::secrets::BYTES_MAX;
 use crate::mesh::reader::StateReader;
 use crate::store::Store;
+
+/// Larger changes become a new base. So one change among thousands of VMs writes about this much, and not megabytes.
+const CHANGES_BYTES_MAX: usize = 100_000;
+
+/// The compressed data of one write.
+pub(super) struct Packed {
+    /// `None` keeps the present one.
+    pub base: Option<Vec<u8>>,
+    pub changes: Vec<u8>,
+}
 
 /// A copy with an equal summary needs no write.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,25 +102,49 @@ impl Content {
         (position, summary)
     }
 
-    /// Returns `None` if the records are too large.
-    pub fn pack(&self) -> Option<Vec<u8>> {
-        let (plain, mut packed) = (self.selection.encode(), Vec::new());
-        GzEncoder::new(plain.as_slice(), Compression::new(3))
-            .read_to_end(&mut packed)
-            .ok()?;
-        (packed.len() <= BYTES_MAX && plain.len() as u64 <= PLAIN_BYTES_MAX).then_some(packed)
+    /// Writes a new base if there is no usable `base`, or the changes have outgrown it. Returns `None` if the records are too large.
+    pub fn pack(&self, base: Option<&Records>) -> Option<Packed> {
+        let changes = base.map(|base| self.selection.encode_changes(base));
+        let changes = changes.and_then(|plain| compress(&plain, CHANGES_BYTES_MAX));
+        Some(match changes {
+            Some(changes) => Packed {
+                base: None,
+                changes,
+            },
+            None => Packed {
+                base: Some(compress(&self.selection.encode(), BYTES_MAX)?),
+                changes: compress(b"{}", CHANGES_BYTES_MAX)?,
+            },
+        })
     }
 }
 
-pub(super) fn unpack(packed: &[u8], summary: &Summary) -> Result<Records, CopyError> {
+fn compress(plain: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
+    let mut packed = Vec::new();
+    GzEncoder::new(plain, Compression::new(3))
+        .take(bytes_max as u64 + 1)
+        .read_to_end(&mut packed)
+        .ok()?;
+    (packed.len() <= bytes_max && plain.len() as u64 <= PLAIN_BYTES_MAX / 2).then_some(packed)
+}
+
+pub(super) fn decompress(packed: &[u8]) -> Result<Records, CopyError> {
     let mut plain = Vec::new();
-    let read = GzDecoder::new(packed)
-        .take(PLAIN_BYTES_MAX)
-        .read_to_end(&mut plain);
-    if read.is_err() || hex::encode(Sha256::digest(&plain)) != summary.sha256 {
+    if !packed.is_empty() {
+        let mut limited = MultiGzDecoder::new(packed).take(PLAIN_BYTES_MAX);
+        let read = limited.read_to_end(&mut plain);
+        read.map_err(|error| CopyError::Damaged(error.to_string()))?;
+    }
+    merge(&plain).map_err(|error| CopyError::Damaged(error.to_string()))
+}
+
+pub(super) fn unpack(packed: &[u8], summary: &Summary) -> Result<Records, CopyError> {
+    let records = decompress(packed)?;
+    let plain = serde_json::to_vec(&records).unwrap_or_default();
+    if hex::encode(Sha256::digest(&plain)) != summary.sha256 {
         return Err(CopyError::Damaged("its checksum is wrong".to_owned()));
     }
-    serde_json::from_slice(&plain).map_err(|error| CopyError::Damaged(error.to_string()))
+    Ok(records)
 }
 
 fn lacks(state: &State, cluster: &str) -> BTreeSet<String> {
@@ -141,7 +175,7 @@ mod tests {
 
     use super::*;
 
-    /// Each VM has a record, a node record, readiness, a Workload, two blocks and a certificate of 500 bytes, of which 250 are random.
+    /// Each VM has a record, a node record, readiness, a session, a Workload, two blocks and a certificate of 500 bytes, of which 250 are random.
     #[test]
     fn five_thousand_vms_fit_and_damage_is_noticed() {
         let mut content = Content::new("east");
@@ -183,6 +217,10 @@ mod tests {
             for (key, value) in [
                 (format!("cilium/state/nodes/v1/east/{node}"), record),
                 (
+                    format!("{}{node}", clustermesh_api::keys::SESSIONS_PREFIX),
+                    json!({}),
+                ),
+                (
                     format!(
                         "{}{node}/{address}",
                         clustermesh_api::keys::READINESS_PREFIX
@@ -195,14 +233,19 @@ mod tests {
                     .apply(key.as_bytes(), Some(value.to_string().into()));
             }
         }
-        let packed = content.pack().unwrap();
-        assert!(packed.len() < BYTES_MAX * 2 / 3, "{}", packed.len());
+        let base = content.pack(Some(&Records::new())).unwrap().base.unwrap();
+        assert!(base.len() < 4_000_000, "{}", base.len());
+        let revoked = format!("{OWN_PREFIX}alloc/enrolment/machines/vm-7");
+        content.selection.apply(revoked.as_bytes(), None);
+        let next = content.pack(Some(&decompress(&base).unwrap())).unwrap();
+        assert!(next.base.is_none() && next.changes.len() < 1_000);
         let summary = Summary {
             sha256: hex::encode(Sha256::digest(content.selection.encode())),
             ..Summary::default()
         };
-        assert_eq!(unpack(&packed, &summary).unwrap().len(), 35_000);
+        let packed = [base.as_slice(), &next.changes].concat();
+        assert_eq!(unpack(&packed, &summary).unwrap().len(), 39_995);
         assert!(unpack(&packed[..1_000], &summary).is_err());
-        assert!(unpack(&Content::new("east").pack().unwrap(), &summary).is_err());
+        assert!(unpack(&base, &summary).is_err());
     }
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use clustermesh_api::keys::CLUSTER_CONFIG_PREFIX;
 use clustermesh_mesh::Txn;
-use clustermesh_mesh::store_copy::{Position, Restored, Stamp, Verdict, Writer, plan_restore};
+use clustermesh_mesh::store_copy::{
+    Position, Records, Restored, Stamp, Verdict, Writer, plan_restore,
+};
 use clustermesh_raft::wall_clock;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
@@ -13,8 +15,8 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::CopyError;
-use super::content::{Content, Summary, unpack};
-use super::secrets::{Head, Secrets};
+use super::content::{Content, Summary, decompress, unpack};
+use super::secrets::{Base, Head, Secrets};
 use crate::config::StoreCopySection;
 use crate::mesh::reader::{LiveReader, StateReader};
 use crate::store::Store;
@@ -30,6 +32,8 @@ pub(super) struct Copier {
     content: Arc<Mutex<Content>>,
     /// The copy when this replica last knew it to be equal to the store.
     agreed: Option<(Option<Stamp>, Summary)>,
+    /// The base that this replica has read last, with its records.
+    base: (Base, Arc<Records>),
     /// The size of the copy.
     pub bytes: usize,
 }
@@ -43,6 +47,7 @@ impl Copier {
             secrets: Secrets(section),
             content: Arc::new(Content::new(cluster).into()),
             agreed: None,
+            base: Default::default(),
             bytes: 0,
         }
     }
@@ -139,7 +144,7 @@ impl Copier {
     async fn restore(&self, head: Head, term: Option<u64>) -> Result<(), CopyError> {
         let is_backup = head.is_backup();
         let header = head.header.ok_or(CopyError::Conflict)?;
-        let packed = self.secrets.read(&header).await?;
+        let packed = self.secrets.read(&header.base, true).await?;
         let (store, cluster) = (self.store.clone(), self.cluster.clone());
         let planned = spawn_blocking(move || {
             let records = unpack(&packed, &header.summary)?;
@@ -205,7 +210,7 @@ impl Copier {
             && header.stamp.writer.store_id == self.writer.store_id
             && header.summary == summary
             && !head.is_backup()
-            && self.secrets.has_parts(header).await?
+            && self.secrets.has_parts(&header.base).await?
         {
             self.bytes = header.bytes;
             header.stamp.clone()
@@ -218,26 +223,47 @@ impl Copier {
         Ok(())
     }
 
+    /// The records of the copy's base; `None` if it is damaged.
+    async fn base_of(&mut self, head: &Head) -> Result<Option<Arc<Records>>, CopyError> {
+        let header = head.header.as_ref();
+        let base = header.map(|header| header.base.clone()).unwrap_or_default();
+        if !self.secrets.has_parts(&base).await? {
+            return Ok(None);
+        }
+        if self.base.0 != base {
+            let records = match self.secrets.read(&base, false).await {
+                Ok(packed) => spawn_blocking(move || decompress(&packed)).await?,
+                Err(error) => Err(error),
+            };
+            self.base = match records {
+                Err(CopyError::Damaged(_)) => return Ok(None),
+                records => (base, Arc::new(records?)),
+            };
+        }
+        Ok(Some(Arc::clone(&self.base.1)))
+    }
+
     async fn replace(
         &mut self,
         head: Head,
         position: &Position,
         summary: Summary,
     ) -> Result<Stamp, CopyError> {
-        let content = Arc::clone(&self.content);
-        let Some(packed) = spawn_blocking(move || content.lock().pack()).await? else {
+        let (base, content) = (self.base_of(&head).await?, Arc::clone(&self.content));
+        let packed = spawn_blocking(move || content.lock().pack(base.as_deref()));
+        let Some(packed) = packed.await? else {
             self.secrets
                 .note_lack(head, "the changes since the records became too large")
                 .await?;
             return Err(CopyError::TooLarge);
         };
-        self.bytes = packed.len();
         let (stamp, txn) = position.plan_stamp(
             head.header.as_ref().map(|header| &header.stamp),
             wall_clock(),
         );
         self.commit(txn).await?;
-        self.secrets
+        self.bytes = self
+            .secrets
             .write(head, stamp.clone(), summary, &packed)
             .await?;
         Ok(stamp)

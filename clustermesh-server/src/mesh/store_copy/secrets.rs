@@ -1,6 +1,6 @@
 //! The Secrets that hold the copy.
 //!
-//! The *head* has a [`Header`] and the first part of the compressed records. Further parts go to one of two *slots* in turn. The
+//! The *head* has a [`Header`] and the changes since the [`Base`]. The parts of a new base go to one of two *slots* in turn. The
 //! head is written last, by compare-and-swap, so a crash or a backup at any moment finds a complete copy.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use clustermesh_https::{Client, Limits};
 use clustermesh_mesh::store_copy::Stamp;
 use clustermesh_mesh::store_copy::layout::{
-    DATA_KEY, HEAD, HEADER, ORIGINAL_GONE, ORIGINAL_SEEN, PARTS_MAX,
+    DATA_KEY, HEAD, HEADER, ORIGINAL_GONE, ORIGINAL_SEEN, PART_BYTES, PARTS_MAX, part_names,
 };
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use http::{Method, Request, StatusCode};
@@ -20,11 +20,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::CopyError;
-use super::content::Summary;
+use super::content::{Packed, Summary};
 use crate::config::StoreCopySection;
 
-/// Even in base64, a part stays below Kubernetes' limit of 1 MiB.
-const PART_BYTES: usize = 750_000;
 pub(super) const BYTES_MAX: usize = PARTS_MAX * PART_BYTES;
 /// The annotation that ties the parts to one write.
 const WRITE: &str = "clustermesh.io/write";
@@ -44,22 +42,29 @@ pub(super) struct Header {
     pub stamp: Stamp,
     #[serde(flatten)]
     pub summary: Summary,
-    /// Of the compressed records.
+    /// Of the compressed base and changes together.
     pub bytes: usize,
-    slot: char,
+    #[serde(flatten)]
+    pub base: Base,
     /// The head's UID when it was written. A restore from a backup changes the UID.
     uid: String,
 }
 
-impl Header {
-    fn further_parts(&self) -> impl Iterator<Item = String> + use<> {
-        let slot = self.slot;
-        (1..self.bytes.min(BYTES_MAX).div_ceil(PART_BYTES))
-            .map(move |number| format!("{HEAD}-{slot}{number}"))
-    }
+/// Describes the copy's base. The default stands for none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Base {
+    /// Each of its parts has this as its annotation [`WRITE`].
+    #[serde(rename = "baseWrite")]
+    write: String,
+    #[serde(rename = "baseBytes")]
+    bytes: usize,
+    slot: Option<char>,
+}
 
-    fn write_id(&self) -> String {
-        format!("{:x}-{}", self.stamp.writer.store_id, self.stamp.revision)
+impl Base {
+    fn parts(&self) -> impl Iterator<Item = String> + use<> {
+        part_names(self.slot.unwrap_or('a'), self.bytes)
     }
 }
 
@@ -196,20 +201,20 @@ impl Secrets {
         Ok(Head { metadata, header })
     }
 
-    /// Whether none of the further parts was deleted or replaced.
-    pub async fn has_parts(&self, header: &Header) -> Result<bool, CopyError> {
-        for name in header.further_parts() {
-            if self.open(&name).await?.annotations.get(WRITE) != Some(&header.write_id()) {
+    /// Whether none of the parts was deleted or replaced.
+    pub async fn has_parts(&self, base: &Base) -> Result<bool, CopyError> {
+        for name in base.parts() {
+            if self.open(&name).await?.annotations.get(WRITE) != Some(&base.write) {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Returns the compressed records.
-    pub async fn read(&self, header: &Header) -> Result<Vec<u8>, CopyError> {
+    /// Returns the compressed base, and with `has_head` the changes behind it.
+    pub async fn read(&self, base: &Base, has_head: bool) -> Result<Vec<u8>, CopyError> {
         let mut packed = Vec::new();
-        for name in [HEAD.to_owned()].into_iter().chain(header.further_parts()) {
+        for name in base.parts().chain(has_head.then(|| HEAD.to_owned())) {
             let secret = self
                 .call(Method::GET, &format!("/{name}"), JSON, None)
                 .await?;
@@ -238,44 +243,46 @@ impl Secrets {
         Ok(())
     }
 
-    /// Replaces the copy that `head` describes.
+    /// Replaces the copy that `head` describes. Returns the new size.
     pub async fn write(
         &self,
         head: Head,
         stamp: Stamp,
         summary: Summary,
-        packed: &[u8],
-    ) -> Result<(), CopyError> {
+        packed: &Packed,
+    ) -> Result<usize, CopyError> {
         let Head {
             mut metadata,
             header: before,
         } = head;
+        let mut base = before.map(|before| before.base).unwrap_or_default();
+        if let Some(records) = &packed.base {
+            base = Base {
+                write: format!("{:x}-{}", stamp.writer.store_id, stamp.revision),
+                bytes: records.len(),
+                slot: Some(if base.slot == Some('a') { 'b' } else { 'a' }),
+            };
+            let (mut parts, write) = (Vec::new(), json!({WRITE: base.write}));
+            for name in base.parts() {
+                parts.push(self.open(&name).await?);
+            }
+            // Two writers may want the same slot. Each reads the parts' versions, and then claims the head. The earlier one can then
+            // neither commit, nor overwrite a part that the later one has written.
+            metadata = self.swap(&metadata, write.clone(), None).await?;
+            for (part, chunk) in parts.iter().zip(records.chunks(PART_BYTES)) {
+                self.swap(part, write.clone(), Some(chunk)).await?;
+            }
+        }
         let header = Header {
             stamp,
             summary,
-            bytes: packed.len(),
-            slot: if before.is_some_and(|before| before.slot == 'a') {
-                'b'
-            } else {
-                'a'
-            },
+            bytes: base.bytes + packed.changes.len(),
+            base,
             uid: metadata.uid.clone(),
         };
-        let (mut parts, write) = (Vec::new(), json!({WRITE: header.write_id()}));
-        for name in header.further_parts() {
-            parts.push(self.open(&name).await?);
-        }
-        // Two writers may want the same slot. Each reads the parts' versions, and then claims the head. The earlier one can then
-        // neither commit, nor overwrite a part that the later one has written.
-        if !parts.is_empty() {
-            metadata = self.swap(&metadata, write.clone(), None).await?;
-        }
-        let mut chunks = packed.chunks(PART_BYTES);
-        let first = chunks.next();
-        for (part, chunk) in parts.iter().zip(chunks) {
-            self.swap(part, write.clone(), Some(chunk)).await?;
-        }
         let annotations = json!({HEADER: json!(header).to_string(), WRITE: null, ORIGINAL_SEEN: null, ORIGINAL_GONE: null});
-        self.swap(&metadata, annotations, first).await.map(drop)
+        self.swap(&metadata, annotations, Some(&packed.changes))
+            .await?;
+        Ok(header.bytes)
     }
 }

@@ -402,14 +402,14 @@ async fn a_large_copy_stays_whole_and_commands_say_when_it_is_pending() -> Resul
     .await?;
     api.is_down.store(false, SeqCst);
 
-    let large = (0..6).map(|number| {
+    let large = |number: u8| {
         let noise = Alphanumeric.sample_string(&mut rand::rng(), 190_000);
         workload(&format!("large-{number}"), "large").replace(
             "metadata:\n",
             &format!("metadata:\n  annotations: {{noise: x{noise}}}\n"),
         )
-    });
-    a.apply(&String::from_iter(large)).await?;
+    };
+    a.apply(&String::from_iter((0..6).map(large))).await?;
     a.store()?.put("/registry/other", "").await?;
     until_copied(a).await?;
     assert!(api.objects.below(HEAD).len() > 1);
@@ -418,9 +418,15 @@ async fn a_large_copy_stays_whole_and_commands_say_when_it_is_pending() -> Resul
         json!(["other programs' keys"])
     );
 
+    // A small change leaves the parts alone.
+    let base = header(&api.objects)["baseWrite"].clone();
+    until_copied(a).await?;
+    assert!(base != "" && header(&api.objects)["baseWrite"] == base);
+
     // The replicas are lost between the parts of a write and its head.
     let confirmed = tokens(a).await?;
     api.refuses_commits.store(true, SeqCst);
+    a.apply(&large(6)).await?;
     assert!(warning(a).await?);
     lose_all_replicas(a).await?;
     api.refuses_commits.store(false, SeqCst);
