@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::{ip_batch, sh};
 use clustermesh_integration::lab::machine::Machine;
-use clustermesh_integration::scenario::until;
+use clustermesh_integration::scenario::{NAMESPACE, until, workload};
 use nix::sys::signal::Signal::SIGTERM;
 
 use super::joining::{lab, line};
@@ -186,11 +186,33 @@ async fn a_successor_takes_the_name_or_address_of_a_dead_member_only() -> Result
     );
     ip_batch(Some(a.node(3).netns()), &commands).await?;
     let next = Machine::boot(a.node(3), "db-2").await?;
-    next.paste(&line(a, &["--group", "db", "--forget-after", "1s"]).await)
-        .await?;
+    let second = line(a, &["--group", "db", "--forget-after", "1s"]).await;
+    next.paste(&second).await?;
     until_listed(a, "db-1", "revoked").await?;
 
+    // A member that is cut off loses its address, and returns without its line.
+    a.apply(&workload("web", "web")).await?;
+    let web = a.node(0).add_pod(NAMESPACE, "web").await?;
+    let netns = Some(a.node(3).netns());
+    ip_batch(netns, "link set eth0 down\n").await?;
+    until_listed(a, "db-2", "removed").await?;
+    assert!(a.machines().await?[1]["addresses"][0].is_null());
+    let repair = "link set eth0 up\nroute replace default via 172.30.1.1\n";
+    ip_batch(netns, repair).await?;
+    until("a pod reaches it again", || async {
+        let listed = a.machines().await?;
+        let address = listed[1]["addresses"][0].as_str();
+        web.ping(address.context("no address")?).await.map(Some)
+    })
+    .await
+    .with_context(|| next.agent_log())?;
+
     next.kill().await?;
+    until_listed(a, "db-2", "removed").await?;
+    for line in [&saved, &second] {
+        let id = token(line)?.split('.').nth(1).context("no id")?;
+        a.run_cli(&["vm", "token", "revoke", id]).await?;
+    }
     until_listed(a, "db-2", "revoked").await?;
     assert_eq!(lab.remove().await, Vec::<String>::new());
     Ok(())
