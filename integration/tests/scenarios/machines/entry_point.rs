@@ -17,6 +17,7 @@ use nix::sys::signal::Signal;
 
 const DB_PORT: u16 = 5432;
 const WEB_PORT: u16 = 80;
+const GROUP: &[&str] = &["--group", "db"];
 const ENCRYPTION: &str = "mode = \"inter-cluster\"";
 
 /// An HTTP proxy that wants the password `secret`, and leads only to its argument. It prints a line for each tunnel.
@@ -81,10 +82,11 @@ async fn open_entry_point(cluster: &mut Cluster, more: &str) -> Result<()> {
     cluster.set_agent_settings(&settings).await
 }
 
-async fn line(cluster: &Cluster) -> Result<String> {
-    let arguments = [
+async fn line(cluster: &Cluster, more: &[&str]) -> Result<String> {
+    let mut arguments = vec![
         "vm", "token", "create", "-n", NAMESPACE, "--labels", "app=db",
     ];
+    arguments.extend(more);
     let line = until("a token", || async {
         cluster.run_cli(&arguments).await.map(Some)
     })
@@ -112,9 +114,8 @@ struct Vm {
 }
 
 impl Vm {
-    async fn join(cluster: &Cluster, machine: Machine, name: &str, before: &str) -> Result<Self> {
-        let pasted = format!("{before}{}", line(cluster).await?);
-        let joined = machine.paste(&pasted).await;
+    async fn join(cluster: &Cluster, machine: Machine, name: &str, line: &str) -> Result<Self> {
+        let joined = machine.paste(line).await;
         joined.with_context(|| machine.agent_log())?;
         let address = until("the VM's address", || async {
             let listed = cluster.machines().await?;
@@ -203,11 +204,11 @@ async fn vms_with_one_port_reach_nodes_each_other_and_a_peer_while_replicas_fail
     let (web, _web_serves) = web_pod(a).await?;
     let (far, _far_serves) = web_pod(lab.cluster(1)).await?;
     // The first NAT passes only TCP 443. The second one passes UDP too, and changes its ports.
-    let (mut nats, mut vms) = (Vec::new(), Vec::new());
+    let (mut nats, mut vms, saved) = (Vec::new(), Vec::new(), line(a, GROUP).await?);
     for (place, name, ports) in [(1, "db-1", Ports::Closed), (2, "db-2", Ports::Changed)] {
         nats.push(Nat::before(&lab, a.node(place), ports).await?);
         let machine = Machine::boot(a.node(place), name).await?;
-        vms.push(Vm::join(a, machine, name, "").await?);
+        vms.push(Vm::join(a, machine, name, &saved).await?);
     }
     vms[0].until_path(a, &web, "db-1", "relay-tcp").await?;
     vms[1].until_path(a, &web, "db-2", "public").await?;
@@ -275,7 +276,7 @@ async fn a_vm_behind_a_proxy_joins_renews_talks_and_leaves() -> Result<()> {
         (format!("http://vm:wrong@{proxy_host}:443"), "answers 407"),
         (format!("socks5://{proxy_host}:443"), "is not http://"),
     ] {
-        let join = line(a).await?;
+        let join = line(a, &[]).await?;
         let (_, arguments) = join.split_once("clustermesh-vm join ").context("no join")?;
         let arguments = arguments.trim_end_matches(')');
         let pasted = format!("HTTPS_PROXY={url} timeout 60 /lab/clustermesh-vm join {arguments}");
@@ -284,7 +285,8 @@ async fn a_vm_behind_a_proxy_joins_renews_talks_and_leaves() -> Result<()> {
         ensure!(is_named, "{said}");
     }
     let before = format!("export HTTPS_PROXY=http://vm:secret@{proxy_host}:443; ");
-    let vm = Vm::join(a, machine, "db-1", &before).await?;
+    let pasted = format!("{before}{}", line(a, &[]).await?);
+    let vm = Vm::join(a, machine, "db-1", &pasted).await?;
     vm.until_path(a, &web, "db-1", "relay-tcp").await?;
     let mode = vm
         .machine
@@ -314,6 +316,15 @@ async fn a_vm_behind_a_proxy_joins_renews_talks_and_leaves() -> Result<()> {
         Ok(a.node(0).forwarder_pid().is_err().then_some(()))
     })
     .await?;
+
+    // A group's line takes the same way, with its pinned key.
+    let saved = format!("{before}{}", line(a, GROUP).await?);
+    drop(vm._serves);
+    let vm = Vm::join(a, vm.machine, "db-1", &saved).await?;
+    vm.until_path(a, &web, "db-1", "relay-tcp").await?;
+    assert_eq!(a.machines().await?[0]["group"], "db");
+    let said = vm.machine.paste(&saved).await?;
+    assert!(said.contains("nothing was changed"), "{said}");
     assert_eq!(lab.remove().await, Vec::<String>::new());
     Ok(())
 }
