@@ -315,11 +315,12 @@ image: ## Build the container image into dist/, as a file for ctr and docker (IM
 
 # Only here do programs get a stamp. Labs cannot use one that names a published image.
 release: STAMP = env CLUSTERMESH_RELEASE=1 CLUSTERMESH_COMMIT=$(shell git rev-parse HEAD | cut -c1-12) CLUSTERMESH_IMAGE_REPOSITORY=$(IMAGE_REPOSITORY)
-release: ## Build all files of a release into dist/ (IMAGE_REPOSITORY=REGISTRY/clustermesh SIGNING_KEY=FILE; ARCH=arm64: a second image)
+release: export ARCH ?= arm64
+release: ## Build all files of a release into dist/ (IMAGE_REPOSITORY=REGISTRY/clustermesh SIGNING_KEY=FILE; ARCH=amd64: without arm64)
 	@deploy/release.sh check
 	$(STEP) "installing what a release needs" deploy/setup.sh release $(CROSS)
 	$(STEP) "building optimised programs" $(STAMP) $(RELEASE) $(addprefix --bin ,$(PRODUCT) $(IMAGE))
-	$(if $(TARGET),$(STEP) "building for $(CROSS)" $(STAMP) $(RELEASE) --target $(TARGET) $(addprefix --bin ,$(IMAGE)))
+	$(if $(TARGET),$(STEP) "building for $(CROSS)" $(STAMP) $(RELEASE) --target $(TARGET) $(addprefix --bin ,$(IMAGE) clustermesh-vm))
 	@deploy/release.sh check
 	$(STEP) "packing" $(STAMP) $(if $(TARGET),CROSS_PROGRAMS=$(CARGO_TARGET_DIR)/$(TARGET)/release) \
 		deploy/release.sh pack $(CARGO_TARGET_DIR)/release dist $(WITH_FILES)

@@ -28,8 +28,8 @@ cp "$here"/systemd/clustermesh-{proxy,runtime}.service "$root/usr/lib/systemd/sy
 cp "$here/../LICENSE" "$root/usr/share/doc/clustermesh-vm/copyright"
 "$here/sbom.py" --notices >"$root/usr/share/doc/clustermesh-vm/THIRD-PARTY-NOTICES"
 
-# The C library of the machine that built the programs may be newer than some others.
-libc=$(objdump -T "$root"/usr/bin/* | grep -o 'GLIBC_[0-9.]*' | sort -uV | tail -1)
+# The C library of the machine that built the programs may be newer than some others. A release's agent needs none.
+libc=$(objdump -T "$root"/usr/bin/clustermesh-{wireguard,proxy,runtime} | grep -o 'GLIBC_[0-9.]*' | sort -uV | tail -1)
 kib=$(du -sk --apparent-size "$root" | cut -f1)
 cp -r "$here/debian" "$root/DEBIAN"
 # For `dpkg --verify`.

@@ -3,7 +3,7 @@
 # Usage: release.sh check                         refuses a checkout that may not be released
 #        release.sh pack PROGRAMS FOLDER [FILE...]  replaces the release in FOLDER; further files get checksums, too
 # `pack` reads the two variables of the build, CLUSTERMESH_COMMIT and CLUSTERMESH_IMAGE_REPOSITORY. With ARCH and
-# CROSS_PROGRAMS it adds an image of those programs. SIGNING_KEY is the file of a private SSH key, which signs the checksums.
+# CROSS_PROGRAMS it adds an image of those programs, and the VMs' agents for both processors. SIGNING_KEY is the file of a private SSH key, which signs the checksums.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 version=$(sed -n 's/^appVersion: //p' "$here/kubernetes/chart/Chart.yaml")
@@ -37,7 +37,7 @@ chart() {
 }
 
 pack() {
-    local programs=$1 out=$2 image=${CLUSTERMESH_IMAGE_REPOSITORY:-clustermesh}:$version files deb
+    local programs=$1 out=$2 image=${CLUSTERMESH_IMAGE_REPOSITORY:-clustermesh}:$version files deb own_agent='' other_agent=''
     shift 2
     umask 022
     made=$(mktemp -d)
@@ -49,11 +49,18 @@ pack() {
     "$here/rpm.sh" "$deb" "$files"
     strip -o "$files/clustermesh-linux-$(uname -m)" "$programs/clustermesh"
     chart "$image" "$files/clustermesh-$version.tgz"
-    ARCH='' "$here/image/build.sh" "$programs" "$files/clustermesh-image.tar" "$image" >/dev/null
+    if [ -n "${CROSS_PROGRAMS:-}" ]; then
+        # Servers look for these names beside their own agent.
+        own_agent=$files/clustermesh-vm-$(uname -m) other_agent=$files/clustermesh-vm-aarch64
+        strip -o "$own_agent" "$programs/clustermesh-vm"
+        aarch64-linux-gnu-strip -o "$other_agent" "$CROSS_PROGRAMS/clustermesh-vm"
+    fi
+    ARCH='' OTHER_AGENT=$other_agent "$here/image/build.sh" "$programs" "$files/clustermesh-image.tar" "$image" >/dev/null
     "$here/sbom.py" "$version" "$files/clustermesh-image.tar" >"$files/clustermesh-$version-linux-$(uname -m).cdx.json"
     # For the CLI, which is downloaded alone.
     "$here/sbom.py" --notices >"$files/clustermesh-third-party-notices.txt"
-    [ -z "${CROSS_PROGRAMS:-}" ] || "$here/image/build.sh" "$CROSS_PROGRAMS" "$files/clustermesh-image-$ARCH.tar" "$image" >/dev/null
+    [ -z "${CROSS_PROGRAMS:-}" ] ||
+        OTHER_AGENT=$own_agent "$here/image/build.sh" "$CROSS_PROGRAMS" "$files/clustermesh-image-$ARCH.tar" "$image" >/dev/null
     [ $# = 0 ] || cp -- "$@" "$files/"
     (cd "$files" && sha256sum -- * >../SHA256SUMS && mv ../SHA256SUMS .)
     [ -z "${SIGNING_KEY:-}" ] || ssh-keygen -q -Y sign -n file -f "$SIGNING_KEY" "$files/SHA256SUMS"

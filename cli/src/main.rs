@@ -1,11 +1,8 @@
 //! Entry point of `clustermesh`.
 
-#[cfg(all(target_os = "linux", target_env = "gnu"))]
-mod static_glibc;
-
 fn main() -> std::process::ExitCode {
     clustermesh_process::stamp!();
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    static_glibc::use_builtin_name_services();
+    #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+    clustermesh_process::static_glibc::use_builtin_name_services();
     clustermesh_cli::main()
 }

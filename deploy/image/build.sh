@@ -2,6 +2,7 @@
 # Builds the image and writes it to a file that `ctr -n k8s.io images import` and `docker load` take.
 # Usage: build.sh PROGRAMS FILE [NAME:TAG]    the default name is the chart's; CLUSTERMESH_COMMIT becomes a label
 # With ARCH=arm64 on another machine, the programs are those of a cross-build, and `setup.sh arm64` has unpacked the others.
+# OTHER_AGENT is the file clustermesh-vm-ARCHITECTURE, which the server offers to VMs with another processor.
 set -euo pipefail
 architecture=$(dpkg --print-architecture)
 if [ "${ARCH:-$architecture}" != "$architecture" ]; then
@@ -10,6 +11,7 @@ if [ "${ARCH:-$architecture}" != "$architecture" ]; then
 fi
 programs=$(realpath "$1")
 file=$(realpath "$2")
+other_agent=${OTHER_AGENT:+$(realpath "$OTHER_AGENT")}
 cd "$(dirname "$0")"
 # The programs of a cross-build cannot be asked.
 version=$(sed -n 's/^appVersion: //p' ../kubernetes/chart/Chart.yaml)
@@ -23,6 +25,7 @@ mapfile -t contents <contents
 # Some pods run as another user than root.
 umask 022
 ./root.sh "$work/root" "$programs" "${contents[@]}"
+[ -z "$other_agent" ] || install -m 755 -t "$work/root/usr/local/bin" "$other_agent"
 ./notices.sh "$work/root"
 cd "$work"
 tar=(tar --create --sort=name --mtime=@0 --owner=0 --group=0 --numeric-owner)

@@ -27,6 +27,8 @@ pub mod release;
 pub mod retry;
 mod rlimit;
 pub mod startup;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+pub mod static_glibc;
 pub mod step;
 pub mod tasks;
 pub mod tls;

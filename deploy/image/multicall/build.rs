@@ -5,6 +5,5 @@ fn main() {
     // rustc links with lld only for this target, and GNU ld cannot fold identical functions.
     if std::env::var("TARGET").is_ok_and(|target| target == "x86_64-unknown-linux-gnu") {
         println!("cargo::rustc-link-arg-bins=-Wl,--icf=all");
-        // Packed relocations would need glibc 2.36. VMs download this program from the server, and may have 2.34.
     }
 }

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use clustermesh_node::dns::PROBE_NAME;
@@ -88,12 +89,21 @@ impl Names {
     }
 }
 
-async fn resolves() -> bool {
-    let is_found = || {
-        let found = (format!("{PROBE_NAME}."), 0_u16).to_socket_addrs();
-        // Some servers answer every name with an address of their own.
-        found.is_ok_and(|mut found| found.any(|at| at.ip().is_loopback()))
+/// A static agent has a C library of its own, which ignores `nsswitch.conf`. `getent` uses that of the machine's programs.
+fn addresses() -> Vec<IpAddr> {
+    let name = format!("{PROBE_NAME}.");
+    let Ok(output) = Command::new("getent").args(["ahosts", &name]).output() else {
+        let found = (name, 0_u16).to_socket_addrs().into_iter().flatten();
+        return found.map(|address| address.ip()).collect();
     };
+    let text = String::from_utf8_lossy(&output.stdout);
+    let words = text.split_whitespace();
+    words.filter_map(|word| word.parse().ok()).collect()
+}
+
+async fn resolves() -> bool {
+    // Some servers answer every name with an address of their own.
+    let is_found = || addresses().iter().any(IpAddr::is_loopback);
     let (sender, result) = oneshot::channel();
     // Unlike a blocking task, a thread that still waits does not delay the end of the process.
     std::thread::spawn(move || sender.send((0..LOOKUPS).all(|_| is_found())));

@@ -26,6 +26,8 @@ const PROGRAMS: [(&str, Main); 9] = [
 
 fn main() -> ExitCode {
     clustermesh_process::stamp!();
+    #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+    clustermesh_process::static_glibc::use_builtin_name_services();
     let path = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     if let Some((_, main)) = PROGRAMS.iter().find(|(name, _)| path.ends_with(name)) {
         return main();

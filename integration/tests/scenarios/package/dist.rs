@@ -128,9 +128,7 @@ async fn all_name_one_version_and_commit(files: &Path) -> Result<String> {
         dpkg-deb --field clustermesh-vm_{VERSION}_*.deb Description | grep {commit}
         rpm --dbpath $PWD/rpm -qp --qf %{{description}} clustermesh-vm-{VERSION}-1.*.rpm | grep {commit}
         grep -F '\"uid\": \"{commit}\"' clustermesh-*.cdx.json
-        # VMs download this program, and glibc before 2.36 cannot load packed relocations.
-        [[ $(readelf -d image/usr/local/bin/clustermesh-vm) != *RELR* ]]
-        for program in $(ls image/usr/local/bin | grep -vx {TRAFFIC}); do
+        for program in $(ls image/usr/local/bin | grep -vx -e {TRAFFIC} -e clustermesh-vm-aarch64); do
             chroot image /usr/local/bin/$program --version | grep \"^$program {VERSION}\"
         done"
     );
@@ -152,15 +150,24 @@ async fn all_carry_the_licences_of_others(files: &Path) -> Result<()> {
     shell(files, script).await.map(drop)
 }
 
-/// Checks what a development build lacks: the stamp and the static CLI.
+/// Checks what a development build lacks: the stamp, the static CLI, and static agents for both processors.
 async fn the_programs_are_those_of_a_release(files: &Path, commit: &str) -> Result<()> {
     let script = format!(
         "set -x
         mkdir empty
         cp clustermesh-linux-* empty/cli
         chroot empty /cli --version | grep -F '(commit {commit})'
+        for agent in clustermesh-{VERSION}-*/bin image/usr/local/bin; do
+            cp $agent/clustermesh-vm empty/
+            chroot empty /clustermesh-vm --version
+        done
+        if [ -e clustermesh-image-arm64.tar ]; then
+            cmp clustermesh-vm-aarch64 image/usr/local/bin/clustermesh-vm-aarch64
+            headers=$(readelf -hl clustermesh-vm-aarch64)
+            [[ $headers = *AArch64* && $headers != *INTERP* ]]
+        fi
         for program in clustermesh-{VERSION}-*/bin/* image/usr/local/bin/*; do
-            [[ $program = */{TRAFFIC} ]] || $program --version | grep -F '(commit {commit})'
+            [[ $program = */{TRAFFIC} || $program = *-aarch64 ]] || $program --version | grep -F '(commit {commit})'
         done
         # The image's own chart names the image.
         image=$(sed -n 's/^image: //p' clustermesh/values.yaml)

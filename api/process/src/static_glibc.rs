@@ -1,4 +1,4 @@
-//! A release links this command statically, so that it runs on any distribution.
+//! A release links the CLI and the VMs' agent statically, so that they run on any distribution.
 #![expect(unsafe_code, reason = "__nss_configure_lookup has no safe wrapper")]
 
 use std::ffi::{c_char, c_int};
@@ -10,11 +10,9 @@ unsafe extern "C" {
 /// Limits a static program to the name services that glibc has built in. Call it before threads start.
 ///
 /// `/etc/nsswitch.conf` may name modules such as `mdns4_minimal`. They would load the machine's glibc beside ours, which can crash.
-pub(crate) fn use_builtin_name_services() {
-    if cfg!(target_feature = "crt-static") {
-        for (database, services) in [(c"hosts", c"files dns"), (c"passwd", c"files")] {
-            // SAFETY: both strings end with NUL and are static. No other thread looks a name up yet.
-            unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
-        }
+pub fn use_builtin_name_services() {
+    for (database, services) in [(c"hosts", c"files dns"), (c"passwd", c"files")] {
+        // SAFETY: both strings end with NUL and are static. No other thread looks a name up yet.
+        unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
     }
 }
