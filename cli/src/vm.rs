@@ -1,6 +1,7 @@
-//! `vm`: machines outside Kubernetes, and the tokens that let them in. `approval` has those that ask to join.
+//! `vm`: machines outside Kubernetes, and the tokens that let them in. `approval` has those that ask to join, `upgrade` replaces agents.
 
 mod approval;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -24,6 +25,7 @@ use crate::objects;
 use crate::output::{self, Table};
 
 use approval::{ApproveArgs, DenyArgs};
+use upgrade::UpgradeArgs;
 
 /// Path of the program on the machine.
 const PROGRAM: &str = "clustermesh-vm";
@@ -80,6 +82,14 @@ Examples:
   clustermesh vm expose web --port 80 --target-port 8080 --selector app=shop,tier=front
   clustermesh vm expose web --port 80 --check /healthz")]
     Expose(ExposeArgs),
+    /// Replace the machines' downloaded agents with the server's, in batches, while traffic goes on
+    #[command(after_help = "\
+Examples:
+  clustermesh vm upgrade db-1
+  clustermesh vm upgrade --batch-size 50
+
+An agent that does not come up is rolled back, and the rollout stops. If you interrupt the command, only the present batch goes on.")]
+    Upgrade(UpgradeArgs),
     /// Cut a machine off for good: its records go, and it cannot come back under its name
     #[command(after_help = "\
 Examples:
@@ -260,6 +270,7 @@ async fn run_command(global: &GlobalArgs, args: &VmArgs) -> Result<()> {
             let response = client.apply(vec![json], false).await?;
             objects::print(global, &response.objects, response.revision, false)
         }
+        VmCommand::Upgrade(args) => upgrade::run(&client, args, global.output).await,
         VmCommand::Revoke { name } => {
             client.revoke_machine(name.clone()).await?;
             done(global, &format!("machine {name}"), "revoked")
@@ -310,6 +321,7 @@ fn command(made: &CreateTokenResponse) -> Result<String> {
         token,
         url,
         program_sha256: sha256,
+        programs,
         ..
     } = made;
     if sha256.is_empty() {
@@ -321,7 +333,7 @@ fn command(made: &CreateTokenResponse) -> Result<String> {
     let parsed = token.parse::<JoinToken>().ok();
     Ok(match parsed.and_then(|token| token.pin()) {
         Some(pin) => lasting(url, &pin, token),
-        None => fetching(url, sha256, &format!("join {url} {token}")),
+        None => fetching(url, sha256, programs, &format!("join {url} {token}")),
     })
 }
 
@@ -337,11 +349,29 @@ fn lasting(url: &str, pin: &str, token: &str) -> String {
     )
 }
 
-/// A line that fetches the program, checks its hash and runs it with these arguments.
-fn fetching(url: &str, sha256: &str, arguments: &str) -> String {
+/// A line that fetches the program for the machine's processor, checks its hash and runs it with these arguments.
+/// Servers up to 0.2.0 name no `programs`, only the hash of their `own`.
+/// The line has no `$` and no double quote, because people run it as `ssh HOST "LINE"`.
+fn fetching(url: &str, own: &str, programs: &BTreeMap<String, String>, arguments: &str) -> String {
+    let download = |file: &str, sha256: &str| {
+        format!(
+            "curl -fsSko {PROGRAM}.new {url}/{file} && echo '{sha256}  {PROGRAM}.new' | sha256sum -c --quiet"
+        )
+    };
+    let fetch = if programs.is_empty() {
+        download(PROGRAM, own)
+    } else {
+        let branches = programs.iter().map(|(architecture, sha256)| {
+            let fetch = download(&format!("{PROGRAM}-{architecture}"), sha256);
+            format!("if uname -m | grep -qx {architecture}; then {fetch}; ")
+        });
+        format!(
+            "{}else uname -m | sed 's/.*/the server has no agent for &: see its enrolment.program/' >&2; false; fi",
+            Vec::from_iter(branches).join("el")
+        )
+    };
     format!(
-        "(cd /usr/local/bin && curl -fsSko {PROGRAM}.new {url}/{PROGRAM} && echo '{sha256}  {PROGRAM}.new' | \
-         sha256sum -c --quiet && chmod 755 {PROGRAM}.new && mv {PROGRAM}.new {PROGRAM} && ./{PROGRAM} {arguments})"
+        "(cd /usr/local/bin && {fetch} && chmod 755 {PROGRAM}.new && mv {PROGRAM}.new {PROGRAM} && ./{PROGRAM} {arguments})"
     )
 }
 
@@ -352,6 +382,7 @@ fn print_token(made: &CreateTokenResponse, form: Output) -> Result<()> {
             "token": made.token,
             "url": made.url,
             "programSHA256": made.program_sha256,
+            "programs": made.programs,
             "command": command(made).ok(),
             "info": made.info.as_ref().map(token_json),
         })),
@@ -463,6 +494,10 @@ fn print_machines(machines: &[Machine], form: Output) -> Result<()> {
                     "joinedUnixMs": machine.joined_unix_ms,
                     "certificateExpiresUnixMs": machine.certificate_expires_unix_ms,
                     "forgetAfterSeconds": machine.forget_after_seconds,
+                    "agentVersion": machine.agent_version,
+                    "architecture": machine.architecture,
+                    "upgrade": machine.upgrade,
+                    "upgradeReason": machine.upgrade_reason,
                 })
             };
             output::json(&machines.iter().map(machine).collect::<Vec<_>>())
@@ -479,6 +514,7 @@ fn print_machines(machines: &[Machine], form: Output) -> Result<()> {
                 "ADDRESSES",
                 "IDENTITY",
                 "GROUP",
+                "AGENT",
             ];
             let mut table = Table::new(&heading);
             for machine in machines {
@@ -490,6 +526,7 @@ fn print_machines(machines: &[Machine], form: Output) -> Result<()> {
                     machine.addresses.join(" "),
                     machine.identity.to_string(),
                     machine.group.clone(),
+                    upgrade::agent_text(machine),
                 ]);
             }
             output::print(&table.render())

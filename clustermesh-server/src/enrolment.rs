@@ -46,7 +46,7 @@ pub use port::{EnrolmentPort, EntryEnrolment};
 
 use issuers::Issuers;
 use kubernetes::Kubernetes;
-use program::Program;
+use program::Programs;
 use service::EnrolmentService;
 
 /// Largest request of enrolment.
@@ -72,7 +72,7 @@ struct Shared {
     admits_machines: bool,
     /// The connected nodes.
     sessions: Registry,
-    program: Program,
+    programs: Programs,
     /// Settings that machines add to their configuration.
     agent_settings: String,
     /// How machines reach the port.
@@ -137,7 +137,7 @@ pub async fn start(
         kubernetes: kubernetes.context("enrolment.kubernetes.url")?,
         admits_machines: section.machines,
         sessions: sessions.clone(),
-        program: Program::new(section.program.clone()),
+        programs: Programs::new(section.program.as_deref()),
         agent_settings: agent_settings(section.agent_settings.as_deref())?,
         url: section.own_url(listener.local_addr()?),
         current,

@@ -95,6 +95,12 @@ fn guard(tunnel_port: u16) -> Table {
     }
 }
 
+impl ConnectorFeature {
+    pub(crate) const fn is_on(&self) -> bool {
+        self.metrics.is_some()
+    }
+}
+
 #[tonic::async_trait(?Send)]
 impl Lifecycle for ConnectorFeature {
     const SECTION: Option<SectionReader> = Some(SectionReader::of::<Connector>());

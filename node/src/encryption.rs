@@ -27,6 +27,7 @@ mod relay;
 mod report;
 mod signals;
 mod strict_mode;
+pub(crate) mod succession;
 mod task;
 mod verify;
 

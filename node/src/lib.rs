@@ -42,5 +42,6 @@ pub mod service_routes;
 mod settings;
 pub mod spiffe;
 pub mod srv6;
+pub mod upgrade;
 
 pub use clustermesh_netlink as netlink;

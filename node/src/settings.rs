@@ -25,8 +25,10 @@ pub struct SettingsFeature {
     awaited_routes: Findings,
     /// The conditions of the shared settings.
     found: watch::Sender<Vec<Condition>>,
-    /// New settings are stored, and need a new run of the agent.
+    /// New settings or a new program are stored, and need a new run of the agent.
     pub restart: Notify,
+    /// True while an upgraded agent is on trial. A restart would count as its failure, so new settings wait.
+    pub on_trial: watch::Sender<bool>,
 }
 
 #[tonic::async_trait(?Send)]
@@ -37,6 +39,7 @@ impl Lifecycle for SettingsFeature {
             awaited_routes: Findings::new(&setup.node.inputs),
             found: watch::Sender::default(),
             restart: Notify::new(),
+            on_trial: watch::Sender::new(false),
         })
     }
 
@@ -60,6 +63,9 @@ impl Feature for SettingsFeature {
             let ending = drain.clone();
             drain.spawn("shared-settings", async move {
                 let follow = async {
+                    let mut on_trial = self.on_trial.subscribe();
+                    // This feature owns the sender, so the channel stays open.
+                    let _ = on_trial.wait_for(|on_trial| !on_trial).await.map(drop);
                     follow::until_changed(&self.node, &self.found).await;
                     self.restart.notify_one();
                     std::future::pending::<()>().await;

@@ -76,6 +76,9 @@ pub struct JoinArgs {
     /// Leave this part of the cluster's pod range to the host's own routes, as long as no node or VM has it; may be repeated
     #[arg(long, value_name = "CIDR", value_parser = crate::routes::parse_exception)]
     pub except_route: Vec<String>,
+    /// Forbid `clustermesh vm upgrade` to replace this machine's agent
+    #[arg(long)]
+    pub no_upgrades: bool,
     /// Longest wait for a server that is down, or for the death of a group's member whose name or address this machine needs
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     pub wait_seconds: u32,
@@ -206,7 +209,10 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     }
     let fresh = settings::text(&member, &place)?;
     let text = resolver::domain::leave_to_host(edits::kept(config_path, &fresh)?)?;
-    let text = crate::routes::with_exceptions(text, &args.except_route)?;
+    let mut text = crate::routes::with_exceptions(text, &args.except_route)?;
+    if args.no_upgrades {
+        text = crate::upgrade::forbidden(&text)?;
+    }
     let config = agent::parse_config(&text).with_context(|| {
         format!(
             "the server's answer, with any edits in {}",
@@ -228,6 +234,10 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     servers::store_joined(&config, &record)
         .with_context(|| format!("cannot write to {}", config.state_dir.display()))?;
     shared::store_joined(&config.state_dir, &fresh)?;
+    // A member that joins again keeps its owner's earlier choice.
+    if !config_path.exists() {
+        clustermesh_node::upgrade::store::allow_by_default()?;
+    }
     write(config_path, &text)?;
     edits::note(&fresh)?;
     crate::routes::announce(&member, &config);

@@ -10,13 +10,12 @@ use clustermesh_node::agent::FEATURES;
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::{servers, uninstall};
 use clustermesh_node::kernel::host::last_session;
+use clustermesh_node::upgrade::store;
 use clustermesh_process::files::temporary_of;
 use tokio::time::{Instant, sleep};
 
 use crate::{resolver, service, settings};
 
-/// Path at which the command line from `clustermesh vm token create` installs this program.
-const FETCHED_PROGRAM: &str = "/usr/local/bin/clustermesh-vm";
 /// Longest wait until a server answers, and has noticed the end of the agent's session.
 const REVOKE_WAIT: Duration = Duration::from_secs(5);
 /// Pause between two attempts.
@@ -108,6 +107,7 @@ pub fn without_configuration(config_path: &Path) -> anyhow::Result<()> {
 
 /// Removes the configuration last of the files that another `leave` would need.
 fn remove_files(config_path: &Path) -> anyhow::Result<()> {
+    let is_downloaded = store::is_downloaded();
     let state = Path::new(settings::STATE_DIR);
     remove(std::fs::remove_dir_all(state), state)?;
     let log = Path::new(service::LOG_FILE);
@@ -126,8 +126,8 @@ fn remove_files(config_path: &Path) -> anyhow::Result<()> {
         }
     }
     // A program that a package has installed stays.
-    let program = Path::new(FETCHED_PROGRAM);
-    if std::env::current_exe().is_ok_and(|own| own == program) {
+    let program = Path::new(store::INSTALLED);
+    if is_downloaded {
         remove(std::fs::remove_file(program), program)?;
     }
     Ok(())

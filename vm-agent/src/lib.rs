@@ -16,6 +16,7 @@ mod routes;
 mod service;
 mod settings;
 mod status;
+mod upgrade;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -77,6 +78,9 @@ enum Command {
     /// Carry relayed traffic to other clusters; the agent starts it
     #[command(hide = true)]
     Forwarder(agent::program::ForwarderArguments),
+    /// Roll an upgrade back unless the new agent comes up; the previous agent starts it
+    #[command(hide = true)]
+    WatchUpgrade,
     /// Leave the cluster: remove this machine's records, its agent, and all that it made here
     Leave,
     /// Show what the running agent knows
@@ -108,6 +112,10 @@ pub fn main() -> ExitCode {
     if device::is_called() {
         return device::main();
     }
+    // A newer program may know arguments that this one does not.
+    upgrade::become_chosen(
+        Arguments::try_parse().is_ok_and(|arguments| matches!(arguments.command, Command::Run)),
+    );
     notify::store::claim();
     let arguments = Arguments::parse();
     if let Command::Forwarder(arguments) = arguments.command {
@@ -172,6 +180,7 @@ pub fn main() -> ExitCode {
         Command::IsMember if runtime.block_on(join::is_healthy(&config)) => Ok(()),
         Command::IsMember => Err(anyhow::anyhow!("this machine is no healthy member")),
         Command::Guard => arm_at_boot(&config.state_dir),
+        Command::WatchUpgrade => runtime.block_on(upgrade::watch(&config)),
         Command::Status { output } => runtime.block_on(status::run(&config, output)),
         Command::LogLevel(args) => runtime.block_on(inspect::run(&config, Some(args))),
         Command::Config => runtime.block_on(inspect::run(&config, None)),

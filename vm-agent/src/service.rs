@@ -8,6 +8,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
+use clustermesh_node::upgrade::store;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::{Instant, sleep};
@@ -35,6 +36,8 @@ const PID_FILE: &str = "/run/clustermesh-vm.pid";
 const LAST_LINES: usize = 10;
 /// Longest wait for the agent to end.
 const STOP_WAIT: Duration = Duration::from_secs(15);
+/// Time for systemd to notice the end of a process.
+const SYSTEMD_LAG: Duration = Duration::from_secs(1);
 
 /// An agent that is a child of this program.
 pub struct Started {
@@ -81,7 +84,13 @@ fn journal(since_unix_s: impl Display) -> String {
 /// # Errors
 /// The unit cannot be written or started, or the program cannot.
 pub async fn start(config: &Path) -> anyhow::Result<Option<Started>> {
-    let program = std::env::current_exe().context("cannot find the path of this program")?;
+    store::cancel();
+    // The installed program starts the upgraded one.
+    let program = if store::is_upgraded() {
+        store::INSTALLED.into()
+    } else {
+        std::env::current_exe().context("cannot find the path of this program")?
+    };
     if Path::new(SYSTEMD).is_dir() {
         return start_unit(&program, config).map(|()| None);
     }
@@ -116,6 +125,24 @@ pub async fn start(config: &Path) -> anyhow::Result<Option<Started>> {
         .with_context(|| format!("cannot start {}", program.display()))
 }
 
+/// Starts the agent again after the end of the process `pid`, unless a service manager does that.
+///
+/// # Errors
+/// It cannot be started.
+pub async fn revive(pid: u32, config: &Path) -> anyhow::Result<()> {
+    if Path::new(SYSTEMD).is_dir() {
+        // systemd gives up after the exit code for a bad configuration. A unit that its owner has stopped has not failed.
+        sleep(SYSTEMD_LAG).await;
+        if systemctl(&["is-failed", "--quiet", UNIT]).is_ok() {
+            systemctl(&["start", "--no-block", UNIT])?;
+        }
+    } else if std::fs::read_to_string(PID_FILE).is_ok_and(|text| text.trim() == pid.to_string()) {
+        let _ = std::fs::remove_file(PID_FILE);
+        start(config).await?;
+    }
+    Ok(())
+}
+
 /// Whether `join` has started an agent that no `leave` has ended.
 pub fn is_there() -> bool {
     let units = [UNIT_FOLDER, ENABLED_FOLDER].map(|folder| Path::new(folder).join(UNIT));
@@ -127,6 +154,7 @@ pub fn is_there() -> bool {
 /// # Errors
 /// It does not end.
 pub async fn stop() -> anyhow::Result<()> {
+    store::cancel();
     let own = Path::new(UNIT_FOLDER).join(UNIT);
     let packaged = Path::new(PACKAGED_UNIT_FOLDER).join(UNIT);
     let has_systemd = Path::new(SYSTEMD).is_dir();

@@ -3,6 +3,8 @@
 //! [`enrol`] exchanges a proof for the first certificate, [`keep_renewed`] gets the next ones through the valid one. Both write
 //! the three files of [`TlsPaths`], which every client of this crate reads again when they change.
 
+pub mod program;
+
 use std::error::Error as _;
 use std::fs::{self, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
@@ -29,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::Code;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 use tracing::{info, warn};
 
 use crate::failure::classify;
@@ -272,27 +274,32 @@ async fn connect(asking: &Enrolling) -> Result<Option<TlsStream<TcpStream>>, Cli
     }
 }
 
-async fn call(
+async fn channel(
     asking: &Enrolling,
     stream: impl Transport + 'static,
-    request: EnrolRequest,
-) -> Result<EnrolResponse, ClientError> {
+) -> Result<Channel, ClientError> {
     let mut stream = Some(TokioIo::new(stream));
     // There is one connection for the one call.
     let connect = tower::service_fn(move |_: Uri| {
         let connected = stream.take();
         std::future::ready(connected.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)))
     });
+    // `http` keeps tonic's own TLS out.
+    Endpoint::from_static("http://clustermesh")
+        .connect_with_connector(connect)
+        .await
+        .map_err(|error| {
+            ClientError::Connect(format!("{}: {}", asking.url, crate::error::chain(&error)).into())
+        })
+}
+
+async fn call(
+    asking: &Enrolling,
+    stream: impl Transport + 'static,
+    request: EnrolRequest,
+) -> Result<EnrolResponse, ClientError> {
     let answered = async {
-        // `http` keeps tonic's own TLS out.
-        let channel = Endpoint::from_static("http://clustermesh")
-            .connect_with_connector(connect)
-            .await
-            .map_err(|error| {
-                ClientError::Connect(
-                    format!("{}: {}", asking.url, crate::error::chain(&error)).into(),
-                )
-            })?;
+        let channel = channel(asking, stream).await?;
         let answer = EnrolmentClient::new(channel).enrol(request).await;
         answer
             .map(tonic::Response::into_inner)

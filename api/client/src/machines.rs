@@ -4,7 +4,8 @@ use clustermesh_api::v1::machines_client::MachinesClient;
 use clustermesh_api::v1::{
     ApproveMachineRequest, CreateTokenRequest, CreateTokenResponse, DenyMachineRequest,
     ListMachinesRequest, ListRequestsRequest, ListRequestsResponse, ListTokensRequest, Machine,
-    RevokeMachineRequest, RevokeTokenRequest, Token,
+    RevokeMachineRequest, RevokeTokenRequest, Token, UpgradeMachinesRequest,
+    UpgradeMachinesResponse,
 };
 use tonic::Code;
 use tonic::transport::Channel;
@@ -102,6 +103,20 @@ impl Client {
         let answer = self.machines_api().list_machines(request).await;
         answer
             .map(|answer| answer.into_inner().machines)
+            .map_err(|status| self.fault(status))
+    }
+
+    /// Takes one step of a rollout. It may be repeated.
+    ///
+    /// # Errors
+    /// The call failed, a name is no machine's, or the server offers no agent.
+    pub async fn upgrade_machines(
+        &self,
+        request: UpgradeMachinesRequest,
+    ) -> Result<UpgradeMachinesResponse, ClientError> {
+        let answer = self.machines_api().upgrade_machines(timed(request)).await;
+        answer
+            .map(tonic::Response::into_inner)
             .map_err(|status| self.fault(status))
     }
 

@@ -101,7 +101,7 @@ fn how_to_ask(known: &ListRequestsResponse) -> Option<String> {
     Some(if known.program_sha256.is_empty() {
         format!("{PROGRAM} {arguments}")
     } else {
-        fetching(url, &known.program_sha256, &arguments)
+        fetching(url, &known.program_sha256, &known.programs, &arguments)
     })
 }
 

@@ -73,10 +73,18 @@ fn the_line_carries_the_hash_of_the_program() {
         token: "c1.id.secret.pin".to_owned(),
         url: "https://192.0.2.1:2381".to_owned(),
         program_sha256: "ab12".to_owned(),
-        info: None,
+        ..CreateTokenResponse::default()
     };
     let line = command(&made).unwrap();
     assert!(!line.contains('\n') && line.contains("ab12"), "{line}");
+    made.programs = [("aarch64", "cd34"), ("x86_64", "ab12")]
+        .map(|(architecture, sha256)| (architecture.to_owned(), sha256.to_owned()))
+        .into();
+    let line = command(&made).unwrap();
+    for part in ["vm-aarch64 && echo 'cd34 ", "vm-x86_64 && echo 'ab12 "] {
+        assert!(line.contains(part), "{line}");
+    }
+    assert!(!line.contains(['$', '"']), "{line}");
     made.program_sha256.clear();
     assert!(command(&made).is_err());
 }

@@ -23,6 +23,7 @@ pub mod load_balancer;
 pub mod manifests;
 pub mod peering;
 pub mod policy_agents;
+pub mod rollout;
 pub mod services;
 pub mod settings;
 pub mod spiffe;
@@ -30,6 +31,7 @@ pub mod store_copy;
 pub mod trust;
 pub mod unsupported_rules;
 
+mod agent_programs;
 mod block_index;
 mod draft;
 mod holders;

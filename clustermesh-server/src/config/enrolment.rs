@@ -34,7 +34,8 @@ pub struct EnrolmentSection {
     /// Machines may also join at `listen_entry`, to which `advertise.endpoints` lead. Join commands then have the first one in place of `url`.
     #[serde(default)]
     pub entry_point: bool,
-    /// The program `clustermesh-vm`, which machines fetch from here.
+    /// The program `clustermesh-vm`, which machines fetch from here. Those with another processor get the file whose name has
+    /// `-aarch64` or `-x86_64` added.
     pub program: Option<PathBuf>,
     /// Settings for the agents of machines, such as `[encryption]`: a TOML file with keys of the node's configuration.
     pub agent_settings: Option<PathBuf>,

@@ -5,7 +5,8 @@ set -eu
 url=$1 pin=$2
 shift 2
 program=/usr/local/bin/clustermesh-vm
-new=$program.$$
+# The name of the image's file chooses the program.
+new=$program.$$/clustermesh-vm
 attempts=120
 # cron leaves this directory out.
 PATH=${program%/*}:$PATH
@@ -15,11 +16,17 @@ if [ -e /etc/clustermesh/vm.toml ] && clustermesh-vm is-member --help >/dev/null
     exec clustermesh-vm "$@"
 fi
 
-trap 'rm -f "$new"' EXIT
-mkdir -p "${program%/*}"
+trap 'rm -rf "$program.$$"' EXIT
+mkdir -p "$program.$$"
+architecture=$(uname -m)
 # With -k, curl still refuses a server without the pinned key, and exits with 90.
-until curl -fsSk --no-alpn --pinnedpubkey "$pin" --connect-timeout 30 --speed-time 30 -o "$new" "$url/clustermesh-vm"; do
+until answer=$(curl -fsSk --no-alpn --pinnedpubkey "$pin" --connect-timeout 30 --speed-time 30 -w '%{http_code}' -o "$new" \
+    "$url/clustermesh-vm-$architecture"); do
     status=$?
+    if [ "$answer" = 404 ]; then
+        echo "$url has no agent for $architecture: see enrolment.program in the server's reference; this machine has not joined" >&2
+        exit 1
+    fi
     attempts=$((attempts - 1))
     if [ "$status" = 90 ] || [ "$attempts" = 0 ]; then
         echo "cannot download the agent from $url; this machine has not joined" >&2
@@ -35,4 +42,5 @@ if "$new" is-member 2>/dev/null; then
     exit
 fi
 mv "$new" "$program"
+rmdir "$program.$$"
 exec "$program" "$@"

@@ -1,5 +1,6 @@
 //! `clustermesh.v1.Machines`: tokens and machines, for the operator.
 
+use std::env::consts::ARCH;
 use std::sync::Arc;
 
 use clustermesh_api::keys::{RecordKey, Tree};
@@ -13,7 +14,7 @@ use clustermesh_api::v1::{
     DenyMachineRequest, DenyMachineResponse, JoinRequest, ListMachinesRequest,
     ListMachinesResponse, ListRequestsRequest, ListRequestsResponse, ListTokensRequest,
     ListTokensResponse, Machine, RevokeMachineRequest, RevokeMachineResponse, RevokeTokenRequest,
-    RevokeTokenResponse, Token, join_request,
+    RevokeTokenResponse, Token, UpgradeMachinesRequest, UpgradeMachinesResponse, join_request,
 };
 use clustermesh_client::JoinToken;
 use clustermesh_core::auth::Access;
@@ -24,6 +25,7 @@ use clustermesh_mesh::enrolment::{
     machines, plan_approve, plan_create_group, plan_create_token, plan_deny, plan_leave,
     plan_revoke_machine, plan_revoke_token, requests, tokens,
 };
+use clustermesh_mesh::rollout::{self, Batch, RolloutError};
 use clustermesh_process::tls::strangers::{certificate_sha256, issuing_authority, key_sha256};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
@@ -201,6 +203,7 @@ fn describe(reader: &dyn Reader, cluster: &str, name: String, record: &MachineRe
         forget_after_seconds: record.forget_after_seconds,
         group: record.group().unwrap_or_default().to_owned(),
         name,
+        ..Machine::default()
     }
 }
 
@@ -271,9 +274,9 @@ impl Machines for MachinesService {
                 "the server does not know how machines reach it: set enrolment.url in its configuration",
             )
         })?;
-        let program = shared.program.sha256().await;
-        let program_sha256 = program.map_err(Status::failed_precondition)?;
-        if with_program && program_sha256.is_none() {
+        let programs = shared.programs.offer().await;
+        let programs = programs.map_err(Status::failed_precondition)?;
+        if with_program && programs.is_empty() {
             return Err(Status::failed_precondition(
                 "the server has no program for machines to fetch, and made no token: set enrolment.program in its \
                  configuration, or ask for a token alone with -o json",
@@ -314,7 +317,8 @@ impl Machines for MachinesService {
             token: token.to_string(),
             info: Some(shown(token.id, record)),
             url,
-            program_sha256: program_sha256.unwrap_or_default(),
+            program_sha256: programs.get(ARCH).cloned().unwrap_or_default(),
+            programs,
         }))
     }
 
@@ -363,7 +367,45 @@ impl Machines for MachinesService {
         let machines = listed
             .await
             .map_err(|error| Status::internal(format!("cannot list the machines: {error}")))?;
+        let (mut machines, now): (Vec<Machine>, _) = (machines, clustermesh_raft::wall_clock());
+        // The list is of use without them, too.
+        let offer = self.shared.programs.offer().await.unwrap_or_default();
+        self.shared.store.read(|state| {
+            let reader = StateReader(state);
+            let batch = Batch::in_force(&reader, now);
+            for machine in &mut machines {
+                if machine.state() != State::Revoked {
+                    rollout::describe(&reader, &batch, &offer, machine);
+                }
+            }
+        });
         Ok(Response::new(ListMachinesResponse { machines }))
+    }
+
+    async fn upgrade_machines(
+        &self,
+        request: Request<UpgradeMachinesRequest>,
+    ) -> Result<Response<UpgradeMachinesResponse>, Status> {
+        let planner = self.planner_for(&request)?;
+        self.permit(&request, Access::Write).await?;
+        let offer = self.shared.programs.offer().await;
+        let offer = offer.map_err(Status::failed_precondition)?;
+        if offer.is_empty() {
+            return Err(Status::failed_precondition(
+                "the server has no program for machines to fetch: set enrolment.program in its configuration",
+            ));
+        }
+        let asked = request.into_inner();
+        let plan = move |reader: &dyn Reader, now| rollout::plan_step(reader, &asked, &offer, now);
+        match planner.commit(plan).await {
+            Ok(done) => Ok(Response::new(done.result)),
+            Err(CommitError::Store(status)) => Err(status),
+            Err(CommitError::Refused(error)) => Err(match error {
+                RolloutError::Request => Status::invalid_argument(error.to_string()),
+                RolloutError::UnknownMachine(_) => Status::not_found(error.to_string()),
+                RolloutError::OfferChanged => Status::failed_precondition(error.to_string()),
+            }),
+        }
     }
 
     async fn revoke_machine(
@@ -415,7 +457,7 @@ impl Machines for MachinesService {
             .store
             .read(|state| join_requests(&StateReader(state), now));
         // The list is of use without them, too.
-        let program_sha256 = shared.program.sha256().await.ok().flatten();
+        let programs = shared.programs.offer().await.unwrap_or_default();
         let authority = issuing_authority(&shared.tls).ok();
         Ok(Response::new(ListRequestsResponse {
             requests,
@@ -423,7 +465,8 @@ impl Machines for MachinesService {
             authority_sha256: authority
                 .map(|authority| hex::encode(certificate_sha256(&authority)))
                 .unwrap_or_default(),
-            program_sha256: program_sha256.unwrap_or_default(),
+            program_sha256: programs.get(ARCH).cloned().unwrap_or_default(),
+            programs,
         }))
     }
 

@@ -1,6 +1,7 @@
 //! The port for those who have no certificate yet: the program to fetch, and the one call that gives a certificate.
 
 use std::convert::Infallible;
+use std::env::consts::ARCH;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -30,7 +31,7 @@ use super::{ByEntryPort, CameFrom, Shared, line};
 use crate::connections::pending::{Evicted, PendingConnection};
 use crate::connections::tcp;
 
-/// Path of the program.
+/// Path of the program for this server's processor. A hyphen and an architecture may follow.
 const PROGRAM_PATH: &str = "/clustermesh-vm";
 /// Connections at once, and of one address: a room full of machines may stand behind one.
 const CONNECTIONS_MAX: usize = 2_048;
@@ -241,7 +242,7 @@ impl Handler {
         let is_download = AtomicBool::new(false);
         let service = service_fn(|request: Request<Incoming>| {
             let this = Arc::clone(self);
-            if request.uri().path() == PROGRAM_PATH {
+            if request.uri().path().starts_with(PROGRAM_PATH) {
                 is_download.store(true, Ordering::Relaxed);
             }
             async move { Ok::<_, Infallible>(this.answer(request, remote).await) }
@@ -269,9 +270,15 @@ impl Handler {
     async fn answer(&self, mut request: Request<Incoming>, remote: SocketAddr) -> Response<Body> {
         if request.method() == Method::GET {
             return match request.uri().path() {
-                PROGRAM_PATH => self.shared.program.respond().await,
+                PROGRAM_PATH => self.shared.programs.respond(ARCH).await,
                 line::SCRIPT_PATH => line::script(),
-                _ => not_found(),
+                path => match path
+                    .strip_prefix(PROGRAM_PATH)
+                    .and_then(|end| end.strip_prefix('-'))
+                {
+                    Some(architecture) => self.shared.programs.respond(architecture).await,
+                    None => not_found(),
+                },
             };
         }
         request.extensions_mut().insert(CameFrom(remote));

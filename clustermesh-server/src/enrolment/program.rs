@@ -1,16 +1,19 @@
-//! The program that machines fetch, and its hash, which the operator's line carries.
+//! The programs that machines fetch, and their hashes, which the operator's line and the orders of a rollout carry.
 
-use std::io::{self, Read as _};
+use std::collections::BTreeMap;
+use std::env::consts::ARCH;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use clustermesh_client::enrolment::program::sha256;
+use clustermesh_mesh::rollout::Offer;
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::{Full, StreamBody};
 use hyper::body::Frame;
 use parking_lot::Mutex;
-use ring::digest::{Context, SHA256};
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
 use tonic::body::Body;
@@ -18,50 +21,43 @@ use tonic::body::Body;
 /// Read from the file at once. Each stalled download holds a few.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// The file, if the configuration names one.
+/// As both Rust and `uname -m` name them.
+const ARCHITECTURES: [&str; 2] = ["aarch64", "x86_64"];
+
+/// The configured file is for this server's processor. The others lie beside it, with a hyphen and their architecture at the end.
 #[derive(Debug)]
-pub struct Program {
-    path: Option<PathBuf>,
-    /// Of the file as it was last.
-    hash: Arc<Mutex<Option<(Stamp, String)>>>,
-}
+pub struct Programs(BTreeMap<&'static str, Program>);
 
-type Stamp = (SystemTime, u64);
-
-impl Program {
-    /// Begins to hash the file. On a busy node, that takes longer than a client waits for its token.
-    pub fn new(path: Option<PathBuf>) -> Self {
-        let hash = Arc::new(Mutex::new(None));
-        if let Some(path) = path.clone() {
-            let known = Arc::clone(&hash);
-            // The next caller tries again, and reports a failure.
-            tokio::task::spawn_blocking(move || drop(hashed(&path, &mut known.lock())));
+impl Programs {
+    pub fn new(own: Option<&Path>) -> Self {
+        let mut programs = BTreeMap::new();
+        if let Some(own) = own {
+            for architecture in ARCHITECTURES.into_iter().filter(|other| *other != ARCH) {
+                let path = format!("{}-{architecture}", own.display());
+                programs.insert(architecture, Program::new(path.into()));
+            }
+            programs.insert(ARCH, Program::new(own.to_owned()));
         }
-        Self { path, hash }
+        Self(programs)
     }
 
-    /// SHA-256 of the file as it is now, in hex; `None` where there is none.
+    /// The hashes of the files as they are now.
     ///
     /// # Errors
-    /// The file cannot be read.
-    pub async fn sha256(&self) -> Result<Option<String>, String> {
-        let Some(path) = self.path.clone() else {
-            return Ok(None);
-        };
-        let known = Arc::clone(&self.hash);
-        let shown = path.display().to_string();
-        // The result is kept even if the caller gives up, and callers at the same time read the file once.
-        let read = tokio::task::spawn_blocking(move || hashed(&path, &mut known.lock()));
-        let hash = read
-            .await
-            .map_err(|error| error.to_string())?
-            .map_err(|error| format!("enrolment.program {shown}: {error}"))?;
-        Ok(Some(hash))
+    /// The configured file, or another one that exists, cannot be read.
+    pub async fn offer(&self) -> Result<Offer, String> {
+        let mut offer = Offer::new();
+        for (architecture, program) in &self.0 {
+            if *architecture == ARCH || program.path.exists() {
+                offer.insert((*architecture).to_owned(), program.sha256().await?);
+            }
+        }
+        Ok(offer)
     }
 
-    /// The file as an answer.
-    pub async fn respond(&self) -> Response<Body> {
-        match self.open().await {
+    /// A file as an answer.
+    pub async fn respond(&self, architecture: &str) -> Response<Body> {
+        match self.open(architecture).await {
             Ok((file, length)) => {
                 let mut response = Response::new(Body::new(StreamBody::new(chunks(file))));
                 let headers = response.headers_mut();
@@ -79,33 +75,51 @@ impl Program {
         }
     }
 
-    async fn open(&self) -> io::Result<(File, u64)> {
-        let none = || io::Error::other("enrolment.program is not set");
-        let file = File::open(self.path.as_ref().ok_or_else(none)?).await?;
+    async fn open(&self, architecture: &str) -> io::Result<(File, u64)> {
+        let none = || io::Error::other("enrolment.program has none for this processor");
+        let file = File::open(&self.0.get(architecture).ok_or_else(none)?.path).await?;
         let length = file.metadata().await?.len();
         Ok((file, length))
     }
 }
 
+#[derive(Debug)]
+struct Program {
+    path: PathBuf,
+    /// Of the file as it was last.
+    hash: Arc<Mutex<Option<(Stamp, String)>>>,
+}
+
+type Stamp = (SystemTime, u64);
+
+impl Program {
+    /// Begins to hash the file. On a busy node, that takes longer than a client waits for its token.
+    fn new(path: PathBuf) -> Self {
+        let hash = Arc::new(Mutex::new(None));
+        let (file, known) = (path.clone(), Arc::clone(&hash));
+        // The next caller tries again, and reports a failure.
+        tokio::task::spawn_blocking(move || drop(hashed(&file, &mut known.lock())));
+        Self { path, hash }
+    }
+
+    async fn sha256(&self) -> Result<String, String> {
+        let (path, known) = (self.path.clone(), Arc::clone(&self.hash));
+        // The result is kept even if the caller gives up, and callers at the same time read the file once.
+        let read = tokio::task::spawn_blocking(move || hashed(&path, &mut known.lock()));
+        read.await
+            .map_err(|error| error.to_string())?
+            .map_err(|error| format!("enrolment.program {}: {error}", self.path.display()))
+    }
+}
+
 fn hashed(path: &Path, known: &mut Option<(Stamp, String)>) -> io::Result<String> {
-    let mut file = std::fs::File::open(path)?;
+    let file = std::fs::File::open(path)?;
     let metadata = file.metadata()?;
     let stamp = (metadata.modified()?, metadata.len());
     if let Some((_, hash)) = known.as_ref().filter(|(of, _)| *of == stamp) {
         return Ok(hash.clone());
     }
-    // This library is fast on processors without instructions for SHA-256, too.
-    let mut hasher = Context::new(&SHA256);
-    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-    while (&mut file)
-        .take(CHUNK_BYTES as u64)
-        .read_to_end(&mut chunk)?
-        > 0
-    {
-        hasher.update(&chunk);
-        chunk.clear();
-    }
-    let hash = hex::encode(hasher.finish());
+    let hash = sha256(&file)?;
     *known = Some((stamp, hash.clone()));
     Ok(hash)
 }
@@ -126,8 +140,24 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_hash_is_ready_before_anybody_asks() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let program = Program::new(Some(file.path().to_owned()));
+        let program = Program::new(file.path().to_owned());
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         assert!(program.hash.lock().is_some());
+    }
+
+    #[tokio::test]
+    async fn the_file_for_another_processor_is_offered_once_it_exists() {
+        let directory = tempfile::tempdir().unwrap();
+        let own = directory.path().join("agent");
+        let other = ARCHITECTURES.into_iter().find(|other| *other != ARCH);
+        let other = other.unwrap();
+        std::fs::write(&own, "own").unwrap();
+        let programs = Programs::new(Some(&own));
+        assert_eq!(programs.offer().await.unwrap().len(), 1);
+        assert_eq!(programs.respond(other).await.status(), 404);
+        std::fs::write(directory.path().join(format!("agent-{other}")), "other").unwrap();
+        let offer = programs.offer().await.unwrap();
+        assert_ne!(offer[ARCH], offer[other]);
+        assert_eq!(programs.respond(other).await.status(), 200);
     }
 }

@@ -16,4 +16,5 @@ mod reduced;
 mod routes;
 mod spiffe;
 mod systemd;
+mod upgrade;
 mod year;

@@ -40,6 +40,7 @@ pub mod shared;
 pub mod shared_settings;
 pub mod spiffe;
 pub mod srv6;
+pub mod upgrade;
 
 pub use model::{
     ABSENCE_GRACE_MS, EMPTY_NODE, IPCACHE_WANTED_MAX, KeylessNode, Model, Observation, PathTarget,

@@ -31,6 +31,7 @@ pub const FEATURES: &[Entry] = &[
     Entry::of::<crate::certificate::CertificateFeature>(),
     Entry::of::<crate::exclusions::ExclusionsFeature>(),
     Entry::of::<crate::settings::SettingsFeature>(),
+    Entry::of::<crate::upgrade::UpgradeFeature>(),
     Entry::of::<crate::diagnosis::DiagnosisFeature>(),
 ];
 

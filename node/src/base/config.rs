@@ -189,6 +189,9 @@ pub struct MachineWorkload {
     /// Check that must pass before services use the machine.
     #[serde(default)]
     pub check: Option<MachineCheck>,
+    /// Whether `clustermesh vm upgrade` may replace a downloaded agent. Default: yes, unless the machine joined with 0.2.0 or earlier.
+    #[serde(default)]
+    pub upgrades: Option<bool>,
 }
 
 /// `[machine.check]`: a command that the machine's owner provides. Only the local file can set it.

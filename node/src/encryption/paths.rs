@@ -2,7 +2,8 @@
 //! The forwarder, a process of its own, probes and chooses them.
 //! This task starts and feeds it, replaces it if it hangs, and gives the devices the chosen endpoints.
 
-mod hung;
+pub(super) mod hung;
+mod route;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -19,7 +20,7 @@ use clustermesh_ebpf::abi::{CONTROL_MARK, WIREGUARD_MARK};
 use clustermesh_encryption::close_range::close_inherited;
 use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_encryption_core::message::TRANSPORT_OVERHEAD_BYTES;
-use clustermesh_node_core::encryption::unanswered::Unanswered;
+use clustermesh_node_core::encryption::unanswered::{Unanswered, is_traffic};
 use clustermesh_node_core::health::reachability::NodeName;
 use clustermesh_process::clock::since_epoch;
 use clustermesh_process::feed::{Entries, Feed};
@@ -52,6 +53,7 @@ const SILENT_POLLS_MAX: u32 = 5;
 const HUNG_POLLS_MAX: u32 = 15;
 /// A pair of devices counts as busy for so long after its last datagram.
 const BUSY_FOR: Duration = Duration::from_secs(3);
+const ROUTE_CHECKED_EVERY: Duration = Duration::from_secs(30);
 const NO_FORWARDER: &str =
     "the forwarder is not running, or hangs, so relayed peers and VMs have no paths";
 
@@ -150,6 +152,8 @@ struct Known {
     bytes: (u64, u64),
     busy_until: Instant,
     unanswered: Unanswered,
+    /// The device can send to its endpoint, and the time of the next check.
+    has_route: (bool, Instant),
 }
 
 struct Task {
@@ -207,9 +211,6 @@ impl Task {
         let uses_servers = !clusters.is_empty() || report.census.relayed > 0;
         let settings = self.settings(uses_servers);
         let has_node_relays = !settings.node_relays.is_empty();
-        if !has_node_relays {
-            self.feature.findings.set(&RELAY_UNREACHABLE, None);
-        }
         let is_idle = !uses_servers && !has_node_relays;
         let (peers, others): (Vec<_>, Vec<_>) =
             report.relayable_peers().into_iter().partition(|peer| {
@@ -225,6 +226,9 @@ impl Task {
         self.feed.publish(entries).now_or_never();
         let is_served = *self.feed.serving().borrow();
         let is_silent = self.silent_polls.load(Ordering::Relaxed) > SILENT_POLLS_MAX;
+        if is_silent || !has_node_relays {
+            self.feature.findings.set(&RELAY_UNREACHABLE, None);
+        }
         let lacks_forwarder = (!is_served || is_silent) && !is_idle;
         self.feature.findings.set(
             &FORWARDER_DOWN,
@@ -317,8 +321,11 @@ impl Task {
         }
         let (chosen, known) = (chosen?, self.known.get(&peer.key)?);
         let has_session = has_session(&peer.status, since_epoch(SystemTime::now()));
+        let is_stalled = known
+            .unanswered
+            .is_stalled(known.bytes, has_session, known.has_route.0);
         // A port on loopback may be that of an earlier agent or forwarder.
-        let must_move = is_on_loopback(peer) || known.unanswered.is_stalled(has_session);
+        let must_move = is_on_loopback(peer) || is_stalled;
         (!chosen.kind.is_empty() || must_move).then_some(chosen.endpoint)
     }
 
@@ -342,7 +349,13 @@ impl Task {
                 bytes,
                 busy_until: now,
                 unanswered: Unanswered::default(),
+                has_route: (true, now),
             });
+            let uses_node_relays = self.uses_node_relays(peer);
+            if uses_node_relays && now >= known.has_route.1 {
+                let has_route = peer.status.endpoint.is_some_and(route::has_route);
+                known.has_route = (has_route, now + ROUTE_CHECKED_EVERY);
+            }
             if known.bytes != bytes {
                 let is_dead = model
                     .as_ref()
@@ -350,7 +363,11 @@ impl Task {
                 known
                     .unanswered
                     .note(known.bytes, bytes, is_dead, self.clock.now_ms());
-                (known.bytes, known.busy_until) = (bytes, now + BUSY_FOR);
+                // A node behind NAT sends keepalives to all members, which must start no search.
+                if !uses_node_relays || is_traffic(known.bytes, bytes) {
+                    known.busy_until = now + BUSY_FOR;
+                }
+                known.bytes = bytes;
             }
             let device = Device {
                 cluster: peer.cluster.to_string(),
@@ -362,7 +379,7 @@ impl Task {
                 is_busy: now < known.busy_until,
                 unanswered_bytes: known.unanswered.bytes(),
                 is_on_demand: peer.is_relayed,
-                uses_node_relays: self.uses_node_relays(peer),
+                uses_node_relays,
             };
             entries.insert(peer.key.to_string(), Item::Device(device).into());
             self.known.insert(peer.key, known);

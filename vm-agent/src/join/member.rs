@@ -66,6 +66,12 @@ pub async fn unchanged(
         "this machine is a member of cluster {cluster} as {node}: run `clustermesh-vm leave` before it joins another cluster, or \
          under another name"
     );
+    let upgrades = config.machine.as_ref().and_then(|machine| machine.upgrades);
+    ensure!(
+        !args.no_upgrades || upgrades == Some(false),
+        "--no-upgrades: this machine is a member already, so set `upgrades = false` in [machine] of {}",
+        config_path.display()
+    );
     Ok(Some(format!(
         "{node} is a member of cluster {cluster} already; nothing was changed. To join with other labels or options, run \
          `clustermesh-vm leave` first"

@@ -28,7 +28,7 @@ use crate::cloud;
 use crate::draft::Draft;
 use crate::holders::clear_endpoints;
 use crate::keys;
-use crate::members::{guard_machine, mark_as_machine, member};
+use crate::members::{guard_machine, mark_as_machine, member, note_return};
 use crate::reader::{Kv, Reader};
 use crate::sessions::is_connected;
 use crate::settings::ClusterSettings;
@@ -126,6 +126,8 @@ pub fn plan_hello_from(
     let machine = member(&draft, node);
     if let Some(machine) = &machine {
         mark_as_machine(&draft, machine, &mut record);
+        note_return(&mut draft, node, machine);
+        crate::agent_programs::note(&mut draft, hello);
     }
     if let Some(extension) = &mut record.extension {
         // Some clouds give their machines addresses of that range. Those say nothing of another one.

@@ -111,6 +111,7 @@ pub(super) fn clear_records(
     node: &str,
     namespace: &str,
 ) -> Result<(), EnrolmentError> {
+    draft.delete(crate::agent_programs::key(node));
     let workload = keys::workload(namespace, node);
     draft.guard(workload.clone());
     if !is_displaced(draft, namespace, node) {

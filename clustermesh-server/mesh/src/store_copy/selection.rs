@@ -41,7 +41,7 @@ pub fn merge(plain: &[u8]) -> serde_json::Result<Records> {
 const KUBERNETES: &str = "kubernetes";
 
 /// Bookkeeping that is left out. All other keys below [`ALLOC_PREFIX`] are copied, so that a new kind is safe by default.
-const LEFT_OUT: [&str; 13] = [
+const LEFT_OUT: [&str; 14] = [
     // A restore derives these from the manifests.
     "labels/",
     "vips/",
@@ -59,6 +59,8 @@ const LEFT_OUT: [&str; 13] = [
     "trust/holders/server/",
     // Strangers cause these, and a waiting VM asks again.
     "enrolment/requests/",
+    // Machines name their programs again, and the operator repeats a rollout.
+    "upgrades/",
 ];
 
 /// Kinds that are copied even if Kubernetes has them. They hold addresses that the server has chosen and outside systems know, or

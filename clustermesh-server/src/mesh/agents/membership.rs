@@ -4,22 +4,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_api::v1::Membership;
+use clustermesh_mesh::rollout::Batch;
 use clustermesh_process::TaskGroup;
 use tokio::sync::watch;
 
 use crate::auth::Caller;
 use crate::config::Config;
+use crate::mesh::reader::StateReader;
 use crate::store::Store;
 use crate::trust::Trust;
 
 /// Shorter than the time for which a removed replica still runs, so that its agents hear of its successor.
 const READ_EVERY: Duration = Duration::from_millis(250);
 
-/// The record, and the addresses of the entry point.
+/// The record, the addresses of the entry point, and the machines that must upgrade.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Published {
     record: Membership,
     entry_points: Vec<String>,
+    batch: Batch,
 }
 
 impl Published {
@@ -27,6 +30,7 @@ impl Published {
     #[must_use]
     pub fn for_caller(&self, caller: &Caller) -> Membership {
         let mut record = self.record.clone();
+        record.agent_upgrade = caller.node().and_then(|node| self.batch.order(node));
         if caller.is_machine_at_entry_port() {
             record.servers.clone_from(&self.entry_points);
             record.enrolment_url = self.entry_points.first().cloned().unwrap_or_default();
@@ -49,7 +53,9 @@ pub fn publish(
     let agent_settings = super::shared_settings::publish(&config, store, tasks);
     let (store, client_port) = (store.clone(), config.listen_client.port());
     let calls_vms = config.store_copy.is_some();
+    let of_batch = store.clone();
     let record = move || Membership {
+        agent_upgrade: None,
         calls_vms,
         trust_version: trust.version(),
         agent_settings: agent_settings(),
@@ -58,6 +64,8 @@ pub fn publish(
     };
     let read = move || Published {
         record: record(),
+        batch: of_batch
+            .read(|state| Batch::in_force(&StateReader(state), clustermesh_raft::wall_clock())),
         entry_points: current.borrow().machines_entry_points().unwrap_or_default(),
     };
     let (published, receiver) = watch::channel(read());

@@ -50,7 +50,7 @@ with socketserver.ThreadingTCPServer(("0.0.0.0", 443), Tunnel) as server:
 "#;
 
 /// Gives the cluster the settings that the chart writes, and makes its router the load balancer. `more` goes into `[enrolment]`.
-async fn open_entry_point(cluster: &mut Cluster, more: &str) -> Result<()> {
+pub async fn open_entry_point(cluster: &mut Cluster, more: &str) -> Result<()> {
     cluster.open_enrolment().await?;
     let authority = cluster.authority()?.display().to_string();
     let mut targets = Vec::new();
@@ -95,7 +95,7 @@ async fn line(cluster: &Cluster, more: &[&str]) -> Result<String> {
     Ok(line.trim().to_owned())
 }
 
-async fn web_pod(cluster: &Cluster) -> Result<(Pod, Process)> {
+pub async fn web_pod(cluster: &Cluster) -> Result<(Pod, Process)> {
     until("the cluster takes a manifest", || async {
         cluster.apply(&workload("web", "web")).await.map(Some)
     })

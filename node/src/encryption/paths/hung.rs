@@ -14,6 +14,19 @@ use tracing::warn;
 
 /// Succeeds if none runs.
 pub fn kill_forwarder(run_dir: &Path) -> io::Result<()> {
+    for pid in forwarders(run_dir)? {
+        warn!(
+            pid = pid.as_raw(),
+            "the forwarder has not reported for too long; replacing it"
+        );
+        kill(pid, Signal::SIGKILL)?;
+    }
+    Ok(())
+}
+
+/// The running forwarders.
+pub fn forwarders(run_dir: &Path) -> io::Result<Vec<Pid>> {
+    let mut found = Vec::new();
     for path in inspect::sockets(&run_dir.join(SOCKET).with_file_name("")) {
         // A full backlog must not block the caller.
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
@@ -25,14 +38,10 @@ pub fn kill_forwarder(run_dir: &Path) -> io::Result<()> {
         let pid = getsockopt(&socket, PeerCredentials)?.pid();
         // 0 means another PID namespace. For kill() it would mean our whole process group.
         if pid > 1 && is_forwarder(pid) {
-            warn!(
-                pid,
-                "the forwarder has not reported for too long; replacing it"
-            );
-            kill(Pid::from_raw(pid), Signal::SIGKILL)?;
+            found.push(Pid::from_raw(pid));
         }
     }
-    Ok(())
+    Ok(found)
 }
 
 fn is_forwarder(pid: i32) -> bool {

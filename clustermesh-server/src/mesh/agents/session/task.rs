@@ -373,6 +373,7 @@ impl SessionTask {
         let mut last = Instant::now();
         let mut membership = self.shared.membership.clone();
         membership.mark_changed();
+        let mut told = None;
         let mut is_overdue = false;
         let end = loop {
             // Heartbeats come three times in a time to live. A cluster's only node has no witness that would miss it sooner.
@@ -393,8 +394,11 @@ impl SessionTask {
                 () = self.shared.drain.draining() => break End::Stopping,
                 // It goes ahead of claims, which a removed replica never answers.
                 Ok(()) = membership.changed(), if open.follows_membership => {
-                    let record = Answer::Membership(membership.borrow_and_update().for_caller(&self.caller));
-                    if let Err(end) = self.send(record, open.ttl).await {
+                    let record = membership.borrow_and_update().for_caller(&self.caller);
+                    // A rollout's next batch is news to few members.
+                    if told.replace(record.clone()).as_ref() != Some(&record)
+                        && let Err(end) = self.send(Answer::Membership(record), open.ttl).await
+                    {
                         break end;
                     }
                 }
