@@ -2,6 +2,7 @@
 
 mod certificate;
 mod credentials;
+mod delegate;
 mod name;
 pub mod password;
 mod readers;
@@ -59,6 +60,8 @@ pub struct Caller {
     is_at_entry_port: bool,
     /// Address that the connection comes from.
     address: Option<IpAddr>,
+    /// The VM that has come in place of the peer.
+    delegate: Option<Arc<delegate::Delegate>>,
 }
 
 /// Role of a caller in this cluster.
@@ -170,6 +173,7 @@ impl Caller {
             is_lapsed: false,
             is_at_entry_port: false,
             address: None,
+            delegate: None,
         }
     }
 
@@ -192,6 +196,7 @@ impl Caller {
             is_lapsed: false,
             is_at_entry_port: false,
             address: None,
+            delegate: None,
         }
     }
 
@@ -218,6 +223,7 @@ impl Caller {
             is_lapsed: false,
             is_at_entry_port: false,
             address: None,
+            delegate: None,
         }
     }
 
@@ -318,6 +324,7 @@ impl Caller {
     pub fn holder(&self) -> Option<String> {
         match &self.role {
             Role::Node { name } => Some(format!("node {name}")),
+            Role::Peer { cluster } if self.is_delegate() => Some(format!("VMs of peer {cluster}")),
             Role::Peer { cluster } => Some(format!("peer {cluster}")),
             Role::Reader => Some("readers".to_owned()),
             Role::Operator { .. } | Role::Nobody { .. } => None,

@@ -111,6 +111,10 @@ metrics! {
         connections_refused: Counter,
         /// Connections that the entry port closed after their handshake: the client is neither a peer nor a VM, or has too many
         entry_refused: Counter,
+        /// VMs of peers that read here, because their own servers send them no records
+        peer_vms: Gauge,
+        /// Connections of peers' VMs that were closed: the copy of that peer does not list the VM, or too many read here
+        peer_vms_refused: Counter,
         /// TLS handshakes that failed or took too long, and connections that did not begin with HTTP
         handshakes_failed as "clustermesh_server_client_port_tls_handshakes_failed": Counter,
         /// Connections that were closed before their handshake ended, to admit others. Somebody may be flooding the port

@@ -215,6 +215,7 @@ impl Server {
             ClientPortParts {
                 tls,
                 trust,
+                store: store.clone(),
                 services: Services::new(
                     routes.routes(),
                     store.clone(),

@@ -11,7 +11,7 @@ use std::{
 };
 
 use clustermesh_api::v1::ConnectionFailure;
-use clustermesh_process::{ClientTls, dial};
+use clustermesh_process::{ClientTls, TlsError, TlsPaths, dial};
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -104,10 +104,18 @@ impl Connector {
         config: &ClientConfig,
         route: Option<Arc<dyn Route>>,
     ) -> Result<Self, ClientError> {
+        Self::loading(config, route, ClientTls::load)
+    }
+
+    pub(crate) fn loading(
+        config: &ClientConfig,
+        route: Option<Arc<dyn Route>>,
+        load: fn(TlsPaths) -> Result<ClientTls, TlsError>,
+    ) -> Result<Self, ClientError> {
         let endpoints = config.check()?;
         let needs_tls = endpoints.iter().any(|endpoint| endpoint.tls_name.is_some());
         let tls = match &config.tls {
-            Some(paths) if needs_tls => Some(ClientTls::load(paths.clone())?),
+            Some(paths) if needs_tls => Some(load(paths.clone())?),
             _ => None,
         };
         Ok(Self {

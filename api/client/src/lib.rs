@@ -34,6 +34,7 @@ mod watch;
 use std::error::Error;
 use std::sync::Arc;
 
+use clustermesh_process::ClientTls;
 use tonic::transport::Channel;
 
 pub use clustermesh_process::TlsPaths;
@@ -79,6 +80,16 @@ impl Client {
         route: Option<Arc<dyn Route>>,
     ) -> Result<Self, ClientError> {
         let connector = Arc::new(Connector::new(config, route)?);
+        let channel = connector::channel(&connector)?;
+        Ok(Self { channel, connector })
+    }
+
+    /// As [`Client::new`], for a VM that reads from a peer. Its certificate file continues with the chain of its cluster's servers.
+    ///
+    /// # Errors
+    /// As [`Client::new`].
+    pub fn new_delegate(config: &ClientConfig) -> Result<Self, ClientError> {
+        let connector = Arc::new(Connector::loading(config, None, ClientTls::load_delegate)?);
         let channel = connector::channel(&connector)?;
         Ok(Self { channel, connector })
     }

@@ -1,6 +1,7 @@
 //! TLS material from PEM files, read again when the files change, without a restart.
 
 mod connection;
+mod delegated;
 mod lapsed;
 mod names;
 mod pair;
@@ -29,6 +30,7 @@ use tracing::{error, info, warn};
 use crate::step::{Purpose, Step};
 
 pub use connection::TlsConnection;
+pub use delegated::{DELEGATE_ALPN, DelegateTls};
 pub use lapsed::LAPSED_ALPN;
 pub use names::public_name;
 pub use pair::{PairError, certified_key};
@@ -428,12 +430,19 @@ fn client_verifier(paths: &TlsPaths) -> Result<Arc<dyn ClientCertVerifier>, TlsE
 }
 
 fn server_config(paths: &TlsPaths) -> Result<ServerConfig, TlsError> {
+    let verifier = revoked::of_clients(client_verifier(paths)?, Revoked::read(&paths.ca)?);
+    server_config_with(paths, verifier)
+}
+
+fn server_config_with(
+    paths: &TlsPaths,
+    verifier: Arc<dyn ClientCertVerifier>,
+) -> Result<ServerConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = client_verifier(paths)?;
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| material(paths, source))?
-        .with_client_cert_verifier(revoked::of_clients(verifier, Revoked::read(&paths.ca)?))
+        .with_client_cert_verifier(verifier)
         .with_single_cert(chain(&paths.cert)?, key(&paths.key)?)
         .map_err(|source| material(paths, source))?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

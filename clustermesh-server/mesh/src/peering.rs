@@ -5,6 +5,7 @@
 //! entries of a copy are numbered, and an entry that does not follow the last one is refused. So nothing that timed
 //! out, or that a deposed leader still had, can be applied late.
 
+pub mod access;
 pub mod addresses;
 pub mod aliases;
 mod config;

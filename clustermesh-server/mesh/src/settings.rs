@@ -7,6 +7,7 @@ use clustermesh_api::IdentitySplit;
 use clustermesh_api::v1::Hello;
 use clustermesh_api::validate::{ClusterError, check_cluster};
 use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
 
 use crate::address::{Family, bounds, canonical, covers, family_bits, overlaps};
 
@@ -16,8 +17,9 @@ const MIN_NODE_HOST_BITS: u8 = 3;
 /// Address ranges of each use and family that a cluster may have.
 pub const MAX_CIDRS_PER_CLUSTER: usize = 64;
 
-/// This cluster's settings, checked.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// This cluster's settings, checked. VMs get them in a [record](crate::peering::access), so the fields keep their names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub struct ClusterSettings {
     /// Cluster name.
     pub name: String,
@@ -50,7 +52,8 @@ pub struct ClusterSettings {
 }
 
 /// The addresses that a peer may announce. An empty list confines nothing.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub struct AgreedRanges {
     /// Ranges of its nodes' pod CIDRs.
     pub pod_cidrs: Vec<IpNetwork>,

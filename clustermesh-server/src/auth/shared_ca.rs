@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use clustermesh_process::tls::DelegateTls;
 use clustermesh_process::{CertificateSubject, Organisation, ServerTls, TlsError};
 use rustls_pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::client::verify_server_name;
@@ -17,6 +18,7 @@ use crate::config::{Config, shared_ca_name};
 #[derive(Debug)]
 pub struct SharedCa {
     tls: ServerTls,
+    delegate_tls: DelegateTls,
     own: String,
     peers: BTreeSet<String>,
 }
@@ -28,8 +30,10 @@ impl SharedCa {
         let (Some(cluster), Some(first)) = (&config.cluster, peers.clone().next()) else {
             return Ok(None);
         };
+        let tls = ServerTls::load(config.peer_tls_paths(first))?;
         Ok(Some(Self {
-            tls: ServerTls::load(config.peer_tls_paths(first))?,
+            delegate_tls: tls.for_delegates()?,
+            tls,
             own: cluster.name.clone(),
             peers: peers.map(|peer| peer.name.clone()).collect(),
         }))
@@ -39,6 +43,12 @@ impl SharedCa {
     #[must_use]
     pub const fn tls(&self) -> &ServerTls {
         &self.tls
+    }
+
+    /// The same for their VMs.
+    #[must_use]
+    pub const fn delegate_tls(&self) -> &DelegateTls {
+        &self.delegate_tls
     }
 
     pub(super) fn has(&self, peer: &str) -> bool {

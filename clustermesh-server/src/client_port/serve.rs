@@ -2,6 +2,7 @@
 //! HTTP pages.
 
 mod call_metrics;
+mod delegates;
 mod entry;
 mod progress;
 mod request_timeout;
@@ -15,6 +16,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use clustermesh_ca::Certificate;
 use clustermesh_process::identity::{is_machine, user_id};
+use clustermesh_process::permits::Permits;
+use clustermesh_process::tls::DelegateTls;
 use clustermesh_process::{CertificateSubject, Drain, Listener, ServerTls, TlsConnection};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::Full;
@@ -32,7 +35,7 @@ use self::call_metrics::{Call, CallMetrics};
 use self::progress::Stuck;
 use self::request_timeout::RequestTimeout;
 use self::write_timeout::{OverTcp, WriteTimeout};
-use crate::auth::Caller;
+use crate::auth::{Caller, SharedCa};
 use crate::client_port::gateway::{self, Gateway};
 use crate::client_port::grpc::Services;
 use crate::client_port::pages::Pages;
@@ -44,8 +47,10 @@ use crate::connections::ports::not_bound;
 use crate::connections::tcp;
 use crate::connections::wakes::on_own_wakes;
 use crate::enrolment::EntryEnrolment;
+use crate::mesh::reader::LiveReader;
 use crate::metrics::ServeMetrics;
 use crate::response_budget::hold_until_sent;
+use crate::store::Store;
 use crate::trust::{REFRESH, Trust};
 
 /// Receive window of one stream.
@@ -69,6 +74,9 @@ pub struct ClientPort {
 #[derive(Debug)]
 struct Shared {
     tls: ServerTls,
+    delegate_tls: DelegateTls,
+    delegates: Permits,
+    store: Store,
     trust: Arc<Trust>,
     services: Services,
     gateway: Gateway,
@@ -88,6 +96,8 @@ pub struct ClientPortParts {
     pub tls: ServerTls,
     /// Records certificates, and readmits lapsed ones.
     pub trust: Arc<Trust>,
+    /// Has the copies that list the peers' VMs.
+    pub store: Store,
     /// The gRPC services.
     pub services: Services,
     /// etcd's JSON gateway to them.
@@ -142,6 +152,9 @@ impl ClientPort {
                     within: parts.limits.request_timeout(),
                     late: parts.metrics.requests_late.clone(),
                 },
+                delegate_tls: parts.tls.for_delegates()?,
+                delegates: delegates::permits(&parts.limits),
+                store: parts.store,
                 tls: parts.tls,
                 trust: parts.trust,
                 services: parts.services,
@@ -252,13 +265,11 @@ async fn shake_hands(
 ) -> Option<(TlsConnection, Arc<Caller>)> {
     let handshake = async {
         let (shared_ca, lapsed) = (shared.services.shared_ca(), shared.trust.lapsed_tls());
-        let hello = if shared_ca.is_some() || lapsed.is_some() {
-            Hello::peek(&stream).await
-        } else {
-            Hello::default()
-        };
+        let hello = Hello::peek(&stream).await;
         let shared_ca = shared_ca.filter(|ca| ca.is_asked_for(hello.server_name.as_deref()));
-        let (caller, tls) = if let Some(ca) = shared_ca {
+        let (caller, tls) = if hello.is_delegate {
+            Box::pin(accept_delegate(shared, shared_ca, stream, remote)).await?
+        } else if let Some(ca) = shared_ca {
             let tls = ca.tls().accept(stream).await?.ending_with_client_ca();
             (
                 ca.caller(tls.peer_certificate()).with_address(remote.ip()),
@@ -272,7 +283,7 @@ async fn shake_hands(
             let known = known.ok_or_else(|| {
                 std::io::Error::other("the key of a lapsed certificate may not return")
             })?;
-            (caller(shared, known, true, remote), tls)
+            (caller(shared, known, Proof::Lapsed, remote), tls)
         } else {
             let tls = shared.tls.accept(stream).await?;
             let removals = shared.trust.removals();
@@ -280,7 +291,7 @@ async fn shake_hands(
             if removals > 0 && tls.has_lost_client_ca() {
                 return Err(std::io::Error::other("the client's CA was removed"));
             }
-            let mut caller = caller(shared, leaf(&tls)?, false, remote);
+            let mut caller = caller(shared, leaf(&tls)?, Proof::Valid, remote);
             caller.ca_removals = removals;
             (caller, tls)
         };
@@ -301,6 +312,30 @@ async fn shake_hands(
     }
     shared.metrics.handshakes_failed.inc();
     None
+}
+
+/// The certificate of the peer's servers decides the role, as if they had come themselves.
+async fn accept_delegate(
+    shared: &Shared,
+    shared_ca: Option<Arc<SharedCa>>,
+    stream: TcpStream,
+    remote: SocketAddr,
+) -> std::io::Result<(Caller, TlsConnection)> {
+    let (peer, tls) = if let Some(ca) = shared_ca {
+        let tls = ca.delegate_tls().accept(stream).await?;
+        (ca.caller(tls.peer_certificate()), tls)
+    } else {
+        let tls = shared.delegate_tls.accept(stream).await?;
+        let mut peer = caller(shared, leaf(&tls)?, Proof::Delegated, remote);
+        peer.ca_removals = shared.trust.removals();
+        (peer, tls)
+    };
+    let (shown, store) = (tls.delegate_certificate(), LiveReader(&shared.store));
+    let Some(delegate) = shown.and_then(|shown| peer.delegated_to(shown, &store)) else {
+        shared.metrics.peer_vms_refused.inc();
+        return Err(std::io::Error::other("the client is no VM of a peer"));
+    };
+    Ok((delegate, tls))
 }
 
 async fn serve_http<S>(
@@ -324,6 +359,9 @@ async fn serve_http<S>(
             if security == Security::Entry && !entry::serves(&caller, request.uri().path()) {
                 return Ok(no_such_page());
             }
+            if caller.exceeds_delegation(request.uri().path()) {
+                return Ok(no_such_page());
+            }
             if caller.is_lapsed() && request.uri().path() != REFRESH {
                 return Ok(no_such_page());
             }
@@ -338,7 +376,7 @@ async fn serve_http<S>(
             .http2()
             .max_frame_size(clustermesh_client::relay::FRAME_BYTES_MAX);
     }
-    if security == Security::Entry && caller.peer().is_some() {
+    if security == Security::Entry && caller.peer().is_some() && !caller.is_delegate() {
         builder
             .http2()
             .initial_stream_window_size(entry::WINDOW_BYTES)
@@ -364,6 +402,7 @@ async fn serve_http<S>(
         }
         () = evicted.told() => return,
         () = on_own_wakes(distrusted(shared, &caller)) => return,
+        () = on_own_wakes(delegates::unwanted(shared, &caller)) => return,
         () = on_own_wakes(drain.draining()) => {
             connection.as_mut().graceful_shutdown();
             tokio::select! {
@@ -425,13 +464,17 @@ fn leaf(tls: &TlsConnection) -> std::io::Result<Certificate> {
     Certificate::from_der(der).map_err(std::io::Error::other)
 }
 
+/// The way in which a client has come by a certificate.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Proof {
+    Valid,
+    Lapsed,
+    /// It lacks the key, so the certificate does not count as in use.
+    Delegated,
+}
+
 /// Once per connection: the certificate cannot change within it.
-fn caller(
-    shared: &Shared,
-    certificate: Certificate,
-    is_lapsed: bool,
-    remote: SocketAddr,
-) -> Caller {
+fn caller(shared: &Shared, certificate: Certificate, proof: Proof, remote: SocketAddr) -> Caller {
     let der = certificate.der.as_slice().into();
     let identity = CertificateSubject::from_certificate(&der).map_err(|error| {
         warn!(%remote, %error, "cannot derive a role from a client's certificate; refusing its calls");
@@ -439,7 +482,7 @@ fn caller(
     });
     let caller = match shared.trust.check_not_revoked(&certificate).and(identity) {
         Ok(identity) => {
-            if !is_lapsed {
+            if proof == Proof::Valid {
                 shared.trust.observe(&certificate, false);
             }
             Caller::new(&identity, shared.cluster.as_deref())
@@ -450,7 +493,7 @@ fn caller(
         }
         Err(reason) => Caller::nobody(reason),
     };
-    caller.with_certificate(certificate, is_lapsed)
+    caller.with_certificate(certificate, proof == Proof::Lapsed)
 }
 
 /// Returns when the caller's certificate no longer justifies its connection.

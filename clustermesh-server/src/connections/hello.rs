@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clustermesh_process::tls::LAPSED_ALPN;
+use clustermesh_process::tls::{DELEGATE_ALPN, LAPSED_ALPN};
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::server::Acceptor;
 
@@ -16,6 +16,8 @@ pub struct Hello {
     pub server_name: Option<String>,
     /// It calls its certificate lapsed.
     pub is_lapsed: bool,
+    /// It calls itself a peer's VM.
+    pub is_delegate: bool,
     /// It offers HTTP/1.1, or no ALPN, as `curl` and `join` do. Agents and peers of all releases offer only HTTP/2.
     pub is_enrolling: bool,
 }
@@ -33,6 +35,7 @@ impl Hello {
                 Some(Self {
                     server_name: hello.server_name().map(str::to_owned),
                     is_lapsed: offers(LAPSED_ALPN) == Some(true),
+                    is_delegate: offers(DELEGATE_ALPN) == Some(true),
                     is_enrolling: offers(b"http/1.1") != Some(false),
                 })
             }

@@ -1,6 +1,7 @@
 //! Copies of peers: one task per configured peer, and the end of those that are not configured any more.
 
 mod accept;
+mod access;
 mod addresses;
 mod batch;
 mod credentials;
@@ -225,6 +226,8 @@ impl Peering {
                 let follow =
                     credentials::follow(Arc::clone(&shared), current.clone(), peer.clone());
                 group.spawn("peer-credentials", follow);
+                let publish = access::publish(Arc::clone(&shared), current.clone(), peer.clone());
+                group.spawn("peer-access", publish);
                 group.spawn("peer-link", link.run(discovery.clone()));
                 running.push((peer, group));
             }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use rustls::ServerConfig;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -61,6 +62,8 @@ pub struct TlsConnection<S = TcpStream> {
     is_revoked: bool,
     opened: UnixTime,
     ends_with_ca: bool,
+    /// The chain begins with a certificate that nobody has verified.
+    is_delegated: bool,
     generation: Option<Box<Certified>>,
     superseded: Option<Superseded>,
 }
@@ -77,7 +80,7 @@ impl ServerTls {
         let stream = TlsAcceptor::from(self.config())
             .accept(ReadAhead::new(stream))
             .await?;
-        TlsConnection::new(stream.into(), self.0.clone())
+        TlsConnection::new(stream.into(), self.0.clone(), false)
     }
 }
 
@@ -96,12 +99,23 @@ impl ClientTls {
     {
         let connector = TlsConnector::from(self.config());
         let stream = connector.connect(name, ReadAhead::new(stream)).await?;
-        TlsConnection::new(stream.into(), self.0.clone())?.fenced()
+        TlsConnection::new(stream.into(), self.0.clone(), false)?.fenced()
     }
 }
 
 impl<S> TlsConnection<S> {
-    fn new(stream: TlsStream<ReadAhead<S>>, lists: Arc<dyn Lists>) -> io::Result<Self> {
+    pub(super) fn of_delegate(
+        stream: TlsStream<ReadAhead<S>>,
+        lists: Arc<Reloading<ServerConfig>>,
+    ) -> io::Result<Self> {
+        Self::new(stream, lists, true).map(Self::ending_with_client_ca)
+    }
+
+    fn new(
+        stream: TlsStream<ReadAhead<S>>,
+        lists: Arc<dyn Lists>,
+        is_delegated: bool,
+    ) -> io::Result<Self> {
         let mut connection = Self {
             stream,
             lists,
@@ -111,6 +125,7 @@ impl<S> TlsConnection<S> {
             is_revoked: false,
             opened: UnixTime::now(),
             ends_with_ca: false,
+            is_delegated,
             generation: None,
             superseded: None,
         };
@@ -135,7 +150,7 @@ impl<S> TlsConnection<S> {
     /// Whether the CA file has ceased to vouch for the client. An expiry since the handshake does not count, nor does a damaged file.
     #[must_use]
     pub fn has_lost_client_ca(&self) -> bool {
-        let chain = self.stream.get_ref().1.peer_certificates();
+        let chain = self.verified_chain();
         let (Some([leaf, intermediates @ ..]), Ok(verifier)) =
             (chain, client_verifier(self.lists.paths()))
         else {
@@ -154,10 +169,22 @@ impl<S> TlsConnection<S> {
         self
     }
 
-    /// The other side's leaf certificate.
+    fn verified_chain(&self) -> Option<&[CertificateDer<'static>]> {
+        let chain = self.stream.get_ref().1.peer_certificates()?;
+        chain.get(usize::from(self.is_delegated)..)
+    }
+
+    /// The other side's leaf certificate. For a delegate, it is that of its cluster's servers.
     #[must_use]
     pub fn peer_certificate(&self) -> Option<&CertificateDer<'static>> {
-        self.stream.get_ref().1.peer_certificates()?.first()
+        self.verified_chain()?.first()
+    }
+
+    /// A delegate's own certificate. Only its key is proven.
+    #[must_use]
+    pub fn delegate_certificate(&self) -> Option<&CertificateDer<'static>> {
+        let chain = self.stream.get_ref().1.peer_certificates()?;
+        chain.first().filter(|_| self.is_delegated)
     }
 
     /// The subject of the other side's certificate.

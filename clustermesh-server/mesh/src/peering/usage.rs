@@ -4,13 +4,15 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use clustermesh_api::limits::{MAX_PEER_COPY_BYTES, MAX_PEER_COPY_RECORDS};
+use serde::{Deserialize, Serialize};
 
 /// Below this share of the quota, percent, a new listing is worthwhile to find records that the quota refused
 /// and that were not kept.
 const WORTH_RELIST_PERCENT: usize = 90;
 
 /// Bounds of one peer's copy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub struct CopyQuota {
     /// Records of all kinds.
     pub records_max: usize,

@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::{Security, Shared, serve_http, shake_hands};
+use super::{Security, Shared, delegates, serve_http, shake_hands};
 use crate::auth::Caller;
 use crate::connections::hello::Hello;
 use crate::connections::pending::PendingConnections;
@@ -108,7 +108,7 @@ pub(super) async fn accept(
         enrolment,
     });
     // There is always room for a newcomer, which then displaces another one.
-    let room = limits.max_connections + of_machines + 5 * most;
+    let room = limits.max_connections + of_machines + delegates::connections_max(limits) + 5 * most;
     let listener = Listener::queueing("the entry port", socket, room);
     let connection = |stream: TcpStream, remote: SocketAddr| {
         Arc::clone(&entry).serve(stream, remote, drain.clone())
@@ -154,6 +154,10 @@ impl Entry {
         };
         let caller = Arc::new(Caller::clone(&caller).at_entry_port());
         let caller = shared.services.admitted(caller);
+        if caller.is_delegate() {
+            // They have limits of their own, and their addresses get no priority.
+            return serve_http(shared, tls, remote, caller, Security::Entry, begun, &drain).await;
+        }
         let is_peer = caller.peer().is_some();
         let is_machine = self.enrolment.is_some() && caller.is_machine_at_entry_port();
         let permits = is_peer.then_some(&self.peers);

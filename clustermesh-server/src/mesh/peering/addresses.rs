@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use clustermesh_client::ClientConfig;
 use clustermesh_mesh::Txn;
+use clustermesh_mesh::peering::access;
 use clustermesh_mesh::peering::addresses::{PeerAddresses, key};
 use parking_lot::Mutex;
 
@@ -43,9 +44,10 @@ impl AddressBook {
     }
 }
 
-/// Deletes a peer's stored addresses.
+/// Deletes a peer's stored addresses, also those for VMs.
 pub(super) async fn forget(store: &Store, peer: &str) -> Result<(), tonic::Status> {
     let mut txn = Txn::new();
     txn.delete(key(peer));
+    txn.delete(access::key(peer));
     store.txn_planned(txn.into_request()).await.map(drop)
 }

@@ -1,0 +1,126 @@
+//! TLS for a *delegate*: a VM that reads from a peer in place of its cluster's servers.
+//!
+//! Its chain is its own certificate, followed by the chain that those servers show to that peer. The handshake verifies the latter as
+//! usual, and proves only that the client has the key of the former. Such a server has its own session cache.
+
+use std::io;
+use std::sync::Arc;
+
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{
+    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
+};
+use rustls_pki_types::{CertificateDer, UnixTime};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsAcceptor;
+
+use super::read_ahead::ReadAhead;
+use super::revoked::{self, Revoked};
+use super::{
+    ClientTls, Reloading, ServerTls, TlsConnection, TlsError, TlsPaths, client_verifier,
+    server_config_with,
+};
+
+/// A delegate offers this ALPN protocol beside `h2`. Earlier servers ignore it, and refuse the VM's certificate.
+pub const DELEGATE_ALPN: &[u8] = b"clustermesh-delegate";
+
+/// The server's side. Clones share the cache.
+#[derive(Clone, Debug)]
+pub struct DelegateTls(Arc<Reloading<ServerConfig>>);
+
+impl ServerTls {
+    /// Loads the same files for delegates.
+    ///
+    /// # Errors
+    /// As [`ServerTls::load`].
+    pub fn for_delegates(&self) -> Result<DelegateTls, TlsError> {
+        let paths = self.0.paths.clone();
+        let loaded = Reloading::load(paths, server_config, Box::new(|_: &TlsPaths| Ok(())))?;
+        Ok(DelegateTls(Arc::new(loaded)))
+    }
+}
+
+impl DelegateTls {
+    /// Does the handshake. Anybody may know the verified chain, so the caller **must** look up the key of
+    /// [`TlsConnection::delegate_certificate`].
+    ///
+    /// # Errors
+    /// The handshake fails.
+    pub async fn accept<S>(&self, stream: S) -> io::Result<TlsConnection<S>>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let acceptor = TlsAcceptor::from(self.0.current(super::RELOAD_CHECK_INTERVAL));
+        let stream = acceptor.accept(ReadAhead::new(stream)).await?;
+        TlsConnection::of_delegate(stream.into(), self.0.clone())
+    }
+}
+
+impl ClientTls {
+    /// Loads the files of a delegate. It verifies the server as usual.
+    ///
+    /// # Errors
+    /// As [`ClientTls::load`].
+    pub fn load_delegate(paths: TlsPaths) -> Result<Self, TlsError> {
+        let loaded = Reloading::load(paths, client_config, Box::new(|_: &TlsPaths| Ok(())))?;
+        Ok(Self(Arc::new(loaded)))
+    }
+}
+
+fn client_config(paths: &TlsPaths) -> Result<ClientConfig, TlsError> {
+    let mut config = super::client_config(paths)?;
+    config.alpn_protocols.push(DELEGATE_ALPN.to_vec());
+    Ok(config)
+}
+
+fn server_config(paths: &TlsPaths) -> Result<ServerConfig, TlsError> {
+    let usual = revoked::of_clients(client_verifier(paths)?, Revoked::read(&paths.ca)?);
+    let mut config = server_config_with(paths, Arc::new(SkipsFirst(usual)))?;
+    // Strangers must leave no state.
+    config.send_tls13_tickets = 0;
+    Ok(config)
+}
+
+#[derive(Debug)]
+struct SkipsFirst(Arc<dyn ClientCertVerifier>);
+
+impl ClientCertVerifier for SkipsFirst {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let (leaf, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        self.0.verify_client_cert(leaf, intermediates, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0
+            .verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0
+            .verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
+}
