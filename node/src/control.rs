@@ -4,6 +4,7 @@ pub(crate) mod chaining;
 pub(crate) mod cni;
 pub mod command;
 pub(crate) mod conditions;
+mod delegate;
 mod ledger;
 mod record_cache;
 pub(crate) mod relabel;

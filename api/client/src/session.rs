@@ -10,7 +10,9 @@ use clustermesh_api::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Request;
 
+use crate::watch::require_leader;
 use crate::{Client, ClientError, Messages};
 
 /// Records and watermarks, in revision order.
@@ -59,6 +61,22 @@ impl Client {
         &self,
         request: AgentWatchRequest,
     ) -> Result<AgentWatch, ClientError> {
+        self.watch_records_while(request, false).await
+    }
+
+    /// The same. With `has_leader`, the stream ends when its replica loses the leader, instead of staying silent.
+    ///
+    /// # Errors
+    /// The call failed.
+    pub async fn watch_records_while(
+        &self,
+        request: AgentWatchRequest,
+        has_leader: bool,
+    ) -> Result<AgentWatch, ClientError> {
+        let mut request = Request::new(request);
+        if has_leader {
+            require_leader(&mut request);
+        }
         let mut service = AgentStreamClient::new(self.channel())
             .max_decoding_message_size(MAX_GRPC_CLIENT_RECV_BYTES);
         let stream = self.opened(service.watch(request)).await?;

@@ -18,6 +18,11 @@ const REQUEST_QUEUE_MESSAGES: usize = 64;
 /// Ends a watch on a replica that has lost its leader, instead of leaving it silent.
 const REQUIRE_LEADER: &str = "hasleader";
 
+pub(crate) fn require_leader<T>(request: &mut Request<T>) {
+    let metadata = request.metadata_mut();
+    metadata.insert(REQUIRE_LEADER, MetadataValue::from_static("true"));
+}
+
 /// An open watch stream.
 #[derive(Debug)]
 pub struct WatchStream {
@@ -36,9 +41,7 @@ impl Client {
     ) -> Result<WatchStream, ClientError> {
         let (requests, receiver) = mpsc::channel(REQUEST_QUEUE_MESSAGES);
         let mut request = Request::new(ReceiverStream::new(receiver));
-        request
-            .metadata_mut()
-            .insert(REQUIRE_LEADER, MetadataValue::from_static("true"));
+        require_leader(&mut request);
         let mut service = WatchClient::new(self.channel())
             .max_decoding_message_size(MAX_GRPC_CLIENT_RECV_BYTES)
             // Records resemble each other and compress well. Over a WAN, a burst then fits into what TCP sends at once.

@@ -10,6 +10,8 @@ pub mod addresses;
 pub mod aliases;
 mod config;
 mod copy;
+mod delegate;
+mod handover;
 mod loops;
 mod owners;
 pub mod pools;
@@ -23,6 +25,8 @@ pub use config::{ConfigRefused, Overlap, Peer, accept_config, copied_config};
 pub use copy::{
     Ingested, MAX_REFUSED_BYTES, MAX_REFUSED_RECORDS, PeerChange, PeerCopyState, forget,
 };
+pub use delegate::{DelegateCopies, Export, ExportRefused};
+pub use handover::{Handover, Position};
 pub use loops::enters_wireguard;
 pub use owners::{CidrOwners, Conflict};
 pub use rules::Refusal;

@@ -253,7 +253,9 @@ impl Writer {
             let done = match messages.recv_timeout(self.sync_at.map_or(Duration::MAX, left)) {
                 Ok(Some(message)) => {
                     queued_bytes.fetch_sub(message.encoded_len(), Relaxed);
-                    self.append(&message).and_then(|()| self.compact())
+                    self.reopen_for(&message)
+                        .and_then(|()| self.append(&message))
+                        .and_then(|()| self.compact())
                 }
                 Ok(None) => Err(io::Error::other("the disk is too slow")),
                 Err(RecvTimeoutError::Timeout) => {
@@ -312,15 +314,30 @@ impl Writer {
         Ok(())
     }
 
+    /// A VM that reads from peers continues the last complete log, whose end may be torn.
+    fn reopen_for(&mut self, message: &Message) -> io::Result<()> {
+        let is_closed =
+            self.compacted_at_bytes.is_none() && !self.findings.has(&RECORD_CACHE_FAILS);
+        if is_closed && matches!(message, Message::Events(_)) {
+            self.rewrite()?;
+        }
+        Ok(())
+    }
+
     fn compact(&mut self) -> io::Result<()> {
         if self
             .compacted_at_bytes
             .is_some_and(|most| self.bytes > most)
         {
-            listing(&self.dir)?.try_for_each(|message| self.append(&message))?;
-            if self.compacted_at_bytes.is_none() {
-                return Err(io::Error::other(format!("cannot read {FILE} to its end")));
-            }
+            self.rewrite()?;
+        }
+        Ok(())
+    }
+
+    fn rewrite(&mut self) -> io::Result<()> {
+        listing(&self.dir)?.try_for_each(|message| self.append(&message))?;
+        if self.compacted_at_bytes.is_none() {
+            return Err(io::Error::other(format!("cannot read {FILE} to its end")));
         }
         Ok(())
     }
@@ -447,6 +464,18 @@ mod tests {
         assert_eq!(state(dir.path()).unwrap().len(), 1);
         written(dir.path(), [start, end, None, Some(change("a", 1))]);
         assert_eq!(state(dir.path()), None);
+    }
+
+    #[test]
+    fn a_later_run_continues_the_log() {
+        let dir = tempfile::tempdir().unwrap();
+        written(
+            dir.path(),
+            begin().into_iter().chain([change("a", 1)]).map(Some),
+        );
+        written(dir.path(), [Some(change("b", 2))]);
+        let expected = [("a".to_owned(), 1), ("b".to_owned(), 2)];
+        assert_eq!(state(dir.path()), Some(expected.into()));
     }
 
     #[test]

@@ -4,21 +4,24 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::mvcc::event::EventType;
+use clustermesh_api::etcd::mvcc::{Event, KeyValue};
 use clustermesh_api::keys::{AWAITED_NODES_KEY, HEARTBEAT_KEY};
 use clustermesh_api::v1::agent_watch_response::Message;
-use clustermesh_api::v1::{AgentWatchRequest, AgentWatchResponse, Watermark};
-use clustermesh_client::Client;
+use clustermesh_api::v1::{AgentWatchRequest, AgentWatchResponse, Events, Watermark};
+use clustermesh_client::{AgentWatch, Client};
 use clustermesh_conditions::catalogue::agent::RECORD_STREAM_BROKEN;
+use clustermesh_mesh::peering::PeerChange;
 use clustermesh_node_core::decode::Decoder;
 use clustermesh_node_core::progress::Position;
 use clustermesh_node_core::records::ClusterName;
 use clustermesh_node_core::{ABSENCE_GRACE_MS, Observation};
 use clustermesh_process::{Drain, Heartbeat, Stopwatch};
 use futures_util::FutureExt as _;
+use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};
 
+use super::delegate::Delegate;
 use super::ledger::KeptLedger;
 use super::record_cache::{self, RecordCache};
 use super::selection::{self, Selection};
@@ -61,6 +64,9 @@ pub struct Follower {
     undecodable: HashSet<Vec<u8>>,
     cache: RecordCache,
     ledger: KeptLedger,
+    delegate: Delegate,
+    /// The records have changes that came from peers, so the stream cannot resume.
+    has_diverged: bool,
     /// True during the first attempt after a reboot. After a mere restart, the kernel and the proxy have more than the cache.
     may_replay: bool,
     /// Observations for the next round.
@@ -85,6 +91,8 @@ impl Follower {
             cache: RecordCache::start(node.files.dir(), node.findings.clone())?,
             may_replay: !over_entries && record_cache::exists(node.files.dir()),
             ledger: KeptLedger::load(&node.files),
+            delegate: Delegate::new(node.clone()),
+            has_diverged: false,
             undecodable: HashSet::new(),
             cluster: node.config.cluster.as_str().into(),
             held_store: node.files.store_id()?,
@@ -153,9 +161,92 @@ impl Follower {
             if !self.pending.is_empty() {
                 self.send();
             }
+            self.delegate.note_outage();
+            let pause = tokio::time::sleep(reconnect_pause(&self.node, &mut backoff));
             tokio::select! {
-                () = tokio::time::sleep(reconnect_pause(&self.node, &mut backoff)) => {}
+                () = self.beside_peers(pause) => {}
                 () = drain.draining() => return,
+            }
+        }
+    }
+
+    /// Waits without a stream. A VM meanwhile takes the records that it reads from peers.
+    async fn beside_peers<T>(&mut self, wait: impl Future<Output = T>) -> T {
+        let mut wait = std::pin::pin!(wait);
+        loop {
+            let (changes, watermark) = tokio::select! {
+                outcome = &mut wait => return outcome,
+                read = self.delegate.next() => read,
+            };
+            self.has_diverged |= !changes.is_empty();
+            // The changes continue the cache. It has all that a VM's kernel has, because VMs get no secrets.
+            if self.listing
+                && let Err(error) = self.replay()
+            {
+                warn!(%error, "cannot use the cached records; waiting for the server");
+                continue;
+            }
+            self.take_changes(changes);
+            // The cache has no watermarks, and without one the model removes nothing of that peer.
+            self.pending.push(progress(watermark));
+            self.send();
+        }
+    }
+
+    /// Takes changes of peers' records that are not from the stream.
+    fn take_changes(&mut self, changes: Vec<PeerChange>) {
+        for PeerChange { key, value } in changes {
+            let (decoder, undecodable) = (&self.decoder, &mut self.undecodable);
+            decode(
+                decoder,
+                undecodable,
+                &mut self.pending,
+                &key,
+                value.as_deref(),
+            );
+            let kind = value.as_ref().map_or(EventType::Delete, |_| EventType::Put);
+            let kv = KeyValue {
+                key,
+                value: value.unwrap_or_default(),
+                ..KeyValue::default()
+            };
+            let events = vec![Event {
+                r#type: kind.into(),
+                kv: Some(kv),
+                prev_kv: None,
+            }];
+            // One by one, because the cache limits the size of a message.
+            self.cache.note(&AgentWatchResponse {
+                message: Some(Message::Events(Events {
+                    events,
+                    ..Events::default()
+                })),
+            });
+        }
+    }
+
+    async fn open(&mut self, mut request: AgentWatchRequest) -> anyhow::Result<AgentWatch> {
+        let wait = if self.may_replay {
+            ANSWER_WAIT_AT_BOOT
+        } else {
+            ANSWER_WAIT
+        };
+        let (client, deadline) = (self.client.clone(), Instant::now() + wait);
+        // A replica without a leader copies no peer, so a VM must leave it.
+        let has_leader = self.node.config.machine.is_some();
+        let mut has_sent_ledger = false;
+        loop {
+            let watch = timeout_at(
+                deadline,
+                client.watch_records_while(request.clone(), has_leader),
+            );
+            let answer = self.beside_peers(watch).await;
+            match answer.context("the server does not answer the request for records")? {
+                Err(error) if error.wants_ledger() && !has_sent_ledger => {
+                    has_sent_ledger = true;
+                    request.ledger = Some(self.ledger.report(true));
+                }
+                answer => return Ok(answer?),
             }
         }
     }
@@ -163,10 +254,11 @@ impl Follower {
     /// Follows the records until the stream breaks, or until it must be opened with another request.
     async fn follow(&mut self) -> anyhow::Result<()> {
         let (selection, may_resume) = self.selection.request().await;
-        if !may_resume {
+        if !may_resume || self.has_diverged {
             self.store_id = 0;
         }
-        let mut request = AgentWatchRequest {
+        let resumes = self.store_id != 0;
+        let request = AgentWatchRequest {
             store_id: self.store_id,
             resume_after_revision: if self.store_id == 0 { 0 } else { self.revision },
             takes_watermarks: true,
@@ -175,22 +267,10 @@ impl Follower {
             takes_packed: true,
             ..selection
         };
-        let (client, ledger) = (&self.client, &self.ledger);
-        let watch = async move {
-            match client.watch_records(request.clone()).await {
-                Err(error) if error.wants_ledger() => request.ledger = Some(ledger.report(true)),
-                answer => return answer,
-            }
-            client.watch_records(request).await
-        };
-        let wait = if self.may_replay {
-            ANSWER_WAIT_AT_BOOT
-        } else {
-            ANSWER_WAIT
-        };
-        let mut stream = tokio::time::timeout(wait, watch)
-            .await
-            .context("the server does not answer the request for records")??;
+        let mut stream = self.open(request).await?;
+        if resumes && self.has_diverged {
+            return Ok(());
+        }
         let mut beats = ticks::every(BEAT_EVERY);
         let mut retry = false;
         let mut trusted = self.node.reconciler.trusted.subscribe();
@@ -318,9 +398,20 @@ impl Follower {
                 .unpack()
                 .context("cannot unpack the server's listing")?;
         }
+        if matches!(&message.message, Some(Message::Start(_))) {
+            self.has_diverged = false;
+        }
+        let released = message
+            .message
+            .as_mut()
+            .map(|message| self.delegate.filter(message));
         self.cache.note(&message);
         self.ledger.note(&message);
-        self.apply(message)
+        self.apply(message)?;
+        if let Some(changes) = released.filter(|changes| !changes.is_empty()) {
+            self.take_changes(changes);
+        }
+        Ok(())
     }
 
     fn apply(&mut self, message: AgentWatchResponse) -> anyhow::Result<()> {
@@ -342,22 +433,13 @@ impl Follower {
             {
                 pending.extend(awaited_nodes(&kv.value, self.store_id));
             }
-            match self
-                .decoder
-                .decode(&kv.key, is_put.then_some(&kv.value[..]))
-            {
-                Ok(change) => pending.push(Observation::Record(change)),
-                Err(refusal) if is_put => {
-                    self.undecodable.insert(kv.key.to_vec());
-                    pending.push(Observation::Refused(kv.key.to_vec(), Some(refusal)));
-                    return;
-                }
-                Err(_) => {}
-            }
-            pending.extend(
-                self.undecodable
-                    .take(&kv.key[..])
-                    .map(|key| Observation::Refused(key, None)),
+            let value = is_put.then_some(&kv.value[..]);
+            decode(
+                &self.decoder,
+                &mut self.undecodable,
+                pending,
+                &kv.key,
+                value,
             );
         };
         let remote_pods = message
@@ -454,6 +536,30 @@ impl Follower {
         }
         Ok(())
     }
+}
+
+/// Adds the observations for one record; no value means that it was deleted.
+fn decode(
+    decoder: &Decoder,
+    undecodable: &mut HashSet<Vec<u8>>,
+    pending: &mut Vec<Observation>,
+    key: &[u8],
+    value: Option<&[u8]>,
+) {
+    match decoder.decode(key, value) {
+        Ok(change) => pending.push(Observation::Record(change)),
+        Err(refusal) if value.is_some() => {
+            undecodable.insert(key.to_vec());
+            pending.push(Observation::Refused(key.to_vec(), Some(refusal)));
+            return;
+        }
+        Err(_) => {}
+    }
+    pending.extend(
+        undecodable
+            .take(key)
+            .map(|key| Observation::Refused(key, None)),
+    );
 }
 
 /// Returns `None` for a record that the store has inherited from another one.

@@ -109,6 +109,7 @@ pub async fn cleanup(config: &Config, features: &[Entry]) -> anyhow::Result<()> 
     // Killed processes have left theirs.
     paths.extend(sockets.filter(|path| std::os::unix::net::UnixStream::connect(path).is_err()));
     paths.extend(state::FILES.map(|name| config.state_dir.join(name)));
+    paths.push(super::delegate::tls_dir(&config.state_dir));
     paths.extend(features.iter().flat_map(|of| (of.paths)(config)));
     paths.iter().try_for_each(|path| remove_path(config, path))
 }

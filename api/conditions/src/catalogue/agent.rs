@@ -23,6 +23,15 @@ kinds! {
     RECORD_STREAM_BROKEN = "record-stream-broken", Error, check "records", grace 10,
     remedy "check the servers' load and log";
 
+    /// A VM gets no records from its own servers, so it reads a peer's from that peer. It follows that peer's pods and Services.
+    READS_FROM_PEER = "reads-from-peer", Warning, check "records",
+    remedy "bring the VM's own servers back; it then returns to them by itself";
+
+    /// A VM gets no records from its own servers, nor from a peer. It loses that peer's pods when they move.
+    PEER_UNREADABLE = "peer-unreadable", Warning, check "records",
+    remedy "bring the VM's own servers back, or let it reach the peer's. A peer closes the connection if it runs 0.2.0, \
+        if the VM is revoked, or if too many VMs read there";
+
     /// The agent cannot store the records on disk. After a reboot, the node would have no Services until it reaches a server.
     RECORD_CACHE_FAILS = "record-cache-fails", Warning, check "records",
     remedy "free disk space in the agent's `state_dir`; the agent retries every ten minutes";
