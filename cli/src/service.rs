@@ -12,7 +12,7 @@ use clustermesh_api::{
     keys::{LOCAL_SLICES_PREFIX, Origin},
     manifest::{DEFAULT_NAMESPACE, Import, ManifestKind, StoredService},
     names::{NameError, check_dns_label, check_dns_subdomain},
-    records::{ClusterService, EndpointSlice, Readiness},
+    records::{ClusterService, EndpointSlice, HOST_BY_NODES, Readiness},
 };
 use clustermesh_client::Client;
 use clustermesh_conditions::catalogue::mesh::ALLOCATED_TWICE;
@@ -143,6 +143,8 @@ impl Found {
         let mut slices = slices(client, LOCAL_SLICES_PREFIX.to_owned(), namespace, name).await?;
         let prefix = Kind::EndpointSlices.state_prefix(own);
         slices.extend(self::slices(client, prefix, namespace, name).await?);
+        // Those are for other clusters' clients.
+        slices.retain(|slice| !slice.is_of_host(HOST_BY_NODES));
         let mut facts = Facts {
             own: own.to_owned(),
             usage,
@@ -176,7 +178,7 @@ impl Found {
         }
         for backend in backends.iter_mut().take(MAX_PODS) {
             look_up(client, own, backend).await?;
-            if backend.cluster == own && !backend.is_ready() {
+            if backend.cluster == own && !backend.is_ready() && !backend.node.is_empty() {
                 let readiness = readiness(client, backend).await?;
                 facts.readiness.insert(backend.address, readiness);
             }

@@ -249,7 +249,7 @@ pub(crate) fn session(bytes: &[u8]) -> bool {
                 commit(&mut reader, plan).is_some()
             }
             Some(Asked::ReportReadiness(report)) => {
-                let plan = plan_readiness(&reader, NODE, &report);
+                let plan = plan_readiness(&reader, &settings, NODE, &report);
                 commit(&mut reader, plan).is_some()
             }
             Some(Asked::SyncEndpoints(sync)) => {

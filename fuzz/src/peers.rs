@@ -27,6 +27,7 @@ pub(crate) fn settings() -> ClusterSettings {
         node_mask_v6: 64,
         service_cidrs: vec![cidr("10.96.1.0/24"), cidr("fd00:96:1::/112")],
         mapped_pool: None,
+        exportable_ranges: Vec::new(),
         machine_networks: Vec::new(),
         overlapping_peers: BTreeSet::new(),
         relayed_peers: BTreeSet::new(),

@@ -24,6 +24,7 @@ pub mod egress;
 pub mod encryption;
 pub mod endpoints;
 mod exclusions;
+mod exported_hosts;
 #[cfg(test)]
 mod fixture;
 pub mod flows;

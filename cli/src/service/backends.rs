@@ -235,7 +235,9 @@ pub fn judge(service: &StoredService, backends: Vec<Backend>, facts: &Facts) -> 
     let mut rows: Vec<Row> = Vec::new();
     for backend in backends {
         let is_dead = facts.silence.is_dead(&backend.cluster, &backend.node);
-        let gets_connections = chosen.contains(&backend.address)
+        // A node's address may stand for several exported hosts, of which only some are ready.
+        let gets_connections = (chosen.contains(&backend.address)
+            && (backend.condition != Condition::Unusable || !backend.ports.is_empty()))
             || (backend.is_ready()
                 && used.contains(&(backend.cluster.clone(), backend.pod.clone())));
         let row = Row {

@@ -19,6 +19,7 @@ pub mod drill;
 pub mod egress;
 pub mod enrolment;
 pub mod evacuation;
+pub mod exported_hosts;
 pub mod load_balancer;
 pub mod manifests;
 pub mod peering;

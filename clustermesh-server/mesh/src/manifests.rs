@@ -27,7 +27,7 @@ use crate::members::{is_displaced, is_of_pod, is_reserved};
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 use crate::step::{MAX_STEP_WRITES, Step};
-use crate::{active_cluster, cloud, drill, egress, evacuation, load_balancer};
+use crate::{active_cluster, cloud, drill, egress, evacuation, exported_hosts, load_balancer};
 
 /// Why one object of a list cannot be applied or deleted. Then the whole list is refused.
 #[derive(Debug, thiserror::Error)]
@@ -452,18 +452,17 @@ pub(crate) fn apply_service(
     let had_claim = before
         .as_ref()
         .is_some_and(|before| load_balancer::has_claim(&before.object));
-    let (current, active) = before
-        .map(|stored| (stored.status.cluster_ips, stored.status.active))
-        .unwrap_or_default();
+    let status = before.map(|stored| stored.status).unwrap_or_default();
     let service = format!("{namespace}/{name}");
     let request = VirtualAddressRequest {
         service: &service,
         families: &manifest.spec.ip_families,
-        current: &current,
+        current: &status.cluster_ips,
         given: &manifest.spec.cluster_ips,
     };
     let cluster_ips = if manifest.spec.is_headless() {
-        release_virtual_addresses(draft, &service, &current, now_unix_ms).map(|()| Vec::new())
+        release_virtual_addresses(draft, &service, &status.cluster_ips, now_unix_ms)
+            .map(|()| Vec::new())
     } else {
         virtual_addresses(draft, settings, request, now_unix_ms)
     }
@@ -475,15 +474,15 @@ pub(crate) fn apply_service(
         load_balancer::of_service(draft, settings, &manifest, &cluster_ips, had_claim);
     let addresses = cluster_ips.iter().chain(&load_balancer_ips);
     let addresses = addresses.map(IpAddr::to_string).collect();
-    let stored = StoredService {
+    let mut stored = StoredService {
         object: manifest,
         status: ServiceStatus {
             cluster_ips,
             load_balancer_ips,
-            active,
-            ..ServiceStatus::default()
+            ..status
         },
     };
+    exported_hosts::decide(draft, settings, &mut stored);
     let action = store(draft, key, stored.encode());
     active_cluster::service_applied(draft, &stored.object).map_err(|source| {
         ApplyError::Decision {

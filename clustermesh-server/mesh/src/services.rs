@@ -3,6 +3,7 @@
 mod conditions;
 pub mod denials;
 mod given;
+mod hosts;
 mod join;
 mod reasons;
 mod render;

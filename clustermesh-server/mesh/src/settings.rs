@@ -45,6 +45,8 @@ pub struct ClusterSettings {
     pub relayed_peers: BTreeSet<String>,
     /// The operator's pool for the mapped pod ranges of peers.
     pub mapped_pool: Option<ipnetwork::Ipv4Network>,
+    /// Ranges of the hosts without an agent that global Services may export.
+    pub exportable_ranges: Vec<IpNetwork>,
     /// Selectors in the rules of policies mean only this cluster, unless they name one.
     pub policy_default_local_cluster: bool,
     /// The ranges to which the operator confines a peer, by the peer's name.
@@ -218,6 +220,7 @@ pub(crate) fn example() -> ClusterSettings {
         ],
         machine_networks: Vec::new(),
         mapped_pool: None,
+        exportable_ranges: Vec::new(),
         overlapping_peers: BTreeSet::new(),
         relayed_peers: BTreeSet::new(),
         policy_default_local_cluster: false,

@@ -147,7 +147,7 @@ impl Lab {
                 }],
             }],
         };
-        let plan = plan_readiness(&self.reader, node, &report).unwrap();
+        let plan = plan_readiness(&self.reader, &self.settings, node, &report).unwrap();
         commit(&mut self.reader, plan);
     }
 }

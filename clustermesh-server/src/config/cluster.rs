@@ -55,6 +55,9 @@ pub struct ClusterConfig {
     pub policy_default_local_cluster: bool,
     /// Range from which the overlapping pod CIDRs of peers get their mapped addresses.
     pub mapped_pool: Option<Ipv4Network>,
+    /// Ranges of the hosts without an agent that global Services may export.
+    #[serde(default)]
+    pub exportable_ranges: Vec<IpNetwork>,
     /// Changed defaults to adopt or to decline. The others stay as the store has them.
     #[serde(default)]
     pub defaults: DefaultOverrides,
@@ -120,6 +123,7 @@ impl ClusterConfig {
             service_cidrs: self.service_cidrs().collect(),
             policy_default_local_cluster: self.policy_default_local_cluster,
             mapped_pool: self.mapped_pool,
+            exportable_ranges: self.exportable_ranges.clone(),
             // These stand in other sections.
             machine_networks: Vec::new(),
             overlapping_peers: BTreeSet::new(),

@@ -459,6 +459,7 @@ fn declaration(stored: &StoredService) -> ServiceDeclaration {
             .cloned(),
         translates: annotations.translates,
         health_port: spec.health_check_node_port,
+        exported_hosts: stored.status.exported_hosts.clone(),
     }
 }
 

@@ -18,6 +18,7 @@ pub mod egress;
 pub mod encryption;
 pub mod endpoints;
 pub mod exclusions;
+pub mod exported_hosts;
 mod fair;
 mod hashes;
 pub mod health;

@@ -15,6 +15,7 @@ mod encryption;
 mod ended;
 mod enforcement;
 mod exclusions;
+mod exported_hosts;
 mod focus;
 mod foreign_hosts;
 mod gate;

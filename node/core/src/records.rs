@@ -7,7 +7,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use clustermesh_api::defaults::ChangedDefault;
-use clustermesh_api::manifest::{ClusterPreference, Failover, Import};
+use clustermesh_api::manifest::{ClusterPreference, ExportedHost, Failover, Import};
 use clustermesh_api::records::{NodeEgress, NodeSending};
 use ipnetwork::IpNetwork;
 
@@ -354,6 +354,8 @@ pub struct ServiceDeclaration {
     pub translates: bool,
     /// Port on which each node says whether it has backends.
     pub health_port: Option<u16>,
+    /// Hosts without an agent that other clusters reach through this cluster's nodes.
+    pub exported_hosts: Vec<ExportedHost>,
 }
 
 impl ServiceDeclaration {

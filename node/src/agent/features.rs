@@ -28,6 +28,7 @@ pub const FEATURES: &[Entry] = &[
     Entry::of::<crate::spiffe::SpiffeFeature>(),
     Entry::of::<crate::mtls::MtlsFeature>(),
     Entry::of::<crate::masquerade::MasqueradeFeature>(),
+    Entry::of::<crate::exported_hosts::ExportedHostsFeature>(),
     Entry::of::<crate::certificate::CertificateFeature>(),
     Entry::of::<crate::exclusions::ExclusionsFeature>(),
     Entry::of::<crate::settings::SettingsFeature>(),

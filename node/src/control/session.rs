@@ -32,7 +32,7 @@ use crate::contract::inputs::Applied;
 use crate::contract::node::Node;
 use crate::endpoints::Endpoints;
 use crate::endpoints::readiness::{AddressReadiness, Prober, port_readiness};
-use crate::kernel::host::{Underlay, own_addresses, remember_session};
+use crate::kernel::host::{Underlay, ipam_of, own_addresses, remember_session};
 use beats::Beats;
 use claims::Claims;
 use clock::ClockCheck;
@@ -293,7 +293,10 @@ async fn talk(
         mut responses,
     } = session;
     let node = &sessions.node;
-    let mut claims = Claims::default();
+    let facts = node.signals.facts.borrow().clone();
+    // A VM's router address is that of its own endpoint.
+    let facts = facts.filter(|_| node.config.machine.is_none());
+    let mut claims = Claims::new(facts.map_or_else(Vec::new, |facts| ipam_of(&facts).routers()));
     let mut endpoints = sessions.endpoints.watch();
     let present = endpoints.borrow_and_update().clone();
     sender.send(claims.sync(&present)).await?;

@@ -37,6 +37,8 @@ pub struct Prober {
     namespaces: Mutex<HashMap<IpAddr, String>>,
     /// Result of the machine's own check, and the ports behind a proxy that hangs.
     objection: Mutex<Objection>,
+    /// Ports of the router addresses, which lead to exported hosts. True until a change has been reported.
+    routers: Mutex<(Vec<AddressReadiness>, bool)>,
     targets_changed: Notify,
     /// Notifies the session when a port's readiness has changed.
     pub changed: Notify,
@@ -56,10 +58,19 @@ impl Prober {
 INSPECT.fail(error);
         });
         Self {
+            visitor: visitor.ok(),
+            ..Self::of_other_hosts(interval_ms)
+        }
+    }
+
+    /// The same for targets whose sockets are not on this machine.
+    pub fn of_other_hosts(interval_ms: u64) -> Self {
+        Self {
             probes: Mutex::new(Probes::new(interval_ms)),
             clock: Stopwatch::start(),
             timeout: Duration::from_millis(interval_ms.min(PROBE_TIMEOUT_MS_MAX)),
-            visitor: visitor.ok(),
+            visitor: None,
+            routers: Mutex::default(),
             namespaces: Mutex::default(),
             objection: Mutex::default(),
             targets_changed: Notify::new(),
@@ -82,19 +93,39 @@ INSPECT.fail(error);
             .unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn routers(&self) -> MutexGuard<'_, (Vec<AddressReadiness>, bool)> {
+        self.routers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns the changes since the last call.
     pub fn take_changes(&self) -> Vec<AddressReadiness> {
-        let changes = self.probes().take_changes();
+        let mut changes = self.probes().take_changes();
         let mut objection = self.objection();
         if objection.take_changed() {
-            return objection.apply(self.probes().all());
+            changes = self.probes().all();
         }
-        objection.apply(changes)
+        changes = objection.apply(changes);
+        let (routers, has_changed) = &mut *self.routers();
+        if std::mem::take(has_changed) {
+            changes.extend_from_slice(routers);
+        }
+        changes
+    }
+
+    /// Replaces the readiness of the router addresses' ports.
+    pub fn set_routers(&self, ports: Vec<AddressReadiness>) {
+        let mut routers = self.routers();
+        if routers.0 != ports {
+            *routers = (ports, true);
+            self.changed.notify_one();
+        }
     }
 
     /// Returns the readiness of all ports.
     pub fn all(&self) -> Vec<AddressReadiness> {
-        self.objection().apply(self.probes().all())
+        let mut all = self.objection().apply(self.probes().all());
+        all.extend_from_slice(&self.routers().0);
+        all
     }
 
     /// Returns the ports of one address.

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use clustermesh_api::limits::{
-    MAX_ADDRESSES_PER_ENDPOINT, MAX_PORTS_PER_ENDPOINT, MAX_PROBLEM_BYTES,
+    MAX_ADDRESSES_PER_ENDPOINT, MAX_EXPORTED_PORTS, MAX_PORTS_PER_ENDPOINT, MAX_PROBLEM_BYTES,
 };
 use clustermesh_api::manifest::StoredWorkload;
 use clustermesh_api::records::{
@@ -342,12 +342,19 @@ fn beginning(text: &str, bytes_max: usize) -> &str {
         .unwrap_or_default()
 }
 
-/// Plans the readiness records of a machine's endpoints; each replaces the one before.
+/// Whether a node reports about exported hosts under this address. A VM's router address is that of its own endpoint.
+pub(super) fn is_router(node: &Node, address: IpAddr) -> bool {
+    let mut routers = node.addresses_of(&AddressType::CiliumInternalIP);
+    node.machine().is_none() && routers.any(|router| router == address)
+}
+
+/// Plans the readiness records of a machine's endpoints and router addresses; each replaces the one before.
 ///
 /// # Errors
 /// An address is malformed, is not one of the node's endpoints, or has too many ports.
 pub fn plan_readiness(
     reader: &dyn Reader,
+    settings: &ClusterSettings,
     node: &str,
     report: &ReportReadiness,
 ) -> Result<Plan<()>, ClaimError> {
@@ -362,26 +369,31 @@ pub fn plan_readiness(
         )?[..] else {
             continue;
         };
+        let mut key = keys::address(address);
+        let pair = reader
+            .get(&key)
+            .and_then(|kv| IpIdentityPair::decode(&kv.value).ok());
+        let mut limit = MAX_PORTS_PER_ENDPOINT;
+        if pair.is_none_or(|pair| pair.node() != Some(node)) {
+            (key, limit) = (keys::node(&settings.name, node), MAX_EXPORTED_PORTS);
+            let record = reader.get(&key).and_then(|kv| Node::decode(&kv.value).ok());
+            if !record.is_some_and(|record| is_router(&record, address)) {
+                return Err(ClaimError::NoEndpoint {
+                    node: node.to_owned(),
+                    address,
+                });
+            }
+        }
         let count = endpoint.ports.len();
-        if count > MAX_PORTS_PER_ENDPOINT {
+        if count > limit {
             return Err(ClaimError::Count {
                 object,
                 what: "ports",
                 count,
-                limit: MAX_PORTS_PER_ENDPOINT,
+                limit,
             });
         }
-        let key = keys::address(address);
-        let pair = reader
-            .get(&key)
-            .and_then(|kv| IpIdentityPair::decode(&kv.value).ok());
-        if pair.is_none_or(|pair| pair.node() != Some(node)) {
-            return Err(ClaimError::NoEndpoint {
-                node: node.to_owned(),
-                address,
-            });
-        }
-        // A report must not outlive its endpoint.
+        // A report must not outlive its endpoint or node.
         draft.guard(key);
         let mut ports: Vec<_> = endpoint
             .ports

@@ -83,7 +83,9 @@ pub fn plan_sync(
         let address = std::str::from_utf8(&kv.key[prefix.len()..])
             .ok()
             .and_then(|text| text.parse::<IpAddr>().ok());
-        if address.is_none_or(|address| !progress.kept.contains(&address)) {
+        let is_kept =
+            |address| progress.kept.contains(&address) || endpoint::is_router(record, address);
+        if !address.is_some_and(is_kept) {
             if draft.is_full_step() {
                 return Ok(more(draft, progress));
             }

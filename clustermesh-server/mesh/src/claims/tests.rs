@@ -525,7 +525,7 @@ fn readiness_is_taken_for_own_endpoints_only() {
         }],
     };
     assert_eq!(
-        plan_readiness(&lab.reader, "n2", &report)
+        plan_readiness(&lab.reader, &lab.settings, "n2", &report)
             .unwrap_err()
             .reason(),
         Reason::NotOwned

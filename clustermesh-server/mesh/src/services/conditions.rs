@@ -6,11 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clustermesh_api::keys::{Kind, LOCAL_SLICES_PREFIX, STORED_SERVICES_PREFIX};
 use clustermesh_api::manifest::{Affinity, Decision, Import, ServicePort, StoredService};
-use clustermesh_api::records::{ClusterService, EndpointSlice, PortMap};
+use clustermesh_api::records::{
+    ClusterService, EndpointSlice, HOST_BY_NODES, HOST_DIRECT, PortMap,
+};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::mesh::{
-    SERVICE_MISMATCH, SERVICE_NOT_GLOBAL, SERVICE_NOT_READY, SERVICE_PORT_CLOSED, SERVICE_UNUSABLE,
-    SERVICE_WITHOUT_FAILOVER,
+    HOST_DOWN, HOST_NOT_EXPORTED, SERVICE_MISMATCH, SERVICE_NOT_GLOBAL, SERVICE_NOT_READY,
+    SERVICE_PORT_CLOSED, SERVICE_UNUSABLE, SERVICE_WITHOUT_FAILOVER,
 };
 use clustermesh_conditions::mesh::some_of;
 
@@ -33,6 +35,8 @@ struct Offer {
     failing: BTreeSet<String>,
     /// Why they are not, as their cluster says.
     reason: Option<String>,
+    /// This cluster's exported hosts that fail their checks, each with its reason.
+    down_hosts: Vec<String>,
     /// Usable backends with IPv4 and with IPv6. A dual-stack pod counts in both.
     usable: [usize; 2],
     /// `None` if the cluster is a peer without a record of the Service. Empty for a headless one.
@@ -47,7 +51,7 @@ type Offers = BTreeMap<String, Offer>;
 /// The state of all Services of a cluster.
 #[derive(Debug, Default)]
 pub struct Survey {
-    /// At most one about each Service's backends, and those about its active cluster.
+    /// At most one about each Service's backends, and those about its active cluster and its exported hosts.
     pub conditions: Vec<Condition>,
     /// By namespace and name of a global Service, and by cluster. Peers that do not share the Service are left out.
     pub usable_backends: Vec<([String; 3], usize)>,
@@ -91,6 +95,7 @@ pub fn survey(reader: &dyn Reader, own: &str, peers: &[&str]) -> Survey {
         found
             .conditions
             .extend(active::disagreements(own, &service, &clusters));
+        found.conditions.extend(of_hosts(&service, &clusters));
         // An exported Service is reached under its import's name.
         if !is_global
             && !annotations.shared
@@ -112,6 +117,21 @@ pub fn survey(reader: &dyn Reader, own: &str, peers: &[&str]) -> Survey {
                 found.usable_backends.push((labels, count));
             }
         }
+    }
+    found
+}
+
+/// Says which hosts without an agent other clusters cannot use.
+fn of_hosts(service: &StoredService, clusters: &[(&str, Offer)]) -> Vec<Condition> {
+    let metadata = &service.object.metadata;
+    let object = || format!("service {}/{}", metadata.namespace, metadata.name);
+    let refusal = service.status.export_refusal.iter();
+    let mut found =
+        Vec::from_iter(refusal.map(|cause| HOST_NOT_EXPORTED.raise(object(), cause.clone())));
+    let down = Vec::from_iter(clusters.iter().flat_map(|(_, offer)| &offer.down_hosts));
+    let cause = some_of(down.into_iter().map(String::as_str));
+    if !cause.is_empty() {
+        found.push(HOST_DOWN.raise(object(), cause));
     }
     found
 }
@@ -150,8 +170,20 @@ fn read_offers(reader: &dyn Reader, cluster: &str, is_own: bool, namespace: &str
         .iter()
         .flat_map(|kv| EndpointSlice::decode(&kv.value))
     {
-        if let Some(name) = slice.service_name() {
-            offers.entry(name.to_owned()).or_default().add_slice(&slice);
+        if let Some(name) = slice.service_name()
+            && !(is_own && slice.is_of_host(HOST_BY_NODES))
+        {
+            let offer = offers.entry(name.to_owned()).or_default();
+            offer.add_slice(&slice);
+            let host = slice
+                .endpoints
+                .first()
+                .and_then(|host| host.addresses.first());
+            let host = host.filter(|_| is_own && slice.is_of_host(HOST_DIRECT));
+            let down = host.zip(slice.not_ready_reason());
+            offer
+                .down_hosts
+                .extend(down.map(|(host, reason)| format!("host {host}: {reason}")));
         }
     }
     for kv in list(&Kind::Services.cache_prefix(cluster)) {

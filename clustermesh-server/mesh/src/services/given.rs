@@ -14,12 +14,13 @@ use crate::address::{FAMILIES, Family};
 use crate::keys;
 use crate::settings::ClusterSettings;
 
-/// Returns the slices by key. Only this cluster's nodes use them: other clusters refuse backends without a known node.
+/// Returns the slices by key. Only this cluster's nodes use them. Exported hosts have [slices of their own](super::hosts).
 pub(super) fn slices(
     settings: &ClusterSettings,
     service: &StoredService,
 ) -> BTreeMap<Bytes, Bytes> {
     let metadata = &service.object.metadata;
+    let exported = &service.status.exported_hosts;
     let mut slices = BTreeMap::new();
     for (place, group) in service.object.spec.endpoints.iter().enumerate() {
         let ports = group.ports.iter().map(|port| EndpointPort {
@@ -31,7 +32,10 @@ pub(super) fn slices(
         let ports: Vec<_> = ports.collect();
         for family in FAMILIES {
             let of_family = group.addresses.iter();
-            let of_family = of_family.filter(|address| Family::of(**address) == family);
+            let of_family = of_family.filter(|address| {
+                Family::of(**address) == family
+                    && exported.iter().all(|host| host.address != **address)
+            });
             let endpoints: Vec<_> = of_family
                 .map(|address| Endpoint {
                     addresses: vec![address.to_string()],

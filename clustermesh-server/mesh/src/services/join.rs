@@ -7,13 +7,14 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 pub use clustermesh_api::connector::CONNECTOR_LABEL;
 use clustermesh_api::keys::{
-    ALLOC_PREFIX, Kind, LOCAL_SLICES_PREFIX, Origin, READINESS_PREFIX, RecordKey,
+    ALLOC_PREFIX, Kind, LOCAL_SLICES_PREFIX, Origin, READINESS_PREFIX, RecordKey, SESSIONS_PREFIX,
     STORED_SERVICES_PREFIX, Tree, WORKLOADS_PREFIX,
 };
 use clustermesh_api::manifest::{HOSTNAME_ANNOTATION, ManifestKind, StoredManifest, StoredService};
 use clustermesh_api::record::Record;
-use clustermesh_api::records::{EndpointSlice, NOT_READY_ANNOTATION, Readiness};
+use clustermesh_api::records::{EndpointSlice, NOT_READY_ANNOTATION, Readiness, SessionState};
 
+use super::hosts::Carriers;
 use super::reasons;
 use super::render::{self, Backend, ClosedPorts, Probed};
 use crate::keys::OWN_ADDRESSES_PREFIX;
@@ -82,6 +83,9 @@ pub struct ServiceJoin {
     readiness: BTreeMap<(IpAddr, String), Readiness>,
     zones: BTreeMap<String, String>,
     on_node: BTreeMap<String, BTreeSet<IpAddr>>,
+    carriers: Carriers,
+    /// Services with exported hosts.
+    exporting: BTreeSet<Name>,
     slices: BTreeMap<Name, BTreeMap<Bytes, Published>>,
     records: BTreeMap<Name, (Published, i64)>,
     dirty_slices: BTreeSet<Name>,
@@ -104,6 +108,8 @@ impl ServiceJoin {
             readiness: BTreeMap::new(),
             zones: BTreeMap::new(),
             on_node: BTreeMap::new(),
+            carriers: Carriers::default(),
+            exporting: BTreeSet::new(),
             slices: BTreeMap::new(),
             records: BTreeMap::new(),
             dirty_slices: BTreeSet::new(),
@@ -122,6 +128,7 @@ impl ServiceJoin {
             STORED_SERVICES_PREFIX.to_owned(),
             WORKLOADS_PREFIX.to_owned(),
             READINESS_PREFIX.to_owned(),
+            SESSIONS_PREFIX.to_owned(),
             OWN_ADDRESSES_PREFIX.to_owned(),
         ];
         for prefix in inputs {
@@ -189,7 +196,7 @@ impl ServiceJoin {
     }
 
     /// Takes one change of the store; `None` means deleted. Keys that do not matter are ignored, and a value that
-    /// cannot be read counts as absent. Session states do not matter: a lost session says nothing about a backend.
+    /// cannot be read counts as absent. A lost session says nothing about a pod.
     pub fn handle(&mut self, key: &[u8], value: Option<&[u8]>) {
         // Each claim of an address also writes under this prefix, which does not matter here.
         if key.starts_with(ALLOC_PREFIX.as_bytes()) {
@@ -258,13 +265,27 @@ impl ServiceJoin {
                 self.set_holder(address.address, holder);
             }
             (RecordKey::Readiness { node, address }, record) => {
+                let key = (address, node);
                 match record {
                     Some(Record::Readiness(readiness)) => {
-                        self.readiness.insert((address, node), readiness)
+                        self.readiness.insert(key.clone(), readiness)
                     }
-                    _ => self.readiness.remove(&(address, node)),
+                    _ => self.readiness.remove(&key),
                 };
                 self.touch_address(address);
+                if self
+                    .carriers
+                    .set_report(&key.1, address, self.readiness.get(&key))
+                {
+                    self.touch_exports();
+                }
+            }
+            (RecordKey::Session { node }, record) => {
+                let is_stale = matches!(record, Some(Record::Session(session)) if session.state == SessionState::Stale);
+                let has_changed = self.carriers.set_stale(&node, is_stale);
+                if has_changed {
+                    self.touch_exports();
+                }
             }
             (
                 RecordKey::Node {
@@ -274,17 +295,27 @@ impl ServiceJoin {
                 },
                 record,
             ) if cluster == self.settings.name => {
-                let zone = match record {
-                    Some(Record::Node(node)) => node.zone().map(str::to_owned),
+                let node = match record {
+                    Some(Record::Node(node)) => Some(node),
                     _ => None,
                 };
-                self.set_zone(name, zone);
+                if self.carriers.set_node(&name, node.as_ref()) {
+                    self.touch_exports();
+                }
+                self.set_zone(name, node.and_then(|node| node.zone().map(str::to_owned)));
             }
             _ => {}
         }
     }
 
     fn set_service(&mut self, name: Name, service: Option<StoredService>) {
+        match service
+            .as_ref()
+            .is_some_and(|new| !new.status.exported_hosts.is_empty())
+        {
+            true => self.exporting.insert(name.clone()),
+            false => self.exporting.remove(&name),
+        };
         // The controller writes a Service with each of its pods, and finding the members reads the whole namespace.
         if let Some((old, new)) = self.services.get_mut(&name).zip(service.as_ref())
             && old.object.spec.selector == new.object.spec.selector
@@ -435,6 +466,12 @@ impl ServiceJoin {
         }
     }
 
+    fn touch_exports(&mut self) {
+        for service in self.exporting.clone() {
+            self.touch(service);
+        }
+    }
+
     fn touch(&mut self, service: Name) {
         self.dirty_records.insert(service.clone());
         self.dirty_slices.insert(service);
@@ -512,7 +549,10 @@ impl ServiceJoin {
                 .services
                 .get(&name)
                 .map(|service| {
-                    render::slices(&self.settings, service, &self.backends(&name, service))
+                    let mut slices =
+                        render::slices(&self.settings, service, &self.backends(&name, service));
+                    slices.extend(self.carriers.slices(&self.settings, service, &self.zones));
+                    slices
                 })
                 .unwrap_or_default();
             let published = self.slices.remove(&name).unwrap_or_default();
@@ -551,8 +591,12 @@ impl ServiceJoin {
                 continue;
             }
             let wanted = self.services.get(&name).and_then(|service| {
-                render::service(&self.settings, service, &self.backends(&name, service))
-                    .map(|record| record.encode())
+                let mut record =
+                    render::service(&self.settings, service, &self.backends(&name, service))?;
+                record
+                    .backends
+                    .extend(self.carriers.ready_backends(service));
+                Some(record.encode())
             });
             let published = self.records.get(&name).map(|(published, _)| published);
             if published == wanted.clone().map(Published::Value).as_ref() {
@@ -623,7 +667,7 @@ impl ServiceJoin {
     }
 }
 
-/// The service in the name of a slice of ours: `<service>[.local|.given<group>][.closed<ports>]-<family>-<index>`.
+/// The service in the name of a slice of ours: `<service>[.local|.given<group>][.closed<ports>|.host<port>]-<family>-<index>`.
 fn service_of_slice(slice: &str) -> &str {
     let name = slice.rsplitn(3, '-').nth(2).unwrap_or_default();
     name.split_once('.').map_or(name, |(service, _)| service)

@@ -5,17 +5,26 @@
 use std::collections::BTreeSet;
 
 use clustermesh_api::limits::MAX_PROBLEM_BYTES;
-use clustermesh_api::manifest::ServicePort;
-use clustermesh_api::records::Readiness;
+use clustermesh_api::manifest::{ExportedPort, ServicePort};
+use clustermesh_api::records::{PortReadiness, Readiness};
 
 /// Peers know a hung backend by these words, because its conditions are those of a terminating one.
 pub(super) const HANGS: &str = "it hangs, and accepts no connections";
+/// A node's problem begins like this if it does not forward to an exported host, whatever that host's health.
+pub(super) const NO_EXPORT: &str = "no export: ";
 /// Different reasons in one slice.
 const REASONS_MAX: usize = 3;
 /// The problems of declared checks begin like this.
 const CHECKS: [&str; 3] = ["check TCP ", "check HTTP ", "check GRPC "];
 /// The agent's own findings begin like this. A VM's check command may print anything, also secrets.
-const PUBLIC: [&str; 3] = ["connection refused", "no answer within ", "no program "];
+const PUBLIC: [&str; 6] = [
+    "connection refused",
+    "no answer within ",
+    "no program ",
+    NO_EXPORT,
+    "No route to host",
+    "Network is unreachable",
+];
 
 /// The reason of a Workload that is declared not ready. `detail` is its annotation.
 pub(super) fn of_workload(detail: Option<&String>) -> String {
@@ -33,6 +42,18 @@ pub(super) fn of_probes(ports: &[ServicePort], readiness: Option<&Readiness>) ->
     let probe = probes
         .filter(|probe| !probe.ready && !probe.problem.is_empty())
         .min_by_key(|probe| !probe.hangs)?;
+    Some(of_probe(probe, probe.port))
+}
+
+/// The reason of the first port of an exported host that fails a node's checks.
+pub(super) fn of_host(ports: &[ExportedPort], readiness: &Readiness) -> Option<String> {
+    ports.iter().find_map(|port| {
+        let probe = readiness.port(port.router_port, port.protocol.name())?;
+        (!probe.ready).then(|| of_probe(probe, port.port))
+    })
+}
+
+fn of_probe(probe: &PortReadiness, port: u16) -> String {
     let problem = probe.problem.as_str();
     let text = match problem.rsplit_once(": ") {
         _ if probe.hangs => format!("{HANGS}: {problem}"),
@@ -43,7 +64,7 @@ pub(super) fn of_probes(ports: &[ServicePort], readiness: Option<&Readiness>) ->
         _ if PUBLIC.iter().any(|start| problem.starts_with(start)) => problem.to_owned(),
         _ => "a check on its host fails".to_owned(),
     };
-    Some(format!("port {}/{}: {text}", probe.port, probe.protocol))
+    format!("port {port}/{}: {text}", probe.protocol)
 }
 
 /// The annotation of a slice whose backends have these reasons.

@@ -13,7 +13,7 @@ use clustermesh_api::manifest::{DECISION_LABEL, EXPORT_ANNOTATION, ServicePort, 
 use clustermesh_api::names::check_dns_label;
 use clustermesh_api::records::{
     BackendZone, ClusterService, Endpoint, EndpointConditions, EndpointPort, EndpointSlice,
-    NOT_READY_ANNOTATION, PortMap, Readiness, SERVICE_NAME_LABEL, ServicePortNumber,
+    HOST_LABEL, NOT_READY_ANNOTATION, PortMap, Readiness, SERVICE_NAME_LABEL, ServicePortNumber,
 };
 
 use super::{given, reasons};
@@ -128,6 +128,7 @@ pub(super) fn slices(
     // A service's labels are its slices' too, as in Kubernetes.
     let mut labels = metadata.labels.clone();
     labels.insert(SERVICE_NAME_LABEL.to_owned(), metadata.name.clone());
+    labels.remove(HOST_LABEL);
     let annotations: BTreeMap<_, _> = metadata
         .annotations
         .iter()
@@ -201,7 +202,12 @@ pub(super) fn slices(
     slices
 }
 
-fn slice_key(settings: &ClusterSettings, shared: bool, namespace: &str, name: &str) -> Bytes {
+pub(super) fn slice_key(
+    settings: &ClusterSettings,
+    shared: bool,
+    namespace: &str,
+    name: &str,
+) -> Bytes {
     let (namespace, name) = (namespace.to_owned(), name.to_owned());
     keys::bytes(&if shared {
         RecordKey::EndpointSlice {
@@ -215,7 +221,7 @@ fn slice_key(settings: &ClusterSettings, shared: bool, namespace: &str, name: &s
     })
 }
 
-fn slice_port(port: &ServicePort) -> EndpointPort {
+pub(super) fn slice_port(port: &ServicePort) -> EndpointPort {
     EndpointPort {
         name: Some(port.name.clone()),
         protocol: Some(port.protocol.name().to_owned()),
@@ -239,7 +245,7 @@ fn hostname(service: &StoredService, backend: &Backend) -> Option<String> {
     has_name.then(|| name.to_owned())
 }
 
-fn endpoint(service: &StoredService, backend: &Backend) -> Endpoint {
+pub(super) fn endpoint(service: &StoredService, backend: &Backend) -> Endpoint {
     Endpoint {
         addresses: vec![backend.address.to_string()],
         conditions: Some(EndpointConditions {

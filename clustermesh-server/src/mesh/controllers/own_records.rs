@@ -16,7 +16,7 @@ use clustermesh_mesh::peering::aliases;
 use clustermesh_mesh::spiffe::rotation;
 use clustermesh_mesh::store_copy::Recovery;
 use clustermesh_mesh::{Draft, Reader};
-use clustermesh_mesh::{contradictions, downtime, evacuation};
+use clustermesh_mesh::{contradictions, downtime, evacuation, exported_hosts};
 use clustermesh_process::Drain;
 use tokio::time::Instant;
 use tonic::Status;
@@ -79,6 +79,7 @@ pub async fn write(
             config.set_spiffe(trust);
         }
         contradictions::accept(draft, &settings);
+        exported_hosts::review(draft, &settings);
         evacuation::announce(draft, &settings, &mut config);
         draft.put(key.to_bytes(), config.encode());
     })

@@ -11,7 +11,7 @@ use clustermesh_api::{
     limits::MAX_PEERS,
     manifest::{ManifestKind, StoredManifest},
     names::POD_UID_ANNOTATION,
-    records::EndpointSlicesExportMode,
+    records::{EndpointSlicesExportMode, HOST_BY_NODES},
 };
 
 use super::{Decoder, declaration, legacy_groups, node_record, service_name, slice_record};
@@ -321,6 +321,12 @@ impl Decoder {
         record: Option<Record>,
     ) -> Result<Change, Refusal> {
         let slice = match record {
+            // This cluster's clients connect to its exported hosts directly.
+            Some(Record::EndpointSlice(slice))
+                if cluster == &*self.cluster && slice.is_of_host(HOST_BY_NODES) =>
+            {
+                None
+            }
             Some(Record::EndpointSlice(slice)) => {
                 let slice = slice_record(&slice).map_err(|detail| Refusal {
                     reason: Reason::Malformed,

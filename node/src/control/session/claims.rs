@@ -34,6 +34,8 @@ pub struct Claims {
     pending: HashMap<u64, Pending>,
     /// Endpoints sent to the server, answered or not.
     claimed: HashMap<Attachment, Vec<IpAddr>>,
+    /// A node's router addresses, which need no claim.
+    routers: Vec<IpAddr>,
     stored: HashSet<Attachment>,
     refused: HashSet<Attachment>,
     /// Addresses whose readiness is held back, or was in a refused report.
@@ -43,6 +45,14 @@ pub struct Claims {
 }
 
 impl Claims {
+    /// Those of a node with these router addresses, before its first request.
+    pub fn new(routers: Vec<IpAddr>) -> Self {
+        Self {
+            routers,
+            ..Self::default()
+        }
+    }
+
     fn request(&mut self, pending: Pending) -> u64 {
         self.next_request += 1;
         self.pending.insert(self.next_request, pending);
@@ -57,7 +67,8 @@ impl Claims {
     /// Whether the server can take a report of this address's readiness. If not, the report waits as a refused one does:
     /// the endpoint is either deleted, or its claim is still to come.
     pub fn may_report(&mut self, address: IpAddr) -> bool {
-        let is_claimed = self.claimed.values().any(|all| all.contains(&address));
+        let is_claimed = self.routers.contains(&address)
+            || self.claimed.values().any(|all| all.contains(&address));
         if !is_claimed {
             self.lacks_readiness.insert(address);
         }

@@ -537,7 +537,9 @@ impl SessionTask {
             Some(Asked::ReportReadiness(report)) => {
                 let id = report.request_id;
                 let outcome = planner
-                    .submit(move |reader: &dyn Reader, _| plan_readiness(reader, &node, &report))
+                    .submit(move |reader: &dyn Reader, _| {
+                        plan_readiness(reader, &settings, &node, &report)
+                    })
                     .await?;
                 Some(Box::pin(
                     async move { answers(id, outcome.await, &metrics) },
