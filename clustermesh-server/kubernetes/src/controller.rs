@@ -84,6 +84,9 @@ pub struct ControllerArgs {
     /// Read TracingPolicies. Without this they are left to Tetragon
     #[arg(long)]
     pub tracing_policies: bool,
+    /// The server has ranges of exportable hosts, so the mesh serves global Services whose endpoints are hosts
+    #[arg(long)]
+    pub export_hosts: bool,
     /// The nodes have no agents. Connectors carry the exported and imported Services
     #[arg(long)]
     pub connectors: bool,
@@ -272,11 +275,12 @@ async fn lead(
         // The writer goes on comparing, because a restored snapshot may bring them back.
         tasks.spawn_finite("routing-off", async move { updates.closed().await });
     }
-    let has_runtime = args.tracing_policies;
+    let (has_runtime, exports_no_hosts) = (args.tracing_policies, !args.export_hosts);
     let (lacks_proxy, own) = (!args.proxy, args.cluster.clone());
     let _ = changes.try_send(Box::new(move |objects| {
         objects.lacks_proxy = lacks_proxy;
         objects.has_runtime = has_runtime;
+        objects.exports_no_hosts = exports_no_hosts;
         objects.cluster = own;
     }));
     if args.connectors {

@@ -10,6 +10,8 @@ cluster:
   podCIDR: 10.244.0.0/16
   # Behind aws-vpc-cni, Azure CNI or Calico's IPAM: the IPv4 subnets or IP pools of the pods, separated by commas. `podCIDR` is then an unused range.
   podNetworks: ""
+  # The ranges of hosts without an agent that global Services may export to other clusters, separated by commas: docs/guides/hosts.md.
+  exportableRanges: ""
 
 # The clusters to connect with, by name: `west: {clusterID: 2, podCIDRs: [10.2.0.0/16], endpoints: ["https://HOST:12379"]}`.
 # Each must list this one, too. Removing an entry disconnects it: docs/install/gitops.md.

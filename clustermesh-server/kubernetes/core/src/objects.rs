@@ -75,6 +75,8 @@ pub struct Objects {
     pub lacks_proxy: bool,
     /// Nodes have runtime security, set likewise.
     pub has_runtime: bool,
+    /// The operator has named no exportable range, set likewise.
+    pub exports_no_hosts: bool,
     /// Name of the cluster, set likewise.
     pub cluster: String,
     /// The changed defaults that the cluster has not adopted.
@@ -392,6 +394,7 @@ impl Objects {
         let mut backends = Backends {
             is_for_kube_proxy: self.served == Served::Global,
             is_last_resort: self.served == Served::Every,
+            exports_no_hosts: self.exports_no_hosts,
             are_only_ready: !self.has_default(ChangedDefault::ServiceFields),
             ..Backends::default()
         };

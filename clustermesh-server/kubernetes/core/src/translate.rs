@@ -77,6 +77,8 @@ pub struct Backends {
     pub is_last_resort: bool,
     /// Other clusters learn only of ready pods, because the cluster lacks the default `service_fields`.
     pub are_only_ready: bool,
+    /// The operator has named no exportable range. A global Service of hosts then stays local, as in earlier releases.
+    pub exports_no_hosts: bool,
     /// Its backends one by one.
     pub endpoints: Vec<ServiceEndpoints>,
     /// Names of the pods in its slices.
@@ -110,8 +112,10 @@ pub enum LeftOut {
     /// It is not global, and asks for more than the mesh balances by. Nobody misses it.
     #[error("kube-proxy serves it")]
     KubeProxy,
-    /// Its endpoints are made by hand or stand for another name.
-    #[error("it has no selector; only pods can back a global service")]
+    /// It stands for another name, or has endpoints that cannot be exported.
+    #[error(
+        "it has no selector; give it one, or make it global by the annotation, with a ClusterIP and endpoints that are hosts, not pods"
+    )]
     NoSelector,
     /// No Workload has such a label.
     #[error(

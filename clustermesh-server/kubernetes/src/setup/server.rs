@@ -33,6 +33,9 @@ pub struct ServerArgs {
     /// Networks from which another CNI plugin gives pods single addresses, separated by commas
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub pod_networks: Vec<ipnetwork::IpNetwork>,
+    /// Ranges of the hosts without an agent that global Services may export, separated by commas
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    pub exportable_ranges: Vec<ipnetwork::IpNetwork>,
     /// With cloud addresses: prefix length of a node's pod CIDR
     #[arg(long, value_name = "BITS")]
     pub cloud_node_mask_size: Option<u8>,
@@ -244,9 +247,14 @@ fn configuration(args: &ServerArgs, mut table: Table, listen: &str, is_new: bool
             cluster.insert(key.to_owned(), Value::Array(ranges));
         }
     }
-    if !args.pod_networks.is_empty() {
-        let networks = args.pod_networks.iter().map(|cidr| cidr.to_string().into());
-        cluster.insert("pod_networks".to_owned(), Value::Array(networks.collect()));
+    for (key, ranges) in [
+        ("pod_networks", &args.pod_networks),
+        ("exportable_ranges", &args.exportable_ranges),
+    ] {
+        if !ranges.is_empty() {
+            let ranges = ranges.iter().map(|cidr| cidr.to_string().into());
+            cluster.insert(key.to_owned(), Value::Array(ranges.collect()));
+        }
     }
     if let Some(bits) = args.cloud_node_mask_size {
         cluster.insert("node_mask_size_v4".to_owned(), Value::Integer(bits.into()));
@@ -278,6 +286,7 @@ mod tests {
             cluster_id: 1,
             replaces: None,
             pod_networks: vec!["172.30.0.0/16".parse().unwrap()],
+            exportable_ranges: vec!["198.51.100.0/24".parse().unwrap()],
             pod_cidr: vec!["10.1.0.0/16".to_owned(), "fd01::/48".to_owned()],
             replicas: 3,
             peer_port: 12380,
@@ -325,6 +334,10 @@ mod tests {
         assert_eq!(
             table["cluster"]["pod_cidr_v6"][0].as_str(),
             Some("fd01::/48")
+        );
+        assert_eq!(
+            table["cluster"]["exportable_ranges"][0].as_str(),
+            Some("198.51.100.0/24")
         );
         assert_eq!(table["cluster"]["settle_seconds"].as_integer(), Some(0));
         assert_eq!(table["tls"]["cert"].as_str(), Some("/out/server.crt"));

@@ -64,6 +64,9 @@ spec:
             - --cilium-crds
             {{- end }}
             - --ready-socket=/run/clustermesh-controller/ready.sock
+            {{- if .Values.cluster.exportableRanges }}
+            - --export-hosts
+            {{- end }}
             {{- if .Values.connector.enabled }}
             - --connectors
             {{- end }}

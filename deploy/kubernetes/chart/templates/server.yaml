@@ -82,6 +82,9 @@ spec:
             {{- if .Values.cluster.podNetworks }}
             - --pod-networks={{ .Values.cluster.podNetworks }}
             {{- end }}
+            {{- if .Values.cluster.exportableRanges }}
+            - --exportable-ranges={{ .Values.cluster.exportableRanges }}
+            {{- end }}
             {{- if .Values.cloud.provider }}
             - --cloud-node-mask-size={{ .Values.cloud.nodeMaskSize }}
             {{- end }}

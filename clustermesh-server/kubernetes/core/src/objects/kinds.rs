@@ -200,6 +200,7 @@ impl Watched for EndpointSlice {
         let mut slice = translate::slice(&self);
         if objects.served == Served::Global
             && let Some(slice) = &mut slice
+            && !slice.has_others
             && !translate::is_api_server(&name.0, &slice.service)
         {
             slice.given = Given::default();

@@ -9,7 +9,7 @@ use clustermesh_api::manifest::{
 };
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec as KubernetesService};
 
-use super::{ANNOTATIONS, Backends, LeftOut, check_selector};
+use super::{ANNOTATIONS, Backends, LeftOut, check_selector, is_api_server};
 use crate::labels;
 
 /// Label of a Service that kube-proxy leaves to another program.
@@ -122,7 +122,7 @@ pub(super) fn restrict(service: &Service, into: &mut ServiceSpec) -> Result<(), 
 }
 
 /// Makes the manifest select the Service's pods as Workloads. These lack the labels that differ between the pods of a rollout. So for a
-/// selector with such a label, the manifest names the pods that Kubernetes has selected.
+/// selector with such a label, the manifest names the pods that Kubernetes has selected. Without a selector, it names the hosts.
 pub(super) fn select_pods(
     service: &Service,
     into: &mut ServiceSpec,
@@ -135,6 +135,14 @@ pub(super) fn select_pods(
     {
         Err(LeftOut::Selector(_)) => {}
         Err(LeftOut::NoSelector) if is_stub(service, backends) => return Ok(()),
+        Err(LeftOut::NoSelector) if has_hosts(service, into, backends) => {
+            if backends.exports_no_hosts {
+                let cause = "it has no selector, and this cluster exports no hosts; an operator can name their ranges in the Helm value cluster.exportableRanges";
+                return Err(LeftOut::Refused(cause.to_owned()));
+            }
+            into.endpoints.clone_from(&backends.endpoints);
+            return Ok(());
+        }
         checked => return checked,
     }
     into.selector.retain(|key, _| labels::counts(key));
@@ -149,7 +157,20 @@ pub(super) fn select_pods(
     Ok(())
 }
 
-/// Whether a Service without a selector only calls other clusters. As a global one, it would lose endpoints that are made by hand.
+/// Whether the endpoints of a Service without a selector are hosts. The server decides which of them other clusters may use.
+///
+/// Other clusters reach a host at another port, which the name of a headless Service cannot tell them.
+fn has_hosts(service: &Service, spec: &ServiceSpec, backends: &Backends) -> bool {
+    let metadata = &service.metadata;
+    let name = metadata.namespace.as_deref().zip(metadata.name.as_deref());
+    let kind = service.spec.as_ref().and_then(|spec| spec.type_.as_deref());
+    kind != Some("ExternalName")
+        && !spec.cluster_ips.is_empty()
+        && backends.pods.is_empty()
+        && !name.is_some_and(|(namespace, name)| is_api_server(namespace, name))
+}
+
+/// Whether a Service without a selector only calls other clusters.
 fn is_stub(service: &Service, backends: &Backends) -> bool {
     let kind = service.spec.as_ref().and_then(|spec| spec.type_.as_deref());
     kind != Some("ExternalName")

@@ -225,7 +225,7 @@ fn what_comes_from_outside_is_balanced_where_any_pod_may_get_it() {
 }
 
 #[test]
-fn a_global_service_needs_no_selector_unless_it_has_endpoints() {
+fn a_global_service_needs_no_selector_unless_its_endpoints_are_pods() {
     let stub = cart(json!({"spec": {"selector": null}}));
     for is_last_resort in [false, true] {
         let mut backends = Backends {
@@ -236,7 +236,10 @@ fn a_global_service_needs_no_selector_unless_it_has_endpoints() {
             panic!("no Service")
         };
         assert!(found.service_annotations().global && found.spec.selector.is_empty());
-        backends.are_irregular = true;
+        (backends.are_irregular, backends.exports_no_hosts) = (true, true);
+        let refusal = service(&stub, &backends).unwrap_err().to_string();
+        assert!(refusal.contains("cluster.exportableRanges"), "{refusal}");
+        backends.pods.insert("cart-0".to_owned());
         assert!(matches!(
             service(&stub, &backends),
             Err(LeftOut::NoSelector)

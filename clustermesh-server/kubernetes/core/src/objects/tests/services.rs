@@ -121,6 +121,36 @@ fn all_that_is_not_served_gets_an_event() {
 }
 
 #[test]
+fn a_global_service_without_a_selector_names_the_ready_hosts_of_its_slice() {
+    let global = json!({"annotations": {"service.cilium.io/global": "true"}});
+    let hosts = |ready: bool| {
+        let mut hosts = slice(5432);
+        let endpoint = json!({"addresses": ["198.51.100.7"], "conditions": {"ready": ready}});
+        hosts.endpoints = from_value(json!([endpoint])).unwrap();
+        hosts
+    };
+    for served in [Served::Global, Served::All, Served::Every] {
+        let (stored, events) = seen(served, &global, &json!({"selector": null}), hosts(true));
+        let group =
+            json!({"addresses": ["198.51.100.7"], "ports": [{"protocol": "TCP", "port": 5432}]});
+        assert_eq!(
+            (&stored["endpoints"], &*events),
+            (&json!([group]), ""),
+            "{served:?}"
+        );
+        // It stays global, so that its clients fail over.
+        let (stored, events) = seen(served, &global, &json!({"selector": null}), hosts(false));
+        assert!(
+            stored["ports"].is_array() && stored["endpoints"].is_null() && events.is_empty(),
+            "{events}"
+        );
+        let headless = json!({"selector": null, "clusterIPs": ["None"]});
+        let (stored, events) = seen(served, &global, &headless, hosts(true));
+        assert!(stored.is_null() && events.contains("ClusterIP"), "{events}");
+    }
+}
+
+#[test]
 fn labels_for_service_proxies_are_obeyed() {
     for served in [Served::All, Served::Every] {
         let of_another = json!({"labels": {"service.kubernetes.io/service-proxy-name": "other"}});
