@@ -7,6 +7,8 @@ mod dns;
 mod encryption;
 mod entry_point;
 mod groups;
+mod home_down;
+mod hosts;
 mod joining;
 mod membership;
 pub(crate) mod moved_server;
