@@ -7,10 +7,11 @@ use clustermesh_integration::lab::host::run;
 use clustermesh_integration::scenario::one_cluster;
 use tokio::process::Command;
 
-/// The first is cert-manager's. Only the controller reads the others, and its own tests take them from the guides.
-const ONLY_IN_KUBERNETES: [&str; 6] = [
+/// The first is cert-manager's. Only the controller reads the others, and its own tests take most of them from the guides.
+const ONLY_IN_KUBERNETES: [&str; 7] = [
     "Certificate",
     "DaemonSet",
+    "EndpointSlice",
     "Gateway",
     "HTTPRoute",
     "Ingress",
