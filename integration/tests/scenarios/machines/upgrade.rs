@@ -19,7 +19,7 @@ use super::joining::line;
 const DB_PORT: u16 = 5432;
 const NAMES: [&str; 3] = ["db-1", "db-2", "db-3"];
 /// It passes the check before its start, and then ends with the code after which systemd restarts nothing.
-const BROKEN: &str = "#!/bin/sh\ncase \"$*\" in *run) exit 64 ;; esac\n";
+pub(super) const BROKEN: &str = "#!/bin/sh\ncase \"$*\" in *run) exit 64 ;; esac\n";
 const HANGS: &str = "#!/bin/sh\ncase \"$*\" in *run) exec sleep 600 ;; esac\n";
 /// Prints the files of the agent and its helpers.
 const RUNNING: &str = "for pid in $(cat /sys/fs/cgroup/cgroup.procs); do readlink /proc/$pid/exe; done | grep clustermesh-vm";
@@ -29,7 +29,7 @@ const POWER_CUT: &str = "for pid in $(cat /sys/fs/cgroup/cgroup.procs); do \
                          kill -KILL $(cat /run/clustermesh-vm.pid)";
 
 /// Replaces the program that the server offers.
-fn offer(cluster: &Cluster, program: &[u8]) -> Result<()> {
+pub(super) fn offer(cluster: &Cluster, program: &[u8]) -> Result<()> {
     Ok(fs::write(
         cluster.authority()?.join("clustermesh-vm-a"),
         program,
@@ -37,8 +37,9 @@ fn offer(cluster: &Cluster, program: &[u8]) -> Result<()> {
 }
 
 /// Runs a rollout, and returns its report.
-async fn upgrade(cluster: &Cluster, succeeds: bool) -> Result<Value> {
-    let output = cluster.try_cli(&["vm", "upgrade", "-o", "json"]).await?;
+pub(super) async fn upgrade(cluster: &Cluster, names: &[&str], succeeds: bool) -> Result<Value> {
+    let arguments = [&["vm", "upgrade", "-o", "json"], names].concat();
+    let output = cluster.try_cli(&arguments).await?;
     ensure!(output.status.success() == succeeds, "{output:?}");
     serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))
 }
@@ -60,7 +61,7 @@ async fn rollouts(cluster: &Cluster, machines: &[Machine]) -> Result<()> {
     program.push(b'\n');
     offer(cluster, &program)?;
     expect_states(cluster, ["outdated", "outdated", "refused"]).await?;
-    let report = upgrade(cluster, true).await?;
+    let report = upgrade(cluster, &[], true).await?;
     let reason = report["skipped"]["db-3"].to_string();
     ensure!(
         report["current"] == 2 && reason.contains("forbids"),
@@ -80,7 +81,7 @@ async fn rollouts(cluster: &Cluster, machines: &[Machine]) -> Result<()> {
 
     offer(cluster, BROKEN.as_bytes())?;
     let second = machines[1].agent_pid()?;
-    let report = upgrade(cluster, false).await?;
+    let report = upgrade(cluster, &[], false).await?;
     let reason = report["failed"]["db-1"].to_string();
     ensure!(
         reason.contains("rolled back") && report["waiting"] == 1,
@@ -105,7 +106,7 @@ async fn rollouts(cluster: &Cluster, machines: &[Machine]) -> Result<()> {
         machines[0].paste(POWER_CUT).await?;
         machines[0].paste(START).await
     };
-    let (report, _) = tokio::try_join!(upgrade(cluster, false), reboot)?;
+    let (report, _) = tokio::try_join!(upgrade(cluster, &["db-1"], false), reboot)?;
     let reason = report["failed"]["db-1"].to_string();
     ensure!(reason.contains("reboot"), "{report}");
     let running = machines[0].paste(RUNNING).await?;
@@ -113,7 +114,7 @@ async fn rollouts(cluster: &Cluster, machines: &[Machine]) -> Result<()> {
 
     // With the working agent on offer again, a rollout only ends the failure.
     offer(cluster, &program)?;
-    upgrade(cluster, true).await?;
+    upgrade(cluster, &[], true).await?;
     expect_states(cluster, ["current", "current", "refused"]).await
 }
 
@@ -176,6 +177,10 @@ async fn agents_are_replaced_under_traffic_unless_they_are_broken_or_forbidden()
     tokio::try_join!(steps, traffic(&addresses[0]), traffic(&addresses[1]))
         .with_context(|| machines[0].agent_log())?;
 
+    let (_, arguments) = pasted.split_once(" join ").context("no join")?;
+    let forbidding = format!("(clustermesh-vm join --no-upgrades {arguments}");
+    let said = machines[1].paste_in_vain(&forbidding).await?;
+    ensure!(said.contains("upgrades = false"), "{said}");
     machines[1].paste("clustermesh-vm leave").await?;
     let left = "ls -d /usr/local/bin/* /var/lib/clustermesh 2>/dev/null || true";
     assert_eq!(machines[1].paste(left).await?, "");

@@ -1,4 +1,4 @@
-//! A VM whose network and DNS belong to systemd-networkd and systemd-resolved, through their restarts and a reboot.
+//! A VM whose network and DNS belong to systemd-networkd and systemd-resolved, through their restarts, upgrades and a reboot.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -17,13 +17,14 @@ use clustermesh_integration::scenario::{NAMESPACE, until, until_both_reach, work
 use super::install_resolved;
 use crate::machines::joining::line;
 use crate::machines::names::until_resolves;
+use crate::machines::upgrade::{BROKEN, offer, upgrade};
 
 /// The router, which is also the link's DNS server.
 const ROUTER: &str = "172.30.1.1";
 /// A name that only that server knows, and its address.
 const OTHER: (&str, &str) = ("www.example.net", "192.0.2.80");
 /// Longest time from the end of a boot until names resolve.
-const NAMES_MS_MAX: u64 = 5_000;
+const NAMES_MS_MAX: u64 = 3_000;
 
 /// Gives the machine its network, a server, and a program that sends to the addresses in `$targets` from early in each boot on.
 const SET_UP: &str = r#"set -e
@@ -49,6 +50,9 @@ systemctl enable systemd-networkd send serve"#;
 /// The settings of networkd and resolved, and our units.
 const OF_SYSTEMD: &str = "networkctl list; resolvectl dns; resolvectl domain; \
                           systemctl list-units --all --no-legend 'clustermesh*'";
+
+/// Prints the file of the unit's main process.
+const RUNNING: &str = "readlink /proc/$(systemctl show -P MainPID clustermesh-vm)/exe";
 
 struct Scene<'a> {
     web: &'a Pod,
@@ -149,6 +153,9 @@ async fn a_vm_keeps_traffic_names_and_secrets_through_restarts_and_a_reboot() ->
             to_vm: SocketAddr::new(own.parse()?, PORT),
         };
         scene.works_after(&machine, "join").await?;
+        let links = machine.paste("networkctl list --no-legend 'cm_*'").await?;
+        let is_left_alone = links.lines().all(|link| link.contains("unmanaged"));
+        ensure!(links.contains("cm_host") && is_left_alone, "{links}");
 
         let tap = Capture::open(lab, a, node, PODS_IN_CLEAR).await?;
         for event in [
@@ -160,6 +167,20 @@ async fn a_vm_keeps_traffic_names_and_secrets_through_restarts_and_a_reboot() ->
             machine.paste(event).await?;
             scene.works_after(&machine, event).await?;
         }
+
+        let mut program = std::fs::read(a.authority()?.join("clustermesh-vm-a"))?;
+        program.push(b'\n');
+        offer(a, &program)?;
+        upgrade(a, &[], true).await?;
+        scene.works_after(&machine, "an upgrade").await?;
+        let upgraded = machine.paste(RUNNING).await?;
+        ensure!(upgraded.contains("/upgrades/programs/"), "{upgraded}");
+        offer(a, BROKEN.as_bytes())?;
+        let report = upgrade(a, &[], false).await?;
+        ensure!(report["failed"]["db-1"].to_string().contains("rolled back"), "{report}");
+        until("the unit is active", || async { machine.paste("systemctl is-active clustermesh-vm").await.map(Some) }).await?;
+        scene.works_after(&machine, "a rollback").await?;
+
         until("the VM has stored its kill switch", || async {
             let stored = machine.paste("cat /var/lib/clustermesh/vm/kill-switch.json").await?;
             Ok(stored.contains(&vip).then_some(()))
@@ -170,6 +191,7 @@ async fn a_vm_keeps_traffic_names_and_secrets_through_restarts_and_a_reboot() ->
         until_resolves(&machine, &format!("web.{NAMESPACE}.svc.cluster.local"), &vip).await?;
         promise::check("names after a boot", promise::ms(booted.elapsed()), NAMES_MS_MAX)?;
         scene.works_after(&machine, "a reboot").await?;
+        ensure!(machine.paste(RUNNING).await? == upgraded);
         let failed = machine.paste("systemctl --failed --no-legend").await?;
         ensure!(failed.is_empty(), "{failed}");
         nothing_in_clear(vec![tap]).await?;
