@@ -241,6 +241,8 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     write(config_path, &text)?;
     edits::note(&fresh)?;
     crate::routes::announce(&member, &config);
+    let unfinished = member::unfinished();
+    fs::write(&unfinished, "").with_context(|| format!("cannot write {}", unfinished.display()))?;
     let agent = service::start(config_path).await?;
     let limit = match &args.token {
         Some(token) if token.is_of_group() => patience.left().max(MEMBER_WAIT),
@@ -255,9 +257,7 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     if let Some(text) = reduced_mode(&status) {
         println!("{text}");
     }
-    if let Some(address) = resolver::agent_address(&status) {
-        println!("{}", resolver::add(address, &config).await);
-    }
+    member::finish(&status, &config).await;
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! `join` on a machine that has joined before. Configuration management and boot scripts repeat it all the time.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -13,10 +13,26 @@ use tokio::time::{Instant, sleep};
 
 use super::JoinArgs;
 use super::patience::Patience;
+use crate::resolver;
+use crate::settings::STATE_DIR;
 
 /// A running agent has this long to return to a server that has just restarted.
 const RETURN_WAIT: Duration = Duration::from_secs(15);
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// This file exists until `join` has set up names. An agent that has failed in `join` may come up later by itself.
+pub fn unfinished() -> PathBuf {
+    Path::new(STATE_DIR).join("is-joining")
+}
+
+/// The last step of `join`.
+pub async fn finish(status: &AgentStatusResponse, config: &Config) {
+    if let Some(address) = resolver::agent_address(status) {
+        println!("{}", resolver::add(address, config).await);
+    }
+    // If it stays, the next `join` only repeats this step.
+    let _ = std::fs::remove_file(unfinished());
+}
 
 /// Whether the server has registered this machine, and the kernel holds the mesh's records.
 pub fn is_member(status: &AgentStatusResponse) -> bool {
@@ -45,9 +61,9 @@ pub async fn unchanged(
         return Ok(None);
     };
     let mut reached: Option<Instant> = None;
-    loop {
+    let status = loop {
         match command::ask_status(&config).await {
-            Ok(status) if is_member(&status) => break,
+            Ok(status) if is_member(&status) => break status,
             Ok(_) if reached.is_none_or(|since| since.elapsed() < RETURN_WAIT) => {}
             _ => return Ok(None),
         }
@@ -58,7 +74,7 @@ pub async fn unchanged(
             }
         }
         sleep(LOOK_INTERVAL).await;
-    }
+    };
     let (node, cluster) = (&config.node, &config.cluster);
     let (token, name) = (args.token.as_ref(), args.name.as_ref());
     ensure!(
@@ -72,6 +88,10 @@ pub async fn unchanged(
         "--no-upgrades: this machine is a member already, so set `upgrades = false` in [machine] of {}",
         config_path.display()
     );
+    if unfinished().exists() {
+        finish(&status, &config).await;
+        return Ok(Some(format!("{node} is a member of cluster {cluster}")));
+    }
     Ok(Some(format!(
         "{node} is a member of cluster {cluster} already; nothing was changed. To join with other labels or options, run \
          `clustermesh-vm leave` first"

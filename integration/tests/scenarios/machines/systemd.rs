@@ -55,6 +55,12 @@ async fn a_package_replaces_a_downloaded_agent_whose_restarts_lose_no_query() {
     let said = machine.paste_in_vain(&join).await.unwrap();
     assert_eq!(said.matches("modprobe tun").count(), 1, "{said}");
     machine.paste("umount /dev/net").await.unwrap();
+    // systemd restarts the agent. The second attempt must still set up names.
+    until("the agent comes up by itself", || async {
+        machine.paste("clustermesh-vm is-member").await.map(Some)
+    })
+    .await
+    .unwrap();
     machine.paste(&join).await.unwrap();
 
     let folder = tempfile::tempdir().unwrap();
