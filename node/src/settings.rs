@@ -27,7 +27,7 @@ pub struct SettingsFeature {
     found: watch::Sender<Vec<Condition>>,
     /// New settings or a new program are stored, and need a new run of the agent.
     pub restart: Notify,
-    /// True while an upgraded agent is on trial. A restart would count as its failure, so new settings wait.
+    /// True while an upgraded agent is unconfirmed. A restart would count as its failure, so new settings wait.
     pub on_trial: watch::Sender<bool>,
 }
 

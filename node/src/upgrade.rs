@@ -29,7 +29,7 @@ use crate::settings::SettingsFeature;
 
 pub use clustermesh_node_core::upgrade::Watch;
 
-/// An agent on trial looks this often for the watchdog's verdict.
+/// An unconfirmed agent looks this often for the watchdog's verdict.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Reports a machine's program, and carries out orders.

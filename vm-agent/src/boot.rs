@@ -58,7 +58,7 @@ pub fn install(program: &Path, config: &Path) -> anyhow::Result<()> {
     fs::write(GUARD_FILE, guard_unit(program, config))
         .with_context(|| format!("cannot write {GUARD_FILE}"))?;
     symlink(GUARD_FILE, GUARD_LINK).with_context(|| format!("cannot write {GUARD_LINK}"))?;
-    // The folder comes with systemd-networkd, which does not run as root.
+    // The directory comes with systemd-networkd, which does not run as root.
     let readable = || fs::set_permissions(NETWORK_FILE, fs::Permissions::from_mode(0o644));
     match fs::write(NETWORK_FILE, NETWORK_TEXT).and_then(|()| readable()) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),

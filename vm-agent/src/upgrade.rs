@@ -66,7 +66,7 @@ fn run(program: &Path) -> anyhow::Result<()> {
     Err(error).with_context(|| format!("cannot run {}", program.display()))
 }
 
-/// Watches the agent on trial. If that fails, it brings the previous one back.
+/// Watches the unconfirmed agent. If that fails, it brings the previous one back.
 ///
 /// # Errors
 /// The verdict cannot be stored, or the previous agent cannot be started.

@@ -1,4 +1,4 @@
-//! The forwarder's ways out: raw sockets, a stream to each replica, and the nodes that relay. Also this node's public endpoints.
+//! The forwarder's transports: raw sockets, a stream to each replica, and the nodes that relay. Also this node's public endpoints.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

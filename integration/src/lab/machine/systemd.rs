@@ -16,7 +16,7 @@ use crate::wait::WAIT;
 /// Longest time until systemd answers.
 const BOOT_SECONDS_MAX: u64 = 60;
 
-/// Makes the root folder at the first boot, and becomes its first process. Arguments: folder of the disk, host name, folder of
+/// Makes the root directory at the first boot, and becomes its first process. Arguments: directory of the disk, host name, directory of
 /// the lab's tools.
 const SET_UP: &str = r#"
 set -eu

@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 
 use super::moved_server::STOP;
 
-/// Leaves files, but no process, device or kernel program. `uninstall` alone would also delete the cached records.
+/// Leaves files, but no process, device or eBPF program. `uninstall` alone would also delete the cached records.
 const REBOOT: &str = "set -e; cp -a /var/lib/clustermesh/vm /tmp/disk
     /lab/clustermesh-node --config /etc/clustermesh/vm.toml uninstall
     cp -a /tmp/disk/. /var/lib/clustermesh/vm; rm -r /run/clustermesh";

@@ -295,7 +295,7 @@ async fn machines_without_a_direct_way_use_a_relay_until_there_is_one() {
     until_both_reach(&web, &machines[1], addresses[1]).await;
     a.restart_server().await.unwrap();
 
-    // Datagrams pass now, and the relay ends. Probes find the direct way.
+    // Datagrams pass now, and the relay ends. Probes find the direct path.
     nats[1].open().await.unwrap();
     let node = lab.cluster_mut(0).node_mut(0);
     node.stop_agent(Signal::SIGTERM).await.unwrap();

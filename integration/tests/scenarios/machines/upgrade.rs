@@ -23,7 +23,7 @@ pub(super) const BROKEN: &str = "#!/bin/sh\ncase \"$*\" in *run) exit 64 ;; esac
 const HANGS: &str = "#!/bin/sh\ncase \"$*\" in *run) exec sleep 600 ;; esac\n";
 /// Prints the files of the agent and its helpers.
 const RUNNING: &str = "for pid in $(cat /sys/fs/cgroup/cgroup.procs); do readlink /proc/$pid/exe; done | grep clustermesh-vm";
-/// Ends the watchdog and the agent on trial at once, as a power cut does.
+/// Ends the watchdog and the unconfirmed agent at once, as a power cut does.
 const POWER_CUT: &str = "for pid in $(cat /sys/fs/cgroup/cgroup.procs); do \
                          ! grep -qsxz 'watch-upgrade' /proc/$pid/cmdline || kill -KILL $pid; done; \
                          kill -KILL $(cat /run/clustermesh-vm.pid)";

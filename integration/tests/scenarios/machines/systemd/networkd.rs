@@ -198,7 +198,7 @@ async fn a_vm_keeps_traffic_names_and_secrets_through_restarts_and_a_reboot() ->
 
         machine.paste("clustermesh-vm leave").await?;
         let mut changes = machine.changes_since(&before).await?;
-        // Each start of a unit has a folder of its own.
+        // Each start of a unit has a directory of its own.
         changes.retain(|change| !change.contains("/var/tmp/systemd-private-"));
         ensure!(changes.is_empty(), "{changes:#?}");
         let after = machine.paste(OF_SYSTEMD).await?;
