@@ -1,5 +1,6 @@
 //! `etcdserverpb.Watch`: many watches on one stream.
 
+mod compress;
 mod message;
 mod stream;
 mod task;
@@ -13,6 +14,7 @@ use clustermesh_api::etcd::rpc::WatchRequest;
 use clustermesh_api::etcd::rpc::watch_server::SERVICE_NAME;
 use clustermesh_process::Drain;
 use futures_util::future::BoxFuture;
+use hyper::body::Body as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
@@ -94,10 +96,17 @@ impl tower::Service<http::Request<Body>> for WatchService {
         let mut grpc = Grpc::new(WatchCodec)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(usize::MAX)
-            .accept_compressed(CompressionEncoding::Gzip)
-            // Only for clients that take it, as peers do; the others get what etcd sends.
-            .send_compressed(CompressionEncoding::Zstd);
-        Box::pin(async move { Ok(grpc.streaming(service, request).await) })
+            .accept_compressed(CompressionEncoding::Gzip);
+        Box::pin(async move {
+            let compresses = compress::is_accepted(request.headers());
+            let response = grpc.streaming(service, request).await;
+            // A refusal has no body, and must keep its status in the headers.
+            Ok(if compresses && !response.body().is_end_stream() {
+                compress::large_messages(response)
+            } else {
+                response
+            })
+        })
     }
 }
 
