@@ -13,7 +13,6 @@ use clustermesh_api::v1::history_server::HistoryServer;
 use clustermesh_history::backup::RESTORED;
 use clustermesh_history::{Feed, Journal};
 use clustermesh_process::TaskGroup;
-use clustermesh_process::tick::tick;
 use clustermesh_raft::{OnApply, wall_clock};
 use tonic::Status;
 use tonic::service::RoutesBuilder;
@@ -151,8 +150,9 @@ async fn keep_writing(history: History, store: Store, restored: PathBuf) {
             (!journal.is_failing()).then(|| std::fs::remove_file(restored))
         })
         .await;
+    let mut changes = store.changes(WRITE_INTERVAL);
     loop {
-        tick(WRITE_INTERVAL).await;
+        changes.due().await;
         history.write(&store).await;
     }
 }

@@ -124,7 +124,8 @@ async fn follow_file(current: watch::Sender<Arc<Config>>, metrics: ControllerMet
     let (mut seen, mut applied, mut last) = (None, None, LastFault::default());
     loop {
         tick(LOOK_INTERVAL).await;
-        let found = tokio::fs::metadata(&file).await.ok();
+        // Waking a blocking thread would cost more than this call.
+        let found = std::fs::metadata(&file).ok();
         let stamp = found.map(|found| (found.modified().ok(), found.len()));
         // A file that is being written may lack peers, so it must be the same twice.
         let is_settled = std::mem::replace(&mut seen, stamp) == stamp;

@@ -3,23 +3,26 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_ca::{Authority, Bundle, Certificate, Pair};
 use clustermesh_client::trust::{check_replaceable, read, replace, replace_certificate};
 use clustermesh_mesh::trust::{Orders, Rotation, Seen, Skip, Stage};
-use clustermesh_process::tick::tick;
+use clustermesh_process::tick::{coming_tick, tick};
 use clustermesh_process::{LastFault, TlsPaths};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::{load_authority, now_seconds};
 use crate::config::Config;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+/// Unchanged files are read this often, because certificates age.
+const READ_INTERVAL: Duration = Duration::from_secs(4);
 /// See [`Files::is_stored`].
 const STORED: &str = "stored";
 
@@ -112,10 +115,32 @@ impl Files {
             .all(|path| check_replaceable(path).is_ok())
     }
 
+    fn stamps(&self) -> Vec<Option<(SystemTime, u64)>> {
+        let own = self.own.iter().flat_map(|paths| [&paths.ca, &paths.cert]);
+        let stamp = |path| {
+            let file = std::fs::metadata(path).ok()?;
+            Some((file.modified().ok()?, file.len()))
+        };
+        Vec::from_iter(own.chain(self.signing.iter().flatten()).map(stamp))
+    }
+
+    fn has_work(&self) -> bool {
+        let progress = self.progress.lock();
+        let is_done =
+            |orders: &Orders| orders.generation == progress.applied && !orders.is_pending();
+        progress.fault.is_some() || !progress.orders.as_ref().is_some_and(is_done)
+    }
+
     /// Never returns.
     pub async fn keep(self: Arc<Self>) {
+        let (mut seen, mut due) = (Vec::new(), Instant::now());
         loop {
             tick(LOOK_INTERVAL).await;
+            let stamps = self.stamps();
+            if stamps == seen && Instant::now() < due && !self.has_work() {
+                continue;
+            }
+            (seen, due) = (stamps, coming_tick(READ_INTERVAL));
             let files = Arc::clone(&self);
             if let Err(error) = tokio::task::spawn_blocking(move || files.look()).await
                 && let Ok(panic) = error.try_into_panic()
