@@ -8,7 +8,7 @@ use clustermesh_netlink::{self as netlink, NetlinkError};
 use clustermesh_process::step::{Purpose, Step};
 use rtnetlink::Handle;
 
-use crate::{Gateway, every};
+use crate::{Gateway, every, pace};
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
 
@@ -26,7 +26,12 @@ pub async fn run(gateway: &Gateway, netlink: &Handle) {
             Ok(()) = duties.changed() => {}
         }
         let (mut found, mut failed) = (BTreeMap::new(), None);
-        for device in gateway.agent.state().devices {
+        let devices = gateway.agent.state().devices;
+        pace(
+            &mut polls,
+            gateway.is_gateway() != Some(false) || !devices.is_empty(),
+        );
+        for device in devices {
             match first_addresses(netlink, &device).await {
                 Ok(addresses) => drop(found.insert(device, addresses)),
                 // Its last known addresses stay in use.

@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use clustermesh_ebpf::Maps;
 use clustermesh_process::step::{Purpose, Step};
+use clustermesh_process::tick::coming_tick;
 use clustermesh_process::{ClientTls, Drain, ServerTls, Tasks, TlsPaths};
 use rtnetlink::Handle;
 use tokio::sync::watch;
@@ -185,6 +186,13 @@ fn spawn_until_drain(
             () = held.draining() => {}
         }
     });
+}
+
+/// Sets the next tick after a pass. A node that is no gateway has only a slow backstop, and wakes for a new duty.
+fn pace(ticks: &mut Interval, is_needed: bool) {
+    const BACKSTOP: Duration = Duration::from_secs(10);
+    let period = if is_needed { ticks.period() } else { BACKSTOP };
+    ticks.reset_at(coming_tick(period));
 }
 
 /// Returns a timer that ticks at once, and does not catch up on missed ticks.

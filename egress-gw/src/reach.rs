@@ -31,7 +31,7 @@ type Check = (Option<IpAddr>, SocketAddr);
 
 /// Reports the policies whose destinations are unreachable, with the reasons. Does not end.
 pub(crate) async fn run(
-    duties: watch::Receiver<Option<Duty>>,
+    mut duties: watch::Receiver<Option<Duty>>,
     publish: watch::Sender<BTreeMap<String, String>>,
     handle: &Handle,
 ) {
@@ -56,6 +56,12 @@ pub(crate) async fn run(
         }
         ledger.note(outcomes.into_iter());
         publish.send_if_modified(|held| std::mem::replace(held, ledger.lost()) != *held);
+        if duty.policies.is_empty() {
+            let has_policies =
+                |duty: &Option<Duty>| duty.iter().any(|duty| !duty.policies.is_empty());
+            // The agent owns the sender, so the channel stays open.
+            drop(duties.wait_for(has_policies).await);
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use crate::floating::{Addresses, Missing};
 use crate::past::Past;
 use crate::rules::{self, STANDBY, TABLE, Table};
-use crate::{Agent, Duty, Faults, Gateway, Needs, Numbers, every};
+use crate::{Agent, Duty, Faults, Gateway, Needs, Numbers, every, pace};
 
 /// Pause between two checks of the table. A firewall that reloads its rules may remove those of others.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -62,6 +62,11 @@ pub async fn run(
             },
         };
         faults.past = past.note(&duty, &faults.policies, Instant::now());
+        let holds_addresses = !gateway.agent.state().taken.is_empty();
+        pace(
+            &mut checks,
+            duty.is_gateway || holds_addresses || faults != Faults::default(),
+        );
         if faults == last {
             continue;
         }
