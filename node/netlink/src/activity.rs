@@ -1,4 +1,4 @@
-//! Cheap questions for a thread that polls: has anything happened? They parse nothing, and their cost does not grow with the host.
+//! A cheap question for a thread that polls: has anything happened? It parses nothing, and its cost does not grow with the host.
 
 use std::io;
 
@@ -23,13 +23,6 @@ const GROUPS: [u32; 10] = [
 ];
 /// Limit of notifications that one call discards. The socket's buffer holds fewer.
 const DISCARDED_MAX: usize = 1_024;
-/// `RTM_GETSTATS`, which `libc` lacks for musl.
-const GET_STATS: u16 = 94;
-/// `IFLA_STATS_LINK_64`. Its value begins with the received and the sent packets.
-const LINK_STATS: u16 = 1;
-const PACKET_COUNTERS_BYTES: usize = 16;
-/// Size of `if_stats_msg`.
-const STATS_HEADER_BYTES: usize = 12;
 
 /// Notices changes of the network configuration in the namespace of the thread that has opened it.
 #[derive(Debug)]
@@ -86,28 +79,6 @@ impl HostActivity {
     }
 }
 
-/// Reads the packet counters of interfaces.
-#[derive(Debug, Default)]
-pub struct PacketCounters(Option<Socket>);
-
-impl PacketCounters {
-    /// Returns a value that changes with each packet through that interface; `None` if there is no such interface.
-    pub fn read(&mut self, ifindex: u32) -> Option<u128> {
-        let socket = self.0.take().or_else(|| raw::open(NETLINK_ROUTE).ok())?;
-        let request = [0, ifindex, 1 << (LINK_STATS - 1)].map(u32::to_ne_bytes);
-        let mut found = None;
-        let note = |body: &[u8]| {
-            let attributes = body.get(STATS_HEADER_BYTES..).unwrap_or_default();
-            let counters = raw::find(attributes, LINK_STATS);
-            let packets = counters.and_then(|all| all.get(..PACKET_COUNTERS_BYTES));
-            found = raw::number(packets, u128::from_ne_bytes);
-        };
-        raw::ask(&socket, GET_STATS, 0, request.as_flattened(), note).ok()?;
-        self.0 = Some(socket);
-        found
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -129,24 +100,6 @@ mod tests {
                 .await
                 .unwrap();
             assert!(activity.has_changed());
-        });
-    }
-
-    #[test]
-    fn a_packet_changes_the_counters_of_its_interface() {
-        in_own_namespace(async {
-            set_link(&connect().unwrap(), 1, 1_500, false)
-                .await
-                .unwrap();
-            let mut counters = PacketCounters::default();
-            let before = counters.read(1).unwrap();
-            assert_eq!(
-                (counters.read(9_999), counters.read(1)),
-                (None, Some(before))
-            );
-            let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-            socket.send_to(b"x", socket.local_addr().unwrap()).unwrap();
-            assert_ne!(counters.read(1).unwrap(), before);
         });
     }
 }

@@ -27,7 +27,7 @@ mod transparent;
 
 use std::io;
 
-pub use activity::{HostActivity, PacketCounters};
+pub use activity::HostActivity;
 pub use changes::{address_changes, changes, changes_by_others};
 pub use conntrack::{
     Original, Originals, Tracked, Translation, Translations, UdpFlows, forget_connections,

@@ -1,7 +1,6 @@
 //! Keeps keys and devices in step with the records, in rounds. A failed step is tried again in the next round.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use clustermesh_api::v1::EncryptionReport;
@@ -24,11 +23,10 @@ use super::change::KeyChange;
 use super::devices::{Encryption, OpenDevice, SILENT_MAX, name_of};
 use super::nat_endpoints::NatEndpoints;
 use super::{EncryptionFeature, conditions, link, peers};
-use crate::base::{polls, ticks};
+use crate::base::ticks;
 use crate::contract::inputs::Input;
-use crate::netlink::PacketCounters;
 
-/// Interval of rounds while packets pass or anything changes, and while neither is the case.
+/// Interval of rounds while a node is in use or anything changes, and while neither is the case.
 const POLL_EVERY: Duration = Duration::from_secs(1);
 const QUIET_POLL_EVERY: Duration = Duration::from_secs(5);
 /// A large mesh spends one part in so many of its time on reading the devices: the kernel's can only list all peers.
@@ -56,10 +54,8 @@ pub async fn run(
     drain: Drain,
 ) {
     let mut underlay = feature.node.signals.underlay.subscribe();
-    let (ifindex, has_traffic) = traffic_check();
-    let mut polls = ticks::after_changes(POLL_EVERY)
-        .with_backstop(QUIET_POLL_EVERY)
-        .or_if(POLL_EVERY, has_traffic);
+    let mut active = feature.node.signals.active_nodes.subscribe();
+    let mut polls = ticks::after_changes(POLL_EVERY).with_backstop(QUIET_POLL_EVERY);
     let changed = feature.signals.changed.clone();
     let mut task = Task {
         change: KeyChange::new(feature.node.clone(), Arc::clone(&encryption), changed),
@@ -89,6 +85,10 @@ pub async fn run(
                 false
             }
             Ok(()) = underlay.changed() => true,
+            Ok(()) = active.changed() => {
+                polls.stay_awake_if(task.needs_readings());
+                continue;
+            }
             () = drain.draining() => return,
         };
         let checks = is_tick || task.seen.is_none() || task.has_failed;
@@ -98,21 +98,8 @@ pub async fn run(
             task.find_conditions();
             task.report_to_server();
         }
-        let ifindexes = task.encryption.ifindexes();
-        ifindex.store(
-            ifindexes.first().copied().unwrap_or_default(),
-            Ordering::Relaxed,
-        );
-        polls.stay_awake_if(ifindexes.len() > 1 || task.needs_readings());
+        polls.stay_awake_if(task.needs_readings());
     }
-}
-
-/// Returns the place for a device's index, and a check that is true if packets have passed that device.
-fn traffic_check() -> (Arc<AtomicU32>, impl FnMut() -> bool + Send + 'static) {
-    let (ifindex, mut counters) = (Arc::<AtomicU32>::default(), PacketCounters::default());
-    let present = Arc::clone(&ifindex);
-    let read = move || counters.read(present.load(Ordering::Relaxed));
-    (ifindex, polls::changes_of(read))
 }
 
 /// The only task that changes the devices, apart from the endpoints that `paths` chooses.
@@ -141,10 +128,17 @@ struct Task {
 }
 
 impl Task {
-    /// Returns whether the devices must be read although no packets pass them.
+    /// Returns whether the devices must be read often. The slow probes of resting nodes call for no readings.
     fn needs_readings(&self) -> bool {
-        let is_connected = *self.feature.node.signals.connected.borrow();
-        self.has_failed || !is_connected || !self.watched.is_empty() || self.restarts.has_suspects()
+        let signals = &self.feature.node.signals;
+        let active = signals.active_nodes.borrow();
+        let is_used = active.as_ref().is_none_or(|active| !active.is_empty());
+        drop(active);
+        is_used
+            || self.has_failed
+            || !*signals.connected.borrow()
+            || self.encryption.ifindexes().len() > 1
+            || self.restarts.has_suspects()
     }
 
     fn note_fault(&mut self, outcome: anyhow::Result<()>) {
