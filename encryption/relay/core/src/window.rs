@@ -11,6 +11,8 @@ const QUEUE_FOR: Duration = Duration::from_millis(50);
 const LIMIT_BYTES_MIN: u64 = 128 << 10;
 const MARKS_PER_LIMIT: u64 = 8;
 const MARKS_MAX: usize = 64;
+/// After such a pause the queues are empty, so the next echo shows the path's own round trip. The route may have changed.
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// The sender's side of one connection.
 #[derive(Debug, Default)]
@@ -21,6 +23,9 @@ pub struct Window {
     marks: VecDeque<(u64, Duration)>,
     arrived_bytes: u64,
     round_trip: Option<Duration>,
+    /// The time of the last mark, and the first mark after a pause.
+    marked_at: Duration,
+    mark_after_pause: u64,
     /// The start of this measurement, and `arrived_bytes` at that time.
     period: (Duration, u64),
     /// The results of the last two measurements. The larger counts, because a retransmission delays all echoes.
@@ -33,7 +38,7 @@ impl Window {
         last.max(before).max(LIMIT_BYTES_MIN)
     }
 
-    /// The shortest round trip so far; `None` before the first echo.
+    /// The shortest round trip since the last pause; `None` before the first echo.
     #[must_use]
     pub const fn round_trip(&self) -> Option<Duration> {
         self.round_trip
@@ -52,6 +57,9 @@ impl Window {
             return 0;
         }
         self.next_mark = self.sent_bytes + self.limit_bytes() / MARKS_PER_LIMIT;
+        if now >= std::mem::replace(&mut self.marked_at, now) + PAUSE && self.marks.is_empty() {
+            self.mark_after_pause = self.sent_bytes;
+        }
         self.marks.push_back((self.sent_bytes, now));
         self.sent_bytes
     }
@@ -62,8 +70,10 @@ impl Window {
             return;
         };
         let sample = now.saturating_sub(self.marks[place].1);
+        let is_first = self.marks[0].0 == self.mark_after_pause;
         self.marks.drain(..=place);
-        let round_trip = self.round_trip.map_or(sample, |known| known.min(sample));
+        let known = self.round_trip.filter(|_| !is_first);
+        let round_trip = known.map_or(sample, |known| known.min(sample));
         (self.arrived_bytes, self.round_trip) = (echo, Some(round_trip));
         let (wanted, lasted) = (
             2 * round_trip + QUEUE_FOR,
@@ -93,6 +103,20 @@ mod tests {
             window.send(BATCH_BYTES, Duration::ZERO);
         }
         assert_eq!((window.marks.len(), window.round_trip()), (MARKS_MAX, None));
+    }
+
+    #[test]
+    fn a_longer_round_trip_counts_after_a_pause_but_not_under_load() {
+        let mut window = Window::default();
+        let mut round_trip_ms = |sent_ms: u64, echo_ms: u64| {
+            let mark = window.send(1 << 20, Duration::from_millis(sent_ms));
+            window.hear(mark, Duration::from_millis(echo_ms));
+            window.round_trip().unwrap().as_millis()
+        };
+        assert_eq!(round_trip_ms(0, 1), 1);
+        assert_eq!(round_trip_ms(10, 50), 1);
+        assert_eq!(round_trip_ms(2_000, 2_060), 60);
+        assert_eq!(round_trip_ms(2_060, 2_100), 40);
     }
 
     proptest! {
