@@ -52,11 +52,11 @@ impl Daemons {
         times.sum()
     }
 
-    /// Their proportional set size, MiB. A page that several processes map counts once.
-    pub(crate) fn pss_mib(&self) -> Result<f64> {
+    /// Their proportional set size, or the part of it in that `line` of `smaps_rollup`, MiB. A page that several processes map counts once.
+    pub(crate) fn pss_mib(&self, line: &str) -> Result<f64> {
         let sizes = self.0.iter().map(|pid| -> Result<f64> {
             let rollup = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
-            Ok(f64::from(field(&rollup, "Pss:").context("no Pss in smaps_rollup")?) / 1024.0)
+            Ok(f64::from(field(&rollup, line).context("no Pss in smaps_rollup")?) / 1024.0)
         });
         sizes.sum()
     }

@@ -12,10 +12,10 @@ use crate::nebula::{Nebula, Plan};
 use crate::paired::against;
 
 /// Rows of this module.
-pub(super) const IDS: [&str; 3] = ["vm-cpu", "vm-memory", "vm-maps"];
+pub(super) const IDS: [&str; 4] = ["vm-cpu", "vm-memory", "vm-maps", "vm-anonymous"];
 
 /// Each VM encrypts, is a backend, and has answered a client. It has downloaded its own agent, so VMs share none of its pages.
-pub(super) async fn rows(lab: &mut Lab, progress: &dyn Fn(&str)) -> Result<[Figure; 3]> {
+pub(super) async fn rows(lab: &mut Lab, progress: &dyn Fn(&str)) -> Result<[Figure; 4]> {
     lab.start().await?;
     lab.cluster_mut(0).open_enrolment().await?;
     let cluster = lab.cluster(0);
@@ -43,17 +43,18 @@ pub(super) async fn rows(lab: &mut Lab, progress: &dyn Fn(&str)) -> Result<[Figu
     hosts.extend(nebula.pids().into_iter().map(Daemons::one));
     let busy = busy_percent(&hosts).await?;
     let (our_busy, their_busy) = busy.split_at(MACHINES);
-    let (mut memory, mut maps) = (Series::new(), Series::new());
+    let [mut memory, mut maps, mut anonymous] = [(); 3].map(|()| Series::new());
     for host in hosts.iter().take(MACHINES) {
         let maps_mib = host.maps_mib()?;
-        memory.push(host.pss_mib()? + maps_mib);
+        memory.push(host.pss_mib("Pss:")? + maps_mib);
+        anonymous.push(host.pss_mib("Pss_Anon:")?);
         maps.push(maps_mib);
     }
     // All Nebulas map one file. On a host of its own, the PSS of the one process is its resident size.
     let theirs = nebula.pids().into_iter().map(resident_mib);
     let theirs: Series = theirs.collect::<Result<_>>()?;
     let named = |id, row, unit| Named { id, row, unit };
-    let [cpu, all, of_maps] = IDS;
+    let [cpu, all, of_maps, of_heaps] = IDS;
     Ok([
         against(
             named(
@@ -80,6 +81,11 @@ pub(super) async fn rows(lab: &mut Lab, progress: &dyn Fn(&str)) -> Result<[Figu
         alone(
             named(of_maps, "the maps alone", "MiB"),
             &maps,
+            Target::Report,
+        ),
+        alone(
+            named(of_heaps, "the processes' anonymous memory alone", "MiB"),
+            &anonymous,
             Target::Report,
         ),
     ])
