@@ -1,5 +1,7 @@
 //! The cost of an idle VM, beside Nebula on the same VM.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use clustermesh_integration::compare::{Figure, Named, Series, Target, alone};
 use clustermesh_integration::lab::Lab;
@@ -10,6 +12,8 @@ use crate::cpu::resident_mib;
 use crate::footprint::{Daemons, IDLE_AFTER, busy_percent};
 use crate::nebula::{Nebula, Plan};
 use crate::paired::against;
+
+const NEBULA_IDLE_AFTER: Duration = Duration::from_secs(30);
 
 /// Rows of this module.
 pub(super) const IDS: [&str; 4] = ["vm-cpu", "vm-memory", "vm-maps", "vm-anonymous"];
@@ -35,21 +39,24 @@ pub(super) async fn rows(lab: &mut Lab, progress: &dyn Fn(&str)) -> Result<[Figu
         hosts: &netns,
         relays: false,
     };
-    let nebula = Nebula::start(lab.folder(), plan).await?;
     progress("the machines are idle for three minutes");
     tokio::time::sleep(IDLE_AFTER).await;
     let hosts = netns.iter().map(|netns| Daemons::in_netns(netns));
-    let mut hosts: Vec<Daemons> = hosts.collect::<Result<_>>()?;
-    hosts.extend(nebula.pids().into_iter().map(Daemons::one));
-    let busy = busy_percent(&hosts).await?;
-    let (our_busy, their_busy) = busy.split_at(MACHINES);
+    let hosts: Vec<Daemons> = hosts.collect::<Result<_>>()?;
+    let our_busy = busy_percent(&hosts).await?;
     let [mut memory, mut maps, mut anonymous] = [(); 3].map(|()| Series::new());
-    for host in hosts.iter().take(MACHINES) {
+    for host in &hosts {
         let maps_mib = host.maps_mib()?;
         memory.push(host.pss_mib("Pss:")? + maps_mib);
         anonymous.push(host.pss_mib("Pss_Anon:")?);
         maps.push(maps_mib);
     }
+    // Not earlier: the agents would take Nebula's keepalives for traffic, and probe their destinations at the full rate.
+    progress("Nebula is idle on the same machines for a minute and a half");
+    let nebula = Nebula::start(lab.folder(), plan).await?;
+    tokio::time::sleep(NEBULA_IDLE_AFTER).await;
+    let nebulas = Vec::from_iter(nebula.pids().into_iter().map(Daemons::one));
+    let their_busy = busy_percent(&nebulas).await?;
     // All Nebulas map one file. On a host of its own, the PSS of the one process is its resident size.
     let theirs = nebula.pids().into_iter().map(resident_mib);
     let theirs: Series = theirs.collect::<Result<_>>()?;
@@ -62,9 +69,9 @@ pub(super) async fn rows(lab: &mut Lab, progress: &dyn Fn(&str)) -> Result<[Figu
                 "processor time of all processes of an idle VM",
                 "% of a core",
             ),
-            our_busy,
+            &our_busy,
             "Nebula",
-            their_busy,
+            &their_busy,
             Target::AtMost(0.2),
         ),
         against(
