@@ -341,6 +341,16 @@ impl Encryption {
         Ok(())
     }
 
+    /// Gives a new device the paths that are known to work. A handshake on any other one is lost for five seconds.
+    fn keep_paths(&self, peers: &mut [PeerConfig]) {
+        let paths = &self.lock().report.paths;
+        for peer in peers {
+            let path = paths.get(&peer.public_key);
+            let working = path.filter(|path| !path.kind.is_empty());
+            peer.endpoint = working.map(|path| path.endpoint).or(peer.endpoint);
+        }
+    }
+
     /// Reads the state of all peers, or only of those with recent traffic. The report keeps an idle peer if it `is_watched`.
     pub(super) fn poll(
         &self,
@@ -437,7 +447,7 @@ impl Encryption {
             let mut actual = described.config;
             let held = actual.peers.iter().map(|peer| peer.public_key);
             let known: HashMap<PublicKey, PeerStatus> = held.zip(described.peers).collect();
-            let peers: Vec<PeerConfig> = peers_of_device(open.key.epoch, &epochs, wanted)
+            let mut peers: Vec<PeerConfig> = peers_of_device(open.key.epoch, &epochs, wanted)
                 .map(|peer| {
                     let keepalive_seconds = peers::keepalive_seconds(peer, chosen_seconds);
                     let key = PublicKey(peer.key.key);
@@ -458,6 +468,7 @@ impl Encryption {
             // The device is new and has no sessions. Without a greeting, peers would continue for a while with the
             // sessions of the one before.
             if known.is_empty() {
+                self.keep_paths(&mut peers);
                 let talking = self.talking();
                 let greeted = peers
                     .iter()

@@ -2,19 +2,20 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_integration::lab::host::{command_in, ip_batch, run};
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
+use clustermesh_integration::promise;
 use clustermesh_integration::scenario::behind_nat::{
     ENTRY, add_paths, balance, config, freeze_each_relay, lose, move_to, nft, start, until_path,
     until_two_links, use_cubic, wan_hides_pings,
 };
 use clustermesh_integration::scenario::encrypted::{
-    PORT, Streams, all_backends_answer, all_reach_all, pods, serve, until_epoch,
+    PORT, Streams, all_backends_answer, all_reach_all, kill_device, pods, serve, until_epoch,
     until_first_reaches_all,
 };
 use clustermesh_integration::scenario::{NAMESPACE, WAIT_SECONDS, until, workload};
@@ -144,6 +145,25 @@ async fn a_new_forwarder_and_a_new_device_take_over_without_the_agent() -> Resul
         .await?;
         until_first_reaches_all(&pods).await?;
         streams.finish().await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_successor_of_a_killed_device_greets_through_the_relay() -> Result<()> {
+    let config = LabConfig {
+        encryption: "backend = \"userspace\"\nmode = \"inter-cluster\"",
+        ..config(1)?
+    };
+    Lab::within(config, async |lab| {
+        start(lab).await?;
+        let (pods, _servers) = pods(lab).await?;
+        until_first_reaches_all(&pods).await?;
+        let begun = Instant::now();
+        kill_device(lab.cluster(1).node(0)).await?;
+        until_first_reaches_all(&pods).await?;
+        // WireGuard repeats a lost handshake after five seconds.
+        promise::check("pause of the pair", promise::ms(begun.elapsed()), 4_500)
     })
     .await
 }
