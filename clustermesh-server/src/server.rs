@@ -213,7 +213,7 @@ impl Server {
             statuses,
             copy,
         );
-        tasks.spawn("open-calls", services.clone().check_open_calls());
+        tasks.spawn("open-calls", services.check_open_calls());
         let port = ClientPort::bind(
             config.listen_client,
             config.listen_client_clear,

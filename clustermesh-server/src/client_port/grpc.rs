@@ -71,14 +71,18 @@ impl Services {
     }
 
     /// Ends the open calls whose conditions fail. It sleeps while there are none. Never returns.
-    pub async fn check_open_calls(self) {
-        loop {
-            self.open.first.notified().await;
-            let mut changes = ChangedKeys::default();
+    pub fn check_open_calls(&self) -> impl Future<Output = ()> + use<> {
+        // The routes hold the drain, which would then last until its deadline.
+        let (open, store) = (self.open.clone(), self.store.clone());
+        async move {
             loop {
-                tick(CHECK_INTERVAL).await;
-                if !self.open.check(&self.store, &mut changes) {
-                    break;
+                open.first.notified().await;
+                let mut changes = ChangedKeys::default();
+                loop {
+                    tick(CHECK_INTERVAL).await;
+                    if !open.check(&store, &mut changes) {
+                        break;
+                    }
                 }
             }
         }

@@ -87,6 +87,11 @@ async fn sigterm_drains_open_streams_and_exits_0() {
     let mut cluster = Cluster::start(&pki, 1, &[]).await;
     cluster.stop().await;
     let config = cluster.configure(&pki);
+    // A task that holds the drain would otherwise only delay the exit until this deadline.
+    let text = std::fs::read_to_string(&config).unwrap();
+    assert!(text.contains("drain_seconds = 5\n"));
+    let text = text.replace("drain_seconds = 5\n", "drain_seconds = 3600\n");
+    std::fs::write(&config, text).unwrap();
     let mut server = start(&config);
     let agent = client(server.address, pki.issue("node", "c1", "w1"));
     let mut watch = agent.agent_watch(0, 0).await.unwrap();
