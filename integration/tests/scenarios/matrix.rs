@@ -10,6 +10,7 @@
 //! | `MATRIX_LAB="WireGuard Relay Silence(Far)"` | settings and failures of the ignored test `custom` |
 
 mod cells;
+mod connector;
 mod coverage;
 mod explain;
 mod failures;
@@ -54,7 +55,10 @@ labs! {
     steered_native: [Affinity, ActivePassive, Resets, NativeRouting, WireGuard, KubeProxyReplacement, Dsr, HostFirewall, Nat64], [Calm, Evacuated, Drilled, Silence(Far)];
     steered_chained: [Affinity, ActivePassive, Resets, Chaining, Relay, WireGuard, Overlap, Ipv6Only], [Calm, Evacuated, Drilled, Silence(Far)];
     nat_native: [VmBehindNat, Affinity, ActivePassive, Resets, NativeRouting, WireGuard, KubeProxyReplacement, Dsr, HostFirewall, Nat64], [Calm, Evacuated, Drilled, Silence(Far)];
-    nat_chained: [VmBehindNat, Affinity, Resets, Chaining, Relay, WireGuard, Overlap, Ipv6Only], [Calm, Evacuated, Drilled, Silence(Far)];
+    nat_chained: [VmBehindNat, Roster, Affinity, Resets, Chaining, Relay, WireGuard, Overlap, Ipv6Only], [Calm, Evacuated, Drilled, Silence(Far)];
+    roster_native: [Roster, NativeRouting, WireGuard, KubeProxyReplacement, Dsr, HostFirewall, Nat64], [Crash(Remote)];
+    connector_native: [Connector, NativeRouting, WireGuard, KubeProxyReplacement, Dsr, HostFirewall], [Crash(Far)];
+    connector_chained: [Connector, Roster, VmBehindNat, Affinity, ActivePassive, Resets, Chaining, Relay, WireGuard, Overlap], [Calm, Evacuated, Drilled, Silence(Far)];
 }
 
 #[tokio::test(flavor = "multi_thread")]

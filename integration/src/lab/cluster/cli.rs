@@ -58,10 +58,12 @@ impl Cluster {
     /// # Errors
     /// When it fails.
     pub async fn run_cli_with(&self, peer: &Self, arguments: &[&str]) -> Result<String> {
-        let pki = self.pki()?.join(&peer.name);
+        let pki = peer.pki()?.join(&peer.name);
         let mut command = self.cli(arguments)?;
         command
             .args(["--peer-endpoint", &peer.endpoints().join(",")])
+            .arg("--peer-ca")
+            .arg(peer.pki()?.join("ca.crt"))
             .arg("--peer-cert")
             .arg(pki.join("admin.crt"))
             .arg("--peer-key")

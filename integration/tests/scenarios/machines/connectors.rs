@@ -41,6 +41,7 @@ const POD: &str = "set -e; ln -s ../run /var/run
 pub struct Connector {
     machine: Machine,
     pub process: Process,
+    pub name: String,
     pub address: String,
 }
 
@@ -68,6 +69,7 @@ impl Connector {
         Self {
             process: Process::start(&name, &mut command, &log).unwrap(),
             address: node.underlay_addresses().0,
+            name,
             machine,
         }
     }

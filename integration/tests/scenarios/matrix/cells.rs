@@ -40,10 +40,14 @@ pub enum Feature {
     Drill,
     /// The VM is behind an IPv4 NAT that changes ports. It needs WireGuard. Such a lab has only the VM's cells.
     VmBehindNat,
+    /// Each cluster has a CA of its own, and joins by an invitation of `a`. It needs WireGuard.
+    Roster,
+    /// A third cluster has a connector in place of agents. It needs WireGuard. Such a lab has only the connector's cells.
+    Connector,
 }
 
 impl Feature {
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 27] = [
         WireGuard,
         NativeRouting,
         Chaining,
@@ -69,6 +73,8 @@ impl Feature {
         Evacuation,
         Drill,
         VmBehindNat,
+        Roster,
+        Connector,
     ];
 }
 
@@ -82,6 +88,8 @@ pub enum Place {
     Remote,
     /// A VM of cluster `a`.
     Machine,
+    /// Cluster `c`, which has a connector.
+    Third,
     Outside,
 }
 
@@ -89,7 +97,11 @@ pub const NODES: [Place; 3] = [Near, Far, Remote];
 
 impl Place {
     pub fn cluster(self) -> usize {
-        usize::from(self == Remote)
+        match self {
+            Remote => 1,
+            Self::Third => 2,
+            _ => 0,
+        }
     }
 
     /// Its index among the machines of its cluster.
@@ -140,6 +152,8 @@ pub const WORLD: End = end("world", Outside, &[]);
 pub const UNNAMED: End = end("unnamed", Outside, &[]);
 pub const NODE: End = end("node", Near, &[HostNetwork]);
 pub const VM: End = end("vm", Place::Machine, &[Friend, HttpIn, Permissive]);
+/// The application of cluster `c`. It calls imports, and serves the exports.
+pub const CONNECTOR: End = end("connector", Place::Third, &[]);
 /// A gateway without an identity pod.
 pub const INGRESS: End = end("ingress", Near, &[HostNetwork]);
 pub const IDENTITY_POD: End = end("edge", Near, &[Friend, Strict]);
@@ -148,7 +162,7 @@ pub const PLAIN: End = end("plain", Near, &[]);
 const NAMED: End = end("named", Near, &[Friend, Named]);
 const FULL: End = end("full", Near, &[Friend, Named, HttpOut, Strict]);
 
-pub const CLIENTS: [End; 11] = [
+pub const CLIENTS: [End; 12] = [
     PLAIN,
     NAMED,
     FULL,
@@ -160,6 +174,7 @@ pub const CLIENTS: [End; 11] = [
     NODE,
     VM,
     WORLD,
+    CONNECTOR,
 ];
 
 /// Each node has a pod of each.
@@ -172,7 +187,7 @@ pub const REPLICATED: [End; 4] = [
 
 pub fn servers() -> impl Iterator<Item = End> {
     let pods = REPLICATED.into_iter().flat_map(End::replicas);
-    pods.chain([VM, NODE.at(Far), WORLD, UNNAMED])
+    pods.chain([VM, NODE.at(Far), WORLD, UNNAMED, CONNECTOR])
 }
 
 pub fn pods() -> impl Iterator<Item = End> {
@@ -204,7 +219,7 @@ impl End {
     }
 
     pub fn is_workload(self) -> bool {
-        self.is_pod() || self == VM
+        self.is_pod() || [VM, CONNECTOR].contains(&self)
     }
 }
 
@@ -279,6 +294,10 @@ impl Cell {
         matches!(self.way, Way::Ingress | Way::Edge)
     }
 
+    pub fn has_connector(self) -> bool {
+        [self.client, self.server].contains(&CONNECTOR)
+    }
+
     /// Its Service leads to the server's replicas on all nodes.
     pub fn is_balanced(self) -> bool {
         self.failure.is_some() && self.server.is_pod()
@@ -332,9 +351,9 @@ impl Plan {
         if self.has(Chaining) { Remote } else { Far }
     }
 
-    /// The cells that run before any failure. Labs with affinity leave those to the others, which have no NAT.
+    /// The cells that run before any failure. Labs with affinity leave those to the others, which have neither NAT nor connector.
     pub fn swept(self) -> Vec<Cell> {
-        if self.has(Affinity) && !self.has(VmBehindNat) {
+        if self.has(Affinity) && !self.has(VmBehindNat) && !self.has(Connector) {
             Vec::new()
         } else {
             self.cells()
@@ -362,7 +381,10 @@ impl Plan {
             }
         }
         cells.retain(|&cell| self.has_way(cell) && self.has_family(cell) && has_message(cell));
-        cells.retain(|&cell| !self.has(VmBehindNat) || traverses_nat(cell));
+        cells.retain(|&cell| match self.has(Connector) {
+            true => crosses_connector(cell),
+            false => !cell.has_connector() && (!self.has(VmBehindNat) || traverses_nat(cell)),
+        });
         cells
     }
 
@@ -414,11 +436,23 @@ fn traverses_nat(cell: Cell) -> bool {
     cell.server == VM || cell.client == VM && (cell.server.is_pod() || leaves)
 }
 
+/// connectors.md, "Limits": only Services cross, and only by IPv4. The policies of `Named` clients name no DNS port of an export.
+fn crosses_connector(cell: Cell) -> bool {
+    if cell.client == CONNECTOR {
+        cell.way == Way::ClusterIp && cell.family == Family::V4 && cell.server.is_workload()
+    } else {
+        cell.server == CONNECTOR
+            && cell.way != Way::Address
+            && cell.family == Family::V4
+            && (cell.is_http() || !cell.client.has(Named))
+    }
+}
+
 fn has_message(cell: Cell) -> bool {
     let asks_dns = match cell.way {
         Way::ClusterIp => {
             cell.client.has(Named)
-                || cell.message == Message::DnsUdp && [PLAIN, VM].contains(&cell.client)
+                || cell.message == Message::DnsUdp && [PLAIN, VM, CONNECTOR].contains(&cell.client)
         }
         Way::ExternalIp => cell.client == WORLD && cell.message == Message::DnsUdp,
         _ => false,

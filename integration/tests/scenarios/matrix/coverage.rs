@@ -18,7 +18,7 @@ fn uses(plan: Plan, cell: Cell, promise: &Promise, feature: Feature) -> bool {
         Chaining => ends
             .iter()
             .any(|end| end.is_pod() && plan.is_chained(end.place)),
-        Overlap | Relay => plan.has(feature) && promise.crosses_clusters,
+        Overlap | Relay | Roster => plan.has(feature) && promise.crosses_clusters,
         RemoteCluster => promise.crosses_clusters,
         Nat64 => cell.family == Family::Translated,
         EgressGateway => promise.egress_gateway.is_some(),
@@ -30,11 +30,12 @@ fn uses(plan: Plan, cell: Cell, promise: &Promise, feature: Feature) -> bool {
             promise.is_rewritten
                 || cell.has_gateway() && cell.server.is_pod() && cell.client.is_pod()
         }
-        // No tunnel leads out of the mesh, but a strict client must get there.
+        // No tunnel leads out of the mesh, but a strict client must get there. The same holds for a connector.
         Mtls => {
-            promise.has_mtls
-                || promise.sender.has(Trait::Strict) && promise.egress_gateway.is_some()
+            let has_no_tunnel = promise.egress_gateway.is_some() || cell.has_connector();
+            promise.has_mtls || promise.sender.has(Trait::Strict) && has_no_tunnel
         }
+        Connector => cell.has_connector(),
         Vm => ends.contains(&VM),
         VmBehindNat => plan.has(feature) && ends.contains(&VM),
         Failover => cell.failure.is_some_and(|of| !of.is_steering()),
@@ -71,6 +72,8 @@ fn pairs(features: &[Feature]) -> impl Iterator<Item = [Feature; 2]> {
 fn untested(labs: &[Plan]) -> BTreeSet<[Feature; 2]> {
     let mut left = BTreeSet::from_iter(pairs(&Feature::ALL));
     left.retain(|pair| among(|part| pair.iter().any(|of| parts(*of).contains(&part))).count() == 0);
+    // connectors.md, "Limits": only Services cross, and only by IPv4. So no connection through a connector has one of these.
+    left.retain(|pair| !matches!(pair, [Ipv6Only | Nat64 | EgressGateway, Connector]));
     for &plan in labs {
         let failing = plan.failures.iter().flat_map(|of| survivors(plan, *of));
         for cell in failing.chain(plan.swept()) {

@@ -7,7 +7,7 @@ use clustermesh_integration::scenario::{NAMESPACE, until};
 use clustermesh_integration::traffic::requests::Message;
 use serde_json::Value;
 
-use super::cells::{Cell, Feature, NODE, Place, Plan, Trait, Way};
+use super::cells::{CONNECTOR, Cell, Feature, NODE, Place, Plan, Trait, Way};
 use super::oracle::{lost_sender, promise};
 use super::scene::Scene;
 use super::sweep::{Report, deleting};
@@ -36,7 +36,11 @@ pub async fn ask(scene: &Scene<'_>, cell: Cell, with_peer: bool) -> Result<Value
         "json",
     ];
     let home = cell.client.place.cluster();
-    let (own, peer) = (scene.lab.cluster(home), scene.lab.cluster(1 - home));
+    let other = match cell.server {
+        CONNECTOR => CONNECTOR.place.cluster(),
+        _ => 1 - home,
+    };
+    let (own, peer) = (scene.lab.cluster(home), scene.lab.cluster(other));
     let text = match with_peer {
         true => own.run_cli_with(peer, &arguments).await?,
         false => own.run_cli(&arguments).await?,
@@ -82,6 +86,8 @@ pub async fn check(scene: &Scene<'_>, cells: &[Cell], report: &mut Report) -> Re
         matches!(cell.way, Way::Address | Way::ClusterIp)
             && promise.exclusion.is_none()
             && promise.sender == cell.client
+            // The connector's clients are no workloads of the mesh.
+            && cell.client != CONNECTOR
     });
     for (index, cell) in known.step_by(STRIDE).enumerate() {
         let cell = if index % 3 == 0 { deleting(cell) } else { cell };

@@ -11,8 +11,9 @@ use serde_json::{Value, json};
 
 use super::cells::Trait::*;
 use super::cells::{
-    Cell, End, Family, Feature, IDENTITY_POD, NODE, Place, Plan, VM, WORLD, Way, pods,
+    CONNECTOR, Cell, End, Family, Feature, IDENTITY_POD, NODE, Place, Plan, VM, WORLD, Way, pods,
 };
+use super::connector::{self, EXPORTED_HTTP_PORTS};
 use super::oracle::survivors;
 
 pub const PLAIN_PORT: u16 = 80;
@@ -89,11 +90,16 @@ fn friends() -> Value {
     json!({"fromEndpoints": [{"matchLabels": {"friend": "true"}}]})
 }
 
-fn policy(end: End) -> Option<Value> {
-    let (mut web, mut dns) = (
-        ports(&[HTTP_PORT, IPV4_PORT], "TCP"),
-        ports(&[DNS_PORT, DNS_IPV4_PORT], "ANY"),
-    );
+fn http_ports(plan: Plan) -> Value {
+    let mut numbers = vec![HTTP_PORT, IPV4_PORT];
+    if plan.has(Feature::Connector) {
+        numbers.extend(EXPORTED_HTTP_PORTS);
+    }
+    ports(&numbers, "TCP")
+}
+
+fn policy(plan: Plan, end: End) -> Option<Value> {
+    let (mut web, mut dns) = (http_ports(plan), ports(&[DNS_PORT, DNS_IPV4_PORT], "ANY"));
     if end.has(HttpIn) || end.has(HttpOut) {
         web[0]["rules"] = json!({"http": [{"method": "GET"}]});
     }
@@ -124,7 +130,7 @@ pub fn policies(plan: Plan, cluster: usize) -> String {
     let hosts = json!({
         "nodeSelector": {},
         "ingress": [friends(), {"toPorts": ports(&[INGRESS_PORT, EDGE_PORT], "TCP")}],
-        "egress": [{"toPorts": ports(&[HTTP_PORT, IPV4_PORT], "TCP")}],
+        "egress": [{"toPorts": http_ports(plan)}],
     });
     let hosts = object("CiliumClusterwideNetworkPolicy", "hosts", hosts);
     // Guarded servers admit friends by Kubernetes' kind. It cannot name gateways, so Cilium's does that.
@@ -133,7 +139,7 @@ pub fn policies(plan: Plan, cluster: usize) -> String {
         "ingress": [{"from": [{"podSelector": {"matchLabels": {"friend": "true"}}}]}],
     });
     documents(
-        own.filter_map(policy)
+        own.filter_map(|end| policy(plan, end))
             .chain([object("NetworkPolicy", "guarded", guarded)])
             .chain(plan.has(Feature::HostFirewall).then_some(hosts)),
     )
@@ -187,10 +193,12 @@ pub fn target_port(cell: Cell) -> u16 {
 
 pub struct Service {
     pub name: String,
+    /// From 1.
+    pub number: u16,
     pub node_port: u16,
     pub external: [IpAddr; 2],
     /// One of the cells that use it.
-    cell: Cell,
+    pub cell: Cell,
 }
 
 impl Service {
@@ -201,6 +209,7 @@ impl Service {
         cells.dedup_by_key(|cell| service_name(*cell));
         let service = |(number, cell): (u16, Cell)| Self {
             name: service_name(cell),
+            number,
             node_port: EDGE_NODE_PORT + number,
             external: ["192.0.2.", "2001:db8:1::"]
                 .map(|start| format!("{start}{number}").parse().unwrap()),
@@ -247,7 +256,7 @@ impl Service {
         let [own, other] = [cluster, 1 - cluster].map(|index| ["a", "b"][index]);
         let mut affinity = "none";
         match cell.server.role {
-            _ if !plan.has(Feature::Affinity) => {}
+            _ if !plan.has(Feature::Affinity) || cell.server == CONNECTOR => {}
             _ if plan.has_active_cluster(cell) => {
                 spec["clusters"] = json!({"active": "a", "passive": ["b"]});
             }
@@ -269,6 +278,10 @@ impl Service {
 }
 
 pub fn services(plan: Plan, services: &[Service], cluster: usize) -> String {
+    if cluster == CONNECTOR.place.cluster() {
+        let manifest = |service| connector::manifest(plan, service);
+        return documents(services.iter().map(manifest));
+    }
     let (mut objects, mut rules) = (Vec::new(), Vec::new());
     for service in services {
         objects.push(service.manifest(plan, cluster));

@@ -9,7 +9,8 @@ use super::cells::Feature::*;
 use super::cells::Place::{Far, Near, Outside, Remote};
 use super::cells::Trait::*;
 use super::cells::{
-    Cell, End, Failure, Family, IDENTITY_POD, INGRESS, NODE, Place, Plan, UNNAMED, VM, WORLD, Way,
+    CONNECTOR, Cell, End, Failure, Family, IDENTITY_POD, INGRESS, NODE, Place, Plan, UNNAMED, VM,
+    WORLD, Way,
 };
 
 #[derive(Debug)]
@@ -93,7 +94,7 @@ pub fn promise(plan: Plan, cell: Cell) -> Promise {
         _ => Some(plan.egress_gateway()),
     };
     let last = egress_gateway.unwrap_or(server.place);
-    let crosses_clusters = (sender.place == Remote) != (last == Remote);
+    let crosses_clusters = sender.place.cluster() != last.cluster();
     // encryption.md: without `nodes`, hosts talk to each other in clear text.
     let is_between_hosts = !sender.is_pod() && server.has(HostNetwork);
     // vms.md, "Behind NAT": its traffic is encrypted whatever `mode` says.
@@ -126,6 +127,8 @@ pub fn promise(plan: Plan, cell: Cell) -> Promise {
 
 fn keeps_source(plan: Plan, cell: Cell, sender: End) -> bool {
     match cell.way {
+        // connectors.md, "Limits": all clients of an export come from the connectors' pods.
+        _ if cell.server == CONNECTOR => false,
         // nat64.md: the backend sees an alias.
         _ if cell.family == Family::Translated => false,
         // kube-proxy.md, "Traffic policies" and "Direct server return"
@@ -172,8 +175,10 @@ pub fn is_chosen(plan: Plan, cell: Cell, replica: End) -> bool {
         _ => cell.client.place,
     };
     // services.md: an evacuation overrides all preferences. drill.md: traffic also moves to an evacuated cluster.
-    let has_left = plan.has_had(Failure::Evacuated, cell) && !plan.has_had(Failure::Drilled, cell);
-    let cluster = if has_left { 1 } else { entry.cluster() };
+    let is_drilled = plan.has_had(Failure::Drilled, cell) && cell.client != CONNECTOR;
+    let has_left = plan.has_had(Failure::Evacuated, cell) && !is_drilled;
+    // The connector's imports prefer `a`.
+    let cluster = usize::from(has_left || entry == Remote);
     // services.md, "Topology-aware routing"
     let stays = replica.has(Guarded) && !has_left && entry != VM.place;
     !plan.has(Affinity) || replica.place.cluster() == cluster && (!stays || replica.place == entry)

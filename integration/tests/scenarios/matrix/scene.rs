@@ -15,7 +15,7 @@ use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig, RoutingMode};
 use clustermesh_integration::scenario::behind_nat::nft;
 use clustermesh_integration::scenario::mtls::issue_svids;
-use clustermesh_integration::scenario::{NAMESPACE, until};
+use clustermesh_integration::scenario::{NAMESPACE, roster, until};
 use clustermesh_integration::traffic::requests::{DNS_PORT, Outcome, Request};
 use clustermesh_node_core::endpoints::chain::CONFLIST;
 use futures_util::future::try_join_all;
@@ -25,15 +25,23 @@ use tokio::process::Command;
 use super::cells::Feature::*;
 use super::cells::Place::{self, Far, Near, Outside};
 use super::cells::{
-    CLIENTS, Cell, End, Failure, Family, NODE, NODES, OPEN, Plan, Trait, UNNAMED, VM, WORLD, Way,
-    pods, servers,
+    CLIENTS, CONNECTOR, Cell, End, Failure, Family, NODE, NODES, OPEN, Plan, Trait, UNNAMED, VM,
+    WORLD, Way, pods, servers,
 };
+use super::connector;
 use super::manifests::{self, Service, host_addresses, service_name};
 use super::sweep::word;
+use crate::machines::connectors;
 
-/// Only the servers' TCP port passes the WAN, so nodes have no path but the relay.
+/// The founder's entry point.
+pub const ENTRY_PORT: u16 = 443;
+/// Only the servers' TCP ports pass the WAN, so nodes have no path but the relay.
 const CLOSED_WAN: &str = "table inet wan { chain pass { type filter hook forward priority 0;
-    tcp dport 2379 accept; tcp sport 2379 accept; iifname wan0 drop; }; }";
+    tcp dport { 443, 2379 } accept; tcp sport { 443, 2379 } accept; iifname wan0 drop; }; }";
+
+/// Members of a roster otherwise see each other at mapped addresses, as with `Overlap`.
+const REAL_ADDRESSES: &str =
+    "\n[roster]\naccepted_pod_cidrs = { a = ['10.1.0.0/16'], b = ['10.2.0.0/16'] }\n";
 
 /// A cluster's addresses of workloads or Services, by name.
 type Addresses = HashMap<String, Vec<IpAddr>>;
@@ -44,6 +52,7 @@ pub struct Scene<'a> {
     pub sites: HashMap<End, Process>,
     pods: HashMap<End, Pod>,
     vm: Machine,
+    connector: Option<connectors::Connector>,
     services: Vec<Service>,
     endpoints: [Addresses; 2],
     cluster_ips: [Addresses; 2],
@@ -51,7 +60,10 @@ pub struct Scene<'a> {
 }
 
 pub fn config(plan: Plan) -> Result<LabConfig> {
+    let clusters = &["a", "b", "c"][..2 + usize::from(plan.has(Connector))];
     Ok(LabConfig {
+        clusters: clusters.iter().map(ToString::to_string).collect(),
+        separate: plan.has(Roster),
         nodes_per_cluster: 3,
         // They start after the servers have their settings.
         agents_per_cluster: 0,
@@ -92,10 +104,18 @@ fn settings(plan: Plan, place: Place) -> String {
         (is_node && plan.has(Dsr), "load_balancer.mode = \"dsr\"\n"),
         (is_node && plan.has(HostFirewall), "host_firewall = true\n"),
         (
-            !is_node && plan.has(NativeRouting),
+            place == VM.place && plan.has(NativeRouting),
             "routing = \"direct\"\n",
         ),
-        (plan.has(Nat64), "nat64.enabled = true\n"),
+        (
+            place != CONNECTOR.place && plan.has(Nat64),
+            "nat64.enabled = true\n",
+        ),
+        // drill.md: the VM's drill would end when its agent restarts for larger maps.
+        (
+            place == VM.place && plan.failures.contains(&Failure::Drilled),
+            "map_scale = 2\n",
+        ),
         // On an overloaded machine a living node would seem dead, which ends the requests to it.
         (!has_silence, "node_probe_interval_ms = 5000\n"),
         (
@@ -114,18 +134,28 @@ fn with_same_id(config: String) -> String {
 }
 
 async fn start_servers(lab: &mut Lab, plan: Plan) -> Result<()> {
-    for index in 0..2 {
+    for index in 0..lab.clusters().len() {
         let cluster = lab.cluster_mut(index);
-        match (plan.has(Relay), plan.has(Overlap)) {
+        // A roster needs no setting for the relay.
+        match (plan.has(Relay) && !plan.has(Roster), plan.has(Overlap)) {
             (true, true) => cluster.set_server_edit(|text| with_same_id(text) + "relay = true\n"),
             (true, false) => {
                 cluster.set_server_edit(|text| text + "relay = true\nallow_overlap = false\n")
             }
             (false, true) => cluster.set_server_edit(with_same_id),
+            (false, false) if plan.has(Roster) => cluster.set_server_sections(REAL_ADDRESSES),
             (false, false) => {}
         }
         if plan.has(Ipv6Only) {
             cluster.leave_out_ranges("_v4");
+        } else if index == CONNECTOR.place.cluster() {
+            cluster.leave_out_ranges("_v6");
+        }
+        if plan.has(Roster) && index == 0 {
+            let entry = format!("{}:{ENTRY_PORT}", cluster.replica(0).address());
+            cluster.add_server_keys(&format!(
+                "listen_entry = '{entry}'\nadvertise.endpoints = ['{entry}']\n"
+            ));
         }
         if plan.has(Relay) {
             nft(cluster, CLOSED_WAN).await?;
@@ -139,7 +169,17 @@ async fn start_servers(lab: &mut Lab, plan: Plan) -> Result<()> {
     let of_vm =
         format!("{top}[encryption]\nprogram = \"{TOOLS}/clustermesh-wireguard\"\n{encryption}\n");
     lab.cluster_mut(0).open_enrolment().await?;
-    lab.cluster_mut(0).set_agent_settings(&of_vm).await
+    lab.cluster_mut(0).set_agent_settings(&of_vm).await?;
+    if plan.has(Connector) {
+        let cluster = lab.cluster_mut(CONNECTOR.place.cluster());
+        cluster.open_enrolment().await?;
+        let shared = settings(plan, CONNECTOR.place);
+        cluster.set_agent_settings(&shared).await?;
+    }
+    if plan.has(Roster) {
+        roster::found(lab.clusters(), 1, "prod").await?;
+    }
+    Ok(())
 }
 
 /// Routes networks to the machine at a place.
@@ -234,7 +274,7 @@ impl<'a> Scene<'a> {
         if plan.has(Chaining) {
             install_first_plugins(lab, plan).await?;
         }
-        for (index, cluster) in lab.clusters().iter().enumerate() {
+        for (index, cluster) in lab.clusters()[..2].iter().enumerate() {
             cluster.apply(&manifests::workloads(index)).await?;
         }
         let mut processes = Vec::new();
@@ -262,12 +302,19 @@ impl<'a> Scene<'a> {
         for some in Vec::from_iter(pods()).chunks(3) {
             added.extend(try_join_all(some.iter().map(|&end| add_pod(lab, plan, end))).await?);
         }
+        let mut connector = None;
+        if plan.has(Connector) {
+            let cluster = lab.cluster(CONNECTOR.place.cluster());
+            connector::add_service_proxy(cluster).await?;
+            connector = Some(connectors::Connector::start(cluster, 0).await);
+        }
         let mut scene = Self {
             lab,
             plan,
             sites: HashMap::new(),
             pods: added,
             vm,
+            connector,
             services: Service::all(plan),
             endpoints: Default::default(),
             cluster_ips: Default::default(),
@@ -278,12 +325,19 @@ impl<'a> Scene<'a> {
             scene.endpoints[index] = until("all endpoints", || scene.read_endpoints(index)).await?;
         }
         scene.add_routes().await?;
-        for end in servers().filter(|of| of.place != Outside) {
+        let has_site =
+            |end: &End| end.place != Outside && (*end != CONNECTOR || plan.has(Connector));
+        for end in servers().filter(has_site) {
             let site = scene.start_site(end, scene.traffic_command(end))?;
             scene.sites.insert(end, site);
         }
         for index in 0..2 {
             scene.apply(index).await?;
+        }
+        if plan.has(Connector) {
+            let index = CONNECTOR.place.cluster();
+            let manifests = manifests::services(plan, &scene.services, index);
+            scene.lab.cluster(index).apply(&manifests).await?;
         }
         scene.converge().await?;
         Ok(scene)
@@ -327,6 +381,10 @@ impl<'a> Scene<'a> {
         for end in pods().chain([VM]) {
             let own = found.get(&end.to_string());
             ensure!(own.map(Vec::len) == Some(families), "{end} has {own:?}");
+        }
+        if let Some(connector) = &self.connector {
+            let own = found.remove(&connector.name).context("no connector")?;
+            found.insert(CONNECTOR.to_string(), own);
         }
         Ok(Some(found))
     }
@@ -397,9 +455,15 @@ impl<'a> Scene<'a> {
         command_in(&self.outside_netns(cluster), None, &program)
     }
 
+    fn application(&self) -> &Node {
+        let cluster = self.lab.cluster(CONNECTOR.place.cluster());
+        cluster.node(connector::APPLICATION)
+    }
+
     pub fn traffic_command(&self, end: End) -> Command {
         match end.place {
             Outside => self.outside_command(0),
+            Place::Third => self.application().traffic_command(),
             Place::Machine => self.vm.traffic_command(),
             _ if end.is_pod() => self.pods[&end].traffic_command(),
             place => node(self.lab, place).traffic_command(),
@@ -408,9 +472,12 @@ impl<'a> Scene<'a> {
 
     /// Clusters with overlapping pod CIDRs see each other at mapped addresses.
     pub fn addresses(&self, end: End, seen_from: Place) -> Vec<IpAddr> {
-        match end.is_workload() {
-            true => self.endpoints[seen_from.cluster()][&end.to_string()].clone(),
-            false => host_addresses(end).into(),
+        if seen_from == CONNECTOR.place {
+            vec![self.application().underlay_addresses().0.parse().unwrap()]
+        } else if end.is_workload() {
+            self.endpoints[seen_from.cluster()][&end.to_string()].clone()
+        } else {
+            host_addresses(end).into()
         }
     }
 
@@ -424,13 +491,14 @@ impl<'a> Scene<'a> {
             SocketAddr::new(*fitting.unwrap(), port)
         };
         let at_node = |place, port| at(&host_addresses(NODE.at(place)), port);
-        let cluster_ips = &self.cluster_ips[from.cluster()][&name];
+        let cluster_ips = || &self.cluster_ips[from.cluster()][&name];
         let port = if cell.is_http() {
             manifests::PLAIN_PORT
         } else {
             DNS_PORT
         };
         let to = match cell.way {
+            _ if cell.client == CONNECTOR => connector::import_endpoint(service, cell),
             Way::Address if cell.family == Family::Translated => {
                 let embedded = format!("64:ff9b:1::{}", host_addresses(cell.server)[0]);
                 SocketAddr::new(embedded.parse().unwrap(), manifests::target_port(cell))
@@ -439,8 +507,8 @@ impl<'a> Scene<'a> {
                 &self.addresses(cell.server, from),
                 manifests::target_port(cell),
             ),
-            Way::ClusterIp => at(cluster_ips, port),
-            Way::Route => at(cluster_ips, manifests::ROUTED_PORT),
+            Way::ClusterIp => at(cluster_ips(), port),
+            Way::Route => at(cluster_ips(), manifests::ROUTED_PORT),
             Way::Ingress => at_node(Near, manifests::INGRESS_PORT),
             Way::Edge if from == Outside && self.plan.has(KubeProxyReplacement) => {
                 at_node(Near, manifests::EDGE_NODE_PORT)

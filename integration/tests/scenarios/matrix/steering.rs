@@ -43,6 +43,9 @@ impl Held {
 
         for client in CLIENTS {
             let own = Vec::from_iter(cells.iter().copied().filter(|of| of.client == client));
+            if own.is_empty() {
+                continue;
+            }
             let requests = own.iter().map(|of| json!(scene.request(*of)).to_string());
             let mut command = scene.traffic_command(client);
             command.arg("hold").args(requests);

@@ -18,7 +18,7 @@ use clustermesh_integration::traffic::requests::{Message, Outcome};
 use super::cells::{Cell, Feature, WORLD};
 use super::manifests::host_addresses;
 use super::oracle::{is_chosen, promise, survivors};
-use super::scene::Scene;
+use super::scene::{ENTRY_PORT, Scene};
 
 /// A client waits so long for a response before its next request. With less, a slow machine gets requests faster than it serves them.
 pub const GAP_MS: u64 = 2_000;
@@ -240,14 +240,14 @@ pub async fn check(scene: &Scene<'_>, cells: &[Cell], report: &mut Report) -> Re
     Ok(())
 }
 
-/// Captures of both clusters' networks, without the traffic of outside hosts.
+/// Captures of the networks of `a` and `b`, without the traffic of outside hosts.
 pub struct Wire(Vec<Process>);
 
 impl Wire {
     pub async fn tap(lab: &Lab) -> Result<Self> {
         let [v4, v6] = NETWORKS;
         let mut taps = Vec::new();
-        for cluster in lab.clusters() {
+        for cluster in &lab.clusters()[..2] {
             let log = lab.folder().join(format!("wire-{}.log", cluster.name()));
             let mut command = command_in(cluster.router_netns(), None, Path::new("tcpdump"));
             command.args([
@@ -255,7 +255,7 @@ impl Wire {
             ]);
             command.arg(log.with_extension("pcap"));
             command.arg(format!(
-                "not (net {v4} or net {v6} or tcp port 2379 or {WIREGUARD})"
+                "not (net {v4} or net {v6} or tcp port 2379 or tcp port {ENTRY_PORT} or {WIREGUARD})"
             ));
             let tap = Process::start("tcpdump", &mut command, &log)?;
             until("tcpdump listens", || async {
