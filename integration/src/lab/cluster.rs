@@ -561,13 +561,10 @@ key = "{pki}/{name}/remote.key"
         for node in self.nodes {
             node.stop().await;
         }
-        // All are stopped at once, because a replica that is left alone waits for the others. Processes that are left
-        // are killed with their namespaces.
-        let processes = self.replicas.iter_mut().filter_map(Replica::take_process);
-        let ending: Vec<_> = processes
-            .map(|process| process.stop(Signal::SIGTERM))
-            .collect();
-        let _ = join_all(ending).await;
+        // A drain would wait for the calls of machines that the scenario has killed.
+        for process in self.replicas.iter_mut().filter_map(Replica::take_process) {
+            let _ = process.stop(Signal::SIGKILL).await;
+        }
     }
 }
 
