@@ -431,8 +431,8 @@ metadata:
   name: clustermesh-config
   namespace: clustermesh
 data:
-  version: "0.2.0"
-  image: "clustermesh:0.2.0"
+  version: "0.3.0"
+  image: "clustermesh:0.3.0"
   chaining: "false"
   name: "main"
   id: "1"
@@ -496,7 +496,7 @@ spec:
               labelSelector: {matchLabels: {app.kubernetes.io/name: clustermesh-server}}
       initContainers:
         - name: setup
-          image: "clustermesh:0.2.0"
+          image: "clustermesh:0.3.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-kubernetes, setup, server]
           # `clustermesh status` shows the last line.
@@ -523,7 +523,7 @@ spec:
             - {name: data, mountPath: /var/lib/clustermesh/server}
       containers:
         - name: server
-          image: "clustermesh:0.2.0"
+          image: "clustermesh:0.3.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-server, --config, /run/clustermesh-server/server.toml]
           # For `clustermesh status` and others in this pod.
@@ -573,7 +573,7 @@ spec:
             - {name: run, mountPath: /run/clustermesh-server}
             - {name: data, mountPath: /var/lib/clustermesh/server}
         - name: certificates
-          image: "clustermesh:0.2.0"
+          image: "clustermesh:0.3.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-kubernetes, renew, server]
           args:
@@ -646,7 +646,7 @@ spec:
       tolerations: [{"key":"CriticalAddonsOnly","operator":"Exists"},{"key":"node-role.kubernetes.io/control-plane","operator":"Exists"},{"key":"node-role.kubernetes.io/etcd","operator":"Exists"},{"key":"node-role.kubernetes.io/master","operator":"Exists"},{"key":"node.cilium.io/agent-not-ready","operator":"Exists"},{"key":"node.cloudprovider.kubernetes.io/uninitialized","operator":"Exists"},{"key":"node.kubernetes.io/disk-pressure","operator":"Exists"},{"key":"node.kubernetes.io/memory-pressure","operator":"Exists"},{"key":"node.kubernetes.io/network-unavailable","operator":"Exists"},{"key":"node.kubernetes.io/not-ready","operator":"Exists"},{"key":"node.kubernetes.io/pid-pressure","operator":"Exists"},{"effect":"NoExecute","key":"node.kubernetes.io/unreachable","operator":"Exists","tolerationSeconds":30}]
       containers:
         - name: controller
-          image: "clustermesh:0.2.0"
+          image: "clustermesh:0.3.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-kubernetes, controller]
           args:
@@ -799,7 +799,7 @@ spec:
         seLinuxOptions: {"level":"s0","type":"spc_t"}
       initContainers:
         - name: setup
-          image: "clustermesh:0.2.0"
+          image: "clustermesh:0.3.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-kubernetes, setup, node]
           resources: {}
@@ -829,7 +829,7 @@ spec:
             - {name: bpffs, mountPath: /sys/fs/bpf, mountPropagation: Bidirectional}
       containers:
         - name: agent
-          image: "clustermesh:0.2.0"
+          image: "clustermesh:0.3.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-node, --config, /var/lib/clustermesh/node/node.toml]
           env:
@@ -860,7 +860,7 @@ spec:
             - {name: proc, mountPath: /host/proc, readOnly: true}
             - {name: bpffs, mountPath: /sys/fs/bpf, mountPropagation: HostToContainer}
         - name: certificate
-          image: "clustermesh:0.2.0"
+          image: "clustermesh:0.3.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-kubernetes, renew, node]
           args:
@@ -944,7 +944,7 @@ spec:
       terminationGracePeriodSeconds: 2
       containers:
         - name: forwarder
-          image: "clustermesh:0.2.0"
+          image: "clustermesh:0.3.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-node, forwarder]
           args: [--ready-socket=/run/pod/ready.sock]
@@ -1020,7 +1020,7 @@ spec:
         seLinuxOptions: {"level":"s0","type":"spc_t"}
       containers:
         - name: wireguard
-          image: "clustermesh:0.2.0"
+          image: "clustermesh:0.3.0"
           imagePullPolicy: IfNotPresent
           command: [clustermesh-wireguard, --launcher, --socket-dir=/run/clustermesh/wireguard]
           startupProbe:

@@ -35,7 +35,7 @@ sharedCA:
 uninstall: false
 
 # The image of all pods. A released chart names its published image.
-image: clustermesh:0.2.0
+image: clustermesh:0.3.0
 # When nodes pull it, as in a pod
 imagePullPolicy: IfNotPresent
 # Secrets of the chart's namespace, as in a pod: `[{name: NAME}]`
