@@ -206,7 +206,7 @@ async fn in_product(cluster: &KubeCluster, line: &str) -> Result<String> {
     cluster.kubectl(&line).await
 }
 
-async fn import_address(cluster: &KubeCluster) -> Result<String> {
+pub(super) async fn import_address(cluster: &KubeCluster) -> Result<String> {
     until("the import has an address", || async {
         let import = cluster.get("serviceimport exported").await?;
         let address = import["spec"]["ips"][0].as_str();

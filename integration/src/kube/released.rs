@@ -1,10 +1,12 @@
 //! The command, chart and image of a release set two clusters up. Today's command upgrades them one after the other.
 
 use anyhow::{Result, ensure};
+use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
 use super::cluster::KubeCluster;
-use super::manifests::NAMESPACE;
+use super::connectors::import_address;
+use super::manifests::{self, NAMESPACE, PORT};
 use super::modes::{self, until_answered, with_values};
 use super::rows::{self, CLIENT, PRODUCT_NAMESPACE, REQUESTS, ask, service_address};
 use super::{Scene, Tools, family, images, install};
@@ -46,7 +48,11 @@ pub async fn released(scene: &mut Scene, version: &str) -> Result<Measured> {
     let [a, b] = rows::clusters(scene)?;
     run(&mut rows::connect_command(&release, a, b)).await?;
     rows::attach(scene).await?;
-    until_both_serve_both(scene).await?;
+    for cluster in &scene.clusters {
+        cluster.apply("exported", &manifests::exported()).await?;
+    }
+    let imports = try_join_all(scene.clusters.iter().map(import_address)).await?;
+    until_both_serve_both(scene, &imports).await?;
     let mut values = json!({});
     if version == env!("CARGO_PKG_VERSION") {
         // The command keeps the image of a cluster that already has its version.
@@ -68,18 +74,20 @@ pub async fn released(scene: &mut Scene, version: &str) -> Result<Measured> {
                 .await?;
             cluster.wait(&format!("rollout status {backends}")).await?;
         }
-        until_both_serve_both(scene).await?;
+        until_both_serve_both(scene, &imports).await?;
     }
     rows::failover(scene).await?;
     Ok(Measured::statement(
-        "no request failed during the upgrades; values, store and peering stay; new pods serve, and fail over".to_owned(),
+        "no request failed during the upgrades; values, store, peering and imports stay; new pods serve, and fail over".to_owned(),
     ))
 }
 
-async fn until_both_serve_both(scene: &Scene) -> Result<()> {
-    for cluster in &scene.clusters {
+/// Tries the global Service, and each cluster's ServiceImport at the address that the release has given it.
+async fn until_both_serve_both(scene: &Scene, imports: &[String]) -> Result<()> {
+    for (cluster, import) in scene.clusters.iter().zip(imports) {
         let to = service_address(cluster, "web").await?;
         until_answered(cluster, &to, &["a", "b"]).await?;
+        until_answered(cluster, &family::with_port(import, PORT), &["a", "b"]).await?;
     }
     Ok(())
 }

@@ -20,5 +20,5 @@ mod reduced;
 mod routes;
 mod spiffe;
 mod systemd;
-mod upgrade;
+pub mod upgrade;
 mod year;

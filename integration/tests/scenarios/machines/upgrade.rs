@@ -39,7 +39,7 @@ const SPOIL_DOWNLOAD: &str = "cd /var/lib/clustermesh/vm/upgrades/programs/*/ &&
                               cp /bin/false clustermesh-vm";
 
 /// Replaces the program that the server offers.
-pub(super) fn offer(cluster: &Cluster, program: &[u8]) -> Result<()> {
+pub fn offer(cluster: &Cluster, program: &[u8]) -> Result<()> {
     Ok(fs::write(
         cluster.authority()?.join("clustermesh-vm-a"),
         program,
@@ -47,7 +47,7 @@ pub(super) fn offer(cluster: &Cluster, program: &[u8]) -> Result<()> {
 }
 
 /// Runs a rollout, and returns its report.
-pub(super) async fn upgrade(cluster: &Cluster, names: &[&str], succeeds: bool) -> Result<Value> {
+pub async fn upgrade(cluster: &Cluster, names: &[&str], succeeds: bool) -> Result<Value> {
     let arguments = [&["vm", "upgrade", "-o", "json"], names].concat();
     let output = cluster.try_cli(&arguments).await?;
     ensure!(output.status.success() == succeeds, "{output:?}");

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use clustermesh_integration::lab::{LabConfig, binaries_folder};
+use clustermesh_integration::older;
 use clustermesh_integration::scenario::{NAMESPACE, workload};
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -20,11 +21,15 @@ async fn exports_and_imports_work_at_each_step(version: &str) -> Result<()> {
         encryption: "mode = \"inter-cluster\"",
         ..LabConfig::two_by_two()?
     };
-    let (_earlier, mut lab) = earlier_lab(version, config).await;
+    let (earlier, mut lab) = earlier_lab(version, config).await;
     lab.cluster_mut(0).open_enrolment().await?;
     lab.cluster_mut(1).node_mut(0).start_agent().await?;
-    let (a, b) = (lab.cluster(0), lab.cluster(1));
+    // The connector mounts this directory. The lab's own has only links to it.
+    let a = lab.cluster_mut(0);
+    a.set_programs(&older::programs(version).await?);
     let old = Connector::start(a, 0).await;
+    a.set_programs(earlier.path());
+    let (a, b) = (lab.cluster(0), lab.cluster(1));
     let exported = export(a, a.node(2), "cart").await;
     import(a, "db", "b").await;
     b.apply(&workload("db-0", "db")).await?;

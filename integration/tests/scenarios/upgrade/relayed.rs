@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_integration::lab::host::run;
 use clustermesh_integration::lab::machine::Machine;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
@@ -13,9 +14,12 @@ use clustermesh_integration::scenario::encrypted::{
 use clustermesh_integration::scenario::roster::{entry_point, found, until_peers};
 use clustermesh_integration::scenario::{NAMESPACE, behind_nat, until, until_both_reach};
 use nix::sys::signal::Signal;
+use serde_json::Value;
+use tokio::process::Command;
 
 use super::agents::{earlier_config, upgrade_server};
 use super::services::upgrade_vm;
+use crate::machines::upgrade::{offer, upgrade};
 use crate::releases::test_since;
 
 const DEVICE: &str = "clustermesh-wireguard";
@@ -80,9 +84,48 @@ async fn no_connection_to_a_relayed_peer_or_a_vm_breaks(version: &str) -> Result
         let streams = Streams::begin(&pods).await?;
         adopt_roster(lab).await?;
         streams.finish_without_outage().await?;
+        roll_out_agent(lab, &vm).await?;
+        until_both_reach(&pods[0], PORT, &vm, db).await?;
+        join_group(lab).await?;
         use_active_cluster(lab, &pods[0]).await
     })
     .await
+}
+
+/// vm-upgrades.md, "Who takes upgrades": a VM of the release opts in.
+async fn roll_out_agent(lab: &Lab, vm: &Machine) -> Result<()> {
+    let a = lab.cluster(0);
+    let stripped = lab.folder().join("stripped");
+    let today = binaries_folder()?.join("clustermesh-vm");
+    run(Command::new("strip").arg("-o").args([&stripped, &today])).await?;
+    offer(a, &std::fs::read(stripped)?)?;
+    let until_state = async |state: &str| {
+        until(&format!("the VM's agent is {state}"), || async {
+            let listed = a.machines().await?;
+            ensure!(listed[0]["upgrade"] == state, "{listed:?}");
+            Ok(Some(()))
+        })
+        .await
+    };
+    until_state("refused").await?;
+    let opt_in = r"sed -i 's/^\[machine\]$/&\nupgrades = true/' /etc/clustermesh/vm.toml";
+    vm.paste(opt_in).await?;
+    until_state("outdated").await?;
+    upgrade(a, &["db-1"], true).await?;
+    until_state("current").await
+}
+
+/// The release has made this cluster's CA and its enrolment settings.
+async fn join_group(lab: &mut Lab) -> Result<()> {
+    let spare = lab.add_bare_node(0).await?;
+    let a = lab.cluster(0);
+    let member = Machine::boot(a.node(spare), "worker-1").await?;
+    let token = ["vm", "token", "create", "-n", NAMESPACE, "--group=workers"];
+    member.paste(a.run_cli(&token).await?.trim()).await?;
+    let listed = a.machines().await?;
+    let has_joined = |vm: &Value| vm["group"] == "workers" && vm["state"] == "connected";
+    ensure!(listed.iter().any(has_joined), "{listed:?}");
+    Ok(())
 }
 
 async fn adopt_roster(lab: &Lab) -> Result<()> {

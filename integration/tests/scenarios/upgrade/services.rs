@@ -138,14 +138,14 @@ pub async fn upgrade_agents(cluster: &mut Cluster, today: &Path) -> Result<()> {
 
 pub async fn upgrade_vm(vm: &Machine) -> Result<()> {
     let replace = format!(
-        "set -e; ln -sf {TOOLS}/clustermesh-vm \"$(command -v clustermesh-vm)\"
+        "set -e; install {TOOLS}/clustermesh-vm \"$(command -v clustermesh-vm)\"
          old=$(cat /run/clustermesh-vm.pid); kill $old; while [ -e /proc/$old/exe ]; do sleep 0.1; done
          {START}"
     );
     vm.paste(&replace).await?;
     until("today's agent runs on the VM", || async {
         let runs = format!(
-            "[ /proc/$(cat /run/clustermesh-vm.pid)/exe -ef {TOOLS}/clustermesh-vm ] && clustermesh-vm status"
+            "cmp /proc/$(cat /run/clustermesh-vm.pid)/exe {TOOLS}/clustermesh-vm && clustermesh-vm status"
         );
         vm.paste(&runs).await.map(|_| Some(()))
     })
