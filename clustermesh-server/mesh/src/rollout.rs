@@ -12,6 +12,7 @@ use crate::agent_programs::{self, Program};
 use crate::allocate::Plan;
 use crate::draft::Draft;
 use crate::enrolment::machines;
+use crate::members::machine;
 use crate::reader::Reader;
 use crate::sessions::is_connected;
 
@@ -36,12 +37,17 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// The stored batch; an empty one if there is none.
+    /// The stored batch; an empty one if there is none. A machine that has joined since does not inherit its name's order.
     #[must_use]
     pub fn read(reader: &dyn Reader) -> Self {
         let stored = reader.get(BATCH_KEY.as_bytes());
         let batch = stored.and_then(|kv| serde_json::from_slice(&kv.value).ok());
-        batch.unwrap_or_default()
+        let mut batch: Self = batch.unwrap_or_default();
+        let begun_unix_ms = batch.ends_unix_ms - BATCH_MINUTES * 60_000;
+        batch.machines.retain(|name| {
+            machine(reader, name).is_some_and(|record| record.joined_unix_ms <= begun_unix_ms)
+        });
+        batch
     }
 
     /// The same without machines if its time is over. A machine that returns late must not upgrade unwatched.

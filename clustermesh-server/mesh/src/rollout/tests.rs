@@ -117,3 +117,28 @@ fn a_second_command_waits_for_the_batch_and_leaves_a_failed_machine_for_last() {
     members.remove("1");
     assert_eq!(take(&members, 2, "new"), Ok((vec!["2".to_owned()], 2)));
 }
+
+#[test]
+fn a_machine_that_joins_under_an_ordered_name_gets_no_order() {
+    let mut store = crate::reader::MapReader::new();
+    let mut batch = Batch::default();
+    step(
+        &mut batch,
+        &members(&[Kind::Works]),
+        &asked(1, 1),
+        &offer("new"),
+        5_000,
+    )
+    .unwrap();
+    store.put(BATCH_KEY, serde_json::to_vec(&batch).unwrap());
+    for (joined_unix_ms, has_order) in [(4_000, true), (6_000, false)] {
+        let record = serde_json::json!({
+            "namespace": "shop", "token": "t", "keySha256": "k", "joinedUnixMs": joined_unix_ms, "certificateExpiresUnixMs": 9_000,
+        });
+        store.put(crate::members::machine_key("0"), record.to_string());
+        assert_eq!(
+            Batch::in_force(&store, 7_000).order("0").is_some(),
+            has_order
+        );
+    }
+}
