@@ -56,9 +56,13 @@ pub struct Vm {
     presence: Presence,
 }
 
-/// Reads all VMs that have had a session, by name.
+/// Reads all VMs that have had a session, by name. An entry point at the nodes' own addresses is lost with them.
 #[must_use]
-pub fn read_vms(reader: &dyn Reader, cluster: &str) -> Vec<(String, Vm)> {
+pub fn read_vms(
+    reader: &dyn Reader,
+    cluster: &str,
+    is_entry_point_stable: bool,
+) -> Vec<(String, Vm)> {
     let is_backup = is_from_backup(reader);
     let read = |name: String| {
         let record = decode(&reader.get(&keys::node(cluster, &name))?.value)?;
@@ -75,7 +79,8 @@ pub fn read_vms(reader: &dyn Reader, cluster: &str) -> Vec<(String, Vm)> {
             Vm {
                 address: call_address(&record),
                 encrypts_host: record.encryption_key != 0,
-                has_entry_point: record.extension.as_ref().is_some_and(|own| own.relayed),
+                has_entry_point: is_entry_point_stable
+                    && record.extension.as_ref().is_some_and(|own| own.relayed),
                 presence,
             },
         ))

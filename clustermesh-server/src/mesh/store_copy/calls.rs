@@ -36,7 +36,9 @@ pub(super) async fn keep_calling(
             continue;
         }
         let (store, name) = (shared.store.clone(), cluster.clone());
-        let Ok(vms) = spawn_blocking(move || read_vms(&LiveReader(&store), &name)).await else {
+        let is_stable = !config.advertise.ephemeral;
+        let read = move || read_vms(&LiveReader(&store), &name, is_stable);
+        let Ok(vms) = spawn_blocking(read).await else {
             continue;
         };
         pause = ROUND_PAUSE + PAUSE_PER_VM * u32::try_from(vms.len()).unwrap_or(0);
