@@ -165,8 +165,8 @@ fn remedy(global: &GlobalArgs, error: &ClientError) -> Option<String> {
     }
     if error.is_unimplemented() {
         return Some(
-            "the server has no such call: a plain store, without [cluster] in its configuration, has no nodes, \
-             services and manifests"
+            "the server has no such call. It may be of an earlier release, which `clustermesh version` shows: upgrade it. \
+             Or it is a plain store, without [cluster] in its configuration, which has no nodes, services and manifests"
                 .to_owned(),
         );
     }

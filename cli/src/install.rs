@@ -267,7 +267,7 @@ async fn encryption_pause(global: &GlobalArgs, args: &ChartArgs) -> Result<Vec<S
         notes.extend(pause_note(&status.nodes, &machines.unwrap_or_default()));
     }
     if status.peers.iter().any(|peer| peer.relay) && client.known_members().await?.len() == 1 {
-        notes.push("relayed traffic pauses while the only server restarts. With server.replicas=3 it does not".to_owned());
+        notes.push("relayed traffic pauses while the only server restarts. With server.replicas=3, another server takes it over".to_owned());
     }
     Ok(notes)
 }

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use clustermesh_api::v1::EnrolResponse;
 use clustermesh_api::v1::enrol_request::Proof;
@@ -236,7 +236,11 @@ fn configuration(
     let text = settings::text(&member, &place)?;
     let config = agent::parse_config(&text).context("the connector's settings")?;
     let _: LogFormat = config.log_format.parse()?;
-    reduced::check(&config).context("a connector runs in reduced mode")?;
+    if let Some(setting) = reduced::setting_that_needs_programs(&config) {
+        bail!(
+            "{setting} needs eBPF programs, which connectors do not load: remove it from the Helm value node.config"
+        );
+    }
     Ok(text)
 }
 
@@ -289,6 +293,7 @@ mod tests {
             ("dns.prot = 53", "prot"),
             ("encryption.mode = 'off'", "WireGuard"),
             ("routing = 'direct'", "routing"),
+            ("encryption.strict = true", "remove it from the Helm value"),
             ("log_format = 'xml'", "xml"),
         ] {
             let said = format!("{:#}", check_settings(text).unwrap_err());

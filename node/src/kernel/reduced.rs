@@ -110,19 +110,26 @@ fn is_about_programs(refusal: &Error) -> bool {
 /// # Errors
 /// It does; the error names the setting.
 pub fn check(config: &Config) -> anyhow::Result<()> {
-    let encryption = &config.encryption;
-    for (is_set, setting) in [
-        (encryption.strict, "encryption.strict"),
-        (encryption.nodes, "encryption.nodes"),
-        (config.routing == Routing::Direct, "routing = \"direct\""),
-    ] {
-        ensure!(
-            !is_set,
+    if let Some(setting) = setting_that_needs_programs(config) {
+        anyhow::bail!(
             "this machine's kernel refuses the agent's eBPF programs, which {setting} needs. Let the agent load programs \
              (it needs CAP_SYS_ADMIN and Linux 5.10), or change that setting of the cluster"
         );
     }
     Ok(())
+}
+
+/// The first setting that reduced mode cannot follow.
+#[must_use]
+pub fn setting_that_needs_programs(config: &Config) -> Option<&'static str> {
+    let settings = [
+        (config.encryption.strict, "encryption.strict"),
+        (config.encryption.nodes, "encryption.nodes"),
+        (config.routing == Routing::Direct, "routing = \"direct\""),
+    ];
+    settings
+        .into_iter()
+        .find_map(|(is_set, setting)| is_set.then_some(setting))
 }
 
 #[cfg(test)]
