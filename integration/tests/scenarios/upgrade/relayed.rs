@@ -8,13 +8,13 @@ use clustermesh_integration::lab::machine::Machine;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, binaries_folder};
+use clustermesh_integration::promise;
 use clustermesh_integration::scenario::encrypted::{
     PORT, Streams, longest_echo_ms, pods, server_of, until_first_reaches_all,
 };
 use clustermesh_integration::scenario::roster::{entry_point, found, until_peers};
 use clustermesh_integration::scenario::{NAMESPACE, behind_nat, until, until_both_reach};
 use nix::sys::signal::Signal;
-use serde_json::Value;
 use tokio::process::Command;
 
 use super::agents::{earlier_config, upgrade_server};
@@ -23,6 +23,8 @@ use crate::machines::upgrade::{offer, upgrade};
 use crate::releases::test_since;
 
 const DEVICE: &str = "clustermesh-wireguard";
+/// A server's restart, and TCP's next retransmission after it.
+const PAUSE_MS_MAX: u64 = 5_000;
 
 test_since!(V0_2_0, no_connection_to_a_relayed_peer_or_a_vm_breaks);
 
@@ -78,7 +80,11 @@ async fn no_connection_to_a_relayed_peer_or_a_vm_breaks(version: &str) -> Result
         for (what, stream) in streams {
             let seen = stream.finish().await?;
             ensure!(seen["broken"] == false, "{what}: {seen}");
-            println!("longest pause to {what}: {} ms", longest_echo_ms(&seen));
+            promise::check(
+                &format!("longest pause to {what}"),
+                longest_echo_ms(&seen),
+                PAUSE_MS_MAX,
+            )?;
         }
 
         let streams = Streams::begin(&pods).await?;
@@ -86,7 +92,7 @@ async fn no_connection_to_a_relayed_peer_or_a_vm_breaks(version: &str) -> Result
         streams.finish_without_outage().await?;
         roll_out_agent(lab, &vm).await?;
         until_both_reach(&pods[0], PORT, &vm, db).await?;
-        join_group(lab).await?;
+        join_group(lab, &pods[0]).await?;
         use_active_cluster(lab, &pods[0]).await
     })
     .await
@@ -116,16 +122,18 @@ async fn roll_out_agent(lab: &Lab, vm: &Machine) -> Result<()> {
 }
 
 /// The release has made this cluster's CA and its enrolment settings.
-async fn join_group(lab: &mut Lab) -> Result<()> {
+async fn join_group(lab: &mut Lab, client: &Pod) -> Result<()> {
     let spare = lab.add_bare_node(0).await?;
     let a = lab.cluster(0);
     let member = Machine::boot(a.node(spare), "worker-1").await?;
     let token = ["vm", "token", "create", "-n", NAMESPACE, "--group=workers"];
     member.paste(a.run_cli(&token).await?.trim()).await?;
     let listed = a.machines().await?;
-    let has_joined = |vm: &Value| vm["group"] == "workers" && vm["state"] == "connected";
-    ensure!(listed.iter().any(has_joined), "{listed:?}");
-    Ok(())
+    let found = listed.iter().find(|vm| vm["group"] == "workers");
+    let address = found.and_then(|vm| vm["addresses"][0].as_str());
+    let address = address.with_context(|| format!("{listed:?}"))?.parse()?;
+    let _server = member.serve(PORT)?;
+    until_both_reach(client, PORT, &member, SocketAddr::new(address, PORT)).await
 }
 
 async fn adopt_roster(lab: &Lab) -> Result<()> {
