@@ -1,14 +1,14 @@
 //! Cluster A keeps a CNI plugin that `install` takes for one without a hook. B has agents.
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::cluster::KubeCluster;
 use super::images::TRAFFIC;
 use super::manifests::{self, NAMESPACE, PORT};
 use super::modes::{self, until_answered, with_values};
 use super::rows::{self, CLIENT, PRODUCT_NAMESPACE, REQUESTS, connect_command, service_address};
-use super::{Scene, Tools, chaining, family, install};
+use super::{Scene, Tools, chaining, family, install, nat, roster};
 use crate::demo::Measured;
 use crate::lab::capture::{Capture, WIREGUARD};
 use crate::lab::host::{run, run_unchecked};
@@ -23,7 +23,7 @@ pub async fn connectors(scene: &mut Scene) -> Result<Measured> {
     modes::up(scene).await?;
     let [a, b] = rows::clusters(scene)?;
     tokio::try_join!(
-        install_without_hook(scene, a),
+        install_without_hook(scene, a, json!({})),
         with_values(&scene.tools, b, "install", json!({}))
     )?;
     let mut connect = connect_command(&scene.tools, a, b);
@@ -63,7 +63,29 @@ pub async fn connectors(scene: &mut Scene) -> Result<Measured> {
     )))
 }
 
-async fn install_without_hook(scene: &Scene, a: &KubeCluster) -> Result<()> {
+/// The steps of the guide: A has the entry point, and B joins by invitation. Each is behind its own NAT.
+pub async fn invited(scene: &mut Scene) -> Result<Measured> {
+    nat::up_behind_nat(scene).await?;
+    let ([a, b], tools) = (rows::clusters(scene)?, &scene.tools);
+    install_without_hook(scene, a, json!({"entryPoint": {"type": "LoadBalancer"}})).await?;
+    nat::provide_load_balancer(scene, a, "tcp", 0).await?;
+    install::json(tools, a, "mesh init --group prod").await?;
+    let token = roster::invite(tools, a, b.name()).await?;
+    with_values(tools, b, &format!("install --join {token}"), json!({})).await?;
+    rows::attach(scene).await?;
+    let [a, b] = rows::clusters(scene)?;
+    for cluster in [a, b] {
+        cluster.apply("exported", &manifests::exported()).await?;
+    }
+    if let Err(error) = both_answer(a, b).await {
+        return Err(error.context(state(&scene.tools, a, b).await));
+    }
+    Ok(Measured::statement(format!(
+        "both clusters answer {REQUESTS} requests of each"
+    )))
+}
+
+async fn install_without_hook(scene: &Scene, a: &KubeCluster, mut values: Value) -> Result<()> {
     chaining::give_first_plugin(scene).await?;
     let labels = json!({"app": "anetd"});
     let args = json!(["serve", "--name", "anetd", "--tcp", PORT.to_string()]);
@@ -77,7 +99,7 @@ async fn install_without_hook(scene: &Scene, a: &KubeCluster) -> Result<()> {
     a.wait(&format!("rollout status daemonset/anetd -n {NAMESPACE}"))
         .await?;
     // The machine's kernel may lack WireGuard. This value does not choose the mode.
-    let values = json!({"connector": {"tun": true}});
+    values["connector"] = json!({"tun": true});
     with_values(&scene.tools, a, "install", values).await?;
     let made = in_product(a, "get daemonsets,deployments --output=name").await?;
     ensure!(

@@ -329,6 +329,10 @@ const ROWS: &[(&str, &str)] = &[
         "connectors",
         "A's CNI plugin has no hook: `install` chooses connectors, which export and import encrypted, also after one is killed; `uninstall` removes them",
     ),
+    (
+        "connectors-invited",
+        "A has connectors and founds a mesh; B joins it by invitation from behind NAT",
+    ),
 ];
 
 /// The rows that all others need.
@@ -490,6 +494,7 @@ impl Scene {
             "released-0.1.2" => released::released(self, crate::older::V0_1_2).await,
             "srv6" => modes::srv6(self).await,
             "connectors" => connectors::connectors(self).await,
+            "connectors-invited" => connectors::invited(self).await,
             _ => bail!("there is no row {id}"),
         }
     }

@@ -18,9 +18,10 @@ use crate::scenario::until;
 use crate::traffic::lookup::Found;
 
 /// The rows, and the number of clusters of each.
-const ROWS: [(&str, usize); 12] = [
+const ROWS: [(&str, usize); 13] = [
     ("cloud", 1),
     ("connectors", 2),
+    ("connectors-invited", 2),
     ("git", 2),
     ("guides", 3),
     ("nat", 2),

@@ -89,7 +89,7 @@ async fn join_all(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-async fn invite(tools: &Tools, founder: &KubeCluster, name: &str) -> Result<String> {
+pub(super) async fn invite(tools: &Tools, founder: &KubeCluster, name: &str) -> Result<String> {
     let made = install::json(tools, founder, &format!("mesh invite {name} --group prod")).await?;
     Ok(made["token"].as_str().context("no token")?.to_owned())
 }
