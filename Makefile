@@ -31,8 +31,9 @@ help: ## Show this list
 
 demo: #! The four uses on two clusters on this machine (KEEP=1 leaves them running)
 	$(STEP) "installing what building and the demo need" deploy/setup.sh build lab
-	$(STEP) "building the programs" $(CARGO) build $(WORKSPACE) $(addprefix --bin ,$(FOUR_USES) $(LAB) clustermesh-demo)
-	$(STEP) "running the demo" $(CARGO_TARGET_DIR)/debug/clustermesh-demo $(if $(filter 1,$(KEEP)),--keep)
+	$(STEP) "building the programs" $(CARGO) build --locked --profile demo $(addprefix -p clustermesh-,cli cni encryption integration node server vm-agent) \
+		$(addprefix --bin ,$(FOUR_USES) $(LAB) clustermesh-demo)
+	$(STEP) "running the demo" $(CARGO_TARGET_DIR)/demo/clustermesh-demo $(if $(filter 1,$(KEEP)),--keep)
 
 demo-all: demo-programs ## The demo with a row for every feature (KEEP=1)
 	$(STEP) "running the demo" $(CARGO_TARGET_DIR)/debug/clustermesh-demo --all $(if $(filter 1,$(KEEP)),--keep)
@@ -232,7 +233,7 @@ area-kube: $(if $(IN_TURN),,older-0.1.2 older-0.2.0)
 area-package: older-0.1.2 older-0.2.0
 area-store area-upgrade: older
 area-package: setup-package
-area-package: MORE = $(MAKE) --no-print-directory cli-from-git
+area-package: MORE = $(MAKE) --no-print-directory cli-from-git demo
 area-apps: setup-apps
 area-encryption: setup-kernels
 area-fabric: setup-fabric
