@@ -124,6 +124,7 @@ async fn roll_out_agent(lab: &Lab, vm: &Machine) -> Result<()> {
 /// The release has made this cluster's CA and its enrolment settings.
 async fn join_group(lab: &mut Lab, client: &Pod) -> Result<()> {
     let spare = lab.add_bare_node(0).await?;
+    lab.cluster_mut(0).set_programs(&binaries_folder()?);
     let a = lab.cluster(0);
     let member = Machine::boot(a.node(spare), "worker-1").await?;
     let token = ["vm", "token", "create", "-n", NAMESPACE, "--group=workers"];
