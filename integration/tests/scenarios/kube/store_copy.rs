@@ -384,9 +384,11 @@ async fn a_large_copy_stays_whole_and_commands_say_when_it_is_pending() -> Resul
         .await
     };
     let tokens = async |a: &Cluster| a.run_cli(&["vm", "token", "list", "-o", "json"]).await;
+    // The first pod waits until the store has settled, which is a change of its own.
+    a.apply(&pod("web-0")).await?;
     until_copied(a).await?;
     let writes = api.writes.load(SeqCst);
-    a.apply(&pod("web-0")).await?;
+    a.apply(&pod("web-1")).await?;
     assert_eq!(api.writes.load(SeqCst), writes);
 
     api.is_down.store(true, SeqCst);
