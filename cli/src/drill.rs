@@ -4,7 +4,7 @@ mod findings;
 mod nodes;
 
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
@@ -86,6 +86,8 @@ pub async fn run(global: &GlobalArgs, args: &DrillArgs) -> Result<()> {
         nodes,
         duration_seconds: args.seconds,
     };
+    // No node starts before the request, so none ends before this. The last second allows for clocks that run faster.
+    let earliest_end = Instant::now() + Duration::from_secs(args.seconds.saturating_sub(1).into());
     // A signal must not cancel the request: the drill might start all the same, and nobody would end it.
     let (mut signal, mut starting) = (pin!(shutdown_signal()), pin!(start(&client, cluster, spec)));
     let (drill, is_interrupted) = tokio::select! {
@@ -103,7 +105,7 @@ pub async fn run(global: &GlobalArgs, args: &DrillArgs) -> Result<()> {
         tokio::select! {
             _ = signal => output::note("interrupted; ending the drill"),
             () = sleep(Duration::from_secs(args.seconds.into())) => {}
-            () = watch(&client, &drill, &mut findings) => output::note("the drill was deleted"),
+            () = watch(&client, &drill, earliest_end, &mut findings) => output::note("the drill was deleted"),
         }
     }
     let has_ended = tokio::select! {
@@ -139,7 +141,12 @@ async fn start(client: &Client, cluster: &str, spec: DrillSpec) -> Result<DrillS
 }
 
 /// Collects the nodes' reports. Returns if the drill is no longer on record.
-async fn watch(client: &Client, drill: &DrillStatus, findings: &mut Findings<'_>) {
+async fn watch(
+    client: &Client,
+    drill: &DrillStatus,
+    earliest_end: Instant,
+    findings: &mut Findings<'_>,
+) {
     let mut last = String::new();
     loop {
         sleep(LOOK_INTERVAL).await;
@@ -147,6 +154,9 @@ async fn watch(client: &Client, drill: &DrillStatus, findings: &mut Findings<'_>
             Ok(status) if status.drill.as_ref() != Some(drill) => return,
             Ok(status) => {
                 findings.add(&status);
+                if Instant::now() < earliest_end {
+                    findings.add_departures(&status);
+                }
                 findings.progress()
             }
             Err(error) => format!("cannot read the nodes' reports, retrying: {error}"),

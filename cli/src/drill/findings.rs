@@ -29,6 +29,8 @@ impl std::error::Error for DrillFailed {}
 pub struct Findings<'a> {
     drill: &'a DrillStatus,
     reports: BTreeMap<String, DrillReport>,
+    /// Nodes that were in the drill, and were out of it before its time was over.
+    left_early: BTreeSet<String>,
 }
 
 impl<'a> Findings<'a> {
@@ -36,6 +38,7 @@ impl<'a> Findings<'a> {
         Self {
             drill,
             reports: BTreeMap::new(),
+            left_early: BTreeSet::new(),
         }
     }
 
@@ -45,16 +48,39 @@ impl<'a> Findings<'a> {
             .extend(found.map(|(node, report)| (node.clone(), report.clone())));
     }
 
+    /// Notes the nodes that have left the drill. Call it only with a status from before any node's time can be over.
+    pub fn add_departures(&mut self, status: &MeshStatusResponse) {
+        for node in &status.nodes {
+            // Without a report of its probes, the node may only have lost its server.
+            let Some(reachability) = &node.reachability else {
+                continue;
+            };
+            if reachability.drill.is_some() {
+                self.left_early.remove(&node.node);
+            } else if self.reports.contains_key(&node.node) {
+                self.left_early.insert(node.node.clone());
+            }
+        }
+    }
+
     fn times_ms(&self) -> impl Iterator<Item = u64> {
         self.reports.values().filter_map(|of| of.recovery_ms)
     }
 
     pub fn progress(&self) -> String {
-        format!(
+        let mut text = format!(
             "{} of {} nodes have failed over",
             self.times_ms().count(),
             self.drill.nodes.len()
-        )
+        );
+        if !self.left_early.is_empty() {
+            let nodes = Vec::from_iter(self.left_early.iter().cloned());
+            text += &format!(
+                "; a stop or restart of the agent has ended the drill on {}",
+                some_of(&nodes)
+            );
+        }
+        text
     }
 
     /// The time of the slowest node, if all have failed over.
@@ -87,6 +113,7 @@ impl<'a> Findings<'a> {
                 json!({
                     "node": node,
                     "reported": report.is_some(),
+                    "leftEarly": self.left_early.contains(node),
                     "recoveryMs": report.and_then(|of| of.recovery_ms),
                     "movedServicesTotal": report.map(|of| of.moved_total),
                     "strandedServices": report.map(|of| &of.stranded),
@@ -136,6 +163,10 @@ impl<'a> Findings<'a> {
         if !is_complete {
             text += "  and more; --dry-run lists all\n";
         }
+        text += &list(
+            "Nodes that left the drill early, because their agents stopped or restarted",
+            &self.left_early,
+        );
         output::print(&text)
     }
 
@@ -150,6 +181,11 @@ impl<'a> Findings<'a> {
             silent.is_empty(),
             "no report of the drill from {}; see `clustermesh status`",
             some_of(&silent)
+        );
+        let has_recovered = |node: &String| self.reports[node].recovery_ms.is_some();
+        ensure!(
+            self.left_early.iter().all(has_recovered),
+            DrillFailed(format!("only {}; run the drill again", self.progress()))
         );
         ensure!(
             self.recovery_ms().is_some(),
@@ -280,5 +316,9 @@ mod tests {
         assert_eq!(with("n2", None, None), (None, Err(true)));
         assert_eq!(with("n2", Some(950), None), (Some(950), Ok(())));
         assert_eq!(with("n2", Some(0), Some("shop/db")), (Some(900), Err(true)));
+        assert_eq!(with("n2", None, None), (None, Err(true)));
+        findings.left_early.insert("n2".to_owned());
+        let advice = findings.verdict().unwrap_err().to_string();
+        assert!(advice.ends_with("on n2; run the drill again"), "{advice}");
     }
 }

@@ -58,14 +58,18 @@ async fn start(world: &World, duration: &str, text: &str) -> Process {
     let log = a.node(0).folder().join("drill.log");
     std::fs::write(&log, "").unwrap();
     let command = Process::start("drill", &mut a.cli(&words).unwrap(), &log).unwrap();
+    until_printed(&command, text).await;
+    command
+}
+
+async fn until_printed(command: &Process, text: &str) {
     until(text, || async {
-        let printed = std::fs::read_to_string(&log)?;
+        let printed = std::fs::read_to_string(command.log())?;
         ensure!(printed.contains(text), "{printed}");
         Ok(Some(()))
     })
     .await
     .unwrap();
-    command
 }
 
 /// Presses Ctrl-C. Returns the exit code and the report.
@@ -164,6 +168,7 @@ async fn a_drill_moves_only_the_chosen_clients_and_ends_without_its_command() {
         json!(["shop/ledger", "shop/queue"])
     );
     assert_eq!(report["nodes"][0]["movedServicesTotal"], 1);
+    assert_eq!(report["nodes"][0]["leftEarly"], false);
     let recovery_ms = report["recoveryMs"].as_u64().unwrap();
     promise::check("recovery in a drill", recovery_ms, CLUSTER_MS_MAX).unwrap();
     answered_by(&client.pod, web, BOTH).await;
@@ -196,8 +201,10 @@ async fn a_drill_takes_as_long_as_the_probes_and_outlasts_no_failure() {
         world.lab.cluster(0).wait_converged().await.unwrap();
         answered_by(&client.pod, web, BOTH).await;
         exits_with(&world, "status", 0, "active on 0 of 1").await;
+        until_printed(&command, "has ended the drill on n1").await;
         let (code, report) = interrupt(command).await;
         assert_eq!(code, Some(0));
+        assert_eq!(report["nodes"][0]["leftEarly"], true);
         assert!(report["recoveryMs"].as_u64().unwrap() > 2_500);
     }
 
