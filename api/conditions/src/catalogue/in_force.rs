@@ -34,9 +34,9 @@ kinds! {
     FRONTEND_CONFLICT = "frontend-conflict", Error, check "in force", grace 3, wait Briefly,
     remedy "give one of the Services another address or port";
 
-    /// For five seconds, a peer has listed a ready backend that is none of its pods or nodes. It gets no connections.
+    /// For five seconds, a peer has listed a ready backend that is none of its pods or nodes, or that NAT64 cannot reach. It gets no connections.
     FOREIGN_BACKEND = "foreign-backend", Error, check "in force", wait Briefly,
-    remedy "remove that address from the Service's endpoints in the peer";
+    remedy "remove that address from the Service's endpoints in the peer, or turn NAT64 off for the Service";
 
     /// Two nodes share no address family, so their pods do not reach each other.
     NO_UNDERLAY_FAMILY = "no-underlay-family", Error, check "in force", grace 3, wait Briefly,

@@ -195,7 +195,7 @@ impl Model {
         let (v4, tag) = (ip(&key.address).is_ipv4(), key.tag());
         let mut choices = Vec::new();
         let translates = self.translates(declaration, key);
-        let mut foreign = None;
+        let (mut foreign, mut untranslated) = (None, None);
         for origin in &service.origins {
             let Some(choice_of) = self.choices_from(origin, declaration) else {
                 continue;
@@ -206,6 +206,12 @@ impl Model {
                 for endpoint in &group.endpoints {
                     let address = endpoint.address;
                     if (address.is_ipv4() != v4 && !translates) || self.has_ended(address) {
+                        continue;
+                    }
+                    if address.is_ipv4() && !v4 && self.is_at_connector(address) {
+                        if endpoint.condition == Condition::Ready {
+                            untranslated = Some(origin.source);
+                        }
                         continue;
                     }
                     let Some(mut choice) = choice_of(endpoint, number, port.protocol) else {
@@ -227,6 +233,13 @@ impl Model {
         if let Some((source, address)) = foreign {
             let detail = format!(
                 "backend {address} gets no connections: no pod or node of cluster {} has that address",
+                self.sources.name(source)
+            );
+            self.refuse_service(id, Reason::ForeignBackend, detail);
+        }
+        if let Some(source) = untranslated {
+            let detail = format!(
+                "its IPv6 frontend cannot reach the export of cluster {}, whose connectors have no NAT64; remove the annotation clustermesh.io/nat46x64, and use IPv4",
                 self.sources.name(source)
             );
             self.refuse_service(id, Reason::ForeignBackend, detail);

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use clustermesh_ebpf_abi::{BackendValue, FRONTEND_HERE, FrontendKey, is_alias};
 
 use super::{Choice, Model, ServiceId};
+use crate::connector::CONNECTOR_LABEL;
 use crate::kernel::tables::{address, ip};
 use crate::model::sources::{OWN, SourceId};
 use crate::nat64::{BACKEND_ALIASES_MAX, Prefix, Translation};
@@ -124,9 +125,19 @@ impl Model {
         self.translation.is_some() && service.translates && frontend.reserved & FRONTEND_HERE == 0
     }
 
-    /// IPv4 clients reach no IPv6 host outside the mesh.
+    /// IPv4 clients reach no IPv6 host outside the mesh, and IPv6 clients no connector.
     pub(super) fn is_translatable(&self, backend: IpAddr) -> bool {
-        backend.is_ipv4() || self.is_here(backend) || self.node_of(backend).is_some()
+        if backend.is_ipv4() {
+            return !self.is_at_connector(backend);
+        }
+        self.is_here(backend) || self.node_of(backend).is_some()
+    }
+
+    /// The receiving node translates for IPv6 clients, and a connector has no eBPF programs to do that.
+    pub(super) fn is_at_connector(&self, backend: IpAddr) -> bool {
+        self.node_of(backend)
+            .and_then(|index| self.remote_node_at(index))
+            .is_some_and(|node| node.record.labels.get(CONNECTOR_LABEL).is_some())
     }
 
     /// Gives all backends of a sorted list the frontend's family.

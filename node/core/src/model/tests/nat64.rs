@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use clustermesh_ebpf_abi::{FRONTEND_RETRIES, FRONTEND_STANDBY, FrontendKey};
 
 use super::*;
+use crate::connector::CONNECTOR_LABEL;
 use crate::nat64::{Prefix, alias_candidates};
 
 const V4_VIP: &str = "172.20.0.1";
@@ -65,6 +66,34 @@ fn a_cluster_without_a_ready_backend_of_the_family_gives_those_of_the_other() {
     settle(&mut model);
     assert_eq!(backends(&model, V6_VIP), ["64:ff9b:1::a01:4"]);
     assert!(model.aliases_in_use().is_empty());
+}
+
+#[test]
+fn an_ipv6_frontend_refuses_the_export_of_connectors() {
+    let mut model = model(true, true);
+    let mut connector = node("west", "c1", "192.0.2.23", "10.2.3.1");
+    if let Change::Node {
+        node: Some(record), ..
+    } = &mut connector
+    {
+        record.labels = [(CONNECTOR_LABEL.to_owned(), "true".to_owned())]
+            .into_iter()
+            .collect();
+    }
+    model.apply(connector);
+    model.apply(pod("west", "10.2.3.1", WEST_ID << 16 | 301, "192.0.2.23"));
+    model.apply(slice("west", "web-w", &[("10.2.3.1", Ready)]));
+    settle(&mut model);
+    assert_eq!(backends(&model, V4_VIP), ["10.1.0.4", "10.2.3.1"]);
+    assert_eq!(backends(&model, V6_VIP), ["fd0c:1::4"]);
+    for now_ms in [0, 60_000] {
+        model.refused().pass_time(now_ms);
+    }
+    let refused = model.refused().take_newest();
+    let [refusal] = refused.as_slice() else {
+        panic!("{refused:?}");
+    };
+    assert!(refusal.detail.contains("cluster west, whose connectors"));
 }
 
 #[test]
