@@ -118,11 +118,12 @@ pub struct StoreCopy(Option<Arc<Shared>>);
 impl StoreCopy {
     /// Returns once the store is at least as new as the copy. Nothing else may use the store before.
     pub async fn start(
-        config: &Config,
+        current: &watch::Receiver<Arc<Config>>,
         store: &Store,
         metrics: &ControllerMetrics,
         tasks: &mut TaskGroup,
     ) -> Self {
+        let config = Arc::clone(&current.borrow());
         let (Some(section), Some(cluster)) = (&config.store_copy, &config.cluster) else {
             return Self(None);
         };
@@ -164,7 +165,7 @@ impl StoreCopy {
             "vm-calls",
             calls::keep_calling(
                 Arc::clone(&shared),
-                config.clone(),
+                current.clone(),
                 cluster.name.clone(),
                 metrics.clone(),
             ),

@@ -1,15 +1,17 @@
 use bytes::Bytes;
 use clustermesh_api::ledger::{PREFIXES, allocations};
+use clustermesh_api::v1::Hello;
 use proptest::prelude::*;
 
 use super::*;
 use crate::MapReader;
 use crate::allocate::pod_cidrs;
+use crate::claims::plan_hello_from;
 use crate::enrolment::{
     Redemption, TokenRecord, fate, plan_create_token, plan_leave, plan_redeem, plan_revoke_machine,
     tokens,
 };
-use crate::test_support::{Lab, commit, is_cut_off, service, with, workload};
+use crate::test_support::{Lab, commit, hello, is_cut_off, service, with, workload};
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -129,6 +131,25 @@ fn nodes_and_objects_of_kubernetes_do_not_change_the_copy() {
     assert_eq!(select(&lab.reader), before);
     lab.apply(&[workload("own", &[("owner", "kubernetes")])]);
     assert_eq!(select(&lab.reader).len(), before.len() + 1);
+}
+
+#[test]
+fn a_vm_behind_an_entry_point_is_at_risk_only_if_that_ends_with_the_nodes() {
+    let mut lab = with_token();
+    join(&mut lab, "db-0", "192.0.2.9");
+    let hello = Hello {
+        by_entry_point: true,
+        ..hello("db-0", "192.0.2.9")
+    };
+    let seen = "198.51.100.7".parse().ok();
+    let plan = plan_hello_from(&lab.reader, &lab.settings, &hello, seen).unwrap();
+    commit(&mut lab.reader, plan);
+    for (is_stable, expected) in [(true, 0), (false, 1)] {
+        let mut calls = calls::Calls::default();
+        let vms = calls::read_vms(&lab.reader, "c1", is_stable);
+        calls.round(vms, false, std::time::Duration::ZERO);
+        assert_eq!(calls.conditions().len(), expected);
+    }
 }
 
 #[test]

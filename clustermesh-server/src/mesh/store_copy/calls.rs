@@ -8,6 +8,7 @@ use clustermesh_client::referral::call_vm;
 use clustermesh_mesh::store_copy::calls::{Calls, Outcome, read_vms};
 use clustermesh_process::ServerTls;
 use futures_util::future::join_all;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -24,7 +25,7 @@ const PAUSE_PER_VM: Duration = Duration::from_millis(1);
 /// Never returns.
 pub(super) async fn keep_calling(
     shared: Arc<Shared>,
-    config: Config,
+    current: watch::Receiver<Arc<Config>>,
     cluster: String,
     metrics: ControllerMetrics,
 ) {
@@ -36,6 +37,8 @@ pub(super) async fn keep_calling(
             continue;
         }
         let (store, name) = (shared.store.clone(), cluster.clone());
+        // A reload changes `[advertise]`, for example when the entry point gets its load balancer.
+        let config = Arc::clone(&current.borrow());
         let is_stable = !config.advertise.ephemeral;
         let read = move || read_vms(&LiveReader(&store), &name, is_stable);
         let Ok(vms) = spawn_blocking(read).await else {
