@@ -2,6 +2,7 @@
 
 mod rotation;
 
+use anyhow::ensure;
 use clustermesh_integration::lab::Lab;
 use clustermesh_integration::lab::host::sh;
 use clustermesh_integration::lab::machine::START;
@@ -173,7 +174,14 @@ async fn svids_outlast_an_outage_and_streams_follow_renewals_and_peers() {
     let file = lab.cluster(0).node(0).state_folder().join("spiffe.json");
     let is_stored = || async {
         let text = std::fs::read_to_string(&file)?;
-        Ok((text.contains(&id("a", "web")) && text.matches(r#""b":"#).count() == 2).then_some(()))
+        let cache: Value = serde_json::from_str(&text)?;
+        let has_peer = cache["bundles"]["b"].is_string() && cache["jwt_bundles"]["b"].is_string();
+        ensure!(
+            has_peer && text.contains(&id("a", "web")),
+            "{}",
+            cache["bundles"]
+        );
+        Ok(Some(()))
     };
     until("the agent has stored it", is_stored).await.unwrap();
 

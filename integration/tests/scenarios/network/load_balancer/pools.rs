@@ -9,7 +9,7 @@ use super::*;
 
 async fn until_conflicts(node: &Node, count: usize) {
     let named = until("the agent names the conflicts", || async {
-        let status = node.agent_status().await?.to_string();
+        let status = node.agent_status().await?["conditions"].to_string();
         ensure!(
             status.matches("does not announce it").count() == count,
             "{status}"
