@@ -169,15 +169,17 @@ async fn a_node_joins_through_faults(scene: &mut Scene, model: &Model) -> Result
         clusters,
         ..
     } = &mut *scene;
+    // The Node gets ready only with its agent, which needs addresses.
     clusters[0]
-        .add_node(tools, lab.cluster(0), lab.prefix())
+        .boot_node(tools, lab.cluster(0), lab.prefix())
         .await?;
     let a = &scene.clusters[0];
     until_described(a, "n3", "CloudMachineUnknown").await?;
     set_provider_id(scene, model, 2).await?;
     until_described(a, "n3", "CloudUnavailable").await?;
     model.mock.set(Fault::Down, false);
-    until_nodes_are_whole(scene, &["n1", "n2", "n3"]).await
+    until_nodes_are_whole(scene, &["n1", "n2", "n3"]).await?;
+    a.wait("wait --for=condition=Ready node/n3").await
 }
 
 async fn until_nodes_are_whole(scene: &Scene, names: &[&str]) -> Result<()> {
