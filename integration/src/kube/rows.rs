@@ -82,6 +82,8 @@ pub async fn up(scene: &mut Scene) -> Result<Measured> {
 
 pub async fn install(scene: &mut Scene) -> Result<Measured> {
     let begun = Instant::now();
+    // With this switch, `node.sh` may have to turn `cgroupsPerQOS` off. Runtime security needs it, and `status` would never be green.
+    let pods_have_cgroups = !std::env::var("CGROUP_V2").is_ok_and(|value| value == "1");
     for (place, cluster) in scene.clusters.iter().enumerate() {
         let id = scene.lab.cluster(place).id();
         let address = family::control_plane(scene.lab.cluster(place));
@@ -94,7 +96,7 @@ pub async fn install(scene: &mut Scene) -> Result<Measured> {
             "encryption.interCluster=false".to_owned(),
             "spiffe.enabled=true".to_owned(),
             "gateway.enabled=true".to_owned(),
-            format!("runtime.enabled={}", place == 0),
+            format!("runtime.enabled={}", place == 0 && pods_have_cgroups),
             format!("ui.enabled={}", place == 0),
             format!("bgp.enabled={}", place == 1),
             format!("node.standbyResolver={}", place == 0),
