@@ -80,6 +80,8 @@ pub struct Checker {
     /// The probe that the last wait ended with.
     pub slowest: Option<Probe>,
     oracle: Oracle,
+    /// The latest round whose action may have begun.
+    acting_round: usize,
     patience: Duration,
     skipped_seconds: u32,
     /// VIPs by cluster and Service.
@@ -130,6 +132,7 @@ impl Checker {
             longest_silence: Duration::ZERO,
             slowest: None,
             oracle,
+            acting_round: 0,
             patience,
             skipped_seconds: 0,
             services,
@@ -144,7 +147,9 @@ impl Checker {
     pub async fn announce(&mut self, mesh: &mut Mesh<'_>, facts: Facts) -> Result<()> {
         self.oracle.advance(&facts);
         mesh.facts = facts;
-        self.call(mesh, &mut Pending::new(), Duration::ZERO).await
+        self.call(mesh, &mut Pending::new(), Duration::ZERO).await?;
+        self.acting_round = self.oracle.round();
+        Ok(())
     }
 
     /// Moves all clocks forward.
@@ -353,7 +358,7 @@ impl Checker {
     fn judge(&mut self, pair: Pair, heard: &Heard) {
         let latest = self.arrived.entry((pair, heard.port)).or_default();
         *latest = heard.round.max(*latest);
-        if self.oracle.is_barred(pair, heard.round) {
+        if self.oracle.is_barred(pair, heard.round, self.acting_round) {
             self.fail((Check::NoRevokedSender, pair), "a datagram has arrived");
         }
         if heard.port == GUARDED_PORT && pair.0 != ADMITTED {

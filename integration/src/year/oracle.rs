@@ -96,10 +96,13 @@ impl Oracle {
             })
     }
 
-    /// Whether a packet that was sent in this round must not arrive.
+    /// Whether a packet that was sent in the round `sent` must not arrive under the rules of the round `arrived`.
+    ///
+    /// WireGuard queues a sender's packets until a handshake succeeds. So they may arrive once the sender is admitted again.
     #[must_use]
-    pub fn is_barred(&self, pair: Pair, sent: usize) -> bool {
-        self.throughout(sent.saturating_sub(ROUNDS_TO_BIND), sent, |round| {
+    pub fn is_barred(&self, pair: Pair, sent: usize, arrived: usize) -> bool {
+        let last = sent.max(arrived);
+        self.throughout(sent.saturating_sub(ROUNDS_TO_BIND), last, |round| {
             round.barred.contains(&pair)
         })
     }
@@ -232,11 +235,19 @@ mod tests {
         let oracle = after(&[&[revoked, (Fact::Partitioned, "b")], &outage, &outage, &[]]);
         let barred = |pair| {
             (0..=6)
-                .filter(|round| oracle.is_barred(pair, *round))
+                .filter(|round| oracle.is_barred(pair, *round, *round))
                 .collect::<Vec<_>>()
         };
         assert_eq!(barred(("avm", "a1")), [4]);
         assert!(barred(("avm", "b1")).is_empty() && barred(("a2", "a1")).is_empty());
+    }
+
+    #[test]
+    fn a_removed_peers_packet_may_arrive_only_after_its_return() {
+        let removed = [(Fact::Unlisted, "b")];
+        let oracle = after(&[&removed, &removed, &removed, &removed, &[]]);
+        let is_barred = |arrived| oracle.is_barred(("b1", "a1"), 4, arrived);
+        assert_eq!([4, 5, 6].map(is_barred), [true, true, false]);
     }
 
     #[test]
