@@ -404,7 +404,12 @@ async fn certificate_rotation_to_a_new_authority_needs_no_restart() -> Result<()
         for index in ALL {
             ensure!(cluster.store_at(index)?.revision().await? > 0);
             let log = cluster.replica(index).log_text()?;
-            ensure!(!log.contains("keeping the old"), "{log}");
+            // A replica may read its files between the replacement of the certificate and that of the key.
+            let mut refusals = log.lines().filter(|line| line.contains("keeping the old"));
+            ensure!(
+                refusals.all(|line| line.contains("does not belong to certificate")),
+                "{log}"
+            );
         }
         // A client that trusts only the old authority must refuse all replicas.
         replace_file(&only_old, &old_ca)?;
