@@ -8,7 +8,8 @@ use std::os::fd::{AsFd as _, OwnedFd};
 
 use anyhow::Context as _;
 use clustermesh_ebpf_abi::{
-    MTLS_PORT, PROXY_MTLS_EGRESS_MARK, PROXY_MTLS_MARK_BIT, PROXY_ROUTED_MARK_BIT,
+    BALANCED_PORT_FIRST, MTLS_PORT, PROXY_MTLS_EGRESS_MARK, PROXY_MTLS_MARK_BIT,
+    PROXY_ROUTED_MARK_BIT,
 };
 use clustermesh_netlink::{self as netlink, VethPair};
 use clustermesh_nftables::{Batch, Chain, Hook, Rule, Table, TableId, priority, tcp};
@@ -28,24 +29,32 @@ pub const SYN_QUEUE: u16 = 0;
 /// A SYN that leaves the queue with this mark gets a reset. No mark of the eBPF programs has this bit.
 pub const REFUSED_MARK: u32 = 1 << 9;
 
-const SETTINGS: [(&str, &str); 4] = [
+const SETTINGS: [(&str, &str); 3] = [
     // An accepted socket gets the mark of its SYN, which has the client's identity.
     ("net/ipv4/tcp_fwmark_accept", "1"),
-    // Below the ports of the client's own connections, so that a pod never sees the same ports twice.
-    ("net/ipv4/ip_local_port_range", "1024\t32767"),
     ("net/ipv4/tcp_tw_reuse", "1"),
     // The host's own ICMP errors go to the pod, not here.
     ("net/ipv4/tcp_mtu_probing", "1"),
 ];
+
+/// Writes the settings of the namespace that this thread is in.
+fn configure() -> io::Result<()> {
+    // Below the ports of a client's own connections, and below those of its moved SYNs. If a moved SYN got the port of an earlier
+    // connection of the proxy, that conntrack entry would take its SYN-ACK.
+    let ports = format!("1024\t{}", BALANCED_PORT_FIRST - 1);
+    let range = ("net/ipv4/ip_local_port_range", ports.as_str());
+    for (name, value) in SETTINGS.into_iter().chain([range]) {
+        netlink::write_sysctl(name, value).map_err(io::Error::other)?;
+    }
+    Ok(())
+}
 
 /// Creates the namespace and its pair. It takes the pair's name from an earlier proxy.
 pub async fn create(device: Device) -> anyhow::Result<Namespace> {
     let namespace = Namespace::create()
         .context("cannot create a network namespace; give the proxy CAP_SYS_ADMIN")?;
     let inside = namespace.enter(|| {
-        for (name, value) in SETTINGS {
-            netlink::write_sysctl(name, value).map_err(io::Error::other)?;
-        }
+        configure()?;
         if netlink::has_ipv6() {
             // The host may disable IPv6 on new devices. Link-local addresses would only send noise.
             for (name, value) in [("disable_ipv6", "0"), ("addr_gen_mode", "1")] {
@@ -71,9 +80,13 @@ pub async fn create(device: Device) -> anyhow::Result<Namespace> {
     Ok(namespace)
 }
 
-/// Gives both ends a new MTU. Returns false if somebody has deleted the pair.
+/// Renews the settings, and gives both ends a new MTU. Returns false if somebody has deleted the pair.
 pub async fn update(namespace: &Namespace, device: Device) -> anyhow::Result<bool> {
-    let inside = namespace.enter(|| netlink::connect().map_err(io::Error::other))?;
+    let inside = namespace.enter(|| {
+        // A proxy of an earlier release may have created it.
+        configure()?;
+        netlink::connect().map_err(io::Error::other)
+    })?;
     if netlink::link_by_name(&inside, INNER).await?.is_none() {
         return Ok(false);
     }

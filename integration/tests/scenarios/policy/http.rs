@@ -4,6 +4,7 @@ mod audit;
 mod clients;
 mod handover;
 mod hang;
+mod moved;
 mod paths;
 mod spares;
 mod troubleshoot;

@@ -7,7 +7,7 @@ use tokio::net::UnixDatagram;
 use super::*;
 use crate::policy::visibility::{annotated, flows};
 
-const SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {namespace: shop, name: api}, \
+pub(super) const SERVICE: &str = "{apiVersion: v1, kind: Service, metadata: {namespace: shop, name: api}, \
      spec: {selector: {app: api}, ports: [{port: 80, targetPort: 8000}]}}";
 const HANGS: &str = "proxy hangs";
 const BEHIND: &str = "the node's proxy hangs";
