@@ -39,8 +39,8 @@ const SETTINGS: [(&str, &str); 3] = [
 
 /// Writes the settings of the namespace that this thread is in.
 fn configure() -> io::Result<()> {
-    // Below the ports of a client's own connections, and below those of its moved SYNs. If a moved SYN got the port of an earlier
-    // connection of the proxy, that conntrack entry would take its SYN-ACK.
+    // Below the ports of a client's own connections, and below those of its moved SYNs. With the port of a moved connection, the
+    // proxy's own would get that one's reverse NAT.
     let ports = format!("1024\t{}", BALANCED_PORT_FIRST - 1);
     let range = ("net/ipv4/ip_local_port_range", ports.as_str());
     for (name, value) in SETTINGS.into_iter().chain([range]) {

@@ -11,9 +11,9 @@
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::bpf_sk_fullsock;
 use clustermesh_ebpf_abi::{
-    CONNECTION_FROM_POD, CONNECTION_PROXIED, DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_PROXIED,
-    DropReason, POLICED_DENIES, POLICED_OBSERVED, POLICED_PROXIED, PROXY_EGRESS_MARK_BIT,
-    PROXY_OBSERVED_MARK_BIT, proxy_mark,
+    CONNECTION_ENDED, CONNECTION_FROM_POD, CONNECTION_PROXIED, DIRECTION_DENIES, DIRECTION_EGRESS,
+    DIRECTION_PROXIED, DropReason, POLICED_DENIES, POLICED_OBSERVED, POLICED_PROXIED,
+    PROXY_EGRESS_MARK_BIT, PROXY_OBSERVED_MARK_BIT, proxy_mark,
 };
 
 use super::observed::proxy_observes;
@@ -85,6 +85,9 @@ extern "C" fn proxy_leave(skb: *mut __sk_buff, how: u32) -> u32 {
         let known = under_rules(connection, place).ok_or(DropReason::PolicyDenied)?;
         connection.note_with(place, true, Standing::Request, known, CONNECTION_PROXIED);
         frame.set_mark(proxy_mark(receiver_identity()) | PROXY_EGRESS_MARK_BIT);
+        if place.is_first {
+            proxy_forget_ended();
+        }
         to_proxy(frame, ifindex);
         // Counters and flows get the proxy's connection.
         Ok(Action::REDIRECTED)
@@ -110,8 +113,25 @@ extern "C" fn proxy_observe_egress(skb: *mut __sk_buff, own: u32) -> u32 {
         return 0;
     }
     frame.set_mark(proxy_mark(other) | PROXY_EGRESS_MARK_BIT | PROXY_OBSERVED_MARK_BIT);
+    if is_first {
+        proxy_forget_ended();
+    }
     to_proxy(frame, device());
     1
+}
+
+/// Deletes the entry of an ended connection of the proxy that had the ports of the pod's SYN. If the server is on this node and has L7
+/// rules too, the proxy's SYN-ACK counts as the server's, and that entry would send it back to the proxy.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn proxy_forget_ended() -> u32 {
+    if let Some(Scratch { connection, .. }) = Scratch::here() {
+        connection.set_upstream();
+        if connection.known(true).flags & CONNECTION_ENDED != 0 {
+            connection.forget();
+        }
+    }
+    0
 }
 
 /// Lets the proxy send for a pod. [`Action::TO_STACK`] stands for all its other packets.

@@ -1,11 +1,11 @@
-//! Moved SYNs of a client whose connections pass the proxy twice: for its own rules, and for its server's.
+//! Source ports of a client whose connections pass the proxy twice: for its own rules, and for its server's.
 
 use super::hang::SERVICE;
 use super::*;
 
 /// Leaves conntrack entries of the proxy's connections on ports all over its range. Then opens connections to the VIP, all at once, so
 /// that the silent backend is still in use.
-const CLIENT: &str = "import socket, sys
+const MOVING: &str = "import socket, sys
 from concurrent.futures import ThreadPoolExecutor
 server, vip, seconds = sys.argv[1:]
 def connect(address):
@@ -14,6 +14,17 @@ with ThreadPoolExecutor(4) as pool:
     list(pool.map(connect, [(server, 8000)] * 3000))
 with ThreadPoolExecutor(200) as pool:
     list(pool.map(connect, [(vip, 80)] * 200))";
+
+/// Sends requests from the proxy's own range of ports. More than one in a hundred gets a port that the proxy has had.
+const LOW_PORTS: &str = r"import socket, sys
+server, seconds = sys.argv[1:]
+with open('/proc/sys/net/ipv4/ip_local_port_range', 'w') as ports:
+    ports.write('1024 16383')
+for _ in range(1500):
+    with socket.create_connection((server, 8000), int(seconds)) as stream:
+        stream.sendall(b'GET /orders/1 HTTP/1.1\r\nHost: api\r\nConnection: close\r\n\r\n')
+        response = stream.makefile('rb').read()
+        assert response.startswith(b'HTTP/1.1 200'), response";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_moved_syn_gets_no_port_of_the_proxys_earlier_connections() {
@@ -38,7 +49,7 @@ async fn a_moved_syn_gets_no_port_of_the_proxys_earlier_connections() {
 
     let vip = cluster.service_address(NAMESPACE, "api", false).await;
     let mut python = web.command(Path::new("python3"));
-    python.args(["-c", CLIENT, api.address(false).unwrap()]);
+    python.args(["-c", MOVING, api.address(false).unwrap()]);
     python.args([vip.unwrap().to_string(), WAIT.as_secs().to_string()]);
     let client = python.output().await.unwrap();
     let said = String::from_utf8_lossy(&client.stderr);
@@ -48,4 +59,21 @@ async fn a_moved_syn_gets_no_port_of_the_proxys_earlier_connections() {
     let moved = metrics.lines().find_map(|line| line.strip_prefix(name));
     let moved: u64 = moved.unwrap().parse().unwrap();
     assert!(moved >= 50, "only {moved} SYNs have moved");
+}
+
+/// The NAT of a pod with a sidecar takes such ports, too.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_may_take_the_port_of_an_earlier_connection_of_the_proxy() {
+    let lab = lab(RoutingMode::Tunnel).await;
+    let cluster = lab.cluster(0);
+    let _proxy = cluster.node(0).start_proxy().await.unwrap();
+    let (api, _server) = add_api(cluster, 0).await.unwrap();
+    let web = pod(&lab, 0, "web", "web").await;
+    let egress = EGRESS.split("  - toFQDNs").next().unwrap();
+    apply(&lab, &format!("{egress}---\n{POLICY}")).await;
+    let is_served = || async { web.curl(&[&url(&api, false, "/orders/1")?]).await.map(Some) };
+    until("the rules are served", is_served).await.unwrap();
+    let mut python = web.command(Path::new("python3"));
+    python.args(["-c", LOW_PORTS, api.address(false).unwrap()]);
+    run(python.arg(WAIT.as_secs().to_string())).await.unwrap();
 }
