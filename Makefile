@@ -160,7 +160,7 @@ demo-programs: setup-demo ## Build only the programs that `make demo-all` uses
 # Scripts that are older than these checks are not in the lists.
 TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kernels/remote.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
 	integration/book.py integration/figures.py integration/ui/meshes.py integration/websockets/echo.py $(wildcard integration/tests/scenarios/apps/*.py) integration/tests/scenarios/kube/chart/switches.py
-SCRIPTS := .ci/run clustermesh-server/src/enrolment/join.sh deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/image/notices.sh deploy/setup.sh deploy/release.sh deploy/rpm.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/promises.sh \
+SCRIPTS := .ci/run clustermesh-server/src/enrolment/join.sh deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/image/notices.sh deploy/image/root.sh deploy/setup.sh deploy/start.sh deploy/start-test.sh deploy/release.sh deploy/rpm.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/promises.sh \
 	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/check integration/kernels/count-policies integration/kernels/node integration/kernels/run integration/tests/scenarios/diagnosis/tables/tools.sh integration/tests/scenarios/machines/groups/provision.sh
 ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
 CLIPPY := $(SYNCED) integration/clippy.sh
@@ -176,6 +176,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@integration/imports.py --self-test && integration/imports.py
 	@ebpf/stack.py --self-test
 	@integration/figures.py --self-test
+	@deploy/start-test.sh
 	$(STEP) "scripts" bash -c 'mypy --strict --cache-dir=/dev/null $(TYPED) && shellcheck -x -P SCRIPTDIR $(SCRIPTS)'
 	$(STEP) "types of the web UI" tsc -p cli/src/ui/page
 	@if [ -x $(ACTIONLINT) ]; then $(ACTIONLINT); else echo "the workflow is not checked: actionlint needs micromamba" >&2; fi

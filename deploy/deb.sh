@@ -17,10 +17,12 @@ root=$made/root
 mkdir -p "$root/usr/bin" "$root/usr/lib/systemd/system" "$root/usr/share/doc/clustermesh-vm" "$out"
 chmod 755 "$made" "$root"
 # The second one encrypts where the kernel has no WireGuard. The last two run once their units are enabled.
-for program in clustermesh-vm clustermesh-wireguard clustermesh-proxy clustermesh-runtime; do
+programs=(clustermesh-vm clustermesh-wireguard clustermesh-proxy clustermesh-runtime)
+for program in "${programs[@]}"; do
     strip --strip-debug -o "$root/usr/bin/$program" "$built/$program"
     chmod 755 "$root/usr/bin/$program"
 done
+"$here/start.sh" --package "$root" "${programs[@]/#//usr/bin/}"
 # `join` writes no unit of its own if this one starts the same program.
 sed 's,/usr/local/bin/,/usr/bin/,' "$here/systemd/clustermesh-vm.service" \
     >"$root/usr/lib/systemd/system/clustermesh-vm.service"
@@ -29,7 +31,7 @@ cp "$here/../LICENSE" "$root/usr/share/doc/clustermesh-vm/copyright"
 "$here/sbom.py" --notices >"$root/usr/share/doc/clustermesh-vm/THIRD-PARTY-NOTICES"
 
 # The C library of the machine that built the programs may be newer than some others. A release's agent needs none.
-libc=$(objdump -T "$root"/usr/bin/clustermesh-{wireguard,proxy,runtime} | grep -o 'GLIBC_[0-9.]*' | sort -uV | tail -1)
+libc=$(readelf --version-info "$root"/usr/bin/* | grep -o 'GLIBC_[0-9.]*' | sort -uV | tail -1)
 kib=$(du -sk --apparent-size "$root" | cut -f1)
 cp -r "$here/debian" "$root/DEBIAN"
 # For `dpkg --verify`.

@@ -17,6 +17,7 @@ for program in "${programs[@]}"; do
     strip --strip-debug -o "$made/$name/bin/$program" "$built/$program"
     chmod 755 "$made/$name/bin/$program"
 done
+"$here/start.sh" --package "$made/$name" "${programs[@]/#//bin/}"
 cp -r "$here/systemd" "$here/config" "$here/INSTALL.md" "$here/../LICENSE" "$made/$name/"
 "$here/sbom.py" --notices >"$made/$name/THIRD-PARTY-NOTICES"
 tar -C "$made" --owner=0 --group=0 -czf "$out/.$name.tar.gz" "$name"

@@ -58,6 +58,10 @@ pack() {
         strip -o "$own_agent" "$programs/clustermesh-multicall"
         aarch64-linux-gnu-strip -o "$other_agent" "$CROSS_PROGRAMS/clustermesh-multicall"
     fi
+    # These files are downloaded alone, so a release's must start without any library. The tests pack programs that are not static.
+    if [ -n "${CLUSTERMESH_RELEASE:-}" ]; then
+        "$here/start.sh" "$files" "/clustermesh-linux-$(uname -m)" ${CROSS_PROGRAMS:+"/clustermesh-vm-$(uname -m)" /clustermesh-vm-aarch64}
+    fi
     ARCH='' OTHER_AGENT=$other_agent "$here/image/build.sh" "$programs" "$files/clustermesh-image.tar" "$image" >/dev/null
     "$here/sbom.py" "$version" "$files/clustermesh-image.tar" >"$files/clustermesh-$version-linux-$(uname -m).cdx.json"
     # For the CLI, which is downloaded alone.

@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # Fills a folder with programs and the libraries that they load: the whole of an image, without a base to fetch.
-# Programs are taken from PROGRAMS, and those that are not there from this machine.
+# Programs are taken from PROGRAMS, and those that are not there from this machine. It fails if one cannot start in the image.
 # Usage: root.sh FOLDER PROGRAMS NAME[=FILE]...
 # Names with the same FILE become hard links to one copy of it.
 # With SYSROOT, a folder of unpacked Debian packages for arm64, everything is taken from PROGRAMS and from there.
 set -euo pipefail
 sysroot=${SYSROOT:-}
+processor=$(uname -m)
+[ -z "$sysroot" ] || processor=aarch64
 root=$1
 programs=$2
 shift 2
@@ -20,33 +22,46 @@ find_foreign() {
     return 2
 }
 
-# Copies the libraries of a program that cannot run here, and theirs.
-copy_foreign() {
-    local library place found
-    for library in $(readelf -ld "$1" 2>/dev/null | sed -n 's/.*program interpreter: \(.*\)\]$/\1/p; s/.*(NEEDED).*\[\(.*\)\]$/\1/p'); do
-        found=
-        for place in "$library" {/usr,}/lib/aarch64-linux-gnu/"$library"; do
-            [[ $place = /* && -f $sysroot$place ]] || continue
-            found=$place
-            break
-        done
-        [ -n "$found" ] || { printf 'image: %s needs %s, which is not in %s\n' "$1" "$library" "$sysroot" >&2; return 2; }
-        if [ ! -e "$root$found" ]; then
-            install -D -m 755 "$sysroot$found" "$root$found"
-            copy_foreign "$sysroot$found"
-        fi
+# Copies a file of the system to the same path in the image. Debian 13 has all of /lib below /usr.
+# Usage: copy_file PATH USER
+copy_file() {
+    local file
+    [ ! -e "$root$1" ] || return 0
+    for file in "$sysroot"{,/usr}"$1"; do
+        [ -f "$file" ] || continue
+        install -D -m 755 "$file" "$root$1"
+        copy_libraries "$file"
+        return
+    done
+    printf 'image: %s needs %s, which is not installed in %s\n' "$2" "$1" "${sysroot:-this system}" >&2
+    return 2
+}
+
+# Copies the loader and the libraries of a file, and theirs. `ldd` would prefer a compiler's own libraries, in a directory
+# that the image's loader does not search. The image's licences and its SBOM also describe the system's packages.
+copy_libraries() {
+    local library
+    for library in $(LC_ALL=C readelf -ld "$1" | sed -n 's/.*program interpreter: \(.*\)\]$/\1/p; s/.*(NEEDED).*\[\(.*\)\]$/\1/p'); do
+        case $library in
+            /*) copy_file "$library" "$1" ;;
+            # The C library names the loader, which is there already.
+            ld-linux-*) ;;
+            *) copy_file "/lib/$processor-linux-gnu/$library" "$1" ;;
+        esac
     done
 }
 
 mkdir -p "$root"/{etc,run,usr/local/bin,var}
 install -d -m 1777 "$root/tmp"
 declare -A placed
+places=()
 for entry in "$@"; do
     name=${entry%=*}
     program=$programs/${entry#*=}
     place=/usr/local/bin/$name
     if [ -n "${placed[$program]:-}" ]; then
         ln "$root${placed[$program]}" "$root$place"
+        places+=("$place")
         continue
     fi
     placed[$program]=$place
@@ -61,13 +76,8 @@ for entry in "$@"; do
     # Symbols are four fifths of a development build.
     "${sysroot:+aarch64-linux-gnu-}strip" -o "$root$place" "$program"
     chmod 755 "$root$place"
-    if [ -n "$sysroot" ]; then
-        copy_foreign "$program"
-        continue
-    fi
-    while read -r library; do
-        [ -e "$root$library" ] || install -D -m 755 "$library" "$root$library"
-    done < <(ldd "$program" | grep -o '/[^ ]*')
+    copy_libraries "$program"
+    places+=("$place")
 done
 # The server fetches keys of `[[issuers]]` from hosts that these authorities vouch for. Those that this machine's owner has added stay out.
 authorities=/usr/share/ca-certificates/mozilla
@@ -75,3 +85,4 @@ if [ -d "$authorities" ]; then
     mkdir -p "$root/etc/ssl/certs"
     cat "$authorities"/*.crt >"$root/etc/ssl/certs/ca-certificates.crt"
 fi
+"$(dirname "$0")/../start.sh" "$root" "${places[@]}"
