@@ -9,6 +9,8 @@ export PATH := $(HOME)/.cargo/bin:$(patsubst $(HOME)/.cargo/bin:%,%,$(PATH))
 KEEP ?= 0
 # A change must not fail for what another seed finds in older code. `make test-all` takes a new one.
 export PROPTEST_RNG_SEED ?= 1
+# deploy/setup.sh installs there.
+TOOLS := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools
 # Says what a long step does and how long it took.
 STEP := @deploy/step.sh
 # All checkouts compile in one copy of the sources, so that only changed content is compiled again.
@@ -158,11 +160,14 @@ demo-programs: setup-demo ## Build only the programs that `make demo-all` uses
 	$(STEP) "building the programs" $(CARGO) build $(WORKSPACE) $(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-demo)
 
 # Scripts that are older than these checks are not in the lists.
-TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kernels/remote.py integration/kube/mcs.py integration/links.py integration/spiffe/client.py \
-	integration/book.py integration/figures.py integration/ui/meshes.py integration/websockets/echo.py $(wildcard integration/tests/scenarios/apps/*.py) integration/tests/scenarios/kube/chart/switches.py
+TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py \
+	integration/book.py integration/figures.py integration/ui/meshes.py integration/websockets/echo.py integration/tests/scenarios/kube/chart/switches.py
+# These run in the lab's VMs, or with Debian's python3-* packages. So they stay on Debian 12's Python, 3.11.
+TYPED_FOR_DEBIAN := integration/kernels/remote.py integration/spiffe/client.py $(wildcard integration/tests/scenarios/apps/*.py)
 SCRIPTS := .ci/run clustermesh-server/src/enrolment/join.sh deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/image/notices.sh deploy/image/root.sh deploy/setup.sh deploy/start.sh deploy/start-test.sh deploy/release.sh deploy/rpm.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/promises.sh \
-	integration/kube/gateway-api/build.sh integration/features/check.sh integration/references/frr.sh integration/kernels/check integration/kernels/count-policies integration/kernels/node integration/kernels/run integration/tests/scenarios/diagnosis/tables/tools.sh integration/tests/scenarios/machines/groups/provision.sh
-ACTIONLINT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/bin/actionlint
+	integration/kube/gateway-api/build.sh integration/lint/new.sh integration/features/check.sh integration/references/frr.sh integration/kernels/check integration/kernels/count-policies integration/kernels/node integration/kernels/run integration/tests/scenarios/diagnosis/tables/tools.sh integration/tests/scenarios/machines/groups/provision.sh
+ACTIONLINT := $(TOOLS)/bin/actionlint
+MYPY := $(TOOLS)/lint/bin/mypy --strict --cache-dir=/dev/null
 CLIPPY := $(SYNCED) integration/clippy.sh
 lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@deploy/setup.sh lint
@@ -177,8 +182,9 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	@ebpf/stack.py --self-test
 	@integration/figures.py --self-test
 	@deploy/start-test.sh
-	$(STEP) "scripts" bash -c 'mypy --strict --cache-dir=/dev/null $(TYPED) && shellcheck -x -P SCRIPTDIR $(SCRIPTS)'
-	$(STEP) "types of the web UI" tsc -p cli/src/ui/page
+	$(STEP) "scripts" bash -c '$(MYPY) $(TYPED) && $(MYPY) --python-version 3.11 $(TYPED_FOR_DEBIAN) && shellcheck -x -P SCRIPTDIR $(SCRIPTS)'
+	$(STEP) "new Python and Go files" integration/lint/new.sh
+	$(STEP) "types of the web UI" $(TOOLS)/typescript/node_modules/.bin/tsc -p cli/src/ui/page
 	@if [ -x $(ACTIONLINT) ]; then $(ACTIONLINT); else echo "the workflow is not checked: actionlint needs micromamba" >&2; fi
 	$(STEP) "cargo features" integration/features/check.sh "$(WORKSPACE)" "$(SHIPPED)" "$(SHIPPED) $(BENCHMARKS)"
 	$(STEP) "dependency rules" cargo deny --log-level error check -D unnecessary-skip -D unmatched-skip bans licenses sources
@@ -380,7 +386,7 @@ cilium: setup build ## Cilium's `clustermesh-apiserver` as a peer of ours (ten m
 
 moto: setup-demo ## The AWS driver against moto's EC2
 	@deploy/setup.sh moto
-	@MOTO_PYTHON=$(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools/clouds/bin/python \
+	@MOTO_PYTHON=$(TOOLS)/clouds/bin/python \
 		$(CARGO) test $(WORKSPACE) --test drivers moto -- --ignored
 
 KERNELS ?= 5.10 6.1 6.12
@@ -461,7 +467,6 @@ bench-runtime: setup-demo ## Runtime security on against off (ROUNDS=5, EXECS=10
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-runtime --runtime $(CARGO_TARGET_DIR)/release/clustermesh-runtime \
 		$(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(EXECS),--execs $(EXECS))
 
-bench-proxy: TOOLS = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/clustermesh/tools
 bench-proxy: setup-demo ## The node's proxy against HAProxy, Traefik and an installed Envoy (ROUNDS=60, ONLY=http1-haproxy,routes-cpu; RELEASED=PROXY-OF-0.1.2)
 	@deploy/setup.sh proxies
 	$(call optimised,clustermesh-bench-proxy)

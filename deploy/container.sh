@@ -8,11 +8,19 @@ engine=$(type -P docker || type -P podman) || { echo "container: neither docker 
 options=(--rm --interactive --privileged --init --cgroupns=host --workdir /clustermesh)
 [ ! -t 0 ] || options+=(--tty)
 
+# Debian's own Python, Go and Node.js are too old.
+"$engine" build --quiet --tag clustermesh-build - >/dev/null <<END
+FROM python:$(<"$(dirname "$0")/../.python-version")-slim-bookworm
+COPY --from=golang:1.27-bookworm /usr/local/go /usr/local/go
+COPY --from=node:26-bookworm-slim /usr/local /usr/local
+ENV PATH=/usr/local/go/bin:\$PATH
+END
+
 # shellcheck disable=SC2016
 exec "$engine" run "${options[@]}" --volume "$(cd "$(dirname "$0")/.." && pwd):/clustermesh" --volume clustermesh-build:/root \
-    debian:12 bash -e -o pipefail -c '
+    clustermesh-build bash -e -o pipefail -c '
         apt-get update -qq
-        apt-get install -y -qq --no-install-recommends ca-certificates curl git make >/dev/null
+        apt-get install -y -qq --no-install-recommends ca-certificates curl git libatomic1 make >/dev/null
         export PATH=$HOME/.cargo/bin:$PATH
         command -v rustup >/dev/null || curl --proto =https --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --default-toolchain none
         git config --global safe.directory /clustermesh

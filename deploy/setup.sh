@@ -10,6 +10,7 @@ cargo_nextest_version=0.9.132
 mdbook_version=0.5.2
 mdbook_mermaid_version=0.17.0
 actionlint_version=1.7.12
+typescript_version=7.1.2
 # Tools that are compiled here. CI and people keep this folder; ~/.cargo/bin gets links to them.
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/tools
 
@@ -32,6 +33,17 @@ command -v cargo >/dev/null || give_up "cargo not found: install rustup first (h
 planning=yes
 to_install=()
 to_download=()
+
+# Debian's Go, Python and Node.js are too old, so this script does not install them.
+needs() {
+    command -v "$1" >/dev/null || give_up "$1 not found: install the version that CONTRIBUTING.md names"
+}
+
+needs_python() {
+    local wanted
+    wanted=$(<"$(dirname "$0")/../.python-version")
+    python3 -c "import sys; sys.exit(sys.version_info < (${wanted/./, }))" || give_up "python3 must be Python $wanted or later"
+}
 
 read_status() {
     status=$(dpkg-query -W -f '${Status} ${Package};' || true)
@@ -172,21 +184,24 @@ for_demo() {
     esac
     unpack bird2 bird usr/sbin/birdc
     packages openssl
-    python_client spiffe
+    # The lab's VMs and pods have only Debian's Python.
+    packages python3-venv
+    python_environment spiffe /usr/bin/python3
 }
 
-# Installs the packages of integration/NAME/requirements.txt. The lab's VMs have only the system's Python.
-# Usage: python_client NAME
-python_client() {
-    local target=$tools/$1 pins
+# Installs the packages of integration/NAME/requirements.txt, by default for the Python of .python-version.
+# Usage: python_environment NAME [PYTHON]
+python_environment() {
+    local target=$tools/$1 python=${2:-python3} pins wanted
     pins=$(dirname "$0")/../integration/$1/requirements.txt
-    packages python3-venv
+    [ $# = 2 ] || needs_python
     [ -z "$planning" ] || return 0
-    ! cmp -s "$pins" "$target/requirements.txt" || return 0
+    wanted=$(echo "# $("$python" --version)" && cat "$pins")
+    ! cmp -s - "$target/requirements.txt" <<<"$wanted" || return 0
     say "installing the Python packages of integration/$1"
-    /usr/bin/python3 -m venv --clear "$target"
+    "$python" -m venv --clear "$target"
     "$target/bin/pip" install --quiet --disable-pip-version-check --only-binary :all: --no-deps --requirement "$pins"
-    cp "$pins" "$target/requirements.txt"
+    printf '%s\n' "$wanted" >"$target/requirements.txt"
 }
 
 for_test() {
@@ -221,8 +236,7 @@ for_monitoring() {
 }
 
 for_go() {
-    # Debian's Go is too old for the modules of others and fetches the right one (integration/references/go.sh).
-    command -v go >/dev/null || [ -x /usr/local/go/bin/go ] || packages golang-go ca-certificates
+    needs go
 }
 
 for_kube() {
@@ -236,11 +250,12 @@ for_conformance() {
 }
 
 for_image() {
-    packages ca-certificates iproute2 python3
+    needs_python
+    packages ca-certificates iproute2
 }
 
 for_rpm() {
-    packages rpm openssh-client python3
+    packages rpm openssh-client
 }
 
 # Root file systems in which the lab installs our packages. They come from this machine's mirror.
@@ -308,21 +323,22 @@ for_kernels() {
 }
 
 for_browser() {
-    packages chromium chromium-driver fonts-dejavu-core python3
+    needs_python
+    packages chromium chromium-driver fonts-dejavu-core
 }
 
 for_site() {
-    packages python3
+    needs_python
     prebuilt_tool mdbook "$mdbook_version" --features search
     prebuilt_tool mdbook-mermaid "$mdbook_mermaid_version"
 }
 
 for_websockets() {
-    python_client websockets
+    python_environment websockets
 }
 
 for_moto() {
-    python_client clouds
+    python_environment clouds
 }
 
 # Load, a backend and a reference for `make bench-proxy`.
@@ -383,8 +399,15 @@ for_kafka() {
 
 for_lint() {
     local prebuilt
-    packages python3 mypy node-typescript shellcheck
+    for_go
+    needs npm
+    packages shellcheck
+    python_environment lint
     [ -z "$planning" ] || return 0
+    if [ "$("$tools/typescript/node_modules/.bin/tsc" --version 2>/dev/null)" != "Version $typescript_version" ]; then
+        say "installing TypeScript $typescript_version"
+        npm install --loglevel=error --no-audit --no-fund --ignore-scripts --prefix "$tools/typescript" "typescript@$typescript_version" >&2
+    fi
     prebuilt_tool cargo-deny "$cargo_deny_version"
     mkdir -p "$tools/bin"
     if prebuilt=$("$(dirname "$0")/conda.sh" "actionlint=$actionlint_version"); then

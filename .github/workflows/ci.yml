@@ -30,7 +30,8 @@ jobs:
     timeout-minutes: 120
     # The setup installs Debian 12's packages. The lab needs root, namespaces, cgroups and eBPF.
     container:
-      image: debian:12
+      # Debian 12 with the Python of .python-version.
+      image: python:3.15-slim-bookworm
       options: --privileged --init --cgroupns=host
     strategy:
       fail-fast: false
@@ -43,7 +44,7 @@ jobs:
       - name: Install git, make and rustup
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates curl git make zstd
+          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates curl git libatomic1 make zstd
           curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --default-toolchain none
           echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -51,6 +52,13 @@ jobs:
         with:
           # Upgrade tests build the released commits.
           fetch-depth: 0
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.27"
+          cache: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
@@ -60,7 +68,7 @@ jobs:
             ~/.cargo/registry
             ~/.cache/clustermesh/*
             !~/.cache/clustermesh/target
-          key: tools-${{ matrix.target }}-${{ hashFiles('Cargo.lock', 'deploy/setup.sh', 'ebpf/compiler', 'integration/**/go.mod') }}
+          key: tools-${{ matrix.target }}-${{ hashFiles('Cargo.lock', 'deploy/setup.sh', 'ebpf/compiler', 'integration/**/go.mod', 'integration/*/requirements.txt') }}
           restore-keys: tools-${{ matrix.target }}-
       - name: Gate
         if: matrix.target == 'gate'

@@ -41,7 +41,8 @@ jobs:
     timeout-minutes: 240
     # Programs need the glibc of their build or a newer one. The test of the files needs root, namespaces, cgroups and eBPF.
     container:
-      image: debian:12
+      # Debian 12 with the Python of .python-version.
+      image: python:3.15-slim-bookworm
       options: --privileged --init --cgroupns=host
     steps:
       - name: Install git, make and rustup

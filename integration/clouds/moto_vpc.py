@@ -7,8 +7,8 @@ import json
 import logging
 import sys
 
-import boto3  # type: ignore[import]
-from moto.server import ThreadedMotoServer  # type: ignore[import]
+import boto3  # type: ignore[import-not-found]
+from moto.server import ThreadedMotoServer  # type: ignore[import-not-found]
 
 logging.getLogger("werkzeug").setLevel(logging.ERROR)
 server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)

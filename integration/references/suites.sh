@@ -46,7 +46,8 @@ if [ ! -d "$folder" ]; then
     say "fetching etcd3 $etcd3"
     begin
     # A virtual environment knows its own path: it is made where it stays.
-    python3 -m venv "$folder.venv"
+    # These tests need an old hypothesis, which fails on Python 3.12 and later. Debian 12 has 3.11.
+    /usr/bin/python3 -m venv "$folder.venv"
     "$folder.venv/bin/pip" install --quiet --disable-pip-version-check "${python_packages[@]}"
     "$folder.venv/bin/pip" download --quiet --disable-pip-version-check --no-deps \
         --no-binary :all: --dest "$made" "etcd3==$etcd3"
