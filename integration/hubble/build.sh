@@ -10,9 +10,6 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/judges/$what
 
 say() { printf '%s: %s\n' "$what" "$*" >&2; }
 
-# shellcheck source=../references/go.sh
-. ../references/go.sh
-
 cilium=github.com/cilium/cilium
 module=$cilium
 case $what in
@@ -26,17 +23,16 @@ collector)
     ;;
 *) say "there is no such program"; exit 2 ;;
 esac
-version=$(awk -v module="$module" '$1 == module { print $2; exit } $1 == "require" && $2 == module { print $3; exit }' go.mod)
+version=$(awk -v module="$module" '$1 == module { print $2; exit }' go.mod)
 folder=$cache/${version#v}
 
 if [ ! -d "$folder" ]; then
-    find_go
     say "building $what $version; this takes ten minutes of a processor"
     mkdir -p "$cache"
     made=$(mktemp -d "$cache/.build-XXXXXX")
     trap 'rm -rf "$made"' EXIT
     # The command compares its version with the agents'.
-    CGO_ENABLED=0 "$go" build -trimpath -buildvcs=false -o "$made/" \
+    CGO_ENABLED=0 go build -trimpath -buildvcs=false -o "$made/" \
         -ldflags="-s -w -X $cilium/hubble/pkg.Version=$version" "${packages[@]}"
     chmod 755 "$made"
     # Another build may have been faster; both are equal.

@@ -1,8 +1,6 @@
 module clustermesh.test/hubble
 
-go 1.26.0
-
-require github.com/cilium/cilium v1.20.2
+go 1.27.0
 
 require (
 	cel.dev/expr v0.25.2 // indirect
@@ -11,6 +9,8 @@ require (
 	github.com/beorn7/perks v1.0.1 // indirect
 	github.com/blang/semver/v4 v4.0.0 // indirect
 	github.com/cespare/xxhash/v2 v2.3.0 // indirect
+	// The tests show that this release of Cilium works with ours. Its libraries are part of the tested program, so they stay, too.
+	github.com/cilium/cilium v1.20.2 // indirect
 	github.com/cilium/ebpf v0.22.0 // indirect
 	github.com/cilium/hive v1.0.4 // indirect
 	github.com/cilium/lumberjack/v2 v2.4.2 // indirect
@@ -162,4 +162,10 @@ require (
 	sigs.k8s.io/randfill v1.0.0 // indirect
 	sigs.k8s.io/structured-merge-diff/v6 v6.4.0 // indirect
 	sigs.k8s.io/yaml v1.6.0 // indirect
+)
+
+tool (
+	github.com/cilium/cilium/clustermesh-apiserver
+	github.com/cilium/cilium/hubble
+	github.com/cilium/cilium/hubble-relay
 )

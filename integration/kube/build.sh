@@ -10,16 +10,12 @@ if [ "${1:-}" = prebuilt ]; then
 fi
 
 cache=${CLUSTERMESH_KUBE:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/kube}
-version=$(awk '$1 == "require" && $2 == "k8s.io/kubernetes" { print $3 }' go.mod)
+version=$(awk '$1 == "k8s.io/kubernetes" { print $2 }' go.mod)
 folder=$cache/${version#v}
 
 say() { printf 'kube: %s\n' "$*" >&2; }
 
-# shellcheck source=../references/go.sh
-. ../references/go.sh
-
 if [ ! -d "$folder" ]; then
-    find_go
     say "building Kubernetes $version; this takes some minutes"
     mkdir -p "$cache"
     made=$(mktemp -d "$cache/.build-XXXXXX")
@@ -30,7 +26,7 @@ if [ ! -d "$folder" ]; then
     stamp=k8s.io/component-base/version
     # One call, so that linking one program overlaps with compiling others. Without cgo the programs need no library.
     # The compiler takes a sixth less time when it may use more memory.
-    CGO_ENABLED=0 GOGC=400 GOMEMLIMIT=2GiB "$go" build -trimpath -buildvcs=false -o "$made/" \
+    CGO_ENABLED=0 GOGC=400 GOMEMLIMIT=2GiB go build -trimpath -buildvcs=false -o "$made/" \
         -ldflags="-s -w -X $stamp.gitVersion=$version -X $stamp.gitMajor=1 -X $stamp.gitMinor=${minor%%.*}" \
         k8s.io/kubernetes/cmd/{kube-apiserver,kube-controller-manager,kube-proxy,kube-scheduler,kubectl,kubelet}
     chmod 755 "$made"

@@ -8,9 +8,6 @@ cache=${CLUSTERMESH_PEERS:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/peers}
 
 say() { printf 'references: %s\n' "$*" >&2; }
 
-# shellcheck source=go.sh
-. ./go.sh
-
 version_of() { awk -v module="$1" '$1 == module { print substr($2, 2); exit }' go.mod; }
 
 # Usage: build FOLDER NAME=PACKAGE...; a folder that exists is complete.
@@ -19,12 +16,11 @@ build() {
     shift
     if [ ! -d "$folder" ]; then
         say "building $(basename "$folder")"
-        find_go
         mkdir -p "$cache"
         made=$(mktemp -d "$cache/.build-XXXXXX")
         trap 'rm -rf "$made"' EXIT
         for package in "$@"; do
-            "$go" build -trimpath -buildvcs=false -ldflags='-s -w' -o "$made/${package%%=*}" "${package#*=}"
+            go build -trimpath -buildvcs=false -ldflags='-s -w' -o "$made/${package%%=*}" "${package#*=}"
         done
         chmod 755 "$made"
         # Another build may have been faster; both are equal.

@@ -10,14 +10,10 @@ program=$cache/${version#v}/cyclonus
 
 say() { printf 'truth: %s\n' "$*" >&2; }
 
-# shellcheck source=../references/go.sh
-. ../references/go.sh
-
 if [ ! -x "$program" ]; then
-    find_go
     say "building cyclonus $version; this takes five minutes of a processor"
     mkdir -p "$(dirname "$program")"
-    CGO_ENABLED=0 "$go" build -trimpath -buildvcs=false -ldflags='-s -w' -o "$program.new" github.com/mattfenwick/cyclonus/cmd/cyclonus
+    CGO_ENABLED=0 go build -trimpath -buildvcs=false -ldflags='-s -w' -o "$program.new" github.com/mattfenwick/cyclonus/cmd/cyclonus
     mv "$program.new" "$program"
 fi
 printf '%s\n' "$program"

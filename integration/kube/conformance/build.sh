@@ -10,11 +10,7 @@ folder=$cache/${version#v}
 
 say() { printf 'kube-conformance: %s\n' "$*" >&2; }
 
-# shellcheck source=../../references/go.sh
-. ../../references/go.sh
-
 if [ ! -d "$folder" ]; then
-    find_go
     say "building the tests of Kubernetes $version; this takes ten minutes of a processor"
     mkdir -p "$cache"
     made=$(mktemp -d "$cache/.build-XXXXXX")
@@ -22,11 +18,11 @@ if [ ! -d "$folder" ]; then
     # Gigabytes that nobody needs once the programs are there; an interrupted build goes on from them.
     export GOCACHE=$cache/.compiled CGO_ENABLED=0 GOGC=400 GOMEMLIMIT=2GiB
     flags=(-trimpath -buildvcs=false -ldflags="-s -w -X k8s.io/component-base/version.gitVersion=$version")
-    "$go" build "${flags[@]}" -o "$made/" k8s.io/kubernetes/test/images/agnhost helm.sh/helm/v3/cmd/helm
-    "$go" build "${flags[@]}" -o "$made/coredns" ./dns
-    "$go" test -c -vet=off "${flags[@]}" -o "$made/e2e.test" k8s.io/kubernetes/test/e2e
+    go build "${flags[@]}" -o "$made/" k8s.io/kubernetes/test/images/agnhost helm.sh/helm/v3/cmd/helm
+    go build "${flags[@]}" -o "$made/coredns" ./dns
+    go test -c -vet=off "${flags[@]}" -o "$made/e2e.test" k8s.io/kubernetes/test/e2e
     # Its server of TLS reads these. Go's copies are read-only.
-    install -m 644 "$("$go" list -f '{{.Dir}}' k8s.io/kubernetes/test/images/agnhost/porter)"/localhost.{crt,key} "$made/"
+    install -m 644 "$(go list -f '{{.Dir}}' k8s.io/kubernetes/test/images/agnhost/porter)"/localhost.{crt,key} "$made/"
     chmod 755 "$made"
     mv -T "$made" "$folder" 2>/dev/null || rm -rf "$made"
     trap - EXIT
@@ -35,7 +31,6 @@ fi
 # The server of one test. It is small, so a folder that lacks it is not built anew.
 server=regression-issue-74839
 if [ ! -x "$folder/$server" ]; then
-    find_go
-    CGO_ENABLED=0 "$go" build -trimpath -buildvcs=false -ldflags="-s -w" -o "$folder/$server" "k8s.io/kubernetes/test/images/$server"
+    CGO_ENABLED=0 go build -trimpath -buildvcs=false -ldflags="-s -w" -o "$folder/$server" "k8s.io/kubernetes/test/images/$server"
 fi
 printf '%s\n' "$folder"

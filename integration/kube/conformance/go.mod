@@ -1,10 +1,12 @@
 module clustermesh.io/integration/kube/conformance
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/coredns/coredns v1.15.0
+	// The chart is tried with both major versions: ../build.sh takes Helm 4 from conda-forge.
 	helm.sh/helm/v3 v3.22.2
+	// These are the tests of the release in ../go.mod. Its libraries are part of the tested program, so they stay, too.
 	k8s.io/kubernetes v1.37.2
 )
 

@@ -5,16 +5,12 @@ cd "$(dirname "$0")"
 
 module=sigs.k8s.io/gateway-api/conformance
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/judges/gateway-api
-version=$(awk -v module=$module '$1 == "require" && $2 == module { print $3 }' go.mod)
+version=$(awk -v module=$module '$1 == module { print $2 }' go.mod)
 folder=$cache/${version#v}-$(sha256sum mesh-echo/main.go | cut -c1-8)
 
 say() { printf 'gateway-conformance: %s\n' "$*" >&2; }
 
-# shellcheck source=../../references/go.sh
-. ../../references/go.sh
-
 if [ ! -d "$folder" ]; then
-    find_go
     say "building the conformance suite $version; this takes some minutes"
     mkdir -p "$cache"
     made=$(mktemp -d "$cache/.build-XXXXXX")
@@ -23,8 +19,8 @@ if [ ! -d "$folder" ]; then
     export GOCACHE=$cache/.compiled CGO_ENABLED=0 GOGC=400 GOMEMLIMIT=2GiB
     # The suite mostly waits, so optimising it would cost more time than it saves.
     flags=(-trimpath -buildvcs=false -gcflags="all=-N -l -dwarf=false" -ldflags="-s -w")
-    "$go" build "${flags[@]}" -o "$made/" "$module/echo-basic" ./mesh-echo
-    "$go" test -c -vet=off "${flags[@]}" -o "$made/suite.test" .
+    go build "${flags[@]}" -o "$made/" "$module/echo-basic" ./mesh-echo
+    go test -c -vet=off "${flags[@]}" -o "$made/suite.test" .
     chmod 755 "$made"
     mv -T "$made" "$folder" 2>/dev/null || rm -rf "$made"
     trap - EXIT
@@ -32,7 +28,6 @@ if [ ! -d "$folder" ]; then
 fi
 # The lab packs the servers under the names that the suite's manifests use.
 if [ ! -s "$folder/images" ]; then
-    find_go
-    grep -rhoP --include='*.yaml' 'image: *\K\S+' "$("$go" list -m -f '{{.Dir}}' $module)" | sort -u >"$folder/images"
+    grep -rhoP --include='*.yaml' 'image: *\K\S+' "$(go list -m -f '{{.Dir}}' $module)" | sort -u >"$folder/images"
 fi
 printf '%s\n' "$folder"

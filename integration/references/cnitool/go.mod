@@ -1,15 +1,15 @@
 module clustermesh.io/integration/references/cnitool
 
-go 1.24
+go 1.27.0
 
 require (
-	github.com/containernetworking/cni v1.3.1
-)
-
-require (
+	// The tests call our plugin with this release of cnitool. Its libraries are part of the tested program, so they stay, too.
+	github.com/containernetworking/cni v1.3.1 // indirect
 	github.com/inconshreveable/mousetrap v1.1.0 // indirect
 	github.com/spf13/cobra v1.9.1 // indirect
 	github.com/spf13/pflag v1.0.6 // indirect
 	go.opentelemetry.io/otel v1.29.0 // indirect
 	go.opentelemetry.io/otel/trace v1.29.0 // indirect
 )
+
+tool github.com/containernetworking/cni/cnitool

@@ -1,14 +1,14 @@
 module clustermesh.io/integration/references/wireguard
 
-go 1.24
-
-require (
-	golang.zx2c4.com/wireguard v0.0.0-20260522210424-ecfc5a8d5446
-)
+go 1.27.0
 
 require (
 	golang.org/x/crypto v0.37.0 // indirect
 	golang.org/x/net v0.39.0 // indirect
 	golang.org/x/sys v0.32.0 // indirect
 	golang.zx2c4.com/wintun v0.0.0-20230126152724-0fa3db229ce2 // indirect
+	// The benchmarks' figures compare our device with this commit. Its libraries are part of the tested program, so they stay, too.
+	golang.zx2c4.com/wireguard v0.0.0-20260522210424-ecfc5a8d5446 // indirect
 )
+
+tool golang.zx2c4.com/wireguard
