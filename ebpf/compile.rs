@@ -174,9 +174,9 @@ fn variable(name: &str) -> Result<OsString, BuildError> {
         .ok_or_else(|| BuildError(format!("{name} is not set; run this through cargo")))
 }
 
-/// The outer target folder: `OUT_DIR` is `<target>/<profile>/build/<package>/out`.
+/// The outer target folder: `OUT_DIR` is `<target>/<profile>/build/<package>/<hash>/out`.
 fn target_root(out_dir: &Path) -> &Path {
-    out_dir.ancestors().nth(4).unwrap_or(out_dir)
+    out_dir.ancestors().nth(5).unwrap_or(out_dir)
 }
 
 fn tested_version(tool: &str) -> &'static str {

@@ -27,6 +27,7 @@ mod condition;
 pub mod connector;
 pub mod defaults;
 mod denial;
+pub mod document;
 pub mod encryption;
 pub mod hubble_json;
 pub mod identity_split;

@@ -69,7 +69,6 @@ const EXIT_FAILED: u8 = 1;
 const EXIT_FINDINGS: u8 = 3;
 
 /// Runs the program with the arguments of this process.
-#[must_use]
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> ExitCode {
     let matches = args::groups::grouped(Cli::command()).get_matches();

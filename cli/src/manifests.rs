@@ -14,11 +14,13 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clustermesh_api::{
+    document::Document,
     limits::{MAX_MANIFEST_BYTES, MAX_MANIFESTS_PER_APPLY},
     manifest::{DEFAULT_NAMESPACE, Manifest},
 };
 use clustermesh_kubernetes_core::gateway::{Standalone, standalone};
 use serde_json::Value;
+use serde_saphyr::budget::BudgetBreach::{Documents, Events, Nodes};
 
 use crate::output;
 
@@ -156,7 +158,7 @@ pub fn parse(text: &str) -> Result<Vec<Manifest>> {
 }
 
 /// The documents of JSON or YAML, or the parser's message.
-fn values(text: &str, options: serde_saphyr::Options) -> Result<Vec<Value>, String> {
+fn values(text: &str, options: serde_saphyr::Options) -> Result<Vec<Value>, serde_saphyr::Error> {
     // One JSON object after the other is no YAML.
     if text.trim_start().starts_with(['{', '[']) {
         let values = serde_json::Deserializer::from_str(text).into_iter::<Value>();
@@ -164,7 +166,8 @@ fn values(text: &str, options: serde_saphyr::Options) -> Result<Vec<Value>, Stri
             return Ok(values);
         }
     }
-    serde_saphyr::from_multiple_with_options(text, options).map_err(|error| error.to_string())
+    let documents = serde_saphyr::from_multiple_with_options(text, options)?;
+    Ok(documents.into_iter().map(|Document(value)| value).collect())
 }
 
 /// The parser adds a picture of the place; line and column are enough for one line.
@@ -176,11 +179,8 @@ fn first_line(error: &str) -> &str {
 }
 
 fn documents(text: &str) -> Result<Vec<Value>> {
-    // A parser that keeps comments refuses more than 32 lines of them in a row.
-    let options = serde_saphyr::options! { emit_comments: false };
-    values(text, options).map_err(|said| {
-        let too_many = ["Documents", "Nodes", "Events"].map(|of| format!("budget breached: {of}"));
-        if too_many.iter().any(|breach| said.contains(breach)) {
+    values(text, serde_saphyr::Options::default()).map_err(|error| {
+        if let Some(Documents { .. } | Nodes { .. } | Events { .. }) = error.budget_breach() {
             return anyhow!(
                 "too much at once: at most {MAX_MANIFESTS_PER_APPLY} manifests go at once, and fewer large ones; split the file"
             );
@@ -190,7 +190,7 @@ fn documents(text: &str) -> Result<Vec<Value>> {
         } else {
             ""
         };
-        anyhow!("not YAML: {}{hint}", first_line(&said))
+        anyhow!("not YAML: {}{hint}", first_line(&error.to_string()))
     })
 }
 
@@ -499,6 +499,15 @@ spec:
         let twice = service.replace("namespace: shop}", "name: cart}");
         let error = parse(&twice).unwrap_err().to_string();
         assert!(error.ends_with("duplicate mapping key: name"), "{error}");
+    }
+
+    #[test]
+    fn scalars_keep_their_types_and_a_number_of_any_size_is_read() {
+        let text = "{id: 112233445566778899001, below: -100000000000000000000, port: '80', y: [yes, 1.10, ~, 0x1F]}";
+        let expected = serde_json::json!({
+            "id": 1.122_334_455_667_789e20, "below": -1e20, "port": "80", "y": [true, 1.1, null, 31],
+        });
+        assert_eq!(documents(text).unwrap(), [expected]);
     }
 
     #[test]

@@ -125,7 +125,7 @@ fn keys(
     let roots = own.roots.iter().map(|root| {
         (
             "root",
-            format!("{:x}", Sha256::digest(root.key.der())),
+            hex::encode(Sha256::digest(root.key.der())),
             times(root),
         )
     });

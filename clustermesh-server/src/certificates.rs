@@ -113,7 +113,6 @@ mod tests {
     use super::*;
 
     fn said(folder: &Path, organisation: &str, cluster: &str, rest: &str) -> Result<(), String> {
-        clustermesh_process::install_crypto_provider();
         let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
         params.distinguished_name = DistinguishedName::new();
         for (kind, value) in [
@@ -176,7 +175,6 @@ mod tests {
 
     #[test]
     fn a_certificate_that_has_ended_is_no_good_configuration() {
-        clustermesh_process::install_crypto_provider();
         let folder = tempfile::tempdir().unwrap();
         let text = "[tls]\nca = \"s1.crt\"\ncert = \"s1.crt\"\nkey = \"s1.key\"\n";
         let config = Config::parse(text, &folder.path().join("server.toml")).unwrap();

@@ -1,6 +1,5 @@
 //! `clustermesh-server`: the control plane of one cluster.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -127,7 +126,6 @@ struct RunArguments {
 }
 
 /// Runs the program with the arguments of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     match Arguments::parse() {
         Arguments {
@@ -248,7 +246,6 @@ fn load(arguments: &RunArguments) -> Result<Config, String> {
     if arguments.without_files {
         return Ok(config);
     }
-    clustermesh_process::install_crypto_provider();
     if !arguments.check_config {
         // The server's certificate may have expired while it was off. This renews it.
         drop(crate::trust::Files::open(&config));
@@ -264,7 +261,7 @@ fn load(arguments: &RunArguments) -> Result<Config, String> {
 
 /// Tells the service manager that the start goes on. A replica that joins takes over all of the group's data first, and
 /// gives up by itself when nothing comes.
-async fn ask_for_time() -> Infallible {
+async fn ask_for_time() -> ! {
     loop {
         tokio::time::sleep(STARTING_INTERVAL).await;
         if let Err(error) = notify_starting(STARTING_INTERVAL * 4) {

@@ -13,7 +13,7 @@ use clustermesh_api::v1::inspection_server::InspectionServer;
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_process::{
     AdminPages, AdminServer, ClientTls, DrainEnd, DrainTrigger, ServerTls, Startup, TaskGroup,
-    Tasks, drain, install_crypto_provider,
+    Tasks, drain,
 };
 use clustermesh_raft::{
     Data, NoTransport, Node, Replica, ReplicaConfig, ReplicaHandler, Transport,
@@ -76,7 +76,6 @@ impl Server {
     }
 
     async fn assemble(config: &Config) -> anyhow::Result<Self> {
-        install_crypto_provider();
         let ca_files = Files::open(config);
         let tls =
             ServerTls::load_with(config.server_tls_paths(), certificates::client_port(config))?;

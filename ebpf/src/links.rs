@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use aya::programs::tc::{
-    NlOptions, SchedClassifierLink, TcAttachOptions, TcError, TcHandle, qdisc_add_clsact,
+    NlOptions, SchedClassifierLink, TcAttach, TcError, TcHandle, qdisc_add_clsact,
 };
 use aya::programs::{ProgramError, SchedClassifier, TcAttachType};
 use nix::net::if_::if_indextoname;
@@ -338,7 +338,7 @@ fn attach_filter(
     ifindex: u32,
 ) -> Result<(), Error> {
     let interface = interface_name(ifindex)?;
-    match qdisc_add_clsact(&interface) {
+    match qdisc_add_clsact(ifindex) {
         Err(error) if tc_errno(&error) != Some(libc::EEXIST) => {
             let error = match tc_errno(&error) {
                 Some(libc::ENOENT) => io::Error::other(NO_CLSACT),
@@ -367,12 +367,12 @@ fn attach_filter(
     }
     let classifier = programs.classifier(hook.name())?;
     let [best, other] = FILTER_PRIORITIES;
-    match add_filter(classifier, &interface, direction(hook), best) {
+    match add_filter(classifier, ifindex, direction(hook), best) {
         // Somebody's filters of another kind, or for some packets only, have that priority.
         Err(error) if errno(&error) == Some(libc::EINVAL) => {
-            add_filter(classifier, &interface, direction(hook), other)
+            add_filter(classifier, ifindex, direction(hook), other)
         }
-        Ok(()) => remove_filter_of(direction(hook), &interface, other),
+        Ok(()) => remove_filter_of(direction(hook), ifindex, other),
         refused => refused,
     }
     .map_err(|e| interface_error("attach", hook, ifindex, into_io(e)))?;
@@ -388,7 +388,7 @@ fn attach_filter(
 /// Makes the program run as our filter of that priority, in the place of the one that is there.
 fn add_filter(
     classifier: &mut SchedClassifier,
-    interface: &str,
+    ifindex: u32,
     direction: TcAttachType,
     priority: u16,
 ) -> Result<(), ProgramError> {
@@ -397,11 +397,16 @@ fn add_filter(
         handle: FILTER_HANDLE,
         classid: None,
     };
-    let new =
-        classifier.attach_with_options(interface, direction, TcAttachOptions::Netlink(options));
+    let new = classifier.attach(
+        ifindex,
+        TcAttach::Netlink {
+            parent: direction.into(),
+            options,
+        },
+    );
     let attached = match new {
         Err(error) if errno(&error) == Some(libc::EEXIST) => {
-            our_filter(direction, interface, priority)
+            our_filter(direction, ifindex, priority)
                 .map_err(TcError::from)
                 .map_err(ProgramError::from)
                 .and_then(|filter| classifier.attach_to_link(filter))
@@ -425,23 +430,23 @@ const fn direction(hook: Hook) -> TcAttachType {
 
 fn our_filter(
     direction: TcAttachType,
-    interface: &str,
+    ifindex: u32,
     priority: u16,
 ) -> io::Result<SchedClassifierLink> {
-    SchedClassifierLink::attached(interface, direction, priority, FILTER_HANDLE, None)
+    SchedClassifierLink::attached(ifindex, direction.into(), priority, FILTER_HANDLE, None)
 }
 
 /// Removes our filter of that priority; none is fine, as is no interface.
 fn remove_filter_of(
     direction: TcAttachType,
-    interface: &str,
+    ifindex: u32,
     priority: u16,
 ) -> Result<(), ProgramError> {
-    let removed = our_filter(direction, interface, priority)
+    let removed = our_filter(direction, ifindex, priority)
         .map_err(|e| ProgramError::from(TcError::from(e)))
         .and_then(aya::programs::links::Link::detach);
     match removed {
-        // The filter or its qdisc is gone, or the interface since its name was read.
+        // The filter or its qdisc is gone, or the interface.
         Err(error)
             if !matches!(
                 errno(&error),
@@ -466,9 +471,6 @@ fn detach_filter(pins: &Pins, hook: Hook, ifindex: u32) -> Result<(), Error> {
 
 /// Removes our filter from an interface; one that is gone, or whose interface is, is fine.
 fn remove_filter(direction: TcAttachType, ifindex: u32) -> io::Result<()> {
-    let Ok(interface) = interface_name(ifindex) else {
-        return Ok(());
-    };
     // On a plain `ingress` discipline this would remove the filter for the way in.
     if matches!(direction, TcAttachType::Egress) {
         match qdisc::is_plain_ingress(ifindex) {
@@ -479,7 +481,7 @@ fn remove_filter(direction: TcAttachType, ifindex: u32) -> io::Result<()> {
     }
     FILTER_PRIORITIES
         .into_iter()
-        .try_for_each(|priority| remove_filter_of(direction, &interface, priority))
+        .try_for_each(|priority| remove_filter_of(direction, ifindex, priority))
         .map_err(into_io)
 }
 

@@ -203,7 +203,7 @@ impl Maps {
             node_sent: Some(Arc::new(open_checked(&pins.map(&NODE_SENT), &NODE_SENT)?)),
             flows: Some(Arc::new(open_checked(&pins.map(&FLOWS), &FLOWS)?)),
             notices: Some(Arc::new(notices)),
-            possible_cpus,
+            possible_cpus: possible_cpus.get() as usize,
         })
     }
 

@@ -2,12 +2,14 @@
 
 use std::io;
 
+use libc::NETLINK_ROUTE;
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_ECHO, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload,
+    Emitable as _, NLM_F_ACK, NLM_F_DUMP, NLM_F_ECHO, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
+    NetlinkPayload,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{TcAttribute, TcFilterBpfOption, TcHandle, TcMessage, TcOption};
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use netlink_sys::{Socket, SocketAddr};
 
 /// A filter on clsact.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,10 +31,10 @@ pub(crate) fn is_plain_ingress(ifindex: u32) -> io::Result<bool> {
     // Without ECHO, kernels before 6.8 send the answer to listeners only. Without ACK, we would wait for a kernel that
     // does not answer.
     let asked = ask(
-        RouteNetlinkMessage::GetQueueDiscipline(question),
+        RouteNetlinkMessage::GetQdisc(question),
         NLM_F_ECHO | NLM_F_ACK,
         |message| {
-            if let RouteNetlinkMessage::NewQueueDiscipline(found) = message {
+            if let RouteNetlinkMessage::NewQdisc(found) = message {
                 let plain = TcAttribute::Kind("ingress".to_owned());
                 is_plain |= found.attributes.contains(&plain);
             }
@@ -50,21 +52,19 @@ pub(crate) fn is_plain_ingress(ifindex: u32) -> io::Result<bool> {
 /// # Errors
 /// The kernel's error.
 pub(crate) fn filters(ifindex: u32, is_egress: bool) -> io::Result<Vec<Filter>> {
-    let place = TcHandle {
-        minor: if is_egress {
-            TcHandle::MIN_EGRESS
-        } else {
-            TcHandle::MIN_INGRESS
-        },
-        ..TcHandle::CLSACT
+    let minor = if is_egress {
+        TcHandle::MIN_EGRESS
+    } else {
+        TcHandle::MIN_INGRESS
     };
+    let place = TcHandle::new(TcHandle::CLSACT.major, minor);
     let question = question(ifindex, place)?;
     let mut filters = Vec::new();
     ask(
-        RouteNetlinkMessage::GetTrafficFilter(question),
+        RouteNetlinkMessage::GetFilter(question),
         NLM_F_DUMP,
         |message| {
-            if let RouteNetlinkMessage::NewTrafficFilter(found) = message {
+            if let RouteNetlinkMessage::NewFilter(found) = message {
                 filters.extend(filter(&found));
             }
         },
@@ -112,9 +112,8 @@ fn ask(
 ) -> io::Result<()> {
     let mut message = NetlinkMessage::new(NetlinkHeader::default(), question.into());
     message.header.flags = NLM_F_REQUEST | flags;
-    message.finalize();
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
+    let mut bytes = Vec::new();
+    message.emit(&mut bytes).map_err(io::Error::other)?;
     let socket = Socket::new(NETLINK_ROUTE)?;
     socket.connect(&SocketAddr::new(0, 0))?;
     socket.send(&bytes, 0)?;
@@ -126,10 +125,8 @@ fn ask(
                 .map_err(io::Error::other)?;
             match message.payload {
                 NetlinkPayload::InnerMessage(inner) => take(inner),
-                NetlinkPayload::Error(end) => {
-                    return end.code.map_or(Ok(()), |_| Err(end.to_io()));
-                }
-                NetlinkPayload::Done(_) => return Ok(()),
+                NetlinkPayload::Error(end) if !end.is_ack() => return Err(end.to_io()),
+                NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => return Ok(()),
                 _ => {}
             }
             let length = usize::try_from(message.header.length).map_err(io::Error::other)?;

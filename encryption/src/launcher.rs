@@ -5,7 +5,6 @@
 //!
 //! A request is one line: `start NAME MTU [FOLLOWS]`, `end NAME` or `ping`. The answer is an error's text, or empty.
 
-use std::convert::Infallible;
 use std::fs;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::fd::AsFd as _;
@@ -38,7 +37,7 @@ const ERROR_PAUSE: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// The socket cannot be created.
-pub fn serve(socket_dir: &Path) -> Result<Infallible> {
+pub fn serve(socket_dir: &Path) -> Result<!> {
     let path = socket_dir.join(LAUNCHER_SOCKET);
     fs::create_dir_all(socket_dir)?;
     loop {

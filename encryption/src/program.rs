@@ -78,7 +78,6 @@ pub fn is_called() -> bool {
 }
 
 /// Runs the program with the arguments of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let result = match &arguments.name {

@@ -11,6 +11,7 @@ pinned=(
     "0.1.1 b9aafbc694278218c46bf4911511bc074a391d85 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm"
     "0.1.2 9cff2ab1a096542e356102ea4764585eb0908b64 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh-proxy clustermesh-bgp clustermesh-runtime clustermesh-kubernetes"
     "0.2.0 f3283c8621c330d560d3c02e8bb3250fc63d7d5c clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh-proxy clustermesh-bgp clustermesh-runtime clustermesh-kubernetes"
+    "0.3.0 93747dc48a3a1b2bee0db9a9047c869d557b7326 clustermesh clustermesh-server clustermesh-node clustermesh-cni clustermesh-wireguard clustermesh-vm clustermesh-proxy clustermesh-bgp clustermesh-runtime clustermesh-kubernetes"
 )
 cache=${CLUSTERMESH_OLDER:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/older}
 target=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/clustermesh/target}
@@ -19,8 +20,9 @@ profile=dev output=debug suffix='' packages=(--workspace --exclude clustermesh-e
 
 say() { printf 'older: %s\n' "$*" >&2; }
 
-# Puts a commit's tree into the folder `older-COMMIT` of a workspace of its own. All builds share libraries of others in
-# one target folder. Crates of the workspace stay apart: cargo names their files by the path below the workspace, too.
+# Puts a commit's tree into the folder `older-COMMIT` of a workspace of its own. It keeps its compiler and its libraries, which
+# the releases share in one target folder.
+# Crates of the workspace stay apart: cargo names their files by the path below the workspace, too.
 lay_out() {
     local made=$1 commit=$2 inner=older-${2:0:12} file
     mkdir "$made/$inner"
@@ -77,7 +79,7 @@ build() {
 optimised=()
 if [ "${1:-}" = --optimised ]; then
     [ $# -ge 3 ] || { say "usage: build.sh --optimised VERSION PROGRAM..."; exit 2; }
-    # The shipped packages give the libraries today's features, so both releases have the very same ones.
+    # Selecting the workspace would enable the features of its tests.
     profile=release output=release suffix=-optimised
     packages=(--package=clustermesh-{bgp,cli,cni,encryption,kubernetes,multicall,node,proxy,runtime,server,vm-agent})
     optimised=("${@:3}")

@@ -81,7 +81,7 @@ impl Year {
         std::fs::create_dir_all(&self.results)?;
         let mut programs = BTreeMap::from(CLUSTERS.map(|cluster| (cluster, self.programs.clone())));
         for cluster in self.schedule.upgraded() {
-            programs.insert(cluster, older::programs(older::RELEASES[0]).await?);
+            programs.insert(cluster, older::programs(older::V0_2_0).await?);
         }
         let tools = tempfile::tempdir()?;
         let config = LabConfig {

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clustermesh_process::{
     AdminPages, AdminServer, DrainEnd, HealthCheck, Heartbeats, Startup, dial, drain, inspect,
-    install_crypto_provider, notify_ready, notify_stopping,
+    notify_ready, notify_stopping,
 };
 use prometheus_client::registry::Registry;
 use tracing::{info, warn};
@@ -67,7 +67,6 @@ async fn run_once(config: Config) -> anyhow::Result<()> {
         privileges::require()?;
     }
     options::check();
-    install_crypto_provider();
     if config.machine.is_some() {
         dial::mark_connections(egress::CONTROL_MARK);
     }

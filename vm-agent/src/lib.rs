@@ -29,7 +29,7 @@ use clustermesh_node::base::config::Config;
 use clustermesh_node::control::{command, servers};
 use clustermesh_node::egress::CONTROL_MARK;
 use clustermesh_node::kernel::host::arm_at_boot;
-use clustermesh_process::{dial, drain, install_crypto_provider, logging, notify};
+use clustermesh_process::{dial, drain, logging, notify};
 
 use settings::CONFIG_FILE;
 
@@ -107,7 +107,6 @@ Example, before this machine is switched off:
 }
 
 /// Runs the program with the arguments of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     if device::is_called() {
         return device::main();
@@ -142,7 +141,6 @@ pub fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return failed(&error.into()),
     };
-    install_crypto_provider();
     // Also `leave` and `doctor` must reach the server while all egress gateways are dead.
     dial::mark_connections(CONTROL_MARK);
     if let Command::Join(join) = &arguments.command {
@@ -178,7 +176,7 @@ pub fn main() -> ExitCode {
             };
         }
         Err(error) => {
-            failed(&error.context("this machine has not joined a cluster"));
+            _ = failed(&error.context("this machine has not joined a cluster"));
             return ExitCode::from(clustermesh_process::EXIT_BAD_CONFIGURATION);
         }
     };

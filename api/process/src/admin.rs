@@ -1,6 +1,5 @@
 //! HTTP pages `/metrics`, `/health`, `/livez` and `/readyz`, and a listener for them in clear on loopback.
 
-use std::convert::Infallible;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -233,7 +232,7 @@ impl AdminServer {
                     let answer = pages
                         .respond(request.method(), request.uri().path())
                         .unwrap_or_else(|| text(StatusCode::NOT_FOUND, "not found\n".to_owned()));
-                    async move { Ok::<_, Infallible>(answer) }
+                    async move { Ok::<_, !>(answer) }
                 });
                 let connection = hyper::server::conn::http1::Builder::new()
                     .timer(TokioTimer::new())

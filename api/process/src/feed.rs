@@ -8,7 +8,6 @@ mod frames;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -190,7 +189,7 @@ impl<V: Serialize + PartialEq> Part<V> {
         &self,
         stream: &UnixStream,
         on_event: &impl Fn(E),
-    ) -> io::Result<Infallible> {
+    ) -> io::Result<!> {
         self.note(|new| new.reached = 0);
         let applied = Notify::new();
         let read = async {
@@ -273,7 +272,7 @@ pub async fn follow<V, E, F>(
     process: Option<&Tasks>,
     events: mpsc::Receiver<E>,
     apply: impl FnMut(Change<V>) -> F,
-) -> Infallible
+) -> !
 where
     V: DeserializeOwned + Clone,
     E: Serialize,
@@ -299,7 +298,7 @@ pub async fn follow_packing<V, E, F>(
     mut events: mpsc::Receiver<E>,
     packing: Option<Packing<E>>,
     mut apply: impl FnMut(Change<V>) -> F,
-) -> Infallible
+) -> !
 where
     V: DeserializeOwned + Clone,
     E: Serialize,
@@ -342,7 +341,7 @@ async fn receive_changes<V: DeserializeOwned + Clone, F: Future<Output = ()>>(
     entries: &mut Arc<Entries<V>>,
     apply: &mut impl FnMut(Change<V>) -> F,
     confirm: mpsc::Sender<()>,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     let mut reader = Reader::new(stream);
     let mut first = true;
     // Nothing takes effect before the commit, because the agent may end in the middle of a change.
@@ -388,7 +387,7 @@ async fn send_replies<E: Serialize>(
     events: &mut mpsc::Receiver<E>,
     packing: &OnceLock<&Packing<E>>,
     mut confirmed: mpsc::Receiver<()>,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     let mut writer = Writer::new(stream);
     let mut batch = Vec::new();
     let mut draining = pin!(async {

@@ -329,10 +329,7 @@ mod tests {
 
         async fn next(&self) -> io::Result<((), ())> {
             let less = |left: u32| left.checked_sub(1);
-            match self
-                .0
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, less)
-            {
+            match self.0.try_update(Ordering::SeqCst, Ordering::SeqCst, less) {
                 Ok(_) => Err(io::Error::from_raw_os_error(libc::EMFILE)),
                 Err(_) => Ok(((), ())),
             }

@@ -185,7 +185,7 @@ fn parse(url: &str) -> Option<Hop> {
     }));
     let matcher = Matcher::builder().all(format!("http://{user}{host}"));
     let any = Uri::from_static("https://localhost");
-    let found = matcher.build().intercept(&any)?;
+    let found = matcher.build_strict().ok()?.intercept(&any)?;
     let port = found.uri().port_u16().unwrap_or(80);
     Some(Hop {
         address: format!("{}:{port}", found.uri().host()?),

@@ -47,7 +47,7 @@ pub enum Cause {
     Ended,
 }
 
-/// The result of a task: `()` or a `Result`.
+/// The result of a task: `()`, a `Result`, or `!` if it never ends.
 pub trait Outcome {
     /// The error as text.
     fn error(self) -> Option<String>;
@@ -56,6 +56,12 @@ pub trait Outcome {
 impl Outcome for () {
     fn error(self) -> Option<String> {
         None
+    }
+}
+
+impl Outcome for ! {
+    fn error(self) -> Option<String> {
+        self
     }
 }
 

@@ -16,10 +16,11 @@ mod validity;
 use std::fmt::{self, Display};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::CryptoProvider;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, InconsistentKeys, RootCertStore, ServerConfig};
@@ -125,10 +126,16 @@ pub enum TlsError {
     },
 }
 
-/// Installs `ring` as the process's crypto provider; later calls do nothing.
-pub fn install_crypto_provider() {
-    // An error means that a provider is installed already, which is fine.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+/// The crypto provider of all TLS connections.
+#[must_use]
+pub fn crypto_provider() -> &'static Arc<CryptoProvider> {
+    #[expect(
+        deprecated,
+        reason = "ring lacks post-quantum key exchange, but boringtun links it anyway, and it builds static programs without CMake"
+    )]
+    static RING: LazyLock<Arc<CryptoProvider>> =
+        LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
+    &RING
 }
 
 /// Server side: mutual TLS 1.3, ALPN h2 and http/1.1. Clones share the cache.
@@ -399,7 +406,7 @@ fn is_issued_by(roots: &RootCertStore, chain: &[CertificateDer<'static>]) -> boo
     let Some((leaf, intermediates)) = chain.split_first() else {
         return false;
     };
-    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+    let algorithms = crypto_provider().signature_verification_algorithms;
     ParsedCertificate::try_from(leaf).is_ok_and(|leaf| {
         verify_server_cert_signed_by_trust_anchor(
             &leaf,
@@ -422,7 +429,7 @@ fn stamp(paths: &TlsPaths) -> Stamp {
 fn client_verifier(paths: &TlsPaths) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     WebPkiClientVerifier::builder_with_provider(
         Arc::new(roots(&paths.ca)?),
-        Arc::new(rustls::crypto::ring::default_provider()),
+        crypto_provider().clone(),
     )
     .build()
     .map_err(|error| TlsError::Verifier {
@@ -440,7 +447,7 @@ fn server_config_with(
     paths: &TlsPaths,
     verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<ServerConfig, TlsError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crypto_provider().clone();
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| material(paths, source))?
@@ -452,7 +459,7 @@ fn server_config_with(
 }
 
 fn client_config(paths: &TlsPaths) -> Result<ClientConfig, TlsError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crypto_provider().clone();
     let verifier = ServerVerifier::new(roots(&paths.ca)?);
     let verifier = revoked::of_servers(verifier, Revoked::read(&paths.ca)?);
     let mut config = ClientConfig::builder_with_provider(provider)

@@ -155,7 +155,6 @@ pub fn is_patch(value: &Value) -> bool {
 fn parse(document: &str) -> Result<Vec<Value>, String> {
     let nodes = document.len() + ALIASED_NODES_MAX;
     let options = serde_saphyr::options! {
-        emit_comments: false,
         budget: serde_saphyr::budget! {
             max_nodes: nodes,
             max_events: 2 * nodes,
@@ -163,7 +162,7 @@ fn parse(document: &str) -> Result<Vec<Value>, String> {
             enforce_alias_anchor_ratio: false,
         },
     };
-    values(document, options)
+    values(document, options).map_err(|error| error.to_string())
 }
 
 /// The brace of `[${NET}]` is no YAML until Flux has filled it in. `check` knows `$(NET)` as a variable too, and that is YAML.

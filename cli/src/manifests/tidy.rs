@@ -139,7 +139,7 @@ fn as_written<'a>(source: &'a str, key: &str, value: &Value) -> Option<&'a str> 
         let behind = behind.trim_start_matches(['"', '\'']).trim_start();
         let written = behind.strip_prefix(':')?;
         let written = written.split([',', '}', '\n', '#']).next()?.trim();
-        let read: Value = serde_saphyr::from_str(written).ok()?;
+        let clustermesh_api::document::Document(read) = serde_saphyr::from_str(written).ok()?;
         (read == *value).then_some(written)
     })
 }
@@ -224,21 +224,13 @@ fn tidy_port(port: &mut Map<String, Value>, place: &str) -> Option<String> {
 /// # Errors
 /// Neither UTF-8 nor UTF-16.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, &'static str> {
-    let utf16 = |rest: &[u8], word: fn([u8; 2]) -> u16| {
-        let words = rest.chunks(2).map(|pair| match pair {
-            [first, second] => word([*first, *second]),
-            _ => 0xdc00,
-        });
-        char::decode_utf16(words)
-            .collect::<Result<String, _>>()
-            .map_err(|_| "it begins as UTF-16, but is none")
-    };
+    let utf16 = |text: Result<String, _>| text.map_err(|_| "it begins as UTF-16, but is none");
     match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => utf16(String::from_utf16le(rest)),
+        [0xfe, 0xff, rest @ ..] => utf16(String::from_utf16be(rest)),
         // Without a mark: a manifest begins with a letter of ASCII.
-        [1..=u8::MAX, 0, ..] => utf16(bytes, u16::from_le_bytes),
-        [0, 1..=u8::MAX, ..] => utf16(bytes, u16::from_be_bytes),
+        [1..=u8::MAX, 0, ..] => utf16(String::from_utf16le(bytes)),
+        [0, 1..=u8::MAX, ..] => utf16(String::from_utf16be(bytes)),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => {
             String::from_utf8(rest.to_vec()).map_err(|_| "it is no text in UTF-8")
         }

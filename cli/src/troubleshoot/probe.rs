@@ -314,7 +314,7 @@ fn judge(ca: &Path) -> Result<Arc<WebPkiServerVerifier>, String> {
     for certificate in found.map_err(|error| error.to_string())? {
         roots.add(certificate).map_err(|error| error.to_string())?;
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = clustermesh_process::tls::crypto_provider().clone();
     WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
         .build()
         .map_err(|error| error.to_string())

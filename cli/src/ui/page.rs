@@ -1,6 +1,5 @@
 //! The HTTP server for the browser: the page's files, and answers as JSON.
 
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -59,7 +58,7 @@ pub async fn serve<S: Source + 'static>(listener: TcpListener, source: Rc<S>) {
                 let source = Rc::clone(&source);
                 async move {
                     let (method, uri) = (request.method(), request.uri());
-                    Ok::<_, Infallible>(answer(&*source, method, uri, request.headers()).await)
+                    Ok::<_, !>(answer(&*source, method, uri, request.headers()).await)
                 }
             });
             let connection = http1::Builder::new()

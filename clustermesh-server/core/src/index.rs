@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use crate::version::Version;
 
 /// Versions of one key in order, at least one. Most keys have exactly one.
-pub(crate) type Versions = SmallVec<[Version; 2]>;
+pub(crate) type Versions = SmallVec<Version, 2>;
 
 /// Keys of one leaf. A fuller leaf is split.
 #[cfg(not(test))]

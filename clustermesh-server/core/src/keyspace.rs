@@ -223,7 +223,7 @@ impl Keyspace {
                 bytes += version.approximate_bytes();
                 dropped(version);
             }
-            if versions.spilled() && versions.len() <= versions.inline_size() {
+            if versions.spilled() && versions.len() <= Versions::inline_size() {
                 versions.shrink_to_fit();
             }
         });

@@ -247,7 +247,7 @@ pub(crate) struct WriteTxn<'a> {
     /// Revision before this request.
     base_revision: i64,
     compact_revision: i64,
-    events: SmallVec<[StoredEvent; 1]>,
+    events: SmallVec<StoredEvent, 1>,
     /// For each event, the previous lease of its key.
     leases_before: Vec<i64>,
 }

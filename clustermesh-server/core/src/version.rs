@@ -407,7 +407,7 @@ pub struct EventGroup {
     /// The main revision.
     pub revision: i64,
     /// At least one.
-    pub events: SmallVec<[StoredEvent; 1]>,
+    pub events: SmallVec<StoredEvent, 1>,
 }
 
 impl EventGroup {

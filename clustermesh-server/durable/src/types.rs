@@ -64,7 +64,9 @@ impl<R: AsyncRuntime, A: Reply> RaftTypeConfig for TypeConfig<R, A> {
     type Term = u64;
     type LeaderId = leader_id_std::LeaderId<u64, ReplicaId>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = openraft::EntryPayload<Command, ReplicaId, Node>;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<ReplicaId, Node>;
+    type Payload = openraft::EntryPayload<Command, Membership>;
     type Entry = Entry;
     type AsyncRuntime = R;
     type Responder<T>
@@ -85,14 +87,13 @@ pub type LogId = openraft::LogId<CommittedLeaderId>;
 /// A vote, granted or not.
 pub type Vote = openraft::impls::Vote<leader_id_std::LeaderId<u64, ReplicaId>>;
 /// One entry of the log.
-pub type Entry =
-    openraft::Entry<CommittedLeaderId, openraft::EntryPayload<Command, ReplicaId, Node>>;
+pub type Entry = openraft::Entry<CommittedLeaderId, openraft::EntryPayload<Command, Membership>>;
 /// Voters and learners of the group.
 pub type Membership = openraft::Membership<ReplicaId, Node>;
 /// A membership and the log position where it was agreed.
-pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, ReplicaId, Node>;
+pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
 /// Log position and membership that a snapshot covers.
-pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, ReplicaId, Node>;
+pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
 
 /// A replica as the membership describes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -121,11 +121,12 @@ impl Client {
         }
         // Plain HTTP needs no CA file, but the connector wants a configuration. This one trusts nobody.
         if url.scheme() == Some(&Scheme::HTTP) {
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
-            let config = ClientConfig::builder_with_provider(provider)
-                .with_safe_default_protocol_versions()
-                .map_err(|error| unavailable(&error))?
-                .with_root_certificates(RootCertStore::empty());
+            let config = ClientConfig::builder_with_provider(
+                clustermesh_process::tls::crypto_provider().clone(),
+            )
+            .with_safe_default_protocol_versions()
+            .map_err(|error| unavailable(&error))?
+            .with_root_certificates(RootCertStore::empty());
             return Ok(Arc::new(config.with_no_client_auth()));
         }
         let config = outside_config(&self.ca_file).map_err(Error::CaFile)?;

@@ -372,7 +372,6 @@ fn conditions(
 #[cfg(test)]
 mod tests {
     use clustermesh_kubernetes_admin::certificates::{create_ca, issue_for_peer};
-    use clustermesh_process::install_crypto_provider;
 
     use super::*;
 
@@ -455,7 +454,6 @@ mod tests {
 
     #[tokio::test]
     async fn settings_with_which_no_server_starts_are_refused() {
-        install_crypto_provider();
         let dir = tempfile::tempdir().unwrap();
         let [west, east, north] = ["west", "east", "north"].map(|name| create_ca(name).unwrap());
         let key = connection_key(&east, |_| true).unwrap().unwrap();

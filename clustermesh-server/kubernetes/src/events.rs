@@ -108,7 +108,6 @@ fn event(note: &Note, now: Time) -> Event {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::sync::{Arc, Mutex};
 
     use http::{Request, Response};
@@ -142,7 +141,7 @@ mod tests {
                     let event: Value = serde_json::from_slice(&body).unwrap();
                     let name = event["involvedObject"]["name"].as_str().unwrap();
                     seen.lock().unwrap().push(format!("{path} {name}"));
-                    Ok::<_, Infallible>(Response::new(Body::from(body.to_vec())))
+                    Ok::<_, !>(Response::new(Body::from(body.to_vec())))
                 }
             }
         });

@@ -78,7 +78,6 @@ async fn write(client: &Client, front: &Front) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use http::{Request, Response};
     use kube::client::Body;
@@ -99,7 +98,7 @@ mod tests {
                 let sent: Value = serde_json::from_slice(&body).unwrap();
                 sender.send((path, sent)).await.unwrap();
                 let response = Response::builder().status(status).body(Body::from(body));
-                Ok::<_, Infallible>(response.unwrap())
+                Ok::<_, !>(response.unwrap())
             }
         });
         let front = Front {

@@ -176,7 +176,6 @@ impl Leadership {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::sync::{Arc, Mutex};
 
@@ -232,7 +231,7 @@ mod tests {
                 let (status, answer) = server.lock().unwrap().answer(&method, &body);
                 let response = Response::builder().status(status);
                 let answer = Body::from(answer.to_string().into_bytes());
-                Ok::<_, Infallible>(response.body(answer).unwrap())
+                Ok::<_, !>(response.body(answer).unwrap())
             }
         });
         Client::new(service, "default")

@@ -9,7 +9,7 @@ use clap::{Args, Parser, Subcommand};
 use clustermesh_kubernetes_admin::chart;
 use clustermesh_kubernetes_admin::cluster::{NODE_METRICS_PORT, SERVER_METRICS_PORT};
 use clustermesh_kubernetes_admin::connectivity::probe;
-use clustermesh_process::{LogFormat, inspect, install_crypto_provider, logging, shutdown_signal};
+use clustermesh_process::{LogFormat, inspect, logging, shutdown_signal};
 use kube::Client;
 
 use crate::controller::{self, ControllerArgs};
@@ -109,7 +109,6 @@ struct ManifestArgs {
 }
 
 /// Runs the program with the arguments of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     clustermesh_kubernetes_core::labels::configure(arguments.identity_labels.unwrap_or_default());
@@ -139,7 +138,6 @@ async fn start(command: Command, metrics_ip: Option<IpAddr>) -> Result<()> {
         _ => {}
     }
     logging::init(LogFormat::Text)?;
-    install_crypto_provider();
     let client = Client::try_default()
         .await
         .context("neither in a pod nor with a kubeconfig")?;

@@ -249,7 +249,6 @@ fn describe(failure: &watcher::Error) -> (Option<u16>, String) {
 #[cfg(test)]
 mod tests {
     use std::collections::VecDeque;
-    use std::convert::Infallible;
     use std::sync::{Arc, Mutex};
 
     use http::{Request, Response};
@@ -275,7 +274,7 @@ mod tests {
                 let query = request.uri().to_string();
                 assert!(query.contains(asked), "{asked} expected, {query} asked");
                 let response = Response::builder().status(status);
-                Ok::<_, Infallible>(response.body(Body::from(body.into_bytes())).unwrap())
+                Ok::<_, !>(response.body(Body::from(body.into_bytes())).unwrap())
             }
         });
         Client::new(service, "default")
@@ -373,7 +372,7 @@ mod tests {
             if begun.elapsed() < PAGE_TIMEOUT {
                 std::future::pending::<()>().await;
             }
-            Ok::<_, Infallible>(Response::new(Body::from(
+            Ok::<_, !>(Response::new(Body::from(
                 page(&[pod("a", 1)], "").into_bytes(),
             )))
         });

@@ -13,9 +13,6 @@ use parking_lot::Mutex;
 
 use crate::error::StartError;
 
-/// Pause before a stream to an unreachable replica is opened again.
-pub(crate) const REOPEN_PAUSE: Duration = Duration::from_millis(100);
-
 /// Most proposals that wait for an answer.
 pub(crate) const MAX_WAITING_PROPOSALS: usize = 16_384;
 /// Most proposals in one log entry.
@@ -52,7 +49,7 @@ pub(crate) const MAX_LEARNERS: usize = 3;
 pub(crate) const CAUGHT_UP_ENTRIES: u64 = 128;
 /// Longest wait for an answer to entries before the stream ends.
 pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for a read index or for its confirmation. Then the replica looks for the leader again.
+/// Longest wait for a read index. Then the replica looks for the leader again.
 pub(crate) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before looking for a leader again.
 pub(crate) const ROUTE_RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -307,7 +304,7 @@ impl ReplicaConfig {
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             install_snapshot_timeout: SNAPSHOT_TIMEOUT_MS,
-            backoff: "50ms 100ms 200ms ...500ms".to_owned(),
+            backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
             enable_pre_vote: Some(true),
             allow_log_reversion: Some(false),
             // Otherwise a leader could continue in its old term after a restart. It would not know all committed

@@ -19,7 +19,6 @@ mod batcher;
 mod check_data;
 mod compaction;
 mod config;
-mod confirmations;
 mod contact;
 mod disk_room;
 mod divergence;

@@ -1,7 +1,6 @@
 //! openraft's network over a [`Transport`](crate::Transport).
 
 use std::{
-    collections::VecDeque,
     future::Future,
     sync::{
         Arc,
@@ -12,7 +11,7 @@ use std::{
 
 use clustermesh_durable::{Node, ReplicaId, SnapshotFile, SnapshotReader, Vote, wire};
 use futures_util::{
-    StreamExt,
+    FutureExt as _, StreamExt,
     future::BoxFuture,
     stream::{self, BoxStream, Stream},
 };
@@ -22,18 +21,15 @@ use openraft::{
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::{RPCOption, stream_append_sequential},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-        StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
-        VoteResponse,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
     },
     type_config::alias::SnapshotOf,
 };
-use parking_lot::Mutex;
 
 use crate::{
     Types,
-    config::{APPEND_TIMEOUT, REOPEN_PAUSE, SNAPSHOT_BYTES_PER_SECOND_MIN, SNAPSHOT_IDLE_TIMEOUT},
-    confirmations::Stamp,
+    config::{APPEND_TIMEOUT, SNAPSHOT_BYTES_PER_SECOND_MIN, SNAPSHOT_IDLE_TIMEOUT},
     transport::{
         CallError, Links, Target, TransportError, append_result_from_wire, append_to_wire,
         snapshot_to_wire, target, vote_answer_from_wire, vote_to_wire,
@@ -82,7 +78,7 @@ impl<R: AsyncRuntime> RaftNetworkFactory<Types<R>> for Network<R> {
     }
 }
 
-type AppendResults<'s, R> = BoxStream<'s, Result<StreamAppendResult<Types<R>>, RPCError<Types<R>>>>;
+type AppendResults<'s, R> = BoxStream<'s, Result<AppendResult<Types<R>>, RPCError<Types<R>>>>;
 
 fn rpc_error<R: AsyncRuntime>(error: &CallError) -> RPCError<Types<R>> {
     match error {
@@ -122,14 +118,13 @@ impl<R: AsyncRuntime> RemoteReplica<R> {
     where
         S: Stream<Item = AppendEntriesRequest<Types<R>>> + OptionalSend + Unpin + 'static,
     {
-        let unanswered = Arc::new(Mutex::new(VecDeque::<Stamp>::new()));
+        let unanswered = Arc::new(AtomicU64::new(0));
         let reached = target.clone();
         let requests = {
             let (links, unanswered) = (links.clone(), unanswered.clone());
             let to = target.id;
             input.map(move |request| {
-                let sent = links.confirmations.stamp(&request.vote);
-                unanswered.lock().push_back(sent);
+                unanswered.fetch_add(1, Ordering::Relaxed);
                 AppendRequest {
                     header: Some(links.header(to)),
                     append: Some(append_to_wire(&request)),
@@ -168,38 +163,33 @@ struct Answers<R: AsyncRuntime> {
     responses: BoxStream<'static, Result<AppendResponse, TransportError>>,
     links: Arc<Links<R>>,
     target: Target,
-    /// Stamps of the requests that have no answer yet, oldest first.
-    unanswered: Arc<Mutex<VecDeque<Stamp>>>,
+    /// Number of requests that have no answer yet.
+    unanswered: Arc<AtomicU64>,
     /// Whether answers have arrived. An open stream alone does not show that the other replica takes entries.
     answered: bool,
 }
 
 impl<R: AsyncRuntime> Answers<R> {
     fn is_owed(&self) -> bool {
-        !self.unanswered.lock().is_empty()
+        self.unanswered.load(Ordering::Relaxed) > 0
     }
 
-    async fn next_result(
-        &mut self,
-    ) -> Option<Result<StreamAppendResult<Types<R>>, RPCError<Types<R>>>> {
+    async fn next_result(&mut self) -> Option<Result<AppendResult<Types<R>>, RPCError<Types<R>>>> {
         Some(match self.next_answer().await? {
-            Ok((answer, sent)) => {
+            Ok(answer) => {
                 if !std::mem::replace(&mut self.answered, true) {
                     self.links.note_reached(&self.target, Ok(()));
                 }
-                let result = append_result_from_wire::<R>(answer);
-                if let (Ok(result), Some(sent)) = (&result, sent) {
-                    self.links.confirmations.note(self.target.id, sent, result);
-                }
-                result.map_err(|error| RPCError::Network(NetworkError::from_string(error)))
+                append_result_from_wire::<R>(answer)
+                    .map_err(|error| RPCError::Network(NetworkError::from_string(error)))
             }
             Err(error) => Err(rpc_error(&error)),
         })
     }
 
-    /// The next answer and its request's stamp. An answer that takes too long is an error. `None` means that the stream
+    /// The next answer. An answer that takes too long is an error. `None` means that the stream
     /// ended and no answer is missing.
-    async fn next_answer(&mut self) -> Option<Result<(AppendAnswer, Option<Stamp>), CallError>> {
+    async fn next_answer(&mut self) -> Option<Result<AppendAnswer, CallError>> {
         let response = loop {
             let owed = self.is_owed();
             match R::timeout(APPEND_TIMEOUT, self.responses.next()).await {
@@ -221,12 +211,16 @@ impl<R: AsyncRuntime> Answers<R> {
             }
             None => Err(CallError::Mismatch),
         });
-        let sent = self.unanswered.lock().pop_front();
+        let one_less = |count: u64| count.checked_sub(1);
+        let was_owed = self
+            .unanswered
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, one_less)
+            .is_ok();
         // If nothing was sent on the stream, its end is not an error.
-        if let (Err(error), Some(_)) = (&answer, sent) {
+        if was_owed && let Err(error) = &answer {
             self.links.note_reached(&self.target, Err(error));
         }
-        Some(answer.map(|answer| (answer, sent)))
+        Some(answer)
     }
 }
 
@@ -237,20 +231,13 @@ impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for RemoteReplica<R> {
         &mut self,
         request: AppendEntriesRequest<Types<R>>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types<R>>, RPCError<Types<R>>> {
-        let sent = self.links.confirmations.stamp(&request.vote);
+    ) -> Result<AppendResult<Types<R>>, RPCError<Types<R>>> {
         let call = Call::Append(append_to_wire(&request));
         let Answer::Append(answer) = self.call(call, option.hard_ttl()).await? else {
             return Err(rpc_error(&CallError::Mismatch));
         };
-        let result = append_result_from_wire::<R>(answer)
-            .map_err(|error| RPCError::Network(NetworkError::from_string(error)))?;
-        self.links.confirmations.note(self.target.id, sent, &result);
-        Ok(match result {
-            Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+        append_result_from_wire::<R>(answer)
+            .map_err(|error| RPCError::Network(NetworkError::from_string(error)))
     }
 
     fn stream_append<'s, S>(
@@ -265,14 +252,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for RemoteReplica<R> {
             return stream_append_sequential(self, input, option);
         }
         let opening = Self::open_stream(self.links.clone(), self.target.clone(), input);
-        Box::pin(async move {
-            let results: Result<AppendResults<'s, R>, _> = opening.await;
-            if results.is_err() {
-                // openraft pauses when it takes requests from the stream, but not if the stream never opened.
-                R::sleep(REOPEN_PAUSE).await;
-            }
-            results
-        })
+        Box::pin(opening.map(|results| -> Result<AppendResults<'s, R>, _> { results }))
     }
 
     async fn vote(

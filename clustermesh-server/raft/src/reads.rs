@@ -1,7 +1,6 @@
 //! Linearizable reads by ReadIndex. All waiting readers share one round. If another replica leads, it is asked.
 
 use std::{
-    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -9,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use clustermesh_durable::ReplicaId;
 use openraft::{
     Raft, ReadPolicy,
     async_runtime::{
@@ -22,7 +20,6 @@ use openraft::{
 use crate::{
     Types,
     config::{MAX_WAITING_READERS, READ_INDEX_TIMEOUT, ROUTE_RETRY_PAUSE},
-    confirmations::Stamp,
     entries::leader_of,
     error::ReadError,
     forward::Router,
@@ -30,7 +27,6 @@ use crate::{
     shared::Progress,
     state_machine::StateMachine,
     task::{Stop, spawn},
-    transport::Links,
     wire::{ReadIndex, call_request::Call, call_response::Answer},
 };
 
@@ -42,7 +38,6 @@ pub(crate) struct Readers<R: AsyncRuntime> {
     waiting: Arc<AtomicUsize>,
     metrics: Arc<Metrics>,
     raft: Raft<Types<R>, StateMachine<R>>,
-    links: Arc<Links<R>>,
     progress: <R::Watch as Watch>::Receiver<Progress>,
 }
 
@@ -53,7 +48,6 @@ impl<R: AsyncRuntime> Clone for Readers<R> {
             waiting: self.waiting.clone(),
             metrics: self.metrics.clone(),
             raft: self.raft.clone(),
-            links: self.links.clone(),
             progress: self.progress.clone(),
         }
     }
@@ -91,7 +85,7 @@ impl<R: AsyncRuntime> Readers<R> {
 
     /// The index that a read must wait for, if this replica leads.
     pub(crate) async fn leader_index(&self) -> Result<u64, ReadError> {
-        leader_index(&self.raft, &self.links).await
+        leader_index(&self.raft).await
     }
 
     /// Returns once this index is applied here.
@@ -111,7 +105,6 @@ impl<R: AsyncRuntime> ReadIndexer<R> {
     pub(crate) fn new(
         metrics: Arc<Metrics>,
         raft: Raft<Types<R>, StateMachine<R>>,
-        links: Arc<Links<R>>,
         progress: <R::Watch as Watch>::Receiver<Progress>,
     ) -> (Readers<R>, Self) {
         let (sender, queue) = R::Mpsc::channel(MAX_WAITING_READERS);
@@ -121,7 +114,6 @@ impl<R: AsyncRuntime> ReadIndexer<R> {
                 waiting: Arc::default(),
                 metrics: metrics.clone(),
                 raft,
-                links,
                 progress,
             },
             Self { queue, metrics },
@@ -178,7 +170,7 @@ async fn read_index<R: AsyncRuntime>(
         {
             Ok(Some(Answer::ReadIndex(answer))) => return Ok(answer.index),
             Ok(Some(_)) => Err(ReadError::NoQuorum),
-            Ok(None) => leader_index(&router.raft, &router.links).await,
+            Ok(None) => leader_index(&router.raft).await,
             Err(error) => Err(error),
         };
         match told {
@@ -197,27 +189,12 @@ async fn read_index<R: AsyncRuntime>(
 
 async fn leader_index<R: AsyncRuntime>(
     raft: &Raft<Types<R>, StateMachine<R>>,
-    links: &Links<R>,
 ) -> Result<u64, ReadError> {
-    let round = links.confirmations.begin_round();
     let (read_log_id, _) = raft
         .get_read_log_id(ReadPolicy::ReadIndex)
         .await
         .map_err(read_error)?;
-    let (term, index) = (read_log_id.log_id().leader_id.term, read_log_id.index());
-    // openraft may have counted an answer to an earlier append. If it has not, this does not wait.
-    links
-        .confirmations
-        .wait(Stamp { term, round }, voters(raft))
-        .await?;
-    Ok(index)
-}
-
-/// The voters: one set, or two while they change.
-fn voters<R: AsyncRuntime>(raft: &Raft<Types<R>, StateMachine<R>>) -> Vec<BTreeSet<ReplicaId>> {
-    let metrics = raft.server_metrics();
-    let metrics = metrics.borrow_watched();
-    metrics.membership_config.get_joint_config().clone()
+    Ok(read_log_id.index())
 }
 
 fn tell_all<S: OneshotSender<Result<(), ReadError>>>(

@@ -18,12 +18,9 @@ use futures_util::{future::BoxFuture, stream::BoxStream};
 use openraft::async_runtime::{AsyncRuntime, Instant, Watch, WatchSender};
 use parking_lot::Mutex;
 
-use crate::{
-    confirmations::Confirmations,
-    wire::{
-        AppendRequest, AppendResponse, CallRequest, CallResponse, Header, Refusal, SnapshotPart,
-        call_request::Call, call_response::Answer, refusal::Reason,
-    },
+use crate::wire::{
+    AppendRequest, AppendResponse, CallRequest, CallResponse, Header, Refusal, SnapshotPart,
+    call_request::Call, call_response::Answer, refusal::Reason,
 };
 
 pub(crate) use convert::{
@@ -184,7 +181,6 @@ impl<I: Instant> Undelivered<I> {
 pub(crate) struct Links<R: AsyncRuntime> {
     transport: Arc<dyn Transport>,
     pub(crate) own: ReplicaId,
-    pub(crate) confirmations: Confirmations<R>,
     cluster_id: Arc<AtomicU64>,
     removed: AtomicBool,
     removed_signal: Mutex<<R::Watch as Watch>::Sender<bool>>,
@@ -202,7 +198,6 @@ impl<R: AsyncRuntime> Links<R> {
         Self {
             transport,
             own,
-            confirmations: Confirmations::new(own),
             cluster_id,
             removed: AtomicBool::new(false),
             removed_signal: Mutex::new(R::Watch::channel(false).0),

@@ -6,7 +6,7 @@ mod time;
 mod watch;
 mod watchdog;
 
-use std::{convert::Infallible, future::Future, io, time::Duration};
+use std::{future::Future, io, time::Duration};
 
 use openraft::async_runtime::{AsyncRuntime, Instant};
 use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot};
@@ -32,18 +32,18 @@ pub struct SimRuntime;
 pub struct SimRng;
 
 impl rand::rand_core::TryRng for SimRng {
-    type Error = Infallible;
+    type Error = !;
 
-    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+    fn try_next_u32(&mut self) -> Result<u32, !> {
         let [a, b, c, d, ..] = draw(Random::number).to_le_bytes();
         Ok(u32::from_le_bytes([a, b, c, d]))
     }
 
-    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+    fn try_next_u64(&mut self) -> Result<u64, !> {
         Ok(draw(Random::number))
     }
 
-    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), !> {
         for chunk in bytes.chunks_mut(8) {
             for (byte, drawn) in chunk.iter_mut().zip(draw(Random::number).to_le_bytes()) {
                 *byte = drawn;

@@ -56,7 +56,7 @@ pub fn takes(path: &str) -> bool {
     below_prefix(path).is_some()
 }
 
-type RequestFrames = mpsc::Sender<Result<Frame<Bytes>, std::convert::Infallible>>;
+type RequestFrames = mpsc::Sender<Result<Frame<Bytes>, !>>;
 
 impl Gateway {
     /// Reads the contract; requests and answers live on `budget`. A request must have arrived within `request_timeout`.
@@ -413,7 +413,6 @@ fn respond(status: StatusCode, body: Body) -> Response<Body> {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use super::*;
 
@@ -421,10 +420,10 @@ mod tests {
     async fn a_stream_may_be_quiet_between_objects_and_not_within_one() {
         const WITHIN: Duration = Duration::from_millis(200);
         let (sender, pieces) = mpsc::channel::<&'static str>(8);
-        let mut body =
-            StreamBody::new(ReceiverStream::new(pieces).map(|piece| {
-                Ok::<_, Infallible>(Frame::data(Bytes::from_static(piece.as_bytes())))
-            }));
+        let mut body = StreamBody::new(
+            ReceiverStream::new(pieces)
+                .map(|piece| Ok::<_, !>(Frame::data(Bytes::from_static(piece.as_bytes())))),
+        );
         let mut objects = Objects::default();
         let mut next = async || next_in_time(&mut objects, &mut body, WITHIN).await;
         for piece in ["{\"a\"", ":1}  ", "{} "] {

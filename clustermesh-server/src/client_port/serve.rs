@@ -9,7 +9,6 @@ mod request_timeout;
 mod tunnels;
 mod write_timeout;
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -411,7 +410,7 @@ async fn serve_http<S>(
                 return Ok(no_such_page());
             }
             // Boxed, because a stream would keep this future's kilobytes until its end.
-            Ok::<_, Infallible>(Box::pin(answer(&shared, caller, request)).await)
+            Ok::<_, !>(Box::pin(answer(&shared, caller, request)).await)
         }
     });
     let limits = &shared.limits;

@@ -1,6 +1,5 @@
 //! The port for those who have no certificate yet: the program to fetch, and the one call that gives a certificate.
 
-use std::convert::Infallible;
 use std::env::consts::ARCH;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -245,7 +244,7 @@ impl Handler {
             if request.uri().path().starts_with(PROGRAM_PATH) {
                 is_download.store(true, Ordering::Relaxed);
             }
-            async move { Ok::<_, Infallible>(this.answer(request, remote).await) }
+            async move { Ok::<_, !>(this.answer(request, remote).await) }
         });
         let mut builder = builder();
         if self.is_at_entry_port {

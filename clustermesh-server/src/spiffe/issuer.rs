@@ -1,6 +1,5 @@
 //! This replica's keys for SVIDs. It reloads their files, and keeps their public halves in the cluster's bundle.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -186,7 +185,7 @@ impl Issuer {
         let plan = move |reader: &dyn Reader, now_ms: i64| {
             let mut draft = Draft::new(reader);
             rotation::plan(&mut draft, &cluster, &held, now_ms);
-            Ok::<_, Infallible>(Plan {
+            Ok::<_, !>(Plan {
                 result: draft.writes() > 0,
                 txn: draft.into_txn(),
             })

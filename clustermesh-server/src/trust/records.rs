@@ -1,6 +1,5 @@
 //! Connects the files with the store: passes orders on, records holders, and takes a rotation's next step.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,7 +34,7 @@ pub(super) async fn commit(
     planner: &Planner,
     plan: impl Fn(&dyn Reader, i64) -> Plan<()> + Send + 'static,
 ) -> Result<(), Status> {
-    let plan = move |reader: &dyn Reader, now_ms| Ok::<_, Infallible>(plan(reader, now_ms));
+    let plan = move |reader: &dyn Reader, now_ms| Ok::<_, !>(plan(reader, now_ms));
     planner.commit(plan).await?;
     Ok(())
 }

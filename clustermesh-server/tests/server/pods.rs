@@ -1,7 +1,5 @@
 //! Checks that pods get certificates by their service-account tokens. The test plays the API server.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_client::enrolment::enrol;
@@ -28,7 +26,7 @@ const AUDIENCE: &str = "clustermesh.io/enrolment";
 const OWN_TOKEN: &str = "of-the-server";
 
 /// Takes tokens of the form `ACCOUNT AUDIENCE NODE...` at their word.
-async fn review(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn review(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, !> {
     assert_eq!(request.uri(), "/apis/authentication.k8s.io/v1/tokenreviews");
     let mut response = Response::default();
     if request.headers()["authorization"] != format!("Bearer {OWN_TOKEN}") {

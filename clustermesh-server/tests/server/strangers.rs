@@ -69,13 +69,14 @@ fn wrong_certificates(pki: &Pki, organisation: &str) -> [(&'static str, TlsPaths
 
 /// Configuration of a client that does not know TLS 1.3.
 fn old_tls(tls: &TlsPaths) -> ClientConfig {
-    clustermesh_process::install_crypto_provider();
     let mut roots = RootCertStore::empty();
     for authority in CertificateDer::pem_file_iter(&tls.ca).unwrap() {
         roots.add(authority.unwrap()).unwrap();
     }
     let chain = CertificateDer::pem_file_iter(&tls.cert).unwrap();
-    ClientConfig::builder_with_protocol_versions(&[&TLS12])
+    ClientConfig::builder_with_provider(clustermesh_process::tls::crypto_provider().clone())
+        .with_protocol_versions(&[&TLS12])
+        .unwrap()
         .with_root_certificates(roots)
         .with_client_auth_cert(
             chain.map(Result::unwrap).collect(),

@@ -80,7 +80,7 @@ fn a_port_of_the_node_leads_to_a_service_whose_clients_may_keep_their_backend() 
             let all = (0..120).map(|_| {
                 let (key, mut value) = affinities.iter().next().unwrap().unwrap();
                 value[5] = value[5].wrapping_sub(seconds);
-                affinities.insert(key, value, 0).unwrap();
+                affinities.insert(&key, &value, 0).unwrap();
                 connect(NODE_PORT).unwrap().1
             });
             all.collect()

@@ -1,7 +1,6 @@
 //! Keeps copies of the connections of gateways whose addresses this node may have next.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -63,7 +62,7 @@ async fn copy(
     node: &str,
     holder: &Holder,
     step: &Step,
-) -> anyhow::Result<Infallible> {
+) -> anyhow::Result<!> {
     let name = ServerName::try_from(hubble_server_name(&gateway.config.cluster, node))?;
     let to = SocketAddr::new(holder.underlay, gateway.config.sync_port);
     let stream = timeout(STEP_TIMEOUT, TcpStream::connect(to))

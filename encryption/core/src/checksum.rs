@@ -12,23 +12,19 @@ impl Sum {
     pub fn add_bytes(self, bytes: &[u8]) -> Self {
         // Four independent lanes of 64 bits over words of 32: no carry is lost below 16 GiB, and the compiler vectorises it.
         let mut lanes = [0_u64; 8];
-        let mut blocks = bytes.chunks_exact(32);
-        for block in &mut blocks {
-            for (lane, four) in lanes.iter_mut().zip(block.chunks_exact(4)) {
-                if let Ok(four) = four.try_into() {
-                    *lane += u64::from(u32::from_ne_bytes(four));
-                }
+        let (blocks, rest) = bytes.as_chunks::<32>();
+        for block in blocks {
+            for (lane, four) in lanes.iter_mut().zip(block.as_chunks::<4>().0) {
+                *lane += u64::from(u32::from_ne_bytes(*four));
             }
         }
         let mut sum = self.0 + lanes.iter().map(|lane| lane & 0xffff_ffff).sum::<u64>();
         sum += lanes.iter().map(|lane| lane >> 32).sum::<u64>();
-        let mut pairs = blocks.remainder().chunks_exact(2);
-        for pair in &mut pairs {
-            if let Ok(pair) = pair.try_into() {
-                sum += u64::from(u16::from_ne_bytes(pair));
-            }
+        let (pairs, rest) = rest.as_chunks::<2>();
+        for pair in pairs {
+            sum += u64::from(u16::from_ne_bytes(*pair));
         }
-        if let [last] = pairs.remainder() {
+        if let [last] = rest {
             sum += u64::from(u16::from_ne_bytes([*last, 0]));
         }
         Self(sum)

@@ -16,7 +16,6 @@ mod raw;
 mod table;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs::File;
 use std::net::Ipv4Addr;
 use std::os::unix::process::parent_id;
@@ -31,8 +30,7 @@ use clustermesh_process::budget::Budget;
 use clustermesh_process::feed::{Change, follow};
 use clustermesh_process::inspect;
 use clustermesh_process::{
-    LogFormat, Startup, TaskGroup, Tasks, dial, drain, install_crypto_provider, logging, readiness,
-    shutdown_signal,
+    LogFormat, Startup, TaskGroup, Tasks, dial, drain, logging, readiness, shutdown_signal,
 };
 use nix::net::if_::if_nametoindex;
 use parking_lot::Mutex;
@@ -91,7 +89,6 @@ pub struct Arguments {
 #[tokio::main(flavor = "current_thread")]
 pub async fn run(arguments: Arguments) -> Result<()> {
     logging::init(LogFormat::Text)?;
-    install_crypto_provider();
     let socket = arguments.run_dir.join(SOCKET);
     let path = arguments.run_dir.join(LOCK);
     let lock = File::create(&path).with_context(|| path.display().to_string())?;
@@ -361,12 +358,12 @@ impl Drop for Open {
     }
 }
 
-async fn read_channels(table: &Shared, number: u64, url: &str) -> Infallible {
+async fn read_channels(table: &Shared, number: u64, url: &str) -> ! {
     let (socket, flow) = match Socket::towards(url).await {
         Ok((socket, flow)) => (Arc::new(socket), flow),
         Err(error) => {
             warn!(url, %error, "no UDP socket for this server; relaying by its stream");
-            return std::future::pending().await;
+            std::future::pending::<!>().await
         }
     };
     let udp = Some((Arc::clone(&socket), flow));

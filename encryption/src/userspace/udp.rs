@@ -333,7 +333,7 @@ impl Receiver {
             .iter_mut()
             .zip(self.iovecs.iter_mut())
             .zip(self.names.iter_mut().zip(self.controls.iter_mut()))
-            .zip(self.buffer.chunks_exact_mut(SLOT_BYTES))
+            .zip(self.buffer.as_chunks_mut::<SLOT_BYTES>().0)
             .take(most);
         for (((message, iovec), (name, control)), room) in parts {
             iovec.iov_base = room.as_mut_ptr().cast();

@@ -68,7 +68,7 @@ async fn main() -> Result<ExitCode> {
                     print!("\n{}", scene.how_to_enter());
                     println!("Ctrl-C removes it.");
                     // Ctrl-C is the announced way to end here, not an interruption.
-                    ended_by(&mut interrupt, &mut terminate).await;
+                    _ = ended_by(&mut interrupt, &mut terminate).await;
                 }
                 for failure in scene.remove().await {
                     eprintln!("clean-up: {failure}");

@@ -11,7 +11,7 @@ const CNITOOL_VERSION: &str = "1.3.1";
 /// The release of Tetragon's API module on which a client is built.
 const TETRAGON_VERSION: &str = "1.7.0";
 /// The release of go-spiffe on which a workload is built.
-const GO_SPIFFE_VERSION: &str = "2.9.0";
+const GO_SPIFFE_VERSION: &str = "2.11.0";
 /// The versions of the Go modules in `integration/references/http`.
 const H2SPEC_VERSION: &str = "2.2.1+incompatible";
 const GRPC_VERSION: &str = "1.85.0";

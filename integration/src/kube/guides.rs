@@ -1,6 +1,5 @@
 //! Follows the guides of the four uses, as they are written. The lab plays the cloud: it provides a load balancer, CoreDNS, an image and a VM.
 
-use std::convert::Infallible;
 use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
@@ -92,7 +91,7 @@ fn shell(scene: &Scene, east: &KubeCluster, directory: &Path) -> Command {
     bash
 }
 
-async fn play_load_balancer(scene: &Scene, east: &KubeCluster) -> Result<Infallible> {
+async fn play_load_balancer(scene: &Scene, east: &KubeCluster) -> Result<!> {
     for condition in ["create", "jsonpath={.status.hostIP}"] {
         let server = format!("pod/clustermesh-server-0 --namespace={PRODUCT_NAMESPACE}");
         east.wait(&format!("wait --for={condition} {server}"))

@@ -490,7 +490,7 @@ impl Scene {
             "roster" => roster::roster(self).await,
             "nat64" => modes::nat64(self).await,
             "ports" => ports::ports(self).await,
-            "released" => released::released(self, crate::older::RELEASES[0]).await,
+            "released" => released::released(self, crate::older::V0_2_0).await,
             "released-0.1.2" => released::released(self, crate::older::V0_1_2).await,
             "srv6" => modes::srv6(self).await,
             "connectors" => connectors::connectors(self).await,

@@ -139,11 +139,13 @@ impl LabConfig {
 /// When the running program's path is not known.
 pub fn binaries_folder() -> Result<PathBuf> {
     let program = std::env::current_exe().context("path of the running program")?;
-    let mut folder = program.parent().context("no parent folder")?;
-    if folder.ends_with("deps") {
-        folder = folder.parent().context("no parent folder")?;
-    }
-    Ok(folder.to_owned())
+    let folder = program.parent().context("no parent folder")?;
+    // Cargo leaves a test in `build/PACKAGE/HASH/out`, below the folder of the programs.
+    let of_test = folder
+        .ancestors()
+        .nth(4)
+        .filter(|_| folder.ends_with("out"));
+    Ok(of_test.unwrap_or(folder).to_owned())
 }
 
 /// A running lab. [`Lab::remove`] removes it. If it is dropped instead, the next lab removes it.

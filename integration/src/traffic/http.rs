@@ -1,6 +1,5 @@
 //! An HTTP/1.1 and h2c server that tells what it got.
 
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result};
@@ -46,7 +45,7 @@ pub async fn serve(listen: SocketAddr, name: &str) -> Result<()> {
             if let Some(value) = forwarded {
                 response.headers_mut().insert("x-forwarded-for", value);
             }
-            std::future::ready(Ok::<_, Infallible>(response))
+            std::future::ready(Ok::<_, !>(response))
         });
         tokio::spawn(async move {
             let builder = Builder::new(TokioExecutor::new());

@@ -14,7 +14,7 @@ use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockProtocol, SockType, SockaddrIn, accept4, bind, connect,
     listen, setsockopt, socket, sockopt,
 };
-use nix::unistd::{Pid, close};
+use nix::unistd::Pid;
 use serde::Serialize;
 
 use super::percentile;
@@ -50,8 +50,8 @@ pub fn serve(address: SocketAddr, cpu: usize) -> Result<()> {
     listen(&listener, Backlog::MAXALLOWABLE)?;
     clustermesh_process::notify_ready()?;
     loop {
-        match accept4(listener.as_raw_fd(), SockFlag::SOCK_CLOEXEC) {
-            Ok(connection) => close(connection)?,
+        match accept4(&listener, SockFlag::SOCK_CLOEXEC) {
+            Ok(connection) => drop(connection),
             Err(Errno::EAGAIN | Errno::ECONNABORTED | Errno::EINTR) => std::hint::spin_loop(),
             Err(error) => return Err(error).context("accept"),
         }

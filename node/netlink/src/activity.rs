@@ -2,8 +2,8 @@
 
 use std::io;
 
+use libc::NETLINK_ROUTE;
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
 
 use super::nftables::{self, content};
 use super::{NetlinkError, raw};
@@ -42,7 +42,7 @@ impl HostActivity {
     pub fn open() -> Result<Self, NetlinkError> {
         let subscribe = || -> io::Result<Socket> {
             let socket = raw::open(NETLINK_ROUTE)?;
-            socket.set_non_blocking(true)?;
+            socket.set_nonblocking(true)?;
             for group in GROUPS {
                 socket.add_membership(group)?;
             }
@@ -62,7 +62,7 @@ impl HostActivity {
     pub fn has_changed(&mut self) -> bool {
         // The kernel reports lost notifications as an error.
         let has_one = |_: &usize| {
-            let received = self.notifications.recv(&mut &mut [0_u8; 1][..], 0);
+            let received = self.notifications.recv(&mut [0], 0);
             !received.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
         };
         let notifications = (0..DISCARDED_MAX).take_while(has_one).count();

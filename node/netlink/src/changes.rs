@@ -66,7 +66,7 @@ fn watch<T: Default + Send + Sync + 'static>(
     tokio::spawn(connection);
     let (sender, receiver) = watch::channel(T::default());
     tokio::spawn(async move {
-        while let Some((message, _)) = messages.next().await {
+        while let Some(Ok((message, _))) = messages.next().await {
             if sender.is_closed() {
                 return;
             }

@@ -8,8 +8,8 @@ mod put;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use libc::NETLINK_NETFILTER;
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::NetlinkError;
@@ -95,12 +95,12 @@ impl Translations {
         // By default the kernel tells no end of a connection that began while nobody listened. All else works without this.
         let _ = std::fs::write(EVENTS_SETTING, "1");
         let open = || -> io::Result<Self> {
-            let mut socket = Socket::new(NETLINK_NETFILTER)?;
+            let socket = Socket::new(NETLINK_NETFILTER)?;
             setsockopt(&socket, sockopt::RcvBufForce, &QUEUE_BYTES)?;
             socket.bind_auto()?;
             socket.add_membership(GROUP_NEW)?;
             socket.add_membership(GROUP_DESTROY)?;
-            socket.set_non_blocking(true)?;
+            socket.set_nonblocking(true)?;
             Ok(Self(socket))
         };
         open().map_err(|error| NetlinkError::other("watch conntrack events", error))
@@ -113,12 +113,11 @@ impl Translations {
     pub fn read(&self) -> io::Result<(Vec<Translation>, bool)> {
         let (mut found, mut is_incomplete) = (Vec::new(), false);
         // A busy gateway gets thousands a second. To ask for the length of each first would take a second call.
-        let mut event = Vec::with_capacity(EVENT_BYTES_MAX);
+        let mut event = vec![0; EVENT_BYTES_MAX];
         for _ in 0..READS_MAX {
-            event.clear();
             match self.0.recv(&mut event, 0) {
-                Ok(_) => {
-                    raw::read(&event, |kind, message| {
+                Ok(length) => {
+                    raw::read(&event[..length], |kind, message| {
                         found.extend(translation(message, kind == MESSAGE_DELETE));
                     })?;
                 }

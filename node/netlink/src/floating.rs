@@ -8,7 +8,7 @@ use std::time::Duration;
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
 use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo,
+    AddressAttribute, AddressCacheInfo, AddressHeaderFlags, AddressMessage,
 };
 use tracing::warn;
 
@@ -181,15 +181,15 @@ pub async fn add_floating(
 pub async fn add_floating_at(handle: &Handle, ip: IpAddr, index: u32) -> Result<(), NetlinkError> {
     let action = || format!("take the address {ip}");
     let bits = if ip.is_ipv4() { 32 } else { 128 };
-    let mut request = handle.address().add(index, ip, bits).replace();
+    let mut request = handle.address().replace_ip(index, ip, bits);
     let message = request.message_mut();
-    let mut lifetime = CacheInfo::default();
+    let mut lifetime = AddressCacheInfo::default();
     (lifetime.ifa_preferred, lifetime.ifa_valid) = (0, FOREVER);
     message
         .attributes
         .push(AddressAttribute::CacheInfo(lifetime));
     if ip.is_ipv6() {
-        message.header.flags |= AddressHeaderFlags::Nodad;
+        message.header.flags |= AddressHeaderFlags::NoDad;
     }
     let added = request.execute().await;
     added.map_err(|error| NetlinkError::new(action(), error))

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use netlink_sys::protocols::NETLINK_XFRM;
+use libc::NETLINK_XFRM;
 
 use super::{NetlinkError, raw};
 

@@ -7,7 +7,9 @@ use clustermesh_ebpf_abi::ROUTE_PROTOCOL;
 use ipnetwork::IpNetwork;
 use rtnetlink::Handle;
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteNextHop, RouteProtocol};
+use rtnetlink::packet_route::route::{
+    RouteAttribute, RouteMessage, RouteNextHop, RouteNextHopAttribute, RouteProtocol,
+};
 
 use super::NetlinkError;
 use super::route::{Table, delete, destination, ip_of, own_route, routes_by};
@@ -20,11 +22,11 @@ const METRIC: u32 = 2_089;
 /// By destination. Several share the load.
 pub type NextHops = BTreeMap<IpNetwork, BTreeSet<IpAddr>>;
 
-fn message(to: IpNetwork) -> Result<RouteMessage, NetlinkError> {
-    Ok(own_route(Table::Main, to)?
+fn message(to: IpNetwork) -> RouteMessage {
+    own_route(Table::Main, to)
         .protocol(PROTOCOL)
         .priority(METRIC)
-        .build())
+        .build()
 }
 
 fn gateways(attributes: &[RouteAttribute]) -> Vec<IpAddr> {
@@ -32,7 +34,11 @@ fn gateways(attributes: &[RouteAttribute]) -> Vec<IpAddr> {
         RouteAttribute::Gateway(address) => Vec::from_iter(ip_of(address)),
         RouteAttribute::MultiPath(hops) => hops
             .iter()
-            .flat_map(|hop| gateways(&hop.attributes))
+            .flat_map(|hop| &hop.attributes)
+            .filter_map(|attribute| match attribute {
+                RouteNextHopAttribute::Gateway(address) => ip_of(address),
+                _ => None,
+            })
             .collect(),
         _ => Vec::new(),
     };
@@ -73,14 +79,15 @@ pub async fn set_learnt_routes(
     {
         let hop = |ip: &IpAddr| {
             let mut hop = RouteNextHop::default();
-            hop.attributes.push(RouteAttribute::Gateway((*ip).into()));
+            hop.attributes
+                .push(RouteNextHopAttribute::Gateway((*ip).into()));
             hop
         };
-        let mut route = message(*to)?;
+        let mut route = message(*to);
         route
             .attributes
             .push(RouteAttribute::MultiPath(hops.iter().map(hop).collect()));
-        if let Err(error) = handle.route().add(route).replace().execute().await {
+        if let Err(error) = handle.route().replace(route).execute().await {
             refused.insert(
                 *to,
                 NetlinkError::new(format!("add a route to {to}"), error),
@@ -89,7 +96,7 @@ pub async fn set_learnt_routes(
     }
     for to in held.keys() {
         if refused.contains_key(to) || (complete && !wanted.contains_key(to)) {
-            delete(handle, message(*to)?).await?;
+            delete(handle, message(*to)).await?;
         }
     }
     Ok(refused)

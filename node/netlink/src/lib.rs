@@ -85,6 +85,7 @@ impl NetlinkError {
     fn new(action: impl Into<String>, error: rtnetlink::Error) -> Self {
         let source = match error {
             rtnetlink::Error::NetlinkError(message) => message.to_io(),
+            rtnetlink::Error::IncompleteDump => io::Error::from_raw_os_error(libc::EINTR),
             other => io::Error::other(other.to_string()),
         };
         Self::other(action, source)
@@ -125,14 +126,12 @@ pub fn connect() -> Result<Handle, NetlinkError> {
 /// No netlink socket.
 pub fn connect_with_port() -> Result<(Handle, u32), NetlinkError> {
     let failed = |error| NetlinkError::other("open a netlink socket", error);
-    let (mut connection, handle, _) = rtnetlink::new_connection().map_err(failed)?;
+    let (connection, handle, _) = rtnetlink::new_connection().map_err(failed)?;
     let address = connection
-        .socket_mut()
-        .socket_mut()
+        .socket_ref()
+        .socket_ref()
         .bind_auto()
         .map_err(failed)?;
-    // The last message of a list says whether the list is whole. So every list must be read through `list::list`.
-    connection.set_forward_done(true);
     tokio::spawn(connection);
     Ok((handle, address.port_number()))
 }

@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use clustermesh_ebpf_abi::TUNNEL_MAC_DESTINATION;
 use futures_util::TryStreamExt as _;
-use rtnetlink::packet_core::DefaultNla;
+use rtnetlink::packet_core::{DefaultNla, NLM_F_REQUEST, NetlinkMessage};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
@@ -16,10 +16,10 @@ use rtnetlink::packet_route::link::{
     InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType,
     LinkMessage,
 };
-use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
+use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan, try_rtnl};
 
 use super::NetlinkError;
-use super::list::{list, marked};
+use super::list::list;
 
 /// A link, with the properties that we use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -73,14 +73,22 @@ pub struct VethPair<'a> {
     pub peer_segments_max: Option<u32>,
 }
 
-/// Returns the link with that name, if there is one.
+/// Returns the link with that name or alternative name, if there is one.
 ///
 /// # Errors
 /// The kernel refused the question.
 pub async fn link_by_name(handle: &Handle, name: &str) -> Result<Option<Link>, NetlinkError> {
-    let mut links = handle.link().get().match_name(name).execute();
-    match links.try_next().await {
-        Ok(message) => Ok(message.as_ref().map(read)),
+    // The library's `match_name` drops the kernel's answer if `name` is an alternative name.
+    let question = LinkUnspec::new_with_name(name).build();
+    let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetLink(question));
+    request.header.flags = NLM_F_REQUEST;
+    let answer = async {
+        let answer = handle.request(request)?.try_next().await?;
+        let answer = answer.ok_or(rtnetlink::Error::RequestFailed);
+        Ok(try_rtnl!(answer, RouteNetlinkMessage::NewLink))
+    };
+    match answer.await {
+        Ok(message) => Ok(Some(read(&message))),
         Err(error) => NetlinkError::new(format!("look up interface {name}"), error)
             .unless(libc::ENODEV)
             .map(|()| None),
@@ -89,7 +97,7 @@ pub async fn link_by_name(handle: &Handle, name: &str) -> Result<Option<Link>, N
 
 pub(crate) async fn link_by_index(handle: &Handle, index: u32) -> Result<Link, NetlinkError> {
     let action = || format!("look up interface {index}");
-    let mut links = handle.link().get().match_index(index).execute();
+    let mut links = handle.link().dump().match_ifindex(index).execute();
     let found = links.try_next().await;
     let found = found.map_err(|error| NetlinkError::new(action(), error))?;
     let missing = || NetlinkError::other(action(), io::ErrorKind::NotFound.into());
@@ -110,7 +118,7 @@ fn read(message: &LinkMessage) -> Link {
         index: header.index,
         up: header.flags.contains(LinkFlags::Up),
         has_carrier: header.flags.contains(LinkFlags::LowerUp),
-        noarp: header.flags.contains(LinkFlags::Noarp),
+        noarp: header.flags.contains(LinkFlags::NoArp),
         has_ethernet_header: matches!(layer, LinkLayerType::Ether | LinkLayerType::Loopback),
         is_loopback: layer == LinkLayerType::Loopback,
         is_card: true,
@@ -178,7 +186,7 @@ pub async fn create_veth_at(
     [index, peer_index]: [u32; 2],
 ) -> Result<(), NetlinkError> {
     let mut peer = LinkMessageBuilder::<LinkUnspec>::new()
-        .index(peer_index)
+        .ifindex(peer_index)
         .name(pair.peer)
         .address(any_mac())
         .mtu(pair.mtu);
@@ -186,13 +194,13 @@ pub async fn create_veth_at(
         peer = peer.setns_by_fd(namespace.as_raw_fd());
     }
     if let Some(segments) = pair.peer_segments_max {
-        peer = peer.append_extra_attribute(LinkAttribute::GsoMaxSegs(segments));
+        peer = peer.append_attribute(LinkAttribute::GsoMaxSegs(segments));
     }
     let message = LinkMessageBuilder::<LinkVeth>::new(pair.name, pair.peer)
-        .index(index)
+        .ifindex(index)
         .address(any_mac())
         .mtu(pair.mtu)
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build())))
+        .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer.build())]))
         .build();
     let what = format!("the veth pair {} and {}", pair.name, pair.peer);
     create(handle, message, &what).await
@@ -259,13 +267,8 @@ pub async fn interfaces(handle: &Handle) -> Result<BTreeSet<u32>, NetlinkError> 
 /// # Errors
 /// The kernel refused the question.
 pub async fn links(handle: &Handle) -> Result<Vec<Link>, NetlinkError> {
-    let request = || marked(handle, RouteNetlinkMessage::GetLink(LinkMessage::default()));
-    let messages = list("interfaces", request).await?;
-    let links = messages.iter().filter_map(|message| match message {
-        RouteNetlinkMessage::NewLink(link) => Some(read(link)),
-        _ => None,
-    });
-    Ok(links.collect())
+    let messages = list("interfaces", || handle.link().dump().execute()).await?;
+    Ok(messages.iter().map(read).collect())
 }
 
 /// Makes a VXLAN device for all networks, down. It has the hardware address to which other nodes send tunnel packets.
@@ -299,7 +302,7 @@ pub async fn set_link(
     mtu: u32,
     arp: bool,
 ) -> Result<(), NetlinkError> {
-    let link = LinkUnspec::new_with_index(index).mtu(mtu).arp(arp).up();
+    let link = LinkUnspec::new_with_ifindex(index).mtu(mtu).arp(arp).up();
     let set = handle.link().set(link.build()).execute().await;
     set.map_err(|error| NetlinkError::new(format!("set interface {index} up"), error))
 }
@@ -322,7 +325,7 @@ pub async fn loosen_reverse_path(handle: &Handle, name: &str) -> Result<(), Netl
     let mut nested = headers.map(u16::to_ne_bytes).concat();
     nested.extend(LOOSE.to_ne_bytes());
     let setting = LinkAttribute::Other(DefaultNla::new(IFLA_AF_SPEC, nested));
-    let link = LinkUnspec::new_with_name(name).append_extra_attribute(setting);
+    let link = LinkUnspec::new_with_name(name).append_attribute(setting);
     let set = handle.link().set(link.build()).execute().await;
     set.map_err(|error| NetlinkError::new(format!("set rp_filter of {name} to 2"), error))
 }
@@ -335,7 +338,7 @@ pub async fn set_down(handle: &Handle, name: &str) -> Result<(), NetlinkError> {
     let Some(link) = link_by_name(handle, name).await? else {
         return Ok(());
     };
-    let message = LinkUnspec::new_with_index(link.index).down().build();
+    let message = LinkUnspec::new_with_ifindex(link.index).down().build();
     let set = handle.link().set(message).execute().await;
     set.map_err(|error| NetlinkError::new(format!("set interface {name} down"), error))
 }
@@ -348,7 +351,7 @@ pub async fn delete_link(handle: &Handle, name: &str) -> Result<(), NetlinkError
     let Some(link) = link_by_name(handle, name).await? else {
         return Ok(());
     };
-    let deleted = handle.link().del(link.index).execute().await;
+    let deleted = handle.link().del_ifindex(link.index).execute().await;
     deleted
         .or_else(|e| NetlinkError::new(format!("delete interface {name}"), e).unless(libc::ENODEV))
 }
@@ -403,13 +406,7 @@ pub async fn link_addresses(handle: &Handle, index: u32) -> Result<Vec<LinkAddre
 }
 
 pub(crate) async fn all_addresses(handle: &Handle) -> Result<Vec<AddressMessage>, NetlinkError> {
-    let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-    let messages = list("addresses", || marked(handle, request.clone())).await?;
-    let addresses = messages.into_iter().filter_map(|message| match message {
-        RouteNetlinkMessage::NewAddress(address) => Some(address),
-        _ => None,
-    });
-    Ok(addresses.collect())
+    list("addresses", || handle.address().dump().execute()).await
 }
 
 async fn addresses_of(handle: &Handle, index: u32) -> Result<Vec<AddressMessage>, NetlinkError> {
@@ -447,9 +444,9 @@ pub async fn addressed(handle: &Handle) -> Result<BTreeSet<u32>, NetlinkError> {
 /// The link is gone, or the kernel refused it. It is no error if the address exists.
 pub async fn add_address(handle: &Handle, index: u32, ip: IpAddr) -> Result<(), NetlinkError> {
     let bits = if ip.is_ipv4() { 32 } else { 128 };
-    let mut request = handle.address().add(index, ip, bits).replace();
+    let mut request = handle.address().replace_ip(index, ip, bits);
     if ip.is_ipv6() {
-        request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
+        request.message_mut().header.flags |= AddressHeaderFlags::NoDad;
     }
     request
         .execute()
@@ -490,7 +487,7 @@ pub async fn add_dummy_address(
     is_link_local: bool,
 ) -> Result<(), NetlinkError> {
     let ip = dummy(is_link_local);
-    let mut request = handle.address().add(index, ip, 32).replace();
+    let mut request = handle.address().replace_ip(index, ip, 32);
     request.message_mut().header.scope = AddressScope::Link;
     let added = request.execute().await;
     added.map_err(|error| NetlinkError::new(format!("add {ip} to interface {index}"), error))
@@ -502,12 +499,25 @@ mod tests {
     use crate::test_support::{ENDS, in_own_namespace};
 
     async fn segments_of(handle: &Handle, name: &str) -> Option<u32> {
-        let request = handle.link().get().match_name(name.to_owned());
+        let request = handle.link().dump().match_name(name);
         let message = request.execute().try_next().await.unwrap().unwrap();
         message.attributes.into_iter().find_map(|a| match a {
             LinkAttribute::GsoMaxSegs(segments) => Some(segments),
             _ => None,
         })
+    }
+
+    #[test]
+    fn a_link_is_found_by_its_alternative_name() {
+        in_own_namespace(async {
+            let handle = crate::connect().unwrap();
+            create_veth(&handle, ENDS).await.unwrap();
+            assert_eq!(link_by_name(&handle, "enp0s5").await.unwrap(), None);
+            let link = link_by_name(&handle, "end0").await.unwrap().unwrap();
+            let naming = handle.link().property_add_altname(link.index, ["enp0s5"]);
+            naming.execute().await.unwrap();
+            assert_eq!(link_by_name(&handle, "enp0s5").await.unwrap(), Some(link));
+        });
     }
 
     #[test]

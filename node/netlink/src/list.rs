@@ -1,14 +1,9 @@
 //! Reads the kernel's lists: addresses, links, routes, rules and queues.
 
-use std::io;
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt as _, stream};
-use rtnetlink::packet_core::{
-    NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
-};
-use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::{Error, Handle};
+use futures_util::{Stream, TryStreamExt as _};
+use rtnetlink::Error;
 
 use super::NetlinkError;
 
@@ -27,65 +22,15 @@ where
 {
     let mut pauses = 0;
     loop {
-        let error = match whole(what, request().collect().await) {
+        let error = match request().try_collect().await {
             Ok(messages) => return Ok(messages),
-            Err(error) => error,
+            Err(error) => NetlinkError::new(format!("list {what}"), error),
         };
         if !matches!(error.errno(), Some(libc::EBUSY | libc::EINTR)) || pauses == BUSY_PAUSES_MAX {
             return Err(error);
         }
         pauses += 1;
         tokio::time::sleep(BUSY_PAUSE).await;
-    }
-}
-
-/// `rtnetlink` reports the message that ends a list as unexpected, and [`marked`] does the same with a flagged one.
-fn whole<T>(what: &str, answers: Vec<Result<T, Error>>) -> Result<Vec<T>, NetlinkError> {
-    let action = || format!("list {what}");
-    let failed = |errno| NetlinkError::other(action(), io::Error::from_raw_os_error(errno));
-    let mut messages = Vec::with_capacity(answers.len());
-    for answer in answers {
-        match answer {
-            Ok(message) => messages.push(message),
-            Err(Error::UnexpectedMessage(message)) if is_interrupted(&message) => {
-                return Err(failed(libc::EINTR));
-            }
-            Err(Error::UnexpectedMessage(NetlinkMessage {
-                payload: NetlinkPayload::Done(done),
-                ..
-            })) if done.code < 0 => return Err(failed(done.code.saturating_neg())),
-            Err(Error::UnexpectedMessage(NetlinkMessage {
-                payload: NetlinkPayload::Done(_),
-                ..
-            })) => {}
-            Err(error) => return Err(NetlinkError::new(action(), error)),
-        }
-    }
-    Ok(messages)
-}
-
-fn is_interrupted(message: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
-    message.header.flags & NLM_F_DUMP_INTR != 0
-}
-
-/// A request for [`list`] that keeps `NLM_F_DUMP_INTR`, which `rtnetlink` drops. The kernel sets it for links and addresses.
-pub fn marked(
-    handle: &Handle,
-    request: RouteNetlinkMessage,
-) -> impl Stream<Item = Result<RouteNetlinkMessage, Error>> + use<> {
-    let mut request = NetlinkMessage::from(request);
-    request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
-    let answer = |message: NetlinkMessage<RouteNetlinkMessage>| {
-        let is_whole = !is_interrupted(&message);
-        match message.into_parts() {
-            (_, NetlinkPayload::InnerMessage(entry)) if is_whole => Ok(entry),
-            (_, NetlinkPayload::Error(error)) => Err(Error::NetlinkError(error)),
-            (header, other) => Err(Error::UnexpectedMessage(NetlinkMessage::new(header, other))),
-        }
-    };
-    match handle.clone().request(request) {
-        Ok(answers) => answers.map(answer).left_stream(),
-        Err(error) => stream::iter([Err(error)]).right_stream(),
     }
 }
 

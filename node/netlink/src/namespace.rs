@@ -6,13 +6,13 @@ use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
 
-use futures_util::StreamExt as _;
+use futures_util::TryStreamExt as _;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::statfs::{FsType, fstatfs};
 use rtnetlink::Handle;
 use rtnetlink::packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::nsid::{NsidAttribute, NsidMessage};
+use rtnetlink::packet_route::nsid::{NsIdAttribute, NsIdMessage};
 
 use super::NetlinkError;
 
@@ -42,16 +42,17 @@ pub fn open(path: &Path) -> Result<OwnedFd, NetlinkError> {
 /// The kernel refused the question.
 pub async fn id(handle: &Handle, namespace: BorrowedFd<'_>) -> Result<Option<i32>, NetlinkError> {
     let failed = |error| NetlinkError::new("look up the ID of a network namespace", error);
-    let mut asked = NsidMessage::default();
+    let mut asked = NsIdMessage::default();
     let descriptor = namespace.as_raw_fd().cast_unsigned();
-    asked.attributes.push(NsidAttribute::Fd(descriptor));
+    asked.attributes.push(NsIdAttribute::Fd(descriptor));
     let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetNsId(asked));
     request.header.flags = NLM_F_REQUEST;
-    let mut answers = handle.clone().request(request).map_err(failed)?;
-    match answers.next().await.map(|answer| answer.payload) {
+    let mut answers = handle.request(request).map_err(failed)?;
+    let answer = answers.try_next().await.map_err(failed)?;
+    match answer.map(|answer| answer.payload) {
         Some(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNsId(answer))) => {
             Ok(answer.attributes.iter().find_map(|found| match found {
-                NsidAttribute::Id(id @ 0..) => Some(*id),
+                NsIdAttribute::Id(id @ 0..) => Some(*id),
                 _ => None,
             }))
         }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clustermesh_nftables::{Batch, TableId, table_query};
+use libc::NETLINK_NETFILTER;
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::sync::Mutex;
 
@@ -172,8 +172,9 @@ struct Answer {
 
 /// Never waits: the kernel queues its answers while it handles the request.
 fn receive(socket: &Socket) -> io::Result<Answer> {
-    let mut bytes = Vec::with_capacity(ANSWER_BYTES);
-    socket.recv(&mut bytes, libc::MSG_DONTWAIT)?;
+    let mut bytes = vec![0; ANSWER_BYTES];
+    let length = socket.recv(&mut bytes, libc::MSG_DONTWAIT)?;
+    bytes.truncate(length);
     // Length, type and flags, sequence number, port, and the code of an error (netlink(7)).
     let ([_, [low, high, ..], sequence, _, code, ..], _) = bytes.as_chunks::<4>() else {
         return Err(io::Error::from_raw_os_error(libc::EBADMSG));

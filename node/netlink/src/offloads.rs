@@ -2,7 +2,7 @@
 
 use std::io;
 
-use netlink_sys::protocols::NETLINK_GENERIC;
+use libc::NETLINK_GENERIC;
 
 use super::NetlinkError;
 use super::raw::{self, ACK, attribute, nested};

@@ -6,7 +6,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::SockRef;
 use tokio::net::UdpSocket;
@@ -93,7 +93,7 @@ impl Bound {
         setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES)
             .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &RECEIVE_BUFFER_BYTES))?;
         raw::ask(&socket, kind, raw::ACK, &body(number, attributes), |_| {})?;
-        socket.set_non_blocking(true)?;
+        socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
         Ok(Self(socket, number))
     }

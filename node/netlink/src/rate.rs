@@ -1,12 +1,7 @@
 //! Limits how fast a device may send, with the kernel's token bucket (`tbf`) as its queue.
 
-use futures_util::StreamExt as _;
 use rtnetlink::Handle;
-use rtnetlink::packet_core::{
-    DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
-    NetlinkPayload,
-};
-use rtnetlink::packet_route::RouteNetlinkMessage;
+use rtnetlink::packet_core::DefaultNla;
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
 
 use super::NetlinkError;
@@ -82,17 +77,12 @@ pub async fn limit_rate(handle: &Handle, index: u32, rate: Rate) -> Result<(), N
         TcAttribute::Kind(KIND.to_owned()),
         TcAttribute::Options(rate.options()),
     ];
-    let mut request = NetlinkMessage::from(RouteNetlinkMessage::NewQueueDiscipline(message));
-    request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-    let mut answers = handle.clone().request(request).map_err(failed)?;
-    while let Some(answer) = answers.next().await {
-        if let NetlinkPayload::Error(error) = answer.payload
-            && error.code.is_some()
-        {
-            return Err(failed(rtnetlink::Error::NetlinkError(error)));
-        }
-    }
-    Ok(())
+    handle
+        .qdisc()
+        .replace(message)
+        .execute()
+        .await
+        .map_err(failed)
 }
 
 /// Returns the devices whose packets wait in a queue that limits their rate.
@@ -101,7 +91,7 @@ pub async fn limit_rate(handle: &Handle, index: u32, rate: Rate) -> Result<(), N
 /// The kernel refused the question.
 pub async fn limited_devices(handle: &Handle) -> Result<Vec<u32>, NetlinkError> {
     let mut found = Vec::new();
-    for message in list("queues", || handle.qdisc().get().execute()).await? {
+    for message in list("queues", || handle.qdisc().dump().execute()).await? {
         let limits = |a: &TcAttribute| matches!(a, TcAttribute::Kind(kind) if kind == KIND);
         if message.header.parent == TcHandle::ROOT && message.attributes.iter().any(limits) {
             found.extend(u32::try_from(message.header.index));

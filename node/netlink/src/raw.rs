@@ -19,7 +19,7 @@ const NESTED: u16 = 0x8000;
 const TYPE_MASK: u16 = 0x3fff;
 
 /// Opens a socket to the kernel, in the network namespace of the calling thread.
-pub fn open(protocol: isize) -> io::Result<Socket> {
+pub fn open(protocol: i32) -> io::Result<Socket> {
     let socket = Socket::new(protocol)?;
     socket.connect(&SocketAddr::new(0, 0))?;
     Ok(socket)
@@ -46,11 +46,10 @@ pub fn ask(
     mut note: impl FnMut(&[u8]),
 ) -> io::Result<()> {
     socket.send(&request(kind, flags, body)?, 0)?;
-    let mut datagram = Vec::with_capacity(DATAGRAM_BYTES_MAX);
+    let mut datagram = vec![0; DATAGRAM_BYTES_MAX];
     loop {
-        datagram.clear();
-        socket.recv(&mut datagram, 0)?;
-        if read(&datagram, |_, body| note(body))? || flags & (ACK | DUMP) == 0 {
+        let length = socket.recv(&mut datagram, 0)?;
+        if read(&datagram[..length], |_, body| note(body))? || flags & (ACK | DUMP) == 0 {
             return Ok(());
         }
     }

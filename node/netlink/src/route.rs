@@ -5,7 +5,7 @@ mod scan;
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{
     ROUTE_PROTOCOL, ROUTE_TABLE_EGRESS, ROUTE_TABLE_FIRST, ROUTE_TABLE_INTERFACES,
@@ -19,7 +19,7 @@ use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteIp6Tunnel, RouteIpTunnel,
     RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
-use rtnetlink::{Handle, RouteMessageBuilder};
+use rtnetlink::{Handle, NeighbourMessageBuilder, RouteMessageBuilder};
 
 use super::list::list;
 use super::{NetlinkError, interface_name, sysctl};
@@ -122,27 +122,27 @@ fn invalid(destination: IpNetwork, cause: &dyn Display) -> NetlinkError {
 }
 
 /// Begins a route of ours.
-pub(super) fn own_route(table: Table, to: IpNetwork) -> Result<RouteMessageBuilder, NetlinkError> {
-    let builder = RouteMessageBuilder::<IpAddr>::new().protocol(PROTOCOL);
-    let builder = builder.table_id(table.number().into());
-    let builder = builder.destination_prefix(to.network(), to.prefix());
-    builder.map_err(|error| invalid(to, &error))
+pub(super) fn own_route(table: Table, to: IpNetwork) -> RouteMessageBuilder<IpAddr> {
+    RouteMessageBuilder::<IpAddr>::new_static()
+        .protocol(PROTOCOL)
+        .table_id(table.number().into())
+        .destination_prefix(to.network(), to.prefix())
 }
 
 pub(super) fn message(index: u32, route: &Route) -> Result<RouteMessage, NetlinkError> {
     let destination = route.destination;
     let bad = |cause: &dyn Display| invalid(destination, cause);
-    let mut builder = own_route(route.table, destination)?.output_interface(index);
+    let mut builder = own_route(route.table, destination).output_interface(index);
     if let Some(gateway) = route.gateway {
-        builder = builder
-            .gateway(gateway)
-            .map_err(|error| bad(&error))?
-            .onlink();
+        builder = builder.gateway(gateway).onlink();
     } else if destination.is_ipv4() {
         builder = builder.scope(RouteScope::Link);
     }
     if let Some(source) = route.source {
-        builder = builder.pref_source(source).map_err(|error| bad(&error))?;
+        if source.is_ipv4() != destination.is_ipv4() {
+            return Err(bad(&format!("the source {source} is of another family")));
+        }
+        builder = builder.pref_source(source);
     }
     if let Some(tunnel) = route.tunnel {
         let id = tunnel.identity.into();
@@ -174,7 +174,7 @@ pub(super) fn message(index: u32, route: &Route) -> Result<RouteMessage, Netlink
 /// # Errors
 /// The kernel refused it.
 pub async fn put_route(handle: &Handle, index: u32, route: &Route) -> Result<(), NetlinkError> {
-    let request = handle.route().add(message(index, route)?).replace();
+    let request = handle.route().replace(message(index, route)?);
     request.execute().await.map_err(|error| {
         let to = route.destination;
         NetlinkError::new(
@@ -189,16 +189,18 @@ pub async fn put_route(handle: &Handle, index: u32, route: &Route) -> Result<(),
 /// # Errors
 /// The kernel refused it.
 pub async fn put_local_route(handle: &Handle, index: u32, ip: IpAddr) -> Result<(), NetlinkError> {
-    let builder = own_route(Table::Main, ip.into())?.table_id(libc::RT_TABLE_LOCAL.into());
+    let builder = own_route(Table::Main, ip.into()).table_id(libc::RT_TABLE_LOCAL.into());
     let builder = builder.kind(RouteType::Local).scope(RouteScope::Host);
-    let request = handle.route().add(builder.output_interface(index).build());
-    let added = request.replace().execute().await;
+    let request = handle
+        .route()
+        .replace(builder.output_interface(index).build());
+    let added = request.execute().await;
     added.map_err(|error| NetlinkError::new(format!("add a local route to {ip}"), error))
 }
 
-fn refusal(table: Table, destination: IpNetwork) -> Result<RouteMessage, NetlinkError> {
-    let builder = own_route(table, destination)?.priority(REFUSAL_METRIC);
-    Ok(builder.kind(RouteType::Unreachable).build())
+fn refusal(table: Table, destination: IpNetwork) -> RouteMessage {
+    let builder = own_route(table, destination).priority(REFUSAL_METRIC);
+    builder.kind(RouteType::Unreachable).build()
 }
 
 /// Makes a table refuse packets to these destinations whenever it has no other route to them. Earlier refusals go if the
@@ -220,12 +222,12 @@ pub async fn refuse_without_route(
         }
     }
     for missing in wanted.difference(&held) {
-        let request = handle.route().add(refusal(table, *missing)?);
+        let request = handle.route().add(refusal(table, *missing));
         let added = request.execute().await;
         added.map_err(|e| NetlinkError::new(format!("refuse packets to {missing}"), e))?;
     }
     for gone in held.difference(wanted).filter(|_| complete) {
-        let deleted = handle.route().del(refusal(table, *gone)?).execute().await;
+        let deleted = handle.route().del(refusal(table, *gone)).execute().await;
         deleted.map_err(|e| NetlinkError::new(format!("allow packets to {gone}"), e))?;
     }
     Ok(())
@@ -257,7 +259,7 @@ pub(super) async fn saved_routes(index: u32) -> Result<Vec<RouteMessage>, Netlin
     let mut routes = scan::routes_through(index).await?;
     routes.retain(|route| route.header.address_family == AddressFamily::Inet);
     for route in &mut routes {
-        route.header.flags &= RouteFlags::Onlink;
+        route.header.flags &= RouteFlags::OnLink;
     }
     // A next hop needs a route itself.
     routes.sort_by_key(|route| route.header.scope != RouteScope::Link);
@@ -306,7 +308,7 @@ pub async fn route_to(handle: &Handle, from: Option<IpAddr>, to: IpAddr) -> Opti
             .attributes
             .push(RouteAttribute::Source(address(from)));
     }
-    let mut answers = std::pin::pin!(handle.route().get(question).execute());
+    let mut answers = std::pin::pin!(handle.route().lookup(question).ok()?.execute());
     let answer = answers.try_next().await.ok()??;
     let mut chosen = ChosenRoute {
         is_local: answer.header.kind == RouteType::Local,
@@ -426,12 +428,8 @@ pub async fn keep_advertised_routes() -> Result<(), NetlinkError> {
 
 async fn dump(handle: &Handle) -> Result<Vec<RouteMessage>, NetlinkError> {
     let mut found = Vec::new();
-    let families = [
-        RouteMessageBuilder::<Ipv4Addr>::new().build(),
-        RouteMessageBuilder::<Ipv6Addr>::new().build(),
-    ];
-    for family in families {
-        let request = || handle.route().get(family.clone()).execute();
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        let request = || handle.route().dump().match_family(family).execute();
         found.extend(list("routes", request).await?);
     }
     Ok(found)
@@ -456,12 +454,14 @@ pub async fn add_neighbour(
     ip: IpAddr,
     mac: [u8; 6],
 ) -> Result<(), NetlinkError> {
-    handle
-        .neighbours()
-        .add(index, ip)
+    let neighbour = NeighbourMessageBuilder::new()
+        .ifindex(index)
+        .destination(ip)
         .link_layer_address(&mac)
-        .state(NeighbourState::Permanent)
-        .replace()
+        .state(NeighbourState::Permanent);
+    handle
+        .neighbour()
+        .replace(neighbour.build())
         .execute()
         .await
         .map_err(|error| NetlinkError::new(format!("fix the neighbour {ip}"), error))

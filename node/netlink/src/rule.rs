@@ -10,7 +10,7 @@ use clustermesh_ebpf_abi::{RULE_PRIORITY, RULE_PRIORITY_SIZES};
 use ipnetwork::IpNetwork;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
-use rtnetlink::{Handle, IpVersion, RuleAddRequest};
+use rtnetlink::{Handle, RuleMessageBuilder};
 
 use super::NetlinkError;
 use super::list::list;
@@ -41,7 +41,7 @@ pub async fn has_routing_rules(handle: &Handle) -> Result<bool, NetlinkError> {
     let is_added =
         |part: &RuleAttribute| matches!(part, RuleAttribute::Priority(1..=RULE_PRIORITY_SIZES));
     for version in versions() {
-        let request = || handle.rule().get(version.clone()).execute();
+        let request = || handle.rule().dump().match_family(version).execute();
         let rules = list("routing rules", request).await?;
         if rules.iter().flat_map(|rule| &rule.attributes).any(is_added) {
             return Ok(true);
@@ -88,10 +88,7 @@ pub async fn set_sealed_table(
     let selector = tunnel_port.map(|port| {
         [
             RuleAttribute::IpProtocol(IpProtocol::Udp),
-            RuleAttribute::DestinationPortRange(RulePortRange {
-                start: port,
-                end: port,
-            }),
+            RuleAttribute::DestinationPortRange(RulePortRange::new(port, port)),
         ]
     });
     let selector = selector.as_ref().map(<[_; 2]>::as_slice);
@@ -108,8 +105,8 @@ fn selects(rule: &RuleMessage, priority: u32, selector: &[RuleAttribute]) -> boo
             part,
             RuleAttribute::Source(_)
                 | RuleAttribute::Destination(_)
-                | RuleAttribute::Iifname(_)
-                | RuleAttribute::Oifname(_)
+                | RuleAttribute::IifName(_)
+                | RuleAttribute::OifName(_)
                 | RuleAttribute::FwMark(_)
                 | RuleAttribute::UidRange(_)
         );
@@ -137,15 +134,10 @@ pub(super) async fn set_table(
     let is_stale = |rule: &RuleMessage| is_for_table(rule) && !selects(rule, priority, selector);
     delete_where(handle, versions(), is_stale).await?;
     for version in versions() {
-        if !ours(handle, version.clone())
-            .await?
-            .iter()
-            .any(is_for_table)
-        {
-            let mut request =
-                new_rule(handle, version == IpVersion::V4, Some(table)).priority(priority);
-            request.message_mut().attributes.extend_from_slice(selector);
-            let added = request.execute().await;
+        if !ours(handle, version).await?.iter().any(is_for_table) {
+            let mut rule = new_rule(version, Some(table)).priority(priority).build();
+            rule.attributes.extend_from_slice(selector);
+            let added = handle.rule().add(rule).execute().await;
             added.map_err(|e| {
                 NetlinkError::new(format!("add the rule for routing table {number}"), e)
             })?;
@@ -155,20 +147,13 @@ pub(super) async fn set_table(
 }
 
 /// Begins a rule of ours. Without a `table`, its packets are unreachable.
-fn new_rule(handle: &Handle, v4: bool, table: Option<Table>) -> RuleAddRequest {
-    let mut request = handle.rule().add().action(RuleAction::Unreachable);
-    if let Some(table) = table {
-        request = request
-            .table_id(table.number().into())
-            .action(RuleAction::ToTable);
+fn new_rule(family: AddressFamily, table: Option<Table>) -> RuleMessageBuilder<IpAddr> {
+    let mut rule = RuleMessageBuilder::<IpAddr>::new().protocol(PROTOCOL);
+    rule.get_mut().header.family = family;
+    match table {
+        Some(table) => rule.table_id(table.number().into()),
+        None => rule.action(RuleAction::Unreachable),
     }
-    let message = request.message_mut();
-    message.header.family = match v4 {
-        true => AddressFamily::Inet,
-        false => AddressFamily::Inet6,
-    };
-    message.attributes.push(RuleAttribute::Protocol(PROTOCOL));
-    request
 }
 
 async fn add_for_source(
@@ -176,11 +161,10 @@ async fn add_for_source(
     source: IpAddr,
     table: Option<Table>,
 ) -> Result<(), NetlinkError> {
-    let mut request = new_rule(handle, source.is_ipv4(), table).priority(RULE_PRIORITY);
-    let message = request.message_mut();
-    message.header.src_len = IpNetwork::from(source).prefix();
-    message.attributes.push(RuleAttribute::Source(source));
-    let added = request.execute().await;
+    let rule = new_rule(source.into(), table)
+        .priority(RULE_PRIORITY)
+        .source_prefix(source, IpNetwork::from(source).prefix());
+    let added = handle.rule().add(rule.build()).execute().await;
     added.map_err(|e| {
         NetlinkError::new(format!("add the routing rule for packets from {source}"), e)
     })
@@ -189,7 +173,7 @@ async fn add_for_source(
 /// Deletes those of our rules that `is_stale` chooses.
 async fn delete_where(
     handle: &Handle,
-    versions: impl IntoIterator<Item = IpVersion>,
+    versions: impl IntoIterator<Item = AddressFamily>,
     mut is_stale: impl FnMut(&RuleMessage) -> bool,
 ) -> Result<(), NetlinkError> {
     for version in versions {
@@ -212,18 +196,14 @@ pub async fn choose_by_source(
     source: IpAddr,
     table: Table,
 ) -> Result<(), NetlinkError> {
-    let version = match source {
-        IpAddr::V4(_) => IpVersion::V4,
-        IpAddr::V6(_) => IpVersion::V6,
-    };
     let is_stale = |rule: &RuleMessage| rule.header.table == table.number();
-    delete_where(handle, [version], is_stale).await?;
+    delete_where(handle, [source.into()], is_stale).await?;
     add_for_source(handle, source, Some(table)).await
 }
 
-fn versions() -> impl Iterator<Item = IpVersion> {
-    let v6 = super::has_ipv6().then_some(IpVersion::V6);
-    [IpVersion::V4].into_iter().chain(v6)
+fn versions() -> impl Iterator<Item = AddressFamily> {
+    let v6 = super::has_ipv6().then_some(AddressFamily::Inet6);
+    [AddressFamily::Inet].into_iter().chain(v6)
 }
 
 /// Makes the host answer "unreachable" to packets that arrive by the interface for these prefixes. All our other such
@@ -237,7 +217,7 @@ pub async fn set_unreachable(
     prefixes: &[IpNetwork],
 ) -> Result<(), NetlinkError> {
     let mut missing: BTreeSet<IpNetwork> = prefixes.iter().copied().collect();
-    let device = RuleAttribute::Iifname(interface.to_owned());
+    let device = RuleAttribute::IifName(interface.to_owned());
     let is_stale = |rule: &RuleMessage| {
         rule.header.action == RuleAction::Unreachable
             && rule.attributes.contains(&device)
@@ -245,12 +225,11 @@ pub async fn set_unreachable(
     };
     delete_where(handle, versions(), is_stale).await?;
     for prefix in missing {
-        let mut request = new_rule(handle, prefix.is_ipv4(), None).priority(RULE_PRIORITY);
-        let message = request.message_mut();
-        message.header.dst_len = prefix.prefix();
-        let to = RuleAttribute::Destination(prefix.network());
-        message.attributes.extend([device.clone(), to]);
-        let added = request.execute().await;
+        let rule = new_rule(prefix.network().into(), None)
+            .priority(RULE_PRIORITY)
+            .input_interface(interface)
+            .destination_prefix(prefix.network(), prefix.prefix());
+        let added = handle.rule().add(rule.build()).execute().await;
         added.map_err(|e| NetlinkError::new(format!("make {prefix} unreachable"), e))?;
     }
     Ok(())
@@ -277,8 +256,8 @@ pub async fn set_silent(handle: &Handle, sources: &[IpAddr]) -> Result<(), Netli
     Ok(())
 }
 
-async fn ours(handle: &Handle, version: IpVersion) -> Result<Vec<RuleMessage>, NetlinkError> {
-    let request = || handle.rule().get(version.clone()).execute();
+async fn ours(handle: &Handle, version: AddressFamily) -> Result<Vec<RuleMessage>, NetlinkError> {
+    let request = || handle.rule().dump().match_family(version).execute();
     let mut rules = list("routing rules", request).await?;
     rules.retain(|rule| rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL)));
     Ok(rules)
@@ -301,12 +280,12 @@ mod tests {
         in_own_namespace(async {
             let handle = crate::connect().unwrap();
             assert!(!has_routing_rules(&handle).await.unwrap());
-            let other = handle.rule().add().v4().priority(7).table_id(254);
-            other.execute().await.unwrap();
+            let other = RuleMessageBuilder::<std::net::Ipv4Addr>::new().priority(7);
+            handle.rule().add(other.build()).execute().await.unwrap();
             assert!(has_routing_rules(&handle).await.unwrap());
             let held = async || {
                 let mut prefixes = BTreeSet::new();
-                for version in [IpVersion::V4, IpVersion::V6] {
+                for version in [AddressFamily::Inet, AddressFamily::Inet6] {
                     let rules = ours(&handle, version).await.unwrap();
                     prefixes.extend(rules.iter().filter_map(destination));
                 }
@@ -322,7 +301,13 @@ mod tests {
                 set_unreachable(&handle, "cm_host", &wanted).await.unwrap();
                 assert_eq!(held().await, wanted.into_iter().collect());
             }
-            let request = || handle.rule().get(IpVersion::V4).execute();
+            let request = || {
+                handle
+                    .rule()
+                    .dump()
+                    .match_family(AddressFamily::Inet)
+                    .execute()
+            };
             let count = async || list("rules", request).await.unwrap().len();
             assert_eq!(count().await, 4, "three of the kernel's, and the other");
             let health: [IpAddr; 2] = ["10.1.0.2", "fd00:1::2"].map(|ip| ip.parse().unwrap());
@@ -330,7 +315,7 @@ mod tests {
                 set_silent(&handle, silent).await.unwrap();
                 assert_eq!(count().await, rules);
             }
-            let ours = ours(&handle, IpVersion::V6).await.unwrap();
+            let ours = ours(&handle, AddressFamily::Inet6).await.unwrap();
             assert!(ours.is_empty(), "{ours:?}");
             for (wanted, rules) in [(true, 5), (true, 5), (false, 4), (false, 4)] {
                 set_first_table(&handle, wanted.then_some(RULE_PRIORITY))

@@ -53,7 +53,7 @@ pub async fn limit_sizes(
             .remove(address)
             .is_some_and(|held| path(&held) == path(&wanted));
         if !is_held {
-            let added = handle.route().add(wanted).replace().execute().await;
+            let added = handle.route().replace(wanted).execute().await;
             added.map_err(|error| {
                 NetlinkError::new(format!("limit the size of packets to {address}"), error)
             })?;
@@ -94,7 +94,7 @@ fn everything(route: &RouteMessage) -> Option<IpNetwork> {
 
 /// Returns whether a route works at present and does not depend on a packet's source.
 fn is_alive(route: &RouteMessage) -> bool {
-    let gone = RouteFlags::Dead | RouteFlags::Linkdown;
+    let gone = RouteFlags::Dead | RouteFlags::LinkDown;
     route.header.kind == RouteType::Unicast
         && route.header.source_prefix_length == 0
         && !route.header.flags.intersects(gone)
@@ -136,7 +136,7 @@ fn limited(route: &RouteMessage, address: IpAddr, most_bytes: u32) -> RouteMessa
     limited.header.destination_prefix_length = if address.is_ipv4() { 32 } else { 128 };
     limited.header.table = Table::Sizes.number();
     limited.header.protocol = PROTOCOL;
-    limited.header.flags &= RouteFlags::Onlink;
+    limited.header.flags &= RouteFlags::OnLink;
     limited.attributes = path(route)
         .into_iter()
         .filter(|attribute| !matches!(attribute, RouteAttribute::Metrics(_)))
@@ -160,7 +160,7 @@ fn path(route: &RouteMessage) -> Vec<RouteAttribute> {
             RouteAttribute::MultiPath(hops) => {
                 let mut hops = hops.clone();
                 for hop in &mut hops {
-                    hop.flags &= RouteNextHopFlags::Onlink;
+                    hop.flags &= RouteNextHopFlags::OnLink;
                 }
                 path.push(RouteAttribute::MultiPath(hops));
             }

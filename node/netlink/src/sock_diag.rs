@@ -5,7 +5,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 
-use netlink_sys::{Socket, protocols::NETLINK_SOCK_DIAG};
+use libc::NETLINK_SOCK_DIAG;
+use netlink_sys::Socket;
 use nix::sched::{CloneFlags, setns};
 
 use super::raw::{self, ACK, DUMP, too_short};
@@ -123,7 +124,7 @@ impl SocketTable {
     pub fn open() -> io::Result<Self> {
         let socket = raw::open(NETLINK_SOCK_DIAG)?;
         // The kernel answers before a request returns, so reading never has to wait.
-        socket.set_non_blocking(true)?;
+        socket.set_nonblocking(true)?;
         Ok(Self { socket })
     }
 

@@ -25,11 +25,11 @@ pub async fn route_transparently(handle: &Handle, link: &Link) -> Result<(), Net
     let families = [IpAddr::V4(Ipv4Addr::UNSPECIFIED)].into_iter().chain(v6);
     for all in families.flat_map(|first| IpNetwork::new(first, 0)) {
         put_route(handle, link.index, &Route::on_link(Table::Main, all)).await?;
-        let local = own_route(Table::First, all)?.kind(RouteType::Local);
+        let local = own_route(Table::First, all).kind(RouteType::Local);
         let local = local.scope(RouteScope::Host).output_interface(LOOPBACK);
-        let added = handle.route().add(local.build()).replace().execute().await;
+        let added = handle.route().replace(local.build()).execute().await;
         added.map_err(|error| NetlinkError::new(format!("make {all} local"), error))?;
     }
-    let selector = [RuleAttribute::Iifname(link.name.clone())];
+    let selector = [RuleAttribute::IifName(link.name.clone())];
     set_table(handle, Table::First, RULE_PRIORITY, Some(&selector)).await
 }

@@ -32,7 +32,6 @@ pub use pool::{Dedicated, expire_idle};
 pub(crate) use replay::Replay;
 pub(crate) use server::serve_cased;
 pub use server::{Ending, serve};
-pub(crate) use tls::PROVIDER;
 pub use tls::Tls;
 pub use upstream::{ForwardError, Protocol, Upstream, forward};
 pub(crate) use upstream::{forward_kept, forward_redirected, is_server_gone, is_server_lost};

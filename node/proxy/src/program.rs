@@ -87,7 +87,6 @@ struct Arguments {
 }
 
 /// Runs the program with the arguments of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let started = Loop::new("the main thread").context("cannot start an event loop");

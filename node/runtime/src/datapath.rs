@@ -108,7 +108,6 @@ impl Datapath {
         ];
         let mut loader = EbpfLoader::new();
         loader
-            .btf(None)
             .override_global("OFFSETS", layout.offsets.as_slice(), true)
             .override_global("ANCESTOR_IDS", &has_ancestor_ids, true)
             .override_global("EXEC_STARTS", exec_starts.as_slice(), true)
@@ -202,9 +201,9 @@ impl Datapath {
             let (table, paths) = plan.entries(point);
             for (prefix, hits) in paths {
                 self.paths
-                    .insert(&Key::new(prefix.bits.try_into()?, prefix.bytes), hits, 0)?;
+                    .insert(&Key::new(prefix.bits.try_into()?, prefix.bytes), &hits, 0)?;
             }
-            self.tables.insert(id, StoredTable(table), 0)?;
+            self.tables.insert(&id, &StoredTable(table), 0)?;
         }
         Ok(())
     }
@@ -248,11 +247,11 @@ impl Datapath {
     /// Switches a pod's policies with one write. `None` ends its tracing.
     pub fn set_pod(&mut self, cgroup: u64, table: Option<u64>) -> Result<()> {
         match table {
-            Some(table) => self.pods.insert(cgroup, table, 0)?,
+            Some(table) => self.pods.insert(&cgroup, &table, 0)?,
             None => self.pods.remove(&cgroup)?,
         }
         if self.traced_since.get(&cgroup, 0).ok() == Some(NOT_YET) {
-            self.traced_since.insert(cgroup, monotonic_ns()?, 0)?;
+            self.traced_since.insert(&cgroup, &monotonic_ns()?, 0)?;
         }
         Ok(())
     }
@@ -279,7 +278,7 @@ impl Datapath {
     /// With `None`, the container has its pod's plan again.
     pub fn set_container(&mut self, key: [u64; 2], plan: Option<u64>) -> Result<()> {
         match plan {
-            Some(plan) => self.containers.insert(key, plan, 0)?,
+            Some(plan) => self.containers.insert(&key, &plan, 0)?,
             None => self.containers.remove(&key)?,
         }
         Ok(())
@@ -294,19 +293,19 @@ impl Datapath {
         used.copy_from_slice(prefix.as_bytes());
         Ok(self
             .stray_names
-            .insert(&Key::new((8 * prefix.len()).try_into()?, bytes), cgroup, 0)?)
+            .insert(&Key::new((8 * prefix.len()).try_into()?, bytes), &cgroup, 0)?)
     }
 
     /// Exempts the sandbox and the container runtime from a pod's policies. Call it before [`Self::set_pod`], and
     /// [`Self::keep_sandboxes`] afterwards.
     pub fn add_sandbox(&mut self, cgroup: u64, id: &str) -> Result<()> {
         if self.pods.get(&cgroup, 0).is_err() || self.traced_since.get(&cgroup, 0).is_err() {
-            self.traced_since.insert(cgroup, NOT_YET, 0)?;
+            self.traced_since.insert(&cgroup, &NOT_YET, 0)?;
         }
         if let Ok(id) = <[u8; CONTAINER_ID_BYTES]>::try_from(id.as_bytes())
             && self.sandboxes.get(&id, 0).ok() != Some(cgroup)
         {
-            self.sandboxes.insert(id, cgroup, 0)?;
+            self.sandboxes.insert(&id, &cgroup, 0)?;
         }
         Ok(())
     }
@@ -317,7 +316,7 @@ impl Datapath {
             if self.pods.get(&cgroup, 0).is_err() {
                 self.traced_since.remove(&cgroup)?;
             } else if since == NOT_YET {
-                self.traced_since.insert(cgroup, monotonic_ns()?, 0)?;
+                self.traced_since.insert(&cgroup, &monotonic_ns()?, 0)?;
             }
         }
         for (name, cgroup) in self.stray_names.iter().collect::<Result<Vec<_>, _>>()? {

@@ -27,7 +27,7 @@ pub struct Waiting {
 impl Hold {
     /// Holds all containers without a plan until the next release, also unannounced ones.
     pub fn begin(&mut self) -> Result<()> {
-        Ok(self.state.set(SEEN, u64::MAX, 0)?)
+        Ok(self.state.set(SEEN, &u64::MAX, 0)?)
     }
 
     pub fn waiting(&self) -> Result<Waiting> {
@@ -43,12 +43,12 @@ impl Hold {
 
     /// Call it once the containers have their plans.
     pub fn release(&mut self, waiting: Waiting, now_ns: u64) -> Result<()> {
-        self.state.set(SEEN, waiting.announced, 0)?;
+        self.state.set(SEEN, &waiting.announced, 0)?;
         for (key, pid) in waiting.processes {
             // The wait does not count towards the time limit of the set-up.
             if let Ok(mut mark) = self.marks.get(&key, 0) {
                 mark[MARK_TIME] = now_ns;
-                let _ = self.marks.insert(key, mark, BPF_EXIST);
+                let _ = self.marks.insert(&key, &mark, BPF_EXIST);
             }
             if self.held.remove(&key).is_ok()
                 && let Err(error) = kill(Pid::from_raw(pid), Signal::SIGCONT)

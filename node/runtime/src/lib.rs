@@ -89,7 +89,6 @@ struct Arguments {
 }
 
 /// Runs the program with the arguments of this process.
-#[must_use]
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> ExitCode {
     match run(&Arguments::parse()).await {

@@ -71,9 +71,9 @@ impl Probes {
         cgroup: PathBuf,
     ) -> Result<Self> {
         let mut object = Object::parse(object)?;
-        let features = aya::features().btf().context("the kernel loads no BTF")?;
+        let is_supported = |feature| aya::sys::is_btf_feature_supported(feature).unwrap_or(false);
         let btf = object
-            .fixup_and_sanitize_btf(features)?
+            .fixup_and_sanitize_btf(|| Some(is_supported))?
             .context("the eBPF object has no BTF")?;
         let btf = bpf::load_btf(&btf.to_bytes())?;
         let maps = std::mem::take(&mut object.maps);
@@ -182,7 +182,7 @@ impl Probes {
             let wanted = kinds
                 .iter()
                 .filter(|kind| self.points.contains(&(**kind | number)));
-            self.syscalls.set(number, wanted.sum::<u32>(), 0)?;
+            self.syscalls.set(number, &wanted.sum::<u32>(), 0)?;
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use clustermesh_client::Client;
 use clustermesh_encryption::program as device;
-use clustermesh_process::{LogFormat, inspect, install_crypto_provider, logging};
+use clustermesh_process::{LogFormat, inspect, logging};
 
 use crate::base::config::{Config, DEFAULT_CONFIG};
 use crate::control::{command, uninstall};
@@ -74,7 +74,6 @@ Example, before this machine is switched off:
 }
 
 /// Runs the program with the arguments of this process.
-#[must_use]
 pub fn main() -> ExitCode {
     if device::is_called() {
         return device::main();
@@ -131,7 +130,6 @@ fn check(config: &Config, without_files: bool) -> anyhow::Result<()> {
     if without_files {
         return Ok(());
     }
-    install_crypto_provider();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;

@@ -1,6 +1,5 @@
 //! Flows of the packets that host policies deny. nftables logs them.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 
@@ -29,7 +28,7 @@ pub(super) async fn run(flows: Arc<FlowsFeature>) {
     }
 }
 
-async fn follow(flows: &FlowsFeature) -> io::Result<Infallible> {
+async fn follow(flows: &FlowsFeature) -> io::Result<!> {
     let log = PacketLog::bind(HOST_LOG_GROUP)?;
     loop {
         let Logged {

@@ -20,7 +20,7 @@ fn agent(socket: &Path) -> (Feed<String>, mpsc::UnboundedReceiver<u32>, JoinHand
 }
 
 /// The part has applied a change when the test drops the sender that comes with it.
-fn part(socket: PathBuf) -> (Changes, mpsc::Sender<u32>, JoinHandle<Infallible>) {
+fn part(socket: PathBuf) -> (Changes, mpsc::Sender<u32>, JoinHandle<!>) {
     let ((sender, changes), (events, queued)) = (mpsc::unbounded_channel(), mpsc::channel(4));
     let apply = move |change| {
         let (done, wait) = oneshot::channel();

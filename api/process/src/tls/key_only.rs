@@ -15,7 +15,7 @@ pub(super) fn server_config(
     paths: &TlsPaths,
     rest: Option<Arc<dyn ClientCertVerifier>>,
 ) -> Result<ServerConfig, TlsError> {
-    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+    let algorithms = super::crypto_provider().signature_verification_algorithms;
     let mut config = server_config_with(paths, Arc::new(KeyOnly { algorithms, rest }))?;
     // Unauthenticated clients must leave no state.
     config.send_tls13_tickets = 0;

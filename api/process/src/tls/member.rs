@@ -45,7 +45,7 @@ pub(super) struct ServerVerifier {
 
 impl ServerVerifier {
     pub(super) fn new(roots: RootCertStore) -> Arc<Self> {
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+        let algorithms = super::crypto_provider().signature_verification_algorithms;
         Arc::new(Self { roots, algorithms })
     }
 }

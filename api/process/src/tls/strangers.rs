@@ -16,8 +16,8 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use sha2::{Digest, Sha256};
 
 use super::{
-    Reloading, ServerTls, ServerVerifier, TlsError, TlsPaths, certificates, chain, is_issued_by,
-    key, material, roots,
+    Reloading, ServerTls, ServerVerifier, TlsError, TlsPaths, certificates, chain, crypto_provider,
+    is_issued_by, key, material, roots,
 };
 
 /// The server's authority, as far as a client without a certificate knows it.
@@ -40,10 +40,6 @@ impl ServerTls {
         let loaded = Reloading::load(paths, server_config, Box::new(|_: &TlsPaths| Ok(())))?;
         Ok(Self(Arc::new(loaded)))
     }
-}
-
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// The authority in `paths.ca` that has issued `paths.cert`.
@@ -86,7 +82,7 @@ pub fn pinned_config(certificate: &str, key: &str) -> Result<ServerConfig, TlsEr
     let unfit = || TlsError::NotFit("the pinned key or its certificate is damaged".to_owned());
     let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(|_| unfit())?];
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| unfit())?;
-    ServerConfig::builder_with_provider(provider())
+    ServerConfig::builder_with_provider(crypto_provider().clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
         .map_err(|_| unfit())
@@ -99,7 +95,7 @@ fn server_config(paths: &TlsPaths) -> Result<ServerConfig, TlsError> {
     if !shown.contains(&authority) {
         shown.push(authority);
     }
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_provider(crypto_provider().clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| material(paths, source))?
         .with_no_client_auth()
@@ -122,7 +118,7 @@ pub fn stranger_config(known: &KnownAuthority) -> Result<ClientConfig, TlsError>
         cert: Path::new("").to_owned(),
         key: Path::new("").to_owned(),
     };
-    let builder = ClientConfig::builder_with_provider(provider())
+    let builder = ClientConfig::builder_with_provider(crypto_provider().clone())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| material(&none, source))?;
     let is_of_key = matches!(known, KnownAuthority::Key(_));
@@ -135,7 +131,7 @@ pub fn stranger_config(known: &KnownAuthority) -> Result<ClientConfig, TlsError>
             .with_custom_certificate_verifier(Arc::new(PinnedAuthority {
                 sha256: *sha256,
                 is_of_key,
-                provider: provider(),
+                provider: crypto_provider().clone(),
             })),
     };
     // The server shows the pinned key only to clients without ALPN.
@@ -167,7 +163,7 @@ pub fn outside_config(authorities: &Path) -> Result<ClientConfig, TlsError> {
         cert: Path::new("").to_owned(),
         key: Path::new("").to_owned(),
     };
-    let mut config = ClientConfig::builder_with_provider(provider())
+    let mut config = ClientConfig::builder_with_provider(crypto_provider().clone())
         .with_safe_default_protocol_versions()
         .map_err(|source| material(&paths, source))?
         .with_root_certificates(known)

@@ -277,7 +277,7 @@ impl Term<'_> {
         let values = match operator {
             "Equal" => self.ranges(|text| {
                 let set = u128::from(values::capabilities(text)?);
-                Ok(vec![set..=set])
+                Ok(std::iter::once(set..=set).collect())
             })?,
             _ => Values::Mask(self.mask(values::capabilities)?),
         };
@@ -330,7 +330,7 @@ impl Term<'_> {
             _ => &known,
         })?;
         let ports = || self.ranges(|text| values::Integers::unsigned(2).range(text));
-        let privileged = Values::Ranges(vec![0..=1023]);
+        let privileged = Values::Ranges(std::iter::once(0..=1023).collect());
         let (part, values) = match operator {
             "Family" => (
                 SocketPart::Family,

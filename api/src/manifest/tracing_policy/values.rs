@@ -101,7 +101,7 @@ impl Symbols {
         let number = text
             .parse::<u16>()
             .or_else(|_| self.number(text).map(u16::from))?;
-        Ok(vec![number.into()..=number.into()])
+        Ok(std::iter::once(number.into()..=number.into()).collect())
     }
 }
 
@@ -204,7 +204,7 @@ pub(super) fn addresses(text: &str) -> Result<Vec<Range>, String> {
     if first < *MAPPED.start() && last >= *MAPPED.end() {
         return Ok(vec![first..=MAPPED.start() - 1, MAPPED.end() + 1..=last]);
     }
-    Ok(vec![first..=last])
+    Ok(std::iter::once(first..=last).collect())
 }
 
 pub(super) fn is_host(text: &str) -> bool {

@@ -310,14 +310,14 @@ impl SnapshotLoader {
         if missing > 0 {
             return Err(self.damaged(format!("history lacks {missing} of {revisions} revisions")));
         }
-        let mut groups: Vec<SmallVec<[StoredEvent; 1]>> =
+        let mut groups: Vec<SmallVec<StoredEvent, 1>> =
             sizes.into_iter().map(SmallVec::with_capacity).collect();
         for (revision, event) in changes {
             if let Some(events) = groups.get_mut(place(revision)) {
                 events.push(event);
             }
         }
-        let group = |(revision, mut events): (i64, SmallVec<[StoredEvent; 1]>)| {
+        let group = |(revision, mut events): (i64, SmallVec<StoredEvent, 1>)| {
             if events.len() > 1 {
                 events.sort_unstable_by_key(|event| event.kv().sub());
             }

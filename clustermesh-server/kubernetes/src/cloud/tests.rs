@@ -111,7 +111,6 @@ fn the_programs_take_the_values_of_a_cloud() {
         cloud: json.as_str().map(str::to_owned),
         cloud_pod_cidr: vec!["10.244.0.0/16".parse().unwrap()],
     };
-    clustermesh_process::install_crypto_provider();
     assert!(args.open("main", Default::default()).unwrap().is_some());
     for line in [
         "cloud_addresses = true",

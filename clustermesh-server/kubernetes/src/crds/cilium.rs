@@ -119,7 +119,6 @@ pub(crate) async fn install(client: &Client, with_fabric: bool) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::sync::mpsc;
 
     use clustermesh_kubernetes_admin::chart::render;
@@ -208,7 +207,7 @@ mod tests {
             let response = Response::builder()
                 .status(code)
                 .body(Body::from(body.to_string().into_bytes()));
-            async { Ok::<_, Infallible>(response.unwrap()) }
+            async { Ok::<_, !>(response.unwrap()) }
         });
         install(&Client::new(service, "mesh"), false).await.unwrap();
         let patched = Vec::from_iter(patched.try_iter());

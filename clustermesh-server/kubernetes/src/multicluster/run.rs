@@ -378,7 +378,6 @@ async fn in_time<T>(call: impl Future<Output = Result<T, Error>>) -> Result<T, E
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use http::{Request, Response};
     use kube::client::Body;
@@ -398,7 +397,7 @@ mod tests {
                     "no such page".to_owned()
                 };
                 let response = Response::builder().status(status);
-                Ok::<_, Infallible>(response.body(Body::from(body.into_bytes())).unwrap())
+                Ok::<_, !>(response.body(Body::from(body.into_bytes())).unwrap())
             }
         });
         Client::new(service, "default")

@@ -1,7 +1,6 @@
 //! Tests of where a server's pod may start. An API server of their own tells it of the nodes.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -100,7 +99,7 @@ fn client(kubernetes: &Arc<Mutex<Kubernetes>>) -> Client {
             let (status, answer) = kubernetes.lock().unwrap().answer(&method, &path, &body);
             let answer = Body::from(answer.to_string().into_bytes());
             let response = Response::builder().status(status);
-            Ok::<_, Infallible>(response.body(answer).unwrap())
+            Ok::<_, !>(response.body(answer).unwrap())
         }
     });
     Client::new(service, "default")

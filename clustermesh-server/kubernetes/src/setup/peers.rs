@@ -221,7 +221,6 @@ async fn look(
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use clap::Parser as _;
     use http::{Method, Request, Response};
@@ -246,7 +245,7 @@ mod tests {
                 request.method() == Method::GET || request.uri().path().contains("/configmaps/")
             );
             let body = Body::from(secret.to_string().into_bytes());
-            async move { Ok::<_, Infallible>(Response::new(body)) }
+            async move { Ok::<_, !>(Response::new(body)) }
         });
         Client::new(service, "default")
     }

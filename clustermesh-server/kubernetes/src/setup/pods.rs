@@ -175,7 +175,6 @@ fn manifest(kept: Labels, pod: Pod, namespace: Namespace, node: &str) -> Option<
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use http::{Request, Response};
     use kube::client::Body;
@@ -205,7 +204,7 @@ mod tests {
             let status = if body.is_null() { 404 } else { 200 };
             let response = Response::builder().status(status);
             let body = Body::from(body.to_string().into_bytes());
-            async move { Ok::<_, Infallible>(response.body(body).unwrap()) }
+            async move { Ok::<_, !>(response.body(body).unwrap()) }
         });
         Client::new(service, "default")
     }

@@ -193,7 +193,6 @@ async fn shared(
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::path::Path;
     use std::sync::{Arc, Mutex};
 
@@ -233,7 +232,7 @@ mod tests {
                     .get(&name)
                     .map_or((404, &absent), |found| (200, found));
                 let body = Body::from(answer.to_string().into_bytes());
-                Ok::<_, Infallible>(Response::builder().status(status).body(body).unwrap())
+                Ok::<_, !>(Response::builder().status(status).body(body).unwrap())
             }
         });
         Client::new(service, "mesh")

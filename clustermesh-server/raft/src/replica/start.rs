@@ -281,8 +281,7 @@ impl<R: AsyncRuntime> Replica<R> {
             progress: progress.clone(),
         });
         let (proposer, batcher) = Batcher::new(metrics.clone(), timeout);
-        let (readers, indexer) =
-            ReadIndexer::new(metrics, raft.clone(), links.clone(), progress.clone());
+        let (readers, indexer) = ReadIndexer::new(metrics, raft.clone(), progress.clone());
         let members = Members {
             router: router.clone(),
             shared: shared.clone(),

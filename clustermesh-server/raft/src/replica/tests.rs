@@ -354,7 +354,7 @@ fn write_and_die(path: &Path, first: u64) -> u64 {
         }
         let counted = acknowledged.clone();
         let writer = tokio::spawn(async move {
-            for n in first.. {
+            for n in first..=u64::MAX {
                 replica
                     .propose(put(&format!("k{n}"), n.to_string(), 0))
                     .await

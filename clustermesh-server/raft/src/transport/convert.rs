@@ -9,9 +9,7 @@ use clustermesh_durable::{
 };
 use openraft::{
     async_runtime::AsyncRuntime,
-    raft::{
-        AppendEntriesRequest, StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse,
-    },
+    raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest, VoteResponse},
 };
 
 use crate::{
@@ -58,16 +56,16 @@ pub(crate) fn append_from_wire<R: AsyncRuntime>(
 }
 
 pub(crate) fn append_result_to_wire<R: AsyncRuntime>(
-    result: &StreamAppendResult<Types<R>>,
+    result: &AppendResult<Types<R>>,
 ) -> AppendAnswer {
     let result = match result {
         Ok(matching) => append_answer::Result::Matching(Matching {
             log_id: id_to_pb(matching.as_ref()),
         }),
-        Err(StreamAppendError::Conflict(at)) => append_answer::Result::Conflict(log_id_to_pb(at)),
-        Err(StreamAppendError::HigherVote(vote)) => {
-            append_answer::Result::HigherVote(vote_to_pb(vote))
+        Err(AppendError::Conflict { log_id, hint: _ }) => {
+            append_answer::Result::Conflict(log_id_to_pb(log_id))
         }
+        Err(AppendError::HigherVote(vote)) => append_answer::Result::HigherVote(vote_to_pb(vote)),
     };
     AppendAnswer {
         result: Some(result),
@@ -76,16 +74,17 @@ pub(crate) fn append_result_to_wire<R: AsyncRuntime>(
 
 pub(crate) fn append_result_from_wire<R: AsyncRuntime>(
     answer: AppendAnswer,
-) -> Result<StreamAppendResult<Types<R>>, CodecError> {
+) -> Result<AppendResult<Types<R>>, CodecError> {
     match answer.result {
         Some(append_answer::Result::Matching(matching)) => {
             Ok(Ok(id_from_pb(matching.log_id.as_ref())))
         }
-        Some(append_answer::Result::Conflict(at)) => {
-            Ok(Err(StreamAppendError::Conflict(log_id_from_pb(&at))))
-        }
+        Some(append_answer::Result::Conflict(at)) => Ok(Err(AppendError::Conflict {
+            log_id: log_id_from_pb(&at),
+            hint: None,
+        })),
         Some(append_answer::Result::HigherVote(vote)) => {
-            Ok(Err(StreamAppendError::HigherVote(vote_from_pb(&vote))))
+            Ok(Err(AppendError::HigherVote(vote_from_pb(&vote))))
         }
         None => Err(CodecError::Missing("result of an append")),
     }
@@ -95,7 +94,8 @@ pub(crate) fn vote_to_wire<R: AsyncRuntime>(request: &VoteRequest<Types<R>>) -> 
     Vote {
         vote: Some(vote_to_pb(&request.vote)),
         last_log_id: id_to_pb(request.last_log_id.as_ref()),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
+        transfer_from: request.leadership_transfer_from.as_ref().map(vote_to_pb),
     }
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn vote_from_wire<R: AsyncRuntime>(
         vote_of(vote.vote.as_ref())?,
         id_from_pb(vote.last_log_id.as_ref()),
     );
-    request.leadership_transfer = vote.leadership_transfer;
+    request.leadership_transfer_from = vote.transfer_from.as_ref().map(vote_from_pb);
     Ok(request)
 }
 

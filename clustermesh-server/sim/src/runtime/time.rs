@@ -62,6 +62,18 @@ impl Instant for SimInstant {
     fn now() -> Self {
         Self(with(|executor| executor.local_now_ns()).unwrap_or(EPOCH_NS))
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0
+            .checked_add(duration.as_nanos().try_into().ok()?)
+            .map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0
+            .checked_sub(duration.as_nanos().try_into().ok()?)
+            .map(Self)
+    }
 }
 
 /// Waits for an instant.

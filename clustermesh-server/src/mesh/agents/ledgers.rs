@@ -1,7 +1,6 @@
 //! Takes the ledgers of returning nodes, and lets the planner give out new numbers once they have had their say.
 
 use std::collections::HashSet;
-use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,7 +111,7 @@ impl Ledgers {
         });
         let (numbers, past_limit) = (lost.numbers.len(), lost.past_limit);
         let plan = move |reader: &dyn Reader, now: i64, from: &usize| {
-            Ok::<_, Infallible>(plan_reserve(reader, &lost, *from, now))
+            Ok::<_, !>(plan_reserve(reader, &lost, *from, now))
         };
         self.planner.submit_steps(plan).await?.await?;
         if numbers > 0 {
@@ -144,7 +143,7 @@ impl Ledgers {
             let (object, settings) = (conflict.problem().object, Arc::clone(&self.settings));
             warn!(node, %object, "nodes know another owner of this object's identity or address; taking it from the object");
             let plan = move |reader: &dyn Reader, now: i64, _: &()| {
-                Ok::<_, Infallible>(plan_repair(reader, &settings, &conflict, now))
+                Ok::<_, !>(plan_repair(reader, &settings, &conflict, now))
             };
             let Ok(done) = self.planner.submit_steps(plan).await else {
                 return;

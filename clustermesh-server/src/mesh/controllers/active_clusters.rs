@@ -1,7 +1,6 @@
 //! Adopts the peers' decisions about active clusters. The plan is guarded and idempotent, so each replica runs it, and none polls for the lead.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use clustermesh_api::keys::{CACHE_PREFIX, Kind, STATE_PREFIX, STORED_SERVICES_PREFIX};
@@ -151,9 +150,7 @@ async fn record(
         return Ok(());
     }
     let outcome = planner
-        .commit(move |reader: &dyn Reader, _| {
-            Ok::<_, Infallible>(plan_following(reader, &namespace, &name))
-        })
+        .commit(move |reader: &dyn Reader, _| Ok::<_, !>(plan_following(reader, &namespace, &name)))
         .await;
     if outcome.is_err() {
         metrics.count_failure("active-clusters");

@@ -1,6 +1,5 @@
 //! Releases unused identities, ends quarantines and reservations, and keeps the gauges of the allocators.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -94,7 +93,7 @@ async fn pass(
     if is_due {
         let settings = Arc::clone(settings);
         let ageing = planner.commit(move |reader: &dyn Reader, now| {
-            Ok::<_, Infallible>(plan_reservation_ageing(reader, &settings, now))
+            Ok::<_, !>(plan_reservation_ageing(reader, &settings, now))
         });
         ageing.await?;
     }

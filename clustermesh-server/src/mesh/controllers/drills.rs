@@ -1,6 +1,5 @@
 //! Deletes the record of a drill whose time is over. Agents do not wait for that: each has a timer of its own.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use clustermesh_api::manifest::StoredDrill;
@@ -47,7 +46,7 @@ pub async fn expire(store: Store, planner: Planner, metrics: ControllerMetrics, 
         if Instant::now() < *end || !store.is_leader() {
             continue;
         }
-        let plan = move |reader: &dyn Reader, _| Ok::<_, Infallible>(plan_end(reader, &drill));
+        let plan = move |reader: &dyn Reader, _| Ok::<_, !>(plan_end(reader, &drill));
         if let Err(error) = planner.commit(plan).await {
             metrics.count_failure("drills");
             let error = tonic::Status::from(error);

@@ -3,7 +3,6 @@
 //! waits for that, so that two machines do not have it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -150,9 +149,7 @@ async fn bring_up_to_date(
 ) -> Result<Followed, Status> {
     let (settings, dead) = (Arc::clone(settings), Arc::clone(dead));
     let done = planner
-        .commit(move |reader: &dyn Reader, _| {
-            Ok::<_, Infallible>(plan_gateways(reader, &settings, &dead))
-        })
+        .commit(move |reader: &dyn Reader, _| Ok::<_, !>(plan_gateways(reader, &settings, &dead)))
         .await?;
     if !done.result.changed.is_empty() {
         info!(policies = ?done.result.changed, "changed the gateways of egress policies");

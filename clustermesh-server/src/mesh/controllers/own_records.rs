@@ -1,6 +1,5 @@
 //! This cluster's own description, in the order in which readers rely on it: configuration, canaries, heartbeat.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -177,7 +176,7 @@ async fn put(
         .commit(move |reader: &dyn Reader, now| {
             let mut draft = Draft::new(reader);
             decide(&mut draft, now);
-            Ok::<_, Infallible>(Plan {
+            Ok::<_, !>(Plan {
                 txn: draft.into_txn(),
                 result: (),
             })

@@ -1,7 +1,6 @@
 //! The record of who is connected, held against what the replicas say of their sessions.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -156,7 +155,7 @@ async fn correct(
                     result: (),
                 });
             }
-            Ok::<_, Infallible>(plan_session(
+            Ok::<_, !>(plan_session(
                 reader,
                 &node,
                 state,

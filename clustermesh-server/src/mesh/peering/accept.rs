@@ -1,7 +1,6 @@
 //! Accepts a peer's configuration, and compares it with the one under which the stored copy was made.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 
 use bytes::Bytes;
 use clustermesh_api::records::ClusterConfig;
@@ -72,7 +71,7 @@ async fn choose(
         let mut draft = Draft::new(reader);
         let settings = members::keeping_real(reader, &terms.settings, &name);
         let result = aliases::choose(&mut draft, &settings, &name, &theirs, &ids, &needs);
-        Ok::<_, Infallible>(Plan {
+        Ok::<_, !>(Plan {
             txn: draft.into_txn(),
             result,
         })
@@ -86,7 +85,7 @@ pub(super) async fn retire_aliases(shared: &Shared, name: &str) -> Result<(), St
     let done = shared.planner.commit(move |reader: &dyn Reader, _| {
         let mut draft = Draft::new(reader);
         aliases::retire(&mut draft, &cluster, &name);
-        Ok::<_, Infallible>(Plan {
+        Ok::<_, !>(Plan {
             txn: draft.into_txn(),
             result: (),
         })

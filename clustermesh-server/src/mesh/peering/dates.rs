@@ -2,8 +2,6 @@
 //!
 //! The same answer says whether the peer still lists this cluster.
 
-use std::convert::Infallible;
-
 use clustermesh_client::Client;
 use clustermesh_conditions::clock::ahead_seconds;
 use clustermesh_process::tick::tick;
@@ -13,7 +11,7 @@ use super::Shared;
 use super::timing::slow_interval;
 
 /// Runs until it is dropped.
-pub(super) async fn follow(shared: &Shared, peer: &str, client: &Client) -> Infallible {
+pub(super) async fn follow(shared: &Shared, peer: &str, client: &Client) -> ! {
     let statuses = &shared.statuses;
     // The peer may have been rolled back to a release that tells none of these.
     statuses.update(peer, |status| {

@@ -3,7 +3,6 @@
 //! The answer comes from a server that we have chosen to dial, so it is stored. A request may come from any holder of the peer's
 //! certificate, such as a restored copy. It is only a [`Hint`], for when no known address answers.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,7 +49,7 @@ impl DiscoveryService {
         seeds: &[String],
         tries_nodes: bool,
         client: &Client,
-    ) -> Infallible {
+    ) -> ! {
         let (mut dials_ephemeral, mut nodes_due) = (false, Instant::now());
         loop {
             if !seeds.is_empty() {

@@ -201,7 +201,7 @@ impl Link {
         discovery: &DiscoveryService,
         known: Option<PeerAddresses>,
         synced: &mut bool,
-    ) -> Result<std::convert::Infallible, LinkError> {
+    ) -> Result<!, LinkError> {
         imports::enforce(&self.shared, &self.name).await?;
         let (store, statuses) = (&self.shared.store, &self.shared.statuses);
         let candidates = async {

@@ -2,7 +2,6 @@
 //!
 //! Their mutual TLS runs inside, so the meeting point reads neither records nor the names of nodes.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -195,7 +194,7 @@ impl Pace {
         bucket: &Mutex<Bucket>,
         mut from: ReadHalf<DuplexStream>,
         mut to: WriteHalf<DuplexStream>,
-    ) -> io::Result<Infallible> {
+    ) -> io::Result<!> {
         let take = |bytes| bucket.lock().take(bytes, self.mbits, self.begun.elapsed());
         let mut buffer = Vec::with_capacity(MESSAGE_BYTES_MAX);
         while from.read_buf(&mut buffer).await? > 0 {

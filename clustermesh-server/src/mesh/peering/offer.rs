@@ -1,7 +1,6 @@
 //! Offers reverse tunnels to a peer, which may be unable to dial this server. They lead only to this replica's client port.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -101,7 +100,7 @@ impl Offerer {
         }
     }
 
-    async fn offer_all(&self) -> Result<Infallible, String> {
+    async fn offer_all(&self) -> Result<!, String> {
         let connection = self.pool.shared().await?;
         let taker = (self.dialled != self.peer).then_some(self.peer.as_str());
         let waiting = taker.map_or(TUNNELS_PER_PEER_MAX, |_| WAITING_AT_MEETING_POINT_MAX);
@@ -122,7 +121,7 @@ impl Offerer {
         connection: &Arc<Connection>,
         taker: Option<&str>,
         waiting: &Semaphore,
-    ) -> Result<Infallible, Status> {
+    ) -> Result<!, Status> {
         loop {
             let place = waiting.acquire().await;
             let (outgoing, request) = request(taker.map(|name| (PEER_METADATA, name)));

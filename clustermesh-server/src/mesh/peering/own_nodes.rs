@@ -1,7 +1,6 @@
 //! Underlay addresses of our own nodes, kept up in what peers' claims are judged by: ours come first.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +57,7 @@ pub(super) async fn take_up(shared: &Shared) -> TokioWatcher {
     })
 }
 
-async fn changes(shared: &Shared, watcher: &mut TokioWatcher) -> Result<Infallible, WatchEnd> {
+async fn changes(shared: &Shared, watcher: &mut TokioWatcher) -> Result<!, WatchEnd> {
     let prefix = Kind::Nodes.state_prefix(&shared.settings.name);
     loop {
         let WatchItem::Events(group) = watcher.next().await? else {

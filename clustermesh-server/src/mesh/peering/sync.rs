@@ -1,7 +1,6 @@
 //! One connection to a peer: its configuration, its listings at one revision, then its events.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -172,7 +171,7 @@ impl<'a> CopySession<'a> {
     }
 
     /// Copies until something breaks.
-    pub(super) async fn run(&mut self, synced: &mut bool) -> Result<Infallible, LinkError> {
+    pub(super) async fn run(&mut self, synced: &mut bool) -> Result<!, LinkError> {
         let mut resume = self.writer.is_synced()
             && self.writer.store_id() == self.store_id
             && self.earlier_mode.is_none()

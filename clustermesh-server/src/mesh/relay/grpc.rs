@@ -1,6 +1,5 @@
 //! The relay as a gRPC service. The generated one keeps 16 KiB of buffers for each stream, and most streams are idle.
 
-use std::convert::Infallible;
 use std::task::{Context, Poll};
 
 use clustermesh_api::v1::RelayMessage;
@@ -60,10 +59,10 @@ impl NamedService for RelayService {
 
 impl tower::Service<http::Request<Body>> for RelayService {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -1,6 +1,5 @@
 //! The UDP sockets of links: one for each that this replica has dialled, and one for all that it has accepted.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -53,7 +52,7 @@ pub(super) async fn listen(streams: Arc<Mutex<Streams>>, address: SocketAddr) {
 /// Keeps UDP open beside the stream to `endpoint`.
 ///
 /// A load balancer may send it to another replica than the stream. Each attempt has a new source port, and so a new chance.
-pub(super) async fn dial(streams: &Mutex<Streams>, link: StreamId, endpoint: &str) -> Infallible {
+pub(super) async fn dial(streams: &Mutex<Streams>, link: StreamId, endpoint: &str) -> ! {
     let (mut backoff, mut last) = (RETRY, LastFault::default());
     let (used, mut failures) = (streams.lock().uses_of(link), 0_u32);
     loop {
@@ -79,7 +78,7 @@ async fn attempt(
     endpoint: &str,
     used: &Notify,
     mut answered: impl FnMut(),
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     let (socket, flow) = Socket::towards(endpoint).await?;
     let (socket, is_greeted) = (Arc::new(socket), AtomicBool::new(false));
     let served = socket.serve(|batch| {

@@ -2,7 +2,6 @@
 //!
 //! Handshakes wait in the entry port's pools, and guessers are slowed down as at the enrolment of machines.
 
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -107,7 +106,7 @@ impl Door {
         let service = service_fn(move |request: http::Request<Incoming>| {
             let admission = admission.clone();
             async move {
-                let answer: Result<http::Response<Body>, Infallible> =
+                let answer: Result<http::Response<Body>, !> =
                     admission.oneshot(request.map(Body::new)).await;
                 answer
             }

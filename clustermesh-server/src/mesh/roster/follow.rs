@@ -1,7 +1,6 @@
 //! The leader's work: it merges each other founder's claims, and keeps the founders up to date on this cluster's card.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -107,7 +106,7 @@ impl Followers {
     }
 }
 
-async fn lead(shared: &Arc<Shared>) -> Infallible {
+async fn lead(shared: &Arc<Shared>) -> ! {
     let parts = &shared.parts;
     let (mut current, mut cas) = (parts.current.clone(), parts.trust.changes());
     let (standing, own_card) = (parts.faults.slot(), parts.faults.slot());
@@ -134,7 +133,7 @@ async fn lead(shared: &Arc<Shared>) -> Infallible {
             Ok(()) = current.changed() => {}
             Ok(()) = cas.changed() => {}
             () = sleep(RETRY_PAUSE_MAX), if has_failed => {}
-            else => return std::future::pending().await,
+            else => std::future::pending::<!>().await,
         }
     }
 }
@@ -227,7 +226,7 @@ async fn receive(
     client: &Client,
     founder: &Founder,
     fault: &Slot,
-) -> anyhow::Result<Infallible> {
+) -> anyhow::Result<!> {
     let mut messages = client.follow_roster().await?;
     let gauge = &shared.parts.metrics.founders_followed;
     gauge.inc();
@@ -259,13 +258,13 @@ async fn compare(
     shared: &Shared,
     founder: &str,
     mut offered: watch::Receiver<Option<Arc<Claims>>>,
-) -> Infallible {
+) -> ! {
     let (fault, mut current) = (shared.parts.faults.slot(), shared.parts.current.clone());
     loop {
         tokio::select! {
             Ok(()) = offered.changed() => {}
             Ok(()) = current.changed() => {}
-            else => return std::future::pending().await,
+            else => std::future::pending::<!>().await,
         }
         let claims = offered.borrow_and_update().clone();
         if let (Some(claims), Ok(known)) = (claims, shared.known()) {
@@ -284,7 +283,7 @@ async fn report(
     client: &Client,
     object: &str,
     mut card: watch::Receiver<Option<MemberCard>>,
-) -> Infallible {
+) -> ! {
     let fault = shared.parts.faults.slot();
     loop {
         let own = card.borrow_and_update().clone();
@@ -297,7 +296,7 @@ async fn report(
         tokio::select! {
             Ok(()) = card.changed() => {}
             () = sleep(RETRY_PAUSE_MAX), if has_failed => {}
-            else => return std::future::pending().await,
+            else => std::future::pending::<!>().await,
         }
     }
 }

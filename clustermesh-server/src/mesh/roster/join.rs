@@ -1,7 +1,6 @@
 //! The ways into a mesh and out of it.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -197,7 +196,7 @@ async fn ask(
 }
 
 /// Redeems the token in `roster.token_file` whenever this cluster is in no mesh. A token that it has used is left alone.
-pub(super) async fn join_from_file(shared: &Shared) -> Infallible {
+pub(super) async fn join_from_file(shared: &Shared) -> ! {
     let (fault, mut current) = (shared.parts.faults.slot(), shared.parts.current.clone());
     let mut backoff = Backoff::new(FILE_PAUSE_MIN, FILE_PAUSE_MAX);
     loop {
@@ -226,7 +225,7 @@ pub(super) async fn join_from_file(shared: &Shared) -> Infallible {
         tokio::select! {
             Ok(()) = current.changed() => backoff.reset(),
             () = sleep(backoff.pause()), if path.is_some() => {}
-            else => return std::future::pending().await,
+            else => std::future::pending::<!>().await,
         }
     }
 }

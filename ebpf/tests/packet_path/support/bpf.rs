@@ -365,7 +365,7 @@ impl Datapath {
 
     fn lookup_per_cpu(&self, map: &str, index: u32, slot_bytes: usize) -> Vec<u8> {
         let cpus = aya::util::nr_cpus().expect("number of CPUs");
-        let mut values = vec![0_u8; cpus * slot_bytes];
+        let mut values = vec![0_u8; cpus.get() as usize * slot_bytes];
         let key = index.to_ne_bytes();
         let mut attributes = MapAttributes::new(self.map_fd(map), &key, values.as_mut_ptr() as u64);
         call(BPF_MAP_LOOKUP_ELEM, &mut attributes)
@@ -467,7 +467,7 @@ impl Datapath {
             program.load().unwrap_or_else(|error| panic!("{error}"));
             // That gives a veth its queue.
             program
-                .attach_to_if_index(ifindex, aya::programs::XdpMode::Driver)
+                .attach(ifindex, aya::programs::XdpMode::Driver)
                 .expect("veth has native XDP");
         }
         let mut context = [0, packet.len() as u32, 0, ifindex, 0, 0];

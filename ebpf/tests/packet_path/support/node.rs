@@ -174,6 +174,7 @@ impl Node {
     fn attach(&self, link: &str, program: &str, direction: TcAttachType) {
         self.datapath.program(program, |program| {
             inside(&self.host, || {
+                let link = nix::net::if_::if_nametoindex(link).expect("the link exists");
                 if !Features::probe().tcx {
                     // It is there already where another program was attached.
                     let _ = qdisc_add_clsact(link);

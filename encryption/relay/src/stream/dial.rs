@@ -1,6 +1,5 @@
 //! Opens streams again and again, and their lanes while they have load.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -193,7 +192,7 @@ pub async fn keep<F: Future<Output = Status>>(
     }
 }
 
-async fn keep_lanes(dial: &Dial, endpoint: String, bundle: Bundle) -> Infallible {
+async fn keep_lanes(dial: &Dial, endpoint: String, bundle: Bundle) -> ! {
     let mut dial = dial.clone();
     dial.config.endpoints = vec![endpoint];
     let mut lanes = JoinSet::new();

@@ -18,7 +18,7 @@ use clustermesh_api::hubble::peer::{ChangeNotification, NotifyRequest};
 use clustermesh_ebpf_abi::{FlowRecord, HOOK_FROM_POD, VERDICT_FORWARDED, v4_mapped};
 use clustermesh_node_core::records::PodName;
 use clustermesh_observer::{End, History, LookBack, Members, Query, Seen, Selection, flow};
-use clustermesh_process::{ServerTls, TlsPaths, install_crypto_provider};
+use clustermesh_process::{ServerTls, TlsPaths};
 use nix::sys::signal::Signal;
 use tokio::net::TcpListener;
 use tokio::process::Command;
@@ -59,7 +59,6 @@ type Nodes = BTreeMap<Box<str>, IpAddr>;
 /// # Errors
 /// When an address, a certificate or a record cannot be had.
 pub(super) async fn play(cluster: &Cluster) -> Result<JoinSet<Result<()>>> {
-    install_crypto_provider();
     let tls = certificate(cluster).await?;
     let id = cluster.id();
     let hosts = (0..NODES).map(|number| {

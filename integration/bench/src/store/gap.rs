@@ -123,7 +123,7 @@ async fn put_on(channel: Channel, client: usize, acknowledged: mpsc::UnboundedSe
     let mut waiting = JoinSet::new();
     let mut pace = interval(PACE);
     pace.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    for number in 0.. {
+    for number in 0..=u32::MAX {
         pace.tick().await;
         while waiting.try_join_next().is_some() {}
         if waiting.len() >= MAX_WAITING_PUTS {

@@ -8,8 +8,8 @@ use clustermesh_cloud_mocks::{CLIENT_SECRET, Fault, SERVICE_ACCOUNT_TOKEN, STATI
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
-use tokio_rustls::rustls::{ServerConfig, crypto};
 
 use crate::{Lab, PROVIDERS, environment};
 
@@ -170,11 +170,11 @@ async fn a_token_does_not_follow_a_link_to_another_origin() {
 async fn with_tls(lab: &Lab) -> (SocketAddr, NamedTempFile) {
     let ours = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(ours.signing_key.serialize_der().into());
-    let config = ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
-    let config = config
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth();
+    let config =
+        ServerConfig::builder_with_provider(clustermesh_process::tls::crypto_provider().clone())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth();
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(
         config
             .with_single_cert(vec![ours.cert.der().clone()], key)

@@ -111,7 +111,7 @@ fn a_build_warns_about_an_untested_ebpf_linker_and_a_release_refuses_it() {
     repository.run("rustc --edition 2024 ebpf/build.rs");
     // Both runs fail, because there is no package to build.
     let build =
-        "PATH=$PWD/bin:$PATH CARGO_MANIFEST_DIR=$PWD OUT_DIR=$PWD/1/2/3/4 ./build 2>&1 || true";
+        "PATH=$PWD/bin:$PATH CARGO_MANIFEST_DIR=$PWD OUT_DIR=$PWD/1/2/3/4/5 ./build 2>&1 || true";
     let said = repository.run(build);
     assert!(said.contains("0.0.1` is not the tested version"), "{said}");
     assert!(said.contains("env-changed=CLUSTERMESH_RELEASE"), "{said}");

@@ -125,7 +125,7 @@ pub struct ProvableNode {
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyHolders(SharedMap<WireguardKey, Holders>);
 
-type Holders = SmallVec<[(SourceId, Box<str>); 1]>;
+type Holders = SmallVec<(SourceId, Box<str>), 1>;
 
 impl KeyHolders {
     fn of<'a>(

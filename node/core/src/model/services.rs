@@ -92,7 +92,7 @@ pub(super) struct Services {
     /// Services that take the backends of another name, by that name.
     importers: Shared<HashMap<ServiceName, ServiceId>>,
     /// Services with a remote backend at this address.
-    by_address: SharedMap<IpAddr, SmallVec<[ServiceId; 2]>>,
+    by_address: SharedMap<IpAddr, SmallVec<ServiceId, 2>>,
     /// The number of times that the records name each backend.
     pub(super) backends: SharedMap<Address, u32>,
     dirty: Vec<ServiceId>,

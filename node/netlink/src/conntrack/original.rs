@@ -4,8 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 
+use libc::NETLINK_NETFILTER;
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use super::{MESSAGE_GET, NETFILTER_BYTES, REPLY_TUPLE, TUPLE, put, tuple};
 use crate::NetlinkError;

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use libc::NETLINK_NETFILTER;
 
 use super::{MESSAGE_NEW, REPLY_TUPLE, STATUS, TUPLE, Translation};
 use crate::NetlinkError;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::ROUTE_PROTOCOL;
 use ipnetwork::IpNetwork;
-use netlink_sys::protocols::NETLINK_ROUTE;
+use libc::NETLINK_ROUTE;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
@@ -35,17 +35,16 @@ async fn scan<T: Default + Send + 'static>(
     let sockets = [AddressFamily::Inet, AddressFamily::Inet6]
         .map(|family| (u8::from(family), raw::open(NETLINK_ROUTE)));
     let read = move || {
-        let (mut found, mut datagram) = (T::default(), Vec::with_capacity(raw::DATAGRAM_BYTES_MAX));
+        let (mut found, mut datagram) = (T::default(), vec![0; raw::DATAGRAM_BYTES_MAX]);
         for (family, socket) in sockets {
             let (socket, mut request, mut goes_on) = (socket?, Header::default(), true);
             (request[0], request[TABLE]) = (family, table);
             // Without this, as before Linux 4.20, the kernel lists all tables.
-            drop(socket.set_netlink_get_strict_chk(true));
+            drop(socket.set_netlink_strict_chk(true));
             socket.send(&raw::request(libc::RTM_GETROUTE, raw::DUMP, &request)?, 0)?;
             while goes_on {
-                datagram.clear();
-                socket.recv(&mut datagram, 0)?;
-                let has_ended = raw::read(&datagram, |_, body| {
+                let length = socket.recv(&mut datagram, 0)?;
+                let has_ended = raw::read(&datagram[..length], |_, body| {
                     if let Some((header, attributes)) = body.split_first_chunk::<12>() {
                         // A kernel without this family answers with the others.
                         goes_on =

@@ -7,9 +7,10 @@ use clustermesh_ebpf_abi::{
     RULE_PRIORITY_CLOUD,
 };
 use ipnetwork::{IpNetwork, Ipv4Network};
+use rtnetlink::Handle;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::packet_route::rule::{RuleAttribute, RuleMessage};
-use rtnetlink::{Handle, IpVersion};
 
 use super::{delete_where, new_rule};
 use crate::NetlinkError;
@@ -69,20 +70,17 @@ pub async fn set_source_routes(
         missing.retain(|wanted| Some(wanted) != held.as_ref());
         TABLES.contains(&rule.header.table) && missing.len() == before
     };
-    delete_where(handle, [IpVersion::V4], is_stale).await?;
+    delete_where(handle, [AddressFamily::Inet], is_stale).await?;
     for (table, source, from) in missing {
-        let mut request =
-            new_rule(handle, true, Some(Table::Interface(table))).priority(RULE_PRIORITY_CLOUD);
-        let rule = request.message_mut();
-        rule.header.src_len = source.prefix();
         // NAT is about to give the marked packets an address of the primary interface.
-        rule.attributes.extend([
-            RuleAttribute::Source(source.network()),
-            RuleAttribute::FwMark(0),
-            RuleAttribute::FwMask(EGRESS_MARK_BIT | PRIMARY_MARK_BIT),
-        ]);
-        rule.attributes.extend(from.map(RuleAttribute::Iifname));
-        let added = request.execute().await;
+        let mut rule = new_rule(AddressFamily::Inet, Some(Table::Interface(table)))
+            .priority(RULE_PRIORITY_CLOUD)
+            .source_prefix(source.network(), source.prefix())
+            .fw_mark(0)
+            .fw_mask(EGRESS_MARK_BIT | PRIMARY_MARK_BIT)
+            .build();
+        rule.attributes.extend(from.map(RuleAttribute::IifName));
+        let added = handle.rule().add(rule).execute().await;
         added.map_err(|e| {
             NetlinkError::new(format!("add the routing rule for packets from {source}"), e)
         })?;
@@ -90,7 +88,7 @@ pub async fn set_source_routes(
     for (device, table) in stale {
         let mut route = message(device, &default(table, None))?;
         // With any other scope, the kernel would not find a route that has a gateway.
-        route.header.scope = RouteScope::NoWhere;
+        route.header.scope = RouteScope::Nowhere;
         delete(handle, route).await?;
     }
     Ok(())
@@ -102,7 +100,7 @@ fn selector(rule: &RuleMessage) -> Option<(u8, IpNetwork, Option<String>)> {
     for attribute in &rule.attributes {
         match attribute {
             RuleAttribute::Source(ip) => source = IpNetwork::new(*ip, rule.header.src_len).ok(),
-            RuleAttribute::Iifname(name) => from = Some(name.clone()),
+            RuleAttribute::IifName(name) => from = Some(name.clone()),
             _ => {}
         }
     }

@@ -33,7 +33,7 @@ impl SourceRules {
     pub async fn read(handle: &Handle) -> Result<Self, NetlinkError> {
         let mut found = Self::default();
         for version in versions() {
-            let request = || handle.rule().get(version.clone()).execute();
+            let request = || handle.rule().dump().match_family(version).execute();
             let rules = match list("routing rules", request).await {
                 Err(error)
                     if matches!(error.errno(), Some(libc::EOPNOTSUPP | libc::EAFNOSUPPORT)) =>
@@ -94,9 +94,7 @@ impl SourceRules {
         }
         wanted.retain(|copy| !self.copies.iter().any(|held| is_same(held, copy)));
         for copy in wanted {
-            let mut request = handle.rule().add();
-            *request.message_mut() = copy;
-            let added = request.execute().await;
+            let added = handle.rule().add(copy).execute().await;
             added.map_err(|e| NetlinkError::new("add the routing rule for an egress IP", e))?;
         }
         Ok(())
@@ -110,8 +108,8 @@ fn sources(rule: &RuleMessage) -> Option<IpNetwork> {
         match attribute {
             RuleAttribute::Source(ip) => found = IpNetwork::new(*ip, rule.header.src_len).ok(),
             RuleAttribute::Priority(_) => has_priority = true,
-            RuleAttribute::Iifname(name) if name != "lo" => return None,
-            RuleAttribute::Oifname(_)
+            RuleAttribute::IifName(name) if name != "lo" => return None,
+            RuleAttribute::OifName(_)
             | RuleAttribute::FwMark(_)
             | RuleAttribute::FwMask(_)
             | RuleAttribute::UidRange(_)
@@ -131,12 +129,12 @@ fn copy_of(original: &RuleMessage, device: &str, number: u8) -> RuleMessage {
     copy.attributes.retain(|attribute| {
         !matches!(
             attribute,
-            RuleAttribute::Source(_) | RuleAttribute::Iifname(_) | RuleAttribute::Protocol(_)
+            RuleAttribute::Source(_) | RuleAttribute::IifName(_) | RuleAttribute::Protocol(_)
         )
     });
     let mark = RuleAttribute::FwMark(EGRESS_MARK_BIT | u32::from(number) << EGRESS_ADDRESS_SHIFT);
     copy.attributes
-        .extend([RuleAttribute::Iifname(device.to_owned()), mark, MASK, OURS]);
+        .extend([RuleAttribute::IifName(device.to_owned()), mark, MASK, OURS]);
     copy
 }
 

@@ -42,7 +42,6 @@ struct Edge {
 
 impl Edge {
     async fn start() -> Self {
-        clustermesh_process::tls::install_crypto_provider();
         let (state, authority, all) = (Shared::default(), Authority::new(), usize::MAX);
         let key = "certificate/shop/tls".to_owned();
         state
@@ -117,9 +116,13 @@ impl Edge {
         let address = listener.local_addr().unwrap();
         let own = Arc::new(SingleCertAndKey::from(self.authority.issue()));
         let acceptor = TlsAcceptor::from(Arc::new(
-            ServerConfig::builder()
-                .with_no_client_auth()
-                .with_cert_resolver(own),
+            ServerConfig::builder_with_provider(
+                clustermesh_process::tls::crypto_provider().clone(),
+            )
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_cert_resolver(own),
         ));
         tokio::spawn(async move {
             while let Ok((io, _)) = listener.accept().await {
@@ -135,7 +138,12 @@ impl Edge {
     async fn ask(&self, host: &str, own: Option<Arc<CertifiedKey>>) -> io::Result<String> {
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.0.der().clone()).unwrap();
-        let builder = ClientConfig::builder().with_root_certificates(roots);
+        let builder = ClientConfig::builder_with_provider(
+            clustermesh_process::tls::crypto_provider().clone(),
+        )
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots);
         let config = match own {
             Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
             None => builder.with_no_client_auth(),

@@ -112,7 +112,7 @@ impl Acceptor {
         if let Some(config) = configs.get(termination) {
             return Ok(config.clone());
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = clustermesh_process::tls::crypto_provider().clone();
         let (mut verifier, mut strict): (Arc<dyn ClientCertVerifier>, _) =
             (Arc::new(NoClientAuth), None);
         if let Some(validation) = &termination.client_validation {

@@ -190,7 +190,7 @@ hgAqCw==
 
     #[tokio::test]
     async fn a_client_must_have_the_key_of_its_version_1_certificate() {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = clustermesh_process::tls::crypto_provider().clone();
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
         let made = rcgen::CertificateParams::new(["a.example".to_owned()])
             .unwrap()
@@ -240,7 +240,7 @@ hgAqCw==
 
     #[test]
     fn a_version_1_certificate_needs_its_authoritys_signature_and_its_period() {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = clustermesh_process::tls::crypto_provider().clone();
         let verifier = Verifier::new(AUTHORITY, provider).unwrap();
         let client = CertificateDer::from_pem_slice(CLIENT.as_bytes()).unwrap();
         let period = version_1(&client).unwrap().validity().clone();

@@ -3,7 +3,6 @@
 #[cfg(test)]
 mod tests;
 
-use std::convert::Infallible;
 use std::error::Error;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -157,7 +156,7 @@ pub(crate) async fn serve_cased<I, F>(
                 // hyper leaves the body out only in HTTP/1. Clients take one for a protocol error.
                 *response.body_mut() = Body::default();
             }
-            Ok::<_, Infallible>(response)
+            Ok::<_, !>(response)
         })
     });
     let mut builder = Builder::new(TokioExecutor::new());

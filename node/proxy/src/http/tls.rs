@@ -7,9 +7,10 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use clustermesh_api::manifest::BackendTls;
+use clustermesh_process::tls::crypto_provider;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -28,8 +29,6 @@ use super::{ForwardError, Protocol, Upstream};
 
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 
-pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
-    LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
 static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> =
     LazyLock::new(|| roots(rustls_native_certs::load_native_certs().certs));
 
@@ -90,7 +89,7 @@ impl Tls {
             None => SYSTEM_ROOTS.clone(),
         });
         let settings = self.settings.clone();
-        let builder = ClientConfig::builder_with_provider(PROVIDER.clone())
+        let builder = ClientConfig::builder_with_provider(crypto_provider().clone())
             .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(Verifier { settings, roots }));
@@ -159,7 +158,7 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         };
         let parsed = ParsedCertificate::try_from(leaf)?;
-        let algorithms = PROVIDER.signature_verification_algorithms.all;
+        let algorithms = crypto_provider().signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms)?;
         let has = |wanted: &String| match ServerName::try_from(wanted.as_str()) {
             Ok(name) => verify_server_name(&parsed, &name).is_ok(),
@@ -185,7 +184,7 @@ impl ServerCertVerifier for Verifier {
                 message,
                 leaf,
                 signed,
-                &PROVIDER.signature_verification_algorithms,
+                &crypto_provider().signature_verification_algorithms,
             ),
             None => Ok(HandshakeSignatureValid::assertion()),
         }
@@ -202,14 +201,14 @@ impl ServerCertVerifier for Verifier {
                 message,
                 leaf,
                 signed,
-                &PROVIDER.signature_verification_algorithms,
+                &crypto_provider().signature_verification_algorithms,
             ),
             None => Ok(HandshakeSignatureValid::assertion()),
         }
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        PROVIDER
+        crypto_provider()
             .signature_verification_algorithms
             .supported_schemes()
     }

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use clustermesh_process::tls::crypto_provider;
 use clustermesh_proxy_core::mtls::{Refusal, Svid, trust_domain};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
@@ -22,8 +23,6 @@ use rustls::{
 use tracing::warn;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
-
-use crate::http::PROVIDER;
 
 const ALPN: &[u8] = b"h2";
 
@@ -46,7 +45,8 @@ impl Bundle {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates(der));
         let roots = Arc::new(roots);
-        let builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), PROVIDER.clone());
+        let builder =
+            WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto_provider().clone());
         let of_clients = builder.build().inspect_err(|error| {
             warn!(domain, %error, "a bundle has no usable root; mTLS with its workloads fails");
         });
@@ -113,7 +113,7 @@ impl Credential {
     pub fn new(svid: &Svid) -> anyhow::Result<Self> {
         let (id, expires_seconds) = read_svid(&svid.chain).context("it is no X.509 SVID")?;
         let key = PrivatePkcs8KeyDer::from(svid.key.clone()).into();
-        let key = CertifiedKey::from_der(certificates(&svid.chain), key, &PROVIDER)?;
+        let key = CertifiedKey::from_der(certificates(&svid.chain), key, crypto_provider())?;
         Ok(Self {
             id,
             expires_seconds,
@@ -123,7 +123,7 @@ impl Credential {
 
     /// Sessions are not resumed, so each tunnel is verified by the present bundles.
     pub fn as_client(&self, verifier: Arc<Verifier>) -> Result<ClientConfig, Error> {
-        let mut config = ClientConfig::builder_with_provider(PROVIDER.clone())
+        let mut config = ClientConfig::builder_with_provider(crypto_provider().clone())
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(verifier)
@@ -134,7 +134,7 @@ impl Credential {
     }
 
     pub fn as_server(&self, verifier: Arc<Verifier>) -> Result<ServerConfig, Error> {
-        let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
+        let mut config = ServerConfig::builder_with_provider(crypto_provider().clone())
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(self.key.clone())));
@@ -238,12 +238,12 @@ macro_rules! signatures {
             leaf: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            let algorithms = &PROVIDER.signature_verification_algorithms;
+            let algorithms = &crypto_provider().signature_verification_algorithms;
             verify_tls13_signature(message, leaf, signed, algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            let algorithms = &PROVIDER.signature_verification_algorithms;
+            let algorithms = &crypto_provider().signature_verification_algorithms;
             algorithms.supported_schemes()
         }
     };
@@ -260,7 +260,7 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         self.verify(leaf, now, |bundle, time| {
             let (leaf, roots) = (ParsedCertificate::try_from(leaf)?, &bundle.roots);
-            let algorithms = PROVIDER.signature_verification_algorithms.all;
+            let algorithms = crypto_provider().signature_verification_algorithms.all;
             verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, time, algorithms)
         })?;
         Ok(ServerCertVerified::assertion())

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     fn client_hello(name: &'static str, record_bytes: Option<usize>) -> Vec<u8> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = clustermesh_process::tls::crypto_provider().clone();
         let mut config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()

@@ -1,5 +1,6 @@
 //! Policies that root has given to this node alone, with `tetra tracingpolicy`. They cannot change those of the cluster.
 
+use clustermesh_api::document::Document;
 use clustermesh_api::limits::MAX_MANIFEST_BYTES;
 use clustermesh_api::manifest::{Manifest, TracingPolicyManifest};
 use clustermesh_api::tetragon::{
@@ -127,10 +128,7 @@ impl LocalPolicies {
                 "a manifest can have {MAX_MANIFEST_BYTES} bytes"
             ))),
             Edit::Add(yaml) => {
-                // A parser that keeps comments refuses more than 32 lines of them in a row.
-                let options = serde_saphyr::options! { emit_comments: false };
-                let object: Value =
-                    serde_saphyr::from_str_with_options(&yaml, options).map_err(invalid)?;
+                let Document(object) = serde_saphyr::from_str(&yaml).map_err(invalid)?;
                 let manifest = checked(&object)?;
                 let name = name_of(&manifest);
                 match find(&name) {

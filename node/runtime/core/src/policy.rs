@@ -104,7 +104,11 @@ impl Test {
     fn new(mut fetch: Fetch, is_negated: bool, values: Values) -> Self {
         if let Values::Mask(mask) = values {
             fetch.ignored |= !mask;
-            return Self::new(fetch, !is_negated, Values::Ranges(vec![0..=0]));
+            return Self::new(
+                fetch,
+                !is_negated,
+                Values::Ranges(std::iter::once(0..=0).collect()),
+            );
         }
         Self {
             fetch,

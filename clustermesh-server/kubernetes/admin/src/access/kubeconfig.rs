@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use clustermesh_process::{install_crypto_provider, said_once};
+use clustermesh_process::said_once;
 use kube::client::AuthError;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::{Client, Config, Error};
@@ -77,7 +77,6 @@ pub(crate) struct Context {
 
 impl Context {
     pub async fn load(target: &Target) -> Result<Self> {
-        install_crypto_provider();
         let kubeconfig = read(target)?;
         let known = kubeconfig.contexts.iter().map(|known| known.name.as_str());
         let known: Vec<&str> = known.collect();

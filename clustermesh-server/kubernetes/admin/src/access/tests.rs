@@ -1,7 +1,6 @@
 //! The way to the server up to the port-forward, against a fake API server.
 
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::future::pending;
 
 use http::{Request, Response};
@@ -28,7 +27,7 @@ fn context(answers: Answers) -> Context {
         }
         let response = Response::builder().status(code);
         let response = response.body(Body::from(body.to_string().into_bytes()));
-        async move { Ok::<_, Infallible>(response.unwrap()) }
+        async move { Ok::<_, !>(response.unwrap()) }
     });
     Context {
         name: "east".to_owned(),

@@ -1,6 +1,7 @@
 //! Merges a user's values into the chart's, and checks them as Helm does.
 
 use anyhow::{Context as _, Result, bail, ensure};
+use clustermesh_api::document::Document;
 use serde_json::Value;
 
 /// The rules by which Helm checks values.
@@ -12,7 +13,7 @@ pub(super) fn merged(defaults: &str, given: &str, set: &[String]) -> Result<Valu
     let mut values: Value = serde_saphyr::from_str(defaults).context("values.yaml")?;
     let schema: Value = serde_json::from_str(SCHEMA)?;
     if !given.trim().is_empty() {
-        let given: Value = serde_saphyr::from_str(given).context("the file of values")?;
+        let Document(given) = serde_saphyr::from_str(given).context("the file of values")?;
         merge(&mut values, given, &schema, "")?;
     }
     for pair in set {
@@ -33,6 +34,7 @@ pub(super) fn merged(defaults: &str, given: &str, set: &[String]) -> Result<Valu
                 .map(Value::from)
                 .with_context(|| format!("--set {pair}: true or false is expected"))?,
             Value::Array(_) | Value::Object(_) => serde_saphyr::from_str(value)
+                .map(|Document(value)| value)
                 .with_context(|| format!("--set {pair}: YAML is expected"))?,
             _ => Value::from(value),
         };

@@ -1,5 +1,3 @@
-use std::convert::Infallible;
-
 use clustermesh_api::manifest::KIND_PROXY_ROUTE;
 use clustermesh_kubernetes_core::gateway::{Exposure, Planner, inputs};
 use clustermesh_kubernetes_core::seen::Object;
@@ -40,7 +38,7 @@ fn has_note(planner: &Planner, part: &str) -> bool {
 
 /// An API server with two kinds of policies. One is forbidden. The other is hidden for a minute and fails for another 90 seconds.
 /// Its CRD is deleted later.
-async fn answer(request: Request<Body>, seconds: u64) -> Result<Response<Body>, Infallible> {
+async fn answer(request: Request<Body>, seconds: u64) -> Result<Response<Body>, !> {
     let (request, _) = request.into_parts();
     let known = json!({"metadata": {"name": "securitypolicies.gateway.envoyproxy.io", "resourceVersion": "2"}});
     let page = |items: Value| json!({"metadata": {"resourceVersion": "1"}, "items": items});

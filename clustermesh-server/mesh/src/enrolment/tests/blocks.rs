@@ -88,7 +88,7 @@ fn five_thousand_machines_leave_room_for_nodes_and_the_last_costs_as_much_as_the
         let plan = plan_hello_from(&store, &settings, &hello, seen).unwrap();
         store.commit(plan);
         // The first one also allocates the identity that all share.
-        costs.extend(Some(store.reads.take()).filter(|_| number > 0));
+        costs.extend((number > 0).then_some(store.reads.take()));
     }
     assert_eq!(costs.len(), 1, "{costs:?}");
     plan_revoke_machine(&store, &settings, "vm-7").unwrap();

@@ -1,6 +1,5 @@
 //! One session: introduction, claims answered in order, and what its loss means.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -287,7 +286,7 @@ impl SessionTask {
         };
         let (node, predecessor) = (self.node.clone(), holder.clone());
         let plan = move |reader: &dyn Reader, now| {
-            Ok::<_, Infallible>(plan_await_address(reader, &node, &predecessor, now))
+            Ok::<_, !>(plan_await_address(reader, &node, &predecessor, now))
         };
         Ok(if self.shared.planner.commit(plan).await?.result {
             format!(
@@ -500,7 +499,7 @@ impl SessionTask {
                 open.has_published = true;
                 let outcome = planner
                     .submit(move |reader: &dyn Reader, _| {
-                        Ok::<_, Infallible>(plan_sending(reader, &settings.name, &node, &sending))
+                        Ok::<_, !>(plan_sending(reader, &settings.name, &node, &sending))
                     })
                     .await?;
                 Some(Box::pin(async move {
@@ -636,7 +635,7 @@ async fn record_state(
                     result: (),
                 });
             }
-            Ok::<_, Infallible>(plan_session(
+            Ok::<_, !>(plan_session(
                 reader,
                 &node,
                 state,

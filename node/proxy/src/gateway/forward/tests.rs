@@ -428,7 +428,7 @@ fn issue(by: &CertifiedIssuer<'static, KeyPair>) -> Arc<CertifiedKey> {
 #[tokio::test]
 async fn tls_to_a_backend_checks_what_the_route_says_even_with_a_pooled_connection() {
     let (gateway, ours, other) = (Gateway::new(), authority("ours"), authority("other"));
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = clustermesh_process::tls::crypto_provider().clone();
     let mut roots = RootCertStore::empty();
     roots.add(ours.der().clone()).unwrap();
     let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());

@@ -256,7 +256,7 @@ impl Kernel<'_> {
             ..self.syscall(name, false)?
         };
         let number = u128::from(entry.point & point::NUMBER);
-        let is_this_call = Values::Ranges(vec![number..=number]);
+        let is_this_call = Values::Ranges(std::iter::once(number..=number).collect());
         let guards = vec![
             Test::new(self.call_number()?, false, is_this_call),
             self.is_64_bits()?,

@@ -115,7 +115,7 @@ proptest! {
             for (test, _) in passes.into_iter().filter(|(_, wanted)| wanted >> index & 1 == 1) {
                 let value = match paths.get(fetch.offset as usize) {
                     Some(path) => Values::Texts(test, vec![path.clone()]),
-                    None => Values::Ranges(vec![number..=number]),
+                    None => Values::Ranges(std::iter::once(number..=number).collect()),
                 };
                 let key = plan.keys(EXEC, index, &value)[0];
                 let found = entries.iter().filter(|(prefix, _)| prefix.covers(&key));
