@@ -94,7 +94,7 @@ pub enum Role {
 
 /// A host name, with `*` for the first label, or an address: what a certificate can be for.
 fn parse_san(text: &str) -> Result<String, String> {
-    let host = text.strip_prefix("*.").unwrap_or(text);
+    let host = text.trim_prefix("*.");
     if text.parse::<std::net::IpAddr>().is_ok()
         || clustermesh_api::names::check_dns_subdomain(host).is_ok()
     {

@@ -286,7 +286,7 @@ async fn run(config: &Config, force_new_cluster: bool) -> anyhow::Result<()> {
     let mut server = tokio::select! {
         server = Server::start(config) => server?,
         reason = generation::ended(config, own.as_ref()) => exit_with(&reason),
-        never = ask_for_time() => match never {},
+        never = ask_for_time() => never,
         _ = &mut signal => return Ok(()),
     };
     if let Err(error) = notify_ready() {

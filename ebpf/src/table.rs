@@ -101,7 +101,7 @@ impl<K: Plain, V: Plain> Table<K, V> {
             Place::Kernel(fd) => fd.as_fd(),
             Place::Process(held) => {
                 let is_written = held.upsert(pairs, self.handle.capacity);
-                return is_written.then_some(()).ok_or(Error::MapFull {
+                return is_written.ok_or(Error::MapFull {
                     map: self.handle.name,
                     capacity: self.handle.capacity,
                 });

@@ -178,9 +178,7 @@ impl WorkloadAuthority {
         let is_same = parse_x509_certificate(&trial)
             .is_ok_and(|(_, trial)| trial.issuer().as_raw() == signing.subject().as_raw());
         let fault = "has a subject that repeats an attribute, such as OU or DC; issue it with a simpler one";
-        is_same
-            .then_some(())
-            .ok_or_else(|| ChainError::Unfit(signing.subject().to_string(), fault))
+        is_same.ok_or_else(|| ChainError::Unfit(signing.subject().to_string(), fault))
     }
 
     /// Makes an X.509 SVID: the leaf and the intermediate CAs, as concatenated DER.

@@ -173,7 +173,7 @@ fn is_exempt(exceptions: &str, host: &str, port: u16) -> bool {
 }
 
 fn parse(url: &str) -> Option<Hop> {
-    let rest = url.strip_prefix("http://").unwrap_or(url);
+    let rest = url.trim_prefix("http://");
     if rest.contains("://") {
         return None;
     }

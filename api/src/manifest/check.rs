@@ -372,7 +372,7 @@ pub(super) fn check_labels(field: &str, labels: &BTreeMap<String, String>) -> Ch
     at_most(field, labels.len(), MAX_LABELS_PER_OBJECT)?;
     for (key, value) in labels {
         // The prefix for labels of a namespace does not count towards the length.
-        let key = key.strip_prefix(NAMESPACE_LABELS_PREFIX).unwrap_or(key);
+        let key = key.trim_prefix(NAMESPACE_LABELS_PREFIX);
         if !check_label_key(key) || !(value.is_empty() || is_label_word(value)) {
             return Err((field.to_owned(), Fault::Label(format!("{key}={value}"))));
         }

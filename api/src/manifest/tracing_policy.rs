@@ -144,7 +144,7 @@ impl TracingPolicyManifest {
     /// Returns a key of `podSelector` without the prefix `k8s:`, which Tetragon allows.
     #[must_use]
     pub fn plain_key(key: &str) -> &str {
-        key.strip_prefix("k8s:").unwrap_or(key)
+        key.trim_prefix("k8s:")
     }
 
     /// Returns whether it applies to a pod.

@@ -98,7 +98,7 @@ fn parse(global: &GlobalArgs, file: &Path, text: &str) -> Result<GlobalArgs> {
             continue;
         }
         // Files that a shell can read may have `export`.
-        let line = line.strip_prefix("export ").unwrap_or(line);
+        let line = line.trim_prefix("export ");
         let Some((name, value)) = line.split_once('=') else {
             bail!("{line:?} is not NAME=VALUE");
         };

@@ -129,7 +129,7 @@ pub(crate) fn check_hello(
         // Running pods must not wait for the cloud after the loss of the store.
         None => granted.v4.is_some_and(|cidr| held.contains(&cidr)),
     };
-    is_reserved.then_some(()).ok_or(CloudError::NoPodCidr)
+    is_reserved.ok_or(CloudError::NoPodCidr)
 }
 
 #[cfg(test)]

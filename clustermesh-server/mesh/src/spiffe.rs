@@ -163,7 +163,7 @@ pub fn check_bundle<'a>(
         check_root(domain, &root.der())?;
     }
     let are_valid = jwt_keys.all(|key| is_valid(key) == Some(true));
-    are_valid.then_some(()).ok_or(BundleError::JwtKey)
+    are_valid.ok_or(BundleError::JwtKey)
 }
 
 fn is_valid(key: &JwtKey) -> Option<bool> {

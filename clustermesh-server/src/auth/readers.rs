@@ -105,7 +105,7 @@ impl ReadingPeers {
         }
         if caller.member_ca.is_some() {
             let is_allowed = is_transit || readers.reading_members.contains(peer);
-            return is_allowed.then_some(()).ok_or_else(|| {
+            return is_allowed.ok_or_else(|| {
                 format!(
                     "cluster {peer} is in another group; link both with `clustermesh mesh link`"
                 )
@@ -116,7 +116,7 @@ impl ReadingPeers {
         } else {
             readers.listed.as_ref().is_none_or(|all| all.contains(peer))
         };
-        is_listed.then_some(()).ok_or_else(|| {
+        is_listed.ok_or_else(|| {
             format!(
                 "cluster {peer} is no peer of this one; connect both clusters, or list it in [[peers]] here"
             )

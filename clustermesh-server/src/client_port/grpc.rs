@@ -150,7 +150,7 @@ impl Services {
             Some(unary) => unary.answer(&self.kv, request).await,
             None => match self.routes.clone().oneshot(request).await {
                 Ok(response) => response,
-                Err(never) => match never {},
+                Err(never) => never,
             },
         };
         if is_command {

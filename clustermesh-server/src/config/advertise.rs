@@ -14,8 +14,5 @@ pub struct AdvertiseSection {
 
 /// The URL of an endpoint, which may lack its scheme.
 pub(crate) fn url_of(endpoint: &str) -> String {
-    format!(
-        "https://{}",
-        endpoint.strip_prefix("https://").unwrap_or(endpoint)
-    )
+    format!("https://{}", endpoint.trim_prefix("https://"))
 }

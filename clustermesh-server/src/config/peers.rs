@@ -250,7 +250,7 @@ impl Config {
 }
 
 fn check_endpoint(endpoint: &str) -> Result<(), String> {
-    let rest = endpoint.strip_prefix("https://").unwrap_or(endpoint);
+    let rest = endpoint.trim_prefix("https://");
     let authority: http::uri::Authority = rest
         .parse()
         .map_err(|_| format!("{endpoint:?} is not host:port"))?;

@@ -287,7 +287,7 @@ impl Handler {
         let request = request.map(Body::new);
         match self.routes.clone().oneshot(request).await {
             Ok(response) => response,
-            Err(never) => match never {},
+            Err(never) => never,
         }
     }
 }

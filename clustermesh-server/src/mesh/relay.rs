@@ -189,7 +189,7 @@ impl RelayService {
             async move {
                 tokio::select! {
                     status = open.serve(incoming, None) => status,
-                    never = udp::dial(&open.relay.streams, open.id, &endpoint), if has_udp => match never {},
+                    never = udp::dial(&open.relay.streams, open.id, &endpoint), if has_udp => never,
                 }
             }
         };

@@ -136,7 +136,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             };
         }
         tokio::select! {
-            never = &mut followed => match never {},
+            never = &mut followed => never,
             failure = tasks.failed() => return Err(failure.into()),
             signal = &mut signal => return Ok(signal?),
             _ = drain_signal.recv(), if arguments.detached => {
@@ -408,6 +408,6 @@ async fn serve(table: Shared, url: String, queue: Queue, incoming: Incoming) -> 
     };
     tokio::select! {
         status = receive(incoming, take, heartbeat) => status,
-        never = read_channels(&table, number, &url) => match never {},
+        never = read_channels(&table, number, &url) => never,
     }
 }

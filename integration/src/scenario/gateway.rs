@@ -115,7 +115,7 @@ impl Client {
             .await?;
         let mut answers = Answers::new();
         for line in output.lines().filter_map(|line| line.strip_prefix('>')) {
-            let name = line.strip_prefix("200 ").unwrap_or(line);
+            let name = line.trim_prefix("200 ");
             *answers.entry(name.to_owned()).or_default() += 1;
         }
         Ok(answers)

@@ -105,7 +105,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<()> {
         std::future::ready(())
     };
     tokio::select! {
-        never = follow(&socket, None, queue, apply) => match never {},
+        never = follow(&socket, None, queue, apply) => never,
         failure = tasks.failed() => Err(failure.into()),
         signal = shutdown_signal() => Ok(signal?),
     }

@@ -93,7 +93,7 @@ impl NetlinkError {
 
     /// Succeeds if the error is `errno`, which means that nothing was left to do.
     fn unless(self, errno: i32) -> Result<(), Self> {
-        (self.errno() == Some(errno)).then_some(()).ok_or(self)
+        (self.errno() == Some(errno)).ok_or(self)
     }
 
     /// Wraps an error that netlink did not report itself.

@@ -228,7 +228,7 @@ async fn trace(
         }
     };
     tokio::select! {
-        never = followed => match never {},
+        never = followed => never,
         ended = traced => ended,
     }
 }

@@ -261,7 +261,7 @@ mod tests {
             let is_due = fitted.is_due(now);
             let outcome = fitted.0[0].outcome(true, now, |_| {
                 attempts.push(second);
-                (second > 1_000).then_some(()).ok_or("busy".to_owned())
+                (second > 1_000).ok_or("busy".to_owned())
             });
             assert_eq!(outcome.is_ok(), second >= 1_111, "{second}");
             assert_eq!(

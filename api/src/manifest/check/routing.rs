@@ -29,7 +29,7 @@ const FRAMING_HEADERS: [&str; 6] = [
 
 fn ensure(holds: bool, field: &str, text: &'static str) -> Checked {
     let fault = || (field.to_owned(), Fault::Check(text));
-    holds.then_some(()).ok_or_else(fault)
+    holds.ok_or_else(fault)
 }
 
 /// Checks the length of a list and its items. The fields in their faults get the item's path in front.
@@ -51,7 +51,7 @@ fn port(field: &str, port: Option<u16>) -> Checked {
 }
 
 fn hostname(field: &str, name: &str) -> Checked {
-    check_dns_subdomain(name.strip_prefix("*.").unwrap_or(name)).map_err(at(field))
+    check_dns_subdomain(name.trim_prefix("*.")).map_err(at(field))
 }
 
 fn exact_hostname(field: &str, name: Option<&str>) -> Checked {

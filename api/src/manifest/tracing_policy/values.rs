@@ -170,7 +170,7 @@ impl Integers {
 
 /// Older policies spell out the NUL that ends a string. It matters only in a prefix, which then matches the whole string.
 pub(super) fn text(value: &str, test: TextMatch) -> Result<String, String> {
-    let plain = value.strip_suffix('\0').unwrap_or(value);
+    let plain = value.trim_suffix('\0');
     let fits = (1..=MAX_VALUE_BYTES).contains(&plain.len()) && !plain.contains('\0');
     let kept = if test == TextMatch::Prefix {
         value
@@ -208,7 +208,7 @@ pub(super) fn addresses(text: &str) -> Result<Vec<Range>, String> {
 }
 
 pub(super) fn is_host(text: &str) -> bool {
-    check_dns_subdomain(&text.strip_suffix('.').unwrap_or(text).to_ascii_lowercase()).is_ok()
+    check_dns_subdomain(&text.trim_suffix('.').to_ascii_lowercase()).is_ok()
 }
 
 pub(super) fn url(text: &str) -> Option<Request> {

@@ -94,7 +94,7 @@ fn target(text: &str) -> Result<Target, Fault> {
         None => (text, None),
     };
     let host = host.to_ascii_lowercase();
-    check_dns_subdomain(host.strip_suffix('.').unwrap_or(&host)).map_err(|_| malformed())?;
+    check_dns_subdomain(host.trim_suffix('.')).map_err(|_| malformed())?;
     Ok(Target {
         name: Name::Short(host),
         port,

@@ -67,7 +67,7 @@ impl CallMetrics {
     /// Returns the error for a path that the contract does not have, in the words of etcd's gRPC library. `None` for
     /// gRPC's own services (health, reflection), which are not in the contract.
     pub(super) fn unknown(&self, path: &str) -> Option<Status> {
-        let (service, method) = path.strip_prefix('/').unwrap_or(path).rsplit_once('/')?;
+        let (service, method) = path.trim_prefix('/').rsplit_once('/')?;
         if service.starts_with("grpc.") {
             return None;
         }

@@ -228,8 +228,8 @@ impl Link {
         let followed = discovery.follow(&self.name, &self.seeds, self.search.tries_nodes, &client);
         tokio::select! {
             ended = sync.run(synced) => ended,
-            never = followed => match never {},
-            never = super::dates::follow(&self.shared, &self.name, &client) => match never {},
+            never = followed => never,
+            never = super::dates::follow(&self.shared, &self.name, &client) => never,
         }
     }
 }

@@ -24,7 +24,7 @@ pub(super) async fn follow(shared: Arc<Shared>) {
     loop {
         let mut watcher = take_up(&shared).await;
         match changes(&shared, &mut watcher).await {
-            Ok(never) => match never {},
+            Ok(never) => never,
             Err(end) => debug!(%end, "own nodes are read again"),
         }
         tokio::time::sleep(RETRY_PAUSE).await;

@@ -259,7 +259,7 @@ impl Streams {
                     link.greeter = Some(Greeter::new(*tag, &offer.key, true));
                 }
                 let fits = message.device.is_none_or(|new| link.devices.learn(new));
-                fits.then_some(()).ok_or(Dropped::Malformed)
+                fits.ok_or(Dropped::Malformed)
             }
             (None, None) => Ok(()),
         };

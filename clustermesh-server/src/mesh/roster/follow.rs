@@ -57,8 +57,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
         };
         tokio::select! {
             () = term_ends => {}
-            never = join_from_file(&shared), if term.is_some() => match never {},
-            never = lead(&shared), if term.is_some() => match never {},
+            never = join_from_file(&shared), if term.is_some() => never,
+            never = lead(&shared), if term.is_some() => never,
         }
         shared.parts.metrics.members.set(0);
     }
@@ -190,7 +190,7 @@ async fn follow(shared: Arc<Shared>, founder: Founder, card: watch::Receiver<Opt
         let error = match connect_to(&shared.config(), &founder.settings).await {
             Ok(client) => tokio::select! {
                 Err(error) = receive(&shared, &client, &founder, &fault) => error,
-                never = report(&shared, &client, &object, card.clone()) => match never {},
+                never = report(&shared, &client, &object, card.clone()) => never,
             },
             Err(error) => anyhow::Error::from(error),
         };
@@ -249,7 +249,7 @@ async fn receive(
     };
     tokio::select! {
         ended = merge_all => ended,
-        never = compare(shared, &founder.settings.name, offered) => match never {},
+        never = compare(shared, &founder.settings.name, offered) => never,
     }
 }
 

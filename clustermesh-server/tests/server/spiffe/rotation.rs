@@ -36,7 +36,7 @@ fn openssl(dir: &Path, arguments: &str) -> Result<(), String> {
             String::from_utf8_lossy(&output.stderr)
         )
     };
-    output.status.success().then_some(()).ok_or_else(said)
+    output.status.success().ok_or_else(said)
 }
 
 /// Makes NAME.crt and NAME.key. `more` may name a parent.

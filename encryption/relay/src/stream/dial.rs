@@ -152,7 +152,7 @@ pub async fn keep<F: Future<Output = Status>>(
                     let begun = Instant::now();
                     let status = tokio::select! {
                         status = serve(endpoint.clone(), queue, incoming) => status,
-                        never = keep_lanes(&dial, endpoint, bundle), if dial.has_lanes => match never {},
+                        never = keep_lanes(&dial, endpoint, bundle), if dial.has_lanes => never,
                     };
                     backoff.reset_if_stable(begun.elapsed());
                     client.hang_up();

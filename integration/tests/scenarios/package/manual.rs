@@ -49,7 +49,7 @@ fn manifests(page: &str) -> Vec<String> {
         // A block in a list is indented as far as its closing fence.
         let indent = block.rsplit('\n').next().unwrap();
         let lines = block.lines();
-        let lines = lines.map(|line| line.strip_prefix(indent).unwrap_or(line));
+        let lines = lines.map(|line| line.trim_prefix(indent));
         let block = Vec::from_iter(lines).join("\n");
         found.extend(block.split("\n---\n").map(str::to_owned));
     }

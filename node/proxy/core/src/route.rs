@@ -452,5 +452,5 @@ fn without_port(host: &str) -> &str {
         Some((name, port)) if !port.contains(']') => name,
         _ => host,
     };
-    name.strip_suffix('.').unwrap_or(name)
+    name.trim_suffix('.')
 }

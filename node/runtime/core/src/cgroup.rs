@@ -24,7 +24,7 @@ pub fn stray_pod_uid(name: &str) -> Option<String> {
 /// Returns the container's ID from the name of its cgroup: `ID`, `crio-ID`, `cri-containerd-ID.scope` or `SLICE:crio:ID`.
 #[must_use]
 pub fn container_id(name: &str) -> &str {
-    let name = name.strip_suffix(".scope").unwrap_or(name);
+    let name = name.trim_suffix(".scope");
     name.rsplit(['-', ':']).next().unwrap_or(name)
 }
 

@@ -188,7 +188,7 @@ async fn http(address: SocketAddr, path: &str, statuses: &[u16]) -> Result<(), S
     } else {
         statuses.contains(&status)
     };
-    passes.then_some(()).ok_or(format!("status {status}"))
+    passes.ok_or(format!("status {status}"))
 }
 
 /// Returns the status code in a line such as `HTTP/1.1 200 OK`. A shell script may send no more, which hyper's client would refuse.

@@ -152,7 +152,7 @@ fn cors(cors: &RouteCors) -> Checked {
     each("allowOrigins", &cors.allow_origins, |origin| {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte);
         let is_origin = origin.split_once("://").is_some_and(|(scheme, host)| {
-            let rest = host.strip_prefix('*').unwrap_or(host);
+            let rest = host.trim_prefix('*');
             let ends_label =
                 !host.starts_with('*') || rest.is_empty() || rest.starts_with(['.', ':']);
             is_token(scheme) && !host.is_empty() && ends_label && rest.bytes().all(is_allowed)

@@ -396,7 +396,7 @@ fn add_closed_listeners(
                 .iter()
                 .all(|of| of["name"] != *listener)
             {
-                let name = name.strip_prefix(PREFIX).unwrap_or(name);
+                let name = name.trim_prefix(PREFIX);
                 report.add(
                     route,
                     Verdict::Refused,

@@ -512,7 +512,7 @@ fn header_changes(modifier: &HeaderModifier) -> HeaderChanges {
 }
 
 fn new_path(change: &PathChange) -> Option<RoutePath> {
-    let absolute = |path: &String| format!("/{}", path.strip_prefix('/').unwrap_or(path));
+    let absolute = |path: &String| format!("/{}", path.trim_prefix('/'));
     let whole = change
         .replace_full_path
         .as_ref()

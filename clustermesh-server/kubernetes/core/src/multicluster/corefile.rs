@@ -94,7 +94,7 @@ pub fn edit(main: &Data, custom: &Data, resolver: IpAddr) -> Result<Option<Edit>
 pub fn around_own_block(text: &str) -> (&str, &str) {
     let parts = text.split_once(BEGIN).and_then(|(before, rest)| {
         let (_, after) = rest.split_once(END.trim_end())?;
-        Some((before, after.strip_prefix('\n').unwrap_or(after)))
+        Some((before, after.trim_prefix('\n')))
     });
     parts.unwrap_or((text, ""))
 }
@@ -115,7 +115,7 @@ fn arguments<'a>(text: &'a str, directive: &'a str) -> impl Iterator<Item = &'a 
 fn root_port(text: &str) -> Option<u16> {
     lines(text).find_map(|line| {
         let zone = line.split_whitespace().next()?.trim_end_matches('{');
-        match zone.strip_prefix("dns://").unwrap_or(zone) {
+        match zone.trim_prefix("dns://") {
             "." => Some(53),
             zone => zone.strip_prefix(".:")?.parse().ok(),
         }

@@ -87,7 +87,7 @@ impl Ports {
         if !given.is_empty() {
             self.given.insert(key.clone(), given);
         }
-        is_whole.then_some(()).ok_or_else(|| {
+        is_whole.ok_or_else(|| {
             LeftOut::Refused(format!(
                 "connectors carry {PORTS_OF_NAMESPACE_MAX} ports of one namespace and {} in all; export fewer",
                 PORTS.len()

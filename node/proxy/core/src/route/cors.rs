@@ -52,7 +52,7 @@ fn normal(origin: &str) -> String {
         Some(("https", _)) => ":443",
         _ => "",
     };
-    origin.strip_suffix(port).unwrap_or(&origin).to_owned()
+    origin.trim_suffix(port).to_owned()
 }
 
 fn covers(pattern: &str, origin: &str) -> bool {

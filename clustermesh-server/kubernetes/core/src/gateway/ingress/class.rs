@@ -243,9 +243,7 @@ impl<'a> Class<'_, 'a> {
             .ok_or("no other Ingress of this class has its host and path")?;
         let mut own = canary.annotations.guards.iter();
         let is_enforced = own.all(|(key, value)| main.annotations.guards.get(*key) == Some(value));
-        is_enforced
-            .then_some(())
-            .ok_or("the main Ingress must have the same access control")
+        is_enforced.ok_or("the main Ingress must have the same access control")
     }
 
     /// Why this path of a canary gets no requests.
@@ -253,9 +251,7 @@ impl<'a> Class<'_, 'a> {
         self.check_main(canary, path)?;
         let chosen = self.canary(path);
         let is_chosen = chosen.is_some_and(|(site, _)| std::ptr::eq(site.ingress, canary.ingress));
-        is_chosen
-            .then_some(())
-            .ok_or("an older canary has its host and path")
+        is_chosen.ok_or("an older canary has its host and path")
     }
 
     /// Only the main Ingress has one. Another may have other access control, and a canary's conditions would win against the main one.

@@ -137,7 +137,7 @@ impl State {
             || path
                 .and_then(|path| class.route_to(namespace, name, path))
                 .is_some_and(is_open);
-        is_permitted.then_some(()).ok_or_else(|| {
+        is_permitted.ok_or_else(|| {
             format!("no Ingress makes this path of Service {namespace}/{name} public; give that Service the annotation {CONSENT_ANNOTATION}: {from}")
         })
     }
