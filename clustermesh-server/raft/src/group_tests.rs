@@ -9,6 +9,7 @@ mod releases;
 mod removal;
 mod snapshots;
 mod starts;
+mod voters;
 
 use std::{
     collections::BTreeSet,

@@ -103,6 +103,8 @@ pub struct Status {
     pub last_leader_contact: Option<Duration>,
     /// Whether this replica does not vote.
     pub is_learner: bool,
+    /// Whether a change of the voters is half done, so that a write needs a majority of the old ones and of the new ones.
+    pub is_joint: bool,
     /// Why the replica has stopped by itself, if it has.
     pub failure: Option<String>,
     /// All replicas.
@@ -463,6 +465,7 @@ impl<R: AsyncRuntime> Replica<R> {
             last_quorum_ack,
             last_leader_contact,
             is_learner: !voters.contains(&self.inner.replica_id),
+            is_joint: membership.get_joint_config().len() > 1,
             failure,
             members: membership
                 .nodes()

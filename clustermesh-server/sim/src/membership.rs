@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use clustermesh_raft::{MemberError, Node, Replica, ReplicaId};
+use clustermesh_raft::{MemberError, Node, Replica, ReplicaId, Status};
 use openraft::async_runtime::AsyncRuntime;
 
 use crate::{
@@ -108,15 +108,19 @@ impl World {
         }
     }
 
-    /// Whether the group has finished its own changes: learners that caught up vote, and replaced replicas are removed.
+    /// Whether the group has finished its own changes: it has one set of voters, learners that caught up vote, and replaced
+    /// replicas are removed.
     pub fn members_settled(&self) -> bool {
         let ids: Vec<ReplicaId> = self.taken().filter_map(Member::replica_id).collect();
         self.taken().filter_map(Member::replica).all(|replica| {
-            let members = replica.status().members;
+            let Status {
+                members, is_joint, ..
+            } = replica.status();
             let known = |id: ReplicaId| members.iter().any(|member| member.id == id);
             // A replica that is being removed is about to free its place.
             let complete = ids.iter().all(|id| known(*id));
             complete
+                && !is_joint
                 && members.iter().all(|member| {
                     let waits = member.node.join_as_voter && !member.voter;
                     let replaces = member.voter && known(member.node.replaces);

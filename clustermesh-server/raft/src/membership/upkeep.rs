@@ -1,10 +1,13 @@
 //! Changes of the membership that replicas make by themselves.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clustermesh_core::{pb, pb::proposal::Command};
 use clustermesh_durable::{Node, ReplicaId, wire};
-use openraft::async_runtime::{AsyncRuntime, WatchReceiver as _};
+use openraft::{
+    ChangeMembers,
+    async_runtime::{AsyncRuntime, WatchReceiver as _},
+};
 
 use super::Members;
 use crate::{
@@ -49,10 +52,27 @@ impl<R: AsyncRuntime> Members<R> {
         }
     }
 
+    /// Whether the membership has two sets of voters, and needs a majority of each. A change of one voter is one log entry, but a
+    /// stored log may end halfway through a change in two steps.
+    fn is_joint(&self) -> bool {
+        let metrics = self.raft().server_metrics();
+        let membership = &metrics.borrow_watched().membership_config;
+        membership.get_joint_config().len() > 1
+    }
+
     /// The leader promotes learners that have caught up, and removes the replicas that they replace.
     async fn look_after(&self) {
         let (nodes, voters) = self.nodes();
         self.raise_feature_level(&nodes).await;
+        if self.is_joint() {
+            tracing::info!("finishing an interrupted change of the voters");
+            // Any edit of the voters starts from the newer set.
+            let unchanged = ChangeMembers::AddVoterIds(BTreeSet::new());
+            if let Err(error) = self.write(unchanged, false).await {
+                tracing::debug!(%error, "cannot change the membership yet; retrying");
+            }
+            return;
+        }
         for (id, node) in &nodes {
             let votes = voters.contains(id);
             let done = if node.join_as_voter && !votes {
@@ -78,6 +98,7 @@ impl<R: AsyncRuntime> Members<R> {
     fn is_settled(&self) -> bool {
         let (nodes, voters) = self.nodes();
         self.shared.group.feature_level() >= self.feature_level
+            && !self.is_joint()
             && nodes.iter().all(|(id, node)| {
                 (voters.contains(id) || !node.join_as_voter) && !nodes.contains_key(&node.replaces)
             })
