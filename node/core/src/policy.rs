@@ -224,7 +224,7 @@ impl Subject {
         selector.matches(|key| self.namespace_labels.get(key))
     }
 
-    /// Whether a rule of a policy in `namespace` means it. For `local`, see [`PolicyRecords::local_cluster`].
+    /// Whether a rule of a policy in `namespace` means it. For `local`, see [`PolicyRecords::confinement`].
     fn is_peer(&self, namespace: &str, local: Option<&str>, peer: &PolicyPeer) -> bool {
         // That one is for addresses, whoever has them.
         if peer.ip_block.is_some() || !reaches(local, peer.pod_selector.as_ref(), self.cluster()) {
@@ -252,7 +252,7 @@ impl Subject {
     }
 }
 
-/// Whether a selector in a rule can mean pods or nodes of `cluster`. For `local`, see [`PolicyRecords::local_cluster`].
+/// Whether a selector in a rule can mean pods or nodes of `cluster`. For `local`, see [`PolicyRecords::confinement`].
 fn reaches(local: Option<&str>, selector: Option<&LabelSelector>, cluster: Option<&str>) -> bool {
     local.is_none() || local == cluster || selector.is_some_and(|of| of.has_key(CLUSTER_LABEL))
 }
@@ -285,7 +285,7 @@ pub struct PolicyRecords {
     pub is_enforced_for_node: bool,
     /// The same for what pods send to their node, whatever `is_enforced_for_node` says.
     pub is_enforced_to_node: bool,
-    /// The cluster that selectors in rules mean if they name none; `None` = all clusters.
+    /// The cluster that selectors in rules mean if they name none and do not deny; `None` = all clusters.
     pub local_cluster: Option<Box<str>>,
     /// Rules for external addresses match nothing inside the mesh. [`Self::nodes`] must then be [strict](PolicyNode::into_strict).
     pub has_strict_peers: bool,
@@ -302,6 +302,13 @@ pub struct PolicyRecords {
 }
 
 impl PolicyRecords {
+    /// The cluster that a rule's selectors mean if they name none; `None` = all clusters.
+    ///
+    /// Cilium confines denials too. A deny-all would then stop the local pods, and admit those of every peer.
+    fn confinement(&self, is_deny: bool) -> Option<&str> {
+        self.local_cluster.as_deref().filter(|_| !is_deny)
+    }
+
     /// Adds a policy, or replaces the one that has its kind and name.
     pub fn insert(&mut self, name: PolicyName, rules: Rules) {
         match rules {

@@ -54,7 +54,7 @@ struct Peers<'a> {
     namespace: &'a str,
     /// The policy's own.
     cluster: Option<&'a str>,
-    /// See [`PolicyRecords::local_cluster`].
+    /// See [`PolicyRecords::confinement`].
     local: Option<&'a str>,
 }
 
@@ -167,7 +167,7 @@ impl PolicyRecords {
                 side: &side,
                 namespace,
                 cluster,
-                local: self.local_cluster.as_deref(),
+                local: self.confinement(side.is_deny),
             };
             let everybody = peers.are_everybody();
             let meant = |subject: &Subject| peers.have(subject);
@@ -201,7 +201,7 @@ impl PolicyRecords {
             let nodes: Vec<&LabelSelector> = side.nodes.into_iter().flatten().collect();
             if !everybody && !nodes.is_empty() {
                 let mut named = rule.without_peers();
-                if nodes.contains(&&LabelSelector::default()) && self.local_cluster.is_none() {
+                if nodes.contains(&&LabelSelector::default()) && peers.local.is_none() {
                     let is_egress = side.direction == PolicyType::Egress;
                     let own = (self.is_enforced_for_node || is_egress).then_some(IDENTITY_HOST);
                     named.others.push(IDENTITY_REMOTE_NODE);
@@ -338,7 +338,7 @@ impl PolicyRecords {
             side,
             namespace,
             cluster: subject.cluster(),
-            local: self.local_cluster.as_deref(),
+            local: self.confinement(side.is_deny),
         };
         let other = self.subjects.get(&attempt.other);
         let is_node = matches!(attempt.other, IDENTITY_HOST | IDENTITY_REMOTE_NODE);

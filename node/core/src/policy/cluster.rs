@@ -51,8 +51,9 @@ impl PolicyRecords {
             for rule in spec.rules(direction) {
                 let pods = pods_of(&rule);
                 let ports = rule.ports();
+                let is_deny = rule.action == ClusterPolicyAction::Deny;
                 let meant = |subject: &Subject| {
-                    Meant::by_peers(&pods, "", self.local_cluster.as_deref(), subject)
+                    Meant::by_peers(&pods, "", self.confinement(is_deny), subject)
                 };
                 let selectors = pods.iter().map(|peer| peer.pod_selector.as_ref());
                 let among = subjects.among(None, selectors);
@@ -62,7 +63,6 @@ impl PolicyRecords {
                         .others
                         .extend([IDENTITY_HOST, IDENTITY_REMOTE_NODE]);
                 }
-                let is_deny = rule.action == ClusterPolicyAction::Deny;
                 compiled.blocks = ranges_of(&rule);
                 compiled.nodes = self.addresses_of_nodes(&labels_of_nodes(&rule), is_deny);
                 let mut named = compiled.without_peers();
@@ -128,8 +128,8 @@ impl PolicyRecords {
         };
         let is_pod = other.is_some_and(|other| {
             let pods = pods_of(rule);
-            pods.iter()
-                .any(|peer| other.is_peer("", self.local_cluster.as_deref(), peer))
+            let local = self.confinement(rule.action == ClusterPolicyAction::Deny);
+            pods.iter().any(|peer| other.is_peer("", local, peer))
         });
         if is_pod && has_port(asked_one) {
             return true;

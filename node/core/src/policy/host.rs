@@ -281,19 +281,17 @@ impl PolicyRecords {
 
     fn pods_named_by(&self, rules: Vec<&CiliumRule>) -> HashSet<u32> {
         let sides = rules.into_iter().flat_map(CiliumRule::sides);
-        let selectors: Vec<&LabelSelector> = sides
-            .flat_map(|side| side.endpoints.into_iter().flatten())
-            .collect();
-        self.identities_of(&selectors)
+        sides.flat_map(|side| self.identities_of(&side)).collect()
     }
 
-    fn identities_of(&self, selectors: &[&LabelSelector]) -> HashSet<u32> {
+    fn identities_of(&self, side: &CiliumSide<'_>) -> HashSet<u32> {
+        let selectors = side.endpoints.unwrap_or_default();
         if selectors.is_empty() {
             return HashSet::new();
         }
         let meant = self.subjects.iter().filter(|(_, subject)| {
             let mut selectors = selectors.iter();
-            let local = self.local_cluster.as_deref();
+            let local = self.confinement(side.is_deny);
             selectors.any(|selector| {
                 reaches(local, Some(selector), subject.cluster()) && subject.has_labels_of(selector)
             })
@@ -357,8 +355,7 @@ impl PolicyRecords {
             PolicyType::Ingress => Source,
             PolicyType::Egress => Destination,
         };
-        let selectors: Vec<&LabelSelector> = side.endpoints.into_iter().flatten().collect();
-        let meant = self.identities_of(&selectors);
+        let meant = self.identities_of(side);
         // A VM is a workload, although it sends from a host's addresses. Denials of nodes still include it.
         let machines = |which: &dyn Fn(&PolicyNode, u32) -> bool| -> Vec<IpNetwork> {
             let nodes = self

@@ -456,7 +456,7 @@ impl PolicyRecords {
             PolicyNode::is_selected
         };
         let is_meant = |node: &&PolicyNode| {
-            let (local, cluster) = (self.local_cluster.as_deref(), Some(&*node.cluster));
+            let (local, cluster) = (self.confinement(is_deny), Some(&*node.cluster));
             let mut selectors = selectors.iter().copied();
             selectors
                 .any(|selector| reaches(local, Some(selector), cluster) && means(node, selector))

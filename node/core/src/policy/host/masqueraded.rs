@@ -115,7 +115,6 @@ impl PolicyRecords {
         });
         let any_pod = |side: &CiliumSide<'_>| {
             let has = |entity| side.entities.is_some_and(|all| all.contains(&entity));
-            let selectors = Vec::from_iter(side.endpoints.into_iter().flatten());
             let is_foreign = |identity: &u32| {
                 self.subjects
                     .get(identity)
@@ -124,7 +123,7 @@ impl PolicyRecords {
             let is_meant = !side.names_peers()
                 || has(CiliumEntity::All)
                 || has(CiliumEntity::ClusterMesh)
-                || (side.is_deny && self.identities_of(&selectors).iter().any(is_foreign));
+                || (side.is_deny && self.identities_of(side).iter().any(is_foreign));
             Vec::from_iter(is_meant.then(Rule::new))
         };
         let rules = verdicts(

@@ -265,3 +265,32 @@ fn the_setting_confines_selectors_without_a_cluster_and_the_list_of_admitting_po
         assert_eq!(found.into_values().next(), expected, "{block}");
     }
 }
+
+#[test]
+fn a_denial_covers_all_clusters_unless_it_names_one() {
+    let of_east = json!({"matchLabels": {"app": "op", CLUSTER_LABEL: "east"}});
+    for (pods, expected) in [
+        (
+            json!({"matchLabels": {"app": "op"}}),
+            "bank gateway node world",
+        ),
+        (json!({}), "bank gateway node world"),
+        (of_east, "bank west gateway node world"),
+    ] {
+        let shop = json!({"matchLabels": {"kubernetes.io/metadata.name": "shop"}});
+        let in_tier = |tier| {
+            let spec = json!({"tier": tier, "priority": 1, "subject": {"namespaces": {}}, "ingress": [
+                {"action": "Deny", "from": [{"pods": {"namespaceSelector": shop, "podSelector": pods}}]}]});
+            records("ClusterNetworkPolicy", &spec)
+        };
+        let of_cilium = json!({"endpointSelector": {}, "ingress": [{"fromEntities": ["all"]}],
+            "ingressDeny": [{"fromEndpoints": [pods]}]});
+        let of_cilium = records("CiliumNetworkPolicy", &of_cilium);
+        for mut records in [in_tier("Admin"), in_tier("Baseline"), of_cilium] {
+            for local in [None, Some("east")] {
+                records.local_cluster = local.map(Box::from);
+                assert_eq!(admitted(&records, 6, 80), expected, "{pods} {local:?}");
+            }
+        }
+    }
+}
