@@ -1,7 +1,7 @@
 //! A founder's changes to members and links.
 
 use clustermesh_api::limits::MAX_FOUNDERS;
-use clustermesh_api::roster::link;
+use clustermesh_api::roster::{Incarnation, link};
 use clustermesh_api::v1::GroupLink;
 use clustermesh_api::v1::edit_roster_request::{Edit, Set};
 
@@ -44,7 +44,13 @@ impl Membership {
             Edit::Remove(name) => {
                 let entry = self.claims.view().entries.get(name.as_str()).copied();
                 let entry = entry.ok_or_else(|| RosterError::UnknownMember(name.clone()))?;
-                vec![Claim::member(name, entry.incarnation, Fact::Removed)]
+                // Open invitations for this name give the next number, also those of a founder that is cut off now. Removing
+                // that number voids them, and undoes an admission that has used one meanwhile.
+                let invited = Incarnation {
+                    number: self.next_incarnation(name),
+                    ..entry.incarnation.clone()
+                };
+                vec![Claim::member(name, &invited, Fact::Removed)]
             }
         };
         self.decide(&decided)

@@ -342,3 +342,29 @@ fn the_manifests_that_name_a_cluster_are_listed() {
     found.sort();
     assert_eq!(found, ["PeerView dev", "ServiceImportPolicy shop/p"]);
 }
+
+#[test]
+fn a_removal_voids_the_earlier_invitations_of_all_founders() {
+    let mut all = mesh(["a", "b", "dev"], 2);
+    let rebuilt = newcomer("dev", "rebuilt");
+    for founder in &mut all[..2] {
+        let replacing = invitation(founder, "dev", "prod", false);
+        founder.invite("dev", replacing, NOW).unwrap();
+    }
+    all[0].edit(&remove("dev"), NOW).unwrap();
+    let mut cut_off = all[1].clone();
+    gossip(&mut all);
+    for founder in &mut all[..2] {
+        assert_eq!(founder.open_invitations(NOW), []);
+        let refused = founder.redeem(&rebuilt, "secret", NOW);
+        assert!(matches!(refused, Err(RosterError::Refused)), "{refused:?}");
+    }
+
+    // A founder that has not heard of the removal admits the cluster only until it does.
+    cut_off.redeem(&rebuilt, "secret", NOW).unwrap();
+    assert!(all[0].hear(&cut_off.message()) && cut_off.hear(&all[0].message()));
+    for founder in [&all[0], &cut_off] {
+        assert_eq!(founder.roster().member("dev"), None);
+    }
+    assert!(all[0].admit(&rebuilt, "prod", false).unwrap().is_member());
+}
