@@ -1,4 +1,4 @@
-//! `ca`: shows who depends on the cluster's CA, replaces it, and revokes a peer. The servers do the work, and this watches them.
+//! `ca`: shows who depends on the cluster's CA, replaces it, and revokes a peer or a user. The servers do the work, and this watches them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,12 +45,12 @@ enum CaCommand {
     },
     /// Move the files of --ca and --cert to the present CA. The expiry stays
     Renew,
-    /// Revoke the certificates with which a peer reads this cluster
+    /// Revoke all certificates of a peer or a user
     Revoke {
         /// Kind of the holder. For a VM, use `vm revoke`
-        #[arg(value_parser = ["peer"])]
+        #[arg(value_parser = ["peer", "user"])]
         kind: String,
-        /// The peer's name
+        /// Its name. `ca status` lists a user as NAME/KEY
         name: String,
         /// Only the certificate with this serial number, and its renewals
         #[arg(long, value_name = "HEX", value_parser = clap::builder::NonEmptyStringValueParser::new())]
@@ -185,6 +185,7 @@ async fn poll(global: &GlobalArgs, client: &mut Client) -> Result<CaStatus> {
 
 async fn revoke(global: &GlobalArgs, request: RevokeHolderRequest) -> Result<()> {
     let (client, name, begun) = (connect(global).await?, request.name.clone(), Instant::now());
+    let kind = request.kind.clone();
     let serials = client.revoke_holder(request).await?;
     output::note("waiting until all replicas have stored the revocation");
     loop {
@@ -200,10 +201,13 @@ async fn revoke(global: &GlobalArgs, request: RevokeHolderRequest) -> Result<()>
         sleep(POLL_INTERVAL).await;
     }
     match global.output {
+        Output::Table if kind == "user" => output::print(&format!(
+            "user {name} revoked; tokens and invitations that this user has made stay valid: see `clustermesh vm token list` and `mesh invitations`\n"
+        )),
         Output::Table => output::print(&format!(
             "peer {name} revoked; to give it a certificate for a new key, run `clustermesh connect` or `dev-ca issue peer`\n"
         )),
-        Output::Json => output::json(&json!({"peer": name, "serials": serials})),
+        Output::Json => output::json(&json!({kind: name, "serials": serials})),
     }
 }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
+use clustermesh_ca::{Bundle, Certificate};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -17,8 +18,10 @@ pub fn revoke(dir: &Path, certificate: &Path) -> Result<bool> {
     let unreadable = || format!("{} is no certificate", certificate.display());
     let der = CertificateDer::from_pem_file(certificate).with_context(unreadable)?;
     let (_, found) = X509Certificate::from_der(&der).with_context(unreadable)?;
+    // A renewal keeps the serial number, so a certificate from before a rotation also names its successors.
+    let (held, former) = (Certificate::from_der(&der)?, Bundle::parse(&ca_pem)?.former);
     ensure!(
-        files::is_issued_by(&found, &ca_pem)?,
+        files::is_issued_by(&found, &ca_pem)? || former.iter().any(|ca| held.is_signed_by(ca)),
         "another CA issued {}",
         certificate.display()
     );

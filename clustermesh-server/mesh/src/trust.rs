@@ -127,7 +127,7 @@ pub struct Orders {
     pub rotation: Option<Rotation>,
     /// Revocation lists that some replica may lack, PEM.
     pub crls: String,
-    /// By peer: certificates issued before this second are revoked, also those that no server has seen.
+    /// By peer, and by `user/NAME`: certificates issued before this second are revoked, also those that no server has seen.
     pub revoked_before: BTreeMap<String, i64>,
     /// CAs from before a forced rotation. Enrolment takes no VM back whose last certificate is theirs.
     pub barred: BTreeSet<String>,
@@ -170,6 +170,30 @@ pub fn plan_orders(reader: &dyn Reader, change: impl FnOnce(&mut Orders)) -> Pla
 #[must_use]
 pub fn keys_of(reader: &dyn Reader, kind: Kind, name: &str) -> Vec<Seen> {
     read(reader, &(kind.prefix() + name))
+}
+
+/// The recorded keys of a user. Each has a record of its own, because several people may have one name.
+#[must_use]
+pub fn keys_of_user(reader: &dyn Reader, name: &str) -> Vec<Seen> {
+    let holders = names_under(reader, &Kind::User.prefix());
+    let own = holders.iter().filter(|holder| user_of(holder) == name);
+    own.flat_map(|holder| keys_of(reader, Kind::User, holder))
+        .collect()
+}
+
+/// The key of a peer or a user in [`Orders::revoked_before`].
+#[must_use]
+pub fn revocation_key(kind: Kind, name: &str) -> String {
+    match kind {
+        Kind::Peer => name.to_owned(),
+        _ => format!("{}/{name}", kind.as_str()),
+    }
+}
+
+/// The name of a holder `NAME/KEY` of [`Kind::User`], without its key.
+#[must_use]
+pub fn user_of(holder: &str) -> &str {
+    holder.rsplit_once('/').map_or(holder, |(name, _)| name)
 }
 
 /// Returns `keys` after a server has verified `seen`.

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use clustermesh_ca::{Authority, Certificate};
 use clustermesh_mesh::enrolment::is_removed;
-use clustermesh_mesh::trust::{Kind, Seen, is_member, keys_of, orders, with_seen};
+use clustermesh_mesh::trust::{
+    Kind, Seen, is_member, keys_of, orders, revocation_key, user_of, with_seen,
+};
 use clustermesh_process::identity::{is_machine, user_id};
 use clustermesh_process::{CertificateSubject, Organisation};
 use tonic::Status;
@@ -159,25 +161,38 @@ impl Trust {
         keys.find(|known| known.key_id == certificate.key_id)
     }
 
-    /// Refuses a peer's certificate from before its revocation, which no list names if no server had seen it.
+    /// Refuses a peer's or a user's certificate from before its revocation, which no list names if no server had seen it.
     ///
     /// # Errors
     /// The reason, with its remedy.
     pub fn check_not_revoked(&self, certificate: &Certificate) -> Result<(), String> {
-        let Some(Named {
-            kind: Kind::Peer,
-            name,
-            ..
-        }) = self.named(certificate)
-        else {
+        let Some(Named { kind, name, .. }) = self.named(certificate) else {
             return Ok(());
         };
-        match self.read(orders).revoked_before.get(&name) {
+        let (name, remedy) = match kind {
+            Kind::Peer => (name.as_str(), "connect the clusters again"),
+            Kind::User => (user_of(&name), "ask an operator for a new one"),
+            Kind::Server | Kind::Node => return Ok(()),
+        };
+        match self
+            .read(orders)
+            .revoked_before
+            .get(&revocation_key(kind, name))
+        {
             Some(second) if certificate.issue_time() < *second => Err(format!(
-                "the certificate of peer {name} is revoked; connect the clusters again"
+                "the certificate of {} {name} is revoked; {remedy}",
+                kind.as_str()
             )),
             _ => Ok(()),
         }
+    }
+
+    /// The name of the user that `certificate` belongs to.
+    pub(super) fn user_name(&self, certificate: &Certificate) -> Option<String> {
+        let named = self
+            .named(certificate)
+            .filter(|named| named.kind == Kind::User)?;
+        Some(user_of(&named.name).to_owned())
     }
 
     /// The longest life of a successor. `None`: successors end when this certificate does.
@@ -284,7 +299,7 @@ impl Trust {
         self.files.view().removals
     }
 
-    /// Returns when a removed CA or a peer's revocation leaves the new connection of `certificate` without trust. A connection
+    /// Returns when a removed CA or a revocation leaves the new connection of `certificate` without trust. A connection
     /// stays if its key has a certificate of a trusted CA by then, so that a rotation interrupts no relayed traffic.
     /// `removals` are those that the certificate was verified after.
     pub async fn distrusted(&self, certificate: &Certificate, mut removals: u64) {

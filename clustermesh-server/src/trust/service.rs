@@ -11,7 +11,9 @@ use clustermesh_api::v1::{
 use clustermesh_ca::{Authority, Bundle};
 use clustermesh_client::trust::read;
 use clustermesh_core::auth::Access;
-use clustermesh_mesh::trust::{Holder, Kind, Skip, Stage, holders, keys_of, orders, plan_orders};
+use clustermesh_mesh::trust::{
+    Holder, Kind, Skip, Stage, holders, keys_of, keys_of_user, orders, plan_orders, revocation_key,
+};
 use clustermesh_process::tls::Expiry;
 use clustermesh_process::tls::strangers::issuing_authority;
 use tonic::{Request, Response, Status};
@@ -240,13 +242,30 @@ impl trust_server::Trust for TrustService {
     ) -> Result<Response<RevokeHolderResponse>, Status> {
         let by = self.permit(&request, Access::Write).await?;
         let (trust, signer) = (&self.trust, self.trust.signer()?);
+        let own_name = Caller::of(&request)?
+            .certificate()
+            .and_then(|own| trust.user_name(own));
         let RevokeHolderRequest { kind, name, serial } = request.into_inner();
-        if kind != Kind::Peer.as_str() {
-            return Err(Status::invalid_argument("only peers can be revoked here"));
+        let kind = [Kind::Peer, Kind::User]
+            .into_iter()
+            .find(|known| known.as_str() == kind);
+        let kind = kind
+            .ok_or_else(|| Status::invalid_argument("only peers and users can be revoked here"))?;
+        let is_peer = kind == Kind::Peer;
+        if !is_peer && serial.is_empty() && own_name.as_ref() == Some(&name) {
+            return Err(failed(format!(
+                "your own certificate is of user {name}, so this would lock you out; use another operator's certificate, or --serial"
+            )));
         }
         trust.flush(&self.planner).await?;
         let (keys, roster) = (
-            trust.read(|reader| keys_of(reader, Kind::Peer, &name)),
+            trust.read(|reader| {
+                if is_peer {
+                    keys_of(reader, kind, &name)
+                } else {
+                    keys_of_user(reader, &name)
+                }
+            }),
             trust.roster(),
         );
         let mut serials = Vec::from_iter(keys.into_iter().map(|seen| seen.serial));
@@ -255,15 +274,16 @@ impl trust_server::Trust for TrustService {
             .config()
             .peers
             .iter()
-            .any(|peer| peer.name == name && peer.shared_ca)
+            .any(|peer| is_peer && peer.name == name && peer.shared_ca)
         {
             return Err(failed(format!(
                 "peer {name} has its certificate from the shared CA; add that CA's revocation list to its ca.crt"
             )));
         }
-        if serials.is_empty() && !(serial.is_empty() && roster.peers.contains(&name)) {
+        if serials.is_empty() && !(is_peer && serial.is_empty() && roster.peers.contains(&name)) {
             return Err(Status::not_found(format!(
-                "no such certificate of peer {name} is known; `clustermesh ca status -o json` lists them"
+                "no such certificate of {} {name} is known; `clustermesh ca status -o json` lists them",
+                kind.as_str()
             )));
         }
         let mut crls = String::new();
@@ -275,12 +295,20 @@ impl trust_server::Trust for TrustService {
                 .revoke(&hex::decode(serial).map_err(failed)?, SystemTime::now())
                 .map_err(failed)?;
         }
-        info!(by, peer = name, ?serials, "revoking certificates");
+        info!(
+            by,
+            kind = kind.as_str(),
+            name,
+            ?serials,
+            "revoking certificates"
+        );
         commit(&self.planner, move |reader, now_ms| {
             plan_orders(reader, |orders| {
                 orders.crls += &crls;
                 if serial.is_empty() {
-                    orders.revoked_before.insert(name.clone(), now_ms / 1_000);
+                    orders
+                        .revoked_before
+                        .insert(revocation_key(kind, &name), now_ms / 1_000);
                 }
             })
         })

@@ -105,6 +105,38 @@ async fn a_peers_revocation_also_ends_connections_whose_certificates_are_not_on_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn one_revocation_ends_all_certificates_of_a_user_and_no_others() {
+    let pki = Pki::new();
+    let cluster = cluster_with(&pki, 1, "").await;
+    let operator = cluster.client(pki.issue("operator", "c1", "ann"));
+    let revoke = |name: &str| RevokeHolderRequest {
+        kind: "user".to_owned(),
+        name: name.to_owned(),
+        serial: String::new(),
+    };
+    let mut streams = Vec::new();
+    for role in ["operator", "reader"] {
+        let bob = pki.issue(role, "c1", "bob");
+        let mut stream = tls_stream(cluster.address(), &bob, b"http/1.1").await;
+        assert!(is_served(&mut stream).await);
+        streams.push(stream);
+    }
+    for (name, said) in [
+        ("ann", "lock you out"),
+        ("bo", "no such certificate of user bo"),
+    ] {
+        let error = operator.revoke_holder(revoke(name)).await.unwrap_err();
+        assert!(error.to_string().contains(said), "{error}");
+    }
+    let serials = operator.revoke_holder(revoke("bob")).await.unwrap();
+    assert_eq!(serials.len(), 2);
+    for stream in &mut streams {
+        until_closed(stream).await;
+    }
+    operator.ca_status().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_forced_rotation_ends_tokens_and_the_return_of_absent_machines() {
     let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
     let cluster = cluster_with(&pki, 1, "").await;
