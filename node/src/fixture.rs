@@ -83,7 +83,7 @@ impl Drop for Bpffs {
 }
 
 impl Fixture {
-    /// Creates an agent with these settings below `[encryption]`. The listing of its model is complete and empty.
+    /// Creates an agent with these settings below `[encryption]`; empty: no encryption. The listing of its model is complete and empty.
     pub fn new(encryption: &str) -> Self {
         let has_none = tokio::runtime::Handle::try_current().is_err();
         let runtime = has_none.then(|| Runtime::new().unwrap());
@@ -91,6 +91,11 @@ impl Fixture {
         let dir = tempfile::tempdir().unwrap();
         let bpffs = Bpffs::mount(&dir.path().join("bpf"));
         let run_dir = dir.path().join("run");
+        let encryption = if encryption.is_empty() {
+            "mode = 'off'"
+        } else {
+            encryption
+        };
         let config = parse_config(&format!(
             "node = \"n1\"\ncluster = \"a\"\nrun_dir = {run_dir:?}\n[server]\nendpoints = [\"http://127.0.0.1:2379\"]\n[encryption]\n{encryption}\n"
         ))
@@ -122,6 +127,7 @@ impl Fixture {
         // Features open without encryption, which would start a device.
         let (mut plain, registry) = (config.clone(), &mut Registry::default());
         plain.encryption = Default::default();
+        plain.encryption.mode = crate::base::config::encryption::Mode::Off;
         let mut node = Node::new(
             Arc::new(plain),
             files,

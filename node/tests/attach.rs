@@ -64,7 +64,7 @@ impl Machine {
         let config = format!(
             "node = \"e1\"\ncluster = \"east\"\nstate_dir = \"{dir}/state\"\nrun_dir = \"{dir}/run\"\n\
              bpffs = \"{dir}/bpf\"\ncgroup = \"\"\nunderlay_devices = [\"u0\"]\nadmin = \"127.0.0.1:{ADMIN_PORT}\"\n\
-             [server]\nendpoints = [\"http://127.0.0.1:1\"]\n"
+             [server]\nendpoints = [\"http://127.0.0.1:1\"]\n[encryption]\nmode = \"off\"\n"
         );
         fs::write(machine.path("node.toml"), config).unwrap();
         // Facts that an earlier run has learnt from its server.

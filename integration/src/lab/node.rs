@@ -154,7 +154,12 @@ upstreams = ["127.0.0.1:{UPSTREAM_DNS_PORT}"]
     /// # Errors
     /// As [`Self::start_agent`].
     pub async fn start_agent_of(&mut self, program: &Path) -> Result<()> {
-        std::fs::write(self.config_path(), &self.config_text)?;
+        let mut config = self.config_text.clone();
+        // A scenario without settings of encryption reads the packets on the wire.
+        if !config.contains("[encryption]") {
+            config += "\n[encryption]\nmode = \"off\"\n";
+        }
+        std::fs::write(self.config_path(), config)?;
         let mut command = command_in(&self.netns, Some(&self.cgroup), program);
         command.arg("--config").arg(self.config_path());
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));

@@ -110,11 +110,10 @@ pub async fn encrypts_by_default(client: &Client, namespace: &str) -> Result<boo
 /// # Errors
 /// `encryption` is not a table.
 pub fn apply_defaults(agent: &mut Table, encrypts: bool) -> Result<()> {
-    if encrypts {
-        section(agent, "encryption")?
-            .entry("mode")
-            .or_insert("inter-cluster".into());
-    }
+    let mode = if encrypts { "inter-cluster" } else { "off" };
+    section(agent, "encryption")?
+        .entry("mode")
+        .or_insert(mode.into());
     Ok(())
 }
 

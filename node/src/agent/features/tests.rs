@@ -15,6 +15,7 @@ fn the_least_configuration_has_the_documented_defaults() {
     assert_eq!(config.session_ttl_seconds, 15);
     assert_eq!(config.socket(), Path::new("/run/clustermesh/agent.sock"));
     assert_eq!(config.routing, Routing::Tunnel);
+    assert_eq!(config.encryption.mode.name(), "inter-cluster");
 }
 
 #[test]

@@ -59,7 +59,7 @@ pub struct Encryption {
 impl Default for Encryption {
     fn default() -> Self {
         Self {
-            mode: Mode::Off,
+            mode: Mode::default(),
             nodes: false,
             strict: false,
             backend: BackendChoice::Auto,
@@ -82,9 +82,9 @@ impl Default for Encryption {
 #[serde(rename_all = "kebab-case")]
 pub enum Mode {
     /// No traffic.
-    #[default]
     Off,
     /// Traffic to other clusters.
+    #[default]
     InterCluster,
     /// All traffic.
     All,

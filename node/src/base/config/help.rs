@@ -69,7 +69,7 @@ Settings that may stand above [server], with their defaults:
   take_over = []               # routes of the host from which the mesh may take addresses without a warning
 
   [encryption]                 # WireGuard encryption between nodes; see docs/guides/encryption.md
-  mode = "off"                 # "off", "inter-cluster" or "all"
+  mode = "inter-cluster"       # "off", "inter-cluster" or "all"
   nodes = false                # also encrypt the nodes' own traffic to each other
   strict = false               # strict mode: drop packets between nodes if they cannot be encrypted
   backend = "auto"             # WireGuard implementation: "auto", "kernel" or "userspace" (also called "boringtun")
