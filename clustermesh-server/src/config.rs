@@ -118,7 +118,7 @@ pub struct Config {
     #[serde(default)]
     pub peers_see_all_flows: bool,
     /// Only the clusters in `peers` may read this one. Otherwise each one with a trusted certificate may.
-    #[serde(default)]
+    #[serde(default = "default_only_listed_peers")]
     pub only_listed_peers: bool,
     /// Bounds of requests.
     #[serde(default)]
@@ -180,6 +180,10 @@ impl Default for LogConfig {
             format: "text".to_owned(),
         }
     }
+}
+
+const fn default_only_listed_peers() -> bool {
+    true
 }
 
 fn default_data_dir() -> PathBuf {

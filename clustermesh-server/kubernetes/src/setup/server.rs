@@ -269,8 +269,6 @@ fn configuration(args: &ServerArgs, mut table: Table, listen: &str, is_new: bool
         // Nobody has to come back first.
         cluster.insert("settle_seconds".to_owned(), Value::Integer(0));
     }
-    // A peer's certificate may live as long as the CA, so forgetting the peer must end its access.
-    table.entry("only_listed_peers").or_insert(true.into());
     Ok(table)
 }
 
@@ -360,7 +358,6 @@ mod tests {
         assert_eq!(first, Some("n1=https://[fd00::1]:12380"));
         assert_eq!(table["peers"].as_array().unwrap().len(), 1);
         assert_eq!(table["peers"][0]["name"].as_str(), Some("west"));
-        assert_eq!(table["only_listed_peers"].as_bool(), Some(true));
         assert!(table["peers"][0]["pod_cidrs"].is_array());
         assert!(table["peers"][0]["accepted_pod_cidrs"].is_array());
         let follows = &table["peers"][0]["follow_evacuations"];

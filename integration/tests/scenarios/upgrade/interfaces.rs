@@ -252,7 +252,10 @@ async fn shown_by_help(release: &Path) -> Vec<String> {
 
 /// The number of configurations that a release showed. It proves that none was missed in its pages.
 fn configuration_count(version: &str) -> usize {
-    if version == older::V0_2_0 { 5 } else { 7 }
+    match version {
+        older::V0_2_0 | older::V0_3_0 => 5,
+        _ => 7,
+    }
 }
 
 /// The configurations that a release's docs and help showed, by file name. It begins with the program's name.
@@ -298,8 +301,11 @@ async fn configurations_that_the_documents_showed_are_taken() {
     }
     let mut keys = reference(&read_to_string(top().join("docs/reference/server.md")).unwrap());
     // Upgraded clusters keep this value as an old default, which the tests of `away_ms_max` check.
-    assert!(keys.remove("`enrolment.return_seconds` = none"));
+    assert!(keys.contains("`enrolment.return_seconds` = none"));
     keys.insert("`enrolment.return_seconds` = `604800`".to_owned());
+    // The changelog gives the step for this changed default.
+    assert!(keys.remove("`only_listed_peers` = `true`"));
+    keys.insert("`only_listed_peers` = `false`".to_owned());
     for version in older::RELEASES {
         let files = std::fs::read_dir(older::recorded(version).join("configurations"));
         let files: Vec<_> = files.unwrap().map(Result::unwrap).collect();
