@@ -17,8 +17,10 @@ pub const V0_1_1: &str = "0.1.1";
 pub const V0_1_2: &str = "0.1.2";
 /// The release that added the change history, and the agent's ledger and record cache. Its map layout is 6, too.
 pub const V0_2_0: &str = "0.2.0";
+/// The release that added the roster, groups of VMs and the store's copy in Secrets. Its map layout is 6, too.
+pub const V0_3_0: &str = "0.3.0";
 /// Newest first. Everything that worked in one of these must work in every later release, and their data must open.
-pub const RELEASES: [&str; 4] = [V0_2_0, V0_1_2, V0_1_1, V0_1_0];
+pub const RELEASES: [&str; 5] = [V0_3_0, V0_2_0, V0_1_2, V0_1_1, V0_1_0];
 
 /// Time limit for a build from nothing, on a shared machine.
 const BUILD_SECONDS_MAX: u64 = 1_800;

@@ -26,6 +26,10 @@ macro_rules! test_since {
     };
     (@since V0_2_0, $scenario:expr) => {
         test_since!(@test from_0_2_0, V0_2_0, $scenario);
+        test_since!(@since V0_3_0, $scenario);
+    };
+    (@since V0_3_0, $scenario:expr) => {
+        test_since!(@test from_0_3_0, V0_3_0, $scenario);
     };
     ($oldest:ident, $name:ident) => {
         test_since!($oldest, $name, $name);

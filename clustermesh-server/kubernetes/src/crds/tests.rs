@@ -87,7 +87,7 @@ fn what_the_released_crds_accepted_is_still_accepted() {
     let recorded = |version| {
         fs::read_dir(in_repository(&format!("integration/older/{version}/crds"))).unwrap()
     };
-    for file in ["0.1.1", "0.2.0"].into_iter().flat_map(recorded) {
+    for file in ["0.1.1", "0.2.0", "0.3.0"].into_iter().flat_map(recorded) {
         let released: Value =
             serde_saphyr::from_str(&fs::read_to_string(file.unwrap().path()).unwrap()).unwrap();
         let today = own
