@@ -35,8 +35,8 @@ pub struct EncryptionArgs {
 pub enum EncryptionCommand {
     /// Devices of this machine, and how packets to every other node travel
     Status {
-        /// Prove it: ping every other node and check that the packets travelled encrypted; fails if that is not
-        /// proved for one
+        /// Ping every other node, and fail unless it answers and WireGuard's byte counters for it grow. Other traffic
+        /// moves those counters too, so only strict mode rules out clear text
         #[arg(long)]
         verify: bool,
     },

@@ -46,7 +46,7 @@ pub struct InstallArgs {
 
 #[derive(Debug, Args)]
 pub struct ChartArgs {
-    /// Image of this release, as the nodes can pull it [default: the published image; an upgrade to the same version keeps the present one]
+    /// Image of this release, as the nodes can pull it. Push it to your registry, and name it here [default: clustermesh:VERSION, unless this CLI was built with a registry; an upgrade to the same version keeps the present one]
     #[arg(long, value_name = "IMAGE")]
     pub image: Option<String>,
     /// A value of the chart, as for Helm; may be repeated

@@ -90,7 +90,7 @@ Examples:
 
 An agent that does not come up is rolled back, and the rollout stops. If you interrupt the command, only the present batch goes on.")]
     Upgrade(UpgradeArgs),
-    /// Cut a machine off for good: its records go, and it cannot come back under its name
+    /// Cut a machine off: its records go, and it can join again only with a new key and token
     #[command(after_help = "\
 Examples:
   clustermesh vm revoke db-1")]
@@ -136,7 +136,7 @@ pub struct CreateArgs {
     /// Number of machines that may join by it; with --group, on each day, and 10000 by default
     #[arg(long, value_name = "NUMBER", default_value_t = 1, default_value_if("group", ArgPredicate::IsPresent, "10000"), value_parser = clap::value_parser!(u32).range(1..))]
     pub uses: u32,
-    /// Time until it expires: a number with s, m or h
+    /// Time until it expires: a number with s, m, h or d
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_life)]
     pub expires: Duration,
     /// Revoke its machines, or remove a group's, once they have been gone for so long: a number with s, m, h or d [default: never; with --group, 1h]
