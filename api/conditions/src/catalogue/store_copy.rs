@@ -15,5 +15,5 @@ kinds! {
 
     /// VMs know the servers only by addresses of nodes, and new servers could not call them. They would not return if all nodes were replaced at once.
     VM_NO_STABLE_ADDRESS = "vm-no-stable-address", Warning, check "agents", grace 30,
-    remedy "run `clustermesh upgrade --set machines.host=NAME`, with a DNS name or load balancer that follows the servers";
+    remedy "if other VMs join through the entry point, keep `machines.host` empty: run `clustermesh-vm leave` on this VM, and join with a new token. Otherwise run `clustermesh upgrade --set machines.host=NAME`, with a DNS name or load balancer that follows the servers";
 }
