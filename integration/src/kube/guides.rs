@@ -87,6 +87,7 @@ fn shell(scene: &Scene, east: &KubeCluster, directory: &Path) -> Command {
         "KUBECONFIG",
         std::env::join_paths(kubeconfigs).unwrap_or_default(),
     )
+    .env("IMAGE", images::PRODUCT)
     .env("HOME", directory);
     bash
 }
