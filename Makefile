@@ -402,8 +402,7 @@ bench: setup ## Figures beside other products, as ratios (ROUNDS=60, ONLY=policy
 	@$(CARGO_TARGET_DIR)/release/clustermesh-bench $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 bench-figures: older-0.2.0 ## Measure all rows of docs/benchmarks.md; nothing else may run
-	@$(MAKE) bench-encryption bench bench-fabric
-	@$(MAKE) bench-proxy RELEASED="$$(integration/older/build.sh --optimised 0.1.2 clustermesh-proxy)/clustermesh-proxy"
+	@$(MAKE) bench-encryption bench bench-fabric bench-proxy
 	@$(MAKE) bench-store ONLY=put-64,put-64-p99,get-lin,watch-1000
 	@$(MAKE) bench-store ROUNDS=1 ONLY=gap-leader,gap-follower,mem-1m,restart-1m,history-put-64,history-object
 	@$(MAKE) bench-mesh SIZE=full SECONDS=60
