@@ -178,6 +178,7 @@ lint: setup-demo ## Format, clippy, docs, dependency rules; changes nothing
 	$(STEP) "documentation" env RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(WORKSPACE) --no-deps --quiet
 	@integration/wording.py --self-test && integration/wording.py
 	@integration/links.py --self-test && integration/links.py
+	$(STEP) "commands of the docs" $(CARGO) test --quiet --locked -p clustermesh-features -p clustermesh-cli --lib args::documented
 	@integration/imports.py --self-test && integration/imports.py
 	@ebpf/stack.py --self-test
 	@integration/figures.py --self-test

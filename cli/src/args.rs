@@ -390,4 +390,6 @@ Examples:
 }
 
 #[cfg(test)]
+mod documented;
+#[cfg(test)]
 mod tests;

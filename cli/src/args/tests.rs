@@ -40,12 +40,8 @@ fn every_example_is_a_command() {
     collect(&Cli::command(), &mut examples);
     assert!(examples.len() > 50, "{examples:?}");
     for example in &examples {
-        // The rest is for the shell.
-        let words = example.split_whitespace();
-        let words = words.take_while(|word| !["|", ">", "<", "&&"].contains(word));
-        if let Err(error) = parse(&words.collect::<Vec<_>>()) {
-            panic!("{example}: {error}");
-        }
+        let refusals = documented::refusals(&format!("    clustermesh {example}"));
+        assert!(refusals.iter().all(Option::is_none), "{refusals:?}");
     }
 }
 
