@@ -111,7 +111,7 @@ impl Asked {
         let target = format!("{}{}", url.path(), query.unwrap_or_default());
         let mut request = Request::builder().method(&*question.method).uri(target);
         for (name, value) in &question.headers {
-            request = request.header(name, value);
+            request = request.header(name, value.as_bytes());
         }
         if request
             .headers_ref()

@@ -133,7 +133,7 @@ impl Access {
             let realm = basic.realm.replace('\\', "\\\\").replace('"', "\\\"");
             Basic {
                 passwords: passwords_key(&basic.passwords, namespace),
-                challenge: format!("Basic realm=\"{realm}\"").parse().ok(),
+                challenge: crate::head::header_value(&format!("Basic realm=\"{realm}\"")),
             }
         });
         let (limits, external) = (spec.limits.as_ref(), spec.external.as_ref());

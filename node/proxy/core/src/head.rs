@@ -129,6 +129,12 @@ pub fn binds_connection(headers: &HeaderMap) -> bool {
         })
 }
 
+/// A header's value that may be UTF-8, as names in certificates and paths are. `HeaderValue` parses only ASCII.
+#[must_use]
+pub fn header_value(text: &str) -> Option<HeaderValue> {
+    HeaderValue::from_bytes(text.as_bytes()).ok()
+}
+
 /// Marks a message as one that switches to `protocol`.
 pub fn set_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));

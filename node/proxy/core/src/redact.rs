@@ -126,7 +126,7 @@ mod tests {
         let mut all = HeaderMap::new();
         all.insert("x-other", "secret".parse().unwrap());
         for (name, sent, _) in cases {
-            all.insert(name, sent.parse().unwrap());
+            all.insert(name, crate::head::header_value(sent).unwrap());
         }
         let names = cases.map(|(name, ..)| name.to_owned());
         let expected = cases.map(|(name, _, shown)| (name.to_owned(), shown.to_owned()));

@@ -227,7 +227,8 @@ impl Client {
             let text = "this connection has cancelled too many requests";
             return Some(refuse(StatusCode::TOO_MANY_REQUESTS, text));
         }
-        if request.version() == Version::HTTP_2 && head_bytes(request) > HEAD_BYTES_MAX as usize {
+        // hyper's buffer for HTTP/1 can outgrow its limit by one read.
+        if head_bytes(request) > HEAD_BYTES_MAX as usize {
             Fault::HeadTooLarge.count();
             let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
             return Some(refuse(status, "the request's head is too large"));

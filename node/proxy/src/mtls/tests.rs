@@ -45,7 +45,10 @@ impl Authority {
     }
 
     fn new() -> Self {
-        let issuer = CertifiedIssuer::self_signed(Self::params(), KeyPair::generate().unwrap());
+        let issuer = CertifiedIssuer::self_signed(
+            Self::params(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         let issuer = issuer.unwrap();
         Self {
             root: issuer.der().to_vec(),
@@ -55,7 +58,7 @@ impl Authority {
     }
 
     fn intermediate(&self) -> Self {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let issuer = CertifiedIssuer::signed_by(Self::params(), key, &self.issuer).unwrap();
         Self {
             root: self.root.clone(),
@@ -65,7 +68,10 @@ impl Authority {
     }
 
     fn issue_with(&self, id: &str, change: impl FnOnce(&mut CertificateParams)) -> Svid {
-        let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
+        let (key, mut params) = (
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            CertificateParams::default(),
+        );
         params.subject_alt_names = vec![SanType::URI(id.try_into().unwrap())];
         change(&mut params);
         let leaf = params.signed_by(&key, &self.issuer).unwrap();

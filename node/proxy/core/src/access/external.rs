@@ -12,6 +12,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
 
 use super::Denial;
+use crate::head::header_value;
 use crate::route::{Destination, Plan, Rule};
 use crate::{head, path};
 
@@ -167,7 +168,7 @@ impl External {
             let name: HeaderName = name.parse().ok()?;
             remove_with_aliases(asked, &name);
             if !value.is_empty() {
-                asked.insert(name, original.expand(value)?.parse().ok()?);
+                asked.insert(name, header_value(&original.expand(value)?)?);
             }
         }
         Some(request)
@@ -204,7 +205,7 @@ impl External {
                 return Err(Denial::Unauthorized(all(WWW_AUTHENTICATE)));
             }
             (StatusCode::UNAUTHORIZED, Some(url)) => {
-                let location = original.expand(url).and_then(|url| url.parse().ok());
+                let location = original.expand(url).and_then(|url| header_value(&url));
                 return Err(Denial::SignIn {
                     location: location.ok_or(Denial::Failed)?,
                     cookies: all(SET_COOKIE),

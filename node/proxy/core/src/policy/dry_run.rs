@@ -86,7 +86,7 @@ impl HttpSample {
             request = request.header(HOST, &self.host);
         }
         for (name, value) in self.headers.iter().flatten() {
-            request = request.header(name, value);
+            request = request.header(name, value.as_bytes());
         }
         let mut request = request.body(()).map_err(|error| error.to_string())?;
         head::canonicalise(&mut request)

@@ -12,6 +12,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use super::Destination;
 use super::cors::Cors;
 use crate::access::Original;
+use crate::head::header_value;
 use crate::path::{has_dots, is_plain, readings};
 use crate::random::Random;
 
@@ -33,8 +34,8 @@ impl Changes {
         let removed = changes.remove.iter().chain(changes.set.keys());
         let removed = removed.filter_map(|name| Some((name.parse().ok()?, None)));
         let added = changes.set.iter().chain(&changes.add);
-        let added =
-            added.filter_map(|(name, value)| Some((name.parse().ok()?, Some(value.parse().ok()?))));
+        let added = added
+            .filter_map(|(name, value)| Some((name.parse().ok()?, Some(header_value(value)?))));
         Self(self.0.iter().cloned().chain(removed).chain(added).collect())
     }
 
@@ -45,8 +46,7 @@ impl Changes {
                 headers.remove(name);
                 continue;
             };
-            let expanded = variables
-                .and_then(|of| of.expand(value.to_str().ok()?)?.parse::<HeaderValue>().ok());
+            let expanded = variables.and_then(|of| header_value(&of.expand(value.to_str().ok()?)?));
             headers.append(name, expanded.unwrap_or_else(|| value.clone()));
         }
     }
@@ -174,4 +174,17 @@ fn expand(template: &str, groups: &[&[u8]]) -> Option<String> {
     let path = expanded.split('?').next().unwrap_or_default();
     let stays = is_plain(path) || readings(path)?.iter().all(|of| !has_dots(of));
     (stays && !has_dots(path)).then_some(expanded)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_that_is_not_ascii_is_set() {
+        let changes = serde_json::from_str(r#"{"set": {"x-site": "Zürich"}}"#).unwrap();
+        let mut headers = HeaderMap::new();
+        Changes::default().then(&changes).apply(&mut headers, None);
+        assert_eq!(headers["x-site"].as_bytes(), "Zürich".as_bytes());
+    }
 }

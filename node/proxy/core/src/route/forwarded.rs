@@ -85,7 +85,7 @@ impl Source {
             self.port = last(PORT)
                 .and_then(|port| port.parse().ok())
                 .unwrap_or(self.port);
-            self.host = last(FORWARDED_HOST).and_then(|host| host.parse().ok());
+            self.host = last(FORWARDED_HOST).and_then(crate::head::header_value);
         }
         self
     }

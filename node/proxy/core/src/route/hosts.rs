@@ -11,6 +11,7 @@ use http::header::LOCATION;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
 use super::{Decision, Destination};
+use crate::head::header_value;
 
 /// The outcome of asking a client for its certificate. Its requests have this, in an `Arc`, among their extensions.
 #[derive(Debug)]
@@ -104,7 +105,7 @@ impl HostTls {
             let redirect = |page: &String| {
                 Response::builder()
                     .status(StatusCode::FOUND)
-                    .header(LOCATION, page)
+                    .header(LOCATION, page.as_bytes())
                     .body("")
                     .ok()
             };
@@ -144,8 +145,8 @@ impl HostTls {
             HeaderValue::from_static(client.map_or("NONE", |_| "SUCCESS")),
         );
         if let Some(client) = client {
-            headers.insert("ssl-client-subject-dn", client.subject.parse().ok()?);
-            headers.insert("ssl-client-issuer-dn", client.issuer.parse().ok()?);
+            headers.insert("ssl-client-subject-dn", header_value(&client.subject)?);
+            headers.insert("ssl-client-issuer-dn", header_value(&client.issuer)?);
             if auth.forward_certificate {
                 headers.insert("ssl-client-cert", client.escaped_pem().parse().ok()?);
             }

@@ -410,7 +410,7 @@ fn redirect(to: &RouteRedirect, found: &Found<'_>, uri: &Uri) -> Option<Response
         .status(to.status.unwrap_or(StatusCode::FOUND.as_u16()))
         .header(
             LOCATION,
-            format!("{}://{host}{port}{target}", protocol.scheme()),
+            format!("{}://{host}{port}{target}", protocol.scheme()).into_bytes(),
         )
         .body("")
         .ok()

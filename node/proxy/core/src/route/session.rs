@@ -8,6 +8,7 @@ use http::header::SET_COOKIE;
 use http::{HeaderMap, HeaderName};
 
 use super::conditions::cookies;
+use crate::head::header_value;
 
 /// Limit of the tokens that are looked up for one request. Rules with one cookie name and different paths cause several.
 const TOKENS_MAX: usize = 4;
@@ -66,6 +67,6 @@ pub(super) fn begin(
     {
         cookie.push_str("; Secure");
     }
-    headers.append(SET_COOKIE, cookie.parse().ok()?);
+    headers.append(SET_COOKIE, header_value(&cookie)?);
     Some(())
 }

@@ -50,7 +50,7 @@ fn request(line: &str) -> Request<()> {
         .uri(target)
         .header("host", host);
     for (name, value) in words.filter_map(|word| word.split_once('=')) {
-        request = request.header(name, value);
+        request = request.header(name, value.as_bytes());
     }
     request.body(()).unwrap()
 }

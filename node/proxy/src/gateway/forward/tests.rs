@@ -412,7 +412,11 @@ fn authority(name: &str) -> CertifiedIssuer<'static, KeyPair> {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+    CertifiedIssuer::self_signed(
+        params,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    )
+    .unwrap()
 }
 
 fn issue(by: &CertifiedIssuer<'static, KeyPair>) -> Arc<CertifiedKey> {
@@ -420,7 +424,7 @@ fn issue(by: &CertifiedIssuer<'static, KeyPair>) -> Arc<CertifiedKey> {
     params
         .subject_alt_names
         .push(SanType::URI("spiffe://a/web".try_into().unwrap()));
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let chain = params.signed_by(&key, by).unwrap().pem();
     Arc::new(certified_key(&chain, &key.serialize_pem()).unwrap())
 }
