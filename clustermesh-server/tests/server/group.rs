@@ -112,7 +112,7 @@ impl Group {
                 std::fs::copy(&tls.ca, &ca).unwrap();
                 tls.ca = ca;
                 let text = format!(
-                    "data_dir = \"data{index}\"\nlisten_client = \"127.0.0.1:{port}\"\nlisten_admin = \"127.0.0.1:0\"\n\
+                    "data_dir = \"data{index}\"\nlisten_client = \"127.0.0.1:{port}\"\nlisten_admin = \"127.0.0.1:0\"\nonly_listed_peers = false\n\
                      [replica]\nname = \"r{index}\"\nlisten_peer = \"127.0.0.1:{peer}\"\ninitial_cluster = [{}]\n\
                      [cluster]\nname = \"c1\"\nid = 1\npod_cidr_v4 = \"10.1.0.0/16\"\n[tls]\nca = {:?}\ncert = {:?}\nkey = {:?}\n{sections}",
                     list.join(", "),

@@ -43,7 +43,7 @@ impl Pki {
         let dir = tempfile::tempdir().unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         std::fs::write(
             dir.path().join("ca.crt"),
             params.self_signed(&key).unwrap().pem(),
@@ -93,7 +93,7 @@ impl Pki {
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
         adjust(&mut params);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let cert = params.signed_by(&key, &self.issuer).unwrap();
         std::fs::write(&paths.cert, cert.pem()).unwrap();
         std::fs::write(&paths.key, key.serialize_pem()).unwrap();
@@ -192,8 +192,14 @@ impl Cluster {
                 paths.ca, paths.cert, paths.key
             )
         };
+        // Most tests connect two clusters in one direction only.
+        let readers = if extra.contains("only_listed_peers") {
+            ""
+        } else {
+            "only_listed_peers = false\n"
+        };
         let mut text = format!(
-            "data_dir = \"data\"\nlisten_client = \"127.0.0.1:{port}\"\nlisten_admin = \"127.0.0.1:0\"\ndrain_seconds = 5\n{extra}\n\
+            "data_dir = \"data\"\nlisten_client = \"127.0.0.1:{port}\"\nlisten_admin = \"127.0.0.1:0\"\ndrain_seconds = 5\n{readers}{extra}\n\
              [cluster]\nname = \"{name}\"\nid = {id}\nsettle_seconds = {settle_seconds}\npod_cidr_v4 = \"10.{pods}.0.0/16\"\npod_cidr_v6 = \"fd00:{id}::/48\"\n\
              agent_port = {agent_port}\nservice_cidr_v4 = \"10.10{id}.0.0/16\"\n[tls]\n{}",
             paths(&server)

@@ -200,7 +200,7 @@ async fn a_peer_announces_only_its_agreed_ranges() {
 async fn a_cluster_that_is_no_peer_any_more_reads_nothing() {
     let pki = Pki::new();
     let b = Cluster::start(&pki, 2, &[]).await;
-    let mut a = Cluster::start(&pki, 1, &[&b]).await;
+    let mut a = Cluster::start_with(&pki, 1, &[&b], "# only_listed_peers has its default.").await;
     let read = async |a: &Cluster, cluster: &str| {
         let client = a.client(pki.issue("peer", cluster, "remote"));
         let records = client.list_prefix("cilium/state/").collect(1_000).await;

@@ -206,7 +206,7 @@ impl Site {
     ) -> Result<()> {
         let own = self.server_tls(CLUSTER);
         let config = format!(
-            "data_dir = {data:?}\nlisten_client = \"{address}:2379\"\nlisten_admin = \"{address}:9962\"\n\n\
+            "data_dir = {data:?}\nlisten_client = \"{address}:2379\"\nlisten_admin = \"{address}:9962\"\nonly_listed_peers = false\n\n\
              [cluster]\nname = {CLUSTER:?}\nid = {OWN_ID}\nsettle_seconds = 0\n\
              {ranges}\nservice_cidr_v4 = \"198.18.0.0/16\"\n\n\
              [tls]\nca = {ca:?}\ncert = {cert:?}\nkey = {key:?}\n{replica}{peers}",

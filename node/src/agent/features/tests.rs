@@ -62,7 +62,7 @@ fn mistakes_are_named() {
             "encryption.port",
         ),
         (
-            "encryption = { strict = true }\nnode = \"w1\"",
+            "encryption = { mode = \"off\", strict = true }\nnode = \"w1\"",
             "encryption.mode",
         ),
         (
@@ -74,7 +74,7 @@ fn mistakes_are_named() {
             "encryption.strict_cidrs",
         ),
         (
-            "encryption = { clusters = { west = \"off\" }, nodes = true }\nnode = \"w1\"",
+            "encryption = { mode = \"off\", clusters = { west = \"off\" }, nodes = true }\nnode = \"w1\"",
             "encryption.clusters",
         ),
         (
