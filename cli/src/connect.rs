@@ -270,7 +270,7 @@ mod tests {
             ] {
                 params.distinguished_name.push(kind, value);
             }
-            let key = rcgen::KeyPair::generate().unwrap();
+            let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             std::fs::write(&cert, params.self_signed(&key).unwrap().pem()).unwrap();
             holder(&cert)
         };

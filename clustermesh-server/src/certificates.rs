@@ -122,7 +122,7 @@ mod tests {
         ] {
             params.distinguished_name.push(kind, value);
         }
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = params.self_signed(&key).unwrap().pem();
         for (name, text) in [
             ("ca.crt", &certificate),
@@ -181,7 +181,7 @@ mod tests {
         for (year, is_good) in [(2020, false), (4000, true)] {
             let mut params = CertificateParams::new(vec!["s1".to_owned()]).unwrap();
             params.not_after = rcgen::date_time_ymd(year, 1, 1);
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let certificate = params.self_signed(&key).unwrap().pem();
             std::fs::write(folder.path().join("s1.crt"), certificate).unwrap();
             assert_eq!(check_valid_now(&config).is_ok(), is_good, "{year}");

@@ -17,7 +17,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         params.subject_alt_names = vec![SanType::URI(id)];
         Some(
             params
-                .self_signed(&KeyPair::generate().ok()?)
+                .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).ok()?)
                 .ok()?
                 .der()
                 .to_vec(),

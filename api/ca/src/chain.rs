@@ -172,7 +172,7 @@ impl WorkloadAuthority {
 
     /// rcgen writes the issuer's name anew, and keeps only one attribute of each type.
     fn check_name(&self, signing: &X509Certificate<'_>) -> Result<(), ChainError> {
-        let key = KeyPair::generate().map_err(CaError::Sign)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(CaError::Sign)?;
         let id = trust_domain_id(&self.cluster);
         let trial = self.certify(&key, &id, &[], SystemTime::UNIX_EPOCH + DAY, DAY)?;
         let is_same = parse_x509_certificate(&trial)
@@ -228,7 +228,10 @@ mod tests {
     }
 
     fn ca(name: &str, parent: Option<&Ca>, adjust: fn(&mut CertificateParams)) -> Ca {
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        let (mut params, key) = (
+            CertificateParams::default(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -268,7 +271,7 @@ mod tests {
             loaded.valid.end,
             SystemTime::from(rcgen::date_time_ymd(2100, 1, 1))
         );
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let chain = loaded
             .certify(&key, "spiffe://c1/web", &[], loaded.valid.start, DAY)
             .unwrap();

@@ -56,7 +56,9 @@ impl JwtSigner {
     /// # Errors
     /// The system gives no randomness.
     pub fn create() -> Result<String, CaError> {
-        Ok(KeyPair::generate().map_err(CaError::Sign)?.serialize_pem())
+        Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .map_err(CaError::Sign)?
+            .serialize_pem())
     }
 
     /// Reads all keys of a PEM file.

@@ -85,7 +85,7 @@ impl Pair {
     pub fn self_signed(host: &str) -> Result<Self, CaError> {
         let params = CertificateParams::new([host.to_owned()])
             .map_err(|error| CaError::Hosts(host.to_owned(), error))?;
-        let key = KeyPair::generate().map_err(CaError::Sign)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(CaError::Sign)?;
         Ok(Self {
             certificate: params.self_signed(&key).map_err(CaError::Sign)?.pem(),
             key: key.serialize_pem(),
@@ -147,7 +147,7 @@ impl Authority {
             .push(DnType::CommonName, common_name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate().map_err(CaError::Sign)?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(CaError::Sign)?;
         Ok(Pair {
             certificate: params.self_signed(&key).map_err(CaError::Sign)?.pem(),
             key: key.serialize_pem(),
@@ -167,7 +167,7 @@ impl Authority {
     ) -> Result<Pair, CaError> {
         let known = known_key.and_then(|pem| KeyPair::from_pem(pem).ok());
         let key = known
-            .map_or_else(KeyPair::generate, Ok)
+            .map_or_else(|| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256), Ok)
             .map_err(CaError::Sign)?;
         Ok(Pair {
             certificate: self.chain(self.certify(&key, subject, now, life)?.pem()),

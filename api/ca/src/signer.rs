@@ -266,7 +266,7 @@ mod tests {
     fn a_ca_without_the_usage_for_lists_still_revokes() {
         let (mut params, key) = (
             CertificateParams::default(),
-            rcgen::KeyPair::generate().unwrap(),
+            rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
         );
         params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
         let pair = Pair {

@@ -41,7 +41,7 @@ fn a_request_gets_what_its_profile_says_whatever_it_asks_for() {
         .distinguished_name
         .push(DnType::OrganizationName, "clustermesh:operator");
     asked.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let request = Request::from_der(asked.serialize_request(&key).unwrap().der()).unwrap();
     let authority = authority();
     for (profile, name, role, common_name, serves) in [

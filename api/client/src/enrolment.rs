@@ -166,7 +166,7 @@ pub async fn reach(asking: &Enrolling) -> Result<(), EnrolError> {
 /// # Errors
 /// The system gives no randomness.
 pub fn new_key() -> Result<String, EnrolError> {
-    Ok(KeyPair::generate()?.serialize_pem())
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem())
 }
 
 /// Asks once for a certificate for `key`, over a stream that leads to the server called `name`. Writes no file. The caller
@@ -507,7 +507,7 @@ fn own_key(path: &Path) -> Result<KeyPair, EnrolError> {
             });
         }
     }
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     write(path, key.serialize_pem().as_bytes(), KEY_MODE)?;
     Ok(key)
 }
@@ -558,7 +558,7 @@ mod tests {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         params.not_before = at(1_000_000).into();
         params.not_after = at(1_003_000).into();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         fs::write(&path, params.self_signed(&key).unwrap().pem()).unwrap();
         let due = |now, spread_percent| {
             let (due, left) = time_to_renewal(&path, at(now), spread_percent).unwrap();

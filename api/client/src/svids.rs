@@ -21,7 +21,7 @@ impl SvidKey {
     /// # Errors
     /// The system gives no randomness.
     pub fn generate() -> Result<Self, rcgen::Error> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         Ok(Self {
             signing_request: signing_request(&key)?,
             key: key.serialize_der(),

@@ -205,7 +205,7 @@ async fn closed_port() -> String {
 fn authority(dir: &Path) -> Issuer<'static, KeyPair> {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     std::fs::write(dir.join("ca.crt"), params.self_signed(&key).unwrap().pem()).unwrap();
     Issuer::new(params, key)
 }
@@ -213,7 +213,7 @@ fn authority(dir: &Path) -> Issuer<'static, KeyPair> {
 fn issue(dir: &Path, issuer: &Issuer<'static, KeyPair>, name: &str) -> TlsPaths {
     let mut params = CertificateParams::new(vec!["server.example".to_owned()]).unwrap();
     params.distinguished_name.push(DnType::CommonName, name);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let certificate = params.signed_by(&key, issuer).unwrap();
     let paths = TlsPaths {
         ca: dir.join("ca.crt"),

@@ -201,7 +201,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let [ca, cert, key] = ["ca", "cert", "key"].map(|name| folder.path().join(name));
         let paths = TlsPaths { ca, cert, key };
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        let (mut params, key) = (
+            CertificateParams::default(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         std::fs::write(&paths.ca, params.self_signed(&key).unwrap().pem()).unwrap();
         let issuer = Issuer::new(params, key);
@@ -214,7 +217,7 @@ mod tests {
             let subject = &mut params.distinguished_name;
             subject.push(DnType::OrganizationName, role.as_str());
             subject.push(DnType::OrganizationalUnitName, cluster);
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             std::fs::write(&paths.cert, params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
             std::fs::write(&paths.key, key.serialize_pem()).unwrap();
             let server = ServerTls::load(paths.clone()).unwrap();

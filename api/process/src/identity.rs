@@ -183,7 +183,7 @@ mod tests {
         for (kind, value) in attributes {
             params.distinguished_name.push(kind.clone(), *value);
         }
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         params.self_signed(&key).unwrap().der().clone()
     }
 

@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn a_certificate_is_one_line_with_names_end_and_authority() {
         let names = ["s1.example", "127.0.0.1", "fd00::1"].map(str::to_owned);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let made = CertificateParams::new(names).unwrap().self_signed(&key);
         let read = Certificate::read(made.unwrap().der()).unwrap();
         assert_eq!(read.names, ["s1.example", "127.0.0.1", "fd00::1"]);

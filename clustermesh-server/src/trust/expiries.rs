@@ -91,7 +91,7 @@ mod tests {
             let mut params = rcgen::CertificateParams::default();
             params.not_after = rcgen::date_time_ymd(2030, month, 9);
             let chain = params
-                .self_signed(&rcgen::KeyPair::generate().unwrap())
+                .self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
                 .unwrap()
                 .pem();
             let manifest = serde_json::json!({"apiVersion": "clustermesh.io/v1", "kind": "ProxyCertificate",

@@ -183,7 +183,7 @@ fn self_signed(pki: &Pki, organisation: &str) -> TlsPaths {
         DnType::OrganizationName,
         format!("clustermesh:{organisation}"),
     );
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let cert = params.self_signed(&key).unwrap();
     let path = |name: &str| pki.dir.path().join(name);
     let paths = TlsPaths {

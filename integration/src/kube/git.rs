@@ -20,7 +20,10 @@ const COREFILE: &str = ".:53 {\n}\n";
 /// # Errors
 /// The system gives no randomness.
 pub fn shared_ca() -> Result<(String, String)> {
-    let (mut params, key) = (CertificateParams::default(), KeyPair::generate()?);
+    let (mut params, key) = (
+        CertificateParams::default(),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+    );
     params.distinguished_name.push(DnType::CommonName, "mesh");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))

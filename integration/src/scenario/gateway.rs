@@ -38,7 +38,7 @@ impl Certificate {
     /// When there are no random numbers.
     pub fn new(name: &'static str) -> Result<Self> {
         let (key, mut params) = (
-            KeyPair::generate()?,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
             CertificateParams::new([HOST.to_owned()])?,
         );
         params.distinguished_name.push(DnType::CommonName, name);

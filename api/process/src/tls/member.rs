@@ -102,7 +102,10 @@ mod tests {
     use super::*;
 
     fn authority() -> (Arc<ServerVerifier>, Issuer<'static, KeyPair>) {
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        let (mut params, key) = (
+            CertificateParams::default(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let (mut roots, ca) = (RootCertStore::empty(), params.self_signed(&key).unwrap());
         roots.add(ca.der().clone()).unwrap();
@@ -125,7 +128,10 @@ mod tests {
             let subject = &mut params.distinguished_name;
             subject.push(DnType::OrganizationName, role.as_str());
             subject.push(DnType::OrganizationalUnitName, cluster);
-            let leaf = params.signed_by(&KeyPair::generate().unwrap(), issuer);
+            let leaf = params.signed_by(
+                &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+                issuer,
+            );
             let (leaf, now) = (leaf.unwrap(), UnixTime::now());
             let dialled = ServerName::try_from(dialled).unwrap();
             let verified = verifier.verify_server_cert(leaf.der(), &[], &dialled, &[], now);

@@ -66,7 +66,7 @@ mod tests {
             (&["127.0.0.1", "2001:db8::1"], Some("[2001:db8::1]")),
         ] {
             let names: Vec<String> = names.iter().map(ToString::to_string).collect();
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let made = CertificateParams::new(names).unwrap().self_signed(&key);
             std::fs::write(&path, made.unwrap().pem()).unwrap();
             assert_eq!(public_name(&paths).unwrap().as_deref(), expected);

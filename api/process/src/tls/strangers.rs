@@ -246,9 +246,9 @@ mod tests {
     fn issue(folder: &Path, name: &str) -> (TlsPaths, [u8; 32]) {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        let ca_key = KeyPair::generate().unwrap();
+        let ca_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let ca = params.self_signed(&ca_key).unwrap();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let leaf = CertificateParams::new(vec!["server.test".to_owned()])
             .unwrap()
             .signed_by(&key, &Issuer::from_params(&params, &ca_key))

@@ -15,7 +15,7 @@ struct Authority {
 fn authority() -> Authority {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let pem = params.self_signed(&key).unwrap().pem();
     Authority {
         issuer: Issuer::new(params, key),
@@ -24,7 +24,7 @@ fn authority() -> Authority {
 }
 
 fn write(dir: &Path, authority: &Authority) -> TlsPaths {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     let cert = params.signed_by(&key, &authority.issuer).unwrap();
     let paths = TlsPaths {
@@ -196,7 +196,7 @@ async fn an_expired_certificate_does_not_replace_one_that_works() {
     let paths = write(dir.path(), &authority);
     let tls = loaded(&paths);
     let first = tls.current(Duration::ZERO);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     let cert = params.signed_by(&key, &authority.issuer).unwrap();
@@ -283,7 +283,7 @@ fn the_end_of_a_certificate_is_known_before_it_comes() {
     let dir = tempfile::tempdir().unwrap();
     let paths = write(dir.path(), &authority());
     assert!(check_valid_now(&paths).is_ok());
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     std::fs::write(&paths.cert, params.self_signed(&key).unwrap().pem()).unwrap();
@@ -307,7 +307,10 @@ fn the_end_of_a_certificate_is_known_before_it_comes() {
 #[test]
 fn a_ca_that_expires_before_the_certificate_decides_the_expiry() {
     let now = SystemTime::now();
-    let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
+    let (key, mut params) = (
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        CertificateParams::default(),
+    );
     params.not_after = (now + Duration::from_hours(48)).into();
     let ending = Authority {
         pem: params.self_signed(&key).unwrap().pem(),

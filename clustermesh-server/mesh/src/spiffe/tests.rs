@@ -91,7 +91,7 @@ fn root(uri: Option<&str>, is_ca: IsCa) -> Vec<u8> {
         .subject_alt_names
         .extend(uri.map(|uri| SanType::URI(uri.try_into().unwrap())));
     params
-        .self_signed(&KeyPair::generate().unwrap())
+        .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
         .unwrap()
         .der()
         .to_vec()
@@ -123,7 +123,7 @@ fn a_bad_bundle_is_left_out_of_the_copy_and_the_peer_stays() {
 }
 
 fn jwt_key() -> JwtKey {
-    let pair = KeyPair::generate().unwrap();
+    let pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let (x, y) = pair.der_bytes()[1..].split_at(32);
     let [x, y] = [x, y].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
     let key = json!({"kid": "k", "kty": "EC", "alg": "ES256", "crv": "P-256", "x": x, "y": y});

@@ -123,7 +123,7 @@ async fn values_connect_two_clusters_and_remove_only_their_own_peers() {
         .await;
     // As cert-manager makes it: with a DNS name, and without one of our subjects.
     let issuer = Issuer::from_ca_cert_pem(&ca, KeyPair::from_pem(&ca_key).unwrap()).unwrap();
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let of_b = CertificateParams::new(["b.peer.clustermesh.internal".to_owned()]).unwrap();
     let (of_b, key) = (
         of_b.signed_by(&key, &issuer).unwrap().pem(),

@@ -49,7 +49,7 @@ fn secret(has_own_key: bool) -> Secret {
     let key = if has_own_key {
         made.signing_key
     } else {
-        rcgen::KeyPair::generate().unwrap()
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
     };
     let data = [
         ("tls.crt", made.cert.pem()),
