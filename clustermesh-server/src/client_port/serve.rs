@@ -458,6 +458,10 @@ async fn serve_http<S>(
         }
     };
     if let Err(error) = outcome {
+        // hyper treats every connection as HTTP/1 at first, so its timeout for a request's head can precede ours.
+        if !progress.has_begun() && error.downcast_ref().is_some_and(hyper::Error::is_timeout) {
+            shared.metrics.handshakes_failed.inc();
+        }
         debug!(%remote, %error, "connection ended");
     }
 }

@@ -1,5 +1,5 @@
-//! Watches whether a client's data comes forward, because the HTTP library does not. It has no timeout before a client
-//! begins with HTTP. Later, a client that sends a frame byte by byte looks busy to it.
+//! Watches whether a client's data comes forward, because the HTTP library does not. It has no separate timeout for the
+//! start of HTTP, and a client that sends a frame byte by byte looks busy to it.
 
 use std::io;
 use std::pin::Pin;
@@ -50,11 +50,15 @@ pub(super) enum Stuck {
 }
 
 impl Progress {
+    pub(super) fn has_begun(&self) -> bool {
+        self.0.begun.load(Ordering::Relaxed)
+    }
+
     /// Resolves when HTTP has not begun within `begin`, or a frame has not come forward for `step`, twice that at most.
     pub(super) async fn stuck(&self, begin: Duration, step: Duration) -> Stuck {
         let Self(shared) = self;
         tokio::time::sleep(begin).await;
-        if !shared.begun.load(Ordering::Relaxed) {
+        if !self.has_begun() {
             return Stuck::NoHttp;
         }
         let look = || {

@@ -175,7 +175,7 @@ pub(crate) async fn serve_cased<I, F>(
         .max_header_list_size(2 * HEAD_BYTES_MAX);
     let io = TokioIo::new(Tap::new(io, Arc::clone(&client.findings)));
     let mut connection = pin!(builder.serve_connection_with_upgrades(io, service));
-    // hyper's own timeout begins only when it knows the HTTP version.
+    // hyper's own timeout does not cover an HTTP/2 client that sends its preface and no request.
     let silent = async {
         sleep(HEAD_WITHIN).await;
         if client.asked.load(Ordering::Relaxed) > 0 {
