@@ -391,5 +391,5 @@ async fn replicas_join_from_a_file_once_and_all_show_why_they_cannot() {
         ..terms("c1")
     };
     std::fs::write(&file, hub.token(request).await).unwrap();
-    until_member(&follower, "c1", |own| !own.removed && own.incarnation == 2).await;
+    until_member(&follower, "c1", |own| !own.removed && own.incarnation == 3).await;
 }
