@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use futures_util::{Stream, TryStreamExt as _};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use rtnetlink::Error;
+use rtnetlink::proto::NetlinkProtoError;
+use tracing::debug;
 
 use super::NetlinkError;
 
@@ -22,7 +24,8 @@ where
 {
     let mut pauses = 0;
     loop {
-        let error = match request().try_collect().await {
+        let readable = request().filter(|entry| std::future::ready(!is_unreadable(what, entry)));
+        let error = match readable.try_collect().await {
             Ok(messages) => return Ok(messages),
             Err(error) => NetlinkError::new(format!("list {what}"), error),
         };
@@ -34,12 +37,41 @@ where
     }
 }
 
+/// The library cannot parse every entry, such as an interface whose alias is not UTF-8. Another program's entry must not hide ours.
+fn is_unreadable<T>(what: &str, entry: &Result<T, Error>) -> bool {
+    let Err(Error::NetlinkProtoError(error @ NetlinkProtoError::MalformedMessage { .. })) = entry
+    else {
+        return false;
+    };
+    debug!(%error, "skipping an entry in the list of {what}");
+    true
+}
+
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsStr;
     use std::net::IpAddr;
+    use std::os::unix::ffi::OsStrExt as _;
+    use std::process::Command;
 
     use crate::test_support::{ENDS, in_own_namespace};
-    use crate::{add_address, connect, create_veth, held_addresses, link_by_name};
+    use crate::{add_address, connect, create_veth, held_addresses, link_by_name, links};
+
+    #[test]
+    fn an_interface_with_an_alias_in_latin_1_hides_no_other() {
+        in_own_namespace(async {
+            let handle = connect().unwrap();
+            create_veth(&handle, ENDS).await.unwrap();
+            // The kernel lists this end first.
+            let mut ip = Command::new("ip");
+            ip.args(["link", "set", "end1", "alias"]);
+            let status = ip.arg(OsStr::from_bytes(b"B\xfcro")).status().unwrap();
+            assert!(status.success());
+            let other = link_by_name(&handle, "end0").await.unwrap().unwrap();
+            let listed = links(&handle).await.unwrap();
+            assert!(listed.iter().any(|link| link.index == other.index));
+        });
+    }
 
     #[test]
     fn a_list_that_changes_while_it_is_read_loses_no_entry() {
