@@ -3,7 +3,7 @@
 use core::ffi::c_void;
 
 use aya_ebpf::helpers::generated;
-use clustermesh_ebpf_runtime::fetch::{DESCRIPTOR, Form, STEPS_MAX};
+use clustermesh_ebpf_runtime::fetch::{DESCRIPTOR, Form};
 use clustermesh_ebpf_runtime::{Field, NAME_BYTES_MAX};
 
 use crate::arguments::{count_of, read_dentry, read_packet, read_sockaddr, read_vector};
@@ -56,8 +56,8 @@ pub extern "C" fn find_value(slot: u32, task: u64) -> u64 {
     } else {
         scratch.context
     };
-    for index in 0..STEPS_MAX {
-        if take_step(slot, index as u32, scratch.fetch.steps[index]) == 0 {
+    for (index, step) in scratch.fetch.steps.iter().enumerate() {
+        if take_step(slot, index as u32, *step) == 0 {
             break;
         }
     }

@@ -307,8 +307,8 @@ pub extern "C" fn act(slot: u32, selector: usize) -> u32 {
     let actor = thread >> (action.scope_shift & 63);
     let [plan, point] = scratch.header.table;
     let mut hash = mix(mix(mix(plan, point), selector as u64), actor);
-    for index in 0..FETCHES_MAX {
-        hash = mix_value(hash, scratch.hashes[index], action.distinct >> index);
+    for (index, value) in scratch.hashes.iter().enumerate() {
+        hash = mix_value(hash, *value, action.distinct >> index);
     }
     let (key, now_ns) = ([scratch.pod, hash], scratch.header.time_ns);
     // SAFETY: the value of a map.

@@ -1,7 +1,7 @@
 //! Reads the namespaces and capabilities of a task, and compares them with those at its exec.
 
+use clustermesh_ebpf_runtime::Field;
 pub use clustermesh_ebpf_runtime::NAMESPACES;
-use clustermesh_ebpf_runtime::{Field, PRIVILEGES};
 
 use crate::kernel::{current_task, half, masked, offset, word, word_at};
 use crate::maps::{HOST, HOST_NAMESPACES, PROCESSES, Scratch};
@@ -53,8 +53,8 @@ pub extern "C" fn note_privileges(slot: u32, task: u64) -> u32 {
     let Some(scratch) = Scratch::of(slot) else {
         return 0;
     };
-    for index in 0..PRIVILEGES {
-        scratch.process.privileges[index] = privilege(task, index as u32);
+    for (index, value) in scratch.process.privileges.iter_mut().enumerate() {
+        *value = privilege(task, index as u32);
     }
     1
 }
