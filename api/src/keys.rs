@@ -22,6 +22,8 @@ pub const CILIUM_PREFIX: &str = "cilium/";
 pub const STATE_PREFIX: &str = "cilium/state/";
 /// Prefix of the copies of other clusters.
 pub const CACHE_PREFIX: &str = "cilium/cache/";
+/// Prefix of the copies of other clusters' addresses.
+pub const COPIED_ADDRESSES_PREFIX: &str = "cilium/cache/ip/v1/";
 /// Prefix of cluster configurations.
 pub const CLUSTER_CONFIG_PREFIX: &str = "cilium/cluster-config/";
 /// Prefix of the canaries that end an initial list.

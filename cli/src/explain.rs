@@ -43,7 +43,12 @@ const MAX_WAYS_SHOWN: usize = 10;
 /// Prefixes of the records by which agents decide about connections.
 fn prefixes() -> impl Iterator<Item = &'static str> {
     let kinds = ManifestKind::ALL.iter().map(|kind| kind.descriptor());
-    let of_nodes = kinds.filter(|kind| kind.receivers == Receivers::AllNodes);
+    let of_nodes = kinds.filter(|kind| {
+        matches!(
+            kind.receivers,
+            Receivers::AllNodes | Receivers::RoutingNodes
+        )
+    });
     [CILIUM_PREFIX, LOCAL_SLICES_PREFIX]
         .into_iter()
         .chain(of_nodes.map(|kind| kind.prefix))

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use clustermesh_api::etcd::rpc::{Compare, RequestOp, TxnRequest, request_op};
-use clustermesh_api::keys::{ALLOC_PREFIX, CILIUM_PREFIX, OWN_PREFIX};
+use clustermesh_api::keys::{ALLOC_PREFIX, CILIUM_PREFIX, COPIED_ADDRESSES_PREFIX, OWN_PREFIX};
 use clustermesh_api::limits::MAX_TXN_OPS;
 use clustermesh_core::auth::Access;
 use clustermesh_mesh::enrolment::NodeCertificate;
@@ -279,6 +279,10 @@ impl Caller {
     #[must_use]
     pub fn with_machine_mark(mut self, is_machine: bool) -> Self {
         self.is_machine = is_machine;
+        if is_machine && self.node().is_some() {
+            // Its stream carries the records that concern it. It reads only the names of the remote pods in its flows.
+            self.readable = [Span::prefix(COPIED_ADDRESSES_PREFIX)].into();
+        }
         self
     }
 

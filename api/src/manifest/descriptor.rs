@@ -159,6 +159,8 @@ pub enum Receivers {
     GatewayNodes,
     /// All agents but those of machines that have joined by themselves. The prefix is as for [`Self::GatewayNodes`].
     ClusterNodes,
+    /// All agents but those of machines that no ProxyGateway names.
+    RoutingNodes,
 }
 
 /// The Kubernetes controller's source for the objects of a kind.

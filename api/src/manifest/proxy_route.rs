@@ -270,7 +270,7 @@ impl Definition for ProxyRouteManifest {
             kubernetes: InKubernetes::BuiltIn,
             ..ApiKind::BASE
         }],
-        receivers: Receivers::AllNodes,
+        receivers: Receivers::RoutingNodes,
         capabilities: &[Capability::SERVICE_ROUTES],
         listing: Some(Listing {
             summary: "Routes of those gateways, and between Services",

@@ -174,10 +174,6 @@ pub const EXCLUSIONS: &[Exclusion] = &[
         "A DNS server on another node takes the client's node for the sender. Admit `remote-node` in its ingress policy, if it has one",
     ),
     warned(
-        [Vm, ServiceRoutes],
-        "Routes apply only to pods, so its connections go to the Services' own backends. Use a gateway for those routes",
-    ),
-    warned(
         [Nat64, L7Rules],
         "Translated connections under such rules are dropped. Give both ends a common address family",
     ),

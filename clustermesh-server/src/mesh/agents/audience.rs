@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use clustermesh_api::keys::{CLUSTER_CONFIG_PREFIX, SECRETS_PREFIX, WORKLOADS_PREFIX};
+use clustermesh_api::keys::{
+    CLUSTER_CONFIG_PREFIX, COPIED_ADDRESSES_PREFIX, SECRETS_PREFIX, WORKLOADS_PREFIX,
+};
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode};
 use clustermesh_core::{EventKind, StoredEvent, Version};
@@ -10,8 +12,6 @@ use serde::Deserialize;
 
 use super::private_keys::{KeyAccess, named_nodes};
 
-/// Prefix of the copies of other clusters' addresses.
-pub(super) const COPIED_ADDRESSES_PREFIX: &str = "cilium/cache/ip/v1/";
 /// Prefix of the copies of other clusters' service records.
 const COPIED_SERVICES_PREFIX: &str = "cilium/cache/services/v1/";
 
@@ -27,6 +27,8 @@ pub(super) enum Audience {
     RemotePod(u32),
     /// Agents that may read this prefix.
     Secret(&'static str),
+    /// Agents that may serve routes. The filters of a route can hold credentials.
+    Routes,
 }
 
 #[derive(Deserialize)]
@@ -69,6 +71,8 @@ impl Audience {
             .find(|of| key.starts_with(of.as_bytes()))
         {
             Some(Self::Secret(prefix))
+        } else if key.starts_with(ManifestKind::ProxyRoute.prefix().as_bytes()) {
+            Some(Self::Routes)
         } else if below(key, COPIED_ADDRESSES_PREFIX).is_some() {
             let Address {
                 identity,

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::{
-    ALLOC_PREFIX, CILIUM_PREFIX, HEARTBEAT_KEY, OWN_PREFIX, READINESS_PREFIX, SECRETS_PREFIX,
-    SESSIONS_PREFIX,
+    ALLOC_PREFIX, CILIUM_PREFIX, COPIED_ADDRESSES_PREFIX, HEARTBEAT_KEY, OWN_PREFIX,
+    READINESS_PREFIX, SECRETS_PREFIX, SESSIONS_PREFIX,
 };
 use clustermesh_api::manifest::{ManifestKind, Receivers};
 use clustermesh_api::mutants::Fix;
@@ -15,7 +15,6 @@ use clustermesh_api::v1::AgentWatchRequest;
 use clustermesh_core::{KeyRange, State, Version};
 use clustermesh_mesh::prefix_end;
 
-use super::audience::COPIED_ADDRESSES_PREFIX;
 use super::node_view::have_slices_ended;
 
 /// Prefix of this cluster's service records, which only other clusters read. One of them names all backends of its

@@ -7,12 +7,13 @@ use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::CLUSTER_CONFIG_PREFIX;
 use clustermesh_api::limits::STREAM_MESSAGE_TARGET_BYTES;
 use clustermesh_api::v1::RemoteIdentities;
-use clustermesh_core::{Compacted, KeyRange, State};
+use clustermesh_core::{Compacted, State};
 use clustermesh_mesh::prefix_end;
 
 use super::audience::{Audience, Classified, Effect, below, has_slices};
 use super::catalog::Catalog;
 use super::message::{Changes, Marks};
+use super::private_keys::Grants;
 use super::records::Records;
 
 /// Limit of the addresses that one message adds and deletes for other identities. A larger difference needs a listing.
@@ -69,7 +70,7 @@ pub(super) struct Batch {
 pub(super) struct NodeView {
     /// `None` for an operator's tool, which gets the records of all nodes.
     node: Option<Box<str>>,
-    secrets: Option<KeyRange>,
+    grants: Grants,
     /// Clusters that publish endpoint slices. Agents read their backends from these. Their service records repeat all
     /// backends of a service whenever one changes.
     sliced: BTreeSet<Box<str>>,
@@ -84,7 +85,7 @@ impl NodeView {
     /// The selection for a caller that has the records up to `revision`.
     pub(super) fn new(
         node: Option<&str>,
-        secrets: Option<KeyRange>,
+        grants: Grants,
         remote_pods: RemotePods,
         state: &State,
         revision: i64,
@@ -95,7 +96,7 @@ impl NodeView {
             .filter(|kv| node.is_some() && kv.mod_revision <= revision && has_slices(&kv.value));
         Self {
             node: node.map(Into::into),
-            secrets,
+            grants,
             sliced: sliced
                 .filter_map(|kv| below(&kv.key, CLUSTER_CONFIG_PREFIX))
                 .map(Into::into)
@@ -122,10 +123,8 @@ impl NodeView {
             (Audience::Everyone | Audience::RemotePod(_), _) => true,
             (Audience::Node(name), _) => self.node.as_ref().is_none_or(|own| own == name),
             (Audience::WithoutSlices(cluster), _) => !self.sliced.contains(cluster),
-            (Audience::Secret(prefix), _) => self
-                .secrets
-                .as_ref()
-                .is_some_and(|of| of.contains(prefix.as_bytes())),
+            (Audience::Secret(prefix), _) => self.grants.has_secret(prefix.as_bytes()),
+            (Audience::Routes, _) => self.grants.has_routes,
         }
     }
 

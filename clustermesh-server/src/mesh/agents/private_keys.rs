@@ -1,9 +1,11 @@
-//! Decides which nodes get the private keys and password hashes of gateways. Pure over [`State`].
+//! Decides which nodes get the private keys and password hashes of gateways, and which get routes. Pure over [`State`].
 //!
 //! The keys lie outside the trees that nodes, peers and older servers read. Only the agent stream adds their range, for a
 //! node that an operator's ProxyGateway names. Nothing that a node says about itself counts.
 //!
 //! BGP passwords go to all nodes of the cluster, because a neighbor selects nodes by labels that they choose themselves.
+//!
+//! Routes can hold credentials, too. Every node may need them for its pods, but a VM only if a ProxyGateway names it.
 
 use clustermesh_api::etcd::mvcc::KeyValue;
 use clustermesh_api::etcd::rpc::RangeRequest;
@@ -16,11 +18,28 @@ use crate::auth::Caller;
 
 const GATEWAYS: &str = ManifestKind::ProxyGateway.prefix();
 
-/// Whether one stream has the keys. A change of that ends the stream.
+/// The records that one stream has besides those of all agents.
+#[derive(Debug, Default)]
+pub struct Grants {
+    pub(super) secrets: Option<KeyRange>,
+    pub(super) has_routes: bool,
+}
+
+impl Grants {
+    /// Whether the stream has this key of a private key or password.
+    #[must_use]
+    pub fn has_secret(&self, key: &[u8]) -> bool {
+        self.secrets.as_ref().is_some_and(|of| of.contains(key))
+    }
+}
+
+/// Whether a gateway names the node of one stream. A change of that ends the stream.
 #[derive(Debug)]
 pub struct KeyAccess {
-    /// `None` for callers that never get keys: machines that have joined by themselves, and operators' tools.
+    /// `None` for operators' tools.
     node: Option<String>,
+    /// It has joined by itself, and never gets keys.
+    is_machine: bool,
     is_granted: bool,
 }
 
@@ -28,27 +47,32 @@ impl KeyAccess {
     /// The access of `caller` now.
     #[must_use]
     pub fn new(caller: &Caller, state: &State) -> Self {
-        let certificate = caller.node_certificate().filter(|of| !of.is_machine);
+        let certificate = caller.node_certificate();
+        let is_machine = certificate.as_ref().is_some_and(|of| of.is_machine);
         let node = certificate.map(|of| of.node.to_owned());
         Self {
+            is_machine,
             is_granted: is_named(node.as_deref(), state),
             node,
         }
     }
 
-    /// The range that the stream has besides those of all agents.
+    /// The records that this access adds.
     #[must_use]
-    pub fn range(&self) -> Option<KeyRange> {
+    pub fn grants(&self) -> Grants {
         let prefix = if self.is_granted {
             SECRETS_PREFIX
         } else {
             ManifestKind::BgpPassword.prefix()
         };
         let range = || KeyRange::Between(prefix.into(), prefix_end(prefix.as_bytes()));
-        self.node.is_some().then(range)
+        Grants {
+            secrets: (self.node.is_some() && !self.is_machine).then(range),
+            has_routes: self.is_granted || !self.is_machine,
+        }
     }
 
-    /// Whether the agent has all keys up to `revision`. A newer gateway may be the first one to name it.
+    /// Whether the agent has all keys and routes up to `revision`. A newer gateway may be the first one to name it.
     #[must_use]
     pub fn can_resume(&self, state: &State, revision: i64) -> bool {
         !self.is_granted || gateways(state).iter().all(|kv| kv.mod_revision <= revision)
@@ -130,11 +154,30 @@ mod tests {
         ] {
             let access = KeyAccess::new(&caller, changes.state());
             for (key, expected) in [&key, &password].into_iter().zip(expected) {
-                let is_sent = access.range().is_some_and(|range| range.contains(key));
+                let is_sent = access.grants().has_secret(key);
                 assert_eq!(is_sent, expected, "{caller:?}");
                 assert!(!caller.may_read(key, &[]), "{caller:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_vm_has_routes_only_while_a_gateway_names_it() {
+        let mut changes = Changes::new();
+        changes.put(EDGE, ON_N1);
+        let route = ManifestKind::ProxyRoute.key("shop", "a").to_bytes();
+        for (name, is_machine, expected) in
+            [("n1", true, true), ("n2", true, false), ("n2", false, true)]
+        {
+            let caller = caller(Organisation::Node, name).with_machine_mark(is_machine);
+            let grants = KeyAccess::new(&caller, changes.state()).grants();
+            assert_eq!(grants.has_routes, expected, "{caller:?}");
+            assert_eq!(caller.may_read(&route, &[]), !is_machine, "{caller:?}");
+        }
+        let vm = caller(Organisation::Node, "n1").with_machine_mark(true);
+        let access = KeyAccess::new(&vm, changes.state());
+        changes.delete(EDGE);
+        assert!(!access.holds(changes.state()));
     }
 
     #[test]

@@ -288,7 +288,7 @@ fn resumed(
         && pods.fit(&records.catalog);
     resumes.then(|| {
         (
-            NodeView::new(caller.node(), keys.range(), pods, state, revision),
+            NodeView::new(caller.node(), keys.grants(), pods, state, revision),
             keys,
         )
     })
@@ -305,7 +305,7 @@ fn listed(
     let held = may_leave_out(state, request.remote_pods_max).then(|| wanted_identities(request));
     let pods = remote_pods(caller, request, held);
     (
-        NodeView::new(caller.node(), keys.range(), pods, state, records.revision),
+        NodeView::new(caller.node(), keys.grants(), pods, state, records.revision),
         keys,
     )
 }

@@ -110,7 +110,7 @@ pub fn promise(plan: Plan, cell: Cell) -> Promise {
             && !is_own_node
             && (sender.has(HttpOut) || server.has(HttpIn)),
         // service-routes.md, "Which routes apply"
-        is_rewritten: cell.way == Way::Route && sender.is_workload(),
+        is_rewritten: cell.way == Way::Route && sender.is_pod(),
         source: match egress_gateway {
             Some(place) => Some(NODE.at(place)),
             None => keeps_source(plan, cell, sender).then_some(sender),

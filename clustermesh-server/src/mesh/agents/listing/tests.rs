@@ -233,7 +233,7 @@ fn agents_get_only_the_manifests_that_they_use() {
             is_visible(*kind),
             matches!(
                 kind.descriptor().receivers,
-                Receivers::OwnNode | Receivers::AllNodes
+                Receivers::OwnNode | Receivers::AllNodes | Receivers::RoutingNodes
             ),
             "{kind:?}"
         );

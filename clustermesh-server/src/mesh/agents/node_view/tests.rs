@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use clustermesh_api::etcd::mvcc::event::EventType;
 use clustermesh_api::manifest::ManifestKind;
-use clustermesh_core::StoredEvent;
+use clustermesh_core::{KeyRange, StoredEvent};
 use proptest::prelude::*;
 
 use super::*;
@@ -18,7 +18,13 @@ const END: Option<EventType> = Some(EventType::Delete);
 type Held = BTreeMap<Bytes, Bytes>;
 
 fn view(remote_pods: RemotePods, revision: i64) -> NodeView {
-    NodeView::new(Some("n1"), None, remote_pods, &State::new(), revision)
+    NodeView::new(
+        Some("n1"),
+        Grants::default(),
+        remote_pods,
+        &State::new(),
+        revision,
+    )
 }
 
 fn classified(event: &StoredEvent) -> Classified {
@@ -32,6 +38,16 @@ fn take(view: &mut NodeView, event: &StoredEvent) -> Result<Batch, NeedsListing>
 fn told(view: &mut NodeView, event: &StoredEvent) -> Option<EventType> {
     let events = take(view, event).unwrap().changes.decoded().events;
     events.first().map(|of| of.r#type())
+}
+
+#[test]
+fn routes_reach_only_the_streams_that_are_granted_them() {
+    let mut changes = Store::new();
+    let route = changes.put("clustermesh.io/proxyroutes/v1/pay/api", "{}");
+    let mut view = view(RemotePods::UpTo(0), 0);
+    assert_eq!(told(&mut view, &route), None);
+    view.grants.has_routes = true;
+    assert_eq!(told(&mut view, &route), PUT);
 }
 
 fn on(node: &str) -> String {
@@ -74,7 +90,7 @@ fn a_node_hears_only_of_its_own_secrets_even_after_a_compaction() {
     let [password, key] =
         [ManifestKind::BgpPassword, ManifestKind::ProxyCertificate].map(|kind| kind.prefix());
     assert_eq!(told(&mut node, &store.put(password, "x")), None);
-    node.secrets = Some(KeyRange::Between(
+    node.grants.secrets = Some(KeyRange::Between(
         password.into(),
         prefix_end(password.as_bytes()),
     ));
