@@ -169,6 +169,6 @@ fn replica_name(id: u64) -> String {
     format!("{id:016x}")
 }
 
-fn now_seconds() -> i64 {
+pub(crate) fn now_seconds() -> i64 {
     clustermesh_raft::wall_clock() / 1_000
 }

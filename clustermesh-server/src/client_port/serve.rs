@@ -38,7 +38,7 @@ use self::call_metrics::{Call, CallMetrics};
 use self::progress::Stuck;
 use self::request_timeout::RequestTimeout;
 use self::write_timeout::WriteTimeout;
-use crate::auth::{Caller, SharedCa};
+use crate::auth::{Caller, Role, SharedCa};
 use crate::client_port::gateway::{self, Gateway};
 use crate::client_port::grpc::Services;
 use crate::client_port::pages::Pages;
@@ -53,6 +53,7 @@ use crate::mesh::reader::LiveReader;
 use crate::metrics::ServeMetrics;
 use crate::response_budget::hold_until_sent;
 use crate::store::Store;
+use crate::trust::now_seconds;
 use crate::trust::{REFRESH, Trust};
 
 /// Receive window of one stream.
@@ -551,12 +552,22 @@ async fn distrusted(shared: &Shared, caller: &Caller) {
     match caller.certificate() {
         _ if caller.is_lapsed() => tokio::time::sleep(LAPSED_CONNECTION_LIFE).await,
         Some(certificate) => {
-            shared
-                .trust
-                .distrusted(certificate, caller.ca_removals)
-                .await
+            // Members renew their certificates over the connections that they have, and relayed traffic depends on those.
+            let is_user = matches!(caller.role(), Role::Operator { .. } | Role::Reader);
+            tokio::select! {
+                () = shared.trust.distrusted(certificate, caller.ca_removals) => {}
+                () = expired(certificate), if is_user => {}
+            }
         }
         None => std::future::pending().await,
+    }
+}
+
+async fn expired(certificate: &Certificate) {
+    /// A timer misses a step of the clock, and the time for which the machine is suspended.
+    const CLOCK_POLL: Duration = Duration::from_secs(60);
+    while let Ok(seconds) = u64::try_from(certificate.not_after - now_seconds()) {
+        tokio::time::sleep(Duration::from_secs(seconds + 1).min(CLOCK_POLL)).await;
     }
 }
 

@@ -2,7 +2,7 @@
 //! disturbed.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clustermesh_client::Client;
 use clustermesh_process::TlsPaths;
@@ -16,6 +16,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::bystander::Bystander;
 use crate::group::{Group, Replica};
+use crate::http2::{closed, http2};
 use crate::support::{Cluster, Pki, client, http_get, put, shake_hands, soon, tls_stream};
 
 const CLIENT_PORT: &str = "clustermesh_server_client_port_tls_handshakes_failed_total";
@@ -37,6 +38,21 @@ async fn until_handshakes_failed(address: SocketAddr, tls: &TlsPaths, counter: &
         }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_connection_of_a_user_ends_with_its_certificate() {
+    let pki = Pki::new();
+    // The connection answers no ping, and the keepalive must not end it.
+    let limits = "limits = { keepalive_ms = 600000 }";
+    let cluster = Cluster::start_with(&pki, 1, &[], limits).await;
+    let end = SystemTime::now() + Duration::from_secs(10);
+    let tls = pki.issue_with("operator", "c1", "brief", |params| {
+        params.not_after = end.into();
+    });
+    let connection = http2(cluster.address(), &tls).await;
+    soon("the end of the connection", closed(connection)).await;
+    assert!(SystemTime::now() >= end);
 }
 
 /// Certificates of `organisation` that the server must refuse.
