@@ -12,6 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use clustermesh_api::names::check_cluster_name;
+use clustermesh_api::v1::RevokeHolderRequest;
 use clustermesh_api::v1::peer_status::State;
 use clustermesh_kubernetes_admin::access::{Installation, NotReady, Target, wait_until_ready};
 use clustermesh_kubernetes_admin::connect::{
@@ -22,6 +23,7 @@ use clustermesh_kubernetes_admin::install::check_rollout;
 use ipnetwork::IpNetwork;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
+use tonic::Code;
 
 use crate::connect::client_of;
 use crate::global::{GlobalArgs, Output, parse_duration};
@@ -214,6 +216,23 @@ async fn wait_for_records(
     Ok(())
 }
 
+/// A peer is known by the name in its certificate, which would work again once another cluster has that name.
+async fn revoke(cluster: &Installation, peer: &str) -> Result<()> {
+    let request = RevokeHolderRequest {
+        kind: "peer".to_owned(),
+        name: peer.to_owned(),
+        serial: String::new(),
+    };
+    let revoked = async {
+        match client_of(cluster).await?.revoke_holder(request).await {
+            Err(error) if error.code() != Some(Code::NotFound) => Err(error.into()),
+            _ => Ok(()),
+        }
+    };
+    let answer = timeout(ANSWER_TIMEOUT, revoked).await;
+    answer.context("its server does not answer")?
+}
+
 pub async fn disconnect(global: &GlobalArgs, args: &DisconnectArgs) -> Result<()> {
     let target = install::target(global, args.namespace.as_ref());
     let one = Installation::find(&target).await?;
@@ -256,7 +275,18 @@ pub async fn disconnect(global: &GlobalArgs, args: &DisconnectArgs) -> Result<()
         }
     }
     let mut action = "not connected";
+    let mut unrevoked = Vec::new();
     for (cluster, peer) in &sides {
+        // A user who may write the Secrets need not be allowed to ask the server, and a broken server must not keep a peer.
+        if !args.keep_roster
+            && let Err(error) = revoke(cluster, peer).await
+        {
+            output::note(&format!(
+                "{cluster} has not revoked the certificates of {peer}: {error:#}. Run `clustermesh ca revoke peer {peer}` there \
+                 before you connect another cluster under that name"
+            ));
+            unrevoked.push(peer.clone());
+        }
         let forgotten = forget(cluster, peer).await?;
         if forgotten.was_connected {
             action = "disconnected";
@@ -278,7 +308,9 @@ pub async fn disconnect(global: &GlobalArgs, args: &DisconnectArgs) -> Result<()
     }
     match global.output {
         Output::Table => output::print(&format!("{own} and {peer}: {action}\n")),
-        Output::Json => output::json(&json!({"clusters": [own, peer], "action": action})),
+        Output::Json => output::json(
+            &json!({"clusters": [own, peer], "action": action, "notRevoked": unrevoked}),
+        ),
     }
 }
 

@@ -177,6 +177,8 @@ pub async fn upgrade(scene: &mut Scene) -> Result<Measured> {
     for expected in ["disconnected", "not connected"] {
         let done = json(tools, a, &disconnect).await?;
         ensure!(done["action"] == expected, "{done}");
+        let unrevoked = done["notRevoked"].as_array();
+        ensure!(unrevoked.is_some_and(Vec::is_empty), "{done}");
     }
     for (cluster, other) in [(a, b), (b, a)] {
         until("the other cluster's records are gone", || async {
