@@ -11,7 +11,7 @@ kinds! {
 
     /// One node is strict and the other does not encrypt, so no traffic passes between them.
     STRICT_CUTS_OFF = "strict-cuts-off", Critical, check "encryption", grace 10, wait Always,
-    remedy "set `encryption.mode` on the node that lacks it, or remove `encryption.strict` until all have it";
+    remedy "turn encryption on where `encryption.mode` is `off`, or remove `encryption.strict` until all nodes encrypt";
 
     /// A VM should encrypt to its own cluster, but a node there has no WireGuard key, or is too old to answer in kind. It sends clear text.
     VM_UNENCRYPTED = "vm-unencrypted", Warning, check "encryption", grace 30,
