@@ -12,6 +12,8 @@ pub const SHARED_ANNOTATION: &str = "service.cilium.io/shared";
 pub const AFFINITY_ANNOTATION: &str = "service.cilium.io/affinity";
 /// `"true"`: frontends may have backends of the other address family.
 pub const NAT46X64_ANNOTATION: &str = "clustermesh.io/nat46x64";
+/// The controller sets it while it keeps a Service's previous annotations. Its value says why it refuses the new ones.
+pub const REFUSED_ANNOTATION: &str = "clustermesh.io/refused";
 
 const OLD_GLOBAL: &str = "io.cilium/global-service";
 const OLD_SHARED: &str = "io.cilium/shared-service";
@@ -109,6 +111,17 @@ impl ServiceAnnotations {
                 .get(NAT46X64_ANNOTATION)
                 .is_some_and(|value| is(value, "true")),
         }
+    }
+
+    /// Whether they offer no backends to other clusters, and no typing mistake explains that.
+    #[must_use]
+    pub fn end_sharing(annotations: &BTreeMap<String, String>) -> bool {
+        let is_false = |(_, value)| is(value, "false");
+        let has_no_misspelt_name =
+            || !matches!(Self::check(annotations), Err(AnnotationError::Name { .. }));
+        find(annotations, SHARED_ANNOTATION, OLD_SHARED).is_some_and(is_false)
+            || find(annotations, GLOBAL_ANNOTATION, OLD_GLOBAL)
+                .map_or_else(has_no_misspelt_name, is_false)
     }
 
     /// Refuses annotations that [`Self::read`] would ignore, so that operators notice typing mistakes.

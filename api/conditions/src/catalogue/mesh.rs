@@ -20,6 +20,10 @@ kinds! {
     SERVICE_NOT_GLOBAL = "service-not-global", Warning, check "services", grace 10,
     remedy "to use the peer's backends, annotate it here with `service.cilium.io/global: \"true\"`";
 
+    /// The controller refuses an edit of a Service's annotations. The previous ones stay in force.
+    SERVICE_EDIT_REFUSED = "service-edit-refused", Error, check "services",
+    remedy "correct the annotation that the cause names; `clustermesh check -f` finds such faults before you apply a manifest";
+
     /// A global Service names a host that may not be exported. Only this cluster's clients use that host.
     HOST_NOT_EXPORTED = "host-not-exported", Warning, check "services",
     remedy "change the Service as the cause says. For a host outside the ranges, have an operator extend the server's `cluster.exportable_ranges` (Helm: `cluster.exportableRanges`)";

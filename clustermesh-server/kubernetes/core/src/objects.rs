@@ -9,6 +9,7 @@ mod lacks;
 mod load_balancers;
 mod managers;
 mod notes;
+mod refused_edits;
 mod selected;
 mod service_events;
 mod sweep;
@@ -288,7 +289,12 @@ impl Objects {
                 Some(Ok(json)) => Some(json),
                 Some(Err(LeftOut::KubeProxy)) | None => None,
                 Some(Err(reason)) => {
-                    let (json, instead) = self.instead(&key, stored.get(&key));
+                    let before = stored.get(&key);
+                    let (json, instead) = match self.with_stored_annotations(&key, before, &reason)
+                    {
+                        None => self.instead(&key, before),
+                        kept => (kept, Instead::EarlierAnnotations),
+                    };
                     let lack = Lack { reason, instead };
                     if known.as_ref() != Some(&lack) {
                         difference.left_out.push((key.clone(), lack.clone()));

@@ -5,14 +5,16 @@ mod active;
 use std::collections::{BTreeMap, BTreeSet};
 
 use clustermesh_api::keys::{Kind, LOCAL_SLICES_PREFIX, STORED_SERVICES_PREFIX};
-use clustermesh_api::manifest::{Affinity, Decision, Import, ServicePort, StoredService};
+use clustermesh_api::manifest::{
+    Affinity, Decision, Import, REFUSED_ANNOTATION, ServicePort, StoredService,
+};
 use clustermesh_api::records::{
     ClusterService, EndpointSlice, HOST_BY_NODES, HOST_DIRECT, PortMap,
 };
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::mesh::{
-    HOST_DOWN, HOST_NOT_EXPORTED, SERVICE_MISMATCH, SERVICE_NOT_GLOBAL, SERVICE_NOT_READY,
-    SERVICE_PORT_CLOSED, SERVICE_UNUSABLE, SERVICE_WITHOUT_FAILOVER,
+    HOST_DOWN, HOST_NOT_EXPORTED, SERVICE_EDIT_REFUSED, SERVICE_MISMATCH, SERVICE_NOT_GLOBAL,
+    SERVICE_NOT_READY, SERVICE_PORT_CLOSED, SERVICE_UNUSABLE, SERVICE_WITHOUT_FAILOVER,
 };
 use clustermesh_conditions::mesh::some_of;
 
@@ -55,7 +57,7 @@ type Offers = BTreeMap<String, Offer>;
 /// The state of all Services of a cluster.
 #[derive(Debug, Default)]
 pub struct Survey {
-    /// At most one about each Service's backends, and those about its active cluster and its exported hosts.
+    /// At most one about each Service's backends, and those about its active cluster, its exported hosts and a refused edit.
     pub conditions: Vec<Condition>,
     /// By namespace and name of a global Service, and by cluster. Peers that do not share the Service are left out.
     pub usable_backends: Vec<([String; 3], usize)>,
@@ -100,6 +102,13 @@ pub fn survey(reader: &dyn Reader, own: &str, peers: &[&str]) -> Survey {
             .conditions
             .extend(active::disagreements(own, &service, &clusters));
         found.conditions.extend(of_hosts(&service, &clusters));
+        if let Some(cause) = metadata.annotations.get(REFUSED_ANNOTATION) {
+            let object = format!("service {namespace}/{}", metadata.name);
+            let cause = format!("its previous annotations stay in force: {cause}");
+            found
+                .conditions
+                .push(SERVICE_EDIT_REFUSED.raise(object, cause));
+        }
         // An exported Service is reached under its import's name.
         if !is_global
             && !annotations.shared

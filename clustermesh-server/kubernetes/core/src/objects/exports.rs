@@ -67,6 +67,10 @@ impl Objects {
         self.touch(KIND_SERVICE, &(name.0.clone(), address_name(&name.1)));
     }
 
+    pub(super) fn export_of(&self, name: &Name) -> Option<&ServiceExport> {
+        self.exports.exports.get(name)
+    }
+
     /// Whether a Service exists, and has the global annotation or an export.
     pub(super) fn asks_for_peers(&self, name: &Name) -> bool {
         let service = self.services.get(name);
@@ -106,7 +110,7 @@ impl Objects {
             return service.and_then(import_of).map(|_| Err(LeftOut::KubeProxy));
         }
         if let Some(service) = service.filter(|service| import_of(service).is_none()) {
-            let export = self.exports.exports.get(name)?;
+            let export = self.export_of(name)?;
             // The export's conditions tell of an error. The Service goes on as without the export.
             let mut manifest = exported(service, export, &self.backends(name)).ok()?;
             if self.has_default(ChangedDefault::LocalExports) && !is_annotated(service) {

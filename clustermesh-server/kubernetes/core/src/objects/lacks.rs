@@ -27,6 +27,8 @@ pub enum Instead {
     Before,
     /// The Service without its export and its annotations.
     Ordinary,
+    /// The Service with the annotations that it had before.
+    EarlierAnnotations,
 }
 
 /// Why the mesh cannot have an object as it is written.
@@ -48,6 +50,7 @@ impl fmt::Display for Lack {
                 f,
                 "is served as an ordinary Service, in this cluster only: {reason}"
             ),
+            Instead::EarlierAnnotations => write!(f, "keeps its previous annotations: {reason}"),
             Instead::Closed => write!(
                 f,
                 "cannot be enforced, so it allows nothing to the pods that it selects: {reason}"

@@ -224,6 +224,7 @@ impl Objects {
         let reason = match lack.instead {
             Instead::Nothing => "NotInMesh",
             Instead::Ordinary => "NotGlobal",
+            Instead::EarlierAnnotations => "EditRefused",
             Instead::Closed | Instead::NothingVisible | Instead::NoPeer | Instead::Before => {
                 "NotEnforced"
             }

@@ -48,6 +48,16 @@ fn found(own: Side<'_>, peer: Side<'_>, kinds: &[Kind]) -> String {
 }
 
 #[test]
+fn a_refused_edit_of_a_working_service_is_reported() {
+    let kept = cart(&[GLOBAL, (REFUSED_ANNOTATION, "affinity is \"near\"")]);
+    let text = found((&kept, Some(true)), (&kept, Some(true)), &[]);
+    assert!(
+        text.starts_with("service-edit-refused") && text.contains("near"),
+        "{text}"
+    );
+}
+
+#[test]
 fn each_fault_names_its_cluster_and_cause() {
     let (global, local) = (cart(&[GLOBAL]), cart(&[]));
     let preferring = cart(&[GLOBAL, ("service.cilium.io/affinity", "local")]);
