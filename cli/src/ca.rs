@@ -50,7 +50,7 @@ enum CaCommand {
         /// Kind of the holder. For a VM, use `vm revoke`
         #[arg(value_parser = ["peer", "user"])]
         kind: String,
-        /// Its name. `ca status` lists a user as NAME/KEY
+        /// Its name. Of a user that `ca status` lists as NAME/KEY, give only NAME
         name: String,
         /// Only the certificate with this serial number, and its renewals
         #[arg(long, value_name = "HEX", value_parser = clap::builder::NonEmptyStringValueParser::new())]

@@ -50,7 +50,7 @@ pub struct ClusterConfig {
     /// 0 for a cluster that never ran before.
     #[serde(default = "default_settle_seconds")]
     pub settle_seconds: u32,
-    /// Selectors in the rules of policies mean only this cluster, unless they name one.
+    /// Selectors in the rules that allow or pass traffic mean only this cluster, unless they name one.
     #[serde(default)]
     pub policy_default_local_cluster: bool,
     /// Range from which the overlapping pod CIDRs of peers get their mapped addresses.
