@@ -113,15 +113,20 @@ impl ServiceAnnotations {
         }
     }
 
-    /// Whether they offer no backends to other clusters, and no typing mistake explains that.
+    /// Whether the service is not global, and no typing mistake explains that.
     #[must_use]
-    pub fn end_sharing(annotations: &BTreeMap<String, String>) -> bool {
-        let is_false = |(_, value)| is(value, "false");
-        let has_no_misspelt_name =
-            || !matches!(Self::check(annotations), Err(AnnotationError::Name { .. }));
-        find(annotations, SHARED_ANNOTATION, OLD_SHARED).is_some_and(is_false)
-            || find(annotations, GLOBAL_ANNOTATION, OLD_GLOBAL)
-                .map_or_else(has_no_misspelt_name, is_false)
+    pub fn deny_global(annotations: &BTreeMap<String, String>) -> bool {
+        match find(annotations, GLOBAL_ANNOTATION, OLD_GLOBAL) {
+            Some((_, value)) => is(value, "false"),
+            None => !matches!(Self::check(annotations), Err(AnnotationError::Name { .. })),
+        }
+    }
+
+    /// Whether the service says that it offers no backends to other clusters.
+    #[must_use]
+    pub fn deny_sharing(annotations: &BTreeMap<String, String>) -> bool {
+        find(annotations, SHARED_ANNOTATION, OLD_SHARED)
+            .is_some_and(|(_, value)| is(value, "false"))
     }
 
     /// Refuses annotations that [`Self::read`] would ignore, so that operators notice typing mistakes.

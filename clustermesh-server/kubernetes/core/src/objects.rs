@@ -283,26 +283,31 @@ impl Objects {
             let known = self.left_out.remove(&key);
             let wanted = self.wanted_in_mode(&key, &stored);
             self.look_for_ignored(&key, matches!(wanted, Some(Ok(_))));
-            let wanted = match wanted {
+            // A refused export leaves an ordinary Service, which is no fault by itself.
+            let may_be_refused = matches!(wanted, Some(Err(LeftOut::Refused(_))))
+                || self.export_of(&key.name()).is_some();
+            let before = stored.get(&key);
+            let kept = self.with_stored_annotations(&key, before.filter(|_| may_be_refused));
+            let (wanted, lack) = match (kept, wanted) {
+                (Some((json, reason)), _) => {
+                    let instead = Instead::EarlierAnnotations;
+                    (Some(json), Some(Lack { reason, instead }))
+                }
                 // Agents announce their nodes themselves.
-                Some(Ok(_)) if key.kind == KIND_NODE => continue,
-                Some(Ok(json)) => Some(json),
-                Some(Err(LeftOut::KubeProxy)) | None => None,
-                Some(Err(reason)) => {
-                    let before = stored.get(&key);
-                    let (json, instead) = match self.with_stored_annotations(&key, before, &reason)
-                    {
-                        None => self.instead(&key, before),
-                        kept => (kept, Instead::EarlierAnnotations),
-                    };
-                    let lack = Lack { reason, instead };
-                    if known.as_ref() != Some(&lack) {
-                        difference.left_out.push((key.clone(), lack.clone()));
-                    }
-                    self.left_out.insert(key.clone(), lack);
-                    json
+                (_, Some(Ok(_))) if key.kind == KIND_NODE => continue,
+                (_, Some(Ok(json))) => (Some(json), None),
+                (_, Some(Err(LeftOut::KubeProxy)) | None) => (None, None),
+                (_, Some(Err(reason))) => {
+                    let (json, instead) = self.instead(&key, before);
+                    (json, Some(Lack { reason, instead }))
                 }
             };
+            if let Some(lack) = lack {
+                if known.as_ref() != Some(&lack) {
+                    difference.left_out.push((key.clone(), lack.clone()));
+                }
+                self.left_out.insert(key.clone(), lack);
+            }
             // The server may refuse the new version, and would keep the one that has lost its grant.
             if key.kind == KIND_EGRESS_GATEWAY_POLICY
                 && !self.is_granted(&key, stored.get(&key))

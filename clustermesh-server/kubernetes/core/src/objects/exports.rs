@@ -118,16 +118,27 @@ impl Objects {
             }
             return Some(Ok(manifest));
         }
-        let served = self.import_served_by(name).and_then(|(of, import)| {
-            let address = self.services.get(&(of.0.clone(), address_name(&of.1)));
-            let address = address.filter(|service| import_of(service).is_some());
-            let local = self.services.get(of).filter(|_| self.is_global(of));
-            imported(&name.1, import, address, local)
-        });
+        let of = self.import_served_by(name).map(|(of, _)| of);
+        let local = of
+            .filter(|of| self.is_global(of))
+            .and_then(|of| self.services.get(of));
+        let served = self.imported_beside(name, local);
         served.or_else(|| service.map(|_| Err(LeftOut::KubeProxy)))
     }
 
-    fn import_served_by(&self, name: &Name) -> Option<(&Name, &ServiceImport)> {
+    /// Translates the import that the service `name` serves, with the annotations of `local`.
+    pub(super) fn imported_beside(
+        &self,
+        name: &Name,
+        local: Option<&Service>,
+    ) -> Option<Result<Manifest, LeftOut>> {
+        let (of, import) = self.import_served_by(name)?;
+        let address = self.services.get(&(of.0.clone(), address_name(&of.1)));
+        let address = address.filter(|service| import_of(service).is_some());
+        imported(&name.1, import, address, local)
+    }
+
+    pub(super) fn import_served_by(&self, name: &Name) -> Option<(&Name, &ServiceImport)> {
         let imports = &self.exports.imports;
         let beside_local = || {
             let all = imports.range((name.0.clone(), String::new())..);

@@ -1,3 +1,4 @@
+mod refused_edits;
 mod services;
 
 use serde_json::{Value, from_value, json};
@@ -150,77 +151,6 @@ fn after_a_failed_write_the_store_is_compared_again() {
     assert_eq!(objects.take_difference(), Difference::default());
     objects.set_stored(stored);
     assert_eq!(deleted(&objects.take_difference()), ["cart-0"]);
-}
-
-/// Sees the Service `cart` with these annotations and this port. Returns its stored manifest, or null.
-fn edited(objects: &mut Objects, annotations: &[(&str, &str)], port: i32) -> Value {
-    let mut changed = service("true");
-    let pairs = annotations
-        .iter()
-        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-    changed.metadata.annotations = Some(pairs.collect());
-    changed.spec.as_mut().unwrap().ports.as_mut().unwrap()[0].port = port;
-    objects.see(Seen::Changed(changed));
-    objects.take_difference();
-    let key = Key::new(KIND_SERVICE, &("shop".to_owned(), "cart".to_owned()));
-    let stored = objects.stored.as_ref().unwrap().get(&key);
-    stored.map_or(Value::Null, |json| serde_json::from_slice(json).unwrap())
-}
-
-const GLOBAL: (&str, &str) = ("service.cilium.io/global", "true");
-const CLUSTERS: &str = "clustermesh.io/clusters";
-const AFFINITY: &str = "service.cilium.io/affinity";
-
-#[test]
-fn a_refused_annotation_leaves_the_previous_ones_in_force() {
-    let local = (AFFINITY, "local");
-    let active = (CLUSTERS, r#"{"active":"a","passive":["b"]}"#);
-    let weights = (CLUSTERS, r#"{"weights":{"a":9,"b":1}}"#);
-    let failover = ("clustermesh.io/failover", r#"{"outlierDetection":{}}"#);
-    for (good, bad) in [
-        (&[GLOBAL, local][..], &[GLOBAL, local, weights][..]),
-        (&[GLOBAL, local], &[GLOBAL, (AFFINITY, "near")]),
-        (
-            &[GLOBAL, weights],
-            &[GLOBAL, (CLUSTERS, r#"{"weights":{"a":0.9}}"#)],
-        ),
-        (
-            &[GLOBAL, active],
-            &[GLOBAL, (CLUSTERS, r#"{"active":"b","passive":["b"]}"#)],
-        ),
-        (&[GLOBAL, failover], &[GLOBAL, (failover.0, "{")]),
-        (&[GLOBAL], &[(GLOBAL.0, "yes")]),
-        (&[GLOBAL], &[("service.cilium.io/globl", "true")]),
-    ] {
-        let mut objects = settled();
-        let expected = edited(&mut objects, good, 81);
-        assert!(objects.left_out().is_empty(), "{good:?}");
-        edited(&mut objects, bad, 80);
-        // The rest of the Service still follows Kubernetes.
-        let mut kept = edited(&mut objects, bad, 81);
-        let annotations = kept["metadata"]["annotations"].as_object_mut().unwrap();
-        assert!(
-            annotations.remove("clustermesh.io/refused").is_some(),
-            "{bad:?}"
-        );
-        assert_eq!(kept, expected, "{bad:?}");
-        assert_eq!(objects.notes().pop_first().unwrap().reason, "EditRefused");
-        assert_eq!(edited(&mut objects, good, 81), expected, "{bad:?}");
-    }
-}
-
-#[test]
-fn a_refused_annotation_does_not_keep_a_service_shared_that_is_withdrawn() {
-    let bad = (AFFINITY, "near");
-    for withdrawn in [
-        &[bad][..],
-        &[(GLOBAL.0, "false"), bad],
-        &[GLOBAL, ("service.cilium.io/shared", "false"), bad],
-    ] {
-        let mut objects = settled();
-        assert_ne!(edited(&mut objects, &[GLOBAL], 80), Value::Null);
-        assert_eq!(edited(&mut objects, withdrawn, 80), Value::Null);
-    }
 }
 
 #[test]

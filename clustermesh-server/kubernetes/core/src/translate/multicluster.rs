@@ -19,7 +19,7 @@ use crate::multicluster::api::{
 /// record.
 pub const EXPORTED_LABEL: &str = "clustermesh.io/exported";
 /// Label of a service that serves an import. It selects by it, too, and finds no pod.
-const IMPORTED_LABEL: &str = "clustermesh.io/imported";
+pub(crate) const IMPORTED_LABEL: &str = "clustermesh.io/imported";
 /// The ClusterIP of a headless Service.
 const NO_ADDRESS: &str = "None";
 

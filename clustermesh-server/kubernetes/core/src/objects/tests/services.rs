@@ -15,6 +15,8 @@ fn seen(served: Served, metadata: &Value, spec: &Value, slice: EndpointSlice) ->
         }
     }
     let mut objects = settled_with(served);
+    // The Service is new, so it has no previous annotations to keep.
+    objects.set_stored(BTreeMap::new());
     objects.see(Seen::<Service>::Changed(from_value(object).unwrap()));
     objects.see(Seen::Changed(slice));
     objects.take_difference();
