@@ -282,8 +282,8 @@ pub async fn disconnect(global: &GlobalArgs, args: &DisconnectArgs) -> Result<()
             && let Err(error) = revoke(cluster, peer).await
         {
             output::note(&format!(
-                "{cluster} has not revoked the certificates of {peer}: {error:#}. Run `clustermesh ca revoke peer {peer}` there \
-                 before you connect another cluster under that name"
+                "{cluster} has not revoked the certificates of {peer}: {error:#}. Revoke them before you connect another \
+                 cluster under that name; see `clustermesh ca revoke peer`"
             ));
             unrevoked.push(peer.clone());
         }
