@@ -31,12 +31,16 @@ async fn a_machine_gets_only_its_own_calls_and_only_while_machines_may_join() {
     renew(&machine, &own).await.unwrap();
 
     // The client port allows this call to all three.
+    let address = "cilium/cache/ip/v1/c2/10.2.0.4";
     let others = ["node", "operator"].map(|role| pki.issue(role, "c1", "x"));
     for tls in others.into_iter().chain([own.clone()]) {
         let inside = client(cluster.address(), tls.clone());
-        inside.get("cilium/.heartbeat").await.unwrap();
-        assert!(client(entry, tls).get("cilium/.heartbeat").await.is_err());
+        inside.get(address).await.unwrap();
+        assert!(client(entry, tls).get(address).await.is_err());
     }
+    let inside = client(cluster.address(), own.clone());
+    let route = inside.get("clustermesh.io/proxyroutes/v1/pay/api").await;
+    assert!(route.unwrap_err().is_denied());
     let node = client(entry, pki.issue("node", "c1", "x"));
     let error = renew(&node, &own).await.unwrap_err();
     assert_ne!(code(&error), Some(Code::PermissionDenied), "{error}");
