@@ -1,5 +1,6 @@
 //! A cluster's CA as its servers use it: to renew certificates, and to hand over to a successor.
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
@@ -13,6 +14,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;
 use x509_parser::asn1_rs::{Oid, Tag};
+use x509_parser::x509::X509Name;
 
 use crate::bundle::sha256;
 use crate::{Authority, BACKDATED_MAX, BACKDATED_PART, Bundle, CaError, Certificate, Pair, key};
@@ -70,6 +72,13 @@ impl Certificate {
     }
 }
 
+/// rcgen writes the issuer's name anew, with one attribute in each part, and one of each type.
+fn is_copied_exactly(name: &X509Name<'_>) -> bool {
+    let types: HashSet<_> = name.iter_attributes().map(|of| of.attr_type()).collect();
+    types.len() == name.iter_attributes().count()
+        && name.iter().all(|part| part.iter().count() == 1)
+}
+
 impl Authority {
     /// Reads a CA. Its certificate may stand anywhere in a [`Bundle`].
     ///
@@ -82,13 +91,8 @@ impl Authority {
         let (bundle, key_id) = (Bundle::parse(&ca.certificate)?, sha256(key.der_bytes()));
         let own = bundle.authorities.iter().find(|ca| ca.key_id == key_id);
         let certificate = own.ok_or(CaError::OtherKey)?.clone();
-        if certificate
-            .parsed()?
-            .subject()
-            .iter()
-            .any(|part| part.iter().count() != 1)
-        {
-            let fault = "has several values in one part of its subject, such as two organizations; issue it with one";
+        if !is_copied_exactly(certificate.parsed()?.subject()) {
+            let fault = "has a subject that repeats an attribute, such as OU or DC, or joins two; issue it with a simpler one";
             return Err(CaError::Unfit(certificate.subject.clone(), fault));
         }
         let issuer = Issuer::from_ca_cert_der(&certificate.der.as_slice().into(), key);
@@ -260,6 +264,24 @@ mod tests {
             .issue(None, subject, SystemTime::now(), DAY * 300)
             .unwrap();
         Certificate::from_pem(&pair.certificate).unwrap()
+    }
+
+    #[test]
+    fn a_ca_whose_subject_repeats_an_attribute_is_refused() {
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let mut params = CertificateParams::default();
+        // rcgen takes these for two types, although both are OU.
+        for (unit, is_accepted) in [
+            (DnType::OrganizationalUnitName, true),
+            (DnType::CustomDnType(vec![2, 5, 4, 11]), false),
+        ] {
+            params.distinguished_name.push(unit, "platform");
+            let pair = Pair {
+                certificate: params.self_signed(&key).unwrap().pem(),
+                key: key.serialize_pem(),
+            };
+            assert_eq!(Authority::load(&pair).is_ok(), is_accepted);
+        }
     }
 
     #[test]
