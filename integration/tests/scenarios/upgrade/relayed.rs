@@ -8,12 +8,12 @@ use clustermesh_integration::lab::machine::Machine;
 use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, binaries_folder};
-use clustermesh_integration::promise;
 use clustermesh_integration::scenario::encrypted::{
     PORT, Streams, longest_echo_ms, pods, server_of, until_first_reaches_all,
 };
 use clustermesh_integration::scenario::roster::{entry_point, found, until_peers};
 use clustermesh_integration::scenario::{NAMESPACE, behind_nat, until, until_both_reach};
+use clustermesh_integration::{older, promise};
 use nix::sys::signal::Signal;
 use tokio::process::Command;
 
@@ -90,7 +90,7 @@ async fn no_connection_to_a_relayed_peer_or_a_vm_breaks(version: &str) -> Result
         let streams = Streams::begin(&pods).await?;
         adopt_roster(lab).await?;
         streams.finish_without_outage().await?;
-        roll_out_agent(lab, &vm).await?;
+        roll_out_agent(lab, &vm, version).await?;
         until_both_reach(&pods[0], PORT, &vm, db).await?;
         join_group(lab, &pods[0]).await?;
         use_active_cluster(lab, &pods[0]).await
@@ -98,8 +98,8 @@ async fn no_connection_to_a_relayed_peer_or_a_vm_breaks(version: &str) -> Result
     .await
 }
 
-/// vm-upgrades.md, "Who takes upgrades": a VM of the release opts in.
-async fn roll_out_agent(lab: &Lab, vm: &Machine) -> Result<()> {
+/// vm-upgrades.md, "Who takes upgrades": a VM that joined with 0.2.0 opts in.
+async fn roll_out_agent(lab: &Lab, vm: &Machine, version: &str) -> Result<()> {
     let a = lab.cluster(0);
     let stripped = lab.folder().join("stripped");
     let today = binaries_folder()?.join("clustermesh-vm");
@@ -113,9 +113,11 @@ async fn roll_out_agent(lab: &Lab, vm: &Machine) -> Result<()> {
         })
         .await
     };
-    until_state("refused").await?;
-    let opt_in = r"sed -i 's/^\[machine\]$/&\nupgrades = true/' /etc/clustermesh/vm.toml";
-    vm.paste(opt_in).await?;
+    if version == older::V0_2_0 {
+        until_state("refused").await?;
+        let opt_in = r"sed -i 's/^\[machine\]$/&\nupgrades = true/' /etc/clustermesh/vm.toml";
+        vm.paste(opt_in).await?;
+    }
     until_state("outdated").await?;
     upgrade(a, &["db-1"], true).await?;
     until_state("current").await
