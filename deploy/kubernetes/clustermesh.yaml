@@ -555,16 +555,16 @@ spec:
                   - --port=12379
                   - --replicas=1
           startupProbe:
-            httpGet: {host: 127.0.0.1, port: 9962, path: /livez}
+            httpGet: {host: 127.0.0.1, port: 19962, path: /livez}
             periodSeconds: 1
             timeoutSeconds: 10
             failureThreshold: 600
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 9962, path: /readyz}
+            httpGet: {host: 127.0.0.1, port: 19962, path: /readyz}
             periodSeconds: 5
             timeoutSeconds: 10
           livenessProbe:
-            httpGet: {host: 127.0.0.1, port: 9962, path: /livez}
+            httpGet: {host: 127.0.0.1, port: 19962, path: /livez}
             periodSeconds: 60
             timeoutSeconds: 10
             failureThreshold: 10
@@ -655,6 +655,7 @@ spec:
             - --services=all
             - --configure-coredns
             - --update-crds
+            - --admin=127.0.0.1:19966
             - --ready-socket=/run/clustermesh-controller/ready.sock
             - --clear-network-unavailable
           env:
@@ -838,16 +839,16 @@ spec:
           securityContext:
             privileged: true
           startupProbe:
-            httpGet: {host: 127.0.0.1, port: 9964, path: /livez}
+            httpGet: {host: 127.0.0.1, port: 19964, path: /livez}
             periodSeconds: 1
             timeoutSeconds: 10
             failureThreshold: 600
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 9964, path: /readyz}
+            httpGet: {host: 127.0.0.1, port: 19964, path: /readyz}
             periodSeconds: 5
             timeoutSeconds: 10
           livenessProbe:
-            httpGet: {host: 127.0.0.1, port: 9964, path: /livez}
+            httpGet: {host: 127.0.0.1, port: 19964, path: /livez}
             periodSeconds: 60
             timeoutSeconds: 10
             failureThreshold: 10

@@ -47,9 +47,10 @@ pub const OPERATOR: &str = "clustermesh-operator";
 /// Audience of the tokens that the server exchanges for certificates. The API server takes none of them for itself.
 pub const AUDIENCE: &str = "clustermesh.io/enrolment";
 /// The loopback port of the server's metrics, on which the chart's probes expect them, too.
-pub const SERVER_METRICS_PORT: u16 = 9962;
+/// The programs' own defaults are Cilium's ports, and Cilium's agent exits if one of them is taken.
+pub const SERVER_METRICS_PORT: u16 = 19_962;
 /// The same for the agent.
-pub const NODE_METRICS_PORT: u16 = 9964;
+pub const NODE_METRICS_PORT: u16 = 19_964;
 /// Key and value of the label that tells our CRDs from Cilium's. The value is also their field manager.
 pub const CRD_MARK: (&str, &str) = ("clustermesh.io/defined-by", "clustermesh");
 /// Label of the Secrets that no chart owns. Without one, they look like leftovers.

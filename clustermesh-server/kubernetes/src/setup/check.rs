@@ -276,7 +276,7 @@ fn check_probed(table: &Table, key: &str, port: u16) -> Result<()> {
         .is_none_or(|given| given.as_str() == Some(probed.as_str()));
     ensure!(
         fits,
-        "{key} must stay {probed}, where the kubelet probes the pod"
+        "{key} must stay {probed}, where the kubelet probes the pod. Leave the key out"
     );
     Ok(())
 }

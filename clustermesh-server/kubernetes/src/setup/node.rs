@@ -331,6 +331,8 @@ pub(super) fn configuration(
     table.insert("cluster".to_owned(), Value::String(args.cluster.clone()));
     table.insert("state_dir".to_owned(), path_value(&args.state_dir));
     table.insert("bpffs".to_owned(), path_value(&args.bpffs));
+    let admin = format!("127.0.0.1:{}", cluster::NODE_METRICS_PORT);
+    table.entry("admin").or_insert(admin.into());
     table.insert("pod_cidrs".to_owned(), list(cluster::pod_cidrs(node)));
     if table.get("cloud_addresses") == Some(&Value::Boolean(true)) {
         // Kubernetes knows nothing of the cloud's subnets.
@@ -541,6 +543,7 @@ mod tests {
         );
         assert_eq!(table["hubble"]["enabled"].as_bool(), Some(false));
         assert_eq!(table["pod_cidrs"][0].as_str(), Some("10.1.2.0/24"));
+        assert_eq!(table["admin"].as_str(), Some("127.0.0.1:19964"));
         let labels = table["labels"].as_table().unwrap();
         assert_eq!(labels.len(), 4);
         assert!(labels.contains_key("kubernetes.io/os"));

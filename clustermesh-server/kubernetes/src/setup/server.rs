@@ -233,6 +233,8 @@ fn configuration(args: &ServerArgs, mut table: Table, listen: &str, is_new: bool
         "listen_client".to_owned(),
         Value::String(format!("{listen}:{}", args.port)),
     );
+    let admin = format!("127.0.0.1:{}", cluster::SERVER_METRICS_PORT);
+    table.entry("listen_admin").or_insert(admin.into());
     if let Some(port) = args.entry_port {
         table.insert("listen_entry".to_owned(), format!("{listen}:{port}").into());
     }
@@ -331,6 +333,7 @@ mod tests {
         // The written file must be readable.
         let table: Table = table.to_string().parse().unwrap();
         assert_eq!(table["quota_bytes"].as_integer(), Some(1));
+        assert_eq!(table["listen_admin"].as_str(), Some("127.0.0.1:19962"));
         assert_eq!(table["cluster"]["node_mask_size_v4"].as_integer(), Some(26));
         assert_eq!(
             table["cluster"]["pod_networks"][0].as_str(),

@@ -60,6 +60,7 @@ spec:
             {{- end }}
             {{- end }}
             - --update-crds
+            - --admin=127.0.0.1:19966
             {{- if .Values.ciliumCRDs }}
             - --cilium-crds
             {{- end }}

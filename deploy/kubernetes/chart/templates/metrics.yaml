@@ -9,7 +9,7 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: clustermesh-server}
-  ports: [{name: metrics, port: 9962}]
+  ports: [{name: metrics, port: 19962}]
 ---
 apiVersion: v1
 kind: Service
@@ -21,7 +21,7 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: clustermesh-node}
-  ports: [{name: metrics, port: 9964}]
+  ports: [{name: metrics, port: 19964}]
 ---
 apiVersion: v1
 kind: Service
@@ -33,7 +33,7 @@ spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: clustermesh-controller}
-  ports: [{name: metrics, port: 9966}]
+  ports: [{name: metrics, port: 19966}]
 {{- if .Values.prometheus.serviceMonitor.enabled }}
 ---
 apiVersion: monitoring.coreos.com/v1

@@ -144,16 +144,16 @@ spec:
           securityContext:
             privileged: true
           startupProbe:
-            httpGet: {host: 127.0.0.1, port: 9964, path: /livez}
+            httpGet: {host: 127.0.0.1, port: 19964, path: /livez}
             periodSeconds: 1
             timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
             failureThreshold: {{ .Values.probes.startupSeconds | toJson }}
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 9964, path: /readyz}
+            httpGet: {host: 127.0.0.1, port: 19964, path: /readyz}
             periodSeconds: 5
             timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
           livenessProbe:
-            httpGet: {host: 127.0.0.1, port: 9964, path: /livez}
+            httpGet: {host: 127.0.0.1, port: 19964, path: /livez}
             periodSeconds: 60
             timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
             failureThreshold: {{ .Values.probes.livenessMinutes | default 10 }}

@@ -42,18 +42,18 @@
 {{- fail "nat46x64Gateway.dns64 needs nat46x64Gateway.enabled, or nothing translates the addresses in its answers" }}
 {{- end }}
 {{- end }}
-{{- if eq (toString .Values.server.port) (toString .Values.server.peerPort) (toString .Values.machines.port) "9962" }}
-{{- fail "server.port must differ from server.peerPort, machines.port and the metrics port 9962. The server listens on all of them" }}
+{{- if eq (toString .Values.server.port) (toString .Values.server.peerPort) (toString .Values.machines.port) "19962" }}
+{{- fail "server.port must differ from server.peerPort, machines.port and the metrics port 19962. The server listens on all of them" }}
 {{- end }}
-{{- if eq (toString .Values.server.peerPort) (toString .Values.machines.port) "9962" }}
-{{- fail "server.peerPort must differ from machines.port and the metrics port 9962. The server listens on all of them" }}
+{{- if eq (toString .Values.server.peerPort) (toString .Values.machines.port) "19962" }}
+{{- fail "server.peerPort must differ from machines.port and the metrics port 19962. The server listens on all of them" }}
 {{- end }}
-{{- if eq (toString .Values.machines.port) "9962" }}
-{{- fail "machines.port must differ from the metrics port 9962. The server listens on both" }}
+{{- if eq (toString .Values.machines.port) "19962" }}
+{{- fail "machines.port must differ from the metrics port 19962. The server listens on both" }}
 {{- end }}
 {{- if or .Values.entryPoint.type .Values.entryPoint.address }}
-{{- if eq (toString .Values.entryPoint.targetPort) (toString .Values.server.port) (toString .Values.server.peerPort) (toString .Values.machines.port) "9962" }}
-{{- fail "entryPoint.targetPort must differ from server.port, server.peerPort, machines.port and the metrics port 9962. The server listens on all of them" }}
+{{- if eq (toString .Values.entryPoint.targetPort) (toString .Values.server.port) (toString .Values.server.peerPort) (toString .Values.machines.port) "19962" }}
+{{- fail "entryPoint.targetPort must differ from server.port, server.peerPort, machines.port and the metrics port 19962. The server listens on all of them" }}
 {{- end }}
 {{- end }}
 {{- if eq .Values.entryPoint.type "ClusterIP" }}

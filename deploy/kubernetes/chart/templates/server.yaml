@@ -195,16 +195,16 @@ spec:
                   - --port={{ .Values.server.port }}
                   - --replicas={{ .Values.server.replicas }}
           startupProbe:
-            httpGet: {host: 127.0.0.1, port: 9962, path: /livez}
+            httpGet: {host: 127.0.0.1, port: 19962, path: /livez}
             periodSeconds: 1
             timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
             failureThreshold: {{ .Values.probes.startupSeconds | toJson }}
           readinessProbe:
-            httpGet: {host: 127.0.0.1, port: 9962, path: /readyz}
+            httpGet: {host: 127.0.0.1, port: 19962, path: /readyz}
             periodSeconds: 5
             timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
           livenessProbe:
-            httpGet: {host: 127.0.0.1, port: 9962, path: /livez}
+            httpGet: {host: 127.0.0.1, port: 19962, path: /livez}
             periodSeconds: 60
             timeoutSeconds: {{ .Values.probes.timeoutSeconds | toJson }}
             failureThreshold: {{ .Values.probes.livenessMinutes | default 10 }}

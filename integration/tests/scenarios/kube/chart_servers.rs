@@ -334,7 +334,7 @@ async fn replicas_leave_drained_nodes_whose_objects_stay_and_can_return_to_them(
         // The disruption budget waits for nothing else.
         until("the new replica is ready", || async {
             let mut curl = command_in(free.node.netns(), None, Path::new("curl"));
-            curl.args(["--fail", "--noproxy", "*", "http://127.0.0.1:9962/readyz"]);
+            curl.args(["--fail", "--noproxy", "*", "http://127.0.0.1:19962/readyz"]);
             run(&mut curl).await.map(Some)
         })
         .await?;

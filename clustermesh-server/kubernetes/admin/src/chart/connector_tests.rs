@@ -94,3 +94,22 @@ fn values_that_need_agents_are_refused() {
         assert!(said.contains(key) && said.contains("connector"), "{said}");
     }
 }
+
+#[test]
+fn the_chart_takes_no_port_of_cilium() {
+    // Those of its agent, operator, Envoy and Hubble, by its system requirements and its chart.
+    let ciliums = [
+        4240, 4244, 4245, 4250, 4251, 6060, 6061, 6062, 6081, 8472, 9234, 9878, 9879, 9890, 9891,
+        9893, 9901, 9962, 9963, 9964, 9965, 9966, 51871,
+    ];
+    for mode in [ON, ""] {
+        let values =
+            format!("{mode}\nprometheus: {{enabled: true}}\nentryPoint: {{type: NodePort}}");
+        let text = render("mesh", &values, &[]).unwrap();
+        let words = text.split(|one: char| !one.is_ascii_alphanumeric());
+        let mut numbers = words.filter_map(|word| word.parse::<u16>().ok());
+        assert_eq!(numbers.find(|number| ciliums.contains(number)), None);
+        // Without this flag, the controller would take its default.
+        assert!(text.contains("- --admin=127.0.0.1:19966\n"));
+    }
+}
