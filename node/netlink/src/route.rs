@@ -331,6 +331,8 @@ pub struct DefaultRoute {
     pub devices: Vec<u32>,
     /// Source addresses that the machine uses on default routes, of both families.
     pub sources: Vec<IpAddr>,
+    /// The MTU that the route itself carries, bytes.
+    pub mtu: Option<u32>,
 }
 
 /// Returns the default route with the lowest metric, IPv4 first; without a device if there is none.
@@ -358,11 +360,15 @@ pub async fn default_route() -> Result<DefaultRoute, NetlinkError> {
         let v6 = message.header.address_family != AddressFamily::Inet;
         let devices = next_devices(&message);
         if !devices.is_empty() {
-            found.push((v6, metric, devices));
+            found.push((v6, metric, devices, super::sizes::size(&message)));
         }
     }
-    let (_, _, devices) = found.into_iter().min().unwrap_or_default();
-    Ok(DefaultRoute { devices, sources })
+    let (_, _, devices, mtu) = found.into_iter().min().unwrap_or_default();
+    Ok(DefaultRoute {
+        devices,
+        sources,
+        mtu,
+    })
 }
 
 /// Returns the devices of one family's default routes, each with the number of the route's table.
@@ -557,6 +563,9 @@ mod tests {
             let found = default_route().await.unwrap();
             let devices = ["up1", "up2"].map(|name| nix::net::if_::if_nametoindex(name).unwrap());
             assert_eq!(found.devices, devices);
+            assert_eq!(found.mtu, None);
+            ip("route replace default via 192.0.1.1 mtu 1450");
+            assert_eq!(default_route().await.unwrap().mtu, Some(1450));
         });
     }
 }

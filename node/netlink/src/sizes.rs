@@ -118,7 +118,7 @@ fn route_to(routes: &BTreeMap<IpNetwork, RouteMessage>, address: IpAddr) -> Opti
 }
 
 /// Returns the MTU that a route itself carries, bytes.
-fn size(route: &RouteMessage) -> Option<u32> {
+pub(super) fn size(route: &RouteMessage) -> Option<u32> {
     let metrics = route.attributes.iter().filter_map(|a| match a {
         RouteAttribute::Metrics(metrics) => Some(metrics),
         _ => None,

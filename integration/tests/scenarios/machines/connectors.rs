@@ -254,6 +254,27 @@ async fn with_the_peers_pod_range_connectors_export_import_and_fail_over() {
     exports_imports_and_fails_over(true).await;
 }
 
+/// Behind Cilium's tunnel, a pod's device has an MTU of 1,500 and its default route one of 1,450.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connector_heeds_the_mtu_of_its_route() {
+    let mut lab = bare_clusters(1, false).await;
+    lab.cluster_mut(0).open_enrolment().await.unwrap();
+    let a = lab.cluster(0);
+    let mut narrow = a.node(0).command(Path::new("sh"));
+    let line = "ip route change $(ip route show default) mtu 1450";
+    run(narrow.args(["-c", line])).await.unwrap();
+    let connector = Connector::start(a, 0).await;
+    until("encrypted packets fit the route", || async {
+        let shown = report(connector.machine.command("ip"), "-json link show cm_wg0").await?;
+        anyhow::ensure!(shown[0]["mtu"] == 1376, "{shown}");
+        Ok(Some(()))
+    })
+    .await
+    .unwrap();
+    drop(connector);
+    assert_eq!(lab.remove().await, Vec::<String>::new());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connector_resets_the_connections_of_an_import_to_a_dead_node() {
     let mut lab = bare_clusters(2, false).await;

@@ -8,7 +8,7 @@ use rtnetlink::Handle;
 
 use super::own_addresses::device_with;
 use crate::base::config::{Config, Routing};
-use crate::netlink::{self, Link, LinkAddress};
+use crate::netlink::{self, DefaultRoute, Link, LinkAddress};
 
 /// Bytes that the tunnel adds to a packet, IPv4 outside.
 const TUNNEL_V4_BYTES: u32 = 50;
@@ -221,7 +221,7 @@ impl Underlay {
                 }
             }
         }
-        Self::on(devices, handle, config, held, &default.sources).await
+        Self::on(devices, handle, config, held, &default).await
     }
 
     /// Finds what has become of this underlay.
@@ -265,7 +265,7 @@ impl Underlay {
                 }
             }
         }
-        let found = Self::on(devices, handle, config, held, &[]).await?;
+        let found = Self::on(devices, handle, config, held, &DefaultRoute::default()).await?;
         let is_held = |ip| held.contains(ip);
         ensure!(
             found.device_addresses().iter().any(is_held),
@@ -310,13 +310,13 @@ impl Underlay {
         Ok(self)
     }
 
-    /// Chooses addresses and paths on these devices. `default_sources` are the default routes' source addresses.
+    /// Chooses addresses and paths on these devices.
     async fn on(
         devices: Vec<u32>,
         handle: &Handle,
         config: &Config,
         held: &[IpAddr],
-        default_sources: &[IpAddr],
+        default: &DefaultRoute,
     ) -> anyhow::Result<Self> {
         let facts = netlink::links(handle).await?;
         let of = |device: u32| facts.iter().find(|facts| facts.index == device);
@@ -333,7 +333,7 @@ impl Underlay {
         let mut found = Vec::new();
         for device in &devices {
             let mut of_device = netlink::link_addresses(handle, *device).await?;
-            of_device.sort_by_key(|address| preference(address, default_sources));
+            of_device.sort_by_key(|address| preference(address, &default.sources));
             found.extend(of_device.into_iter().map(|address| (*device, address.ip)));
         }
         // The sort is stable, so otherwise the order of the devices decides.
@@ -350,7 +350,13 @@ impl Underlay {
             device_address = addresses.first().copied();
             addresses = vec![tunnel.into()];
         }
-        let mtu_of = |device: u32| of(device).map_or(1500, |facts| facts.mtu);
+        // A machine behind NAT reaches other nodes by its default route. In a pod, Cilium lowers only that route's MTU.
+        let route_mtu = default.mtu.filter(|_| device_address.is_some());
+        let mtu_of = |device: u32| {
+            let own = of(device).map_or(1500, |facts| facts.mtu);
+            let of_route = route_mtu.filter(|_| default.devices.contains(&device));
+            of_route.map_or(own, |of_route| of_route.min(own))
+        };
         let path = |device: Option<u32>, v4: bool| {
             device.map(|device| path_through(device, mtu_of(device), v4, config))
         };
