@@ -49,7 +49,8 @@ async fn write(client: &Client, front: &Front) -> Result<(), Error> {
         .collect()
     };
     let endpoints = front.addresses.iter();
-    let endpoints = endpoints.map(|ip| json!({"addresses": [ip], "conditions": {"ready": true}}));
+    let endpoints =
+        endpoints.map(|(ip, of)| json!({"addresses": [ip], "conditions": of.conditions()}));
     let slice_name = format!("{name}-connectors");
     let slice = Patch::Apply(json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
@@ -78,7 +79,7 @@ async fn write(client: &Client, front: &Front) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-
+    use clustermesh_kubernetes_core::translate::endpoints::Readiness;
     use http::{Request, Response};
     use kube::client::Body;
     use tokio::sync::mpsc;
@@ -106,7 +107,7 @@ mod tests {
             uid: Some("u".to_owned()),
             ports: vec![("sql".to_owned(), "TCP", 5_432, 20_007)],
             has_other_ports: true,
-            addresses: ["10.8.0.4".parse().unwrap()].into(),
+            addresses: [("10.8.0.4".parse().unwrap(), Readiness::Unready)].into(),
         };
         let (_wanted, fronts) = watch::channel(BTreeSet::from([front]));
         tokio::spawn(write_fronts(Client::new(service, "mesh"), fronts));
@@ -119,6 +120,7 @@ mod tests {
             assert_eq!(slice["metadata"]["labels"][SERVICE_LABEL], "clusterset-db");
             assert_eq!(slice["ports"][0]["port"], 20_007);
             assert_eq!(slice["endpoints"][0]["addresses"], json!(["10.8.0.4"]));
+            assert_eq!(slice["endpoints"][0]["conditions"]["ready"], false);
         }
         let (path, service) = calls.recv().await.unwrap();
         assert!(path.ends_with("/shop/services/clusterset-db"), "{path}");

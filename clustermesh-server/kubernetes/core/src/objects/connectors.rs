@@ -17,6 +17,7 @@ use clustermesh_api::records::CLUSTER_LABEL;
 use super::{Key, Name, Objects};
 use crate::multicluster::api::address_name;
 use crate::note::Note;
+use crate::translate::endpoints::Readiness;
 use crate::translate::{LeftOut, Served};
 
 /// A Service of the chart that selects the connectors' pods.
@@ -107,8 +108,8 @@ pub struct Front {
     pub ports: Vec<(String, &'static str, u16, u16)>,
     /// The Service has other ports.
     pub has_other_ports: bool,
-    /// The connectors that are ready.
-    pub addresses: BTreeSet<IpAddr>,
+    /// All connectors. Cilium resets the connections to an endpoint that leaves the slice, so unready ones stay.
+    pub addresses: BTreeMap<IpAddr, Readiness>,
 }
 
 fn refused(text: &str) -> LeftOut {
@@ -291,14 +292,20 @@ impl Objects {
             || policies.next().is_some_and(|(of, _)| of.0 == namespace)
     }
 
-    /// The ready IPv4 endpoints of a Service, and their ports.
-    fn ready_endpoints(&self, service: &Name) -> (BTreeSet<IpAddr>, Vec<EndpointPort>) {
-        let mut groups = self.backends(service).endpoints;
-        groups.retain(|group| !group.terminating);
-        let addresses = groups.iter().flat_map(|group| &group.addresses);
-        let addresses = addresses.copied().filter(IpAddr::is_ipv4).collect();
-        let ports = groups.pop().map(|group| group.ports);
-        (addresses, ports.unwrap_or_default())
+    /// The IPv4 endpoints of a Service, and their ports.
+    fn all_endpoints(&self, service: &Name) -> (BTreeMap<IpAddr, Readiness>, &[EndpointPort]) {
+        let names = self.slices_of.get(service).into_iter().flatten();
+        let slices = names.filter_map(|name| self.slices.get(&(service.0.clone(), name.clone())));
+        let (mut addresses, mut ports) = (BTreeMap::new(), &[][..]);
+        for slice in slices {
+            for (ip, readiness) in slice.given.addresses().filter(|(ip, _)| ip.is_ipv4()) {
+                // A new pod may have the address of one that is still listed.
+                let known = addresses.entry(ip).or_insert(readiness);
+                *known = readiness.max(*known);
+                ports = slice.given.ports();
+            }
+        }
+        (addresses, ports)
     }
 
     /// The imports whose Service or EndpointSlice is not as it should be.
@@ -308,7 +315,7 @@ impl Objects {
             return BTreeSet::new();
         };
         let pods = (connectors.namespace.clone(), PODS_SERVICE.to_owned());
-        let (addresses, _) = self.ready_endpoints(&pods);
+        let (addresses, _) = self.all_endpoints(&pods);
         let front = |(name, ports): &(Name, Vec<ServicePort>)| {
             let service = self.services.get(name)?;
             let declared = service.spec.iter().flat_map(|of| &of.ports).flatten();
@@ -319,7 +326,7 @@ impl Objects {
             let wanted = ports.iter();
             let has_other_ports = !declared
                 .eq(wanted.map(|of| (of.name.as_str(), of.protocol.name(), i32::from(of.port))));
-            let (held, targets) = self.ready_endpoints(name);
+            let (held, targets) = self.all_endpoints(name);
             let targets = targets.iter().map(|of| (&of.name, of.protocol, of.port));
             let has_targets =
                 targets.eq(ports.iter().map(|of| (&of.name, of.protocol, of.target())));

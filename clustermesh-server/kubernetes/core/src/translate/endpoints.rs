@@ -1,16 +1,55 @@
 //! Backends that are no Workloads: pods in their node's network, and addresses that somebody has written down.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use clustermesh_api::manifest::{EndpointPort, Protocol, ServiceEndpoints};
-use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
+
+/// The conditions of an endpoint, from the least useful to the most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Readiness {
+    /// It terminates, and no longer serves.
+    Stopped,
+    /// It does not serve, which may change.
+    Unready,
+    /// It terminates, and still serves.
+    Ending,
+    /// It takes new connections.
+    Ready,
+}
+
+impl Readiness {
+    fn of(endpoint: &Endpoint) -> Self {
+        let conditions = endpoint.conditions.as_ref();
+        if is_ready(endpoint) {
+            Self::Ready
+        } else if is_ending(endpoint) {
+            Self::Ending
+        } else if conditions.is_some_and(|of| of.terminating == Some(true)) {
+            Self::Stopped
+        } else {
+            Self::Unready
+        }
+    }
+
+    /// The conditions as an EndpointSlice has them.
+    #[must_use]
+    pub fn conditions(self) -> EndpointConditions {
+        EndpointConditions {
+            ready: Some(self == Self::Ready),
+            serving: Some(self >= Self::Ending),
+            terminating: Some(matches!(self, Self::Stopped | Self::Ending)),
+        }
+    }
+}
 
 /// Backends of one slice.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Given {
-    /// Those that serve, by whether they are terminating, and by their zone.
-    groups: BTreeMap<(bool, Option<String>), BTreeSet<IpAddr>>,
+    /// By their conditions, and by their zone.
+    groups: BTreeMap<(Reverse<Readiness>, Option<String>), BTreeSet<IpAddr>>,
     ports: Vec<EndpointPort>,
 }
 
@@ -30,18 +69,14 @@ impl Given {
             })
         });
         let mut groups: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for endpoint in slice
-            .endpoints
-            .iter()
-            .filter(|of| is_ready(of) || is_ending(of))
-        {
+        for endpoint in &slice.endpoints {
             // The addresses of one endpoint are interchangeable.
             let address = endpoint
                 .addresses
                 .first()
                 .and_then(|text| text.parse::<IpAddr>().ok());
             if let Some(address) = address.filter(is_usable) {
-                let group = (!is_ready(endpoint), endpoint.zone.clone());
+                let group = (Reverse(Readiness::of(endpoint)), endpoint.zone.clone());
                 groups.entry(group).or_default().insert(address);
             }
         }
@@ -49,6 +84,18 @@ impl Given {
             groups,
             ports: ports.collect(),
         }
+    }
+
+    /// All addresses, also those that do not serve.
+    pub fn addresses(&self) -> impl Iterator<Item = (IpAddr, Readiness)> {
+        let groups = self.groups.iter();
+        groups.flat_map(|((Reverse(readiness), _), all)| all.iter().map(|ip| (*ip, *readiness)))
+    }
+
+    /// The ports at which they listen.
+    #[must_use]
+    pub fn ports(&self) -> &[EndpointPort] {
+        &self.ports
     }
 }
 
@@ -99,10 +146,11 @@ pub fn endpoints<'a>(slices: impl Iterator<Item = &'a Given>) -> Vec<ServiceEndp
             slice
                 .groups
                 .iter()
-                .map(|((terminating, zone), addresses)| ServiceEndpoints {
+                .filter(|((Reverse(readiness), _), _)| *readiness >= Readiness::Ending)
+                .map(|((Reverse(readiness), zone), addresses)| ServiceEndpoints {
                     addresses: addresses.iter().copied().collect(),
                     ports: slice.ports.clone(),
-                    terminating: *terminating,
+                    terminating: *readiness == Readiness::Ending,
                     zone: zone.clone(),
                 })
         });

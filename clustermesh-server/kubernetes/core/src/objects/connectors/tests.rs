@@ -178,6 +178,33 @@ fn an_import_leads_to_the_ready_connectors_at_its_port() {
 }
 
 #[test]
+fn an_unready_connector_stays_in_an_import_with_its_conditions() {
+    let mut objects = cluster(BTreeMap::new());
+    objects.take_difference();
+    let port = objects.fronts().pop_first().unwrap().ports[0].3;
+    let both = ["10.8.0.4", "10.8.1.4"];
+    let mut pods = slice("mesh", PODS_SERVICE, &both, 10_053);
+    let mut written = slice("shop", &address_name("db"), &both, port);
+    see::<EndpointSlice>(&mut objects, written.clone());
+    for (ready, serving, terminating) in [
+        (false, false, false),
+        (true, true, false),
+        (false, true, true),
+        (false, false, true),
+    ] {
+        let conditions = json!({"ready": ready, "serving": serving, "terminating": terminating});
+        pods["endpoints"][0]["conditions"] = conditions.clone();
+        see::<EndpointSlice>(&mut objects, pods.clone());
+        let addresses = objects.fronts().pop_first().unwrap().addresses;
+        let wanted = Vec::from_iter(addresses.values().map(|of| json!(of.conditions())));
+        assert_eq!((wanted.len(), &wanted[0]), (2, &conditions));
+        written["endpoints"][0]["conditions"] = conditions;
+        see::<EndpointSlice>(&mut objects, written.clone());
+        assert!(objects.fronts().is_empty());
+    }
+}
+
+#[test]
 fn all_that_connectors_cannot_enforce_gets_an_event() {
     let mut objects = cluster(BTreeMap::new());
     objects.take_difference();
