@@ -34,6 +34,8 @@ const CILIUM_TAINT: &str = "node.cilium.io/agent-not-ready";
 const CIDR_KEYS: [&str; 3] = ["cluster-cidr", "podSubnet", "clusterCIDR"];
 /// Without a configured pod CIDR, that of the nodes is widened by so many bits: 256 nodes.
 const NODE_BITS: u8 = 8;
+const POD_CIDR: &str = "cluster.podCIDR";
+const KEPT: &str = "that of an earlier installation, whose data is kept";
 
 /// Facts about a cluster without Clustermesh.
 #[derive(Debug, Default)]
@@ -55,6 +57,8 @@ pub(super) struct Survey {
     pub api_service: Option<IpAddr>,
     /// Flags and files that may name the pod CIDR, with their sources.
     pub settings: Vec<(&'static str, String)>,
+    /// The range with which the server of an uninstalled release last ran.
+    pub earlier_pod_cidr: Option<String>,
 }
 
 impl Survey {
@@ -136,7 +140,11 @@ pub(super) fn choose(survey: &Survey, given: &Value) -> Result<Plan> {
     let avoided = connectors::choose(survey, &mut plan)?;
     let has_agents = avoided.is_none();
     let networks = avoided.map_or_else(|| plugin::choose(survey, &mut plan), Ok)?;
-    pod_cidr(survey, id, &networks, &mut plan)?;
+    if has_agents && networks.is_empty() {
+        pod_cidr(survey, id, &mut plan)?;
+    } else {
+        router_range(survey, id, &networks, &mut plan)?;
+    }
     if has_agents {
         directories(survey, &mut plan);
     }
@@ -205,9 +213,8 @@ fn identity(survey: &Survey, plan: &mut Plan) -> u64 {
             .ok()?;
         Some((node.labels().get(SERVER_LABEL)?.as_str(), id))
     });
-    let kept = "that of an earlier installation, whose data is kept";
     let name = match (earlier, name_of(&survey.context)) {
-        (Some((name, _)), _) => plan.choose("cluster.name", name, kept),
+        (Some((name, _)), _) => plan.choose("cluster.name", name, KEPT),
         (None, Some(name)) => plan.choose("cluster.name", name, "from the context's name"),
         (None, None) => {
             let name = format!("cluster-{}", survey.uid.get(..8).unwrap_or("0"));
@@ -216,7 +223,7 @@ fn identity(survey: &Survey, plan: &mut Plan) -> u64 {
     };
     let name = name.as_str().unwrap_or_default();
     let id = match earlier.filter(|(earlier, _)| *earlier == name) {
-        Some((_, id)) => plan.choose("cluster.id", id, kept),
+        Some((_, id)) => plan.choose("cluster.id", id, KEPT),
         None => {
             let hash = digest(&SHA256, name.as_bytes());
             let id = hash
@@ -293,28 +300,27 @@ fn configured(text: &str) -> Option<Vec<IpNetwork>> {
     parse_cidrs(words.next()?)
 }
 
-fn pod_cidr(survey: &Survey, id: u64, networks: &[IpNetwork], plan: &mut Plan) -> Result<()> {
-    const KEY: &str = "cluster.podCIDR";
+/// With pod networks or connectors, pods have no addresses of `cluster.podCIDR`.
+fn router_range(survey: &Survey, id: u64, networks: &[IpNetwork], plan: &mut Plan) -> Result<()> {
+    let Some(given) = plan.given(POD_CIDR) else {
+        let reason = "an unused range, for one router address of each agent or connector";
+        return own_range(survey, id, networks, reason, plan);
+    };
+    let cidrs = given.as_str().and_then(parse_cidrs).unwrap_or_default();
+    ensure!(
+        !cidrs.is_empty() && !cidrs.iter().any(|cidr| overlaps(*cidr, networks)),
+        "{POD_CIDR} is {given}, but in this mode it must be an unused range outside the pods' networks. Leave the value out"
+    );
+    Ok(())
+}
+
+fn pod_cidr(survey: &Survey, id: u64, plan: &mut Plan) -> Result<()> {
     if has_cloud_addresses(&plan.given) {
         // The pod CIDRs of Kubernetes' Nodes do not count then.
-        let range = plan.given(KEY);
+        let range = plan.given(POD_CIDR);
         return range.map(drop).context(
             "cloud.provider needs --pod-cidr: an unused IPv4 range of the cloud's network",
         );
-    }
-    if !networks.is_empty() {
-        // Nor do they with pod networks.
-        let Some(given) = plan.given(KEY) else {
-            let reason = "an unused range, for one router address of each agent or connector";
-            plan.choose(KEY, unused(survey, id, networks)?.to_string(), reason);
-            return Ok(());
-        };
-        let cidrs = given.as_str().and_then(parse_cidrs).unwrap_or_default();
-        ensure!(
-            !cidrs.is_empty() && !cidrs.iter().any(|cidr| overlaps(*cidr, networks)),
-            "{KEY} is {given}, but in this mode it must be an unused range outside the pods' networks. Leave the value out"
-        );
-        return Ok(());
     }
     let of_nodes = survey.nodes.iter().flat_map(pod_cidrs);
     let of_nodes: Vec<IpNetwork> = of_nodes.filter_map(|cidr| cidr.parse().ok()).collect();
@@ -329,13 +335,14 @@ fn pod_cidr(survey: &Survey, id: u64, networks: &[IpNetwork], plan: &mut Plan) -
         };
         of_nodes.iter().find(is_outside).copied()
     };
-    if let Some(given) = plan.given(KEY) {
+    if let Some(given) = plan.given(POD_CIDR) {
         let cidrs = given.as_str().and_then(parse_cidrs);
-        let cidrs = cidrs
-            .with_context(|| format!("{KEY} is {given}; expected a CIDR such as 10.1.0.0/16"))?;
+        let cidrs = cidrs.with_context(|| {
+            format!("{POD_CIDR} is {given}; expected a CIDR such as 10.1.0.0/16")
+        })?;
         if let Some(node) = outside(&cidrs) {
             bail!(
-                "{KEY} is {given}, but Kubernetes has given a node {node}. Name the cluster's pod CIDR, or leave the value out"
+                "{POD_CIDR} is {given}, but Kubernetes has given a node {node}. Name the cluster's pod CIDR, or leave the value out"
             );
         }
         return Ok(());
@@ -350,10 +357,15 @@ fn pod_cidr(survey: &Survey, id: u64, networks: &[IpNetwork], plan: &mut Plan) -
     });
     let (cidrs, reason) = match found {
         Some(found) => found,
-        None if of_nodes.is_empty() => (
-            vec![unused(survey, id, &[])?],
-            "Kubernetes gives the nodes no pod CIDRs".to_owned(),
-        ),
+        None if of_nodes.is_empty() => {
+            let mut addresses = survey.nodes.iter().flat_map(internal_addresses);
+            ensure!(
+                addresses.any(|address| address.is_ipv4()),
+                "no node has an IPv4 address or a pod CIDR: name one with --pod-cidr"
+            );
+            let reason = "Kubernetes gives the nodes no pod CIDRs";
+            return own_range(survey, id, &[], reason, plan);
+        }
         None => {
             let families = [true, false]
                 .into_iter()
@@ -363,7 +375,7 @@ fn pod_cidr(survey: &Survey, id: u64, networks: &[IpNetwork], plan: &mut Plan) -
         }
     };
     let texts: Vec<String> = cidrs.iter().map(ToString::to_string).collect();
-    plan.choose(KEY, texts.join(","), &reason);
+    plan.choose(POD_CIDR, texts.join(","), &reason);
     Ok(())
 }
 
@@ -380,18 +392,36 @@ fn widened(of_nodes: &[IpNetwork], v4: bool) -> Option<IpNetwork> {
         })
 }
 
-/// A /16 without nodes, Services and pod `networks`. It depends on the id, so that clusters differ.
+/// Chooses the pod CIDR where Kubernetes dictates none. The range must avoid the pod `networks`.
+fn own_range(
+    survey: &Survey,
+    id: u64,
+    networks: &[IpNetwork],
+    reason: &str,
+    plan: &mut Plan,
+) -> Result<()> {
+    let is_free = |text: &&str| {
+        parse_cidrs(text).is_some_and(|all| !all.iter().any(|cidr| overlaps(*cidr, networks)))
+    };
+    // The server would refuse to start on the kept data with another range.
+    match survey.earlier_pod_cidr.as_deref().filter(is_free) {
+        Some(earlier) => plan.choose(POD_CIDR, earlier, KEPT),
+        None => plan.choose(POD_CIDR, unused(survey, id, networks)?.to_string(), reason),
+    };
+    Ok(())
+}
+
+/// A part of 10.0.0.0/8 without nodes, Services and pod `networks`. It depends on the id, so that clusters differ.
 fn unused(survey: &Survey, id: u64, networks: &[IpNetwork]) -> Result<IpNetwork> {
     let nodes = survey.nodes.iter().flat_map(internal_addresses);
-    let nodes: Vec<IpAddr> = nodes.collect();
-    ensure!(
-        nodes.iter().any(IpAddr::is_ipv4),
-        "no node has an IPv4 address or a pod CIDR: name one with --pod-cidr"
-    );
+    let mut taken = Vec::from_iter(nodes.map(IpNetwork::from));
+    taken.extend(networks);
     // kubeadm's Services have a /12.
-    let services = survey
-        .api_service
-        .and_then(|address| IpNetwork::new(address, 12).ok());
+    taken.extend(
+        survey
+            .api_service
+            .and_then(|address| IpNetwork::new(address, 12).ok()),
+    );
     let candidates = (0..=u8::MAX)
         .cycle()
         .skip(usize::try_from(id % 256)?)
@@ -405,13 +435,9 @@ fn unused(survey: &Survey, id: u64, networks: &[IpNetwork]) -> Result<IpNetwork>
     let aligned = |second: u8| Ipv4Addr::new(10, second & (u8::MAX << (16 - bits)), 0, 0);
     let mut candidates =
         candidates.filter_map(|second| IpNetwork::new(aligned(second).into(), bits).ok());
-    let is_free = |cidr: &IpNetwork| {
-        !nodes.iter().any(|node| cidr.contains(*node))
-            && !overlaps(*cidr, services.as_slice())
-            && !overlaps(*cidr, networks)
-    };
-    candidates.find(is_free).with_context(|| {
-        format!("no /{bits} of 10.0.0.0/8 is free: name a pod CIDR with --pod-cidr")
+    let free = candidates.find(|cidr| !overlaps(*cidr, &taken));
+    free.with_context(|| {
+        format!("no /{bits} of 10.0.0.0/8 is free: name an unused range with --pod-cidr")
     })
 }
 

@@ -9,6 +9,7 @@ use kube::{Api, ResourceExt as _};
 use super::choose::{Survey, plugin};
 use super::foreign;
 use crate::access::Installation;
+use crate::cluster::CA;
 
 const SYSTEM: &str = "kube-system";
 /// Running pods whose addresses are looked at.
@@ -76,6 +77,9 @@ pub(super) async fn take(cluster: &Installation) -> Result<Survey> {
             .into_values();
         settings.extend(texts.map(|text| (name, text)));
     }
+    let records = cluster.api::<ConfigMap>();
+    let record = cluster.call("get configmaps", CA, None, records.get_opt(CA));
+    let earlier_pod_cidr = record.await?.and_then(|map| map.data?.remove("podCIDRs"));
     // The DaemonSet of another kind of node, or one that is switched off, has no pods.
     let has_pods = |set: &DaemonSet| {
         set.status
@@ -92,6 +96,7 @@ pub(super) async fn take(cluster: &Installation) -> Result<Survey> {
         pods: pods.items,
         api_service: api.and_then(|service| service.spec?.cluster_ip?.parse().ok()),
         settings,
+        earlier_pod_cidr,
         ..Survey::default()
     };
     if survey.daemon_set(&plugin::CALICO).is_some() {

@@ -16,8 +16,11 @@ const GUIDE: &str = "docs/guides/connectors.md";
 /// Returns `None` if the cluster gets agents. Otherwise returns the cluster's own networks, which the mesh must avoid.
 pub(super) fn choose(survey: &Survey, plan: &mut Plan) -> Result<Option<Vec<IpNetwork>>> {
     let found = without_hook(survey);
-    if let Some((set, name)) = found.filter(|_| plan.given("cni.chaining").is_none()) {
-        let reason = format!("{name} (DaemonSet {set}) leaves no hook for agents");
+    if let Some((sign, name)) = found
+        .as_ref()
+        .filter(|_| plan.given("cni.chaining").is_none())
+    {
+        let reason = format!("{name} ({sign}) leaves no hook for agents");
         plan.choose(KEY, true, &reason);
     }
     if !is_on(plan) {
@@ -33,7 +36,7 @@ pub(super) fn choose(survey: &Survey, plan: &mut Plan) -> Result<Option<Vec<IpNe
          traffic between pods' addresses, policies by a peer's identity, global Services by annotation, headless and IPv6 Services, \
          and all features of agents: {GUIDE}"
     ));
-    if found.is_some_and(|(set, _)| set == "cilium") {
+    if found.is_some_and(|(_, name)| name == "Cilium") {
         let note = "if you manage Cilium's Helm values, a Cilium peer has more features: docs/guides/cilium.md";
         plan.notes.push(note.to_owned());
     }

@@ -38,6 +38,10 @@ const WITHOUT_HOOK: [(&str, &str); 6] = [
     ("ovnkube-node", "OVN-Kubernetes"),
     ("sdn", "OpenShift SDN"),
 ];
+/// The label of nodes whose plugin is part of the machine. It has no DaemonSet, and AWS supports no other plugin there.
+const AUTO_MODE: (&str, &str) = ("eks.amazonaws.com/compute-type", "auto");
+/// Beginnings of the provider IDs that distributions set on any machine.
+const NO_PROVIDERS: [&str; 3] = ["k3s:", "kind:", "rke2:"];
 /// Words in a Node's annotations, conditions and taints that a CNI plugin leaves.
 const TRACES: [&str; 5] = ["calico", "cilium", "flannel", "weave", "clustermesh"];
 /// No CIDR block of a VPC has a shorter prefix.
@@ -59,6 +63,11 @@ pub(super) fn choose(survey: &Survey, plan: &mut Plan) -> Result<Vec<IpNetwork>>
     if asked == Some(false) {
         return without_chaining(plan);
     }
+    ensure!(
+        asked.is_some() || !survey.nodes.is_empty(),
+        "it has no nodes, so this command cannot tell its CNI plugin. Add a node, and run the command again; EKS Auto Mode adds one for \
+         any pod. Or add --set connector.enabled=true, which keeps every plugin: docs/guides/connectors.md"
+    );
     let found = detect(survey);
     if let Some(obstacle) = obstacle(survey, found.is_some() || asked.is_some()) {
         // The selected nodes may have another plugin.
@@ -80,7 +89,7 @@ pub(super) fn choose(survey: &Survey, plan: &mut Plan) -> Result<Vec<IpNetwork>>
     };
     ensure!(
         !has_cloud_addresses(&plan.given),
-        "cloud.provider does not work behind {name}. Leave it out to keep that plugin, or set {CHAINING}=false to replace it"
+        "cloud.provider does not work behind {name}. Leave it out to keep that plugin; docs/guides/cloud-addresses.md has its prerequisites"
     );
     let reason =
         format!("{name} stays the CNI plugin, and existing NetworkPolicies take effect: {GUIDE}");
@@ -122,8 +131,13 @@ fn is_enabled(set: &DaemonSet, name: &str) -> bool {
     })
 }
 
-/// The DaemonSet and the name of a plugin that forwards pods' packets itself.
-pub(super) fn without_hook(survey: &Survey) -> Option<(&'static str, &'static str)> {
+/// The sign and the name of a plugin behind which no agent can run.
+pub(super) fn without_hook(survey: &Survey) -> Option<(String, &'static str)> {
+    let (key, value) = AUTO_MODE;
+    let is_auto = |node: &&Node| node.labels().get(key).is_some_and(|found| found == value);
+    if let Some(node) = survey.nodes.iter().find(is_auto) {
+        return Some((format!("Node {}", node.name_any()), "EKS Auto Mode"));
+    }
     let runs = |set: &str| survey.daemon_set(&[set]);
     let has_ebpf = |set: &DaemonSet| {
         let mut configurations = survey.felix_configurations.iter();
@@ -136,16 +150,17 @@ pub(super) fn without_hook(survey: &Survey) -> Option<(&'static str, &'static st
     let calico = CALICO
         .into_iter()
         .find(|&set| runs(set).is_some_and(has_ebpf));
-    known.or(calico.map(|set| (set, "Calico's eBPF dataplane")))
+    let (set, name) = known.or(calico.map(|set| (set, "Calico's eBPF dataplane")))?;
+    Some((format!("DaemonSet {set}"), name))
 }
 
 /// Why chaining cannot work. Multus is no obstacle unless it `has_plugin`, because it can call ours.
 fn obstacle(survey: &Survey, has_plugin: bool) -> Option<String> {
     let runs = |set: &str| survey.daemon_set(&[set]);
     let has_aws = |name| runs("aws-node").is_some_and(|set| is_enabled(set, name));
-    Some(if let Some((set, name)) = without_hook(survey) {
+    Some(if let Some((sign, name)) = without_hook(survey) {
         format!(
-            "{name} (DaemonSet {set}) forwards pods' packets past our programs, so agents cannot run behind it. Leave {CHAINING} and connector.enabled out to get connectors: docs/guides/connectors.md"
+            "{name} ({sign}) leaves no hook for agents, so they cannot run behind it. Leave {CHAINING} and connector.enabled out to get connectors: docs/guides/connectors.md"
         )
     } else if has_aws("ENABLE_IPv6") || has_aws("ENABLE_V6_EGRESS") {
         format!(
@@ -373,7 +388,8 @@ fn describe(survey: &Survey, name: &str, networks: &[IpNetwork], plan: &mut Plan
 /// Refuses a cluster with a living plugin, and reports a removed one.
 fn check_no_plugin(survey: &Survey, plan: &mut Plan) -> Result<()> {
     let remedy = format!(
-        "Set {CHAINING}=true to run behind it ({GUIDE}), or {CHAINING}=false to replace it"
+        "Keep it with --set connector.enabled=true (docs/guides/connectors.md), or try agents behind it with --set {CHAINING}=true \
+         ({GUIDE}). If you have removed it, see docs/install/kubernetes.md#a-former-cni-plugin"
     );
     if let Some(set) = survey.daemon_set(&UNTESTED) {
         bail!(
@@ -389,6 +405,18 @@ fn check_no_plugin(survey: &Survey, plan: &mut Plan) -> Result<()> {
         former.is_some() || !has_configuration || survey.pods.is_empty(),
         "its pods have a network by a CNI plugin that this command does not know. {remedy}"
     );
+    // A provider's plugin may be part of the machine, and then runs without any pod.
+    let is_ours = survey
+        .nodes
+        .iter()
+        .any(|node| has_trace(node, "clustermesh"));
+    let mut rented = survey.nodes.iter().filter(|node| has_provider(node));
+    if let Some(node) = rented.find(|node| !is_ours && is_ready(node)) {
+        bail!(
+            "its Node {} is ready, so it has a CNI plugin, which may be the provider's. {remedy}",
+            node.name_any()
+        );
+    }
     if former.map_or(has_configuration, |name| name != "clustermesh") {
         plan.notes.push(format!(
             "{} has left traces on the nodes. Agents put its CNI configuration aside, and the controller clears NetworkUnavailable. \
@@ -397,6 +425,14 @@ fn check_no_plugin(survey: &Survey, plan: &mut Plan) -> Result<()> {
         ));
     }
     Ok(())
+}
+
+fn has_provider(node: &Node) -> bool {
+    let id = node
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.provider_id.as_ref());
+    id.is_some_and(|id| !id.is_empty() && !NO_PROVIDERS.iter().any(|own| id.starts_with(own)))
 }
 
 /// A node without a CNI configuration is not ready.

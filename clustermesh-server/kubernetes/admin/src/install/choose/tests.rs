@@ -59,19 +59,28 @@ fn the_pod_cidr_comes_from_the_clusters_settings_or_else_its_nodes() {
 }
 
 #[test]
-fn a_chosen_pod_cidr_avoids_nodes_and_services() {
+fn a_chosen_range_avoids_nodes_and_services_or_is_the_earlier_one() {
     let mut found = survey(&[
         json!({"status": {"addresses": [{"type": "InternalIP", "address": "10.95.0.4"}]}}),
     ]);
+    let range = |found: &Survey, id: u8| {
+        let given = json!({"cluster": {"id": id}});
+        choose(found, &given).unwrap().values()["cluster"]["podCIDR"].clone()
+    };
+    assert_eq!(range(&found, 7), "10.7.0.0/16");
     found.api_service = "10.96.0.1".parse().ok();
-    let plan = choose(&found, &json!({"cluster": {"id": 95}})).unwrap();
-    assert_eq!(
-        plan.values()["cluster"],
-        json!({"name": "east", "podCIDR": "10.112.0.0/16"})
-    );
+    assert_eq!(range(&found, 95), "10.112.0.0/16");
     found.nodes.resize(4_000, Node::default());
-    let plan = choose(&found, &json!({"cluster": {"id": 95}})).unwrap();
-    assert_eq!(plan.values()["cluster"]["podCIDR"], "10.128.0.0/11");
+    assert_eq!(range(&found, 95), "10.128.0.0/11");
+
+    for set in ["aws-node", "cilium"] {
+        found.nodes.truncate(1);
+        found.daemon_sets = vec![daemon_set(set, "")];
+        found.earlier_pod_cidr = None;
+        assert_eq!(range(&found, 7), "10.7.0.0/16", "{set}");
+        found.earlier_pod_cidr = Some("10.113.0.0/16".to_owned());
+        assert_eq!(range(&found, 7), "10.113.0.0/16", "{set}");
+    }
 }
 
 #[test]

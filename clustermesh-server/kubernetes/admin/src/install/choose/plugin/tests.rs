@@ -135,6 +135,41 @@ fn a_cluster_without_a_hook_is_refused_also_with_chaining() {
 }
 
 #[test]
+fn no_choice_and_no_advice_replaces_a_providers_plugin() {
+    let pod_cidr = json!({"cluster": {"podCIDR": "10.1.0.0/16"}});
+    let mut rented = cluster("", &[], "", &[]);
+    rented.nodes[0].spec.as_mut().unwrap().provider_id = Some("aws:///zone/i-1".to_owned());
+    assert!(notes(&rented).contains("becomes the cluster's CNI plugin"));
+    rented.nodes[0].status.as_mut().unwrap().conditions =
+        from_value(json!([{"type": "Ready", "status": "True"}])).unwrap();
+    let mut unknown = cluster("", &[], "", &["192.168.1.33"]);
+    unknown.nodes.clone_from(&rented.nodes);
+    let cloud = json!({"cloud": {"provider": "aws"}});
+    for (found, given, part) in [
+        (&survey(&[]), &json!({}), "no nodes"),
+        (&survey(&[]), &pod_cidr, "no nodes"),
+        (&rented, &pod_cidr, "Node n1 is ready"),
+        (&unknown, &json!({}), "connector.enabled=true"),
+        (&cluster("", &["aws-node"], "", &[]), &cloud, "Leave it out"),
+    ] {
+        let said = refusal(found, given);
+        assert!(said.contains(part), "{said}");
+        assert!(
+            !said.contains("=false") && !said.contains("--pod-cidr"),
+            "{said}"
+        );
+    }
+    let advised = choose(&survey(&[]), &json!({"connector": {"enabled": true}}));
+    assert!(advised.unwrap().values()["cluster"]["podCIDR"].is_string());
+    choose(&rented, &json!({"cni": {"chaining": false}})).unwrap();
+
+    let auto = json!({"eks.amazonaws.com/compute-type": "auto"});
+    unknown.nodes[0].metadata.labels = from_value(auto).unwrap();
+    assert_eq!(values(&unknown)["connector"]["enabled"], true);
+    assert_refused(&unknown, &json!({"cni": {"chaining": true}}), "Auto Mode");
+}
+
+#[test]
 fn values_that_setup_would_refuse_are_refused() {
     let (none, chained) = (json!({}), json!({"cni": {"chaining": true}}));
     let networks = |text: &str| json!({"cluster": {"podNetworks": text}});
