@@ -161,7 +161,7 @@ demo-programs: setup-demo ## Build only the programs that `make demo-all` uses
 
 # Scripts that are older than these checks are not in the lists.
 TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration/reference.py integration/imports.py integration/kube/mcs.py integration/links.py \
-	integration/book.py integration/figures.py integration/ui/meshes.py integration/websockets/echo.py integration/tests/scenarios/kube/chart/switches.py
+	integration/book.py integration/figures.py integration/ui/meshes.py integration/websockets/echo.py $(wildcard integration/tests/scenarios/kube/chart/*.py)
 # These run in the lab's VMs, or with Debian's python3-* packages. So they stay on Debian 12's Python, 3.11.
 TYPED_FOR_DEBIAN := integration/kernels/remote.py integration/spiffe/client.py $(wildcard integration/tests/scenarios/apps/*.py)
 SCRIPTS := .ci/run clustermesh-server/src/enrolment/join.sh deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/image/notices.sh deploy/image/root.sh deploy/setup.sh deploy/start.sh deploy/start-test.sh deploy/release.sh deploy/rpm.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/promises.sh \

@@ -65,7 +65,7 @@ resourceQuota: true
 # Key prefixes of the pod labels that count for identities, separated by spaces. `!` leaves one out: `"!job-name !spark-"`.
 identityLabels: ""
 
-# Before an upgrade, a Job of the new image checks the values: docs/install/upgrade.md.
+# Before an upgrade and `clustermesh install`, a Job of the new image checks the values: docs/install/upgrade.md.
 upgradeCheck: true
 
 probes:

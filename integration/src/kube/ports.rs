@@ -74,16 +74,33 @@ pub async fn ports(scene: &mut Scene) -> Result<Measured> {
     // Without an image, no agent takes the nodes over.
     let regardless =
         "install --skip-port-check --no-wait --image=absent:1 --set=imagePullPolicy=Never";
-    says(tools, a, regardless, true, &["are not checked"]).await?;
+    says(
+        tools,
+        a,
+        regardless,
+        false,
+        &["cannot pull the image absent:1"],
+    )
+    .await?;
+    let after = objects(a).await?;
+    ensure!(
+        after == before,
+        "a failed `install` has left objects: {after}"
+    );
+    let regardless = format!("{regardless} --set=upgradeCheck=false");
+    says(tools, a, &regardless, true, &["are not checked"]).await?;
     install::json(tools, a, "uninstall --yes --keep-nodes").await?;
 
     run(nft(home.router_netns()).arg("delete table bridge closed")).await?;
     let begun = Instant::now();
     let process = start(tools, a, "open.log").await?;
-    let open = "open: TCP 12379, TCP 12381, UDP 8472, TCP 4244\napplying chart";
+    let open = "open: TCP 12379, TCP 12381, UDP 8472, TCP 4244\n";
     until("`install` finds the ports open", || async {
         let said = std::fs::read_to_string(process.log())?;
-        ensure!(said.contains(open), "{said}");
+        ensure!(
+            said.contains(open) && said.contains("applying chart"),
+            "{said}"
+        );
         Ok(Some(()))
     })
     .await?;

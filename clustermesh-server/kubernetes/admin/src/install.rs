@@ -4,12 +4,14 @@
 
 mod check;
 mod choose;
+mod footprint;
 mod foreign;
 mod helm;
 mod ports;
 mod remove;
 mod rollout;
 mod survey;
+mod trial;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,10 +19,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use clustermesh_process::release::{Stamp, VERSION, numbers};
 use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
-use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Api;
-use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
+use kube::api::{ObjectMeta, PostParams};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -29,6 +30,7 @@ use crate::access::{
 };
 use crate::chart::{self, LOCAL_REPOSITORY};
 pub use choose::Choice;
+use footprint::Footprint;
 pub use foreign::{unread_policies, unread_warning};
 use helm::Helm;
 pub use remove::Removal;
@@ -151,22 +153,54 @@ pub async fn install(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
     say_choices(&applied.chosen, &say);
     let say_note = |note: &String| say(&format!("note: {note}"));
     applied.notes.iter().for_each(say_note);
-    if is_there {
-        check::run(request, &helm, &cluster, &values, &say).await?;
-    } else {
+    if !is_there {
         // Wrong values are found before anything is created.
         let manifests = helm.check(request, &values).await?;
         let notes = ports::check(request, &cluster, &manifests, &nodes, &say).await?;
         notes.iter().for_each(say_note);
         applied.notes.extend(notes);
-        if !request.is_dry_run {
-            prepare_namespace(&cluster).await?;
-        }
     }
-    if !request.is_dry_run {
-        apply(request, &helm, &cluster, &values, say).await?;
+    if request.is_dry_run {
+        check::run(request, &helm, &cluster, &values, &say).await?;
+    } else {
+        apply_or_undo(request, &helm, &cluster, &values, is_there, &say).await?;
     }
     Ok(applied)
+}
+
+/// Checks and applies the chart. After a failure it removes what it has added, as far as no node can depend on that.
+async fn apply_or_undo(
+    request: &Request,
+    helm: &Helm,
+    cluster: &Installation,
+    values: &Value,
+    is_there: bool,
+    say: impl Fn(&str),
+) -> Result<()> {
+    let mut footprint = Footprint::default();
+    if !is_there {
+        footprint.prepare_namespace(cluster).await?;
+    }
+    let mut is_released = is_there;
+    let outcome = async {
+        footprint.objects = check::run(request, helm, cluster, values, &say).await?;
+        apply(request, helm, cluster, values, &say).await?;
+        is_released = true;
+        wait(request, cluster, &say).await
+    };
+    let Err(error) = outcome.await else {
+        return Ok(());
+    };
+    let undone = match is_released {
+        true => footprint.remove_load_balancer(cluster, &say).await,
+        false => footprint.remove(helm, cluster, &say).await,
+    };
+    if let Err(error) = undone {
+        say(&format!(
+            "note: objects of this command may be left, even a load balancer; `clustermesh uninstall` removes the release: {error:#}"
+        ));
+    }
+    Err(error)
 }
 
 /// Removes the pods of an [`install`] that was interrupted in its check of the ports.
@@ -207,7 +241,8 @@ pub async fn upgrade(request: &Request, say: impl Fn(&str)) -> Result<Applied> {
     say_choices(&applied.chosen, &say);
     check::run(request, &helm, &cluster, &values, &say).await?;
     if !request.is_dry_run {
-        apply(request, &helm, &cluster, &values, say).await?;
+        apply(request, &helm, &cluster, &values, &say).await?;
+        wait(request, &cluster, say).await?;
     }
     Ok(applied)
 }
@@ -264,7 +299,10 @@ async fn apply(
         "applying chart {VERSION} to {cluster}, namespace {}",
         cluster.namespace()
     ));
-    helm.apply(request, values).await?;
+    helm.apply(request, values).await
+}
+
+async fn wait(request: &Request, cluster: &Installation, say: impl Fn(&str)) -> Result<()> {
     if let Some(limit) = request.wait {
         let ready = wait_until_ready(limit, &say, || rollout::advance(cluster)).await;
         ready.context("the chart is applied, and the same command waits again")?;
@@ -385,21 +423,6 @@ async fn cilium_crds(cluster: &Installation, given: &Value) -> Result<Option<Cho
         reason: "the cluster lacks Cilium's own CRDs, so the controller defines those kinds"
             .to_owned(),
     }))
-}
-
-/// Some clusters admit the agents' privileged pods only by this label.
-async fn prepare_namespace(cluster: &Installation) -> Result<()> {
-    let name = cluster.namespace();
-    let labels = json!({"pod-security.kubernetes.io/enforce": "privileged"});
-    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}});
-    let (params, patch) = (PatchParams::apply(RELEASE), Patch::Apply(namespace));
-    let namespaces = Api::<Namespace>::all(cluster.client().clone());
-    let applied = namespaces.patch(name, &params, &patch);
-    cluster
-        .context()
-        .call(&format!("patch namespaces {name}"), None, applied)
-        .await?;
-    Ok(())
 }
 
 #[cfg(test)]

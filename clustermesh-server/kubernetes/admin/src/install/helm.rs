@@ -37,6 +37,14 @@ const MIRROR: [(&str, &str); 2] = [
     ("templates/values.yaml", "given: {{ toJson .Values }}\n"),
 ];
 
+/// The outcome of Helm's dry run.
+pub(super) struct Rehearsal {
+    /// The objects that Helm would write, with the CRDs that the cluster lacks.
+    pub objects: Vec<Value>,
+    /// The chart's hook, which the caller runs: Helm would not in a dry run.
+    pub check: Option<Job>,
+}
+
 /// Helm, for one release in one cluster.
 pub(super) struct Helm {
     cluster: Installation,
@@ -116,16 +124,37 @@ impl Helm {
             .map(drop)
     }
 
-    /// Tries the same without a change. Returns the chart's hook, which the caller runs: Helm would not in a dry run.
-    pub async fn rehearse(&self, request: &Request, chosen: &Value) -> Result<Option<Job>> {
+    /// Tries the same without a change. Helm then only reads from the API server, so admission sees nothing.
+    pub async fn rehearse(&self, request: &Request, chosen: &Value) -> Result<Rehearsal> {
         let printed = self
             .upgrade(request, chosen, &["--dry-run=server", "--output=json"])
             .await?;
         let release: Value = serde_json::from_str(&printed).context("the output of helm")?;
-        let Some(hook) = release["hooks"][0]["manifest"].as_str() else {
-            return Ok(None);
+        let manifest = release["manifest"]
+            .as_str()
+            .context("helm has printed no manifest")?;
+        let mut objects = Vec::new();
+        for text in manifest.split("\n---\n") {
+            let mut object: Value = serde_saphyr::from_str(text).context("the output of helm")?;
+            if object["metadata"].is_object() {
+                // Helm adds this label when it writes, and admission may demand it.
+                object["metadata"]["labels"]["app.kubernetes.io/managed-by"] = "Helm".into();
+                objects.push(object);
+            }
+        }
+        // Helm writes CRDs only in a first installation.
+        if release["version"] == 1 {
+            for (path, text) in FILES.iter().filter(|(path, _)| path.starts_with("crds/")) {
+                if self.directory.path().join("chart").join(path).exists() {
+                    objects.push(serde_saphyr::from_str(text)?);
+                }
+            }
+        }
+        let check = match release["hooks"][0]["manifest"].as_str() {
+            Some(hook) => Some(serde_json::from_value(serde_saphyr::from_str(hook)?)?),
+            None => None,
         };
-        Ok(Some(serde_json::from_value(serde_saphyr::from_str(hook)?)?))
+        Ok(Rehearsal { objects, check })
     }
 
     async fn upgrade(&self, request: &Request, chosen: &Value, flags: &[&str]) -> Result<String> {
@@ -178,11 +207,16 @@ impl Helm {
         self.run(words.map(OsString::from).into()).await.map(drop)
     }
 
+    /// Selects the Secrets in which Helm records the release.
+    pub fn records(&self) -> ListParams {
+        ListParams::default().labels(&format!("owner=helm,name={}", self.release))
+    }
+
     /// Waits for another Helm that works on the release, and deletes the record of one that was killed. Helm refuses to go on
     /// while that exists. Returns whether the release has been applied before.
     pub async fn settle(&self, is_dry_run: bool, say: impl Fn(&str)) -> Result<bool> {
         let (secrets, begun) = (self.cluster.api::<Secret>(), Instant::now());
-        let params = ListParams::default().labels(&format!("owner=helm,name={}", self.release));
+        let params = self.records();
         let mut is_said = false;
         loop {
             let listed =
