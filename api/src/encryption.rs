@@ -39,7 +39,7 @@ pub struct EncryptionSettings {
     /// For single clusters, whatever the mode says.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub clusters: BTreeMap<Box<str>, bool>,
-    /// Packets that cannot be encrypted are dropped.
+    /// Strict mode, which waits for no handshake, and also refuses the clear text of hosts.
     #[serde(skip_serializing_if = "is_default")]
     pub strict: bool,
 }

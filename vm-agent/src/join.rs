@@ -16,7 +16,7 @@ use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_api::v1::{AgentStatusResponse, EnrolResponse, Membership};
 use clustermesh_client::JoinToken;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol, key_sha256, validity};
-use clustermesh_conditions::catalogue::settings::VM_UNENCRYPTED;
+use clustermesh_conditions::catalogue::settings::{STRICT_CUTS_OFF, VM_UNENCRYPTED};
 use clustermesh_node::agent;
 use clustermesh_node::base::config::{Config, shared};
 use clustermesh_node::control::{command, servers};
@@ -260,7 +260,9 @@ pub async fn run(args: &JoinArgs, config_path: &Path) -> anyhow::Result<()> {
     };
     let status = wait_until_member(&config, agent, limit, &mut patience).await?;
     println!("{}", greeting(&member, &status));
-    if crate::status::warn_of(&status, &VM_UNENCRYPTED) && needs_encryption {
+    let warned =
+        [&STRICT_CUTS_OFF, &VM_UNENCRYPTED].map(|kind| crate::status::warn_of(&status, kind));
+    if warned.contains(&true) && needs_encryption {
         println!("{}", nat_needs_encryption(&member.seen_address));
     }
     crate::routes::show(&member, &status).await;

@@ -146,6 +146,9 @@ pub async fn faults(scene: &Scene) -> Result<Measured> {
     expect(&healthy, "skipped", "")?;
 
     dns_a.stop(Signal::SIGKILL).await?;
+    // Otherwise a would cut b off, which now turns encryption off.
+    let exempting = format!("{encrypted}encryption.clusters.b = \"off\"\n");
+    configure(a, &exempting, &settings_a).await?;
     configure(
         b,
         "path_probe_seconds = 0\npolicy_mode = \"audit\"\n",
@@ -157,7 +160,7 @@ pub async fn faults(scene: &Scene) -> Result<Measured> {
     expect(
         &report(scene, &format!("{with_dns} {IMPATIENT}")).await?,
         "failed",
-        "dns:a>svc dns-clusterset:a>svc global-service:a>svc encryption:a>b policy-deny:a>b policy-deny:b>b",
+        "dns:a>svc dns-clusterset:a>svc global-service:a>svc policy-deny:a>b policy-deny:b>b",
     )?;
 
     drop_tunnel_in_b(scene, 1000).await?;

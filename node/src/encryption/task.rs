@@ -1,5 +1,6 @@
 //! Keeps keys and devices in step with the records, in rounds. A failed step is tried again in the next round.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,8 @@ use clustermesh_encryption_core::key::PublicKey;
 use clustermesh_node_core::encryption::census::Census;
 use clustermesh_node_core::encryption::lockout::{Lockouts, Restarts};
 use clustermesh_node_core::health::reachability::SMALL_MESH_NODES_MAX;
-use clustermesh_node_core::{Observation, Snapshot, WireguardPeer};
+use clustermesh_node_core::records::WireguardKey;
+use clustermesh_node_core::{Observation, Protection, Snapshot, WireguardPeer};
 use clustermesh_process::clock::Stopwatch;
 use clustermesh_process::{Drain, memory};
 use nix::net::if_::if_nametoindex;
@@ -29,6 +31,10 @@ use crate::contract::inputs::Input;
 /// Interval of rounds while a node is in use or anything changes, and while neither is the case.
 const POLL_EVERY: Duration = Duration::from_secs(1);
 const QUIET_POLL_EVERY: Duration = Duration::from_secs(5);
+/// The same while a pair goes on in clear until its first handshake. A rebooted node refuses clear text at once.
+const HANDSHAKE_POLL_EVERY: Duration = Duration::from_millis(50);
+/// After that handshake, the other end has so long to see it too. Then its clear text is refused.
+const SWITCH_TIME: Duration = Duration::from_secs(3);
 /// A large mesh spends one part in so many of its time on reading the devices: the kernel's can only list all peers.
 const POLL_SHARE: u32 = 300;
 /// The same while keys change, or relays depend on the readings.
@@ -73,6 +79,8 @@ pub async fn run(
         reported: EncryptionReport::default(),
         reported_at: Instant::now(),
         silent: None,
+        awaits_handshake: false,
+        waited_at: BTreeMap::new(),
         lockouts: Lockouts::default(),
         restarts: Restarts::default(),
         clock: Stopwatch::start(),
@@ -80,6 +88,7 @@ pub async fn run(
     loop {
         let is_tick = tokio::select! {
             () = polls.tick() => true,
+            () = tokio::time::sleep(HANDSHAKE_POLL_EVERY), if task.awaits_handshake && !task.has_failed => true,
             () = input.changed() => {
                 tokio::time::sleep(GATHER).await;
                 false
@@ -125,6 +134,9 @@ struct Task {
     reported_at: Instant,
     /// Slot of a device that gives no answer, and since when.
     silent: Option<(usize, Instant)>,
+    awaits_handshake: bool,
+    /// The last time at which each peer has awaited its first handshake, within [`SWITCH_TIME`].
+    waited_at: BTreeMap<WireguardKey, Instant>,
 }
 
 impl Task {
@@ -139,6 +151,18 @@ impl Task {
             || !*signals.connected.borrow()
             || self.encryption.ifindexes().len() > 1
             || self.restarts.has_suspects()
+            || !self.waited_at.is_empty()
+    }
+
+    /// Notes the peers that go on in clear until their first handshake.
+    fn note_waiting(&mut self, peers: &[WireguardPeer]) {
+        let waiting = peers
+            .iter()
+            .filter(|peer| peer.is_held_open && peer.protection == Protection::Clear);
+        self.awaits_handshake = waiting.clone().next().is_some();
+        let now = Instant::now();
+        self.waited_at
+            .extend(waiting.map(|peer| (peer.key.key, now)));
     }
 
     fn note_fault(&mut self, outcome: anyhow::Result<()>) {
@@ -236,6 +260,7 @@ impl Task {
 
     /// Gives the devices their peers, tells the model the devices' state, and makes the kernel follow.
     fn follow(&mut self, now: Option<&Snapshot>, polls: bool) -> anyhow::Result<()> {
+        self.awaits_handshake = false;
         let handled = match now {
             Some(now) => self.give_peers(now)?,
             None => {
@@ -250,10 +275,13 @@ impl Task {
         if polls || handled.is_none() {
             self.poll(now, handled.is_none())?;
         }
+        self.waited_at.retain(|_, at| at.elapsed() < SWITCH_TIME);
+        let mut state = self.encryption.state();
+        state.switching = self.waited_at.keys().copied().collect();
         self.feature
             .node
             .reconciler
-            .observe(Observation::Wireguard(self.encryption.state()));
+            .observe(Observation::Wireguard(state));
         // After an error, or during a listing, it is `None`. The next round with records then compares everything.
         self.seen = now.filter(|_| self.is_large).cloned();
         if handled.is_some_and(|count| count > SMALL_MESH_NODES_MAX) && self.give_back_at.is_none()
@@ -300,6 +328,7 @@ impl Task {
         }
         (self.is_large, self.watched) = (now.is_large_mesh(), watched);
         let (nodes, mut census) = (now.wireguard_nodes(), Census::default());
+        self.note_waiting(&nodes.peers);
         self.configure(&nodes.peers, is_settled)?;
         self.encryption
             .note_restarts(&mut self.restarts, None, &nodes.peers);

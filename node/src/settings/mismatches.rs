@@ -38,18 +38,24 @@ fn raise(mismatch: Mismatch, object: String) -> Condition {
             "no WireGuard handshake yet, so the traffic is still unencrypted",
         ),
         Mismatch::AwaitsKey => {
-            let cause = "encryption is off there, so strict mode waits and the traffic is still unencrypted";
-            let remedy = "set `encryption.mode` on that node. To cut it off instead, restart the strict agents once more";
+            let cause = "encryption is off there, so the traffic is still unencrypted";
+            let remedy = "set `encryption.mode` on that node. To cut it off instead, restart the other agents once more";
             return ENCRYPTION_PENDING.raise(object, cause).with_remedy(remedy);
         }
         Mismatch::SendsClear => (
             &STRICT_PENDING,
-            "the settings there allow clear text, so strict mode still accepts it",
+            "the settings there allow clear text, so it is still accepted",
         ),
         Mismatch::HasNoKey => (
             &STRICT_CUTS_OFF,
-            "encryption is off there, so strict mode drops the traffic",
+            "encryption is off there and on here, so the traffic is dropped",
         ),
+        Mismatch::ExemptsUs => {
+            let cause = "it does not answer, and its settings exempt this cluster from encryption. Its clear text is dropped here";
+            let remedy = "have the peer encrypt to this cluster, or upgrade its agents. To accept clear text, set the peer to \"off\" in \
+                [encryption.clusters] here";
+            return STRICT_CUTS_OFF.raise(object, cause).with_remedy(remedy);
+        }
         Mismatch::KeylessAtHome => (
             &VM_UNENCRYPTED,
             "encryption is off there, so a VM exchanges clear text with it, or from behind NAT cannot reach it",
@@ -61,7 +67,7 @@ fn raise(mismatch: Mismatch, object: String) -> Condition {
         }
         Mismatch::DemandsKey => (
             &STRICT_CUTS_OFF,
-            "strict mode there drops the traffic, because encryption is off here",
+            "encryption is on there and off here, so the traffic is dropped",
         ),
     };
     kind.raise(object, cause)

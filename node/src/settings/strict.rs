@@ -1,4 +1,4 @@
-//! New strict settings wait for other nodes during one run of the agent. So a restart ends the wait, whatever those nodes claim.
+//! New encryption settings wait for the cluster's other nodes during one run of the agent. So a restart ends the wait, whatever those nodes claim.
 
 use std::path::PathBuf;
 

@@ -1,17 +1,18 @@
 //! Conditions of settings that members change one at a time.
 
 kinds! {
-    /// Two nodes that talked in clear text must now encrypt. They go on in clear until both have a key and have shaken hands.
+    /// Two nodes of one cluster that talked in clear text must now encrypt. They go on in clear until both have a key and have shaken hands.
     ENCRYPTION_PENDING = "encryption-pending", Error, check "encryption", grace 30, wait UntilTimeout,
     remedy "check that both agents reach their servers, and let WireGuard's UDP ports (51871 and 51872) pass between the nodes";
 
-    /// Strict mode is new, and a node's settings still allow clear text. Strict nodes accept that from it until their agents restart.
+    /// The encryption settings are new, and another node's still allow clear text. Nodes accept that from it until their agents restart.
     STRICT_PENDING = "strict-pending", Error, check "encryption", grace 30,
     remedy "give that node the same `mode` and `nodes` in [encryption]. On a VM, undo the edit of vm.toml, or upgrade an agent of 0.2.0 or earlier";
 
-    /// One node is strict and the other does not encrypt, so no traffic passes between them.
+    /// One node must encrypt and the other does not, so no traffic passes between them.
     STRICT_CUTS_OFF = "strict-cuts-off", Critical, check "encryption", grace 10, wait Always,
-    remedy "turn encryption on where `encryption.mode` is `off`, or remove `encryption.strict` until all nodes encrypt";
+    remedy "turn encryption on where `encryption.mode` is `off`. To accept clear text instead, set that node's cluster to \"off\" in \
+        [encryption.clusters] of the nodes that encrypt";
 
     /// A VM should encrypt to its own cluster, but a node there has no WireGuard key, or is too old to answer in kind. It sends clear text.
     VM_UNENCRYPTED = "vm-unencrypted", Warning, check "encryption", grace 30,

@@ -248,7 +248,8 @@ fn to_stack_in_clear(
     seen: &mut Seen,
 ) -> Result<Action, DropReason> {
     let outer = &seen.outer;
-    if is_guarded(config) {
+    // With direct routing, the pods of a node that must encrypt reach the host outside the tunnel.
+    if is_guarded(config) || config.flags & CONFIG_DIRECT != 0 {
         seen.packet.family = outer.family;
         seen.packet.source = outer.source;
         cleartext::received(frame, config, outer.family, seen)?;

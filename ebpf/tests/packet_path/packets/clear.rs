@@ -126,6 +126,19 @@ fn segment(from: u16, to: u16, flags: u8) -> Vec<u8> {
 }
 
 #[test]
+fn clear_text_of_a_directly_routed_pod_does_not_reach_the_host_without_strict_mode() {
+    let frame = ethernet(&datagram("10.5.0.9", OWN));
+    let refused = Err(DropReason::ClearReceived);
+    check(
+        &encrypting(CONFIG_DIRECT),
+        "from_network",
+        "pod",
+        &frame,
+        refused,
+    );
+}
+
+#[test]
 fn clear_text_of_pods_is_refused_from_nodes_that_encrypt() {
     for flags in [0, CONFIG_STRICT, CONFIG_ENCRYPT_NODES] {
         let datapath = encrypting(flags | CONFIG_DIRECT);

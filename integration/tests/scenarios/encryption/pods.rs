@@ -121,14 +121,18 @@ async fn between_clusters_alone_is_encrypted_where_no_more_is_wanted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_without_a_key_are_reached_in_clear_until_they_have_one() {
-    let config = LabConfig {
-        encryption: "mode = \"all\"",
-        ..LabConfig::one_cluster(2).unwrap()
+async fn a_cluster_turns_encryption_on_and_off_again_node_by_node() {
+    let set = async |lab: &mut Lab, place, settings| {
+        let node = lab.cluster_mut(0).node_mut(place);
+        node.stop_agent(Signal::SIGTERM).await.unwrap();
+        node.set_encryption(settings);
+        node.start_agent().await.unwrap();
     };
-    let mut lab = Lab::build(config).await.unwrap();
-    lab.cluster_mut(0).node_mut(1).set_encryption("");
-    lab.start().await.unwrap();
+    let mut lab = Lab::running(LabConfig::one_cluster(2).unwrap())
+        .await
+        .unwrap();
+    lab.cluster(0).wait_converged().await.unwrap();
+    set(&mut lab, 0, "mode = \"all\"").await;
     let taps = Capture::everywhere(&lab, PODS_IN_CLEAR).await.unwrap();
     until_traffic(lab.cluster(0).node(0), "clear", 1)
         .await
@@ -141,21 +145,16 @@ async fn nodes_without_a_key_are_reached_in_clear_until_they_have_one() {
         let seen = tap.close().await.unwrap();
         assert!(seen.len() > 100, "{seen:?}");
     }
-    let node = lab.cluster_mut(0).node_mut(1);
-    node.stop_agent(Signal::SIGTERM).await.unwrap();
-    node.set_encryption("mode = \"all\"");
-    node.start_agent().await.unwrap();
+    set(&mut lab, 1, "mode = \"all\"").await;
     for node in lab.cluster(0).nodes() {
         until_traffic(node, "encrypted", 1).await.unwrap();
     }
     let taps = Capture::everywhere(&lab, PODS_IN_CLEAR).await.unwrap();
     all_reach_all(&pods).await.unwrap();
     nothing_in_clear(taps).await.unwrap();
-    // Now back again. The node's device is removed when nobody sends to it any more.
-    let node = lab.cluster_mut(0).node_mut(1);
-    node.stop_agent(Signal::SIGTERM).await.unwrap();
-    node.set_encryption("");
-    node.start_agent().await.unwrap();
+    // Now back again, the first node before the second loses its key. The device is removed when nobody sends to it any more.
+    set(&mut lab, 0, "mode = \"inter-cluster\"").await;
+    set(&mut lab, 1, "").await;
     until_traffic(lab.cluster(0).node(0), "clear", 1)
         .await
         .unwrap();

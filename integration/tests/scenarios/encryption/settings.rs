@@ -23,6 +23,7 @@ const CLEAR_BETWEEN_CLUSTERS: &str = "(udp port 8472 and net 172.30.1.0/24 and n
     (net 10.1.0.0/16 and net 10.2.0.0/16) or (net fd0c:1::/48 and net fd0c:2::/48)";
 const ALL: &str = "mode = \"all\"";
 const ALL_STRICT: &str = "mode = \"all\"\nstrict = true";
+const BETWEEN: &str = "mode = \"inter-cluster\"";
 const BETWEEN_STRICT: &str = "mode = \"inter-cluster\"\nstrict = true";
 
 /// Restarts an agent with another configuration, and waits until that is in force.
@@ -219,6 +220,44 @@ async fn strict_mode_waits_for_a_node_without_a_key_but_never_twice() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_peer_alone_cannot_end_encryption() -> Result<()> {
+    Lab::within(behind_nat::config(1)?, async |lab| {
+        lab.start().await?;
+        let (pods, _servers) = pods(lab).await?;
+        all_reach_all(&pods).await?;
+        let set_peer = async |lab: &mut Lab, settings: &str| {
+            change(lab.cluster_mut(1).node_mut(0), |node| {
+                node.set_encryption(settings)
+            })
+            .await
+        };
+        let taps = Capture::everywhere(lab, PODS_IN_CLEAR).await?;
+        set_peer(lab, "clusters = { a = \"off\" }").await?;
+        all_reach_all(&pods).await?;
+        nothing_in_clear(taps).await?;
+
+        let (own, _) = lab.cluster(0).node(0).underlay_addresses();
+        let taps = Capture::everywhere(lab, &format!("src host {own} and udp port 8472")).await?;
+        set_peer(lab, "mode = \"off\"").await?;
+        until_named(lab.cluster(0), "strict-cuts-off", Some("b/n1")).await?;
+        for (from, to) in [(0, 1), (1, 0)] {
+            ensure!(
+                pods[from]
+                    .ping_within(pods[to].address(false)?, 1)
+                    .await
+                    .is_err()
+            );
+        }
+        nothing_in_clear(taps).await?;
+
+        encrypt(lab, 0, "clusters = { b = \"off\" }").await?;
+        until_named(lab.cluster(0), "strict-cuts-off", None).await?;
+        all_reach_all(&pods).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_strict_cluster_encrypts_more_and_then_less_node_by_node() -> Result<()> {
     let config = LabConfig {
         encryption: BETWEEN_STRICT,
@@ -264,14 +303,16 @@ async fn a_strict_cluster_encrypts_more_and_then_less_node_by_node() -> Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_node_does_not_keep_a_former_wireguard_device_in_use() -> Result<()> {
     let config = LabConfig {
-        encryption: ALL,
+        encryption: BETWEEN,
         ..LabConfig::one_cluster(2)?
     };
     Lab::within(config, async |lab| {
         lab.start().await?;
         let (pods, _servers) = pods(lab).await?;
         let _streams = Streams::begin(&pods).await?;
-        // Without its agent, the first node goes on encrypting.
+        // The first node accepts clear text until the second one has this mode too. Without its agent, it goes on encrypting.
+        encrypt(lab, 0, ALL).await?;
+        until_traffic(lab.cluster(0).node(0), "encrypted", 1).await?;
         lab.cluster_mut(0)
             .node_mut(0)
             .stop_agent(Signal::SIGTERM)

@@ -91,7 +91,7 @@ async fn a_vm_encrypts_without_a_setting_and_verify_fails_if_it_does_not() -> Re
         node.start_agent().await?;
         until("the VM names the node without a key", || async {
             let said = machine.paste("clustermesh-vm doctor || true").await?;
-            ensure!(said.contains("exchanges clear text"), "{said}");
+            ensure!(said.contains("encryption is off there"), "{said}");
             Ok(Some(()))
         })
         .await

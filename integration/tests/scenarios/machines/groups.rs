@@ -158,7 +158,8 @@ async fn a_line_outlasts_upgrades_restarts_and_a_rotation_but_not_its_revocation
 async fn a_copy_of_a_member_joins_under_its_own_name() -> Result<()> {
     let mut lab = lab(2).await;
     let a = lab.cluster_mut(0);
-    a.set_agent_settings("[encryption]\nmode = \"all\"\n")
+    // The VMs need keys, and the node has none.
+    a.set_agent_settings("[encryption]\nmode = \"all\"\nclusters.a = \"off\"\n")
         .await?;
     let saved = line(a, &["--group", "db"]).await;
     let original = Machine::boot(a.node(1), "db-1").await?;

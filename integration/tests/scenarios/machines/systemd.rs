@@ -40,7 +40,7 @@ print(agent.recv(512)[3] & 15)'"#;
 async fn a_package_replaces_a_downloaded_agent_whose_restarts_lose_no_query() {
     let mut lab = lab(1).await;
     // The first attempt needs a device that the machine lacks.
-    let settings = "[encryption]\nmode = \"all\"\nbackend = \"userspace\"\n";
+    let settings = "[encryption]\nmode = \"all\"\nclusters.a = \"off\"\nbackend = \"userspace\"\n";
     let set = lab.cluster_mut(0).set_agent_settings(settings);
     set.await.unwrap();
     let a = lab.cluster(0);

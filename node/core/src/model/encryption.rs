@@ -35,6 +35,8 @@ pub struct WireguardState {
     pub epoch: u32,
     /// Peers that a device has.
     pub peers: SharedMap<WireguardKey, PeerState>,
+    /// Peers that have awaited their first handshake until moments ago. They may not have seen it yet, and still send clear text.
+    pub switching: BTreeSet<WireguardKey>,
 }
 
 /// How packets to a node travel.
@@ -153,7 +155,8 @@ impl Model {
             .peers
             .changed_since(&before.peers)
             .into_iter()
-            .chain(own);
+            .chain(own)
+            .chain(before.switching.symmetric_difference(&after.switching));
         let mut touched =
             BTreeSet::from_iter(keys.flat_map(|key| self.nodes.keys.of(key).cloned()));
         // Most first handshakes change nothing.
@@ -283,7 +286,7 @@ impl Model {
             let allowed_ips = self.allowed_ips(record, node.index);
             let protection = self.protection(source, node.name, record);
             let awaits_handshake =
-                protection == Protection::Clear && self.is_covered(source, record);
+                protection == Protection::Clear && self.must_encrypt_to(source, record);
             // The relay reaches both at any time, and keepalives between all pairs would load the servers.
             let is_relayed = source == OWN && (record.is_relayed || self.nodes.is_relayed);
             let keys = record.keys.iter();
@@ -378,6 +381,13 @@ impl Model {
             || self.is_encrypting_vm(source, record)
     }
 
+    /// The same, or the node would refuse this one's clear text.
+    fn must_encrypt_to(&self, source: SourceId, record: &NodeRecord) -> bool {
+        let is_demanded =
+            self.nodes.is_unlisted || self.covering_settings(source, record).is_some();
+        self.is_covered(source, record) || (is_demanded && self.have_devices(record))
+    }
+
     /// A NAT between two nodes lets nothing but WireGuard through, so the settings count only where one of the two has no
     /// device. The server may also take its own load balancer for a NAT.
     pub(super) fn needs_wireguard(&self, record: &NodeRecord) -> bool {
@@ -452,11 +462,7 @@ impl Model {
         name: &str,
         record: &NodeRecord,
     ) -> Protection {
-        let settings = &self.settings.encryption;
-        // A revoked VM may be behind a NAT, where its clear text would cross the internet.
-        let is_demanded = self.have_devices(record)
-            && (self.nodes.is_unlisted || self.demands_encryption(source, record));
-        if !self.is_covered(source, record) && !is_demanded {
+        if !self.must_encrypt_to(source, record) {
             return Protection::Clear;
         }
         let is_usable = |key: &&NodeKey| self.is_holder(source, name, record, &key.key);
@@ -471,7 +477,6 @@ impl Model {
         let answered = ready.iter().rfind(|(_, state)| state.has_answered);
         // A node whose key another one has claimed can never answer, so that claim would keep the pair in clear.
         if answered.is_none()
-            && !is_demanded
             && self.may_await_handshake(source, record)
             && record.keys.iter().any(|key| is_usable(&key))
         {
@@ -482,11 +487,7 @@ impl Model {
                 ifindex: state.ifindex,
             },
             None if self.may_await_key(source, record) => Protection::Clear,
-            // It has a key that our devices do not know yet, or no longer, or that others claim too: it encrypts.
-            None if settings.strict || record.has_tunnel_address() || !record.keys.is_empty() => {
-                Protection::Withheld
-            }
-            None => Protection::Clear,
+            None => Protection::Withheld,
         }
     }
 

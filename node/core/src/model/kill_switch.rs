@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use clustermesh_ebpf_abi::{NODE_ENCRYPTED, NODE_WITHHELD, NodeValue};
+use clustermesh_ebpf_abi::{NODE_CLEAR_REFUSED, NODE_ENCRYPTED, NODE_WITHHELD, NodeValue};
 use ipnetwork::IpNetwork;
 
 use super::Model;
@@ -37,6 +37,21 @@ impl Model {
             (is != was).then_some((cidr, is))
         });
         Some(changes.collect())
+    }
+
+    /// All addresses of the nodes whose plaintext is refused.
+    #[must_use]
+    pub fn encrypted_senders(&self) -> BTreeSet<IpAddr> {
+        let is_refused = |node: &NodeValue| node.flags & NODE_CLEAR_REFUSED != 0;
+        let all = self.wanted.node_addresses.iter();
+        all.filter(|(_, of)| {
+            self.wanted
+                .nodes
+                .get(&of.node_index)
+                .is_some_and(is_refused)
+        })
+        .map(|(address, _)| ip(address))
+        .collect()
     }
 
     /// The tunnel endpoints of the nodes that must not be sent plaintext.

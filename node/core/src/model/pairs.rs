@@ -1,14 +1,18 @@
 //! How two nodes with different settings talk. Each derives that from its own settings and the other's record.
 //!
-//! A pair keeps its old way until the new one works. The node map remembers the old way, because it outlives the agent. That
-//! memory only ever delays a new protection, for one pair. No record can take back one that is in force, and after a reboot
-//! the node's own settings apply at once.
+//! A node that must encrypt to another neither sends it clear text nor accepts any. The other node follows if it has a key,
+//! and is cut off otherwise.
+//!
+//! Within a cluster, a pair keeps its old way until the new one works. The node map remembers the old way, because it outlives the
+//! agent. That memory only ever delays a new protection, for one pair. No record can take back one that is in force, and after a
+//! reboot the node's own settings apply at once. A peer has another operator, so nothing waits for it.
 
 use std::net::IpAddr;
 
 use clustermesh_ebpf_abi::{NODE_CLEAR_REFUSED, NODE_ENCRYPTED, NODE_HOST_CLEAR, NODE_WITHHELD};
 
 use super::Model;
+use super::encryption::Protection;
 use super::nodes::RemoteNode;
 use super::sources::{OWN, SourceId};
 use crate::connector::CONNECTOR_LABEL;
@@ -22,15 +26,17 @@ use crate::settings::EncryptionSettings;
 pub enum Mismatch {
     /// The pair stays in clear until its first handshake.
     AwaitsHandshake,
-    /// Strict mode is new, and the pair stays in clear until that node has a key.
+    /// The settings are new, and the pair stays in clear until that node has a key.
     AwaitsKey,
-    /// Strict mode still accepts that node's clear text, because its settings allow it to send some.
+    /// This node still accepts that node's clear text, because its settings allow it to send some.
     SendsClear,
-    /// Strict mode cuts that node off, because it has no key.
+    /// That node is cut off, because it has no key.
     HasNoKey,
-    /// That node's strict mode cuts this one off, because this one has no key.
+    /// That node of a peer is silent, and its settings exempt this cluster. An agent of 0.3.0 then sends clear text.
+    ExemptsUs,
+    /// That node cuts this one off, because this one has no key.
     DemandsKey,
-    /// This VM exchanges clear text with that node of its own cluster, which has no key.
+    /// The same as [`Self::AwaitsKey`], on a VM.
     KeylessAtHome,
     /// This VM encrypts to that node of its own cluster, whose agent is too old to do the same.
     AnswersInClear,
@@ -67,7 +73,7 @@ impl Model {
         self.nodes.encrypts_host = true;
     }
 
-    /// Says that the strict settings are not new, so that they wait for no node any more. Call it before the first record.
+    /// Says that the encryption settings are not new, so that they wait for no node any more. Call it before the first record.
     pub const fn set_strict_settled(&mut self) {
         self.nodes.is_strict_settled = true;
     }
@@ -100,7 +106,7 @@ impl Model {
             .then_some(settings)
     }
 
-    /// Whether the node drops this node's clear text.
+    /// Whether the node drops this node's clear text without waiting for a handshake.
     pub(super) fn demands_encryption(&self, source: SourceId, record: &NodeRecord) -> bool {
         self.covering_settings(source, record)
             .is_some_and(|settings| settings.strict)
@@ -121,11 +127,12 @@ impl Model {
         self.kernel_flags(source, record)
     }
 
-    /// Whether new strict settings wait for a node without a key. The kernel must still talk to it in clear, so a node gains
+    /// Whether new settings wait for a node of this cluster without a key. The kernel must still talk to it in clear, so a node gains
     /// nothing by giving up its key.
     pub(super) fn may_await_key(&self, source: SourceId, record: &NodeRecord) -> bool {
         const PROTECTED: u16 = NODE_ENCRYPTED | NODE_WITHHELD | NODE_CLEAR_REFUSED;
-        record.keys.is_empty()
+        source == OWN
+            && record.keys.is_empty()
             && record.sending.is_some()
             && !self.nodes.is_strict_settled
             && !self.needs_wireguard(record)
@@ -137,7 +144,11 @@ impl Model {
     /// Whether a pair that must be encrypted may go on in clear until its first handshake. A large mesh cannot afford a
     /// handshake for each pair.
     pub(super) fn may_await_handshake(&self, source: SourceId, record: &NodeRecord) -> bool {
-        !self.settings.encryption.strict
+        source == OWN
+            && !self.settings.encryption.strict
+            && !self.demands_encryption(source, record)
+            // A revoked VM may be behind a NAT, where its clear text would cross the internet.
+            && !self.nodes.is_unlisted
             && !self.needs_wireguard(record)
             && self.actual.nodes.len() <= SMALL_MESH_NODES_MAX
             && self
@@ -145,20 +156,33 @@ impl Model {
                 .is_some_and(|flags| flags & (NODE_ENCRYPTED | NODE_WITHHELD) == 0)
     }
 
-    /// The flags by which strict mode refuses a node's clear text.
-    pub(super) fn refusal_flags(&self, source: SourceId, record: &NodeRecord) -> u16 {
-        if !self.settings.encryption.strict
-            || !self.is_covered(source, record)
-            || self.may_await_key(source, record)
+    /// The flags by which this node refuses a node's clear text. Only strict mode also refuses that of the host.
+    pub(super) fn refusal_flags(
+        &self,
+        source: SourceId,
+        record: &NodeRecord,
+        protection: Protection,
+    ) -> u16 {
+        if protection == Protection::Clear || !self.is_covered(source, record) {
+            return 0;
+        }
+        let is_strict = self.settings.encryption.strict;
+        let held = self.flags_in_force(source, record);
+        let mut keys = record.keys.iter();
+        if keys.any(|key| self.wireguard.switching.contains(&key.key))
+            && held.is_some_and(|flags| flags & NODE_CLEAR_REFUSED == 0)
         {
             return 0;
         }
-        let before = self
-            .flags_in_force(source, record)
+        let before = held
             .filter(|_| !self.nodes.is_strict_settled)
             .unwrap_or(NODE_CLEAR_REFUSED);
         let accepted_pods = before & NODE_CLEAR_REFUSED == 0;
+        // Nodes follow a VM whatever their mode is, and its handshake shows that they have its record.
+        let has_followed = self.is_vm() && !is_strict;
         if accepted_pods
+            && source == OWN
+            && !has_followed
             && !self.needs_wireguard(record)
             && self.covering_settings(source, record).is_none()
         {
@@ -167,7 +191,7 @@ impl Model {
         // Without `nodes` the flag has no effect. It is there for the next run, which may have that setting.
         let accepted_host =
             accepted_pods || before & NODE_HOST_CLEAR != 0 || !self.nodes.encrypts_host;
-        if accepted_host && record.host_in_clear && record.sending.is_some() {
+        if !is_strict || (accepted_host && record.host_in_clear && record.sending.is_some()) {
             return NODE_CLEAR_REFUSED | NODE_HOST_CLEAR;
         }
         NODE_CLEAR_REFUSED
@@ -177,19 +201,20 @@ impl Model {
         let (source, record, is_strict) =
             (node.source, node.record, self.settings.encryption.strict);
         if self.wireguard.own_keys.is_empty() {
-            // While that node answers, its strict mode waits for this one.
-            return (self.demands_encryption(source, record)
+            // While that node answers, it waits for this one.
+            return (self.covering_settings(source, record).is_some()
                 && self.nodes.dead.contains(&node.index))
             .then_some(Mismatch::DemandsKey);
         }
         if !self.is_covered(source, record) {
             return None;
         }
-        if record.keys.is_empty() && !is_strict {
-            return (source == OWN && self.is_vm()).then_some(Mismatch::KeylessAtHome);
-        }
         if self.may_await_key(source, record) {
-            return Some(Mismatch::AwaitsKey);
+            return Some(if self.is_vm() {
+                Mismatch::KeylessAtHome
+            } else {
+                Mismatch::AwaitsKey
+            });
         }
         if record.keys.is_empty() {
             return Some(Mismatch::HasNoKey);
@@ -201,9 +226,15 @@ impl Model {
         if !is_strict && self.is_answered_in_clear(source, record) {
             return Some(Mismatch::AnswersInClear);
         }
-        let accepts_host = self.nodes.encrypts_host && flags & NODE_HOST_CLEAR != 0;
-        (is_strict && (flags & NODE_CLEAR_REFUSED == 0 || accepts_host))
-            .then_some(Mismatch::SendsClear)
+        let exempts_us = source != OWN
+            && record.sending.is_some()
+            && !self.needs_wireguard(record)
+            && self.covering_settings(source, record).is_none();
+        if exempts_us && self.nodes.dead.contains(&node.index) {
+            return Some(Mismatch::ExemptsUs);
+        }
+        let accepts_host = is_strict && self.nodes.encrypts_host && flags & NODE_HOST_CLEAR != 0;
+        (flags & NODE_CLEAR_REFUSED == 0 || accepts_host).then_some(Mismatch::SendsClear)
     }
 
     /// Cluster and name of each node that holds up this node's encryption settings, or does not fit them.
@@ -223,16 +254,17 @@ impl Model {
     }
 
     /// A node of this cluster that this VM would lose by a change of its settings. Other VMs and peers do not count, because their
-    /// word must not keep this VM from strict mode.
+    /// word must not keep this VM from encrypting.
     #[must_use]
     pub fn node_lost_by(&self, present: &OwnProtection, next: &OwnProtection) -> Option<&str> {
         let is_cut_off = |own: &OwnProtection, record: &NodeRecord| {
             if record.keys.is_empty() {
-                return own.settings.strict && own.settings.covers(&self.settings.cluster, true);
+                return own.settings.covers(&self.settings.cluster, true);
             }
-            let sends_clear = !own.has_key || (!own.encrypts_host && !record.host_in_clear);
-            (sends_clear && self.demands_encryption(OWN, record))
-                || (!own.has_key && self.nodes.is_behind_nat)
+            if !own.has_key {
+                return self.covering_settings(OWN, record).is_some() || self.nodes.is_behind_nat;
+            }
+            !own.encrypts_host && !record.host_in_clear && self.demands_encryption(OWN, record)
         };
         let mut nodes = self
             .remote_nodes()
@@ -242,8 +274,8 @@ impl Model {
         let lost = nodes.find(|node| {
             let is_unproven =
                 !present.has_key || self.mismatch(*node) == Some(Mismatch::AwaitsHandshake);
-            ((becomes_strict && is_unproven) || is_cut_off(next, node.record))
-                && !is_cut_off(present, node.record)
+            (becomes_strict && is_unproven && !self.demands_encryption(OWN, node.record))
+                || (is_cut_off(next, node.record) && !is_cut_off(present, node.record))
         });
         lost.map(|node| node.name)
     }
@@ -251,8 +283,7 @@ impl Model {
     /// Name and endpoint of each node to which direct routing with these settings would send pods' packets unencrypted.
     pub fn natively_routed(&self, own: &EncryptionSettings) -> Vec<(&str, IpAddr)> {
         let native = self.remote_nodes().filter(|node| {
-            let is_encrypted =
-                !node.record.keys.is_empty() && own.covers(node.cluster, node.source == OWN);
+            let is_encrypted = own.covers(node.cluster, node.source == OWN);
             is_routable(node.record) && !is_encrypted && !self.needs_wireguard(node.record)
         });
         native

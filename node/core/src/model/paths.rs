@@ -262,7 +262,7 @@ impl Model {
         }
         let (mut path_mtu_bytes, mut egress_ifindex) = (path.mtu_bytes, path.egress_ifindex);
         let protection = self.protection(source, name, record);
-        flags |= self.refusal_flags(source, record);
+        flags |= self.refusal_flags(source, record, protection);
         let srv6_node = self.srv6_node(record);
         if srv6_node.is_some() {
             flags |= NODE_LOCATOR;

@@ -33,6 +33,7 @@ impl MainLoop {
                 Some(TunnelGuard {
                     port,
                     senders: nodes.iter().map(|(address, _)| ip(address)).collect(),
+                    encrypted: self.encrypted_senders(),
                     own: self.own_addresses(),
                     mapping: self.mapping(),
                     is_closed,
@@ -41,6 +42,11 @@ impl MainLoop {
             None => None,
         };
         self.tunnel_tables.keep(wanted, port).await
+    }
+
+    fn encrypted_senders(&self) -> BTreeSet<IpAddr> {
+        let model = self.node.reconciler.snapshot();
+        model.map_or_else(BTreeSet::new, |model| model.encrypted_senders())
     }
 
     /// Returns the addresses under which other nodes know this machine: those in the mesh, and those of the underlay.

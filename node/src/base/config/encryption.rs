@@ -29,7 +29,7 @@ pub struct Encryption {
     pub mode: Mode,
     /// True if the nodes' own traffic to each other is encrypted, too.
     pub nodes: bool,
-    /// True if packets that cannot be encrypted are dropped.
+    /// True if all devices are guarded, and also the addresses of the mesh that have no record.
     pub strict: bool,
     /// Selects the program that runs the WireGuard device: the kernel or a process of ours.
     pub backend: BackendChoice,

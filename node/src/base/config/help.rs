@@ -71,7 +71,7 @@ Settings that may stand above [server], with their defaults:
   [encryption]                 # WireGuard encryption between nodes; see docs/guides/encryption.md
   mode = "inter-cluster"       # "off", "inter-cluster" or "all"
   nodes = false                # also encrypt the nodes' own traffic to each other
-  strict = false               # strict mode: drop packets between nodes if they cannot be encrypted
+  strict = false               # strict mode: also guard all devices, and addresses of the mesh that have no record
   backend = "auto"             # WireGuard implementation: "auto", "kernel" or "userspace" (also called "boringtun")
   port = 51871                 # UDP port; key rotation also uses the next one
   keepalive_seconds = 0        # persistent keepalive, for nodes behind a NAT; 0 = none

@@ -19,6 +19,8 @@ use super::tunnel_sender;
 use crate::netlink::{self, Keeper, NetlinkError, Wanted};
 
 const TABLE: TableId = TableId::inet("clustermesh_tunnel");
+/// Both WireGuard devices of the agent.
+const WIREGUARD_DEVICES: &str = "cm_wg*";
 
 /// The wanted contents of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +29,8 @@ pub struct TunnelGuard {
     pub port: u16,
     /// Addresses of other nodes. Tunnel packets from others are dropped.
     pub senders: BTreeSet<IpAddr>,
+    /// Those of them whose tunnel packets must come out of WireGuard.
+    pub encrypted: BTreeSet<IpAddr>,
     /// Addresses of this machine. Packets in the tunnel for others are dropped, even if the machine forwards packets.
     pub own: BTreeSet<IpAddr>,
     /// The addresses by which peers know it instead.
@@ -41,6 +45,7 @@ impl TunnelGuard {
         Self {
             port,
             senders: BTreeSet::new(),
+            encrypted: BTreeSet::new(),
             own: BTreeSet::new(),
             mapping: Mapping::default(),
             is_closed: true,
@@ -49,11 +54,18 @@ impl TunnelGuard {
 
     fn table(&self) -> Table {
         let sets = |ip| {
-            let all = [("nodes", &self.senders), ("own", &self.own)];
+            let all = [
+                ("nodes", &self.senders),
+                ("encrypted", &self.encrypted),
+                ("own", &self.own),
+            ];
             all.map(|(name, addresses)| Set::addresses(name, ip, addresses.iter().copied()))
         };
         let tunnel = || Rule::new().ports(&[Udp], Destination, &[self.port]);
         let from_others = Ip::BOTH.map(|ip| tunnel().not_in_set(Source, ip, "nodes").drop());
+        let outside_wireguard = || tunnel().not_iif(WIREGUARD_DEVICES);
+        let in_clear =
+            Ip::BOTH.map(|ip| outside_wireguard().in_set(Source, ip, "encrypted").drop());
         let arrived = || Rule::new().iif(HOST_DEVICE);
         let to_others = Ip::BOTH.map(|ip| arrived().not_in_set(Destination, ip, "own").drop());
         let come = self.is_closed.then(|| arrived().drop());
@@ -67,6 +79,7 @@ impl TunnelGuard {
                 Chain::filter("coming", Hook::Prerouting, priority::RAW).with(to_others),
                 filter("arriving", Hook::Input)
                     .with(from_others)
+                    .with(in_clear)
                     .with(come.clone()),
                 filter("passing", Hook::Forward).with(come).with(go.clone()),
                 filter("leaving", Hook::Output).with(go),
@@ -180,6 +193,7 @@ mod tests {
                 senders: ["192.0.2.7", "2001:db8::7"]
                     .map(|ip| ip.parse().unwrap())
                     .into(),
+                encrypted: ["192.0.2.7".parse().unwrap()].into(),
                 own: ["10.1.7.1", "2001:db8:1::1"]
                     .map(|ip| ip.parse().unwrap())
                     .into(),
@@ -214,8 +228,10 @@ mod tests {
             assert_ruleset(
                 r#"table inet clustermesh_tunnel {
                 set nodes_ip { type ipv4_addr; elements = { 192.0.2.7 }; }
+                set encrypted_ip { type ipv4_addr; elements = { 192.0.2.7 }; }
                 set own_ip { type ipv4_addr; elements = { 10.1.7.1 }; }
                 set nodes_ip6 { type ipv6_addr; elements = { 2001:db8::7 }; }
+                set encrypted_ip6 { type ipv6_addr; }
                 set own_ip6 { type ipv6_addr; elements = { 2001:db8:1::1 }; }
                 chain coming {
                     type filter hook prerouting priority raw
@@ -226,6 +242,8 @@ mod tests {
                     type filter hook input priority filter
                     udp dport 8472 ip saddr != @nodes_ip drop
                     udp dport 8472 ip6 saddr != @nodes_ip6 drop
+                    udp dport 8472 iifname != "cm_wg*" ip saddr @encrypted_ip drop
+                    udp dport 8472 iifname != "cm_wg*" ip6 saddr @encrypted_ip6 drop
                     iifname "cm_host" drop
                 }
                 chain passing {

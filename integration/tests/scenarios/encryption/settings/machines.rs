@@ -87,9 +87,8 @@ async fn vms_follow_into_strict_mode_also_after_being_off() -> Result<()> {
             )?);
         }
 
-        // The node has no key yet, so strict mode must wait.
+        // The node has no key yet, so the VMs must wait.
         lab.cluster_mut(0).set_agent_settings(ENCRYPTED).await?;
-        until_set(&running, "mode:all").await?;
         until_named(lab.cluster(0), "shared-settings-held", Some("from node n1")).await?;
         encrypt(lab, 0, ALL).await?;
         until_set(&running, "strict:true").await?;
@@ -123,6 +122,8 @@ async fn vms_follow_into_strict_mode_also_after_being_off() -> Result<()> {
 async fn an_edit_wins_and_a_vm_reverts_settings_with_which_it_cannot_start() -> Result<()> {
     Lab::within(config(2)?, async |lab| {
         start(lab).await?;
+        // A VM takes no settings that encrypt to a node without a key.
+        encrypt(lab, 0, "mode = \"inter-cluster\"").await?;
         let (edited, unable) = (join(lab, 1, "env").await?, join(lab, 2, "env").await?);
         edited
             .paste(&format!(

@@ -111,10 +111,18 @@ proptest! {
 
     #[test]
     fn the_deltas_of_the_kill_switch_add_up(steps in prop::collection::vec((254..258_u16, prop::option::of(254..258_u16), any::<bool>()), 40)) {
-        let mut settings = settings();
-        settings.encryption.mode = EncryptionMode::All;
+        // This node only follows the peer's settings, so a node there is guarded while it has a key.
+        let west = |number, place| {
+            let mut change = west(number, place);
+            if let Change::Node { node: Some(node), .. } = &mut change {
+                node.sending.get_or_insert_default().encryption.mode = EncryptionMode::All;
+            }
+            change
+        };
+        let mut model = Model::new(settings(), Tables::default());
+        model.set_wireguard(WireguardState { own_keys: [*b"the key of this node, not a peer"].into(), ..WireguardState::default() });
         let nodes = (0..270).map(|number| west(number, Some(number)));
-        let mut model = list(Model::new(settings, Tables::default()), two_clusters().into_iter().chain(nodes).collect());
+        let mut model = list(model, two_clusters().into_iter().chain(nodes).collect());
         settle(&mut model);
         let mut guarded = model.encrypted_pod_cidrs();
         assert_eq!(guarded.len(), 256, "the others have no key");

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use clustermesh_ebpf_abi::{NODE_CLEAR_REFUSED, NODE_ENCRYPTED, NODE_PRESENT, NODE_WITHHELD};
+use clustermesh_ebpf_abi::{
+    NODE_CLEAR_REFUSED, NODE_ENCRYPTED, NODE_HOST_CLEAR, NODE_PRESENT, NODE_WITHHELD,
+};
 use proptest::prelude::*;
 
 use super::*;
@@ -86,13 +88,14 @@ fn path(model: &Model, underlay: &str) -> (u16, u32, u16) {
 }
 
 const CLEAR: (u16, u32, u16) = (0, 3, 1450);
-const ENCRYPTED: (u16, u32, u16) = (NODE_ENCRYPTED, DEVICE, 1390);
-const AWAITED: (u16, u32, u16) = (NODE_WITHHELD, 3, 1450);
+const PODS_REFUSED: u16 = NODE_CLEAR_REFUSED | NODE_HOST_CLEAR;
+const ENCRYPTED: (u16, u32, u16) = (NODE_ENCRYPTED | PODS_REFUSED, DEVICE, 1390);
+const AWAITED: (u16, u32, u16) = (NODE_WITHHELD | PODS_REFUSED, 3, 1450);
 /// In strict mode.
 const WITHHELD: (u16, u32, u16) = (NODE_WITHHELD | NODE_CLEAR_REFUSED, 3, 1450);
 
 #[test]
-fn the_kill_switch_guards_a_covered_node_with_a_key_even_before_the_device_knows_it() {
+fn the_kill_switch_guards_a_covered_node_even_before_the_device_knows_a_key() {
     let settings = encrypting(EncryptionMode::InterCluster, false);
     let mut records = world();
     // In place of w1, whose pod CIDR is also e2's.
@@ -103,9 +106,13 @@ fn the_kill_switch_guards_a_covered_node_with_a_key_even_before_the_device_knows
         settle(&mut model);
         assert_eq!(
             model.encrypted_pod_cidrs(),
-            ["10.4.0.0/24".parse().unwrap()].into()
+            ["10.3.0.0/24", "10.4.0.0/24"]
+                .map(|cidr| cidr.parse().unwrap())
+                .into()
         );
-        assert_eq!(model.encrypted_endpoints(), [parse("192.0.2.23")].into());
+        let ends = BTreeSet::from(["192.0.2.22", "192.0.2.23"].map(parse));
+        assert_eq!(model.encrypted_endpoints(), ends);
+        assert_eq!(model.encrypted_senders(), ends);
     }
 }
 
@@ -115,7 +122,7 @@ fn a_node_is_sent_to_encrypted_once_the_device_knows_its_key() {
     let mut model = list(Model::new(settings, Tables::default()), world());
     settle(&mut model);
     assert_eq!(path(&model, "192.0.2.2"), AWAITED, "not in clear first");
-    assert_eq!(path(&model, "192.0.2.22"), CLEAR, "it has no key");
+    assert_eq!(path(&model, "192.0.2.22"), AWAITED, "it has no key");
     assert!(model.take_nodes_changed());
     let wanted: Vec<_> = model
         .wireguard_peers()
@@ -161,10 +168,10 @@ fn strict_mode_withholds_what_cannot_be_encrypted_and_refuses_what_comes_in_clea
     }
     model.set_wireguard(knows(&[(2, DEVICE, true)]));
     settle(&mut model);
-    let (flags, device, mtu) = ENCRYPTED;
+    let (_, device, mtu) = ENCRYPTED;
     assert_eq!(
         path(&model, "192.0.2.2"),
-        (flags | NODE_CLEAR_REFUSED, device, mtu)
+        (NODE_ENCRYPTED | NODE_CLEAR_REFUSED, device, mtu)
     );
     // A node that no longer has a key is not sent to in clear.
     model.apply(node_with("east", "e2", &["192.0.2.2"], &[]));
@@ -407,9 +414,9 @@ fn a_rotation_changes_no_prefix_of_the_mesh() {
     assert!(model.take_nodes_changed() && model.take_mesh_changed());
     for (keys, expected, is_whole) in [
         (vec![key(2, 0), key(3, 1)], ENCRYPTED, false),
-        (vec![key(3, 1)], (NODE_ENCRYPTED, NEXT_DEVICE, 1390), false),
+        (vec![key(3, 1)], (ENCRYPTED.0, NEXT_DEVICE, 1390), false),
         (vec![key(4, 2)], AWAITED, true),
-        (Vec::new(), CLEAR, true),
+        (Vec::new(), AWAITED, true),
     ] {
         model.apply(node_with("east", "e2", &["192.0.2.2"], &keys));
         settle(&mut model);

@@ -17,6 +17,8 @@ struct File {
     mode: EncryptionMode,
     strict: bool,
     nodes: bool,
+    /// It exempts both clusters by name.
+    exempts: bool,
 }
 
 const ALL: File = File {
@@ -24,6 +26,7 @@ const ALL: File = File {
     mode: EncryptionMode::All,
     strict: false,
     nodes: false,
+    exempts: false,
 };
 const STRICT: File = File {
     strict: true,
@@ -36,7 +39,10 @@ impl File {
             settings: EncryptionSettings {
                 mode: self.mode,
                 strict: self.strict,
-                ..EncryptionSettings::default()
+                clusters: (["east", "west"].into_iter())
+                    .filter(|_| self.exempts)
+                    .map(|name| (name.into(), false))
+                    .collect(),
             },
             has_key: self.mode != EncryptionMode::Off,
             encrypts_host: self.nodes,
@@ -85,6 +91,10 @@ fn hear(model: Model, other: File) -> Model {
 }
 
 fn hear_device(model: Model, other: File, device_id: u32) -> Model {
+    hear_in("east", model, other, device_id)
+}
+
+fn hear_in(of: &str, model: Model, other: File, device_id: u32) -> Model {
     let key = other.protection().has_key.then_some(NodeKey {
         epoch: 0,
         key: [2; 32],
@@ -103,11 +113,11 @@ fn hear_device(model: Model, other: File, device_id: u32) -> Model {
         ..NodeRecord::default()
     };
     let change = Change::Node {
-        cluster: cluster("east"),
+        cluster: cluster(of),
         name: "e2".into(),
         node: Some(Box::new(record)),
     };
-    let mut model = list(model, vec![change]);
+    let mut model = list(model, vec![config("west", 2), change]);
     settle(&mut model);
     model
 }
@@ -143,6 +153,7 @@ fn keyed() -> impl Strategy<Value = File> {
         },
         strict,
         nodes,
+        exempts: false,
     })
 }
 
@@ -166,15 +177,16 @@ proptest! {
     }
 
     #[test]
-    fn strict_mode_waits_for_a_key_only_while_the_pair_has_always_been_in_clear(
+    fn a_node_waits_for_a_key_only_while_the_pair_has_always_been_in_clear(
+        own in prop::sample::select(&[ALL, STRICT]),
         is_rebooted in any::<bool>(),
         steps in prop::collection::vec((prop::option::weighted(0.3, keyed()), prop::bool::weighted(0.2)), 1..8),
     ) {
         let off = File::default();
-        let mut last = (!is_rebooted).then(|| run(None, ALL, off, true));
+        let mut last = (!is_rebooted).then(|| run(None, off, off, true));
         let mut is_enforced = is_rebooted;
         for (claim, is_settled) in steps {
-            let mut node = start(last.as_ref(), STRICT, true);
+            let mut node = start(last.as_ref(), own, true);
             if is_settled {
                 node.set_strict_settled();
             }
@@ -234,10 +246,62 @@ proptest! {
             let mut node = run(None, own, own, true);
             for (claim, has_answered) in &claims {
                 node = run(Some(&node), own, *claim, *has_answered);
-                prop_assert!(has(&node, NODE_ENCRYPTED) && !has(&node, NODE_HOST_CLEAR));
-                prop_assert_eq!(has(&node, NODE_CLEAR_REFUSED), own.strict);
+                prop_assert!(has(&node, NODE_ENCRYPTED) && has(&node, NODE_CLEAR_REFUSED));
+                prop_assert_eq!(has(&node, NODE_HOST_CLEAR), !own.strict);
             }
         }
+    }
+
+    #[test]
+    fn a_peer_never_gets_clear_text_through_whatever_it_is_set_to(
+        own in keyed(),
+        claims in prop::collection::vec((prop::option::of(keyed()), any::<[bool; 2]>()), 1..8),
+    ) {
+        let off = File::default();
+        let mut node = hear_in("west", start(None, off, false), off, 0);
+        for (claim, [has_answered, exempts]) in claims {
+            let other = match claim {
+                Some(file) if exempts => File { exempts: true, ..file },
+                claim => claim.unwrap_or(off),
+            };
+            node = hear_in("west", start(Some(&node), own, has_answered), other, 0);
+            prop_assert!(has(&node, NODE_ENCRYPTED | NODE_WITHHELD) && has(&node, NODE_CLEAR_REFUSED));
+            let index = node.remote_node("west", "e2").unwrap().index;
+            node.nodes.dead.insert(index);
+            let found = node.mismatches().next().map(|(mismatch, ..)| mismatch);
+            prop_assert_eq!(found == Some(Mismatch::HasNoKey), claim.is_none());
+            prop_assert_eq!(found == Some(Mismatch::ExemptsUs), other.exempts);
+        }
+    }
+}
+
+#[test]
+fn only_the_own_exemption_lets_a_peers_clear_text_pass_and_a_node_follows_a_peer_that_encrypts() {
+    let exempting = File {
+        exempts: true,
+        ..ALL
+    };
+    for (other, is_encrypted) in [(File::default(), false), (exempting, false), (ALL, true)] {
+        let node = hear_in("west", start(None, exempting, false), other, 0);
+        assert!(!has(&node, NODE_CLEAR_REFUSED | NODE_WITHHELD));
+        assert_eq!(has(&node, NODE_ENCRYPTED), is_encrypted);
+        assert_eq!(node.mismatches().count(), 0);
+    }
+}
+
+#[test]
+fn a_pair_that_has_awaited_its_handshake_encrypts_before_it_refuses_and_is_never_reopened() {
+    let off = File::default();
+    let mut node = run(Some(&run(None, off, off, false)), ALL, ALL, false);
+    let answered = start(None, ALL, true).wireguard().clone();
+    for (is_switching, is_refused) in [(true, false), (false, true), (true, true)] {
+        node.set_wireguard(WireguardState {
+            switching: is_switching.then_some([2; 32]).into_iter().collect(),
+            ..answered.clone()
+        });
+        settle(&mut node);
+        assert!(has(&node, NODE_ENCRYPTED));
+        assert_eq!(has(&node, NODE_CLEAR_REFUSED), is_refused);
     }
 }
 
@@ -308,12 +372,13 @@ fn a_vm_names_a_released_node_that_answers_in_clear() {
 fn a_vm_knows_which_change_would_cut_it_off() {
     let off = File::default();
     for (present, next, node, is_lost) in [
-        (ALL, STRICT, off, true),
+        (off, ALL, off, true),
+        (ALL, STRICT, off, false),
         (off, STRICT, ALL, true),
         (ALL, STRICT, ALL, false),
         (off, STRICT, STRICT, false),
         (STRICT, off, STRICT, true),
-        (STRICT, off, ALL, false),
+        (STRICT, off, ALL, true),
         (STRICT, STRICT, off, false),
     ] {
         let vm = run(None, present, node, true);

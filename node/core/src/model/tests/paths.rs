@@ -2,8 +2,9 @@
 
 use clustermesh_api::stand_in::{NodeMapping, StandIns};
 use clustermesh_ebpf_abi::{
-    MAPPED_NETWORK_ARRIVING, MAPPED_NETWORK_SPARE, NODE_NARROW, NODE_PRESENT, NODE_RENUMBERED,
-    NODE_STAND_IN, NODE_TUNNEL_ADDRESS, NODE_WITHHELD, stand_in_half,
+    MAPPED_NETWORK_ARRIVING, MAPPED_NETWORK_SPARE, NODE_CLEAR_REFUSED, NODE_HOST_CLEAR,
+    NODE_NARROW, NODE_PRESENT, NODE_RENUMBERED, NODE_STAND_IN, NODE_TUNNEL_ADDRESS, NODE_WITHHELD,
+    stand_in_half,
 };
 
 use super::*;
@@ -315,7 +316,13 @@ fn a_twin_gets_the_mapped_pod_cidr_in_either_order_and_no_plaintext() {
         let node = model.actual().nodes.values().next().unwrap();
         assert_eq!(
             node.flags,
-            NODE_PRESENT | NODE_STAND_IN | NODE_TUNNEL_ADDRESS | NODE_RENUMBERED | NODE_WITHHELD
+            NODE_PRESENT
+                | NODE_STAND_IN
+                | NODE_TUNNEL_ADDRESS
+                | NODE_RENUMBERED
+                | NODE_WITHHELD
+                | NODE_CLEAR_REFUSED
+                | NODE_HOST_CLEAR
         );
         assert_eq!(node.srv6_node.to_be_bytes(), [244, 17, 0, 0]);
         assert_eq!(model.remote_pod_cidrs()[0].0.ip(), parse("249.0.0.1"));
