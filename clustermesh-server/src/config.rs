@@ -318,7 +318,7 @@ impl Config {
             .iter()
             .filter(|peer| peer.allow_overlap == Some(true));
         let relayed = self.peers.iter().filter(|peer| peer.relay);
-        let ranges = |peer: &PeerConfig| (peer.name.clone(), peer.agreed_ranges());
+        let ranges = |peer: &PeerConfig| (peer.name.clone(), peer.agreed_ranges(self));
         ClusterSettings {
             overlapping_peers: overlapping.map(|peer| peer.name.clone()).collect(),
             relayed_peers: relayed.map(|peer| peer.name.clone()).collect(),

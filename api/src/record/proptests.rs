@@ -77,6 +77,7 @@ fn any_node() -> impl Strategy<Value = Node> {
         pod_networks: vec![Cidr("172.30.0.0/16".parse().unwrap())],
         nat_address: Some([203, 0, 113, 7].into()),
         device_address: None,
+        unaccepted_addresses: vec![[192, 0, 2, 79].into()],
         stand_in: true,
         mapping: Some(Box::default()),
     }));

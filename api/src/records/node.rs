@@ -191,6 +191,9 @@ pub struct NodeExtension {
     /// Set by the server for a machine that has joined by itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<Box<NodeMachine>>,
+    /// In a copy: its addresses outside the ranges that are accepted for its cluster. Pods' packets to them stay outside the mesh.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unaccepted_addresses: Vec<IpAddr>,
     /// In a copy: packets to and from it are translated, so they need the tunnel.
     #[serde(skip_serializing_if = "is_default")]
     pub stand_in: bool,

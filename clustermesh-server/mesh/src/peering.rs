@@ -16,6 +16,7 @@ pub mod imports;
 mod loops;
 pub mod members;
 mod owners;
+pub mod pins;
 pub mod pools;
 mod refusal;
 pub mod relay;

@@ -76,7 +76,7 @@ impl Tie {
     }
 }
 
-/// The addresses that a peer may announce. An empty list confines nothing.
+/// The addresses that a peer may announce. In place of an empty list, its [pins](crate::peering::pins) apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct AgreedRanges {
@@ -84,6 +84,9 @@ pub struct AgreedRanges {
     pub pod_cidrs: Vec<IpNetwork>,
     /// Ranges of its nodes' own addresses.
     pub node_cidrs: Vec<IpNetwork>,
+    /// Ranges of its nodes' addresses besides the pinned ones.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub accepted_node_cidrs: Vec<IpNetwork>,
     /// If set, its IPv4 pods may keep their real addresses only within these ranges. So an empty list accepts none.
     pub accepted_pod_cidrs: Option<Vec<IpNetwork>>,
 }

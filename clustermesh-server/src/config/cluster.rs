@@ -1,6 +1,6 @@
 //! `[cluster]`: name, number and address ranges.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clustermesh_api::IdentitySplit;
 use clustermesh_api::defaults::DefaultOverrides;
@@ -53,6 +53,9 @@ pub struct ClusterConfig {
     /// Selectors in the rules that allow or pass traffic mean only this cluster, unless they name one.
     #[serde(default)]
     pub policy_default_local_cluster: bool,
+    /// For each peer, the ranges of its nodes' addresses besides the subnets in which it was first seen.
+    #[serde(default)]
+    pub accepted_node_cidrs: BTreeMap<String, Vec<IpNetwork>>,
     /// Range from which the overlapping pod CIDRs of peers get their mapped addresses.
     pub mapped_pool: Option<Ipv4Network>,
     /// Ranges of the hosts without an agent that global Services may export.

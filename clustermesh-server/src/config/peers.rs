@@ -54,10 +54,10 @@ pub struct PeerConfig {
     /// The settings of those. As a part of these, their change also renews the connections through them.
     #[serde(skip)]
     pub meeting_points: Vec<PeerConfig>,
-    /// The peer's pod CIDRs must lie in these ranges; empty: in any that no other cluster has.
+    /// The peer's pod CIDRs must lie in these ranges; empty: in those that it had at the first connection.
     #[serde(default)]
     pub pod_cidrs: Vec<IpNetwork>,
-    /// The same for the addresses of its nodes.
+    /// The addresses of its nodes must lie in these ranges; empty: those outside its first subnets attract no traffic.
     #[serde(default)]
     pub node_cidrs: Vec<IpNetwork>,
     /// The peer's IPv4 pod ranges within these keep their real addresses, unless they are in use here. All others are mapped.
@@ -101,8 +101,13 @@ impl PeerConfig {
 
     /// The addresses that the peer may announce.
     #[must_use]
-    pub fn agreed_ranges(&self) -> AgreedRanges {
+    pub fn agreed_ranges(&self, config: &Config) -> AgreedRanges {
+        let accepted = config
+            .cluster
+            .as_ref()
+            .and_then(|own| own.accepted_node_cidrs.get(&self.name));
         AgreedRanges {
+            accepted_node_cidrs: accepted.cloned().unwrap_or_default(),
             pod_cidrs: self.pod_cidrs.clone(),
             node_cidrs: self.node_cidrs.clone(),
             accepted_pod_cidrs: self.accepted_pod_cidrs.clone(),

@@ -187,6 +187,10 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
     NodeRecord {
         underlay,
         routers: of_type(&AddressType::CiliumInternalIP),
+        unaccepted_addresses: (node.extension.iter().filter(|_| !is_own))
+            .flat_map(|copy| &copy.unaccepted_addresses)
+            .map(IpAddr::to_canonical)
+            .collect(),
         other_addresses: of_own.map_or_else(Vec::new, |own| own.other_addresses.clone()),
         virtual_addresses: of_own.map_or_else(Vec::new, |own| own.virtual_addresses.clone()),
         node_networks: of_own

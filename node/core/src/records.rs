@@ -57,6 +57,8 @@ pub struct NodeRecord {
     pub underlay: Vec<IpAddr>,
     /// Addresses of its side of the pair between host and pods.
     pub routers: Vec<IpAddr>,
+    /// The addresses of a peer's node that our server has not accepted.
+    pub unaccepted_addresses: Vec<IpAddr>,
     /// Further addresses of a node of this cluster, by its own word.
     pub other_addresses: Vec<IpAddr>,
     /// The same for those with a prefix of /32 or /128, and those of loopback and dummy devices.

@@ -100,6 +100,10 @@ kinds! {
     PEER_RECORDS_REFUSED = "peer-records-refused", Warning, check "records", grace 10, wait Briefly,
     remedy "the server's log names each record, and why it is refused";
 
+    /// A peer has nodes in a new subnet. Their pods are reached, but their own addresses count as external.
+    PEER_ADDRESS_NOT_ACCEPTED = "peer-address-not-accepted", Warning, check "records", grace 10,
+    remedy "if the addresses in the server's log are really the peer's, add their subnets to the servers' `cluster.accepted_node_cidrs`";
+
     /// Nodes answer no probes although their agents are connected, so the network between the nodes is at fault.
     NODE_UNREACHABLE = "node-unreachable", Error, check "nodes", grace 5, wait Always,
     remedy "if these machines still run, let the nodes reach each other at UDP 8472 (`tunnel_port`), and with encryption at 51871 and 51872";

@@ -7,8 +7,8 @@ use clustermesh_api::v1::{ConnectionFailure, MeshStatusResponse, PeerStatus};
 use super::{PeerPath, Silence, some_of};
 use crate::catalogue::certificates::{PEER_EXPIRED, PEER_EXPIRING};
 use crate::catalogue::mesh::{
-    MEETING_POINT_UNUSABLE, PEER_CUT_OFF, PEER_DISCONNECTED, PEER_MISCONFIGURED, PEER_NODES_DEAD,
-    PEER_RECORDS_REFUSED, PEER_SYNCING, PEER_UNVERIFIED,
+    MEETING_POINT_UNUSABLE, PEER_ADDRESS_NOT_ACCEPTED, PEER_CUT_OFF, PEER_DISCONNECTED,
+    PEER_MISCONFIGURED, PEER_NODES_DEAD, PEER_RECORDS_REFUSED, PEER_SYNCING, PEER_UNVERIFIED,
 };
 use crate::{Condition, handshake};
 
@@ -95,6 +95,11 @@ fn refused(object: &str, reason: &str, count: u64) -> Condition {
             "no mapped addresses are left for the pods of these nodes",
             "remove a peer, or set a larger `cluster.mapped_pool` around the present one. Upgrade a peer of 0.2.0, which takes only 64 blocks",
         ),
+        "address-not-accepted" => {
+            let cause =
+                format!("{count} of its nodes are outside the subnets in which it was first seen");
+            return PEER_ADDRESS_NOT_ACCEPTED.raise(object, cause);
+        }
         _ => return PEER_RECORDS_REFUSED.raise(object, cause),
     };
     let entry = PEER_RECORDS_REFUSED.raise(object, format!("{cause}: {finding}"));

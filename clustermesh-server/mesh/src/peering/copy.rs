@@ -12,6 +12,7 @@ use clustermesh_api::records::Timestamp;
 use super::config::Peer;
 use super::imports::Imports;
 use super::owners::CidrOwners;
+use super::pins::Pins;
 use super::refusal::Refusal;
 use super::rules::{Rules, Taken};
 use super::stand_in::Rewriter;
@@ -120,17 +121,27 @@ impl PeerCopyState {
     ) -> (Self, Vec<PeerChange>) {
         owners.reserve(&peer.cluster, super::stand_in::reserved(&peer));
         let mut state = Self::new(peer);
-        let mut changes = Vec::new();
+        state.rules.pins = Pins::stored(reader, &state.peer().cluster);
+        let (mut changes, mut marked) = (Vec::new(), Vec::new());
         for kv in reader.list(Kind::Nodes.cache_prefix(&state.peer().cluster).as_bytes()) {
             let accepted = RecordKey::parse(&kv.key)
                 .map_err(|error| Refusal::Malformed(error.to_string()))
-                .and_then(|key| state.rules.accept(owners, &key, &kv.value));
-            if accepted.is_err() {
+                .and_then(|key| Ok((state.rules.accept(owners, &key, &kv.value)?, key)));
+            let Ok((Taken { instead, left_out }, key)) = accepted else {
                 changes.push(PeerChange {
                     key: kv.key,
                     value: None,
                 });
+                continue;
+            };
+            if let Some(refusal @ Refusal::AddressNotAccepted { .. }) = left_out
+                && let Some(source) = state.peer().source_key(&key)
+            {
+                state.keep_refused(source, &kv.value, refusal, instead.clone());
             }
+            // The operator may have accepted other addresses since the copy was made.
+            let instead = instead.filter(|value| *value != kv.value);
+            marked.extend(instead.map(|value| PeerChange::put((kv.key, value))));
         }
         state.looked_at = owners.releases();
         state.forgotten_at = Some(state.looked_at);
@@ -148,6 +159,7 @@ impl PeerCopyState {
         for PeerChange { key, .. } in &changes {
             state.usage.remove(key);
         }
+        changes.extend(marked);
         let imports = Imports::of(reader, &state.peer().cluster, state.peer().tie);
         let review = imports.review(reader, &state.peer().cluster, "");
         changes.extend(review.placeholders.into_iter().map(PeerChange::put));
@@ -160,6 +172,17 @@ impl PeerCopyState {
     #[must_use]
     pub fn peer(&self) -> &Peer {
         &self.rules.peer
+    }
+
+    /// The ranges in which the peer was first seen.
+    #[must_use]
+    pub const fn pins(&self) -> &Pins {
+        &self.rules.pins
+    }
+
+    /// Call this once more pins are stored. They apply to the records that follow.
+    pub fn set_pins(&mut self, pins: Pins) {
+        self.rules.pins = pins;
     }
 
     /// Whether [`PeerCopyState::refused_counts`] covers all records. After a restart it does so only from the next

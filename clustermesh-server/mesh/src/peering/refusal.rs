@@ -88,6 +88,19 @@ pub enum Refusal {
         /// The peer.
         cluster: String,
     },
+    /// A node's address lies outside the subnets in which its cluster was first seen. The rest of the node is copied.
+    #[error(
+        "{object}: {address} lies outside the subnets in which peer {cluster} was first seen; if it is the peer's, add its subnet to \
+         cluster.accepted_node_cidrs"
+    )]
+    AddressNotAccepted {
+        /// The record's key.
+        object: String,
+        /// The address.
+        address: IpAddr,
+        /// The peer.
+        cluster: String,
+    },
     /// The address belongs to no accepted node or pod CIDR of the peer.
     #[error(
         "{object}: {address} is in no pod CIDR and of no node that was accepted from cluster {cluster}"
@@ -153,6 +166,7 @@ impl Refusal {
             Self::KeyTaken { .. } => "duplicate-key",
             Self::UnusableRange { .. } => "unusable-range",
             Self::NotAgreed { .. } => "not-agreed",
+            Self::AddressNotAccepted { .. } => "address-not-accepted",
             Self::NotOwned { .. } => "not-owned",
             Self::UnknownHost { .. } => "unknown-host",
             Self::Quota { .. } | Self::StoreShare(_) => "quota",

@@ -18,8 +18,10 @@ use ipnetwork::IpNetwork;
 use super::config::Peer;
 use super::imports::Imports;
 use super::owners::CidrOwners;
+use super::pins::{Pins, is_tunnel_end};
 use super::refusal::Refusal;
 use crate::address::{Family, bounds, covers, overlaps};
+use crate::settings::Tie;
 
 /// Reserved identity of the API server, which runs on a node.
 const IDENTITY_KUBE_APISERVER: u32 = 7;
@@ -92,6 +94,7 @@ pub(super) struct Taken {
 pub(super) struct Rules {
     pub(super) peer: Peer,
     pub(super) imports: Imports,
+    pub(super) pins: Pins,
     nodes: NodeAddresses,
 }
 
@@ -100,6 +103,7 @@ impl Rules {
         Self {
             peer,
             imports: Imports::default(),
+            pins: Pins::default(),
             nodes: NodeAddresses::default(),
         }
     }
@@ -293,12 +297,59 @@ impl Rules {
             &node.name,
             node.wireguard_keys().collect(),
         );
+        let is_marked = self.mark_unaccepted(&mut node, &addresses);
+        let left_out = left_out.or_else(|| self.unaccepted_host(key, &node));
         addresses.extend(tunnel);
         self.nodes.set(&node.name, addresses);
         Ok(Taken {
-            instead: (is_shortened || left_out.is_some()).then(|| node.encode()),
+            instead: (is_shortened || is_marked || left_out.is_some()).then(|| node.encode()),
             left_out,
         })
+    }
+
+    /// Lists a node's addresses outside the pinned subnets in its record, and returns whether that has changed it. Refusing the node
+    /// would make an outage of a peer that grows into a new subnet.
+    fn mark_unaccepted(&self, node: &mut Node, addresses: &[(IpAddr, Role)]) -> bool {
+        let agreed = &self.peer.ranges;
+        let pods = node.pod_cidrs().chain(node.pod_networks()).map(|of| of.0);
+        let named = agreed.node_cidrs.iter().chain(&agreed.accepted_node_cidrs);
+        let ranges = Vec::from_iter(pods.chain(named.copied()));
+        let mut found = Vec::from_iter(addresses.iter().map(|(ip, _)| *ip));
+        found.retain(|ip| {
+            !ranges.iter().any(|range| range.contains(*ip))
+                && !is_tunnel_end(*ip)
+                && !self.pins.admit_node(*ip)
+        });
+        let held = node.extension.as_ref();
+        let is_changed = held.map_or(&[][..], |of| &of.unaccepted_addresses) != found;
+        if is_changed {
+            node.extension.get_or_insert_default().unaccepted_addresses = found;
+        }
+        is_changed
+    }
+
+    /// Only backends in a routed node's own network need its address. VMs and public addresses may lie anywhere.
+    fn unaccepted_host(&self, key: &RecordKey, node: &Node) -> Option<Refusal> {
+        let marked = &node.extension.as_ref()?.unaccepted_addresses;
+        let mut internal = node.addresses_of(&AddressType::InternalIP);
+        let address = internal.find(|ip| marked.contains(ip))?;
+        (node.machine().is_none() && !self.peer.has_tunnel_addresses()).then(|| {
+            Refusal::AddressNotAccepted {
+                object: key.to_string(),
+                address,
+                cluster: self.peer.cluster.clone(),
+            }
+        })
+    }
+
+    /// Whether the pins let the peer's pods keep their real addresses in this range. A member of the roster has no `pod_cidrs` that
+    /// could accept more, and its IPv4 ranges are mapped.
+    fn is_pinned_for_pods(&self, range: IpNetwork) -> bool {
+        let (agreed, pinned) = (&self.peer.ranges, self.pins.pod_cidrs.as_ref());
+        !agreed.pod_cidrs.is_empty()
+            || (range.is_ipv4() && agreed.accepts(range) == Some(true))
+            || matches!(self.peer.tie, Some(Tie::Group | Tie::Linked))
+            || pinned.is_none_or(|all| all.iter().any(|cidr| covers(*cidr, range)))
     }
 
     /// Refuses a node with a pod CIDR that the rewriting has left out.
@@ -322,10 +373,7 @@ impl Rules {
         object: &str,
         node: &Node,
     ) -> Result<Option<(IpAddr, Role)>, Refusal> {
-        let is_for_tunnels = |end: &IpAddr| {
-            self.peer.has_tunnel_addresses()
-                && matches!(end, IpAddr::V4(v4) if v4.octets()[0] >= 240)
-        };
+        let is_for_tunnels = |end: &IpAddr| self.peer.has_tunnel_addresses() && is_tunnel_end(*end);
         let Some(end @ IpAddr::V4(address)) = node.tunnel_endpoint(true).filter(is_for_tunnels)
         else {
             return Ok(None);
@@ -403,6 +451,9 @@ impl Rules {
             let is_real = stand_ins.is_none_or(|all| all.real(range) == range);
             if is_real && agreed.accepts(range) == Some(false) {
                 return Err(refusal(range, "accepted_pod_cidrs"));
+            }
+            if is_real && !self.is_pinned_for_pods(range) {
+                return Err(refusal(range, "pod_cidrs"));
             }
         }
         let real = |ip: IpAddr| match ip {

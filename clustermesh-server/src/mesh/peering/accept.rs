@@ -7,7 +7,7 @@ use clustermesh_api::records::ClusterConfig;
 use clustermesh_api::stand_in::Aliases;
 use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::peering::aliases::Need;
-use clustermesh_mesh::peering::{Overlap, Peer, accept_config, aliases, members, relay};
+use clustermesh_mesh::peering::{Overlap, Peer, accept_config, aliases, members, pins, relay};
 use clustermesh_mesh::{Draft, Reader};
 use tonic::Status;
 use tracing::warn;
@@ -79,12 +79,15 @@ async fn choose(
     Ok(done.await.map_err(Status::from)?.result?)
 }
 
-/// Gives up the id and the addresses that a former peer had here.
+/// Gives up the id, the addresses and the pins that a former peer had here.
 pub(super) async fn retire_aliases(shared: &Shared, name: &str) -> Result<(), Status> {
     let (cluster, name) = (shared.settings.name.clone(), name.to_owned());
     let done = shared.planner.commit(move |reader: &dyn Reader, _| {
         let mut draft = Draft::new(reader);
         aliases::retire(&mut draft, &cluster, &name);
+        if reader.get(pins::key(&name).as_bytes()).is_some() {
+            draft.delete(pins::key(&name));
+        }
         Ok::<_, !>(Plan {
             txn: draft.into_txn(),
             result: (),

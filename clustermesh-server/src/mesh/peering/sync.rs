@@ -13,9 +13,9 @@ use clustermesh_client::{Client, WatchStream};
 use clustermesh_core::limits::VERSION_OVERHEAD_BYTES;
 use clustermesh_mesh::peering::aliases::Need;
 use clustermesh_mesh::peering::{
-    ConfigRefused, Ingested, PeerChange, PeerCopyState, StoreShare, aliases, copied_config,
+    ConfigRefused, Ingested, PeerChange, PeerCopyState, StoreShare, aliases, copied_config, pins,
 };
-use clustermesh_mesh::prefix_end;
+use clustermesh_mesh::{Reader, Txn, prefix_end};
 use futures_util::FutureExt;
 use tokio::time::Instant;
 use tonic::Code;
@@ -33,6 +33,7 @@ use super::switch;
 use super::timing::{Listings, Timing};
 use super::writer::Writer;
 use super::{Shared, Terms};
+use crate::mesh::reader::LiveReader;
 use crate::metrics::{ClusterLabels, ClusterReasonLabels};
 
 /// Shortest time between listings that are repeated because a range became free.
@@ -172,6 +173,13 @@ impl<'a> CopySession<'a> {
 
     /// Copies until something breaks.
     pub(super) async fn run(&mut self, synced: &mut bool) -> Result<!, LinkError> {
+        // An earlier release may have made the copy.
+        if self.copy.pins().lack_nodes() {
+            let prefix = Kind::Nodes.cache_prefix(self.name);
+            let copied = LiveReader(&self.shared.store).list(prefix.as_bytes());
+            self.pin(&Vec::from_iter(copied.iter().map(|kv| &kv.value)))
+                .await?;
+        }
         let mut resume = self.writer.is_synced()
             && self.writer.store_id() == self.store_id
             && self.earlier_mode.is_none()
@@ -193,6 +201,22 @@ impl<'a> CopySession<'a> {
             let Next::Relist = self.watch(synced).await?;
             resume = false;
         }
+    }
+
+    /// Stores the ranges in which the peer is first seen. Call it before these node records are judged.
+    async fn pin(&mut self, nodes: &[&Bytes]) -> Result<(), LinkError> {
+        let Some(pins) = self
+            .copy
+            .pins()
+            .completed(&self.config, nodes.iter().copied())
+        else {
+            return Ok(());
+        };
+        let mut txn = Txn::new();
+        txn.put(pins::key(self.name), pins.encode());
+        self.shared.store.txn_planned(txn.into_request()).await?;
+        self.copy.set_pins(pins);
+        Ok(())
     }
 
     fn own_config(&self) -> Result<PeerChange, LinkError> {
@@ -326,6 +350,10 @@ impl<'a> CopySession<'a> {
     }
 
     async fn replace(&mut self, kind: Kind, records: &[(Bytes, Bytes)]) -> Result<(), LinkError> {
+        if kind == Kind::Nodes {
+            self.pin(&Vec::from_iter(records.iter().map(|(_, value)| value)))
+                .await?;
+        }
         self.update_share();
         let judged = self.shared.judge(|owners, reader| {
             let now = clustermesh_raft::wall_clock();
@@ -491,6 +519,15 @@ impl<'a> CopySession<'a> {
             return Ok(Some(Next::Relist));
         }
         self.take_config(batch.config).await?;
+        let prefix = self.copy.peer().source_prefix(Kind::Nodes);
+        let nodes = batch
+            .events
+            .iter()
+            .filter(|(key, _)| key.starts_with(prefix.as_bytes()));
+        let nodes = Vec::from_iter(nodes.filter_map(|(_, value)| value.as_ref()));
+        if !nodes.is_empty() {
+            self.pin(&nodes).await?;
+        }
         self.update_share();
         let outcome = self
             .copy
@@ -517,6 +554,7 @@ impl<'a> CopySession<'a> {
                 return Err(LinkError::Reconfigured);
             }
             self.config = config;
+            self.pin(&[]).await?;
             let changes = vec![self.own_config()?];
             self.writer.write(changes).await?;
         }

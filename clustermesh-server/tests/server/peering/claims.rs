@@ -197,6 +197,30 @@ async fn a_peer_announces_only_its_agreed_ranges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_peer_keeps_to_its_first_subnets_also_after_a_restart_without_nodes() {
+    let pki = Pki::new();
+    let (a, at_a) = with_a_node(&pki).await;
+    let mut b = Cluster::start(&pki, 2, &[&a]).await;
+    until_there(&b.operator(&pki), "cilium/cache/nodes/v1/c1/w1").await;
+    delete(&at_a, &node(1, "w1", 1).0).await;
+    until_gone(&b.operator(&pki), "cilium/cache/nodes/v1/c1/w1").await;
+    b.stop().await;
+    b.restart(&pki).await;
+
+    let (key, value) = node(1, "elsewhere", 50);
+    write(&at_a, (key, value.replace("192.0.2.", "198.51.100."))).await;
+    write(&at_a, node(1, "w2", 2)).await;
+    let at_b = b.operator(&pki);
+    for (name, is_accepted) in [("w2", true), ("elsewhere", false)] {
+        let key = format!("cilium/cache/nodes/v1/c1/{name}");
+        until_there(&at_b, &key).await;
+        let copy = at_b.get(key).await.unwrap().unwrap().value;
+        let copy = String::from_utf8_lossy(&copy);
+        assert_ne!(copy.contains("unacceptedAddresses"), is_accepted, "{copy}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_is_no_peer_any_more_reads_nothing() {
     let pki = Pki::new();
     let b = Cluster::start(&pki, 2, &[]).await;

@@ -142,7 +142,7 @@ async fn bad_records_of_a_peer_are_refused_and_counted_and_good_ones_beside_them
     assert_eq!(
         refused(&lab, "a").await,
         json!({
-            "malformed": 4, "identity-range": 2, "reserved-identity": 1, "overlap": 1, "unknown-host": 1,
+            "malformed": 4, "identity-range": 2, "reserved-identity": 1, "not-agreed": 1, "unknown-host": 1,
             "not-owned": 1, "key-mismatch": 1,
         })
     );
@@ -152,7 +152,7 @@ async fn bad_records_of_a_peer_are_refused_and_counted_and_good_ones_beside_them
     assert!(
         metrics.lines().any(|line| line.contains("records_refused")
             && line.contains("cluster=\"a\"")
-            && line.contains("reason=\"overlap\"")),
+            && line.contains("reason=\"not-agreed\"")),
         "{metrics}"
     );
     let seen = peer(b, "a").await.unwrap();
@@ -172,7 +172,7 @@ async fn bad_records_of_a_peer_are_refused_and_counted_and_good_ones_beside_them
     write(&lab, node("w3", 12, "10.1.3.0")).await;
     at_a.delete("cilium/state/nodes/v1/a/w2").await.unwrap();
     until_peer(b, "a", |peer| {
-        peer["refusedRecords"]["overlap"].is_null() && peer["refusedRecords"]["malformed"] == 3
+        peer["refusedRecords"]["not-agreed"].is_null() && peer["refusedRecords"]["malformed"] == 3
     })
     .await
     .unwrap();

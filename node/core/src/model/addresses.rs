@@ -460,6 +460,7 @@ impl Model {
             };
             match node_index {
                 Some(NODE_INDEX_LOCAL) => return None,
+                Some(index) if self.nodes.is_unaccepted(index, ip(&key.address)) => {}
                 Some(index) if self.nodes.local.keeps(index, ip(&key.address)) => {}
                 Some(node_index) => {
                     let workload = self.workload_of_node(key, claim, node_index);

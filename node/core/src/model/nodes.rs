@@ -3,6 +3,7 @@
 mod duplicates;
 mod overlay;
 mod rekey;
+mod unaccepted;
 mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -52,6 +53,8 @@ pub(super) struct Nodes {
     waiting: Shared<BTreeSet<(SourceId, Box<str>)>>,
     /// Indexes of the nodes whose pods each need a route of the host.
     pub(super) routed_by_pod: SharedMap<u32, ()>,
+    /// By node.
+    unaccepted: SharedMap<u32, Vec<IpAddr>>,
     /// Indexes of the nodes with mapped addresses.
     pub(super) mapped: SharedMap<u32, ()>,
     /// Names of this cluster's other nodes that have further addresses.
@@ -86,7 +89,7 @@ pub(super) struct Nodes {
     pub(super) is_reduced: bool,
     /// This node has `encryption.nodes`.
     pub(super) encrypts_host: bool,
-    /// The agent's last run had the same strict settings.
+    /// The agent's last run had the same encryption settings.
     pub(super) is_strict_settled: bool,
     /// The nodes that have just answered a natively routed probe.
     pub(super) proven_routes: Shared<BTreeSet<NodeName>>,
@@ -483,6 +486,7 @@ impl Model {
         self.policies.have_nodes_changed = true;
         self.nodes.names.set(index, name.clone());
         self.note_index(source, &name, index);
+        self.note_unaccepted(index, &record.unaccepted_addresses);
         self.note_local_addresses(source, index, Some(&record));
         if record.has_stand_ins {
             self.nodes.mapped.insert(index, ());
@@ -547,6 +551,7 @@ impl Model {
             self.wanted.nodes.remove(&index);
             self.nodes.names.remove(&index);
             self.nodes.dead.remove(&index);
+            self.note_unaccepted(index, &[]);
             self.note_local_addresses(source, index, None);
             self.nodes.mapped.remove(&index);
             self.nodes.routed_by_pod.remove(&index);

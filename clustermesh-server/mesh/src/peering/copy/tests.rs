@@ -10,6 +10,7 @@ use crate::reader::MapReader;
 use crate::settings::example;
 
 mod imports;
+mod pins;
 mod refused;
 
 fn peer(cluster: &str, cluster_id: u32) -> Peer {

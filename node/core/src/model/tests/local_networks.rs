@@ -182,3 +182,27 @@ fn nothing_of_the_mesh_leads_to_an_external_address_or_trusts_it() {
         }
     }
 }
+
+#[test]
+fn an_unaccepted_address_ends_the_tunnel_but_attracts_no_packets() {
+    let (mut model, host) = (
+        started("west", None, &Tables::default(), false),
+        parse(ADDRESSES[3]),
+    );
+    for is_accepted in [false, true, false] {
+        let mut change = ours(node("west", "w3", ADDRESSES[3], "10.2.2.1"));
+        if let Change::Node {
+            node: Some(node), ..
+        } = &mut change
+        {
+            node.unaccepted_addresses
+                .extend((!is_accepted).then_some(host));
+        }
+        model.apply(change);
+        settle(&mut model);
+        let kernel = model.actual();
+        assert_eq!(kernel.ipcache.contains_key(&host_key(host)), is_accepted);
+        let router = kernel.ipcache[&host_key(parse("10.2.2.1"))];
+        assert_eq!(kernel.nodes[&router.node_index].endpoint, address(host));
+    }
+}
