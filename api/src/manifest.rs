@@ -54,7 +54,7 @@ pub use active_cluster::{
 };
 pub use annotations::{
     AFFINITY_ANNOTATION, Affinity, AnnotationError, GLOBAL_ANNOTATION, NAT46X64_ANNOTATION,
-    REFUSED_ANNOTATION, SHARED_ANNOTATION, ServiceAnnotations,
+    REFUSED_ANNOTATION, SHARED_ANNOTATION, ServiceAnnotations, is_own_annotation,
 };
 pub use bgp_neighbor::{
     BgpAdvertisement, BgpBfd, BgpLearn, BgpNeighborManifest, BgpNeighborSpec, BgpRouteKind,

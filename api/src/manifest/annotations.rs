@@ -15,6 +15,13 @@ pub const NAT46X64_ANNOTATION: &str = "clustermesh.io/nat46x64";
 /// The controller sets it while it keeps a Service's previous annotations. Its value says why it refuses the new ones.
 pub const REFUSED_ANNOTATION: &str = "clustermesh.io/refused";
 
+/// Whether the mesh reads a Service's annotation of this name. Those of other tools can hold credentials.
+#[must_use]
+pub fn is_own_annotation(name: &str) -> bool {
+    let prefixes = ["service.cilium.io/", "io.cilium/", "clustermesh.io/"];
+    prefixes.iter().any(|prefix| name.starts_with(prefix))
+}
+
 const OLD_GLOBAL: &str = "io.cilium/global-service";
 const OLD_SHARED: &str = "io.cilium/shared-service";
 const OLD_AFFINITY: &str = "io.cilium/service-affinity";

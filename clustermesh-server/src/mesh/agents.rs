@@ -18,6 +18,7 @@ mod node_view;
 mod outgoing;
 pub mod private_keys;
 mod records;
+mod redaction;
 pub mod registry;
 pub mod report;
 pub mod session;

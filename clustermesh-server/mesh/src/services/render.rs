@@ -9,7 +9,9 @@ use clustermesh_api::keys::{RecordKey, Tree};
 use clustermesh_api::limits::{
     ENDPOINTS_PER_SLICE, MAX_BACKENDS_PER_SERVICE, MAX_FRONTENDS_PER_SERVICE, MAX_PORTS_PER_SERVICE,
 };
-use clustermesh_api::manifest::{DECISION_LABEL, EXPORT_ANNOTATION, ServicePort, StoredService};
+use clustermesh_api::manifest::{
+    DECISION_LABEL, EXPORT_ANNOTATION, ServicePort, StoredService, is_own_annotation,
+};
 use clustermesh_api::names::check_dns_label;
 use clustermesh_api::records::{
     BackendZone, ClusterService, Endpoint, EndpointConditions, EndpointPort, EndpointSlice,
@@ -20,9 +22,6 @@ use super::{given, reasons};
 use crate::address::{FAMILIES, Family};
 use crate::keys;
 use crate::settings::ClusterSettings;
-
-/// Prefixes of annotations that are published to other clusters.
-const PUBLISHED_ANNOTATIONS: [&str; 3] = ["service.cilium.io/", "io.cilium/", "clustermesh.io/"];
 
 /// One endpoint of a service, as the records show it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -133,11 +132,7 @@ pub(super) fn slices(
         .annotations
         .iter()
         .filter(|(key, _)| {
-            PUBLISHED_ANNOTATIONS
-                .iter()
-                .any(|prefix| key.starts_with(prefix))
-                && *key != EXPORT_ANNOTATION
-                && *key != NOT_READY_ANNOTATION
+            is_own_annotation(key) && *key != EXPORT_ANNOTATION && *key != NOT_READY_ANNOTATION
         })
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();

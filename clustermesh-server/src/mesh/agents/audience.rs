@@ -3,7 +3,8 @@
 use std::collections::{BTreeSet, HashMap};
 
 use clustermesh_api::keys::{
-    CLUSTER_CONFIG_PREFIX, COPIED_ADDRESSES_PREFIX, SECRETS_PREFIX, WORKLOADS_PREFIX,
+    CLUSTER_CONFIG_PREFIX, COPIED_ADDRESSES_PREFIX, SECRETS_PREFIX, STORED_SERVICES_PREFIX,
+    WORKLOADS_PREFIX,
 };
 use clustermesh_api::manifest::ManifestKind;
 use clustermesh_api::records::{ClusterConfig, EndpointSlicesExportMode};
@@ -11,6 +12,7 @@ use clustermesh_core::{EventKind, StoredEvent, Version};
 use serde::Deserialize;
 
 use super::private_keys::{KeyAccess, named_nodes};
+use super::redaction;
 
 /// Prefix of the copies of other clusters' service records.
 const COPIED_SERVICES_PREFIX: &str = "cilium/cache/services/v1/";
@@ -20,6 +22,10 @@ const COPIED_SERVICES_PREFIX: &str = "cilium/cache/services/v1/";
 pub(super) enum Audience {
     /// Also for a record that cannot be read: the agent judges it.
     Everyone,
+    /// All agents, but VMs only after a [redaction]. `has_paths`: it has checks with a path.
+    Redacted {
+        has_paths: bool,
+    },
     Node(Box<str>),
     /// All agents, unless this cluster publishes endpoint slices.
     WithoutSlices(Box<str>),
@@ -73,6 +79,8 @@ impl Audience {
             Some(Self::Secret(prefix))
         } else if key.starts_with(ManifestKind::ProxyRoute.prefix().as_bytes()) {
             Some(Self::Routes)
+        } else if key.starts_with(STORED_SERVICES_PREFIX.as_bytes()) {
+            redaction::audience(value)
         } else if below(key, COPIED_ADDRESSES_PREFIX).is_some() {
             let Address {
                 identity,

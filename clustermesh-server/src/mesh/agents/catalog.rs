@@ -12,6 +12,7 @@ use clustermesh_api::v1::Listing;
 use clustermesh_core::Version;
 
 use super::audience::Audience;
+use super::redaction::Redaction;
 
 /// A larger page is split.
 const PAGE_BYTES_MAX: usize = 128 << 10;
@@ -21,6 +22,7 @@ const PAGE_BYTES_MAX: usize = 128 << 10;
 pub(super) struct Page {
     pub records: Vec<Version>,
     pub bytes: usize,
+    needs_redaction: bool,
     packed: OnceLock<Option<Bytes>>,
 }
 
@@ -49,6 +51,8 @@ impl Catalog {
         // Running listings keep the page as it was.
         let page = Arc::make_mut(&mut pages[number]);
         page.packed.take();
+        let needs_redaction = matches!(audience, Audience::Redacted { .. });
+        page.needs_redaction = needs_redaction;
         let found = page.records.binary_search_by(|of| of.key().cmp(key));
         let (Ok(place) | Err(place)) = found;
         if found.is_ok() {
@@ -71,6 +75,7 @@ impl Catalog {
                 Arc::new(Page {
                     records,
                     bytes,
+                    needs_redaction,
                     ..Page::default()
                 }),
             );
@@ -81,10 +86,20 @@ impl Catalog {
     }
 
     pub(super) fn of_identity(&self, identity: u32) -> impl Iterator<Item = &Arc<Page>> {
+        self.of(&Audience::RemotePod(identity))
+    }
+
+    pub(super) fn of<'a>(
+        &'a self,
+        audience: &Audience,
+    ) -> impl Iterator<Item = &'a Arc<Page>> + use<'a> {
+        self.pages.get(audience).into_iter().flatten()
+    }
+
+    /// Whether the records of a VM depend on the labels of its workloads.
+    pub(super) fn has_check_paths(&self) -> bool {
         self.pages
-            .get(&Audience::RemotePod(identity))
-            .into_iter()
-            .flatten()
+            .contains_key(&Audience::Redacted { has_paths: true })
     }
 
     pub(super) fn select(&self, wants: impl Fn(&Audience) -> bool) -> Vec<Arc<Page>> {
@@ -98,6 +113,7 @@ pub(super) fn parts(
     pages: Vec<Arc<Page>>,
     revision: i64,
     is_packed: bool,
+    redaction: Option<Redaction>,
 ) -> impl Iterator<Item = Listing> + Send {
     let mut rest = Some(pages.into_iter());
     std::iter::from_fn(move || {
@@ -110,11 +126,14 @@ pub(super) fn parts(
             && let Some(page) = pages.next()
         {
             bytes += page.bytes;
-            let kvs = || page.records.iter().map(Version::to_key_value);
-            let packed = || {
-                page.packed
-                    .get_or_init(|| Listing::pack(kvs().collect()).ok())
-                    .clone()
+            let redaction = redaction.as_ref().filter(|_| page.needs_redaction);
+            let kv =
+                |of: &Version| redaction.map_or_else(|| of.to_key_value(), |how| how.apply(of));
+            let kvs = || page.records.iter().map(kv);
+            let pack = || Listing::pack(kvs().collect()).ok();
+            let packed = || match redaction {
+                Some(_) => pack(),
+                None => page.packed.get_or_init(pack).clone(),
             };
             match is_packed.then(packed).flatten() {
                 Some(frame) => part.packed.push(frame),

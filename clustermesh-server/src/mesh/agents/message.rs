@@ -59,6 +59,16 @@ impl Changes {
         self.events.push(Change::Stored(version.clone()));
     }
 
+    /// Adds a record that only this agent gets in this form.
+    pub(super) fn push_own(&mut self, kv: KeyValue) {
+        let event = Event {
+            r#type: EventType::Put.into(),
+            kv: Some(kv),
+            prev_kv: None,
+        };
+        self.events.push(Change::Own(event.encode_to_vec()));
+    }
+
     /// Adds the end of its record.
     pub fn push_end(&mut self, version: &Version) {
         if version.is_tombstone() {

@@ -15,6 +15,7 @@ use super::catalog::Catalog;
 use super::message::{Changes, Marks};
 use super::private_keys::Grants;
 use super::records::Records;
+use super::redaction::Redaction;
 
 /// Limit of the addresses that one message adds and deletes for other identities. A larger difference needs a listing.
 const EXCHANGE_BYTES_MAX: usize = 4 << 20;
@@ -26,6 +27,8 @@ pub(super) enum NeedsListing {
     SlicesEnded,
     #[error("other clusters have far more pods than remote_pods_max")]
     Outgrown,
+    #[error("the labels of this machine have changed, so it may have to run other checks")]
+    Relabelled,
     #[error("the history is compacted up to revision {}", .0.compact_revision)]
     Compacted(Compacted),
 }
@@ -75,6 +78,10 @@ pub(super) struct NodeView {
     /// backends of a service whenever one changes.
     sliced: BTreeSet<Box<str>>,
     remote_pods: RemotePods,
+    /// `None` unless it is of a VM or connector.
+    pub redaction: Option<Redaction>,
+    /// As the newest records say.
+    has_check_paths: bool,
     /// All changes up to here are in a batch, or are none of this node's.
     pub revision: i64,
     /// The same for watermarks.
@@ -102,9 +109,27 @@ impl NodeView {
                 .map(Into::into)
                 .collect(),
             remote_pods,
+            redaction: None,
+            has_check_paths: false,
             revision,
             sequence: 0,
         }
+    }
+
+    /// Prepares the redaction for a VM. Returns false if the VM may lack checks that it must run now.
+    pub(super) fn find_workloads(&mut self, catalog: &Catalog) -> bool {
+        if !self.grants.is_machine {
+            return true;
+        }
+        let (mut redaction, mut is_newer) = (Redaction::default(), false);
+        let own = Audience::Node(self.node.clone().unwrap_or_default());
+        for version in catalog.of(&own).flat_map(|page| &page.records) {
+            is_newer |= redaction.follow(version.key(), Some(version.value_bytes()))
+                && version.mod_revision() > self.revision;
+        }
+        self.redaction = Some(redaction);
+        self.has_check_paths = catalog.has_check_paths();
+        !(is_newer && self.has_check_paths)
     }
 
     /// The identities whose addresses the stream has; `None` = all.
@@ -120,7 +145,7 @@ impl NodeView {
     pub(super) fn wants(&self, audience: &Audience) -> bool {
         match (audience, &self.remote_pods) {
             (Audience::RemotePod(identity), RemotePods::Of { held, .. }) => held.contains(identity),
-            (Audience::Everyone | Audience::RemotePod(_), _) => true,
+            (Audience::Everyone | Audience::Redacted { .. } | Audience::RemotePod(_), _) => true,
             (Audience::Node(name), _) => self.node.as_ref().is_none_or(|own| own == name),
             (Audience::WithoutSlices(cluster), _) => !self.sliced.contains(cluster),
             (Audience::Secret(prefix), _) => self.grants.has_secret(prefix.as_bytes()),
@@ -133,6 +158,7 @@ impl NodeView {
         if !self.remote_pods.fit(&records.catalog) {
             return Err(NeedsListing::Outgrown);
         }
+        self.has_check_paths = self.redaction.is_some() && records.catalog.has_check_paths();
         let Some(changes) = records.changes_after(self.revision) else {
             return Ok(None);
         };
@@ -169,10 +195,27 @@ impl NodeView {
                 }
                 _ => {}
             }
-            if change.now.as_ref().is_some_and(|of| self.wants(of)) {
-                batch.changes.push(change.event.kv());
+            let version = change.event.kv();
+            if let Some(audience) = change.now.as_ref().filter(|of| self.wants(of)) {
+                match (&mut self.redaction, audience) {
+                    (Some(redaction), Audience::Redacted { .. }) => {
+                        batch.changes.push_own(redaction.apply(version));
+                    }
+                    (Some(redaction), Audience::Node(_)) => {
+                        if redaction.follow(version.key(), Some(version.value_bytes()))
+                            && self.has_check_paths
+                        {
+                            return Err(NeedsListing::Relabelled);
+                        }
+                        batch.changes.push(version);
+                    }
+                    _ => batch.changes.push(version),
+                }
             } else if change.before.as_ref().is_some_and(|of| self.wants(of)) {
-                batch.changes.push_end(change.event.kv());
+                if let Some(redaction) = &mut self.redaction {
+                    redaction.follow(version.key(), None);
+                }
+                batch.changes.push_end(version);
             } else {
                 continue;
             }

@@ -133,7 +133,8 @@ impl Outgoing {
     }
 
     async fn list(&self, pages: Vec<Arc<Page>>) -> Result<(), Status> {
-        for part in parts(pages, self.view.revision, self.takes_packed) {
+        let redaction = self.view.redaction.clone();
+        for part in parts(pages, self.view.revision, self.takes_packed, redaction) {
             self.send(Message::Listing(part)).await?;
         }
         Ok(())

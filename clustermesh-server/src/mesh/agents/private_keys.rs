@@ -23,6 +23,8 @@ const GATEWAYS: &str = ManifestKind::ProxyGateway.prefix();
 pub struct Grants {
     pub(super) secrets: Option<KeyRange>,
     pub(super) has_routes: bool,
+    /// It gets Services only after a redaction.
+    pub(super) is_machine: bool,
 }
 
 impl Grants {
@@ -69,6 +71,7 @@ impl KeyAccess {
         Grants {
             secrets: (self.node.is_some() && !self.is_machine).then(range),
             has_routes: self.is_granted || !self.is_machine,
+            is_machine: self.is_machine,
         }
     }
 

@@ -286,12 +286,10 @@ fn resumed(
     let resumes = can_resume(state, request)
         && keys.can_resume(state, revision)
         && pods.fit(&records.catalog);
-    resumes.then(|| {
-        (
-            NodeView::new(caller.node(), keys.grants(), pods, state, revision),
-            keys,
-        )
-    })
+    let mut view =
+        resumes.then(|| NodeView::new(caller.node(), keys.grants(), pods, state, revision))?;
+    view.find_workloads(&records.catalog)
+        .then_some((view, keys))
 }
 
 /// Returns the view of a stream that begins with a listing of `records`. `state` must not be older than they are.
@@ -304,8 +302,7 @@ fn listed(
     let keys = KeyAccess::new(caller, state);
     let held = may_leave_out(state, request.remote_pods_max).then(|| wanted_identities(request));
     let pods = remote_pods(caller, request, held);
-    (
-        NodeView::new(caller.node(), keys.grants(), pods, state, records.revision),
-        keys,
-    )
+    let mut view = NodeView::new(caller.node(), keys.grants(), pods, state, records.revision);
+    view.find_workloads(&records.catalog);
+    (view, keys)
 }

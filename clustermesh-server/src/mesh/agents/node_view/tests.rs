@@ -50,6 +50,78 @@ fn routes_reach_only_the_streams_that_are_granted_them() {
     assert_eq!(told(&mut view, &route), PUT);
 }
 
+#[test]
+fn a_vm_gets_no_annotations_of_other_tools_and_only_the_checks_that_it_runs() {
+    use clustermesh_api::manifest::{StoredService, StoredWorkload};
+    use serde_json::json;
+
+    let service = |namespace: &str, app: &str| {
+        let mut service = StoredService {
+            object: serde_json::from_value(json!({"apiVersion": "v1", "kind": "Service",
+                "metadata": {"namespace": namespace, "name": app,
+                    "annotations": {"example.com/key": "FOREIGN", "service.cilium.io/global": "true"}},
+                "spec": {"selector": {"app": app}, "ports": [{"port": 80}]}}))
+            .unwrap(),
+            status: Default::default(),
+        };
+        let check = json!({"type": "HTTP", "path": format!("/?token={namespace}-{app}")});
+        service.object.spec.checks = vec![serde_json::from_value(check).unwrap()];
+        let key = format!("clustermesh.io/services/v1/{namespace}/{app}");
+        (key, String::from_utf8(service.encode().to_vec()).unwrap())
+    };
+    let workload = |app: &str| {
+        let workload = StoredWorkload {
+            object: serde_json::from_value(json!({"apiVersion": "clustermesh.io/v1", "kind": "Workload",
+                "metadata": {"namespace": "shop", "name": "cart-0", "labels": {"app": app}}, "spec": {"node": "n1"}}))
+            .unwrap(),
+            status: Default::default(),
+        };
+        String::from_utf8(workload.encode().to_vec()).unwrap()
+    };
+    let (mut store, mut catalog) = (Store::new(), Catalog::default());
+    let services = [
+        service("shop", "cart"),
+        service("shop", "web"),
+        service("pay", "cart"),
+    ];
+    let mut events = Vec::from_iter(services.iter().map(|(key, value)| store.put(key, value)));
+    events.push(store.put(CART, &workload("cart")));
+    for event in &events {
+        catalog.set(&Audience::of(event.kv()), event.key(), Some(event.kv()));
+    }
+    let mut vm = view(RemotePods::UpTo(0), store.state().revision());
+    vm.grants.is_machine = true;
+    assert!(vm.find_workloads(&catalog));
+
+    let listed = |redaction| {
+        let parts = parts(catalog.select(|_| true), 1, false, redaction);
+        format!("{:?}", Vec::from_iter(parts.flat_map(|part| part.kvs)))
+    };
+    assert!(listed(None).contains("FOREIGN") && listed(None).contains("pay-cart"));
+    let listing = listed(vm.redaction.clone());
+    let told = events
+        .iter()
+        .map(|event| take(&mut vm, event).unwrap().changes.decoded());
+    for text in [listing, format!("{:?}", Vec::from_iter(told))] {
+        assert!(
+            text.contains("shop-cart") && text.matches("cilium.io/global").count() == 3,
+            "{text}"
+        );
+        assert!(
+            ["FOREIGN", "shop-web", "pay-cart"]
+                .iter()
+                .all(|secret| !text.contains(secret)),
+            "{text}"
+        );
+    }
+
+    // Other labels need other checks, whether or not the VM was connected when they changed.
+    let relabelled = take(&mut vm, &store.put(CART, &workload("web")));
+    assert!(matches!(relabelled, Err(NeedsListing::Relabelled)));
+    vm.revision = 1;
+    assert!(!vm.find_workloads(&catalog));
+}
+
 fn on(node: &str) -> String {
     format!(r#"{{"spec":{{"node":"{node}"}}}}"#)
 }
@@ -151,7 +223,7 @@ fn a_listing_compresses_only_the_pages_that_have_changed() {
             ));
         }
         Vec::from_iter(
-            parts(records.catalog.select(|_| true), 1, true).flat_map(|part| part.packed),
+            parts(records.catalog.select(|_| true), 1, true, None).flat_map(|part| part.packed),
         )
     };
     let (first, second) = (write(0..50), write(7..8));
@@ -221,7 +293,7 @@ proptest! {
             let expected: Held = selected.map(|(key, (_, value))| (key.into(), value.into())).collect();
             prop_assert!(agent == expected);
             let mut listed = Held::new();
-            for mut part in parts(records.catalog.select(|of| node.wants(of)), 1, is_packed) {
+            for mut part in parts(records.catalog.select(|of| node.wants(of)), 1, is_packed, None) {
                 part.unpack().unwrap();
                 for kv in part.kvs {
                     prop_assert!(listed.insert(kv.key, kv.value).is_none());
