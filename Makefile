@@ -249,7 +249,7 @@ area-kafka: setup-kafka
 area-machines: setup-machines
 area-kube: MORE = $(MAKE) --no-print-directory demo-kube CONFORMANCE=1 && \
 	$(if $(GATEWAY_API_CRDS),$(MAKE) --no-print-directory gateway-conformance,echo "Gateway API's suite is left out: it needs GATEWAY_API_CRDS") && \
-	$(foreach row,cloud connectors connectors-invited git guides nat ports released released-0.1.2 roster srv6 via,$(MAKE) --no-print-directory demo-kube ONLY=$(row) &&) $(MAKE) --no-print-directory demo-kube ONLY=nat64 IPV6=b && \
+	$(foreach row,cloud connectors connectors-invited git guides nat ports released roster srv6 via,$(MAKE) --no-print-directory demo-kube ONLY=$(row) &&) $(MAKE) --no-print-directory demo-kube ONLY=nat64 IPV6=b && \
 	$(MAKE) --no-print-directory demo-kube ONLY=upgrade,reinstall,nodes-replaced && \
 	$(MAKE) --no-print-directory demo-kube ONLY=lifecycle OPTIMISED=1
 area-store: MORE = $(MAKE) --no-print-directory -j2 judged-1 judged-3 WHOSE=ours && \

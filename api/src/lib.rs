@@ -23,9 +23,9 @@ mod generated;
 
 pub mod address;
 pub mod bgp;
+pub mod changes;
 mod condition;
 pub mod connector;
-pub mod defaults;
 mod denial;
 pub mod document;
 pub mod encryption;

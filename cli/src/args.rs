@@ -24,7 +24,7 @@ use crate::get::GetArgs;
 use crate::global::GlobalArgs;
 use crate::history::HistoryArgs;
 use crate::inspect::{LogLevelArgs, TargetArgs};
-use crate::install::{ChartArgs, InstallArgs, UninstallArgs};
+use crate::install::{InstallArgs, UninstallArgs};
 use crate::member::MemberArgs;
 use crate::mesh::MeshArgs;
 use crate::objects::{ApplyArgs, DeleteArgs};
@@ -38,6 +38,7 @@ use crate::status::StatusArgs;
 use crate::sysdump::SysdumpArgs;
 use crate::troubleshoot::TroubleshootArgs;
 use crate::ui::UiArgs;
+use crate::upgrade::UpgradeArgs;
 use crate::version::VersionArgs;
 use crate::vm::VmArgs;
 
@@ -322,12 +323,13 @@ Examples:
   clustermesh install --dry-run
   clustermesh install --cluster-name east --cluster-id 1 -f values.yaml --set ui.enabled=true")]
     Install(InstallArgs),
-    /// Replace the Helm chart by this command's, keep its values, and wait for its pods
+    /// Check what this release changes, replace the Helm chart, keep its values, and wait for its pods
     #[command(after_help = "\
 Examples:
+  clustermesh upgrade --check
   clustermesh upgrade --context east
   clustermesh upgrade --set server.replicas=3")]
-    Upgrade(ChartArgs),
+    Upgrade(UpgradeArgs),
     /// Remove the Helm chart, and what its agents have set up on the nodes
     #[command(after_help = "\
 Examples:

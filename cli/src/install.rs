@@ -1,6 +1,5 @@
-//! `install`, `upgrade` and `uninstall`: the Helm chart, with values that fit the cluster.
+//! `install` and `uninstall`: the Helm chart, with values that fit the cluster.
 
-use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, stdin};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -8,20 +7,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use clustermesh_api::roster::{MeshToken, Roster};
-use clustermesh_api::v1::{EncryptionReport, Machine, NodeStatus};
-use clustermesh_kubernetes_admin::access::{Installation, Target};
+use clustermesh_kubernetes_admin::access::Target;
 use clustermesh_kubernetes_admin::install::{self, Applied, Removal, Request};
 use clustermesh_process::shutdown_signal;
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
-use crate::connect::connect;
 use crate::global::{GlobalArgs, Output, parse_duration};
 use crate::mesh::join::{Joined, PATIENCE, join};
 use crate::{cloud, mesh, output};
-
-/// Longest wait for the servers before an upgrade.
-const ASK_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub struct InstallArgs {
@@ -101,7 +94,7 @@ pub fn target(global: &GlobalArgs, namespace: Option<&String>) -> Target {
 
 impl ChartArgs {
     /// `own` has values of the command's own flags.
-    fn request(&self, global: &GlobalArgs, own: &[(&str, Value)]) -> Request {
+    pub fn request(&self, global: &GlobalArgs, own: &[(&str, Value)]) -> Request {
         let image = [("image", json!(self.image))];
         let own = own
             .iter()
@@ -129,7 +122,7 @@ impl ChartArgs {
         }
     }
 
-    fn report(
+    pub fn report(
         &self,
         global: &GlobalArgs,
         applied: &Applied,
@@ -238,55 +231,6 @@ pub async fn install(global: &GlobalArgs, args: &InstallArgs) -> Result<()> {
         .report(global, &applied, "installed", joined.as_ref())
 }
 
-pub async fn upgrade(global: &GlobalArgs, args: &ChartArgs) -> Result<()> {
-    let request = args.request(global, &[]);
-    let upgrade = async {
-        // An upgrade may be the remedy for servers that do not answer.
-        let pause = timeout(ASK_WITHIN, encryption_pause(global, args)).await;
-        let pause = pause.ok().and_then(Result::ok).unwrap_or_default();
-        for note in &pause {
-            output::note(&format!("note: {note}"));
-        }
-        let mut applied = install::upgrade(&request, output::note).await?;
-        applied.notes.extend(pause);
-        Ok(applied)
-    };
-    args.report(global, &interruptible(upgrade).await?, "upgraded", None)
-}
-
-/// Notes if the upgrade interrupts encrypted traffic.
-async fn encryption_pause(global: &GlobalArgs, args: &ChartArgs) -> Result<Vec<String>> {
-    let cluster = Installation::find(&target(global, args.namespace.as_ref())).await?;
-    let mut global = global.of_context(cluster.context_name());
-    global.chart_namespace = Some(cluster.namespace().to_owned());
-    let client = connect(&global).await?;
-    let (status, machines) = tokio::join!(client.mesh_status(), client.machines());
-    let (status, mut notes) = (status?, Vec::new());
-    if !install::has_wireguard_pods(&cluster).await? {
-        // A server without enrolment has no list of machines.
-        notes.extend(pause_note(&status.nodes, &machines.unwrap_or_default()));
-    }
-    if status.peers.iter().any(|peer| peer.relay) && client.known_members().await?.len() == 1 {
-        notes.push("relayed traffic pauses while the only server restarts. With server.replicas=3, another server takes it over".to_owned());
-    }
-    Ok(notes)
-}
-
-fn pause_note(nodes: &[NodeStatus], machines: &[Machine]) -> Option<String> {
-    let machines = BTreeSet::from_iter(machines.iter().map(|machine| &machine.name));
-    let is_affected = |node: &&NodeStatus| {
-        let is_in_use = |of: &EncryptionReport| of.backend == "userspace" && of.encrypted > 0;
-        node.encryption.as_ref().is_some_and(is_in_use) && !machines.contains(&node.node)
-    };
-    let mut affected = nodes.iter().filter(is_affected);
-    let first = &affected.next()?.node;
-    Some(format!(
-        "nodes with user-space WireGuard: {}, such as {first}. The encrypted traffic of each pauses while the device's pod is \
-         replaced. From this release on, an agent's device moves to the new pod instead",
-        affected.count() + 1
-    ))
-}
-
 /// `uninstall` keeps the store for a later installation, and with it the membership.
 fn membership_note(roster: &Roster, name: &str) -> Option<String> {
     roster.member(name)?;
@@ -344,33 +288,6 @@ pub async fn uninstall(global: &GlobalArgs, args: &UninstallArgs) -> Result<()> 
 mod tests {
     use super::*;
     use crate::global::parse;
-
-    #[test]
-    fn only_nodes_that_encrypt_in_user_space_pause_in_an_upgrade() {
-        let node = |(name, backend, encrypted): (&str, &str, u32)| NodeStatus {
-            node: name.to_owned(),
-            encryption: Some(EncryptionReport {
-                backend: backend.to_owned(),
-                encrypted,
-                ..EncryptionReport::default()
-            }),
-            ..NodeStatus::default()
-        };
-        let nodes = [
-            ("vm", "userspace", 1),
-            ("w1", "kernel", 1),
-            ("w2", "userspace", 0),
-            ("w3", "userspace", 1),
-        ]
-        .map(node);
-        let machines = [Machine {
-            name: "vm".to_owned(),
-            ..Machine::default()
-        }];
-        assert_eq!(pause_note(&nodes[..3], &machines), None);
-        let note = pause_note(&nodes, &machines).unwrap();
-        assert!(note.contains(": 1, such as w3."), "{note}");
-    }
 
     #[test]
     fn an_invitation_is_checked_before_anything_is_installed() {

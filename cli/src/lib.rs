@@ -33,7 +33,6 @@ mod manifests;
 mod member;
 mod mesh;
 mod objects;
-mod old_defaults;
 mod output;
 mod overview;
 mod pair;
@@ -52,6 +51,7 @@ mod sysdump;
 mod troubleshoot;
 mod ui;
 mod unenforced;
+mod upgrade;
 mod version;
 mod vm;
 
@@ -131,7 +131,7 @@ async fn run(global: &GlobalArgs, command: Command) -> anyhow::Result<()> {
         Command::Egress(args) => egress::run(global, &args).await,
         Command::Vm(args) => vm::run(global, &args).await,
         Command::Install(args) => install::install(global, &args).await,
-        Command::Upgrade(args) => install::upgrade(global, &args).await,
+        Command::Upgrade(args) => upgrade::run(global, &args).await,
         Command::Uninstall(args) => install::uninstall(global, &args).await,
         Command::Mesh(args) => mesh::run(global, args).await,
         Command::Connect(args) => install::interruptible(pair::run(global, &args)).await,

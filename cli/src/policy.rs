@@ -11,7 +11,6 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Result, bail, ensure};
 use clap::{Args, Subcommand};
-use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::hubble::Timestamp;
 use clustermesh_api::hubble::flow::layer4::Protocol;
 use clustermesh_api::hubble::flow::{DropReason, Endpoint, Flow, FlowFilter, Verdict};
@@ -125,7 +124,7 @@ async fn preview(global: &GlobalArgs, args: &PreviewArgs) -> Result<()> {
         .flat_map(|talk| [talk.source, talk.destination]);
     let identities: BTreeSet<u32> = speakers.map(|speaker| speaker.identity).collect();
     let mut now = records(&client, &status.cluster, split, &identities).await?;
-    now.nodes = nodes.for_policies(now.has_strict_peers).to_vec().into();
+    now.nodes = nodes.labelled.clone().into();
     let mut then = now.clone();
     for (name, rules) in given {
         let rules = match rules {
@@ -339,8 +338,6 @@ pub async fn records(
                     ..
                 } if *name == *cluster => {
                     records.local_cluster = config.is_policy_local.then(|| cluster.into());
-                    records.has_strict_peers =
-                        config.defaults.has(ChangedDefault::StrictPolicyPeers);
                 }
                 Change::Policy {
                     policy,

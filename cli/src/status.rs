@@ -8,7 +8,6 @@ use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Result, bail};
 use clap::Args;
-use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::v1::{MeshStatusResponse, NodeStatus, PeerStatus, node_status, peer_status};
 use clustermesh_client::Client;
 use clustermesh_conditions::catalogue::commands::{STATUS, WAIT_FAILED};
@@ -27,7 +26,6 @@ use crate::{
     connect::{Way, connect},
     drill_notice, evacuate,
     global::{GlobalArgs, Output, parse_duration},
-    old_defaults,
     output::{self, NONE, Table},
     overview::Overview,
     replicas, skew, unenforced,
@@ -110,10 +108,6 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
             return Err(error);
         }
     };
-    let old_defaults = match &seen.status {
-        Some(status) if seen.quorum => old_defaults::ask(&client, status).await,
-        _ => None,
-    };
     let servers = match &seen.status {
         Some(status) if seen.quorum => {
             replicas::versions(&way, &seen.replicas, &status.server_version).await
@@ -126,9 +120,6 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
     match global.output {
         Output::Json => {
             let mut value = overview_json(&seen);
-            if let (Some(value), Some(defaults)) = (value.as_object_mut(), old_defaults) {
-                value.insert("oldDefaults".to_owned(), json!(defaults));
-            }
             if let (Some(value), Some(skew)) = (value.as_object_mut(), skew) {
                 value.insert("versionSkew".to_owned(), json!(skew));
             }
@@ -150,7 +141,6 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> Result<()> {
                 cluster += &Report::of(told, listed).to_text();
             }
             cluster += &cloud::to_text(seen.cloud_nodes.as_deref().unwrap_or_default());
-            cluster += &old_defaults::to_text(&old_defaults.unwrap_or_default());
             cluster += &skew.as_ref().map_or_else(String::new, skew::to_text);
             let replicas = indent(&replicas::table(&seen.replicas).render());
             let gap = if cluster.is_empty() { "" } else { "\n" };
@@ -190,9 +180,7 @@ async fn wait_until_started(
             return Ok(());
         }
         let (known, wanted) = (status.nodes.len(), agents_wanted(cluster).await?);
-        if known >= wanted
-            || old_defaults::keeps(client, &status.cluster, ChangedDefault::StrictWait).await
-        {
+        if known >= wanted {
             return Ok(());
         }
         let reason = format!("{known} of {wanted} agents have connected");
@@ -209,15 +197,12 @@ async fn wait_in_force(
     deadline: Instant,
     ignore_peers: bool,
 ) -> Result<Option<String>> {
-    let found = in_force::wait(client, Instant::now(), true, ignore_peers).await?;
+    let found = in_force::wait(client, Instant::now(), ignore_peers).await?;
     if found.is_empty() {
         return Ok(None);
     }
-    let own = client.mesh_status().await?.cluster;
-    let is_strict = !old_defaults::keeps(client, &own, ChangedDefault::StrictWait).await;
-    let prefix = if is_strict { "waiting" } else { "warning" };
-    output::note(&format!("{prefix}: {}", in_force::summary(&found)));
-    let left = in_force::wait(client, deadline, is_strict, ignore_peers).await?;
+    output::note(&format!("waiting: {}", in_force::summary(&found)));
+    let left = in_force::wait(client, deadline, ignore_peers).await?;
     Ok((!left.is_empty()).then(|| in_force::summary(&left)))
 }
 

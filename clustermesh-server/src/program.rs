@@ -198,6 +198,10 @@ fn serve(arguments: &RunArguments) -> ExitCode {
             return ExitCode::from(EXIT_BAD_CONFIGURATION);
         }
     };
+    let declined = config
+        .cluster
+        .iter()
+        .flat_map(|own| own.declined_defaults());
     if arguments.check_config {
         if !arguments.without_files
             && let Err(reason) = crate::certificates::check_valid_now(&config)
@@ -208,11 +212,15 @@ fn serve(arguments: &RunArguments) -> ExitCode {
             );
             return ExitCode::from(EXIT_BAD_CONFIGURATION);
         }
-        for warning in config.unknown_meeting_points().chain(config.taken_ranges()) {
+        let warnings = config.unknown_meeting_points().chain(config.taken_ranges());
+        for warning in warnings.chain(declined) {
             eprintln!("{}: warning: {warning}", arguments.config.display());
         }
         println!("{}: the configuration is good", arguments.config.display());
         return ExitCode::SUCCESS;
+    }
+    for warning in declined {
+        warn!("{warning}");
     }
     #[cfg(target_env = "gnu")]
     crate::mallopt::limit_arenas();

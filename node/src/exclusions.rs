@@ -73,7 +73,7 @@ impl ExclusionsFeature {
         let (config, records) = (&self.node.config, &self.node.reconciler);
         let is_used = |part| match part {
             Part::L7Rules => self.policy.http_grants().is_some_and(|all| !all.is_empty()),
-            Part::ChainingWithoutProxy => self.node.excludes_proxy() == Some(true),
+            Part::ChainingWithoutProxy => self.node.excludes_proxy(),
             Part::DnsRules => self.policy.has_dns_rules(),
             Part::Mtls => self.policy.uses_mtls(),
             _ => {

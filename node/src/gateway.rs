@@ -136,7 +136,6 @@ impl GatewayFeature {
                 let is_new = last.as_ref().is_none_or(|(known, _, _)| *known != state);
                 if is_new {
                     served = Served::new(name, model.routing_records());
-                    served.has_nginx_routing = model.has_nginx_routing();
                     self.traffic
                         .lock()
                         .unwrap_or_else(PoisonError::into_inner)

@@ -11,7 +11,7 @@ pub enum Wait {
     Briefly,
     /// The condition ends when a process has started, so it waits until its timeout.
     UntilTimeout,
-    /// The mesh passes no traffic between some nodes. It waits until its timeout, even with the old default of `strict_wait`.
+    /// The mesh passes no traffic between some nodes. It waits until its timeout, unless the operator has evacuated that peer.
     Always,
 }
 

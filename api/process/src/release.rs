@@ -68,9 +68,36 @@ pub fn numbers(version: &str) -> Vec<u64> {
     numbers.unwrap_or_default()
 }
 
+/// The oldest release whose programs work beside those of this one.
+pub const OLDEST_MEMBER: &str = "0.3.0";
+
+/// Whether a member that reports `version` is older than [`OLDEST_MEMBER`]. Other products report none.
+#[must_use]
+pub fn is_too_old(version: &str) -> bool {
+    let found = numbers(version);
+    !found.is_empty() && found < numbers(OLDEST_MEMBER)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_known_earlier_version_is_too_old() {
+        let versions = [
+            "0.1.0",
+            "0.2.9",
+            OLDEST_MEMBER,
+            VERSION,
+            "0.10.0",
+            "",
+            "cilium",
+        ];
+        assert_eq!(
+            versions.map(is_too_old),
+            [true, true, false, false, false, false, false]
+        );
+    }
 
     #[test]
     fn the_commit_follows_the_version_and_an_empty_variable_is_absent() {

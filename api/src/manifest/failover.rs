@@ -27,7 +27,7 @@ pub struct Failover {
     /// `true`: established TCP connections to a dead node are reset at once, unless `resetAfterSeconds` is set. `false`: they never are.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reset_connections: Option<bool>,
-    /// Silence of a node after which its connections are reset, 1 to 3600. Left out: 10, in clusters with the default `connection_resets`.
+    /// Silence of a node after which its connections are reset, 1 to 3600. Left out: 10.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reset_after_seconds: Option<u32>,
     /// After a fail-back or an evacuation, the TCP connections that stay behind are reset, spread over this time, 0 to 3600. Left out: they stay.
@@ -69,19 +69,18 @@ impl OutlierDetection {
 }
 
 impl Failover {
-    /// Returns the silence of a dead node after which its connections are reset; `None`: never. `by_default`: the cluster has the
-    /// default `connection_resets`.
+    /// Returns the silence of a dead node after which its connections are reset; `None`: never.
     #[must_use]
-    pub fn reset_delay_seconds(&self, by_default: bool) -> Option<u32> {
+    pub const fn reset_delay_seconds(&self) -> Option<u32> {
         match (self.reset_connections, self.reset_after_seconds) {
             (Some(false), _) => None,
             (_, Some(seconds)) => Some(seconds),
             (Some(true), None) => Some(0),
-            (None, None) => by_default.then_some(RESET_AFTER_SECONDS_DEFAULT),
+            (None, None) => Some(RESET_AFTER_SECONDS_DEFAULT),
         }
     }
 
-    /// False if the cluster's default decides about resets.
+    /// False if the default decides about resets.
     #[must_use]
     pub const fn has_reset_setting(&self) -> bool {
         self.reset_connections.is_some() || self.reset_after_seconds.is_some()

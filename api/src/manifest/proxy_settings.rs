@@ -50,7 +50,7 @@ pub struct GatewaySettings {
     /// Names of headers keep their case in HTTP/1.1. Otherwise they become lower case.
     #[serde(skip_serializing_if = "is_default")]
     pub preserve_header_case: bool,
-    /// Backends always get the normal form of a path, and encoded slashes get status 400. Left out: only in clusters without `nginx_routing`.
+    /// Backends always get the normal form of a path, and encoded slashes get status 400.
     #[serde(skip_serializing_if = "is_default")]
     pub normalize_paths: Option<bool>,
 }

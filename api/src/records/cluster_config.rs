@@ -12,7 +12,7 @@ use super::{
     json::{self, is_default, null_is_default},
     spiffe::SpiffeTrust,
 };
-use crate::defaults::{ChangedDefault, NewDefaults};
+use crate::changes::Change;
 use crate::stand_in::{Aliases, NodeMapping, Retired, Spares, StandIns};
 
 /// A cluster's id and what its store can do.
@@ -56,9 +56,9 @@ pub struct ClusterConfigExtension {
     /// Selectors in the rules of the cluster's policies mean its own pods and nodes, unless they name a cluster.
     #[serde(skip_serializing_if = "is_default")]
     pub policy_default_local_cluster: bool,
-    /// The changed defaults that the cluster has adopted.
-    #[serde(skip_serializing_if = "is_default")]
-    pub new_defaults: NewDefaults,
+    /// The names of the [`Change`]s that the servers have made. Programs of 0.3.0 adopt the new behaviours that they find here.
+    #[serde(rename = "newDefaults", skip_serializing_if = "is_default")]
+    pub changes: BTreeSet<String>,
     /// In a copy: pods have stand-in addresses where their range is the reader's own too.
     #[serde(skip_serializing_if = "is_default")]
     pub stand_ins: bool,
@@ -276,16 +276,17 @@ impl ClusterConfig {
         self.extend(|extension| extension.policy_default_local_cluster = is_local);
     }
 
-    /// Whether the cluster has the new behaviour of a changed default.
+    /// Whether the cluster has the new behaviour already.
     #[must_use]
-    pub fn has_default(&self, default: ChangedDefault) -> bool {
+    pub fn has(&self, change: Change) -> bool {
         let extension = self.extension.as_ref();
-        extension.is_some_and(|held| held.new_defaults.has(default))
+        extension.is_some_and(|held| held.changes.contains(change.name()))
     }
 
-    /// Sets the defaults for which [`Self::has_default`] is true.
-    pub fn set_new_defaults(&mut self, defaults: NewDefaults) {
-        self.extend(|extension| extension.new_defaults = defaults);
+    /// Notes that the cluster behaves as this release does.
+    pub fn set_all_changes(&mut self) {
+        let names = Change::ALL.iter().map(|change| change.name().to_owned());
+        self.extend(|extension| extension.changes = names.collect());
     }
 
     /// Whether pods in this copy have stand-in addresses where their range is the reader's own too.

@@ -61,7 +61,7 @@ pub async fn admitting(
     let split = explain::split(client, &status.cluster).await?;
     let mut records = super::records(client, &status.cluster, split, &BTreeSet::new()).await?;
     let nodes = super::Nodes::read(client, &status, split).await?;
-    records.nodes = nodes.for_policies(records.has_strict_peers).to_vec().into();
+    records.nodes = nodes.labelled.into();
     let found = records.admitting(peer, peer_pod_cidrs).into_iter();
     let row = found.map(|(policy, reason)| Admitting {
         kind: policy.kind,

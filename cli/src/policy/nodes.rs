@@ -19,8 +19,6 @@ use super::RECORDS_MAX;
 pub struct Nodes {
     /// All nodes of the mesh with their labels.
     pub labelled: Vec<PolicyNode>,
-    /// The same for a cluster with strict peers.
-    pub strict: Vec<PolicyNode>,
     /// Addresses of nodes of this cluster that need a permission for their own pods.
     pub judged: BTreeSet<IpAddr>,
     /// Addresses of those for which only their own pods need a permission.
@@ -54,10 +52,8 @@ impl Nodes {
                 else {
                     continue;
                 };
-                let node = PolicyNode::new(&cluster, &name, &record, |_| true);
                 let is_of_peer = *cluster != *status.cluster;
-                let strict = node.clone().into_strict(&record, is_of_peer, |_| true);
-                nodes.strict.push(strict);
+                let node = PolicyNode::new(&cluster, &name, &record, is_of_peer, |_| true);
                 nodes.labelled.push(node);
                 let addresses = record
                     .underlay
@@ -73,14 +69,6 @@ impl Nodes {
             }
         }
         Ok(nodes)
-    }
-
-    pub fn for_policies(&self, has_strict_peers: bool) -> &[PolicyNode] {
-        if has_strict_peers {
-            &self.strict
-        } else {
-            &self.labelled
-        }
     }
 
     /// Whether the connection is between a pod and its own node, and needs a permission there.

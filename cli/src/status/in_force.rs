@@ -18,11 +18,9 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
 /// Waits until everything is in force, a refusal has settled, or the deadline has passed. Returns what is left.
-/// Without `is_strict`, only cut paths count.
 pub async fn wait(
     client: &Client,
     deadline: Instant,
-    is_strict: bool,
     ignore_peers: bool,
 ) -> Result<Vec<Condition>> {
     let mut since = BTreeMap::<String, Instant>::new();
@@ -36,7 +34,7 @@ pub async fn wait(
                 read => left.extend(read?.iter().map(Unenforced::condition)),
             }
         }
-        left.retain(|entry| is_cut(entry) || (is_strict && kind_of(entry).wait != Wait::No));
+        left.retain(|entry| kind_of(entry).wait != Wait::No);
         left.retain(|entry| !(ignore_peers && entry.object.starts_with("peer ")));
         // An evacuated peer may be down for maintenance, which must not stop deployments here.
         for order in &status.evacuations {

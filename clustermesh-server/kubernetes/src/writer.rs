@@ -9,13 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clustermesh_api::defaults::ChangedDefault;
-use clustermesh_api::keys::{Kind, RecordKey};
+use clustermesh_api::keys::Kind;
 use clustermesh_api::manifest::{
     ApiKind, InKubernetes, KIND_LOAD_BALANCER_IP, KIND_LOAD_BALANCER_POOL, KIND_NODE, Manifest,
     ManifestKind, StoredLoadBalancerIp,
 };
-use clustermesh_api::records::{ClusterConfig, Node};
+use clustermesh_api::records::Node;
 use clustermesh_api::v1::ApplyRequest;
 use clustermesh_client::ClientError;
 use clustermesh_kubernetes_admin::cluster::{FIRST_PAUSE, NODE_MARK};
@@ -222,8 +221,6 @@ impl Writer {
                 .begin(&self.calls.store.client, &mut self.objects)
                 .await?;
             let with_pods = self.objects.needs_stored();
-            let kept = self.old_defaults().await?;
-            self.objects.set_old_defaults(kept);
             let stored = self.stored(with_pods).await?;
             if with_pods {
                 self.objects.set_stored(stored);
@@ -294,20 +291,6 @@ impl Writer {
         Ok(apply
             .iter()
             .any(|(key, _)| key.namespace.is_empty() && is_taken(key)))
-    }
-
-    /// A store without the cluster's configuration is a new one, and has none of them.
-    async fn old_defaults(&self) -> Result<BTreeSet<ChangedDefault>, ClientError> {
-        let cluster = self.cluster.clone();
-        let key = RecordKey::ClusterConfig { cluster }.to_bytes();
-        let stored = self.calls.store.client.get(key).await?;
-        let config = stored.map(|kv| ClusterConfig::decode(&kv.value).unwrap_or_default());
-        let is_kept = |default: &_| config.as_ref().is_some_and(|of| !of.has_default(*default));
-        Ok(ChangedDefault::ALL
-            .iter()
-            .copied()
-            .filter(is_kept)
-            .collect())
     }
 
     async fn stored_nodes(&self) -> Result<BTreeMap<Key, Bytes>, ClientError> {

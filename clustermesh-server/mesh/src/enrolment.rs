@@ -10,6 +10,7 @@ mod ending;
 mod error;
 mod fate;
 mod groups;
+mod lapsed;
 mod ownership;
 mod repair;
 mod requests;
@@ -18,13 +19,10 @@ mod signed;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use clustermesh_api::defaults::ChangedDefault;
-use clustermesh_api::keys::RecordKey;
 use clustermesh_api::manifest::{
     API_VERSION, KIND_WORKLOAD, Manifest, Metadata, WorkloadManifest, WorkloadSpec,
 };
 use clustermesh_api::names::check_dns_subdomain;
-use clustermesh_api::records::ClusterConfig;
 use serde::{Deserialize, Serialize};
 
 use crate::allocate::Plan;
@@ -47,6 +45,7 @@ pub use groups::{
     GROUP_EXPIRES_UNIX_MS, GROUP_FORGET_AFTER_SECONDS, Group, LineKey, has_nodes, line_key,
     plan_await_address, plan_await_name, plan_create_group,
 };
+pub use lapsed::plan_revoke_lapsed;
 pub use ownership::{NodeCertificate, check_certificate};
 pub use repair::plan_repair;
 pub use requests::{
@@ -69,8 +68,6 @@ pub const MAX_TOKEN_TTL_SECONDS: u32 = 30 * 24 * 3600;
 const EXPIRED_TOKEN_KEPT_MS: i64 = 24 * 3600 * 1000;
 /// A machine that was let in and has never had a session is revoked after this time, if its certificate has ended by then.
 pub const JOINING_KEPT_SECONDS: u32 = 24 * 3600;
-/// The default of `enrolment.return_seconds` up to 0.2.0.
-const OLD_RETURN_SECONDS: u32 = 7 * 24 * 3600;
 
 /// A token as it is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -478,20 +475,6 @@ pub fn plan_renew(
         txn: draft.into_txn(),
         result: record.namespace,
     })
-}
-
-/// Returns the limit for [`plan_return`]: the configured one, or else the cluster's default.
-#[must_use]
-pub fn away_ms_max(reader: &dyn Reader, cluster: &str, return_seconds: Option<u32>) -> i64 {
-    let cluster = cluster.to_owned();
-    let stored = reader.get(&keys::bytes(&RecordKey::ClusterConfig { cluster }));
-    let config = stored.and_then(|kv| ClusterConfig::decode(&kv.value).ok());
-    let is_unlimited =
-        config.is_some_and(|config| config.has_default(ChangedDefault::UnlimitedVmReturn));
-    match return_seconds {
-        None if is_unlimited => i64::MAX,
-        seconds => i64::from(seconds.unwrap_or(OLD_RETURN_SECONDS)) * 1_000,
-    }
 }
 
 /// Plans a certificate for a machine whose last one expired while it was off. It must use the same key. `away_ms_max`

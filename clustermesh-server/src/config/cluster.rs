@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clustermesh_api::IdentitySplit;
-use clustermesh_api::defaults::DefaultOverrides;
+use clustermesh_api::changes::Change;
 use clustermesh_api::identity_split::NumberingError;
 use clustermesh_api::limits::SESSION_TTL_DEFAULT_SECONDS;
 use clustermesh_api::validate::ClusterError;
@@ -61,9 +61,9 @@ pub struct ClusterConfig {
     /// Ranges of the hosts without an agent that global Services may export.
     #[serde(default)]
     pub exportable_ranges: Vec<IpNetwork>,
-    /// Changed defaults to adopt or to decline. The others stay as the store has them.
+    /// It has no effect. The manual of 0.3.0 told operators to keep it.
     #[serde(default)]
-    pub defaults: DefaultOverrides,
+    pub defaults: BTreeMap<Change, bool>,
     /// `hubble.port` of the agents. The server connects clients to it that cannot reach the nodes.
     #[serde(default = "default_agent_port")]
     pub agent_port: u16,
@@ -104,6 +104,19 @@ fn default_settle_seconds() -> u32 {
 }
 
 impl ClusterConfig {
+    /// Warnings about the entries of `[cluster.defaults]` that ask for a behaviour that is gone.
+    pub fn declined_defaults(&self) -> impl Iterator<Item = String> {
+        let declined = self.defaults.iter().filter(|(_, is_wanted)| !**is_wanted);
+        declined.map(|(change, _)| {
+            format!(
+                "cluster.defaults.{} = false has no effect: {}. To keep what you have, {}",
+                change.name(),
+                change.effect(),
+                change.edit()
+            )
+        })
+    }
+
     /// The settings that the planners work with.
     ///
     /// # Errors

@@ -43,7 +43,7 @@ pub struct EnrolmentSection {
     #[serde(default = "default_certificate_life_seconds")]
     pub certificate_life_seconds: u32,
     /// A machine that was off until its certificate ended gets another one by its key for so long; 0: it must join
-    /// anew. Default: unlimited, or seven days in a cluster without the default `unlimited_vm_return`.
+    /// anew. Default: unlimited.
     pub return_seconds: Option<u32>,
     /// Networks of machines that this server sees under another address, such as a load balancer's. Their own addresses count all
     /// the same.

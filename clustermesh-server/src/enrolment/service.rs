@@ -13,8 +13,8 @@ use clustermesh_client::JoinToken;
 use clustermesh_mesh::Reader;
 use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::enrolment::{
-    Asking, EnrolmentError, Grant, Redemption, SignedProof, away_ms_max, is_waiting, network_of,
-    plan_ask, plan_await_name, plan_join_signed, plan_redeem, plan_renew, plan_return,
+    Asking, EnrolmentError, Grant, Redemption, SignedProof, is_waiting, network_of, plan_ask,
+    plan_await_name, plan_join_signed, plan_redeem, plan_renew, plan_return,
 };
 use clustermesh_mesh::services::CONNECTOR_LABEL;
 use clustermesh_process::clock::since_epoch;
@@ -32,7 +32,7 @@ use crate::connections::failures::Failures;
 use crate::mesh::agents::membership::server_urls;
 use crate::mesh::agents::vm_encryption;
 use crate::mesh::planner::CommitError;
-use crate::mesh::reader::{LiveReader, StateReader};
+use crate::mesh::reader::StateReader;
 use crate::metrics::ReasonLabels;
 
 /// A machine that waits for the operator gets an answer after this time, so that it asks seldom.
@@ -103,14 +103,8 @@ impl EnrolmentService {
     }
 
     fn away_ms_max(&self) -> i64 {
-        let shared = &self.shared;
-        shared.store.read(|state| {
-            away_ms_max(
-                &StateReader(state),
-                &shared.settings.name,
-                shared.return_seconds,
-            )
-        })
+        let limit = self.shared.return_seconds;
+        limit.map_or(i64::MAX, |seconds| i64::from(seconds) * 1_000)
     }
 
     fn of_machines(&self) -> Terms {
@@ -406,10 +400,7 @@ impl EnrolmentService {
             },
             namespace: admitted.namespace,
             node,
-            settings: match vm_encryption::is_default(&LiveReader(&shared.store), cluster) {
-                Some(false) => shared.agent_settings.clone(),
-                _ => vm_encryption::added_to(&shared.agent_settings, cluster),
-            },
+            settings: vm_encryption::added_to(&shared.agent_settings, cluster),
             seen_address: String::new(),
             now_unix_ms: clustermesh_raft::wall_clock(),
             url: shared.url.clone().unwrap_or_default(),

@@ -310,9 +310,15 @@ async fn write_own(store: &Store, parts: &ClusterParts) -> Result<(), tonic::Sta
         .await?;
     let config = effective::caught_up(store, &parts.current).await?;
     let settings = config.with_peers(ClusterSettings::clone(&parts.settings));
-    let defaults = config.cluster.as_ref().map(|own| own.defaults.clone());
-    let defaults = defaults.unwrap_or_default();
-    own_records::write(&parts.planner, &settings, defaults, parts.spiffe.as_deref()).await
+    // The own records end the limit of seven days, so the machines that it has barred must be revoked first.
+    if config
+        .enrolment
+        .as_ref()
+        .is_none_or(|section| section.return_seconds.is_none())
+    {
+        own_records::revoke_lapsed(&parts.planner, &parts.settings).await?;
+    }
+    own_records::write(&parts.planner, &settings, parts.spiffe.as_deref()).await
 }
 
 /// Writes the own records again when the peers change, because they name those with `allow_overlap`. Never returns.

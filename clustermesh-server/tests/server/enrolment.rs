@@ -602,6 +602,47 @@ async fn a_machine_returns_after_years_unless_a_setting_limits_that() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_machine_that_had_lapsed_before_an_upgrade_does_not_return() {
+    const RECORD: &str = "clustermesh.io/alloc/enrolment/machines/db-1";
+    let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
+    let mut cluster = cluster_with(&pki, 1, "").await;
+    let (operator, mut requests) = (cluster.operator(&pki), Vec::new());
+    for name in ["db-1", "db-2"] {
+        let (mut asks, own) = (
+            asking(&token(&operator, 1).await, name),
+            files(&folder, name),
+        );
+        enrol(&asks, &own).await.unwrap();
+        asks.proof = Proof::KnownKey(true);
+        requests.push((asks, own));
+    }
+    let stored = operator.get(RECORD).await.unwrap().unwrap().value;
+    let mut record: MachineRecord = serde_json::from_slice(&stored).unwrap();
+    record.certificate_expires_unix_ms = 1;
+    operator
+        .put(put(RECORD, serde_json::to_string(&record).unwrap()))
+        .await
+        .unwrap();
+    let config = format!(
+        "cilium/cluster-config/{}",
+        operator.mesh_status().await.unwrap().cluster
+    );
+    let stored = operator.get(config.clone()).await.unwrap().unwrap().value;
+    let earlier = String::from_utf8_lossy(&stored).replace("unlimited_vm_return", "other");
+    operator.put(put(&config, earlier)).await.unwrap();
+
+    cluster.stop().await;
+    cluster.restart(&pki).await;
+    let url = token(&cluster.operator(&pki), 1).await.url;
+    let mut have_returned = Vec::new();
+    for (asks, own) in &mut requests {
+        asks.url.clone_from(&url);
+        have_returned.push(enrol(asks, own).await.is_ok());
+    }
+    assert_eq!(have_returned, [false, true]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_machine_replaces_a_certificate_from_a_clock_that_was_ahead() {
     let (pki, folder) = (Pki::new(), tempfile::tempdir().unwrap());
     let cluster = cluster(&pki, 1).await;

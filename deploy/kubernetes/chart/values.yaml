@@ -162,7 +162,7 @@ cloud:
   credentialsSecret: ""
 
 encryption:
-  # WireGuard encrypts the traffic to other clusters: docs/guides/encryption.md. Empty: `true` in a new cluster, `false` in an upgraded one.
+  # WireGuard encrypts the traffic to other clusters: docs/guides/encryption.md. Empty means `true`.
   # An `encryption.mode` in `node.config` takes precedence.
   interCluster: ""
   # A second pod on each node carries relayed traffic, which then continues while the agent restarts: docs/guides/paths.md.

@@ -43,10 +43,9 @@ pub const DNS_PORT: u16 = 53;
 pub const POLICED_MTLS: u32 = 1 << 12;
 /// [`PolicedValue::flags`]: a label turns mTLS on for the pods, so they use it with all that have such a label.
 pub const POLICED_MTLS_LABELLED: u32 = 1 << 13;
-/// [`PolicedValue::flags`]: the pods accept TCP in clear text only from their own node.
+/// [`PolicedValue::flags`]: the pods accept TCP in clear text only from their own node, and send none to an address in a pod
+/// CIDR that has no record.
 pub const POLICED_MTLS_STRICT: u32 = 1 << 14;
-/// [`PolicedValue::flags`]: the pods send no TCP to an address in a pod CIDR that has no record.
-pub const POLICED_MTLS_KNOWN_ONLY: u32 = 1 << 15;
 /// Port of the tunnels between proxies (HBONE).
 pub const MTLS_PORT: u16 = 15_008;
 

@@ -310,10 +310,6 @@ const ROWS: &[(&str, &str)] = &[
         "two clusters with the chart of the last release are upgraded one after the other, under load",
     ),
     (
-        "released-0.1.2",
-        "two clusters with the chart of 0.1.2 are upgraded under load, and keep their old defaults",
-    ),
-    (
         "roster",
         "three clusters behind NAT join by invitations: with `install`, later, and by a Helm value; one command removes one",
     ),
@@ -490,8 +486,7 @@ impl Scene {
             "roster" => roster::roster(self).await,
             "nat64" => modes::nat64(self).await,
             "ports" => ports::ports(self).await,
-            "released" => released::released(self, crate::older::V0_2_0).await,
-            "released-0.1.2" => released::released(self, crate::older::V0_1_2).await,
+            "released" => released::released(self, crate::older::V0_3_0).await,
             "srv6" => modes::srv6(self).await,
             "connectors" => connectors::connectors(self).await,
             "connectors-invited" => connectors::invited(self).await,

@@ -38,11 +38,7 @@ pub async fn released(scene: &mut Scene, version: &str) -> Result<Measured> {
     for (cluster, home) in scene.clusters.iter().zip(scene.lab.clusters()) {
         cluster.import_image(&image).await?;
         let own = json!({"id": home.id(), "podCIDR": family::pods(home.id())});
-        let mut values = json!({"image": IMAGE, "cluster": own, "machines": {"enabled": true}});
-        if version != older::V0_1_2 {
-            // Later charts encrypt by default, and user-space WireGuard pauses while a node's pods are replaced.
-            values["encryption"] = json!({"interCluster": false});
-        }
+        let values = json!({"image": IMAGE, "cluster": own, "machines": {"enabled": true}});
         with_values(&release, cluster, "install", values).await?;
     }
     let [a, b] = rows::clusters(scene)?;
@@ -65,7 +61,7 @@ pub async fn released(scene: &mut Scene, version: &str) -> Result<Measured> {
             upgraded = with_values(&scene.tools, cluster, "upgrade", values.clone()) => upgraded?,
             Err(error) = ask_without_end(cluster) => return Err(error),
         }
-        check_upgraded(&scene.tools, cluster, version, &store_id).await?;
+        check_upgraded(&scene.tools, cluster, &store_id).await?;
         // Both clusters must learn of new backends, also while their releases differ.
         let backends = format!("deployment/web --namespace={NAMESPACE}");
         for cluster in &scene.clusters {
@@ -105,12 +101,7 @@ async fn ask_without_end(cluster: &KubeCluster) -> Result<()> {
     }
 }
 
-async fn check_upgraded(
-    tools: &Tools,
-    cluster: &KubeCluster,
-    version: &str,
-    store_id: &Value,
-) -> Result<()> {
+async fn check_upgraded(tools: &Tools, cluster: &KubeCluster, store_id: &Value) -> Result<()> {
     let list =
         format!("get pods -n {PRODUCT_NAMESPACE} --output=jsonpath={{.items[*].spec..image}}");
     until("all pods have today's image", || async {
@@ -124,14 +115,7 @@ async fn check_upgraded(
         || async {
             let status = install::json(tools, cluster, "status").await?;
             ensure!(status["storeID"] == *store_id, "{status}");
-            // A cluster keeps the defaults with which it was created, and 0.2.0 changed this one.
-            let is_old = status["oldDefaults"]
-                .to_string()
-                .contains("strict_policy_peers");
-            ensure!(
-                is_old == (version == older::V0_1_2) && status["peers"][0]["state"] == "synced",
-                "{status}"
-            );
+            ensure!(status["peers"][0]["state"] == "synced", "{status}");
             Ok(Some(()))
         },
     )

@@ -27,7 +27,7 @@ pub struct Oracle {
 }
 
 impl Oracle {
-    /// The `new_clusters` are created by this release. The others keep their old defaults.
+    /// The `new_clusters` are created by this release. The others begin with 0.2.0, whose VMs talk to their cluster in clear.
     #[must_use]
     pub const fn new(new_clusters: Vec<Name>) -> Self {
         Self {

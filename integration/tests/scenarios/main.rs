@@ -1,4 +1,4 @@
-//! Scenarios: real processes in network namespaces. Each module but `old_defaults`, `releases` and `verdict` is an area, which `make test-AREA` runs.
+//! Scenarios: real processes in network namespaces. Each module but `releases` and `verdict` is an area, which `make test-AREA` runs.
 //!
 //! They are one program, because compiling and linking one takes a fraction of the time that forty take.
 //! `integration/nextest.toml` says which of them `make test` leaves to their area.
@@ -14,7 +14,6 @@ mod kube;
 mod machines;
 mod matrix;
 mod network;
-mod old_defaults;
 mod package;
 mod policy;
 mod releases;

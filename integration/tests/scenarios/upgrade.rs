@@ -3,6 +3,7 @@
 
 mod agents;
 mod chaining;
+mod check;
 mod connectors;
 mod daemons;
 mod generations;

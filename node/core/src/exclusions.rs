@@ -34,7 +34,7 @@ impl fmt::Display for Part {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Chaining => "chaining",
-            ChainingWithoutProxy => "chaining without Linux 5.14 or the default `chained_proxy`",
+            ChainingWithoutProxy => "chaining without Linux 5.14",
             CloudAddresses => "`cloud_addresses`",
             Encapsulation => "a tunnel or SRv6",
             NativeRouting => "`routing = \"direct\"`",

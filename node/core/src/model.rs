@@ -245,7 +245,6 @@ impl Model {
         self.workloads.clear();
         self.drills.order = None;
         let before = std::mem::take(&mut self.policies);
-        self.policies.defaults = before.defaults;
         self.retained.begin_listing(before.records);
         self.tracing = tracing::Tracing::default();
         self.egress = Egress::default();
@@ -358,12 +357,6 @@ impl Model {
                 if let Some(own) = config.filter(|_| *name == *self.settings.cluster) {
                     let local = own.is_policy_local.then(|| Box::from(&*name));
                     self.policies.set_local_cluster(local);
-                    let was_strict = self.policies().has_strict_peers;
-                    self.policies.set_defaults(own.defaults);
-                    if self.policies().has_strict_peers != was_strict {
-                        self.renew_overlay_addresses();
-                    }
-                    self.routing.set_defaults(own.defaults);
                 }
                 self.apply_cluster(&name, config);
                 self.set_spares(&name, spares);

@@ -9,6 +9,7 @@
 
 mod admitting;
 mod api_server;
+mod changed;
 mod cilium;
 mod cluster;
 mod compile;
@@ -16,7 +17,6 @@ mod denied;
 mod gateway;
 mod host;
 mod judge;
-mod loose;
 mod machine;
 mod meant;
 mod names;
@@ -287,10 +287,6 @@ pub struct PolicyRecords {
     pub is_enforced_to_node: bool,
     /// The cluster that selectors in rules mean if they name none and do not deny; `None` = all clusters.
     pub local_cluster: Option<Box<str>>,
-    /// Rules for external addresses match nothing inside the mesh. [`Self::nodes`] must then be [strict](PolicyNode::into_strict).
-    pub has_strict_peers: bool,
-    /// The cluster has adopted the default `strict_mtls_clients`.
-    pub has_strict_clients: bool,
     /// The node has a proxy, which also gets the connections whose HTTP rules allow every request.
     pub has_proxy: bool,
     /// The clusters that issue SVIDs; `None` if that is not known.

@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::manifest::{ClusterPreference, ExportedHost, Failover, Import};
 use clustermesh_api::records::{NodeEgress, NodeSending};
 use ipnetwork::IpNetwork;
@@ -281,29 +280,6 @@ pub struct ClusterConfig {
     pub evacuated: bool,
     /// Selectors in the rules of its policies mean only itself, unless they name a cluster.
     pub is_policy_local: bool,
-    /// The changed defaults that it has adopted.
-    pub defaults: Defaults,
-}
-
-/// A set of changed defaults.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Defaults(u32);
-
-impl Defaults {
-    /// Those that `is_adopted` accepts.
-    pub fn new(is_adopted: impl Fn(ChangedDefault) -> bool) -> Self {
-        let all = ChangedDefault::ALL.iter();
-        Self(
-            all.map(|&of| u32::from(is_adopted(of)) << (of as u32))
-                .sum(),
-        )
-    }
-
-    /// Whether the cluster has the new behaviour.
-    #[must_use]
-    pub const fn has(self, default: ChangedDefault) -> bool {
-        self.0 & (1 << (default as u32)) != 0
-    }
 }
 
 /// `dsr`, `snat` or `hybrid`: how external traffic reaches backends on other nodes.

@@ -95,11 +95,10 @@ struct Asked {
     port: u16,
     /// That of the URL, which a `Host` header does not change.
     host: String,
-    has_nginx_routing: bool,
 }
 
 impl Asked {
-    fn new(question: &UrlQuestion, has_nginx_routing: bool) -> Result<Self, String> {
+    fn new(question: &UrlQuestion) -> Result<Self, String> {
         // Clients do not send the fragment, and `Uri` drops it.
         let url: Uri = question.url.parse().map_err(|error| format!("{error}"))?;
         let protocol = match url.scheme_str() {
@@ -126,7 +125,6 @@ impl Asked {
             .map_err(|error| error.to_string())?;
         Ok(Self {
             request,
-            has_nginx_routing,
             protocol,
             port: url.port_u16().unwrap_or(protocol.default_port()),
             host: url.host().unwrap_or_default().to_ascii_lowercase(),
@@ -150,14 +148,14 @@ fn name(of: &Metadata) -> String {
 }
 
 /// A router with one gateway, so that ports of other gateways, which may be on other nodes, do not matter.
-fn router(gateway: &ProxyGatewayManifest, asked: &Asked) -> Router {
+fn router(gateway: &ProxyGatewayManifest) -> Router {
     let mut router = Router::default();
     let item = Item::Gateway {
         namespace: gateway.metadata.namespace.clone(),
         name: gateway.metadata.name.clone(),
         listeners: gateway.spec.listeners.clone(),
         settings: gateway.spec.settings.clone(),
-        has_nginx_routing: asked.has_nginx_routing,
+        has_nginx_routing: true,
     };
     router.set("gateway", Some(&item));
     router
@@ -169,7 +167,7 @@ fn router(gateway: &ProxyGatewayManifest, asked: &Asked) -> Router {
 /// A gateway would refuse the request as malformed.
 pub fn explain_url(world: &World, question: &UrlQuestion) -> Result<UrlExplanation, Fault> {
     let records = model(world, "", Vec::new());
-    let asked = Asked::new(question, records.has_nginx_routing()).map_err(Fault::Request)?;
+    let asked = Asked::new(question).map_err(Fault::Request)?;
     let (mut gateways, mut routes) = (Vec::new(), Vec::new());
     for record in records.routing_records() {
         match &**record {
@@ -220,7 +218,7 @@ fn ask(
         parents.any(|of| of.gateway.resolve(&route.metadata.namespace) == own)
     };
     let routes = Vec::from_iter(routes.iter().copied().filter(is_attached));
-    let mut all = router(gateway, asked);
+    let mut all = router(gateway);
     for route in &routes {
         // The agent's key, which breaks ties between routes.
         let key = format!("route/{}", name(&route.metadata));
@@ -280,7 +278,7 @@ fn other_rules(
     asked: &Asked,
     port: u16,
 ) -> Vec<OtherRule> {
-    let mut alone = router(gateway, asked);
+    let mut alone = router(gateway);
     let mut found = Vec::new();
     for route in routes {
         let mut probe = (*route).clone();

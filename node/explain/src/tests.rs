@@ -114,7 +114,6 @@ fn shared() -> Vec<Change> {
             slices: true,
             evacuated: false,
             is_policy_local: false,
-            defaults: Default::default(),
         }),
         evacuates: Box::default(),
         spiffe_roots: None,

@@ -162,7 +162,6 @@ impl World {
             let mut model = crate::view::model(&world, "", Vec::new());
             model.set_known_names(&Arc::default());
             world.policies.nodes = model.policy_nodes().into();
-            world.policies.has_strict_peers = model.policies().has_strict_peers;
             let local_cluster = &model.policies().local_cluster;
             world.policies.local_cluster.clone_from(local_cluster);
             world.policies.names = Arc::clone(&model.policies().names);
@@ -273,7 +272,7 @@ impl World {
         let mut nodes = self.nodes();
         let (cluster, node, record) = nodes.find(|(cluster, _, record)| {
             let own = record.underlay.iter().chain(&record.routers);
-            let has_overlay = self.policies.has_strict_peers && ***cluster == *self.cluster();
+            let has_overlay = ***cluster == *self.cluster();
             own.chain(&record.health).any(|held| *held == address)
                 || (has_overlay && record.overlay_addresses().any(|held| held == address))
         })?;

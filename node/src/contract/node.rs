@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_ebpf::Maps;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
@@ -78,16 +77,9 @@ impl Node {
         }
     }
 
-    /// Returns whether chaining keeps the proxy from this node's pods; `None` until the cluster's defaults are known.
+    /// Returns whether chaining keeps the proxy from this node's pods.
     #[must_use]
-    pub fn excludes_proxy(&self) -> Option<bool> {
-        if !self.config.chaining.enabled {
-            return Some(false);
-        }
-        let is_adopted = self
-            .reconciler
-            .snapshot()?
-            .has_default(ChangedDefault::ChainedProxy)?;
-        Some(!is_adopted || !clustermesh_ebpf::Features::can_proxy_chained_pods())
+    pub fn excludes_proxy(&self) -> bool {
+        self.config.chaining.enabled && !clustermesh_ebpf::Features::can_proxy_chained_pods()
     }
 }

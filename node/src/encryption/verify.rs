@@ -171,7 +171,7 @@ fn proof(node: &ProvableNode, asked: Option<Asked>, grown: Option<Counted>) -> E
 
 fn vm_in_clear(cluster: &str) -> String {
     format!(
-        "a VM exchanges clear text with its own cluster: set `cluster.defaults.vm_encryption = true` on the servers, and leave \
+        "a VM exchanges clear text with its own cluster: leave \
          `encryption.mode` on in the VM's settings. If the network between them is trusted, set \
          `encryption.clusters.{cluster} = \"off\"` in the shared settings"
     )

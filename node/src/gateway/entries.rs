@@ -29,7 +29,6 @@ pub(crate) struct Served {
     udp_listeners: BTreeSet<(String, String)>,
     /// The gateways with trusted proxies.
     behind_proxies: BTreeSet<String>,
-    pub(super) has_nginx_routing: bool,
 }
 
 /// The origin of one list of backends.
@@ -244,7 +243,7 @@ impl Served {
                     name: gateway.metadata.name.clone(),
                     listeners: gateway.spec.listeners.clone(),
                     settings: gateway.spec.settings.clone(),
-                    has_nginx_routing: self.has_nginx_routing,
+                    has_nginx_routing: true,
                 },
                 StoredManifest::ProxyRoute(route) => Item::Route(self.for_any_proxy(route)),
                 StoredManifest::ProxyCertificate(certificate) => {

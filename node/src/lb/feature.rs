@@ -183,7 +183,9 @@ impl LbFeature {
         }
         let model = self.node.reconciler.snapshot()?;
         let (name, _) = model.declared_services().find(|(_, service)| {
-            service.failover.reset_delay_seconds(false).is_some() || service.clusters.nearest
+            let failover = service.failover;
+            (failover.has_reset_setting() && failover.reset_delay_seconds().is_some())
+                || service.clusters.nearest
         })?;
         let cause = format!(
             "the failover settings of service {name} need probes of nodes; set node_probe_interval_ms above 0"

@@ -19,7 +19,7 @@ use crate::spiffe::holder;
 const AUDITED: &str = "workloads of this node have the label clustermesh.io/mtls, and the agent has policy_mode = \"audit\": they \
      accept clear text, and their peers' tunnels fail. Remove the label or that setting";
 const UNABLE: &str = "mTLS selects workloads of this node, and is not available in reduced mode, or with chaining that lacks \
-     Linux 5.14 or `chained_proxy`. Connections that need it are dropped. Give them the label clustermesh.io/mtls=disabled, \
+     Linux 5.14. Connections that need it are dropped. Give them the label clustermesh.io/mtls=disabled, \
      and remove `authentication` from their rules";
 const NO_ISSUER: &str = "mTLS selects workloads of this node, and the cluster issues no SVIDs: connections that need it fail. Set \
      the Helm value spiffe.enabled=true, or add [spiffe] to the server's configuration";
@@ -76,7 +76,7 @@ pub(super) async fn run(feature: &MtlsFeature, mut input: Input) {
 
 impl MtlsFeature {
     fn can_redirect(&self) -> bool {
-        self.node.excludes_proxy() == Some(false) && self.node.signals.reduced.borrow().is_none()
+        !self.node.excludes_proxy() && self.node.signals.reduced.borrow().is_none()
     }
 
     fn entries(&self, members: &Members, own: &[&StoredEndpoint], cache: &Cache) -> Entries<Item> {

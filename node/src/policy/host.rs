@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
 use clustermesh_conditions::catalogue::features::POLICY_ADDRESSES_LEFT_OUT;
 use clustermesh_nftables::{Table, TableId};
@@ -352,20 +351,14 @@ fn compile_policies(
     server_ports.extend(endpoints.filter_map(|url| port_of(url)));
     server_ports.sort_unstable();
     server_ports.dedup();
-    let exempts = is_own && model.has_default(ChangedDefault::HostPolicyExemptions)?;
-    let own_traffic = (exempts || (is_own && policies.has_strict_peers))
-        .then(|| model.own_traffic(POD_DEVICES, crate::lb::has_health_port(&node.config)));
+    let own_traffic =
+        is_own.then(|| model.own_traffic(POD_DEVICES, crate::lb::has_health_port(&node.config)));
     let mut passing = own_traffic.clone().unwrap_or_default();
-    if !exempts {
-        // Deny rules still need the ports of Services.
-        passing.coming.clear();
-        passing.going.clear();
-    }
     passing.add_referrals(&pods);
-    if let Some(port) = ports.flows.filter(|_| exempts) {
+    if let Some(port) = ports.flows.filter(|_| is_own) {
         passing.add_flows(port);
     }
-    if exempts && config.encryption.is_on() {
+    if is_own && config.encryption.is_on() {
         passing.add_relays(&server_ports);
     }
     let host = Host {
@@ -432,7 +425,7 @@ mod tests {
             cilium: [(name, CiliumRules::from([rule]))].into(),
             subjects: [(300, of("web")), (301, of("db"))].into(),
             names: Arc::new(FqdnCache::default().with_api_server([[192, 0, 2, 6].into()])),
-            nodes: [PolicyNode::new("east", "e9", &record, |_| true)].into(),
+            nodes: [PolicyNode::new("east", "e9", &record, false, |_| true)].into(),
             ..PolicyRecords::default()
         };
         let pods = [("10.1.1.4", 300), ("10.1.1.5", 301), ("fd0c:1:1::4", 300)];

@@ -5,7 +5,6 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_ebpf::Error;
 use clustermesh_ebpf::abi::{
     CONFIG_FLOWS_LEAN, CONFIG_MTLS, CONFIG_POLICY, IDENTITY_ANY, POLICED_EGRESS, POLICED_INGRESS,
@@ -271,7 +270,7 @@ impl PolicyFeature {
         mtls::set_flag(&self.node, &inner.tables)?;
         // Policies in audit mode judge flows.
         let is_lean = self.node.config.chaining.enabled
-            && model.has_default(ChangedDefault::LeanChainedFlows) == Some(true)
+            && !self.node.config.chaining.all_flows
             && self.audited().policed.is_empty();
         self.node.settings.set_flag(CONFIG_FLOWS_LEAN, is_lean)?;
         self.node

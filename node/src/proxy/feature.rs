@@ -143,7 +143,7 @@ impl ProxyFeature {
             (!is_serving && self.has_entry(is_audited)).then(|| raise(NOT_AUDITED))
         } else if self.node.signals.reduced.borrow().is_some() && has_rules() {
             Some(raise(REDUCED))
-        } else if self.node.excludes_proxy() == Some(true) && has_rules() {
+        } else if self.node.excludes_proxy() && has_rules() {
             exclusions::message([Part::ChainingWithoutProxy, Part::L7Rules])
                 .map(|cause| PROXY_FAILS.raise("", cause))
         } else if is_serving {

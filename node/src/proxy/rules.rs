@@ -82,12 +82,7 @@ pub(super) async fn run(
                 listening = if is_confirmed { ports } else { BTreeSet::new() };
             }
         }
-        // Until that is known, the kernel keeps what the last agent has left.
-        let Some(is_excluded) = node.excludes_proxy() else {
-            is_behind = true;
-            continue;
-        };
-        let can_redirect = !is_excluded && node.signals.reduced.borrow().is_none();
+        let can_redirect = !node.excludes_proxy() && node.signals.reduced.borrow().is_none();
         let device = if_nametoindex(DEVICE).ok().filter(|_| can_redirect);
         let has_proxy = device.is_some() || (can_redirect && *serving.borrow());
         if had_proxy.replace(has_proxy) != Some(has_proxy) {

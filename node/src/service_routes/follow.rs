@@ -38,7 +38,6 @@ type Pods = Arc<Vec<StoredEndpoint>>;
 pub(super) struct Follower {
     /// The model's routing version when `routes` were read.
     version: Option<u64>,
-    has_nginx_routing: bool,
     /// Those with a Service among their parents.
     routes: BTreeMap<ServiceName, Arc<StoredManifest>>,
     attachments: Vec<Attachment>,
@@ -106,7 +105,7 @@ impl Follower {
         };
         let mut applied = Applied::default();
         // The condition `excluded-features` reports this.
-        if config.machine.is_some() || node.excludes_proxy() == Some(true) {
+        if config.machine.is_some() || node.excludes_proxy() {
             self.attachments.clear();
         }
         let consumers = self.attachments.iter().filter_map(Attachment::consumer);
@@ -178,8 +177,7 @@ impl Follower {
                 Some((name, Arc::clone(record)))
             });
             let before = std::mem::replace(&mut self.routes, records.collect());
-            are_new = before != self.routes || self.has_nginx_routing != model.has_nginx_routing();
-            self.has_nginx_routing = model.has_nginx_routing();
+            are_new = before != self.routes;
         }
         let mut routes = Vec::from_iter(self.routes.values().filter_map(|of| as_route(of)));
         routes.sort_by_key(|route| route.spec.order);
@@ -226,9 +224,7 @@ impl Follower {
     fn entries(&self, (backends, pods, device): &(Backends, Pods, Device)) -> Entries<Item> {
         let mut entries = self.served.entries(backends);
         for (address, frontend) in &self.routed.frontends {
-            let mut frontend = frontend.clone();
-            frontend.has_nginx_routing = self.has_nginx_routing;
-            let item = Item::Gateway(route::Item::Frontend(frontend));
+            let item = Item::Gateway(route::Item::Frontend(frontend.clone()));
             entries.insert(frontend_key(*address), item.into());
         }
         for pod in pods.iter() {
@@ -250,7 +246,7 @@ impl Follower {
         let (node, entries) = (&feature.node, &self.routed.entries);
         if !entries.is_empty() {
             // The proxy may just have created its device, which the agent would notice only a second later.
-            if node.excludes_proxy() == Some(false)
+            if !node.excludes_proxy()
                 && let Ok(device) = if_nametoindex(DEVICE)
             {
                 feature.endpoints.attach_proxy(Some(device))?;

@@ -1,14 +1,9 @@
 //! Reads the TOML settings of the chart's programs.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use clustermesh_api::defaults::ChangedDefault;
-use kube::Client;
 use toml::{Table, Value};
-
-use crate::cluster::published;
 
 /// In the agents' settings, the keys of the chart's own values stand before this line, and `node.config` after it. Both may have
 /// the same key or table, which one TOML document must not. They share a file because images of earlier releases read only that.
@@ -40,7 +35,10 @@ fn read(path: &Path) -> Result<(Table, Vec<String>)> {
 }
 
 /// Returns the settings in `text`, which is from `path`, and the overridden keys.
-pub(crate) fn parse(text: &str, path: &Path) -> Result<(Table, Vec<String>)> {
+///
+/// # Errors
+/// The text is not TOML.
+pub fn parse(text: &str, path: &Path) -> Result<(Table, Vec<String>)> {
     let (values, config) = text.split_once(NODE_CONFIG).unwrap_or((text, ""));
     let values = values.parse::<Table>();
     let mut values: Table = values.with_context(|| format!("{} is not TOML", path.display()))?;
@@ -91,29 +89,14 @@ pub fn section<'a>(table: &'a mut Table, key: &str) -> Result<&'a mut Table> {
         .with_context(|| format!("{key} is not a table"))
 }
 
-/// Whether the data of the CA's ConfigMap says that the cluster has [`ChangedDefault::InterClusterEncryption`].
-pub fn is_encryption_noted(published: &BTreeMap<String, String>) -> bool {
-    let noted = published.get(ChangedDefault::InterClusterEncryption.name());
-    noted.is_some_and(|text| text == "true")
-}
-
-/// The server's decision on that default. It is there once the CA is published.
-///
-/// # Errors
-/// The API server does not answer.
-pub async fn encrypts_by_default(client: &Client, namespace: &str) -> Result<bool> {
-    Ok(is_encryption_noted(&published(client, namespace).await?))
-}
-
-/// Completes the settings of an agent.
+/// Writes the default mode of encryption down. VMs get these settings too, and those of 0.3.0 have another default.
 ///
 /// # Errors
 /// `encryption` is not a table.
-pub fn apply_defaults(agent: &mut Table, encrypts: bool) -> Result<()> {
-    let mode = if encrypts { "inter-cluster" } else { "off" };
+pub fn apply_defaults(agent: &mut Table) -> Result<()> {
     section(agent, "encryption")?
         .entry("mode")
-        .or_insert(mode.into());
+        .or_insert("inter-cluster".into());
     Ok(())
 }
 

@@ -18,7 +18,6 @@ mod validity;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::manifest::{
     KIND_EGRESS_GATEWAY_POLICY, KIND_LOAD_BALANCER_IP, KIND_NETWORK_POLICY, KIND_NODE,
     KIND_SERVICE, KIND_WORKLOAD, Manifest, WorkloadManifest,
@@ -80,8 +79,6 @@ pub struct Objects {
     pub exports_no_hosts: bool,
     /// Name of the cluster, set likewise.
     pub cluster: String,
-    /// The changed defaults that the cluster has not adopted.
-    old_defaults: BTreeSet<ChangedDefault>,
     /// The field managers that have made the latest changes.
     pub managers: managers::Managers,
     nodes: BTreeSet<Name>,
@@ -177,15 +174,6 @@ impl Objects {
         }
         self.listed.insert(K::KIND);
         self.look_at_waiting();
-    }
-
-    /// Takes the defaults that the cluster keeps from an earlier release. Call it before each comparison of everything.
-    pub fn set_old_defaults(&mut self, kept: BTreeSet<ChangedDefault>) {
-        self.old_defaults = kept;
-    }
-
-    fn has_default(&self, default: ChangedDefault) -> bool {
-        !self.old_defaults.contains(&default)
     }
 
     /// Takes what the store holds of ours. Everything is compared again.
@@ -413,7 +401,6 @@ impl Objects {
             is_for_kube_proxy: self.served == Served::Global,
             is_last_resort: self.served == Served::Every,
             exports_no_hosts: self.exports_no_hosts,
-            are_only_ready: !self.has_default(ChangedDefault::ServiceFields),
             ..Backends::default()
         };
         let names = self.slices_of.get(service).into_iter().flatten();

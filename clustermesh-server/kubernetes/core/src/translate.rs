@@ -76,9 +76,7 @@ pub struct Backends {
     pub is_for_kube_proxy: bool,
     /// There is no kube-proxy: nobody else serves it.
     pub is_last_resort: bool,
-    /// Other clusters learn only of ready pods, because the cluster lacks the default `service_fields`.
-    pub are_only_ready: bool,
-    /// The operator has named no exportable range. A global Service of hosts then stays local, as in earlier releases.
+    /// The operator has named no exportable range. A global Service of hosts then stays local.
     pub exports_no_hosts: bool,
     /// Its backends one by one.
     pub endpoints: Vec<ServiceEndpoints>,
@@ -346,8 +344,7 @@ fn manifest(
     let options = options::of_clients(&spec)?;
     // An ordinary Service names such pods one by one.
     let publish_not_ready_addresses = spec.publish_not_ready_addresses == Some(true)
-        && ServiceAnnotations::read(&annotations).global
-        && !backends.are_only_ready;
+        && ServiceAnnotations::read(&annotations).global;
     let addresses = spec.cluster_ips.unwrap_or_default();
     let is_headless = addresses.iter().any(|address| address == "None");
     Ok(ServiceManifest {

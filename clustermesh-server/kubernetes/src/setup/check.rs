@@ -17,7 +17,6 @@ use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 use toml::Table;
 
-use super::defaults;
 use super::machines::AGENT_SETTINGS;
 use super::peers::add_peers;
 use super::record::{KEYS, Record, cidrs};
@@ -55,11 +54,7 @@ struct Flags<T: Args> {
 pub fn check(args: &CheckArgs) -> Result<()> {
     let text = std::fs::read_to_string(&args.manifest);
     let text = text.with_context(|| args.manifest.display().to_string())?;
-    let mut noted = args
-        .running
-        .iter()
-        .filter_map(|of| std::fs::read(of.join(defaults::KEY)).ok());
-    let (server, is_chained) = check_settings(&text, noted.any(|text| text == b"true"))?;
+    let (server, is_chained) = check_settings(&text)?;
     let Some(folder) = args.running.iter().find(|of| of.join("name").exists()) else {
         return Ok(());
     };
@@ -115,7 +110,7 @@ pub fn check_manifest(text: &str) -> Result<()> {
     let has_connectors = text.contains("- --connectors\n");
     let agent = if has_connectors { CONNECTOR } else { NODE };
     if program(SERVER)?.exists() && program(agent)?.exists() && tempfile::tempdir().is_ok() {
-        return check_settings(text, false).map(drop);
+        return check_settings(text).map(drop);
     }
     eprintln!(
         "note: server.config and node.config are not checked; that needs the image's programs and a writable /tmp"
@@ -128,7 +123,7 @@ fn program(name: &str) -> Result<PathBuf> {
 }
 
 /// Returns the server's arguments, and the value `cni.chaining`.
-fn check_settings(manifest: &str, encrypts: bool) -> Result<(ServerArgs, bool)> {
+fn check_settings(manifest: &str) -> Result<(ServerArgs, bool)> {
     let mut objects: Vec<Value> = Vec::new();
     for document in manifest.split("\n---\n") {
         objects.push(serde_saphyr::from_str(document)?);
@@ -154,7 +149,7 @@ fn check_settings(manifest: &str, encrypts: bool) -> Result<(ServerArgs, bool)> 
         check_connector(folder.path())
             .context("the connectors would not start; check node.config")?;
     } else {
-        check_agent(&flags(find("DaemonSet", NODE)?)?, &server, encrypts)
+        check_agent(&flags(find("DaemonSet", NODE)?)?, &server)
             .context("the agents would not start; check node.config")?;
     }
     check_server(&server)
@@ -198,12 +193,12 @@ fn blocks(args: &ServerArgs) -> Vec<String> {
     [false, true].into_iter().filter_map(smallest).collect()
 }
 
-fn check_agent(args: &NodeArgs, server: &ServerArgs, encrypts: bool) -> Result<()> {
+fn check_agent(args: &NodeArgs, server: &ServerArgs) -> Result<()> {
     let addresses = json!([{"type": "InternalIP", "address": ADDRESS}]);
     let node = json!({"spec": {"podCIDRs": blocks(server)}, "status": {"addresses": addresses}});
     let mut given = settings(&server.settings.with_file_name(AGENT_SETTINGS))?;
     chaining::check_networks(&given, &args.pod_networks)?;
-    apply_defaults(&mut given, encrypts)?;
+    apply_defaults(&mut given)?;
     // This machine's hierarchy says nothing about the nodes'.
     given
         .entry("cgroup")
@@ -238,7 +233,6 @@ fn check_server(args: &ServerArgs) -> Result<()> {
         address: ADDRESS,
         pod_cidrs: blocks(args),
         is_new: false,
-        encrypts: false,
         start: Start::Alone,
     };
     let mut table = complete(args, place)?;

@@ -37,19 +37,14 @@ pub struct MachineArgs {
 }
 
 /// Completes the server's configuration so that machines can join, if the chart says so. `address` is the node's.
-pub(super) fn admit(
-    args: &ServerArgs,
-    address: IpAddr,
-    encrypts: bool,
-    table: &mut Table,
-) -> Result<()> {
+pub(super) fn admit(args: &ServerArgs, address: IpAddr, table: &mut Table) -> Result<()> {
     let enrolment = section(table, "enrolment")?;
     enrolment.insert("machines".to_owned(), args.machines.machines.into());
     if !args.machines.machines {
         return Ok(());
     }
     let mut agents = settings(&args.settings.with_file_name(AGENT_SETTINGS))?;
-    apply_defaults(&mut agents, encrypts)?;
+    apply_defaults(&mut agents)?;
     let path = args.out.join(MACHINE_SETTINGS);
     replace(
         &path,
@@ -69,11 +64,7 @@ pub(super) fn admit(
 }
 
 /// Lets machines join by a stable entry point, unless the operator has named another address for them.
-pub(super) fn prefer_entry_point(
-    args: &ServerArgs,
-    encrypts: bool,
-    table: &mut Table,
-) -> Result<()> {
+pub(super) fn prefer_entry_point(args: &ServerArgs, table: &mut Table) -> Result<()> {
     let wishes = &args.machines;
     if !wishes.machines || !wishes.stable_entry_point || wishes.machines_host.is_some() {
         return Ok(());
@@ -84,7 +75,7 @@ pub(super) fn prefer_entry_point(
         .is_some_and(|table| table.get("url").is_some());
     // The relay carries only encrypted traffic.
     let mut agents = settings(&args.settings.with_file_name(AGENT_SETTINGS))?;
-    apply_defaults(&mut agents, encrypts)?;
+    apply_defaults(&mut agents)?;
     let mode = agents
         .get("encryption")
         .and_then(|table| table.get("mode")?.as_str());
@@ -159,7 +150,7 @@ mod tests {
         let mut table = Table::new();
         let address = "192.0.2.1".parse().unwrap();
         serve(args, "0.0.0.0", &mut table).unwrap();
-        admit(args, address, false, &mut table).unwrap();
+        admit(args, address, &mut table).unwrap();
         table
     }
 
@@ -221,7 +212,7 @@ mod tests {
             std::fs::write(dir.path().join(AGENT_SETTINGS), agents).unwrap();
             let args = args(dir.path(), flags);
             let mut table = admitted(&args);
-            prefer_entry_point(&args, false, &mut table).unwrap();
+            prefer_entry_point(&args, &mut table).unwrap();
             let is_set = table["enrolment"].get("entry_point").is_some();
             assert_eq!(is_set, expected, "{mode} {flags:?}");
         }

@@ -12,9 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use clustermesh_api::bgp::DRAIN_LABEL;
 use clustermesh_api::limits::MAX_LABELS_PER_OBJECT;
 use clustermesh_kubernetes_admin::cluster::{self, Said as _};
-use clustermesh_kubernetes_admin::settings::{
-    apply_defaults, encrypts_by_default, overridden, settings,
-};
+use clustermesh_kubernetes_admin::settings::{apply_defaults, overridden, settings};
 use clustermesh_process::TlsPaths;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt as _};
@@ -182,10 +180,7 @@ async fn configure(client: &Client, args: &NodeArgs, path: &Path, is_known: bool
         pod.wait_for_certificate().await?;
     }
     let mut table = configuration(args, settings(&args.settings)?, endpoints, &node)?;
-    apply_defaults(
-        &mut table,
-        encrypts_by_default(client, &args.namespace).await?,
-    )?;
+    apply_defaults(&mut table)?;
     // Not before the server is there: until the agent has spoken to it, pods have no network.
     if was_renamed(args, &settings(path)?) {
         forget(args, path).await?;

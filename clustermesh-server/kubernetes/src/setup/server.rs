@@ -13,7 +13,7 @@ use super::enrolment::{self, GivingArgs};
 use super::machines::{self, MachineArgs};
 use super::pod_certificates::{self, Keys};
 use super::spiffe::SpiffeArgs;
-use super::{authority, defaults, path_value, peers, record, replicas, seats, section, settings};
+use super::{authority, notes, path_value, peers, record, replicas, seats, section, settings};
 
 /// Arguments of `setup server`.
 #[derive(Clone, Debug, clap::Args)]
@@ -111,7 +111,7 @@ pub struct ServerArgs {
 pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
     authority::check_not_pruned(client, args).await?;
     record::check_name(client, args).await?;
-    let (encrypts, uses_entry_point) = defaults::decide(client, args).await?;
+    let uses_entry_point = notes::uses_entry_point(client, args).await?;
     let node = seats::own_node(client, args).await?;
     let pair = authority::open(client, args).await?;
     let addresses = cluster::internal_addresses(&node);
@@ -143,12 +143,11 @@ pub async fn server(client: &Client, args: &ServerArgs) -> Result<()> {
         address: *address,
         pod_cidrs: cluster::pod_cidrs(&node),
         is_new,
-        encrypts,
         start,
     };
     let mut table = complete(args, place)?;
     if uses_entry_point {
-        machines::prefer_entry_point(args, encrypts, &mut table)?;
+        machines::prefer_entry_point(args, &mut table)?;
     }
     super::copy::configure(client, args, generation.number, &mut table).await?;
     super::spiffe::fetch(client, args).await;
@@ -163,8 +162,6 @@ pub(super) struct Place {
     pub address: IpAddr,
     pub pod_cidrs: Vec<String>,
     pub is_new: bool,
-    /// See [`defaults`].
-    pub encrypts: bool,
     pub start: replicas::Start,
 }
 
@@ -175,14 +172,10 @@ pub(super) fn complete(args: &ServerArgs, place: Place) -> Result<Table> {
         address,
         pod_cidrs,
         is_new,
-        encrypts,
         start,
     } = place;
     let mut table = configuration(args, settings(&args.settings)?, listen, is_new)?;
     let cluster = section(&mut table, "cluster")?;
-    section(cluster, "defaults")?
-        .entry(defaults::KEY)
-        .or_insert(encrypts.into());
     if args.policy_default_local_cluster {
         cluster.insert("policy_default_local_cluster".to_owned(), true.into());
     }
@@ -209,7 +202,7 @@ pub(super) fn complete(args: &ServerArgs, place: Place) -> Result<Table> {
     }
     section(&mut table, "replica")?.extend(replicas::section(args, listen, address, start));
     enrolment::serve(args, listen, &mut table)?;
-    machines::admit(args, address, encrypts, &mut table)?;
+    machines::admit(args, address, &mut table)?;
     super::spiffe::enable(args, &mut table)?;
     Ok(table)
 }

@@ -1,5 +1,6 @@
-use clustermesh_api::defaults::NewDefaults;
+use clustermesh_api::keys::RecordKey;
 use clustermesh_api::manifest::StoredWorkload;
+use clustermesh_api::records::ClusterConfig;
 use clustermesh_api::records::SessionState;
 
 use super::*;
@@ -409,14 +410,12 @@ fn a_token_whose_labels_no_workload_could_have_is_not_made() {
 }
 
 #[test]
-fn only_a_setting_or_an_old_default_limits_the_time_for_a_return() {
+fn only_a_machine_that_had_lapsed_before_the_upgrade_is_revoked() {
     const WEEK_MS: i64 = 168 * HOUR_MS;
-    for (is_upgraded, setting, away_ms, may_return) in [
-        (false, None, 200 * WEEK_MS, true),
-        (false, Some(604_800), WEEK_MS, false),
-        (false, Some(0), 0, false),
-        (true, None, WEEK_MS - 1, true),
-        (true, None, WEEK_MS, false),
+    for (had_limit, away_ms, may_return) in [
+        (false, 200 * WEEK_MS, true),
+        (true, WEEK_MS - 1, true),
+        (true, WEEK_MS, false),
     ] {
         let (mut lab, machine) = (lab(1), asked("db-1", "k1"));
         join(&mut lab, &machine).unwrap();
@@ -424,28 +423,21 @@ fn only_a_setting_or_an_old_default_limits_the_time_for_a_return() {
             id: 1,
             ..ClusterConfig::default()
         };
-        config.set_new_defaults(NewDefaults::resolve(
-            is_upgraded.then(NewDefaults::default),
-            &BTreeMap::new(),
-        ));
-        let (mut store, cluster) = (Draft::new(&lab.reader), "c1".to_owned());
+        if !had_limit {
+            config.set_all_changes();
+        }
+        let (mut store, cluster) = (Draft::new(&lab.reader), lab.settings.name.clone());
         store.put(
             keys::bytes(&RecordKey::ClusterConfig { cluster }),
             config.encode(),
         );
         let now = machine.certificate_expires_unix_ms + away_ms;
-        let back = plan_return(
-            &store,
-            "db-1",
-            "k1",
-            now,
-            away_ms_max(&store, "c1", setting),
-            now,
-        );
-        assert_eq!(
-            back.is_ok(),
-            may_return,
-            "{is_upgraded} {setting:?} {away_ms}"
-        );
+        let plan = plan_revoke_lapsed(&store, &lab.settings, now).unwrap();
+        assert_eq!(plan.result.is_none(), may_return, "{had_limit} {away_ms}");
+        store.absorb(plan.txn);
+        let back = plan_return(&store, "db-1", "k1", now, i64::MAX, now);
+        assert_eq!(back.is_ok(), may_return, "{had_limit} {away_ms}");
+        let again = plan_revoke_lapsed(&store, &lab.settings, now).unwrap();
+        assert_eq!(again.result, None);
     }
 }

@@ -80,16 +80,15 @@ pub(super) fn publish(
     let (has_file, cluster) = (path.is_some(), cluster.unwrap_or_default());
     move || {
         let reader = LiveReader(&store);
-        let encrypts = admits_vms && vm_encryption::is_default(&reader, &cluster)?;
         let text = if is_written.load(Ordering::Acquire) {
             Stored::read(&reader)?.text
-        } else if encrypts && !has_file && Stored::read(&reader).is_none() {
+        } else if admits_vms && !has_file && Stored::read(&reader).is_none() {
             // The cluster has never had shared settings, so this takes none from a VM.
             String::new()
         } else {
             return None;
         };
-        Some(match encrypts {
+        Some(match admits_vms {
             true => vm_encryption::added_to(&text, &cluster),
             false => text,
         })

@@ -1,21 +1,8 @@
-//! Adds the default `vm_encryption` to the settings that VMs get when they join, and follow afterwards.
+//! Adds encryption to the own cluster to the settings that VMs get when they join, and follow afterwards.
 //!
-//! It becomes an ordinary setting, so agents of every release obey it. A node encrypts to each VM that encrypts to it.
+//! It becomes an ordinary setting, which the operator can override. A node encrypts to each VM that encrypts to it.
 
-use clustermesh_api::RecordKey;
-use clustermesh_api::defaults::ChangedDefault;
-use clustermesh_api::records::ClusterConfig;
-use clustermesh_mesh::Reader;
 use toml::Table;
-
-/// Whether the cluster has the default; `None` until a new store has the cluster's configuration.
-pub fn is_default(reader: &dyn Reader, cluster: &str) -> Option<bool> {
-    let key = RecordKey::ClusterConfig {
-        cluster: cluster.to_owned(),
-    };
-    let config = ClusterConfig::decode(&reader.get(&key.to_bytes())?.value).ok()?;
-    Some(config.has_default(ChangedDefault::VmEncryption))
-}
 
 /// The operator's `settings`, with encryption to the own `cluster` unless they decide about that themselves.
 #[must_use]

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clustermesh_api::defaults::{DefaultOverrides, NewDefaults};
 use clustermesh_api::keys::{Kind, RecordKey, Tree};
 use clustermesh_api::limits::HEARTBEAT_INTERVAL_SECONDS;
 use clustermesh_api::records::{
@@ -11,6 +10,7 @@ use clustermesh_api::records::{
 };
 use clustermesh_mesh::ClusterSettings;
 use clustermesh_mesh::allocate::Plan;
+use clustermesh_mesh::enrolment::plan_revoke_lapsed;
 use clustermesh_mesh::peering::aliases;
 use clustermesh_mesh::spiffe::rotation;
 use clustermesh_mesh::store_copy::Recovery;
@@ -19,7 +19,7 @@ use clustermesh_mesh::{contradictions, downtime, evacuation, exported_hosts};
 use clustermesh_process::Drain;
 use tokio::time::Instant;
 use tonic::Status;
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::mesh::planner::Planner;
 use crate::mesh::reader::LiveReader;
@@ -39,7 +39,6 @@ const CONTROLLER_WAIT_MAX: Duration = Duration::from_mins(10);
 pub async fn write(
     planner: &Planner,
     settings: &ClusterSettings,
-    defaults: DefaultOverrides,
     spiffe: Option<&Issuer>,
 ) -> Result<(), Status> {
     let mut config = ClusterConfig {
@@ -54,6 +53,7 @@ pub async fn write(
         },
         extension: None,
     };
+    config.set_all_changes();
     config.set_overlaps(settings.overlapping_peers.clone());
     config.set_policy_default_local_cluster(settings.policy_default_local_cluster);
     let spiffe = spiffe.map(|issuer| (issuer.holdings(), issuer.jwt_issuer(), issuer.domains()));
@@ -63,13 +63,7 @@ pub async fn write(
     let settings = settings.clone();
     put(planner, move |draft, now| {
         let mut config = config.clone();
-        // A replica that is still catching up must not take the cluster for a new one.
         draft.guard(key.to_bytes());
-        let stored = draft.get(&key.to_bytes()).map(|kv| {
-            let before = ClusterConfig::decode(&kv.value).unwrap_or_default();
-            before.extension.unwrap_or_default().new_defaults
-        });
-        config.set_new_defaults(NewDefaults::resolve(stored, &defaults));
         config.set_addressing(aliases::published(draft, &settings));
         if let Some((held, jwt_issuer, domains)) = &spiffe {
             let mut trust = rotation::advanced(draft, &settings.name, held, now);
@@ -84,6 +78,27 @@ pub async fn write(
     })
     .await?;
     heartbeat(planner).await
+}
+
+/// Runs [`plan_revoke_lapsed`] until no machine is left.
+///
+/// # Errors
+/// When the store refuses.
+pub async fn revoke_lapsed(
+    planner: &Planner,
+    settings: &Arc<ClusterSettings>,
+) -> Result<(), Status> {
+    loop {
+        let settings = Arc::clone(settings);
+        let plan = move |reader: &dyn Reader, now| plan_revoke_lapsed(reader, &settings, now);
+        let Some(machine) = planner.commit(plan).await?.result else {
+            return Ok(());
+        };
+        info!(
+            machine,
+            "revoked a VM whose right to return had ended before the upgrade; it needs a new token"
+        );
+    }
 }
 
 /// Whether an earlier start has written the configuration.

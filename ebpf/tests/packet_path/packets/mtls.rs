@@ -3,8 +3,8 @@
 use clustermesh_ebpf_abi::{
     DIRECTION_EGRESS, DIRECTION_INGRESS, DIRECTION_MTLS, DNS_IDENTITY_SHIFT, DNS_UPSTREAM_MARK,
     DropReason, IDENTITY_ANY, IDENTITY_WORLD, MTLS_PORT, POLICED_EGRESS, POLICED_MTLS,
-    POLICED_MTLS_KNOWN_ONLY, POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT, POLICED_OBSERVED,
-    POLICY_BASE_BITS, PROXY_MTLS_EGRESS_MARK, PROXY_MTLS_MARK_BIT, PolicyKey, proxy_mark,
+    POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT, POLICED_OBSERVED, POLICY_BASE_BITS,
+    PROXY_MTLS_EGRESS_MARK, PROXY_MTLS_MARK_BIT, PolicyKey, proxy_mark,
 };
 
 use crate::support::bpf::{Datapath, addr};
@@ -183,11 +183,7 @@ fn port_15008_of_other_pods_is_an_ordinary_one() {
 
 #[test]
 fn a_strict_client_sends_nothing_to_a_pod_without_a_record() {
-    for (flags, unknown) in [
-        (STRICT | POLICED_MTLS_KNOWN_ONLY, REFUSED),
-        (STRICT, Clear),
-        (PERMISSIVE, Clear),
-    ] {
+    for (flags, unknown) in [(STRICT, REFUSED), (PERMISSIVE, Clear)] {
         let datapath = policed(flags);
         datapath.set_proxy(PROXY_IFINDEX);
         label_peer(&datapath, DIRECTION_EGRESS);
@@ -221,7 +217,7 @@ fn a_permissive_server_refuses_clear_text_from_a_strict_client_that_can_tunnel()
 
 #[test]
 fn the_resolver_sends_no_clear_text_where_its_strict_client_would_not() {
-    let datapath = policed(STRICT | POLICED_MTLS_KNOWN_ONLY);
+    let datapath = policed(STRICT);
     let ask = |query: &[u8]| {
         let mark = DNS_UPSTREAM_MARK | ((POD & 0xffff) << DNS_IDENTITY_SHIFT);
         datapath

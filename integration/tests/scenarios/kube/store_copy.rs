@@ -21,7 +21,6 @@ use tokio::process::Command;
 
 use super::chart_servers::{Machine, Objects};
 use crate::machines::moved_server::start_on_node;
-use crate::old_defaults::keep_old_default;
 
 const MESH: &str = "/api/v1/namespaces/mesh";
 const HEAD: &str = "/api/v1/namespaces/mesh/secrets/clustermesh-store";
@@ -294,7 +293,7 @@ async fn a_vm_serves_the_peer_until_a_server_on_an_unknown_host_calls_it_back() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vanished_node_is_dropped_and_evacuations_and_defaults_stay() -> Result<()> {
+async fn a_vanished_node_is_dropped_and_evacuations_stay() -> Result<()> {
     let mut lab = Lab::running(LabConfig::one_cluster(3)?).await?;
     let a = lab.cluster_mut(0);
     let of_controller = pod("web-0") + &pod("web-1");
@@ -308,8 +307,6 @@ async fn a_vanished_node_is_dropped_and_evacuations_and_defaults_stay() -> Resul
         );
         servers.push(encrypted::serve(&pods[place], "serve").await?);
     }
-    keep_old_default(a, "strict_policy_peers").await?;
-    a.edit_server_config(|text| text.replace("defaults.strict_policy_peers = false\n", ""))?;
     let api = enable(a).await?;
     let report_applied = async |a: &Cluster, unregistered: &str| {
         let value = format!(
@@ -323,13 +320,7 @@ async fn a_vanished_node_is_dropped_and_evacuations_and_defaults_stay() -> Resul
     let choices = async |a: &Cluster| {
         let status: Value =
             serde_json::from_slice(&a.try_cli(&["status", "-o", "json"]).await?.stdout)?;
-        ensure!(
-            status["evacuations"][0].is_object()
-                && status["oldDefaults"]
-                    .to_string()
-                    .contains("strict_policy_peers"),
-            "{status}"
-        );
+        ensure!(status["evacuations"][0].is_object(), "{status}");
         Ok(status["evacuations"].clone())
     };
     a.run_cli(&["evacuate", "a"]).await?;

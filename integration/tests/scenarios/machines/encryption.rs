@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result, ensure};
 use clustermesh_integration::lab::capture::{Capture, PODS_IN_CLEAR};
-use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::run_unchecked;
 use clustermesh_integration::lab::machine::Machine;
 use clustermesh_integration::lab::node::Node;
@@ -30,12 +29,6 @@ async fn until_verified(node: &Node, expected: &str) -> Result<()> {
         Ok(Some(()))
     })
     .await
-}
-
-async fn restart_with(cluster: &mut Cluster, edit: impl Fn(String) -> String) -> Result<()> {
-    cluster.edit_server_config(edit)?;
-    cluster.stop_server(Signal::SIGTERM).await?;
-    cluster.restart_server().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -65,24 +58,19 @@ async fn a_vm_encrypts_without_a_setting_and_verify_fails_if_it_does_not() -> Re
         let status = a.run_cli(&["status", "-o", "json"]).await?;
         ensure!(!status.contains("encryption-mixed"), "{status}");
 
-        // An upgraded cluster has the old default. This is also the control of the capture.
-        let old = "[cluster.defaults]\nvm_encryption = false\n[enrolment]";
+        // The operator turns the VMs' encryption off. This is also the control of the capture.
         let a = lab.cluster_mut(0);
-        a.set_agent_settings("[encryption]\nmode = \"inter-cluster\"\n")
+        a.set_agent_settings("[encryption]\nmode = \"off\"\n")
             .await?;
-        restart_with(a, |config| config.replace("[enrolment]", old)).await?;
         let a = lab.cluster(0);
         until_verified(a.node(0), "failed").await?;
         let tap = Capture::open(lab, a, a.node(2), PODS_IN_CLEAR).await?;
         until_both_reach(&web, PORT, &machine, to_vm).await?;
         ensure!(!tap.close().await?.is_empty(), "the capture sees nothing");
-        let status = a.try_cli(&["status"]).await?.stdout;
-        let status = String::from_utf8_lossy(&status);
-        let is_named = status.contains("vm_encryption is off") && status.contains("VM db-1");
-        ensure!(is_named, "{status}");
 
-        let end = |config: String| config.replace("vm_encryption = false", "vm_encryption = true");
-        restart_with(lab.cluster_mut(0), end).await?;
+        lab.cluster_mut(0)
+            .set_agent_settings("[encryption]\nmode = \"inter-cluster\"\n")
+            .await?;
         until_verified(lab.cluster(0).node(0), "encrypted").await?;
 
         let node = lab.cluster_mut(0).node_mut(1);

@@ -1,4 +1,4 @@
-//! The traffic of other features under a host policy's default deny, in new and in upgraded clusters.
+//! The traffic of other features under a host policy's default deny.
 
 use std::path::Path;
 
@@ -8,8 +8,6 @@ use clustermesh_integration::lab::proxy::curl;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::mtls::add_pod;
 use clustermesh_integration::scenario::until;
-
-use crate::old_defaults::keep_old_default;
 
 const MANIFESTS: &str = "
 {apiVersion: v1, kind: Service, metadata: {namespace: shop, name: api}, spec: {selector: {app: api}, ports: [{port: 8000}]}}
@@ -77,24 +75,11 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
         !writes(cluster.router_netns(), &flows).await?,
         "the port of flows is open to the world"
     );
-
-    keep_old_default(lab.cluster_mut(0), "host_policy_exemptions").await?;
-    let found = passing(lab).await?;
-    ensure!(found == [false; 3], "an upgraded cluster has {found:?}");
-    until("status names the policy", || async {
-        let status = lab.cluster(0).run_cli(&["status"]).await?;
-        let old = status.split_once("host_policy_exemptions is off");
-        ensure!(
-            old.is_some_and(|of| of.1.contains("NetworkPolicy hosts")),
-            "{status}"
-        );
-        Ok(Some(()))
-    })
-    .await
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gateways_flows_and_relays_pass_unless_the_cluster_keeps_the_old_default() {
+async fn gateways_flows_and_relays_pass_the_default_deny_of_a_host_policy() {
     Lab::within(LabConfig::one_cluster(2).unwrap(), scenario)
         .await
         .unwrap();

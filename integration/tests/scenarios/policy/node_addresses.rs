@@ -7,7 +7,6 @@ use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::mtls::{lab_with_flows, until_flow};
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
-use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::verdict::Drops;
@@ -56,8 +55,8 @@ async fn ask(lab: &Lab, arguments: &[&str]) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn world_opens_no_address_of_a_node_unless_the_cluster_keeps_the_old_default() {
-    let (mut lab, _server) = start(LabConfig::one_cluster(2).unwrap(), None).await;
+async fn world_opens_no_address_of_a_node() {
+    let (lab, _server) = start(LabConfig::one_cluster(2).unwrap(), None).await;
     let mut pods = Vec::new();
     for (index, name) in ["far", "near"].into_iter().enumerate() {
         let cluster = lab.cluster(0);
@@ -85,26 +84,6 @@ async fn world_opens_no_address_of_a_node_unless_the_cluster_keeps_the_old_defau
         )
         .await;
         check(&lab, expected).await;
-    }
-    assert_eq!(ask(&lab, &["status"]).await["oldDefaults"], json!([]));
-
-    // After the first restart, the store has the record of a released server.
-    let declined = "[cluster]\ndefaults.strict_policy_peers = false\n";
-    for (before, after) in [("[cluster]\n", declined), (declined, "[cluster]\n")] {
-        let cluster = lab.cluster_mut(0);
-        let edit = |text: String| text.replace(before, after);
-        cluster.edit_server_config(edit).unwrap();
-        cluster.stop_server(Signal::SIGTERM).await.unwrap();
-        cluster.restart_server().await.unwrap();
-        cluster.wait_converged().await.unwrap();
-    }
-    check(&lab, [true, true]).await;
-    let status = lab.cluster(0).run_cli(&["status"]).await.unwrap();
-    for part in [
-        "strict_policy_peers is off",
-        "CiliumClusterwideNetworkPolicy only",
-    ] {
-        assert!(status.contains(part), "{status}");
     }
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }

@@ -300,10 +300,9 @@ async fn configurations_that_the_documents_showed_are_taken() {
         run(command.current_dir(folder)).await.unwrap();
     }
     let mut keys = reference(&read_to_string(top().join("docs/reference/server.md")).unwrap());
-    // Upgraded clusters keep this value as an old default, which the tests of `away_ms_max` check.
+    // The check before an upgrade names these two changed defaults.
     assert!(keys.contains("`enrolment.return_seconds` = none"));
     keys.insert("`enrolment.return_seconds` = `604800`".to_owned());
-    // The changelog gives the step for this changed default.
     assert!(keys.remove("`only_listed_peers` = `true`"));
     keys.insert("`only_listed_peers` = `false`".to_owned());
     for version in older::RELEASES {

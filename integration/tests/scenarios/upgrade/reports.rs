@@ -28,7 +28,10 @@ pub struct Reports(BTreeSet<String>);
 
 impl Reports {
     pub async fn of(cluster: &Cluster) -> Self {
-        Self(told(cluster).await.unwrap())
+        let mut names = told(cluster).await.unwrap();
+        // The changelog withdraws this field.
+        names.retain(|name| !name.starts_with("status.oldDefaults"));
+        Self(names)
     }
 
     /// Waits until all are reported, because some metrics appear only after something has happened.

@@ -19,9 +19,7 @@ use super::{Decoder, declaration, legacy_groups, node_record, service_name, slic
 use crate::announce::Announced;
 use crate::change::Change;
 use crate::policy::{PolicyName, Rules, Subject};
-use crate::records::{
-    AddressOwner, ClusterConfig, ClusterName, Defaults, PodName, WorkloadDeclaration,
-};
+use crate::records::{AddressOwner, ClusterConfig, ClusterName, PodName, WorkloadDeclaration};
 use crate::refused::{Reason, Refusal};
 use crate::spiffe::Roots;
 
@@ -315,7 +313,6 @@ impl Decoder {
                 ),
                 evacuated: config.evacuated_since_unix_ms().is_some(),
                 is_policy_local: config.policy_default_local_cluster(),
-                defaults: Defaults::new(|default| config.has_default(default)),
             }),
             _ => None,
         };

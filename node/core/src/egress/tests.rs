@@ -287,7 +287,7 @@ fn a_gateway_serves_pods_of_other_nodes_though_the_policy_is_not_for_its_own() {
     };
     let flags = |policies: Vec<_>| {
         let mut world = World::new(policies);
-        world.node = Some(PolicyNode::new("a", "here", &record, |_| true));
+        world.node = Some(PolicyNode::new("a", "here", &record, false, |_| true));
         let addresses = [FIRST, SECOND].map(|ip| vec![ip.parse().unwrap()]);
         world.service.numbers = addresses.into_iter().zip(1..).collect();
         let compiled = world.compile(EGRESS_ENTRIES_WANTED_MAX);
@@ -319,7 +319,7 @@ fn a_policy_for_the_pods_of_a_named_node_also_holds_on_a_machine() {
         let (mut name, policy) = policy("p", spec, &[]);
         name.namespace = "".into();
         let mut world = World::new([(name, policy)]);
-        world.node = Some(PolicyNode::new("a", node, &machine, |_| true));
+        world.node = Some(PolicyNode::new("a", node, &machine, false, |_| true));
         world.way(BILLING, "203.0.113.9") == Err("no gateway")
     };
     assert_eq!(["vm", "other"].map(is_dropped), [true, false]);

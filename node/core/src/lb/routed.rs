@@ -200,7 +200,7 @@ impl Routed {
         self.entries.entry(key(vip)).or_insert(ROUTED_SOME);
         self.frontends.entry(vip).or_insert_with(|| Frontend {
             address: vip,
-            has_nginx_routing: false,
+            has_nginx_routing: true,
             consumers: BTreeMap::new(),
             producer: parent(UNROUTED, vip).gateway.resolve(UNROUTED),
         })

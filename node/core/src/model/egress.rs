@@ -160,7 +160,9 @@ impl Model {
     pub fn own_node(&self) -> Option<PolicyNode> {
         let (cluster, name) = (&self.settings.cluster, &self.settings.node);
         let node = self.nodes.get(OWN, name)?;
-        Some(PolicyNode::new(cluster, name, &node.record, |_| true))
+        Some(PolicyNode::new(cluster, name, &node.record, false, |_| {
+            true
+        }))
     }
 
     /// The node of a pod as selectors see it. It is this one if no other has the address.
@@ -174,6 +176,7 @@ impl Model {
             node.cluster,
             node.name,
             node.record,
+            node.source != OWN,
             |_| true,
         ))
     }

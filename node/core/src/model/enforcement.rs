@@ -6,7 +6,6 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_ebpf_abi::{BackendValue, FrontendKey, IpcacheKey, RESERVED_IDENTITY_MAX};
 
 use super::Model;
@@ -177,10 +176,8 @@ impl Model {
         if self.enforcement.baseline.is_none() || job.is_distrusted != is_distrusted {
             self.enforcement.baseline = Some(version);
         }
-        let may_proxy =
-            !self.nodes.is_chained || self.has_default(ChangedDefault::ChainedProxy) == Some(true);
         let records = &mut self.policies.records;
-        records.has_proxy = inputs.has_proxy && may_proxy;
+        records.has_proxy = inputs.has_proxy;
         records.observed_ports.clone_from(&inputs.observed_ports);
         records.is_enforced_for_node = inputs.is_enforced_for_node;
         records.is_enforced_to_node = inputs.is_enforced_to_node;

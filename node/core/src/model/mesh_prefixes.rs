@@ -124,11 +124,7 @@ impl Model {
     /// TLS, and no cluster runs without it.
     #[must_use]
     pub fn plaintext_guard(&self, id: TableId) -> Option<Table> {
-        let own = &self
-            .nodes
-            .get(OWN, &self.settings.node)
-            .filter(|_| self.policies().has_strict_peers)?
-            .record;
+        let own = &self.nodes.get(OWN, &self.settings.node)?.record;
         // The policies' list of such nodes would not do: it is empty while there are no policies.
         let names = self.nodes.with_further.keys();
         let others = names.filter_map(|name| self.nodes.get(OWN, name));

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
-use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::manifest::{CidrGroupManifest, CiliumService, WorkloadManifest};
 use clustermesh_ebpf_abi::{
     Address, DNS_PORT, IpcacheKey, NODE_INDEX_LOCAL, RESERVED_IDENTITY_MAX,
@@ -19,7 +18,7 @@ use crate::policy::{
     Attempt, Denial, FqdnCache, PolicyGateway, PolicyName, PolicyNode, PolicyRecords, Rules,
     Subject, names_service,
 };
-use crate::records::{Defaults, NodeRecord, ServiceDeclaration, ServiceName};
+use crate::records::{NodeRecord, ServiceDeclaration, ServiceName};
 use crate::shared::{Shared, SharedMap};
 
 /// Namespace and name of the service by which pods reach Kubernetes' API server.
@@ -58,8 +57,6 @@ pub(super) struct Policies {
     reassigned: Vec<IpcacheKey>,
     /// Labels of identities have changed since somebody last asked.
     have_subjects_changed: bool,
-    /// Those of the own cluster, once its record has come. They outlast a listing.
-    pub(super) defaults: Option<Defaults>,
 }
 
 /// With more changed prefixes than this, all nodes are read again.
@@ -161,18 +158,6 @@ impl Policies {
         self.records.local_cluster = cluster;
     }
 
-    pub(super) fn set_defaults(&mut self, defaults: Defaults) {
-        self.has_changed |= self.defaults.replace(defaults).unwrap_or_default() != defaults;
-        self.records.has_strict_clients = defaults.has(ChangedDefault::StrictMtlsClients);
-        let is_strict = defaults.has(ChangedDefault::StrictPolicyPeers);
-        if self.records.has_strict_peers != is_strict {
-            self.records.has_strict_peers = is_strict;
-            self.has_changed = true;
-            self.have_nodes_changed = true;
-            self.known_nodes = None;
-        }
-    }
-
     pub(super) fn set_group(&mut self, name: Box<str>, group: Option<Box<CidrGroupManifest>>) {
         let groups = Arc::make_mut(&mut self.records.groups);
         match group {
@@ -196,13 +181,6 @@ impl Policies {
 }
 
 impl Model {
-    /// Whether the own cluster has adopted a changed default; `None` until that is known.
-    #[must_use]
-    pub fn has_default(&self, default: ChangedDefault) -> Option<bool> {
-        let known = self.policies.defaults.map(|all| all.has(default));
-        known.or(self.is_listed().then_some(false))
-    }
-
     /// Policies and the labels of identities.
     #[must_use]
     pub fn policies(&self) -> &PolicyRecords {
@@ -234,7 +212,6 @@ impl Model {
         all.nodes = records.nodes.clone();
         all.is_enforced_for_node = records.is_enforced_for_node;
         all.is_enforced_to_node = records.is_enforced_to_node;
-        all.has_strict_peers = records.has_strict_peers;
         all.local_cluster.clone_from(&records.local_cluster);
         all.subjects = records.subjects.clone();
         ask(&all)
@@ -419,16 +396,12 @@ impl Model {
         &self,
         nodes: impl Iterator<Item = (&'a (SourceId, Box<str>), &'a Node)>,
     ) -> impl Iterator<Item = PolicyNode> {
-        let is_strict = self.policies.records.has_strict_peers;
         let is_further = move |of: &NodeRecord, ip: IpAddr| {
             (of.other_addresses.contains(&ip) || of.virtual_addresses.contains(&ip))
-                && !(is_strict && of.overlay_addresses().any(|held| held == ip))
+                && !of.overlay_addresses().any(|held| held == ip)
         };
         // Many nodes may have one address, such as that of a container bridge. Packets for it stay on this one.
-        let own = self
-            .nodes
-            .get(OWN, &self.settings.node)
-            .filter(|_| is_strict);
+        let own = self.nodes.get(OWN, &self.settings.node);
         let stays_here = move |ip| own.is_some_and(|own| is_further(&own.record, ip));
 
         nodes.map(move |((source, name), node)| {
@@ -438,11 +411,9 @@ impl Model {
                 owner if is_further(record, ip) => owner.is_none() && (is_local || !stays_here(ip)),
                 owner => is_local || owner.is_some_and(|of| Some(of.node_index) == node.index),
             };
-            let mut found = PolicyNode::new(self.sources.name(*source), name, record, is_its_own);
-            if is_strict {
-                found = found.into_strict(record, *source != OWN, is_its_own);
-                found = found.believed_within(own.map_or(&[], |own| &own.record.node_networks));
-            }
+            let cluster = self.sources.name(*source);
+            let found = PolicyNode::new(cluster, name, record, *source != OWN, is_its_own)
+                .believed_within(own.map_or(&[], |own| &own.record.node_networks));
             let routers = record.routers.iter().filter(|ip| is_its_own(**ip));
             let mut identities = routers.filter_map(|ip| Some(self.wanted.owner_of(*ip)?.identity));
             match identities.find(|identity| *identity > RESERVED_IDENTITY_MAX) {

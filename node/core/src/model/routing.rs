@@ -4,29 +4,22 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::manifest::{ManifestKind, StoredManifest};
 use clustermesh_ebpf_abi::BackendValue;
 
 use super::Model;
 use crate::kernel::tables::{frontend_key, ip};
 use crate::policy::PolicyGateway;
-use crate::records::{Defaults, ServiceName};
+use crate::records::ServiceName;
 use crate::shared::Shared;
 
 #[derive(Clone, Default)]
 pub(super) struct Routing {
     records: Shared<BTreeMap<(ManifestKind, ServiceName), Arc<StoredManifest>>>,
     version: u64,
-    defaults: Defaults,
 }
 
 impl Routing {
-    pub(super) fn set_defaults(&mut self, defaults: Defaults) {
-        self.version += u64::from(self.defaults != defaults);
-        self.defaults = defaults;
-    }
-
     pub(super) fn begin_listing(&mut self) {
         self.records.clear();
         self.version += 1;
@@ -70,13 +63,7 @@ impl Model {
         self.routing.records.values()
     }
 
-    /// Whether the cluster has adopted the default `nginx_routing`.
-    #[must_use]
-    pub fn has_nginx_routing(&self) -> bool {
-        self.routing.defaults.has(ChangedDefault::NginxRouting)
-    }
-
-    /// A number that changes with those records, and with the defaults.
+    /// A number that changes with those records.
     #[must_use]
     pub fn routing_version(&self) -> u64 {
         self.routing.version

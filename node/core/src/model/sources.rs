@@ -42,7 +42,6 @@ impl Sources {
                 slices: true,
                 evacuated: false,
                 is_policy_local: false,
-                defaults: Default::default(),
             }),
             accepted: Some(cluster_id),
             synced: true,

@@ -129,7 +129,6 @@ fn config(name: &str, id: u16) -> Change {
             slices: true,
             evacuated: false,
             is_policy_local: false,
-            defaults: Default::default(),
         }),
     }
 }

@@ -233,7 +233,7 @@ impl PolicyRecords {
             subjects::one_of_each_cluster(&self.subjects).map(|(identity, _)| *identity),
         );
         subjects.add_lower_halves(&mut clusters);
-        clusters.extend(self.has_strict_peers.then_some(super::IDENTITY_CLAIMED));
+        clusters.extend([super::IDENTITY_CLAIMED]);
         let mtls = self.mtls(subjects, own);
         let peer_pods = OnceCell::new();
         for identity in own {

@@ -188,7 +188,7 @@ impl PolicyRecords {
             if !rules.iter().any(|rule| rule.is_for(direction)) {
                 continue;
             }
-            let (name, hook, mut always, own) = match direction {
+            let (name, hook, always, own) = match direction {
                 PolicyType::Ingress => (
                     "coming",
                     Hook::Input,
@@ -205,18 +205,14 @@ impl PolicyRecords {
             let mut own = own.clone();
             let mut chain = host.mode.base_chain(name, hook);
             if direction == PolicyType::Ingress {
-                // Clients of a Service whose backend is this host. Released versions hid them from deny rules, by SNAT.
+                // Clients of a Service whose backend is this host.
                 let clients = Rule::new()
                     .iif(host.pod_devices)
                     .mark(DNAT_ONLY_MARK_BIT, &[DNAT_ONLY_MARK_BIT]);
-                if self.has_strict_peers {
-                    own.push(clients);
-                    let denials = snat_clients::denials(host, &rules);
-                    if !denials.is_empty() {
-                        chain = chain.with(answers().map(Rule::accept)).with(denials);
-                    }
-                } else {
-                    always.push(clients);
+                own.push(clients);
+                let denials = snat_clients::denials(host, &rules);
+                if !denials.is_empty() {
+                    chain = chain.with(answers().map(Rule::accept)).with(denials);
                 }
             }
             chain = chain.with(always.into_iter().map(Rule::accept));
@@ -306,20 +302,6 @@ impl PolicyRecords {
         names.into_iter().map(PolicyRef::of_cilium).collect()
     }
 
-    /// The host policies that deny by default.
-    #[must_use]
-    pub fn closing_hosts(&self) -> Vec<PolicyRef> {
-        let closes = |rule: &CiliumRule| {
-            rule.node_selector.is_some()
-                && DIRECTIONS.into_iter().any(|of| rule.is_default_deny(of))
-        };
-        let found = self
-            .cilium
-            .iter()
-            .filter(|(_, rules)| rules.iter().any(closes));
-        found.map(|(name, _)| PolicyRef::of_cilium(name)).collect()
-    }
-
     /// Whether a node denies ingress by default, and no rule opens that port to any external address.
     #[must_use]
     pub fn closes_port(
@@ -358,10 +340,7 @@ impl PolicyRecords {
         let meant = self.identities_of(side);
         // A VM is a workload, although it sends from a host's addresses. Denials of nodes still include it.
         let machines = |which: &dyn Fn(&PolicyNode, u32) -> bool| -> Vec<IpNetwork> {
-            let nodes = self
-                .nodes
-                .special_or(false)
-                .filter(|_| self.has_strict_peers);
+            let nodes = self.nodes.special_or(false);
             let nodes = nodes.filter(|node| node.workload().is_some_and(|of| which(node, of)));
             nodes.flat_map(PolicyNode::prefixes).collect()
         };

@@ -230,7 +230,6 @@ impl PolicyRecords {
             nodes: self.nodes.clone(),
             is_enforced_for_node: self.is_enforced_for_node,
             is_enforced_to_node: self.is_enforced_to_node,
-            has_strict_peers: self.has_strict_peers,
             local_cluster: self.local_cluster.clone(),
             ..Self::default()
         }

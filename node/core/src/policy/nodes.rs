@@ -36,7 +36,6 @@ pub struct PolicyNode {
     is_local: bool,
     /// Its further addresses, if it enforces host policies.
     firewalled: Box<[IpAddr]>,
-    /// Only a [strict](Self::into_strict) node has these two.
     is_of_peer: bool,
     pod_ranges: Arc<[IpNetwork]>,
 }
@@ -240,8 +239,7 @@ pub(super) struct HostAddress {
 impl HostAddress {
     /// Whether it has a node's identity although the ipcache lacks it.
     pub(super) fn is_further(&self) -> bool {
-        (self.role == Role::Other && self.identity != IDENTITY_WORLD)
-            || (self.role == Role::Overlay && self.identity == IDENTITY_HOST)
+        self.role == Role::Other || (self.role == Role::Overlay && self.identity == IDENTITY_HOST)
     }
 
     /// Whether the host sends to pods from it.
@@ -251,81 +249,61 @@ impl HostAddress {
 }
 
 impl PolicyNode {
-    /// By its record. `is_its_own` tells whether nobody else has an address.
+    /// By its record. `is_its_own` tells whether nobody else has an address. None of its addresses counts as external.
     #[must_use]
     pub fn new(
         cluster: &str,
         name: &str,
         record: &NodeRecord,
+        is_of_peer: bool,
         is_its_own: impl Fn(IpAddr) -> bool,
     ) -> Self {
-        let mut addresses = Vec::new();
-        for (ips, role, identity) in [
-            (&record.underlay, Role::Underlay, IDENTITY_REMOTE_NODE),
-            (&record.routers, Role::Router, IDENTITY_REMOTE_NODE),
-            (&record.health, Role::Health, IDENTITY_HEALTH),
-            (&record.other_addresses, Role::Other, IDENTITY_WORLD),
-        ] {
-            addresses.extend(ips.iter().map(|ip| HostAddress {
-                ip: *ip,
+        let further = || {
+            record
+                .other_addresses
+                .iter()
+                .chain(&record.virtual_addresses)
+                .copied()
+        };
+        let routed = [
+            (&record.underlay, Role::Underlay),
+            (&record.routers, Role::Router),
+            (&record.health, Role::Health),
+        ];
+        let routed = routed
+            .into_iter()
+            .flat_map(|(ips, role)| ips.iter().map(move |ip| (*ip, role)));
+        let others = further().filter(|ip| !record.overlay_addresses().any(|held| held == *ip));
+        let overlay = record.overlay_addresses().filter(|_| !is_of_peer);
+        let addresses = routed
+            .chain(others.map(|ip| (ip, Role::Other)))
+            .chain(overlay.map(|ip| (ip, Role::Overlay)))
+            .map(|(ip, role)| HostAddress {
+                ip,
                 role,
-                identity,
-                is_its_own: is_its_own(*ip),
-            }));
-        }
-        let further = record
-            .other_addresses
-            .iter()
-            .chain(&record.virtual_addresses);
-        let firewalled = further.filter(|ip| record.has_host_firewall && is_its_own(**ip));
+                identity: match role {
+                    Role::Health => IDENTITY_HEALTH,
+                    _ => IDENTITY_REMOTE_NODE,
+                },
+                is_its_own: is_its_own(ip),
+            });
+        let firewalled = further().filter(|ip| record.has_host_firewall && is_its_own(*ip));
+        let pod_ranges = record.pod_cidrs.iter().chain(&record.pod_networks);
         Self {
-            firewalled: firewalled.copied().collect(),
+            firewalled: firewalled.collect(),
             cluster: cluster.into(),
             name: name.into(),
             is_machine: record.machine_key.is_some(),
             labels: record.labels.clone(),
-            addresses: addresses.into(),
+            addresses: addresses.collect(),
             workload: None,
             is_local: false,
-            is_of_peer: false,
-            pod_ranges: Arc::default(),
-        }
-    }
-
-    /// The same host for [`PolicyRecords::has_strict_peers`]: none of its addresses counts as external.
-    #[must_use]
-    pub fn into_strict(
-        self,
-        record: &NodeRecord,
-        is_of_peer: bool,
-        is_its_own: impl Fn(IpAddr) -> bool,
-    ) -> Self {
-        let routed = self.addresses.iter().filter(|of| of.role != Role::Other);
-        let further = record
-            .other_addresses
-            .iter()
-            .chain(&record.virtual_addresses);
-        let further = further.filter(|ip| !record.overlay_addresses().any(|held| held == **ip));
-        let further = further.map(|ip| (*ip, Role::Other));
-        let overlay = record.overlay_addresses().filter(|_| !is_of_peer);
-        let added = further.chain(overlay.map(|ip| (ip, Role::Overlay)));
-        let added = added.map(|(ip, role)| HostAddress {
-            ip,
-            role,
-            identity: IDENTITY_REMOTE_NODE,
-            is_its_own: is_its_own(ip),
-        });
-        let addresses = routed.copied().chain(added).collect();
-        let pod_ranges = record.pod_cidrs.iter().chain(&record.pod_networks);
-        Self {
-            addresses,
             is_of_peer,
             pod_ranges: pod_ranges.copied().collect(),
-            ..self
         }
     }
 
-    /// The same strict host, for a node that believes further addresses only in `networks`.
+    /// The same host, for a node that believes further addresses only in `networks`.
     #[must_use]
     pub fn believed_within(mut self, networks: &[IpNetwork]) -> Self {
         for address in Arc::make_mut(&mut self.addresses)
@@ -342,9 +320,7 @@ impl PolicyNode {
     /// The same host, as the one for which policies are compiled.
     pub(crate) fn into_local(mut self) -> Self {
         for address in Arc::make_mut(&mut self.addresses).iter_mut() {
-            if address.identity != IDENTITY_WORLD {
-                address.identity = IDENTITY_HOST;
-            }
+            address.identity = IDENTITY_HOST;
         }
         Self {
             is_local: true,

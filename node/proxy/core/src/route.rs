@@ -62,7 +62,7 @@ pub enum Item {
         /// Its settings.
         #[serde(default)]
         settings: Box<GatewaySettings>,
-        /// The cluster has the default `nginx_routing`. Earlier agents leave it out.
+        /// A proxy of 0.3.0 needs it to keep paths as they were sent.
         #[serde(default)]
         has_nginx_routing: bool,
     },
@@ -169,7 +169,6 @@ struct Port {
     /// `None` while they are the defaults.
     settings: Option<Arc<GatewaySettings>>,
     default_certificate: Option<String>,
-    has_nginx_routing: bool,
     protocol: ListenerProtocol,
     /// By [`host_key`].
     listeners: HashMap<String, Listener>,
@@ -253,7 +252,7 @@ impl Router {
                 name,
                 listeners,
                 settings,
-                has_nginx_routing,
+                ..
             } = item
             else {
                 continue;
@@ -270,7 +269,6 @@ impl Router {
                 let port = ports.entry(number).or_insert_with(|| Port {
                     gateway: gateway.clone(),
                     settings: shared.clone(),
-                    has_nginx_routing: *has_nginx_routing,
                     default_certificate: settings
                         .default_certificate
                         .as_ref()
@@ -393,12 +391,12 @@ impl Router {
         }
         let (mut source, mut is_strict) = (
             Source::direct(arrival.client, listener.protocol, listener.port),
-            !port.has_nginx_routing,
+            false,
         );
         if let Some(settings) = &port.settings {
             (source, is_strict) = (
                 source.forwarded(settings, request.headers()),
-                settings.normalize_paths.unwrap_or(is_strict),
+                settings.normalize_paths == Some(true),
             );
         }
         // Any namespace can choose the authorities of a single host, so only those of a listener stand behind this header.
@@ -406,13 +404,8 @@ impl Router {
             request.headers_mut().remove("client-cert");
         }
         let Ok(selected) = spelling::select(request, is_strict, |of, path| {
-            self.index.find(
-                &port.gateway,
-                &listener.name,
-                (&host, port.has_nginx_routing),
-                of,
-                path,
-            )
+            self.index
+                .find(&port.gateway, &listener.name, (&host, true), of, path)
         }) else {
             note(request, Chosen::default());
             return Decision::ambiguous();
@@ -424,7 +417,6 @@ impl Router {
                     source,
                     has_tls: arrival.server_name.is_some(),
                     is_edge: true,
-                    has_nginx_routing: port.has_nginx_routing,
                     host: &host,
                     matched,
                     balancers: &self.balancers,

@@ -23,7 +23,7 @@ pub struct Frontend {
     pub consumers: BTreeMap<String, String>,
     /// The group for all other clients.
     pub producer: String,
-    /// The cluster has the default `nginx_routing`. Earlier agents leave it out.
+    /// A proxy of 0.3.0 needs it to keep paths as they were sent.
     #[serde(default)]
     pub has_nginx_routing: bool,
 }

@@ -97,7 +97,7 @@ impl Edge {
     fn listen(&self, listeners: Value) {
         self.set(
             "edge",
-            json!({"Gateway": {"has_nginx_routing": true, "namespace": "shop", "name": "edge", "listeners": listeners}}),
+            json!({"Gateway": {"namespace": "shop", "name": "edge", "listeners": listeners}}),
         );
     }
 
@@ -388,7 +388,7 @@ async fn only_a_trusted_proxy_names_the_client_by_the_proxy_protocol() {
         ("10.0.0.0/8", header, None),
         ("10.0.0.0/8", "", Some("127.0.0.1")),
     ] {
-        edge.set("edge", json!({"Gateway": {"has_nginx_routing": true, "namespace": "shop", "name": "edge", "listeners": [{"name": "web", "protocol": "HTTP", "port": edge.port}],
+        edge.set("edge", json!({"Gateway": {"namespace": "shop", "name": "edge", "listeners": [{"name": "web", "protocol": "HTTP", "port": edge.port}],
                 "settings": {"trustedProxies": [trusted], "proxyProtocol": true}}}));
         let mut io = TcpStream::connect(("127.0.0.1", edge.port)).await.unwrap();
         io.write_all(header.as_bytes()).await.unwrap();
@@ -406,7 +406,7 @@ async fn only_a_trusted_proxy_names_the_client_by_the_proxy_protocol() {
 #[tokio::test]
 async fn single_hosts_of_a_listener_ask_for_certificates_or_pass_tls_through() {
     let (edge, clients) = (Edge::start().await, Authority::new());
-    edge.set("edge", json!({"Gateway": {"has_nginx_routing": true, "namespace": "shop", "name": "edge", "listeners": [{"name": "web", "protocol": "HTTPS", "port": edge.port}],
+    edge.set("edge", json!({"Gateway": {"namespace": "shop", "name": "edge", "listeners": [{"name": "web", "protocol": "HTTPS", "port": edge.port}],
             "settings": {"defaultCertificate": {"name": "tls"}, "tlsVersion": "TLSv1.3"}}}));
     edge.route("web", Value::Null, &[edge.backend("web", false).await]);
     edge.route("raw", Value::Null, &[edge.backend("raw", true).await]);

@@ -12,6 +12,8 @@ pub struct Chaining {
     pub enabled: bool,
     /// Whether Calico runs on this node. It rewrites packet marks, and may take an address of ours for the node's.
     pub calico: bool,
+    /// Whether flows include the traffic that no policy or Service concerns. That costs it the fast path.
+    pub all_flows: bool,
     /// Directory of the container runtime's CNI configuration.
     pub conf_dir: PathBuf,
     /// Directory in which the runtime keeps the results of ADD.
@@ -23,6 +25,7 @@ impl Default for Chaining {
         Self {
             enabled: false,
             calico: false,
+            all_flows: false,
             conf_dir: "/etc/cni/net.d".into(),
             results_dir: "/var/lib/cni/results".into(),
         }

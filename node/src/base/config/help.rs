@@ -61,6 +61,7 @@ Settings that may stand above [server], with their defaults:
   [chaining]                   # CNI chaining: another plugin keeps addresses and routes; see docs/guides/cni-chaining.md
   enabled = false              # true: run behind that plugin
   calico = false               # true: Calico or Canal runs on this node, also if it only enforces policies
+  all_flows = false            # true: [hubble] also records traffic that no policy or Service concerns, which costs it the fast path
   conf_dir = "/etc/cni/net.d"  # the agent keeps a copy of the first configuration there, with its plugin appended
   results_dir = "/var/lib/cni/results" # the container runtime's; the agent adopts the pods that it names
 

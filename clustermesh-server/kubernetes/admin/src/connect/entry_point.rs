@@ -12,7 +12,7 @@ use kube::{Api, Client, ResourceExt as _};
 
 use crate::access::Installation;
 use crate::cluster::{SERVER_LABEL, Said as _, public_addresses};
-use crate::settings::{apply_defaults, encrypts_by_default, parse};
+use crate::settings::{apply_defaults, parse};
 
 /// Keys of the chart's ConfigMap. Earlier releases lack them.
 const TYPE: &str = "entryPointType";
@@ -215,13 +215,8 @@ pub(super) async fn check_usable(cluster: &Installation, peer: &str) -> Result<(
         is_known_to(cluster),
         "{cluster} has an earlier release, which cannot use an entry point: upgrade it. {OR}"
     );
-    let by_default = encrypts_by_default(cluster.client(), cluster.namespace()).await?;
     ensure!(
-        encrypts(
-            cluster.setting("node.toml").unwrap_or_default(),
-            peer,
-            by_default
-        )?,
+        encrypts(cluster.setting("node.toml").unwrap_or_default(), peer)?,
         "an entry point carries only encrypted traffic, and {cluster} does not encrypt to {peer}. Run `clustermesh upgrade {} --set \
          encryption.interCluster=true`, and remove any \"off\" from its node.config. {OR}",
         cluster.flags()
@@ -229,9 +224,9 @@ pub(super) async fn check_usable(cluster: &Installation, peer: &str) -> Result<(
     Ok(())
 }
 
-fn encrypts(settings: &str, peer: &str, by_default: bool) -> Result<bool> {
+fn encrypts(settings: &str, peer: &str) -> Result<bool> {
     let (mut table, _) = parse(settings, Path::new("node.toml"))?;
-    apply_defaults(&mut table, by_default)?;
+    apply_defaults(&mut table)?;
     let section = table.get("encryption");
     let exception = section.and_then(|of| of.get("clusters")?.get(peer));
     let mode = exception.or_else(|| section?.get("mode"));
@@ -345,19 +340,11 @@ mod tests {
             let values = json!({"encryption": {"interCluster": is_on}, "node": {"config": config}});
             let map = rendered(crate::cluster::CONFIG, &values.to_string()).unwrap();
             let settings = map["data"]["node.toml"].as_str().unwrap();
-            for by_default in [false, true] {
-                assert_eq!(
-                    encrypts(settings, "west", by_default).unwrap(),
-                    expected,
-                    "{values}"
-                );
-            }
+            assert_eq!(encrypts(settings, "west").unwrap(), expected, "{values}");
         }
         let map = rendered(crate::cluster::CONFIG, "").unwrap();
         let settings = map["data"]["node.toml"].as_str().unwrap();
-        for by_default in [false, true] {
-            assert_eq!(encrypts(settings, "west", by_default).unwrap(), by_default);
-        }
+        assert!(encrypts(settings, "west").unwrap());
     }
 
     #[test]

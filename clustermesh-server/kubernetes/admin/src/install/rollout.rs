@@ -4,7 +4,6 @@ use anyhow::Result;
 use clustermesh_kubernetes_core::multicluster::api::MANAGER;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{Event, Pod};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::api::{DeleteParams, ListParams, LogParams, Preconditions};
 use kube::{Api, ResourceExt as _};
 use serde::Serialize;
@@ -75,19 +74,6 @@ pub async fn agents_wanted(cluster: &Installation) -> Result<usize, NotReady> {
         Err(error) if error.is_refusal() => Ok(0),
         Err(error) => Err(cluster.pending("the API server", &error.to_string())),
     }
-}
-
-/// Whether user-space WireGuard devices have pods that hand them over. Those of 0.2.0 do not.
-///
-/// # Errors
-/// The API server does not tell.
-pub async fn has_wireguard_pods(cluster: &Installation) -> Result<bool> {
-    let (sets, name) = (cluster.api::<DaemonSet>(), "clustermesh-wireguard");
-    let found = cluster.call("get daemonsets", name, None, sets.get_opt(name));
-    let update = found
-        .await?
-        .and_then(|set| set.spec?.update_strategy?.rolling_update);
-    Ok(update.and_then(|update| update.max_unavailable) == Some(IntOrString::Int(0)))
 }
 
 /// A note on the agents that a finished rollout has left as they were.

@@ -81,10 +81,7 @@ fn without_class(services: Option<&LabelSelector>, class: &str) -> LabelSelector
 pub(super) fn translate(input: &Input<'_>, namespace: &str, output: &mut Output) {
     let mut announcements = Vec::new();
     for Parsed { origin, spec, .. } in output.parse::<L2Policy>(input, L2) {
-        let mut interfaces = spec.interfaces;
-        if !interfaces.is_empty() && !output.honours(origin, "spec.interfaces") {
-            interfaces.clear();
-        }
+        let interfaces = spec.interfaces;
         // It would make every pool invalid.
         if let Some(text) = interfaces
             .iter()
@@ -99,7 +96,7 @@ pub(super) fn translate(input: &Input<'_>, namespace: &str, output: &mut Output)
             node_selector: spec.node_selector,
             interfaces,
         };
-        if spec.external_ips && output.honours(origin, "spec.externalIPs") {
+        if spec.external_ips {
             output.external.push(announcement.clone());
         }
         if spec.load_balancer_ips {

@@ -262,12 +262,7 @@ fn routes(
 
 pub(super) fn translate(input: &Input<'_>, namespace: &str, output: &mut Output) {
     let pools = output.parse::<Pool>(input, POOL);
-    let [mut l2, bgp] = [L2, BGP].map(|kind| output.parse::<Advertisement>(input, kind));
-    for Parsed { origin, spec, .. } in &mut l2 {
-        if !spec.interfaces.is_empty() && !output.honours(origin, "spec.interfaces") {
-            spec.interfaces.clear();
-        }
-    }
+    let [l2, bgp] = [L2, BGP].map(|kind| output.parse::<Advertisement>(input, kind));
     for pool in &pools {
         let covering = l2.iter().filter(|one| one.spec.covers(pool));
         let announcements = Vec::from_iter(covering.flat_map(|one| {

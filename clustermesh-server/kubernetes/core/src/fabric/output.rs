@@ -94,8 +94,6 @@ pub(crate) struct Output {
     pub sources: BTreeSet<&'static str>,
     /// Announcements for the `externalIPs` of Services. The claims of those Services carry them.
     pub external: Vec<L2Announcement>,
-    /// The cluster lacks the default `service_fields`.
-    pub has_old_fields: bool,
 }
 
 impl Output {
@@ -103,16 +101,6 @@ impl Output {
     pub fn ignore(&mut self, origin: &Origin, what: &str) {
         self.notes
             .insert(origin.note("Ignored", format!("the mesh ignores {what}")));
-    }
-
-    /// Whether a field that is set takes effect, although earlier releases ignored it. If not, it becomes an event.
-    pub(super) fn honours(&mut self, origin: &Origin, field: &str) -> bool {
-        if self.has_old_fields {
-            let what =
-                format!("{field}, until the server has cluster.defaults.service_fields = true");
-            self.ignore(origin, &what);
-        }
-        !self.has_old_fields
     }
 
     /// Reads the objects of a kind. Each field that `Spec` lacks becomes an event, unless it is empty, as the CRDs' defaults are.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::manifest::{
     KIND_SERVICE, KIND_SERVICE_IMPORT_POLICY, Manifest, ServiceAnnotations,
 };
@@ -113,7 +112,7 @@ impl Objects {
             let export = self.export_of(name)?;
             // The export's conditions tell of an error. The Service goes on as without the export.
             let mut manifest = exported(service, export, &self.backends(name)).ok()?;
-            if self.has_default(ChangedDefault::LocalExports) && !is_annotated(service) {
+            if !is_annotated(service) {
                 leave_local(&mut manifest);
             }
             return Some(Ok(manifest));

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::manifest::{
     API_VERSION, DEFAULT_NAMESPACE, KIND_BGP_NEIGHBOR, KIND_BGP_PASSWORD, KIND_LOAD_BALANCER_IP,
     KIND_LOAD_BALANCER_POOL, Manifest,
@@ -159,7 +158,6 @@ impl Objects {
     }
 
     pub(super) fn translate_fabric(&mut self, stored: &BTreeMap<Key, Bytes>) {
-        let has_old_fields = !self.has_default(ChangedDefault::ServiceFields);
         let fabric = &mut self.fabric;
         if !fabric.awaited.is_empty() {
             return;
@@ -167,10 +165,7 @@ impl Objects {
         if !std::mem::take(&mut fabric.has_changed) && !self.changed.iter().any(is_of_fabric) {
             return;
         }
-        let mut output = Output {
-            has_old_fields,
-            ..Output::default()
-        };
+        let mut output = Output::default();
         fabric::translate(&fabric.args, &fabric.listed, &fabric.pods, &mut output);
         for (key, own) in self.custom.iter().filter(|(key, _)| is_of_fabric(key)) {
             if let Some(shadowed) = output.manifests.remove(key) {

@@ -568,16 +568,10 @@ fn a_service_that_only_other_clusters_have_is_there_once_it_has_an_address() {
 }
 
 #[test]
-fn an_export_leaves_the_cluster_ip_local_unless_the_cluster_keeps_the_old_default() {
-    for (global, is_old, is_global) in [
-        ("false", false, false),
-        ("true", false, true),
-        ("false", true, true),
-    ] {
+fn an_export_leaves_the_cluster_ip_local_unless_its_service_is_global() {
+    for (global, is_global) in [("false", false), ("true", true)] {
         for served in [Served::All, Served::Global, Served::Every] {
             let mut objects = settled_with(served);
-            let old = [ChangedDefault::LocalExports, ChangedDefault::ServiceFields];
-            objects.set_old_defaults(old.into_iter().filter(|_| is_old).collect());
             let mut cart = service(global);
             cart.spec.as_mut().unwrap().publish_not_ready_addresses = Some(true);
             let order = r#"{"order": ["west"]}"#.to_owned();
@@ -595,8 +589,8 @@ fn an_export_leaves_the_cluster_ip_local_unless_the_cluster_keeps_the_old_defaul
             let annotations = found.service_annotations();
             assert_eq!((annotations.global, annotations.shared), (is_global, true));
             assert_eq!(found.spec.clusters.is_empty(), !is_global);
-            assert_eq!(found.spec.publish_not_ready_addresses, !is_old);
-            assert_eq!(objects.notes().len(), usize::from(is_old));
+            assert!(found.spec.publish_not_ready_addresses);
+            assert!(objects.notes().is_empty());
         }
     }
 }
@@ -607,19 +601,17 @@ fn people_are_told_what_the_mesh_ignores_or_lacks() {
     assert!(objects.notes().is_empty());
     let mut affine = service("true");
     affine.metadata.uid = Some("u".to_owned());
-    let spec = affine.spec.as_mut().unwrap();
-    spec.publish_not_ready_addresses = Some(true);
-    objects.set_old_defaults([ChangedDefault::ServiceFields].into());
+    let annotations = affine.metadata.annotations.as_mut().unwrap();
+    annotations.insert(
+        "service.kubernetes.io/topology-mode".to_owned(),
+        "Auto".to_owned(),
+    );
     objects.see(Seen::Changed(affine.clone()));
     objects.take_difference();
     let notes = objects.notes();
     let note = notes.first().unwrap();
     assert_eq!((note.kind, note.uid.as_deref()), ("Service", Some("u")));
-    assert!(
-        note.message.contains("publishNotReadyAddresses"),
-        "{note:?}"
-    );
-    // kube-proxy does it for Services that are not global.
+    assert!(note.message.contains("topology-aware hints"), "{note:?}");
     affine.metadata.annotations = None;
     objects.see(Seen::Changed(affine));
     objects.take_difference();

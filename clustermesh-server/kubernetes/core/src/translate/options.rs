@@ -221,10 +221,6 @@ pub fn ignored(service: &Service, backends: &Backends, is_global: bool) -> Optio
             "the active cluster for external clients, which kube-proxy sends to this cluster's pods",
         ),
         (
-            is_global && backends.are_only_ready && spec.publish_not_ready_addresses == Some(true),
-            "publishNotReadyAddresses of a global or exported Service, until the server has cluster.defaults.service_fields = true",
-        ),
-        (
             is_global && backends.has_host_pods,
             "pods with hostNetwork of a global or exported Service",
         ),

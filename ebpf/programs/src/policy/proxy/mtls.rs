@@ -15,10 +15,9 @@ use aya_ebpf::bindings::__sk_buff;
 use clustermesh_ebpf_abi::{
     CONFIG_MTLS, CONNECTION_ASKED, CONNECTION_FROM_POD, CONNECTION_PROXIED, DIRECTION_EGRESS,
     DIRECTION_INGRESS, DIRECTION_MTLS, DropReason, ENDPOINT_HOST, IDENTITY_ANY, IDENTITY_HOST,
-    IDENTITY_WORLD, MTLS_PORT, NodeConfig, POLICED_MTLS, POLICED_MTLS_KNOWN_ONLY,
-    POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT, POLICY_PORT_BITS, PROXY_MTLS_EGRESS_MARK,
-    PROXY_MTLS_MARK_BIT, RESERVED_IDENTITY_MAX, TrafficPath, identity_of_proxy_mark,
-    mtls_tunnel_mark, proxy_mark,
+    IDENTITY_WORLD, MTLS_PORT, NodeConfig, POLICED_MTLS, POLICED_MTLS_LABELLED,
+    POLICED_MTLS_STRICT, POLICY_PORT_BITS, PROXY_MTLS_EGRESS_MARK, PROXY_MTLS_MARK_BIT,
+    RESERVED_IDENTITY_MAX, TrafficPath, identity_of_proxy_mark, mtls_tunnel_mark, proxy_mark,
 };
 
 use super::outgoing::socket_mark;
@@ -101,8 +100,7 @@ extern "C" fn mtls_leave(skb: *mut __sk_buff, own: u32, how: u32) -> u32 {
 /// Refuses the clear text that a resolver without a proxy sends for a strict pod, if the pod itself would use a tunnel.
 #[inline(always)]
 pub fn of_resolver(frame: Frame, own: u32, flags: u32) -> Action {
-    // Upgraded clusters lack this bit, and may have proxies that cannot connect for the resolver.
-    if flags & POLICED_MTLS_KNOWN_ONLY == 0 {
+    if flags & POLICED_MTLS_STRICT == 0 {
         return Action::PASS;
     }
     Action::of_stage(mtls_resolver(frame.skb, own, flags | IS_EGRESS))
@@ -342,7 +340,7 @@ extern "C" fn mtls_is_due(own: u32, other: u32, how: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn mtls_lacks_server(how: u32) -> u32 {
-    if how & POLICED_MTLS_KNOWN_ONLY == 0 {
+    if how & POLICED_MTLS_STRICT == 0 {
         return 0;
     }
     let Some(Scratch { seen, keys, .. }) = Scratch::here() else {

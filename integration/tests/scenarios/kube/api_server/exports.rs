@@ -8,7 +8,6 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::{Answers, Api, start_controller};
-use crate::old_defaults::keep_old_default;
 
 const LOCAL: &str = "172.20.0.7";
 const IMPORTED: &str = "172.20.0.9";
@@ -52,7 +51,7 @@ async fn until_answered_by(client: &Pod, host: &str, clusters: &[&str]) -> Resul
 async fn an_export_leaves_the_cluster_ip_local_except_in_an_upgraded_cluster() -> Result<()> {
     let mut config = LabConfig::two_by_two()?;
     (config.nodes_per_cluster, config.agents_per_cluster) = (1, 1);
-    let mut lab = Lab::running(config).await?;
+    let lab = Lab::running(config).await?;
     let (a, b) = (lab.cluster(0), lab.cluster(1));
     let api = Api::start_with(a, objects()).await;
     api.turn(Answers::Well(&[]));
@@ -82,15 +81,6 @@ async fn an_export_leaves_the_cluster_ip_local_except_in_an_upgraded_cluster() -
     let import = format!("{NAMESPACE}/clusterset-db");
     let status = a.run_cli(&["service", "status", &import]).await?;
     assert!(status.contains("2 of 2 backends"), "{status}");
-
-    keep_old_default(lab.cluster_mut(0), "local_exports").await?;
-    let a = lab.cluster(0);
-    let status = a.run_cli(&["status"]).await?;
-    assert!(status.contains("ServiceExport shop/db"), "{status}");
-    // A running controller would take up to a minute.
-    controller.stop(Signal::SIGTERM).await?;
-    let controller = start_controller(a, lab.folder());
-    until_answered_by(&pods[0], LOCAL, &["a", "b"]).await?;
     drop((servers, pods));
     controller.stop(Signal::SIGTERM).await?;
     assert_eq!(lab.remove().await, Vec::<String>::new());

@@ -13,9 +13,9 @@ use clustermesh_integration::lab::pod::Pod;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::{PORT, serve};
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
+use nix::sys::signal::Signal;
 
 use super::{SERVICE, idle_connection_by, install_first_plugin, start_pod, until_endpoints};
-use crate::old_defaults::keep_old_default;
 use crate::verdict::Drops;
 
 /// `web` may be called only by `client`, and may call only `other`.
@@ -147,10 +147,12 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
     cluster.wait_converged().await?;
     open.check(node).await.context("after a new label")?;
 
-    keep_old_default(lab.cluster_mut(0), "lean_chained_flows").await?;
+    let node = lab.cluster_mut(0).node_mut(0);
+    node.stop_agent(Signal::SIGTERM).await?;
+    node.edit_config(|text| text.replace("chaining = {", "chaining = {all_flows = true, "));
+    node.start_agent().await?;
     let to = format!("{}:{PORT}", client.address(false)?);
-    let notes = until_flow(lab.cluster(0), other, &to).await?;
-    ensure!(!notes.contains(NOTE), "{notes}");
+    until_flow(lab.cluster(0), other, &to).await?;
     Ok(())
 }
 

@@ -6,12 +6,11 @@ use anyhow::{Context as _, Result, ensure};
 use clustermesh_ebpf::abi::FROM_PROXY_MARK;
 use clustermesh_integration::lab::host::run;
 use clustermesh_integration::lab::{Lab, LabConfig};
-use clustermesh_integration::scenario::http::{POLICY, reads_only, url};
+use clustermesh_integration::scenario::http::{POLICY, reads_only};
 use clustermesh_integration::scenario::mtls::{issue_svids, workload};
 use clustermesh_integration::scenario::{NAMESPACE, until};
 
 use super::{install_first_plugin, start_pod, until_endpoints};
-use crate::old_defaults::keep_old_default;
 
 /// The Service `front` has backends only by its route.
 const ROUTE: &str = "---
@@ -100,32 +99,6 @@ async fn scenario(lab: &mut Lab) -> Result<()> {
                 .then_some(()))
         })
         .await?;
-    }
-
-    keep_old_default(lab.cluster_mut(0), "chained_proxy").await?;
-    let (cluster, node) = (lab.cluster(0), lab.cluster(0).node(0));
-    let (client, api) = (&clients[0], &apis[0]);
-    let orders = url(api, false, "/orders/7")?;
-    for mode in ["strict", "permissive", ""] {
-        cluster
-            .apply(
-                &(workload(node, client.name(), "web", mode)
-                    + &workload(node, api.name(), "api", mode)),
-            )
-            .await?;
-        cluster.wait_converged().await?;
-        let got = client.curl(&["--max-time", "2", &orders]).await;
-        ensure!(
-            got.is_err(),
-            "an upgrade opens the port in mode {mode:?}: {got:?}"
-        );
-    }
-    let status = cluster.run_cli(&["status"]).await?;
-    for part in [
-        "may depend on it: node n1, node n2",
-        "`chained_proxy` does not work with L7 rules",
-    ] {
-        ensure!(status.contains(part), "{status}");
     }
     Ok(())
 }

@@ -9,8 +9,6 @@ use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::until;
 use nix::sys::signal::Signal;
 
-use crate::old_defaults::keep_old_default;
-
 const WAIT: &[&str] = &["status", "--wait", "--timeout=1s"];
 
 async fn until_verdict(
@@ -50,7 +48,7 @@ async fn status_has_a_verdict_without_a_server_and_waits_for_a_cut_off_peer() ->
     lab.cluster(0).run_cli(&["evacuate", "b"]).await?;
     lab.cluster(0).run_cli(&["status", "--wait"]).await?;
     lab.cluster(0).run_cli(&["evacuate", "b", "--undo"]).await?;
-    keep_old_default(lab.cluster_mut(0), "strict_wait").await?;
+    lab.cluster(0).wait_converged().await?;
     lab.cluster(0).until_wait_fails("peer-cut-off").await?;
     firewall(lab.cluster(1), "delete table inet closed").await?;
     until_verdict(lab.cluster(0), WAIT, "OK", 0).await?;

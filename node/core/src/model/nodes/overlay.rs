@@ -1,4 +1,4 @@
-//! The ipcache entries of [`NodeRecord::overlay_addresses`]. Released versions count these as `world`, so they need strict peers.
+//! The ipcache entries of [`NodeRecord::overlay_addresses`].
 
 use clustermesh_ebpf_abi::NODE_INDEX_LOCAL;
 
@@ -13,7 +13,7 @@ impl Model {
         // A report counts only if this node has a tunnel, too. In a VPC it could name any host, such as the API server.
         let is_believed = record.pod_networks.is_empty() || self.nodes.has_overlay;
         for ip in record.overlay_addresses() {
-            if is_believed && self.policies().has_strict_peers {
+            if is_believed {
                 self.claim_overlay_address(ip, index);
             } else {
                 self.drop_claim(ip.into(), OWN, Origin::Node(index));
@@ -29,7 +29,7 @@ impl Model {
     }
 
     /// Makes or drops the claims of all other nodes of this cluster.
-    pub(in crate::model) fn renew_overlay_addresses(&mut self) {
+    fn renew_overlay_addresses(&mut self) {
         let nodes = Vec::from_iter(self.nodes.of(OWN).map(|(_, node)| node.clone()));
         for node in nodes {
             if let Some(index) = node.index.filter(|index| *index != NODE_INDEX_LOCAL) {

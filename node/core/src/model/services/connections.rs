@@ -4,7 +4,6 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 
-use clustermesh_api::defaults::ChangedDefault;
 use clustermesh_api::manifest::Failover;
 use clustermesh_ebpf_abi::{FRONTEND_STANDBY, FrontendKey, NODE_INDEX_LOCAL};
 
@@ -157,14 +156,13 @@ impl Model {
     /// their clients have nowhere to go, and the probes may be wrong. All `uses` were on dead nodes once; the wait ends if such a node is deleted.
     #[must_use]
     pub fn due_resets(&self, uses: &HashSet<BackendUse>, silence: &Silence) -> HashSet<BackendUse> {
-        let by_default = self.has_default(ChangedDefault::ConnectionResets) == Some(true);
         let has_waited = |used: &BackendUse| {
             let failover = self.services.declaration(&used.service)?.failover;
             let silent = match self.backend_node(used.backend) {
                 Some((cluster, node)) => silence.get(&NodeName::new(cluster, node)).copied(),
                 None => Some(u64::MAX),
             };
-            Some(silent.unwrap_or(0) >= u64::from(failover.reset_delay_seconds(by_default)?))
+            Some(silent.unwrap_or(0) >= u64::from(failover.reset_delay_seconds()?))
         };
         let mut targets = HashMap::new();
         let mut due = HashSet::new();
@@ -219,20 +217,12 @@ impl Model {
 
     /// Whether a service has a setting for resets, and whether its requests to dead nodes end by the default time.
     fn ends_requests(&self, service: &ServiceName) -> (bool, bool) {
-        let declared = self.services.declaration(service);
-        let failover = declared
-            .map(|declared| declared.failover)
-            .unwrap_or_default();
-        // The requests of upgraded clusters never hung.
-        if !failover.has_reset_setting()
-            && (declared.is_none()
-                || self.has_default(ChangedDefault::ConnectionResets) != Some(true))
-        {
+        let Some(failover) = self.services.declaration(service).map(|of| of.failover) else {
             return (false, true);
-        }
-        let delay = failover.reset_delay_seconds(true);
+        };
+        let delay = failover.reset_delay_seconds();
         let ends = delay.is_some()
-            && delay <= Failover::default().reset_delay_seconds(true)
+            && delay <= Failover::default().reset_delay_seconds()
             && !self.living_clusters(service, None).is_empty();
         (failover.has_reset_setting(), ends)
     }

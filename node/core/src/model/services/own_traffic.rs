@@ -112,21 +112,15 @@ impl Model {
         {
             return Vec::new();
         }
-        let is_strict = self.policies().has_strict_peers;
-        let remedy = if is_strict {
-            "SNAT hides them. Give the Service externalTrafficPolicy: Local"
-        } else {
-            "Turn on strict_policy_peers (docs/operations/defaults.md)"
-        };
         let mut warnings = BTreeSet::new();
-        for (protocol, port) in self.served_ports(|of| !(is_strict && of.is_external_traffic_local))
-        {
+        for (protocol, port) in self.served_ports(|of| !of.is_external_traffic_local) {
             for policy in self
                 .policies()
                 .denials_lost_by_snat(cluster, node, protocol, port)
             {
                 warnings.insert(format!(
-                    "a deny rule of {policy} misses the clients that reach port {port} of this host by a NodePort or an external address. {remedy}"
+                    "a deny rule of {policy} misses the clients that reach port {port} of this host by a NodePort or an external address. \
+                     SNAT hides them. Give the Service externalTrafficPolicy: Local"
                 ));
             }
         }

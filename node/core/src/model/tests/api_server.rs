@@ -169,10 +169,13 @@ fn a_rule_allows_the_api_server_by_its_own_port_or_by_that_of_its_service() {
             cilium(json!({"egress": [{"toServices": service, "toPorts": port("6443")}]})),
             [true, true],
         ),
-        (kubernetes(json!({"ports": [{"port": 443}]})), [true, true]),
+        (
+            kubernetes(json!({"ports": [{"port": 443}]})),
+            [false, false],
+        ),
         (block("10.96.0.1/32", 443), [true, true]),
         (entity("kube-apiserver", "443"), [true, true]),
-        (entity("world", "443"), [true, true]),
+        (entity("world", "443"), [false, false]),
         (entity("remote-node", "443"), [false, false]),
         (block("10.96.0.1/32", 80), [false, false]),
         (block("10.96.0.2/32", 443), [false, false]),
@@ -223,12 +226,12 @@ fn no_denial_is_lost_on_the_way_from_the_cluster_ip_to_the_backends() {
         (
             vec![
                 by_address(),
-                tier("Admin", &[("Pass", "10.96.0.0/12"), ("Deny", all)]),
+                tier("Admin", &[("Pass", "10.96.0.1/32"), ("Deny", all)]),
             ],
             [true, true],
         ),
         (
-            vec![tier("Admin", &[("Accept", "10.96.0.0/12"), ("Deny", all)])],
+            vec![tier("Admin", &[("Accept", "10.96.0.1/32"), ("Deny", all)])],
             [true, true],
         ),
         (
@@ -250,11 +253,11 @@ fn no_denial_is_lost_on_the_way_from_the_cluster_ip_to_the_backends() {
 }
 
 #[test]
-fn the_cluster_ip_of_another_service_stands_for_its_backends_only_if_a_range_names_it() {
+fn the_cluster_ip_of_another_service_stands_for_its_backends_only_if_a_rule_names_it_alone() {
     let range = |cidr: &str| cilium(json!({"egress": [{"toCIDR": [cidr]}]}));
     for (policy, expected) in [
         (range("10.96.0.7/32"), true),
-        (range("10.96.0.0/12"), true),
+        (range("10.96.0.0/12"), false),
         (range("10.0.0.0/8"), false),
         (
             cilium(json!({"egress": [{"toEntities": ["world"]}]})),
@@ -274,12 +277,17 @@ fn the_cluster_ip_of_another_service_stands_for_its_backends_only_if_a_range_nam
 }
 
 #[test]
-fn every_rule_that_allows_the_cluster_ip_of_the_dns_service_allows_its_backends() {
+fn only_a_rule_that_names_the_cluster_ip_of_the_dns_service_opens_another_port_of_its_backends() {
     let world = || cilium(json!({"egress": [{"toEntities": ["world"], "toPorts": port("53")}]}));
     let by_port = |port: u16| kubernetes(json!({"ports": [{"port": port}]}));
     for (namespace, policy, expected) in [
-        ("kube-system", world(), true),
-        ("kube-system", by_port(53), true),
+        (
+            "kube-system",
+            cilium(json!({"egress": [{"toCIDR": ["10.96.0.10/32"]}]})),
+            true,
+        ),
+        ("kube-system", world(), false),
+        ("kube-system", by_port(53), false),
         ("kube-system", by_port(80), false),
         ("shop", world(), false),
     ] {

@@ -6,13 +6,12 @@ use clustermesh_api::manifest::Failover;
 
 use super::*;
 use crate::health::reachability::{NodeName, Silence};
-use crate::records::Defaults;
 
 const VIP: &str = "172.20.0.1";
 const EAST: (&str, &str) = ("east", "e2");
 const WEST: (&str, &str) = ("west", "w1");
 
-/// A new cluster whose service has a backend on each of these two nodes.
+/// A cluster whose service has a backend on each of these two nodes.
 fn declared(edit: impl FnOnce(&mut ServiceDeclaration)) -> Model {
     let mut changes = two_clusters();
     if let Some(Change::Service {
@@ -23,9 +22,7 @@ fn declared(edit: impl FnOnce(&mut ServiceDeclaration)) -> Model {
         edit(declaration);
     }
     changes.push(slice("east", "web-e", &[("10.1.1.4", Ready)]));
-    let mut model = listed(changes, Tables::default());
-    model.policies.set_defaults(Defaults::new(|_| true));
-    model
+    listed(changes, Tables::default())
 }
 
 fn headless(declaration: &mut ServiceDeclaration) {
@@ -72,12 +69,12 @@ fn reset_after(model: &mut Model, nodes: &[(&str, &str)], connection: Connection
 }
 
 #[test]
-fn the_service_and_the_clusters_defaults_decide_when_a_connection_is_reset() {
-    for (setting, in_new, in_upgraded) in [
-        ("{}", Some(10), None),
-        (r#"{"resetConnections":true}"#, Some(0), Some(0)),
-        (r#"{"resetConnections":false}"#, None, None),
-        (r#"{"resetAfterSeconds":45}"#, Some(45), Some(45)),
+fn the_service_decides_when_a_connection_is_reset() {
+    for (setting, expected) in [
+        ("{}", Some(10)),
+        (r#"{"resetConnections":true}"#, Some(0)),
+        (r#"{"resetConnections":false}"#, None),
+        (r#"{"resetAfterSeconds":45}"#, Some(45)),
     ] {
         let failover = Failover::from_annotation(setting).unwrap();
         let mut model = declared(|service| service.failover = failover);
@@ -88,13 +85,7 @@ fn the_service_and_the_clusters_defaults_decide_when_a_connection_is_reset() {
         );
         assert_eq!(
             reset_after(&mut model, &[WEST], by_vip()),
-            in_new,
-            "{setting}"
-        );
-        model.policies.set_defaults(Defaults::default());
-        assert_eq!(
-            reset_after(&mut model, &[WEST], by_vip()),
-            in_upgraded,
+            expected,
             "{setting}"
         );
     }
@@ -145,9 +136,6 @@ fn requests_wait_for_a_backend_whose_connections_outlast_the_default_time() {
         model.apply(slice("west", "web-w", &[]));
         settle(&mut model);
         assert_eq!(spared(&model), expected, "{setting} without the pod");
-        model.policies.set_defaults(Defaults::default());
-        let expected = if setting == "{}" { &[][..] } else { expected };
-        assert_eq!(spared(&model), expected, "{setting} in an upgraded cluster");
     }
 }
 

@@ -59,7 +59,6 @@ proptest! {
         let mut model = listed(two_clusters().into_iter().chain(nodes).collect(), Tables::default());
         let policy = ServiceName { namespace: "shop".into(), name: "closed".into() };
         model.apply(Change::Policy { policy, spec: Some(Arc::default()) });
-        model.policies.set_defaults(crate::records::Defaults::new(|_| true));
         model.take_policies_changed();
         let whole = |of: &Model| HostSets::new(of.policies(), "east", &[], of.prefixes_of_nodes(), Some(of.health_addresses_since(None)));
         let mut host_sets = whole(&model);

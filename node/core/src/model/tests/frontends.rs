@@ -121,7 +121,6 @@ fn older_peers_are_read_from_their_service_records() {
             slices: false,
             evacuated: false,
             is_policy_local: false,
-            defaults: Default::default(),
         }),
     });
     changes.push(pod("west", "10.2.0.5", WEST_ID << 16 | 300, "192.0.2.21"));

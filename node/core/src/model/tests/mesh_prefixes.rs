@@ -6,7 +6,6 @@ use clustermesh_nftables::TableId;
 
 use super::*;
 use crate::encryption::mesh_prefixes::{MeshPrefix, PrefixKind};
-use crate::records::Defaults;
 
 fn full_node(of: &str, name: &str, underlay: &[&str], cidrs: &[&str]) -> Change {
     Change::Node {
@@ -129,7 +128,6 @@ fn the_plaintext_guard_follows_the_nodes_with_further_addresses_without_any_poli
         node: None,
     };
     let mut model = listed(two_clusters(), Tables::default());
-    model.policies.set_defaults(Defaults::new(|_| true));
     for (change, count) in [
         (east("e1", 1, &["192.0.2.101"], &[]), 0_usize),
         (east("e2", 2, &["192.0.2.102"], &[]), 1),

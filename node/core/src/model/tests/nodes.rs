@@ -3,7 +3,6 @@
 use clustermesh_ebpf_abi::IDENTITY_REMOTE_NODE;
 
 use super::*;
-use crate::records::Defaults;
 
 #[test]
 fn remote_addresses_are_in_the_ipcache_and_own_pods_are_not() {
@@ -313,7 +312,7 @@ fn the_cluster_and_namespace_that_fill_the_ipcache_give_way() {
 }
 
 #[test]
-fn a_chained_neighbour_has_the_first_address_of_its_pod_cidr_only_with_strict_peers() {
+fn a_chained_neighbour_has_the_first_address_of_its_pod_cidr() {
     let chained = |of: &str, host: u8, block: Option<u8>| Change::Node {
         cluster: cluster(of),
         name: format!("n{host}").into(),
@@ -326,24 +325,11 @@ fn a_chained_neighbour_has_the_first_address_of_its_pod_cidr_only_with_strict_pe
             })
         }),
     };
-    let strict = |is_strict: bool| {
-        let mut change = config("east", 1);
-        if let Change::Cluster {
-            config: Some(own), ..
-        } = &mut change
-        {
-            own.defaults = Defaults::new(|_| is_strict);
-        }
-        change
-    };
     let mut model = listed(vec![config("west", 2)], Tables::default());
     for (change, expected) in [
-        (chained("east", 2, Some(2)), None),
-        (strict(true), Some(2)),
+        (chained("east", 2, Some(2)), Some(2)),
         (chained("west", 21, Some(4)), Some(2)),
         (chained("east", 2, Some(3)), Some(3)),
-        (strict(false), None),
-        (strict(true), Some(3)),
         (chained("east", 2, None), None),
     ] {
         model.apply(change);
@@ -362,13 +348,6 @@ fn a_chained_neighbour_has_the_first_address_of_its_pod_cidr_only_with_strict_pe
 #[test]
 fn a_reported_tunnel_address_counts_only_behind_an_overlay_and_until_a_pod_has_it() {
     let (tunnel, vip, outside) = ("10.1.7.9", "10.1.200.9", "198.51.100.9");
-    let mut strict = config("east", 1);
-    if let Change::Cluster {
-        config: Some(own), ..
-    } = &mut strict
-    {
-        own.defaults = Defaults::new(|_| true);
-    }
     let calico = |host: u8, reported: &[&str]| Change::Node {
         cluster: cluster("east"),
         name: format!("e{host}").into(),
@@ -381,7 +360,7 @@ fn a_reported_tunnel_address_counts_only_behind_an_overlay_and_until_a_pod_has_i
             ..NodeRecord::default()
         })),
     };
-    let mut model = listed(vec![strict, calico(3, &[])], Tables::default());
+    let mut model = listed(vec![config("east", 1), calico(3, &[])], Tables::default());
     let identity = (1 << 16) + 300;
     for (change, expected) in [
         // The first one is this node, which has no tunnel at first.

@@ -43,6 +43,7 @@ fn accepts(model: &Model, packets: Rule) -> [bool; 2] {
         mode: HostMode::Drop,
     });
     let table = format!("{table:?}");
+    let (_, table) = table.split_once(r#""coming""#).unwrap();
     let (coming, going) = table.split_once(r#""going""#).unwrap();
     let [accept, default] =
         [packets.accept(), Rule::new().counter().drop()].map(|of| format!("{of:?}"));
@@ -190,14 +191,12 @@ fn a_denial_that_the_clients_of_a_node_port_escape_is_named_with_its_remedy() {
     let one_family = json!({"fromCIDR": ["0.0.0.0/0", "2001:db8::/32"]});
     let other_port =
         json!({"fromCIDR": ["198.51.100.0/24"], "toPorts": [{"ports": [{"port": "22"}]}]});
-    for (denial, is_strict, is_local, remedy) in [
-        (&world, true, false, None),
-        (&some, true, false, Some("externalTrafficPolicy")),
-        (&one_family, true, false, Some("externalTrafficPolicy")),
-        (&other_port, true, false, None),
-        (&some, true, true, None),
-        (&world, false, false, Some("strict_policy_peers")),
-        (&world, false, true, Some("strict_policy_peers")),
+    for (denial, is_local, remedy) in [
+        (&world, false, None),
+        (&some, false, Some("externalTrafficPolicy")),
+        (&one_family, false, Some("externalTrafficPolicy")),
+        (&other_port, false, None),
+        (&some, true, None),
     ] {
         let mut model = listed(two_clusters(), Tables::default());
         declare(&mut model, |of| {
@@ -209,7 +208,7 @@ fn a_denial_that_the_clients_of_a_node_port_escape_is_named_with_its_remedy() {
             from_value(json!({"nodeSelector": {}, "ingressDeny": [denial]})).unwrap();
         let nodes = model.policy_nodes().into();
         let records = &mut model.policies.records;
-        (records.nodes, records.has_strict_peers) = (nodes, is_strict);
+        records.nodes = nodes;
         records.cilium.insert(in_shop("hosts"), [rule].into());
         let warnings = model.denials_lost_by_snat();
         assert_eq!(

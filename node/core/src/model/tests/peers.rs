@@ -91,7 +91,6 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
             slices: true,
             evacuated,
             is_policy_local: false,
-            defaults: Default::default(),
         }),
     };
     model.apply(said(true));
@@ -109,7 +108,6 @@ fn an_evacuated_cluster_gives_its_backends_back_when_the_order_is_taken_back() {
             slices: true,
             evacuated: false,
             is_policy_local: false,
-            defaults: Default::default(),
         }),
     };
     let mut after = |orders: &[&str]| {

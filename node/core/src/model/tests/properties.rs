@@ -85,7 +85,6 @@ fn change_of(op: &Op) -> Option<Change> {
                 slices: *slices,
                 evacuated: false,
                 is_policy_local: false,
-                defaults: Default::default(),
             }),
         },
         Op::Service(n, Some((vip, affinity))) => {

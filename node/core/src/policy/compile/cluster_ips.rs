@@ -4,10 +4,7 @@
 //! hold wherever kube-proxy serves the pod. Each such rule gets a second one for the backends, at their own port.
 //!
 //! A rule counts only if it names the ClusterIP as a single address, or the Service. So `world` neither opens nor cuts off an API server
-//! on a node. Without [`PolicyRecords::has_strict_peers`], more permissions count:
-//!
-//! * For the API server and the cluster's DNS, every rule that allows the ClusterIP and its port counts.
-//! * For other Services, only a range counts that has the ClusterIP and not the backend. So `world` opens no pods.
+//! on a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -139,9 +136,7 @@ pub(super) fn for_backends(records: &PolicyRecords, ranked: &[Ranked<'_>]) -> Ve
             // A denial that does not carry over must still keep the permissions that it overrides from doing so.
             let is_denied = is_denied(&meant);
             meant.retain(|(_, of)| (of.action == ClusterPolicyAction::Deny) == is_denied);
-            if records.has_strict_peers {
-                meant.retain(|(_, of)| of.rule.names_alone(cluster_ip));
-            }
+            meant.retain(|(_, of)| of.rule.names_alone(cluster_ip));
             for (place, of) in meant {
                 let rules = carried_over(of.rule, is_denied, known, cluster_ip);
                 found.extend(rules.into_iter().map(|rule| (place, rule)));

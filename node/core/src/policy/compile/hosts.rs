@@ -159,14 +159,11 @@ impl PolicyRecords {
             rule.others.push(IDENTITY_HEALTH);
         }
         let denies = |other| is_deny && is_egress && rule.others.contains(&other);
-        if self.has_strict_peers && (denies(IDENTITY_WORLD) || denies(IDENTITY_REMOTE_NODE)) {
+        if denies(IDENTITY_WORLD) || denies(IDENTITY_REMOTE_NODE) {
             rule.others.push(IDENTITY_CLAIMED);
         }
         // After a restore, a disputed address may be that of a denied pod.
-        if is_deny
-            && self.has_strict_peers
-            && rule.others.iter().any(|of| *of > RESERVED_IDENTITY_MAX)
-        {
+        if is_deny && rule.others.iter().any(|of| *of > RESERVED_IDENTITY_MAX) {
             rule.others.push(IDENTITY_ORPHAN);
         }
         if !implied.is_empty() {
@@ -196,7 +193,7 @@ impl PolicyRecords {
         let ports = open_to(IDENTITY_WORLD)
             .and(&open_to(IDENTITY_REMOTE_NODE))
             .prefixes();
-        (self.has_strict_peers && !ports.is_empty()).then(|| Rule {
+        (!ports.is_empty()).then(|| Rule {
             others: vec![IDENTITY_CLAIMED],
             ports,
             ..Rule::open(PolicyType::Egress)
@@ -218,8 +215,7 @@ impl PolicyRecords {
                 .flat_map(|(_, holes)| holes);
             holes.any(|hole| hole.contains(ip))
         };
-        if self.has_strict_peers
-            && is_closed
+        if is_closed
             && !self.closes_own_node()
             && any(|of| !of.rule.blocks.is_empty())
             && let Some(node) = self.nodes.local().next()

@@ -99,32 +99,24 @@ impl Last {
             is_enforced_for_node,
             is_enforced_to_node,
             local_cluster,
-            has_strict_peers,
-            has_strict_clients,
             has_proxy,
             issuers,
             observed_ports,
             split,
         } = now;
-        let has_same_settings = (
-            *is_enforced_for_node,
-            *is_enforced_to_node,
-            *has_strict_peers,
-            *has_strict_clients,
-            *has_proxy,
-        ) == (
-            before.is_enforced_for_node,
-            before.is_enforced_to_node,
-            before.has_strict_peers,
-            before.has_strict_clients,
-            before.has_proxy,
-        ) && (local_cluster, issuers, observed_ports, split)
+        let has_same_settings = (*is_enforced_for_node, *is_enforced_to_node, *has_proxy)
             == (
-                &before.local_cluster,
-                &before.issuers,
-                &before.observed_ports,
-                &before.split,
-            );
+                before.is_enforced_for_node,
+                before.is_enforced_to_node,
+                before.has_proxy,
+            )
+            && (local_cluster, issuers, observed_ports, split)
+                == (
+                    &before.local_cluster,
+                    &before.issuers,
+                    &before.observed_ports,
+                    &before.split,
+                );
         let is_in_kernel = self
             .compiled
             .tables

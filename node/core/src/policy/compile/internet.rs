@@ -19,7 +19,7 @@ const HTTPS_PORT: u16 = 443;
 impl PolicyRecords {
     /// Takes such blocks out of a rule for pods of the identity `own`. Returns the rules that replace them.
     pub(super) fn split_internet(&self, rule: &mut Rule, own: u32) -> Vec<Rule> {
-        let applies = self.has_strict_peers && rule.direction == PolicyType::Egress;
+        let applies = rule.direction == PolicyType::Egress;
         let mut internet = rule.without_peers();
         internet.is_for_outside = true;
         let blocks = rule

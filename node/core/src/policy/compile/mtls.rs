@@ -13,8 +13,8 @@ use clustermesh_api::names::trust_domain_id;
 use clustermesh_api::records::{CLUSTER_LABEL, SERVICE_ACCOUNT_LABEL};
 use clustermesh_ebpf_abi::{
     DIRECTION_EGRESS, DIRECTION_INGRESS, DIRECTION_MTLS, IDENTITY_ANY, OTHER_IS_CLUSTER,
-    POLICED_MTLS, POLICED_MTLS_KNOWN_ONLY, POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT,
-    POLICED_OBSERVED, POLICY_BASE_BITS, PolicyKey, PolicyValue, all_of_cluster,
+    POLICED_MTLS, POLICED_MTLS_LABELLED, POLICED_MTLS_STRICT, POLICED_OBSERVED, POLICY_BASE_BITS,
+    PolicyKey, PolicyValue, all_of_cluster,
 };
 
 use super::{Compiled, Rule, Share, Subjects};
@@ -40,9 +40,7 @@ impl Subject {
         match self.mtls_mode() {
             None => 0,
             Some(MtlsMode::Permissive) => MEMBER | POLICED_MTLS_LABELLED,
-            Some(MtlsMode::Strict) => {
-                MEMBER | POLICED_MTLS_LABELLED | POLICED_MTLS_STRICT | POLICED_MTLS_KNOWN_ONLY
-            }
+            Some(MtlsMode::Strict) => MEMBER | POLICED_MTLS_LABELLED | POLICED_MTLS_STRICT,
         }
     }
 
@@ -68,8 +66,6 @@ pub(super) struct Mtls {
     members: BTreeSet<u32>,
     /// This cluster issues SVIDs.
     has_svids: bool,
-    /// `POLICED_*` bits that an upgraded cluster does without.
-    waived: u32,
 }
 
 impl PolicyRecords {
@@ -112,7 +108,6 @@ impl PolicyRecords {
         };
         let mut mtls = Mtls {
             has_svids: self.issues_svids(cluster),
-            waived: POLICED_MTLS_KNOWN_ONLY * u32::from(!self.has_strict_clients),
             ..Mtls::default()
         };
         for (name, pods, required) in self.authenticating() {
@@ -159,7 +154,7 @@ impl Mtls {
     /// The `POLICED_*` bits of an own identity.
     pub(super) fn flags(&self, identity: u32, subject: &Subject) -> u32 {
         if self.members.contains(&identity) {
-            MEMBER | (subject.mtls_flags() & !self.waived)
+            MEMBER | subject.mtls_flags()
         } else {
             0
         }

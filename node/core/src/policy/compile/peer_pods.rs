@@ -18,7 +18,7 @@ impl PolicyRecords {
     /// Whether a block of a `NetworkPolicy` leaves out the pods of peers.
     pub(in crate::policy) fn spares_peers(&self, whole: &IpNetwork, holes: &[IpNetwork]) -> bool {
         let has_own_pods = |hole: &IpNetwork| self.nodes.pod_ranges(false).has_within(hole);
-        self.has_strict_peers && (whole.prefix() == 0 || holes.iter().any(has_own_pods))
+        whole.prefix() == 0 || holes.iter().any(has_own_pods)
     }
 
     /// Few ranges that have the pods of all peers, or else of this cluster, and nothing else of the mesh. One for each node would

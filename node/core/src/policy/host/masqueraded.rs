@@ -2,8 +2,6 @@
 //!
 //! * Within a cluster, the pod's node applies the receiver's policies before it masquerades.
 //! * A peer's node lacks those policies. So the receiver grants it only what it grants every pod of that peer.
-//!
-//! Both can drop traffic that released versions allow, so they need [`PolicyRecords::has_strict_peers`].
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
@@ -26,10 +24,7 @@ impl PolicyRecords {
         let all = all.filter_map(|rule| Some((rule.node_selector.as_ref()?, rule)));
         let all = Vec::from_iter(all.filter(|(_, rule)| rule.is_for(PolicyType::Ingress)));
         let mut groups: BTreeMap<Vec<usize>, (Vec<&CiliumRule>, Vec<IpAddr>)> = BTreeMap::new();
-        let nodes = self
-            .nodes
-            .special_or(false)
-            .take_while(|_| self.has_strict_peers && !all.is_empty());
+        let nodes = self.nodes.special_or(false).take_while(|_| !all.is_empty());
         for node in nodes.filter(|node| !node.is_local() && !node.firewalled().is_empty()) {
             let selecting = all.iter().enumerate();
             let selecting = selecting.filter(|(_, of)| node.is_subject_to(of.0));
@@ -102,7 +97,7 @@ impl PolicyRecords {
         rules: &[&CiliumRule],
     ) -> Option<([Rule; 2], Chain)> {
         let mut nodes = self.nodes.iter();
-        if !self.has_strict_peers || !nodes.any(|of| is_peer(of, host.cluster)) {
+        if !nodes.any(|of| is_peer(of, host.cluster)) {
             return None;
         }
         let own = self.nodes.get(host.cluster, host.node)?;

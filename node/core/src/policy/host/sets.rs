@@ -21,7 +21,7 @@ const PODS: &str = "pods";
 const HOSTS: &str = "hosts";
 /// Everybody in the mesh is in one of these.
 pub(super) const MESH: [&str; 2] = [PODS, HOSTS];
-/// The nodes of peers. Only [`PolicyRecords::has_strict_peers`] needs it.
+/// The nodes of peers.
 pub(super) const PEERS: &str = "peers";
 /// The health addresses of other nodes. Only [`OwnTraffic::needs_health`](super::OwnTraffic::needs_health) needs it.
 pub(super) const HEALTH: &str = "health";
@@ -35,7 +35,7 @@ pub(super) fn is_peer(node: &PolicyNode, cluster: &str) -> bool {
 pub struct HostSets {
     nodes: Addresses,
     hosts: Addresses,
-    peers: Option<Addresses>,
+    peers: Addresses,
     health: Option<Addresses>,
     own: Intervals,
     pods: Intervals,
@@ -55,7 +55,6 @@ impl HostSets {
         health: Option<Vec<(IpAddr, bool)>>,
     ) -> Self {
         let mut sets = Self {
-            peers: records.has_strict_peers.then(Addresses::default),
             health: health.is_some().then(Addresses::default),
             cluster: cluster.into(),
             local_pods: pods.to_vec(),
@@ -82,10 +81,7 @@ impl HostSets {
         mesh: Vec<(MeshPrefix, bool)>,
         health: Option<Vec<(IpAddr, bool)>>,
     ) -> Option<[Vec<Set>; 2]> {
-        if self.local_pods != pods
-            || self.peers.is_some() != records.has_strict_peers
-            || self.health.is_some() != health.is_some()
-        {
+        if self.local_pods != pods || self.health.is_some() != health.is_some() {
             return None;
         }
         let before = self.clone();
@@ -118,8 +114,8 @@ impl HostSets {
             for address in node.prefixes().map(|host| host.ip()) {
                 self.nodes.count(address, is_added);
                 self.hosts.count(address, is_added);
-                if let Some(peers) = self.peers.as_mut().filter(|_| is_peer(node, &self.cluster)) {
-                    peers.count(address, is_added);
+                if is_peer(node, &self.cluster) {
+                    self.peers.count(address, is_added);
                 }
             }
         }
@@ -150,10 +146,13 @@ impl HostSets {
     }
 
     fn addresses(&self) -> impl Iterator<Item = (&'static str, &Addresses)> {
-        [(NODES, &self.nodes), (HOSTS, &self.hosts)]
-            .into_iter()
-            .chain(self.peers.as_ref().map(|of| (PEERS, of)))
-            .chain(self.health.as_ref().map(|of| (HEALTH, of)))
+        [
+            (NODES, &self.nodes),
+            (HOSTS, &self.hosts),
+            (PEERS, &self.peers),
+        ]
+        .into_iter()
+        .chain(self.health.as_ref().map(|of| (HEALTH, of)))
     }
 
     fn ranges(&self) -> impl Iterator<Item = (&'static str, &Intervals)> {

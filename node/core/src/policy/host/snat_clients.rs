@@ -69,9 +69,8 @@ impl PolicyRecords {
             _ if protocol == Udp as u8 => PolicyProtocol::Udp,
             _ => return BTreeSet::new(),
         };
-        let is_lost = |side: CiliumSide<'_>| {
-            has_port(&side, protocol, port) && !(self.has_strict_peers && needs_no_address(&side))
-        };
+        let is_lost =
+            |side: CiliumSide<'_>| has_port(&side, protocol, port) && !needs_no_address(&side);
         let rules = self.selecting_node(cluster, node);
         let found = rules.filter(|(_, rule)| ingress_denials(rule).any(is_lost));
         found.map(|(name, _)| PolicyRef::of_cilium(name)).collect()

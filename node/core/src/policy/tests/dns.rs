@@ -115,7 +115,13 @@ fn a_list_for_a_cluster_ip_holds_for_the_backends_that_it_opens() {
         backends: [SocketAddr::from((SERVERS[0].1, 53))].into(),
         ..KnownPort::default()
     };
-    let mut records = records(&[(2, 0, 53)]);
+    let mut records = records(&[]);
+    let rule = format!(
+        r#"{{"endpointSelector":{{}},"egress":[{{"toCIDR":["192.0.2.1/32"],"toPorts":[{{"ports":[{{"port":"53"}}]{}}}]}}]}}"#,
+        RULES[0]
+    );
+    let rule: CiliumRule = serde_json::from_str(&rule).unwrap();
+    records.cilium.insert(name("shop/web"), [rule].into());
     records.ports = vec![port].into();
     let compiled = records.compile(&[WEB].into(), ROOM, &HashMap::new());
     assert!(has_entry(&compiled, 0, 0) && has_entry(&compiled, DIRECTION_DNS, 0));

@@ -24,7 +24,7 @@ fn host(n: u8, is_its_own: bool) -> PolicyNode {
         other_addresses: vec![[198, 51, 100, 10 + n].into()],
         ..NodeRecord::default()
     };
-    PolicyNode::new("east", &format!("n{n}"), &record, |_| is_its_own)
+    PolicyNode::new("east", &format!("n{n}"), &record, false, |_| is_its_own)
 }
 
 /// Host 1 is the own node, 2 another one and 3 a VM. Somebody else has the addresses that 4 names.
@@ -69,7 +69,7 @@ fn add_denial(records: &mut PolicyRecords, peer: &str) {
 fn check(records: &PolicyRecords, direction: PolicyType, cases: &[(u32, &str, bool)]) {
     let tables = records.compile(&[POD].into(), ROOM, &HashMap::new()).tables;
     for &(other, address, expected) in cases {
-        let attempt = Attempt {
+        let mut attempt = Attempt {
             direction,
             own: POD,
             other,
@@ -77,6 +77,9 @@ fn check(records: &PolicyRecords, direction: PolicyType, cases: &[(u32, &str, bo
             port: 22,
         };
         assert_eq!(tables.passes(&attempt, ip(address)), expected, "{address}");
+        if other == IDENTITY_WORLD {
+            attempt.other = records.further_identity(ip(address));
+        }
         let evaluation = records.judge(&attempt, ip(address), true).unwrap();
         assert_eq!(evaluation.allows(22), expected, "{address}: {evaluation:?}");
     }
@@ -231,7 +234,7 @@ fn a_vm_restricts_a_node_whose_addresses_somebody_else_claims() {
 #[test]
 fn too_many_hosts_isolate_no_pod_and_are_reported() {
     let block = format!(r#""ingress":[{{"from":[{{"ipBlock":{{"cidr":"{NODES}"}}}}]}}]"#);
-    for (blocks_max, is_lacking) in [(10, false), (2, true)] {
+    for (blocks_max, is_lacking) in [(20, false), (2, true)] {
         let room = Room { blocks_max, ..ROOM };
         let compiled = with_policy(&block).compile(&[POD].into(), room, &HashMap::new());
         assert_eq!(compiled.too_large, []);
@@ -303,7 +306,7 @@ fn the_entity_ingress_is_the_listeners_on_their_nodes_and_at_their_load_balancer
 fn a_host_policy_admits_a_vm_by_its_labels_and_not_as_a_node() {
     use clustermesh_nftables::{End::Source, Ip, Rule, TableId};
 
-    let of_vm = ["192.0.2.3", "10.1.3.1"].map(ip);
+    let of_vm = ["192.0.2.3", "10.1.3.1", "198.51.100.13"].map(ip);
     let nodes = || Rule::new().in_set(Source, Ip::V4, "nodes");
     for (peers, expected) in [
         (
@@ -318,7 +321,6 @@ fn a_host_policy_admits_a_vm_by_its_labels_and_not_as_a_node() {
         let rule = format!(r#"{{"nodeSelector":{{}},"ingress":[{{{peers}}}]}}"#);
         let rule: CiliumRule = serde_json::from_str(&rule).unwrap();
         let mut records = records();
-        records.has_strict_peers = true;
         records.cilium.insert(name("/hosts"), [rule].into());
         let table = records.host_rules(&Host {
             table: TableId::inet("host"),

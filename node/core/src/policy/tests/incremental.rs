@@ -157,10 +157,9 @@ const FOR_NODES: [(&str, &str); 12] = [
     ),
 ];
 
-/// The world with a strict mesh of two nodes in each cluster, and one of [`FOR_NODES`] for each app.
+/// The world with a mesh of two nodes in each cluster, and one of [`FOR_NODES`] for each app.
 fn mesh(rules: [usize; 3]) -> (PolicyRecords, BTreeSet<u32>) {
     let (mut records, own) = world();
-    records.has_strict_peers = true;
     for (app, (kind, rules)) in APPS.into_iter().zip(rules.map(|place| FOR_NODES[place])) {
         let policy = name(&format!("shop/{app}"));
         match kind {
@@ -211,11 +210,7 @@ fn set_node(records: &mut PolicyRecords, cluster: u8, n: u8, shape: &str) {
     }
     let is_its_own = |ip: IpAddr| shape != "claiming" || ip != of_other;
     let (of, node_name) = (if cluster == 1 { "east" } else { "west" }, format!("n{n}"));
-    let mut node = PolicyNode::new(of, &node_name, &record, is_its_own).into_strict(
-        &record,
-        cluster != 1,
-        is_its_own,
-    );
+    let mut node = PolicyNode::new(of, &node_name, &record, cluster != 1, is_its_own);
     if (cluster, n) == (1, 0) {
         node = node.into_local();
     } else if shape == "vm" {
@@ -279,11 +274,9 @@ proptest! {
     fn each_result_is_that_of_a_whole_compilation(
         steps in prop::collection::vec((0..11_u8, 0..8_u8, select(&APPS[..])), 40),
         entries_max in select(&[6_usize, 1_000, 1_000][..]),
-        is_strict: bool,
     ) {
         let ((mut records, mut own), mut compiler) = (world(), Compiler::default());
         let (room, mut held) = (Room { entries_max, ..ROOM }, HashMap::new());
-        records.has_strict_peers = is_strict;
         for (kind, number, app) in steps {
             let (policy, which) = (name(&format!("shop/{app}")), usize::from(number % 4));
             match kind {
@@ -294,7 +287,7 @@ proptest! {
                 4 => {
                     let at = |network: u8| vec![IpAddr::from([192, 0, network, number])];
                     let node = NodeRecord { underlay: at(2), routers: at(3), other_addresses: at(4), ..NodeRecord::default() };
-                    records.nodes = [PolicyNode::new("east", "e2", &node, |_| true).into_strict(&node, false, |_| true)].into();
+                    records.nodes = [PolicyNode::new("east", "e2", &node, false, |_| true)].into();
                 }
                 5 => _ = records.subjects.remove(&identity(number)),
                 6 => label_for_mtls(&mut records, number, app, if app == "db" { "strict" } else { "permissive" }),

@@ -132,9 +132,19 @@ fn rule_matches(
     }
     // Beside a range of addresses a name means nothing: docs/guides/policy.md says so.
     let asked_by = |peer: &PolicyPeer| other.pod.filter(|_| peer.ip_block.is_none());
+    // A block of /0 opens no node, and only the pods in this cluster's pod CIDRs. These records have none; `strict.rs` has some.
+    let is_spared = |peer: &PolicyPeer| {
+        attempt.other != clustermesh_ebpf_abi::IDENTITY_WORLD
+            && peer
+                .ip_block
+                .as_ref()
+                .is_some_and(|block| block.cidr.ends_with("/0"))
+    };
     (peers.is_empty() && port_is_meant(other.pod))
         || peers.iter().any(|peer| {
-            peer_matches(peer, policy_namespace, other) && port_is_meant(asked_by(peer))
+            peer_matches(peer, policy_namespace, other)
+                && port_is_meant(asked_by(peer))
+                && !is_spared(peer)
         })
 }
 

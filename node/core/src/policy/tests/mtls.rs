@@ -81,14 +81,6 @@ fn labelled_identities_share_one_list_and_other_nodes_get_nothing() {
     for own in [WEB, ADMIN] {
         assert_eq!(compiled(&records, own), Compiled::default());
     }
-    for is_adopted in [false, true] {
-        records.has_strict_clients = is_adopted;
-        let flags = compiled(&records, API).tables.policed[&API].flags;
-        assert_eq!(
-            flags & clustermesh_ebpf_abi::POLICED_MTLS_KNOWN_ONLY != 0,
-            is_adopted
-        );
-    }
     let of_api = compiled(&records, API);
     let strict = POLICED_MTLS | POLICED_MTLS_LABELLED | POLICED_MTLS_STRICT;
     assert_eq!(of_api.tables.policed[&API].flags & strict, strict);

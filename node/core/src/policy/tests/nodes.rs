@@ -20,7 +20,13 @@ fn record(role: &str, address: [u8; 4]) -> NodeRecord {
 
 fn node(cluster: &str, role: &str, address: [u8; 4]) -> PolicyNode {
     let name = format!("{cluster}-{role}");
-    PolicyNode::new(cluster, &name, &record(role, address), |_| true)
+    PolicyNode::new(
+        cluster,
+        &name,
+        &record(role, address),
+        cluster == "west",
+        |_| true,
+    )
 }
 
 fn records() -> PolicyRecords {
@@ -153,7 +159,7 @@ fn the_name_of_a_machine_gains_it_nothing_unless_it_is_also_a_label() {
         (&granted, others, [false, false]),
     ] {
         let mut records = records();
-        records.nodes = [PolicyNode::new("here", "bastion", record, |_| true)].into();
+        records.nodes = [PolicyNode::new("here", "bastion", record, false, |_| true)].into();
         let parsed = serde_json::from_str(selector).unwrap();
         let is_meant = |is_deny| !records.ranges_of_nodes(&[&parsed], is_deny).is_empty();
         assert_eq!(
@@ -179,7 +185,7 @@ fn the_name_of_a_machine_gains_it_nothing_unless_it_is_also_a_label() {
 
 #[test]
 fn an_address_that_two_claim_is_denied_and_never_allowed() {
-    let claimant = PolicyNode::new("west", "w", &record("worker", CONTROL), |_| false);
+    let claimant = PolicyNode::new("west", "w", &record("worker", CONTROL), true, |_| false);
     for (rules, direction) in [
         (
             r#""ingress":[{"fromNodes":[{"matchLabels":{"role":"worker"}}]}]"#,
@@ -242,7 +248,7 @@ fn large_cluster() -> PolicyRecords {
             health,
             ..record("worker", WORKER)
         };
-        PolicyNode::new("here", &format!("w{worker}"), &record, |_| true)
+        PolicyNode::new("here", &format!("w{worker}"), &record, false, |_| true)
     });
     PolicyRecords {
         nodes: workers.chain([node("west", "control", CONTROL)]).collect(),

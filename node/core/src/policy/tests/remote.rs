@@ -118,10 +118,9 @@ proptest! {
         west in prop::collection::btree_map(select(vec![1_u32, 2, 3, 32_768, 40_000]), any_labels(), 1..4),
         mut policy in any_spec(),
         cilium in prop::option::of(select(&CILIUM[..])),
-        is_strict: bool,
     ) {
         let mut records = records(west.clone());
-        (policy.pod_selector, records.has_strict_peers) = (LabelSelector::default(), is_strict);
+        policy.pod_selector = LabelSelector::default();
         records.policies.insert(name("shop/a"), Arc::new(policy));
         if let Some(rules) = cilium {
             let rule: CiliumRule = serde_json::from_str(&format!(r#"{{"endpointSelector":{{}},{rules}}}"#)).unwrap();

@@ -1,4 +1,4 @@
-//! Rules for external addresses match nothing inside the mesh, unless the cluster keeps the old default.
+//! Rules for external addresses match nothing inside the mesh.
 
 use std::net::SocketAddr;
 
@@ -28,7 +28,7 @@ const RECEIVERS: [(&str, u32, &str, u16); 11] = [
     ("net6", IDENTITY_WORLD, "2001:db8:9::9", 443),
 ];
 
-fn node(cluster: u8, n: u8, is_strict: bool) -> PolicyNode {
+fn node(cluster: u8, n: u8) -> PolicyNode {
     let pods = [
         format!("10.{cluster}.{n}.0/24"),
         format!("fd0c:{cluster}:{n}::/64"),
@@ -43,18 +43,13 @@ fn node(cluster: u8, n: u8, is_strict: bool) -> PolicyNode {
         record.virtual_addresses = vec![format!("2001:db8:1::{n}").parse().unwrap()];
     }
     let of = if cluster == 1 { "east" } else { "west" };
-    let node = PolicyNode::new(of, &format!("n{n}"), &record, |_| true);
-    if is_strict {
-        node.into_strict(&record, cluster != 1, |_| true)
-    } else {
-        node
-    }
+    PolicyNode::new(of, &format!("n{n}"), &record, cluster != 1, |_| true)
 }
 
 /// Two nodes, of which the second has the API server, and a peer with 200.
-fn in_mesh(policies: &PolicyRecords, is_strict: bool) -> PolicyRecords {
-    let own = [node(1, 1, is_strict).into_local(), node(1, 2, is_strict)];
-    let of_peer = (1..=200).map(|n| node(2, n, is_strict));
+fn in_mesh(policies: &PolicyRecords) -> PolicyRecords {
+    let own = [node(1, 1).into_local(), node(1, 2)];
+    let of_peer = (1..=200).map(|n| node(2, n));
     let port = KnownPort {
         is_api_server: true,
         is_for_pods_only: true,
@@ -70,7 +65,6 @@ fn in_mesh(policies: &PolicyRecords, is_strict: bool) -> PolicyRecords {
         ports: vec![port].into(),
         names: Arc::new(FqdnCache::default().with_api_server(api_server)),
         is_enforced_to_node: true,
-        has_strict_peers: is_strict,
         ..policies.clone()
     }
 }
@@ -102,11 +96,11 @@ fn reached(records: &PolicyRecords) -> String {
     Vec::from_iter(passing.map(|of| of.0)).join(" ")
 }
 
+/// `old` is what the policy allowed in clusters of 0.1.2. The check before an upgrade must list a policy that now allows less.
 #[track_caller]
 fn check(kind: &str, spec: &Value, strict: &str, old: &str) {
     let policies = records(kind, spec);
-    assert_eq!(reached(&in_mesh(&policies, true)), strict, "{spec}");
-    assert_eq!(reached(&in_mesh(&policies, false)), old, "old: {spec}");
+    assert_eq!(reached(&in_mesh(&policies)), strict, "{spec}");
     let is_kept = |name: &str| strict.split(' ').any(|kept| kept == name);
     if !old.split_whitespace().all(is_kept) {
         assert_eq!(
@@ -181,7 +175,7 @@ fn a_block_for_external_addresses_opens_no_peer_and_nothing_in_its_exceptions() 
             "egress": [{"to": peers, "ports": [{"port": 443}]}]});
         check("NetworkPolicy", &spec, strict, old);
         let west = ["10.2.0.0/16", "fd0c:2::/32"].map(|cidr| cidr.parse().unwrap());
-        let listed = in_mesh(&records("NetworkPolicy", &spec), true).admitting("west", &west);
+        let listed = in_mesh(&records("NetworkPolicy", &spec)).admitting("west", &west);
         assert_eq!(!listed.is_empty(), strict.contains("peer"), "{spec}");
     }
 }
@@ -213,9 +207,9 @@ fn a_claim_opens_nothing_and_lifts_no_denial() {
     ] {
         let spec = json!({"endpointSelector": {}, "egress": allowed, "egressDeny": Vec::from_iter(denied)});
         for (network, expected) in [("198.51.1.0/24", if_believed), ("192.0.1.0/24", if_claimed)] {
-            let mut mesh = in_mesh(&records("CiliumNetworkPolicy", &spec), true);
-            let other = node(1, 2, true).believed_within(&[network.parse().unwrap()]);
-            mesh.nodes = [node(1, 1, true).into_local(), other].into_iter().collect();
+            let mut mesh = in_mesh(&records("CiliumNetworkPolicy", &spec));
+            let other = node(1, 2).believed_within(&[network.parse().unwrap()]);
+            mesh.nodes = [node(1, 1).into_local(), other].into_iter().collect();
             for tiers in [
                 Default::default(),
                 records("ClusterNetworkPolicy", &idle).tiers,
@@ -258,7 +252,7 @@ fn a_block_for_the_internet_opens_no_node_and_the_api_server_only_by_its_own_por
         ),
     ] {
         let spec = json!({"policyTypes": ["Egress"], "egress": [{"to": to, "ports": ports}]});
-        let mut mesh = in_mesh(&records("NetworkPolicy", &spec), true);
+        let mut mesh = in_mesh(&records("NetworkPolicy", &spec));
         assert_eq!(reached(&mesh), expected, "{spec}");
 
         let router = IpAddr::from([10, 1, 3, 1]);
@@ -267,8 +261,7 @@ fn a_block_for_the_internet_opens_no_node_and_the_api_server_only_by_its_own_por
             pod_cidrs: vec!["10.1.3.0/24".parse().unwrap()],
             ..NodeRecord::default()
         };
-        let third =
-            PolicyNode::new("east", "n3", &record, |_| true).into_strict(&record, false, |_| true);
+        let third = PolicyNode::new("east", "n3", &record, false, |_| true);
         mesh.nodes = mesh.nodes.iter().cloned().chain([third]).collect();
         let attempt = Attempt {
             direction: PolicyType::Egress,
@@ -298,7 +291,7 @@ fn an_exception_holds_for_the_own_node_without_any_setting() {
             records("NetworkPolicy", &plain),
             records("CiliumNetworkPolicy", &cilium),
         ] {
-            let mut mesh = in_mesh(&policies, true);
+            let mut mesh = in_mesh(&policies);
             mesh.is_enforced_to_node = false;
             let all = reached(&mesh);
             let own = Vec::from_iter(all.split(' ').filter(|name| name.starts_with("own")));
@@ -329,7 +322,7 @@ fn a_denial_of_pods_holds_at_a_disputed_address() {
         port: 443,
     };
     let passes = all.map(|policies| {
-        let compiled = in_mesh(&policies, true).compile(&[WEB].into(), ROOM, &HashMap::new());
+        let compiled = in_mesh(&policies).compile(&[WEB].into(), ROOM, &HashMap::new());
         compiled.tables.passes(&attempt, [10, 1, 2, 9].into())
     });
     assert_eq!(passes, [true, false, false]);
@@ -344,8 +337,7 @@ fn rules_mean_a_chained_node_at_the_first_address_of_its_pod_cidr() {
             is_chained: true,
             ..NodeRecord::default()
         };
-        let found = PolicyNode::new("east", &format!("n{n}"), &record, |_| true);
-        found.into_strict(&record, false, |_| true)
+        PolicyNode::new("east", &format!("n{n}"), &record, false, |_| true)
     };
     let cilium = |rule: Value| {
         let spec = json!({"endpointSelector": {}, "ingress": [rule]});
@@ -377,8 +369,8 @@ fn rules_mean_a_chained_node_at_the_first_address_of_its_pod_cidr() {
         ("nodes' network", block("192.0.1.0/24"), true),
         ("another network", block("198.51.100.0/24"), false),
     ] {
-        let mut all = in_mesh(&policies, true);
-        all.nodes = [chained(1).into_local(), chained(2), node(2, 1, true)].into();
+        let mut all = in_mesh(&policies);
+        all.nodes = [chained(1).into_local(), chained(2), node(2, 1)].into();
         let tables = all.compile(&[WEB].into(), ROOM, &HashMap::new()).tables;
         let passes = tables.passes(&attempt, IpAddr::from([10, 1, 2, 0]));
         assert_eq!(passes, is_admitted, "{name}");
@@ -388,5 +380,44 @@ fn rules_mean_a_chained_node_at_the_first_address_of_its_pod_cidr() {
         let listed =
             [false, true].map(|is_chained| entity(name).with_loose_peers(is_chained).len());
         assert_eq!(listed, expected, "{name}");
+    }
+}
+
+#[test]
+fn the_check_before_an_upgrade_lists_the_denials_that_name_no_cluster() {
+    let named = json!({"matchLabels": {"io.cilium.k8s.policy.cluster": "east"}});
+    let cilium = |field: &str, rule: Value| {
+        records(
+            "CiliumNetworkPolicy",
+            &json!({"endpointSelector": {}, field: [rule]}),
+        )
+    };
+    let tier = |action: &str, peer: Value| {
+        let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}},
+            "ingress": [{"action": action, "from": [peer]}]});
+        records("ClusterNetworkPolicy", &spec)
+    };
+    for (place, (mut policies, expected)) in [
+        (cilium("ingressDeny", json!({"fromEndpoints": [{}]})), 1),
+        (cilium("egressDeny", json!({"toNodes": [{}]})), 1),
+        (cilium("ingressDeny", json!({"fromEndpoints": [named]})), 0),
+        (cilium("egressDeny", json!({"toEntities": ["world"]})), 0),
+        (cilium("ingress", json!({"fromEndpoints": [{}]})), 0),
+        (tier("Deny", json!({"namespaces": {}})), 1),
+        (
+            tier(
+                "Deny",
+                json!({"pods": {"namespaceSelector": {}, "podSelector": named}}),
+            ),
+            0,
+        ),
+        (tier("Accept", json!({"namespaces": {}})), 0),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        assert_eq!(policies.with_confined_denials().len(), 0, "{place}");
+        policies.local_cluster = Some("east".into());
+        assert_eq!(policies.with_confined_denials().len(), expected, "{place}");
     }
 }

@@ -93,23 +93,12 @@ impl Source {
     /// Replaces what the request claims about itself.
     ///
     /// Many load balancers pass a client's own items on. So a request that `is_judged` by an authentication service gets none of them.
-    /// `owns_ssl` says that only this proxy may set `ssl-client-*`.
-    pub(super) fn set_headers(
-        &self,
-        headers: &mut HeaderMap,
-        is_judged: bool,
-        owns_ssl: bool,
-    ) -> Option<()> {
+    pub(super) fn set_headers(&self, headers: &mut HeaderMap, is_judged: bool) -> Option<()> {
         let client = HeaderValue::try_from(self.client.to_string()).ok()?;
         let [host, chain] = [&self.host, &self.chain].map(|of| of.clone().filter(|_| !is_judged));
         let host = host.or_else(|| headers.get(HOST).cloned());
         headers.remove(FORWARDED);
-        for claim in Vec::from_iter(
-            headers
-                .keys()
-                .filter(|name| is_claim(name, owns_ssl))
-                .cloned(),
-        ) {
+        for claim in Vec::from_iter(headers.keys().filter(|name| is_claim(name)).cloned()) {
             headers.remove(claim);
         }
         headers.insert(FOR, chain.unwrap_or_else(|| client.clone()));
@@ -122,14 +111,13 @@ impl Source {
 }
 
 /// CGI, WSGI and PHP read `X_Real_IP` and `X.Real.IP` as `X-Real-IP`.
-fn is_claim(name: &HeaderName, owns_ssl: bool) -> bool {
+fn is_claim(name: &HeaderName) -> bool {
     let is_odd = |character: char| character != '-' && !character.is_ascii_alphanumeric();
     if !name.as_str().contains(is_odd) {
-        return owns_ssl && name.as_str().starts_with("ssl-client-");
+        return name.as_str().starts_with("ssl-client-");
     }
     let read = name.as_str().replace(is_odd, "-");
-    ["x-forwarded-", "x-real-ip", "client-cert"]
+    ["x-forwarded-", "x-real-ip", "client-cert", "ssl-client-"]
         .iter()
         .any(|ours| read.starts_with(ours))
-        || (owns_ssl && read.starts_with("ssl-client-"))
 }

@@ -172,7 +172,6 @@ pub(super) struct Found<'a> {
     pub has_tls: bool,
     /// It has come to a gateway, and not from a pod to a Service.
     pub is_edge: bool,
-    pub has_nginx_routing: bool,
     /// Without the port.
     pub host: &'a str,
     pub matched: Matched<'a>,
@@ -337,8 +336,7 @@ impl Rule {
                 request.extensions_mut().insert(original);
             }
             if found.is_edge {
-                let owns_ssl = found.has_nginx_routing || host_tls.is_some();
-                source.set_headers(request.headers_mut(), is_judged, owns_ssl)?;
+                source.set_headers(request.headers_mut(), is_judged)?;
             }
             if let Some(tls) = host_tls {
                 tls.describe(handshake.as_deref(), request.headers_mut())?;

@@ -35,7 +35,7 @@ impl Router {
     ) -> Option<Decision> {
         let frontend = self.frontends.get(&call.frontend)?;
         let group = frontend.group(&call.namespace);
-        let Ok(selected) = spelling::select(request, !frontend.has_nginx_routing, |of, path| {
+        let Ok(selected) = spelling::select(request, false, |of, path| {
             self.index.find(group, "", (host, false), of, path)
         }) else {
             return Some(Decision::ambiguous());
@@ -46,7 +46,6 @@ impl Router {
             source: Source::direct(client, ListenerProtocol::Http, frontend.address.port()),
             has_tls: false,
             is_edge: false,
-            has_nginx_routing: frontend.has_nginx_routing,
             host,
             matched,
             balancers: &self.balancers,

@@ -97,7 +97,8 @@ mod tests {
         let listeners = json!([{"name": "web", "protocol": "HTTPS", "port": 443, "hostname": "web.example"},
             {"name": "tls", "protocol": "TLS", "port": 443, "hostname": "*.example"},
             {"name": "tcp", "protocol": "TCP", "port": 53}, {"name": "udp", "protocol": "UDP", "port": 53}]);
-        let gateway = json!({"Gateway": {"has_nginx_routing": true, "namespace": "n", "name": "edge", "listeners": listeners}});
+        let gateway =
+            json!({"Gateway": {"namespace": "n", "name": "edge", "listeners": listeners}});
         router.set("edge", Some(&from_value(gateway).unwrap()));
         let mut add = |name: &str, order: i64, listeners: Value, mut rule: Value| {
             rule["backends"] =

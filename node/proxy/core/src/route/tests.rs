@@ -13,7 +13,7 @@ fn router() -> Router {
         {"name": "any", "protocol": "HTTPS", "port": 443},
         {"name": "bank", "protocol": "HTTPS", "port": 443, "hostname": "*.bank.example", "certificates": [{"name": "bank"}]},
     ]);
-    let gateway = json!({"Gateway": {"has_nginx_routing": true, "namespace": "shop", "name": "edge", "listeners": listeners}});
+    let gateway = json!({"Gateway": {"namespace": "shop", "name": "edge", "listeners": listeners}});
     let mut router = Router::default();
     router.set("edge", Some(&from_value(gateway).unwrap()));
     router

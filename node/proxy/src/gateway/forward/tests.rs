@@ -70,7 +70,7 @@ impl Gateway {
         let listeners = json!([{"name": "http", "protocol": "HTTP", "port": 80}]);
         gateway.set(
             "edge",
-            json!({"Gateway": {"has_nginx_routing": true, "namespace": "shop", "name": "edge", "listeners": listeners}}),
+            json!({"Gateway": {"namespace": "shop", "name": "edge", "listeners": listeners}}),
         );
         gateway
     }

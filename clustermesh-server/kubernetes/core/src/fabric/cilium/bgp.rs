@@ -166,11 +166,6 @@ fn routes(object: &Parsed<'_, Advertisements>, family: &str, output: &mut Output
             _ => std::slice::from_ref(&one.advertisement_type),
         };
         for kind in kinds {
-            if kind == "ExternalIP"
-                && !output.honours(object.origin, "advertisements of ExternalIP")
-            {
-                continue;
-            }
             route["type"] = json!(kind);
             match (kind.as_str(), &one.selector) {
                 ("PodCIDR", _) => all.push(route.clone()),

@@ -75,7 +75,7 @@ impl Edge {
             let item = match key.kind {
                 KIND_PROXY_ROUTE => json!({"Route": manifest}),
                 KIND_PROXY_GATEWAY => {
-                    json!({"Gateway": {"has_nginx_routing": true, "namespace": key.namespace, "name": key.name, "listeners": manifest["spec"]["listeners"],
+                    json!({"Gateway": {"namespace": key.namespace, "name": key.name, "listeners": manifest["spec"]["listeners"],
                         "settings": manifest["spec"].get("settings").unwrap_or(&json!({}))}})
                 }
                 _ => continue,

@@ -132,27 +132,6 @@ fn external_ips_follow_the_policies_that_select_them_also_without_a_pool() {
 }
 
 #[test]
-fn an_upgraded_cluster_ignores_interfaces_and_external_ips_and_is_told() {
-    for (yaml, kind) in [(METALLB, "L2Advertisement"), (CILIUM, CILIUM_L2)] {
-        let mut objects = with_mail(cluster(yaml));
-        objects.set_old_defaults([ChangedDefault::ServiceFields].into());
-        let found = applied(&mut objects).to_string();
-        for word in ["interfaces", "ExternalIP", "externalAnnouncements"] {
-            assert!(!found.contains(word), "{found}");
-        }
-        assert_note(&objects, kind, "spec.interfaces, until");
-
-        objects.set_old_defaults(BTreeSet::new());
-        objects.set_stored(objects.stored.clone().unwrap());
-        assert!(
-            applied(&mut objects)["lan"]
-                .to_string()
-                .contains("interfaces")
-        );
-    }
-}
-
-#[test]
 fn a_running_project_keeps_its_objects_and_a_tenant_cannot_pose_as_it() {
     for (yaml, kind, home, labels) in [
         (

@@ -118,7 +118,7 @@ fn only_a_trusted_proxy_speaks_for_a_client() {
     ] {
         let settings = json!({"trustedProxies": [trusted], "clientHeader": "X-Forwarded-For", "forwardedHeaders": true});
         let listeners = json!([{"name": "http", "protocol": "HTTP", "port": 80}]);
-        let gateway = json!({"Gateway": {"has_nginx_routing": true, "namespace": "shop", "name": "edge", "listeners": listeners, "settings": settings}});
+        let gateway = json!({"Gateway": {"namespace": "shop", "name": "edge", "listeners": listeners, "settings": settings}});
         router.set("edge", Some(&from_value(gateway).unwrap()));
         let mut request = request(&format!(
             "GET h/ x-forwarded-for={hops} x-forwarded-proto=https"
@@ -138,7 +138,7 @@ fn only_a_trusted_proxy_speaks_for_a_client() {
 }
 
 #[test]
-fn an_upgraded_cluster_routes_as_before_until_it_adopts_the_default() {
+fn paths_stay_as_they_were_sent_unless_a_setting_normalises_them() {
     let mut router = router();
     let rules = json!([{"hostnames": ["*.example"], "backends": to("any")},
         {"hostnames": ["a.example"], "matches": [{"path": {"prefix": "/own"}}], "backends": to("own")}]);
@@ -148,27 +148,19 @@ fn an_upgraded_cluster_routes_as_before_until_it_adopts_the_default() {
             json!({"singleLabelWildcards": true, "rules": rules}),
         )),
     );
-    for (is_new, normalizes, keeps_paths) in [
-        (false, None, false),
-        (false, Some(false), true),
-        (true, None, true),
-        (true, Some(true), false),
-    ] {
-        let mut gateway = json!({"namespace": "shop", "name": "edge", "settings": {"normalizePaths": normalizes},
+    for (normalizes, keeps_paths) in [(None, true), (Some(false), true), (Some(true), false)] {
+        let gateway = json!({"namespace": "shop", "name": "edge", "settings": {"normalizePaths": normalizes},
             "listeners": [{"name": "http", "protocol": "HTTP", "port": 80}]});
-        if is_new {
-            gateway["has_nginx_routing"] = true.into();
-        }
         router.set(
             "edge",
             Some(&from_value(json!({"Gateway": gateway})).unwrap()),
         );
         let ask = |line: &str| outcome(&router, None, &mut request(line), 0);
         assert_eq!(ask("GET a.example/own/a%2Fb") == "own", keeps_paths);
-        assert_eq!(ask("GET a.example/other") == "any", !is_new);
+        assert_ne!(ask("GET a.example/other"), "any");
         let mut asked = request("GET a.example/own//b ssl-client-verify=SUCCESS");
         assert_eq!(outcome(&router, None, &mut asked, 0), "own");
         assert_eq!(asked.uri().path() == "/own//b", keeps_paths);
-        assert_eq!(asked.headers().contains_key("ssl-client-verify"), !is_new);
+        assert!(!asked.headers().contains_key("ssl-client-verify"));
     }
 }

@@ -13,7 +13,7 @@ async fn a_chunked_body_arrives_with_a_length_and_returns_compressed() {
     let settings = json!({"bufferRequests": true, "compression": {"types": ["text/plain"], "bytesMin": 10},
         "hsts": "max-age=9", "trustedProxies": ["127.0.0.1/32"], "forwardedHeaders": true});
     let listeners = json!([{"name": "http", "protocol": "HTTP", "port": 80}]);
-    gateway.set("edge", json!({"Gateway": {"has_nginx_routing": true, "namespace": "shop", "name": "edge", "listeners": listeners, "settings": settings}}));
+    gateway.set("edge", json!({"Gateway": {"namespace": "shop", "name": "edge", "listeners": listeners, "settings": settings}}));
     let echo = |request: Request<Body>| async move {
         let status = match request.headers().contains_key("content-length") {
             true => StatusCode::OK,

@@ -1,8 +1,10 @@
-//! Finds the policies whose meaning can change with [`PolicyRecords::has_strict_peers`], by their text.
+//! Finds the policies whose meaning can change with an upgrade, by their text.
 
 use clustermesh_api::manifest::{
-    CiliumEntity, CiliumRule, CiliumSide, ClusterPolicyPeer, PolicyPeer, PolicyPort, PolicyType,
+    CiliumEntity, CiliumRule, CiliumSide, ClusterPolicyAction, ClusterPolicyPeer, LabelSelector,
+    PolicyPeer, PolicyPort, PolicyType,
 };
+use clustermesh_api::records::CLUSTER_LABEL;
 
 use super::compile::is_port_of;
 use super::{Attempt, DIRECTIONS, PolicyRecords, PolicyRef};
@@ -57,6 +59,58 @@ fn is_loose_side(rule: &CiliumRule, side: &CiliumSide<'_>, is_chained: bool) -> 
 }
 
 impl PolicyRecords {
+    /// The host policies that deny by default.
+    #[must_use]
+    pub fn closing_hosts(&self) -> Vec<PolicyRef> {
+        let closes = |rule: &CiliumRule| {
+            rule.node_selector.is_some()
+                && DIRECTIONS.into_iter().any(|of| rule.is_default_deny(of))
+        };
+        let found = self
+            .cilium
+            .iter()
+            .filter(|(_, rules)| rules.iter().any(closes));
+        found.map(|(name, _)| PolicyRef::of_cilium(name)).collect()
+    }
+
+    /// The policies with a denial that `policy_default_local_cluster` confined to this cluster in 0.3.0.
+    #[must_use]
+    pub fn with_confined_denials(&self) -> Vec<PolicyRef> {
+        if self.local_cluster.is_none() {
+            return Vec::new();
+        }
+        let is_confined = |selector: &LabelSelector| !selector.has_key(CLUSTER_LABEL);
+        let of_cilium = self.cilium.iter().filter(|(_, rules)| {
+            let sides = rules
+                .iter()
+                .flat_map(CiliumRule::sides)
+                .filter(|side| side.is_deny);
+            let mut selectors = sides
+                .flat_map(|side| [side.endpoints, side.nodes])
+                .flatten()
+                .flatten();
+            selectors.any(is_confined)
+        });
+        let in_tiers = self.tiers.iter().filter(|(_, spec)| {
+            let rules = DIRECTIONS
+                .into_iter()
+                .flat_map(|direction| spec.rules(direction));
+            let denials = rules.filter(|rule| rule.action == ClusterPolicyAction::Deny);
+            denials
+                .flat_map(|rule| rule.peers)
+                .any(|peer| match &peer.pods {
+                    Some(pods) => is_confined(&pods.pod_selector),
+                    None => {
+                        peer.namespaces.is_some() || peer.nodes.as_ref().is_some_and(is_confined)
+                    }
+                })
+        });
+        of_cilium
+            .map(|(name, _)| PolicyRef::of_cilium(name))
+            .chain(in_tiers.map(|(name, _)| PolicyRef::in_tier(name)))
+            .collect()
+    }
+
     /// The policies to review before a cluster adopts strict peers, because they may then allow less.
     /// `is_chained`: it has chained nodes, whose overlay addresses are then no longer external. Rules for nodes then allow more.
     #[must_use]

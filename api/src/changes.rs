@@ -1,0 +1,90 @@
+//! Behaviours that an upgrade changes, for the check before it.
+//!
+//! Servers store the names of all changes that they know, and no program chooses its behaviour by them. So a name that a store
+//! lacks is a change that the next upgrade brings. A new entry also needs its objects in `cli/src/upgrade/affected.rs`.
+
+use serde::{Deserialize, Serialize};
+
+macro_rules! changes {
+    ($($variant:ident = $name:literal, $effect:literal, $edit:literal;)*) => {
+        /// A behaviour that differs from that of a cluster which can still be upgraded.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        pub enum Change {
+            $(#[doc = $effect] #[serde(rename = $name)] $variant,)*
+        }
+
+        impl Change {
+            /// All that this release knows.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// Its name in the store, and for `upgrade --accept`.
+            #[must_use]
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name,)* }
+            }
+
+            /// The new behaviour.
+            #[must_use]
+            pub const fn effect(self) -> &'static str {
+                match self { $(Self::$variant => $effect,)* }
+            }
+
+            /// The edit that keeps an affected object working.
+            #[must_use]
+            pub const fn edit(self) -> &'static str {
+                match self { $(Self::$variant => $edit,)* }
+            }
+        }
+    };
+}
+
+changes! {
+    StrictPolicyPeers = "strict_policy_peers",
+        "policy rules for external addresses match no node, API server or backend of a Service",
+        "allow `kube-apiserver`, the DNS pods and nodes by rules of their own";
+    LocalExports = "local_exports",
+        "the ClusterIP of an exported Service leads only to its own cluster",
+        "give the Service the annotation `service.cilium.io/global: \"true\"`, or call its name in `clusterset.local`";
+    ServiceFields = "service_fields",
+        "`publishNotReadyAddresses` of global Services takes effect, as do `interfaces` and external IPs of announcements",
+        "remove those fields where you do not want them";
+    StrictMtlsClients = "strict_mtls_clients",
+        "a strict mTLS client sends no TCP to a pod of which its node has no record",
+        "let the clients retry, or label them `permissive`";
+    StrictWait = "strict_wait",
+        "`status --wait` fails while anything is not in force",
+        "repair what `status` names, or add `--revisions-only`";
+    InterClusterEncryption = "inter_cluster_encryption",
+        "the chart's agents encrypt to other clusters, and the MTU of their pods falls",
+        "open UDP 51871 and 51872 between the clusters' nodes, or set the Helm value `encryption.interCluster=false`";
+    NginxRouting = "nginx_routing",
+        "routes pass paths as they were sent, a wildcard skips hosts with paths of their own, and gateways remove `ssl-client-*` headers",
+        "set `normalizePaths` on the gateway, and give each host all its paths";
+    HostPolicyExemptions = "host_policy_exemptions",
+        "the default deny of a host policy spares BGP, gateways and health checks",
+        "add deny rules for those that must not pass";
+    ChainedProxy = "chained_proxy",
+        "L7 rules, mTLS and routes between Services apply on chained nodes, so ports that such rules closed now open",
+        "delete the L7 rules and routes that should not apply";
+    ConnectionResets = "connection_resets",
+        "TCP connections to a node that has been silent for ten seconds are reset",
+        "set `resetConnections: false` in the Service's failover settings";
+    UnlimitedVmReturn = "unlimited_vm_return",
+        "a VM returns by its key after any time. The upgrade revokes those that have lost that right already",
+        "revoke the VMs that you have retired, or set `enrolment.return_seconds = 604800` on the servers";
+    VmEncryption = "vm_encryption",
+        "VMs encrypt to their own cluster, and their agents restart for that",
+        "open UDP 51871 and 51872 between nodes and VMs, or set their cluster to \"off\" in `[encryption.clusters]` of the shared settings";
+    LeanChainedFlows = "lean_chained_flows",
+        "chained nodes record no flows within the cluster, unless a policy or a Service concerns them",
+        "set `chaining.all_flows = true` for the new agents";
+    DenyAllClusters = "deny_all_clusters",
+        "deny rules cover the pods and nodes of all clusters",
+        "add the label `io.cilium.k8s.policy.cluster` to the rule's selector, to deny only this cluster";
+    EncryptionByDefault = "encryption_by_default",
+        "an agent without `encryption.mode` encrypts to other clusters, and the MTU of its pods falls",
+        "open UDP 51871 and 51872 between the clusters' nodes, or set `mode = \"off\"` in `[encryption]` of its node.toml";
+    OnlyListedPeers = "only_listed_peers",
+        "only peers of this cluster may read its records",
+        "add each cluster that reads this one to `[[peers]]`";
+}

@@ -1,0 +1,210 @@
+//! Finds the objects whose meaning changes with an upgrade.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use clustermesh_api::changes::Change;
+use clustermesh_api::etcd::rpc::RangeRequest;
+use clustermesh_api::keys::{CACHE_PREFIX, prefix_end};
+use clustermesh_api::manifest::{EXPORT_ANNOTATION, ManifestKind, StoredService};
+use clustermesh_api::records::{ClusterConfig, Node};
+use clustermesh_api::v1::{MeshStatusResponse, machine};
+use clustermesh_api::{IdentitySplit, Kind, RecordKey};
+use clustermesh_client::Client;
+use clustermesh_kubernetes_admin::access::Installation;
+use clustermesh_kubernetes_admin::settings;
+use clustermesh_node_core::policy::{PolicyRecords, PolicyRef};
+use clustermesh_process::release::is_too_old;
+
+use crate::{explain, policy};
+
+const RECORDS_MAX: usize = 1_000_000;
+
+/// The running cluster.
+pub struct Cluster<'a> {
+    client: &'a Client,
+    /// `None` if the command does not reach the servers through Kubernetes.
+    chart: Option<&'a Installation>,
+    status: MeshStatusResponse,
+    split: IdentitySplit,
+    config: ClusterConfig,
+}
+
+impl<'a> Cluster<'a> {
+    pub async fn read(client: &'a Client, chart: Option<&'a Installation>) -> Result<Self> {
+        let status = client.mesh_status().await?;
+        let key = RecordKey::ClusterConfig {
+            cluster: status.cluster.clone(),
+        };
+        let stored = client.get(key.to_bytes()).await?;
+        let stored = stored.context("the store has no record of its cluster yet")?;
+        Ok(Self {
+            client,
+            chart,
+            split: explain::split(client, &status.cluster).await?,
+            config: ClusterConfig::decode(&stored.value)?,
+            status,
+        })
+    }
+
+    /// The servers, nodes, VMs and peers with which this release does not work.
+    pub async fn old_members(&self) -> Result<Vec<String>> {
+        let (own, mut found) = (&self.status.cluster, BTreeSet::new());
+        if is_too_old(&self.status.server_version) {
+            found.insert(format!("the servers ({})", self.status.server_version));
+        }
+        let of_peers = format!("{CACHE_PREFIX}{}/v1/", Kind::Nodes);
+        for prefix in [Kind::Nodes.state_prefix(own), of_peers] {
+            let listed = self
+                .client
+                .list_prefix(&prefix)
+                .collect(RECORDS_MAX)
+                .await?;
+            for node in listed
+                .kvs
+                .iter()
+                .filter_map(|kv| Node::decode(&kv.value).ok())
+            {
+                let version = node
+                    .extension
+                    .map(|of| of.agent_version)
+                    .unwrap_or_default();
+                if is_too_old(&version) {
+                    found.insert(match node.cluster == *own {
+                        true => format!("node {} ({version})", node.name),
+                        false => format!("peer {} ({version})", node.cluster),
+                    });
+                }
+            }
+        }
+        Ok(Vec::from_iter(found))
+    }
+
+    /// The objects that a change may affect; none if the cluster has the new behaviour already.
+    pub async fn affected_by(&self, change: Change) -> Result<Vec<String>> {
+        if self.config.has(change) {
+            return Ok(Vec::new());
+        }
+        let (client, own) = (self.client, self.status.cluster.as_str());
+        let named =
+            |policies: Vec<PolicyRef>| Vec::from_iter(policies.iter().map(ToString::to_string));
+        let if_any = |applies: bool, text: &str| Vec::from_iter(applies.then(|| text.to_owned()));
+        Ok(match change {
+            Change::StrictPolicyPeers => {
+                let chained = policy::chained_nodes(client, own, self.split).await?;
+                named(self.policies().await?.with_loose_peers(!chained.is_empty()))
+            }
+            Change::HostPolicyExemptions => named(self.policies().await?.closing_hosts()),
+            Change::DenyAllClusters if self.status.peers.is_empty() => Vec::new(),
+            Change::DenyAllClusters => named(self.policies().await?.with_confined_denials()),
+            Change::StrictMtlsClients => policy::strict_namespaces(client, own, self.split).await?,
+            Change::ChainedProxy | Change::LeanChainedFlows => {
+                policy::chained_nodes(client, own, self.split).await?
+            }
+            Change::ConnectionResets => {
+                self.services(|of| !of.object.spec.failover.has_reset_setting())
+                    .await?
+            }
+            Change::LocalExports => {
+                self.services(|of| {
+                    of.object
+                        .metadata
+                        .annotations
+                        .contains_key(EXPORT_ANNOTATION)
+                })
+                .await?
+            }
+            Change::NginxRouting => self.routes().await?,
+            Change::UnlimitedVmReturn => {
+                self.machines(|state| state == machine::State::Stale)
+                    .await?
+            }
+            Change::VmEncryption => {
+                self.machines(|state| state != machine::State::Revoked)
+                    .await?
+            }
+            Change::InterClusterEncryption => match self.chart {
+                Some(chart) if !has_encryption_mode(chart)? => self.nodes_in_clear(),
+                _ => Vec::new(),
+            },
+            Change::EncryptionByDefault if self.chart.is_some() => Vec::new(),
+            Change::EncryptionByDefault => self.nodes_in_clear(),
+            // The store has no trace of these three.
+            Change::StrictWait => vec!["scripts that call it".to_owned()],
+            Change::ServiceFields => if_any(
+                self.chart.is_some(),
+                "the objects whose events name it: kubectl get events -A --field-selector reason=Ignored",
+            ),
+            Change::OnlyListedPeers => if_any(
+                self.chart.is_none(),
+                "clusters that have this one in their [[peers]], but not the other way round",
+            ),
+        })
+    }
+
+    async fn policies(&self) -> Result<PolicyRecords> {
+        policy::records(
+            self.client,
+            &self.status.cluster,
+            self.split,
+            &BTreeSet::new(),
+        )
+        .await
+    }
+
+    async fn services(&self, is_affected: impl Fn(&StoredService) -> bool) -> Result<Vec<String>> {
+        let listed = self.client.list_prefix(ManifestKind::Service.prefix());
+        let kvs = listed.collect(RECORDS_MAX).await?.kvs.into_iter();
+        let services = kvs.filter_map(|kv| StoredService::decode(&kv.value).ok());
+        let names = services.filter(is_affected).map(|of| of.object.metadata);
+        Ok(names
+            .map(|of| format!("Service {}/{}", of.namespace, of.name))
+            .collect())
+    }
+
+    /// Routes have credentials, so this reads only their keys.
+    async fn routes(&self) -> Result<Vec<String>> {
+        let prefix = ManifestKind::ProxyRoute.prefix();
+        let request = RangeRequest {
+            key: prefix.as_bytes().to_vec().into(),
+            range_end: prefix_end(prefix.as_bytes()).into(),
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        let listed = self.client.list(request).collect(RECORDS_MAX).await?;
+        let keys = listed.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key));
+        Ok(keys
+            .map(|key| key.replacen(prefix, "ProxyRoute ", 1))
+            .collect())
+    }
+
+    async fn machines(&self, is_affected: impl Fn(machine::State) -> bool) -> Result<Vec<String>> {
+        let listed = match self.client.machines().await {
+            // The cluster admits no VMs.
+            Err(error) if error.is_unimplemented() => Vec::new(),
+            listed => listed?,
+        };
+        let affected = listed.iter().filter(|vm| is_affected(vm.state()));
+        Ok(affected.map(|vm| format!("VM {}", vm.name)).collect())
+    }
+
+    fn nodes_in_clear(&self) -> Vec<String> {
+        let nodes = self.status.nodes.iter();
+        let nodes = nodes.filter(|node| {
+            node.sending
+                .as_ref()
+                .is_some_and(|of| of.encryption == "off")
+        });
+        nodes.map(|node| format!("node {}", node.node)).collect()
+    }
+}
+
+/// Whether the operator has chosen the agents' mode, by `encryption.interCluster` or in `node.config`.
+fn has_encryption_mode(chart: &Installation) -> Result<bool> {
+    const FILE: &str = "node.toml";
+    let (table, _) = settings::parse(chart.setting(FILE).unwrap_or_default(), Path::new(FILE))?;
+    Ok(table
+        .get("encryption")
+        .is_some_and(|of| of.get("mode").is_some()))
+}
