@@ -1,9 +1,10 @@
 //! The redirection to the proxy. A redirected packet shows by its mark.
 
 use clustermesh_ebpf_abi::{
-    CONFIG_DIRECT, CONFIG_POLICY, DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_INGRESS,
-    DIRECTION_PROXIED, DropReason, IDENTITY_ANY, NodeConfig, POLICED_DENIES, POLICED_EGRESS,
-    POLICED_INGRESS, POLICED_PROXIED, PROXY_EGRESS_MARK_BIT, proxy_mark,
+    CONFIG_DIRECT, CONFIG_POLICY, CONNECTION_ENDED, CONNECTION_FROM_POD, CONNECTION_OF_POD,
+    ConnectionKey, DIRECTION_DENIES, DIRECTION_EGRESS, DIRECTION_INGRESS, DIRECTION_PROXIED,
+    DropReason, IDENTITY_ANY, NodeConfig, POLICED_DENIES, POLICED_EGRESS, POLICED_INGRESS,
+    POLICED_PROXIED, PROXY_EGRESS_MARK_BIT, proxy_mark,
 };
 
 use crate::support::bpf::addr;
@@ -142,6 +143,38 @@ fn a_pods_connection_goes_to_the_proxy_which_may_answer_it() {
         "that connection is not the proxy's"
     );
     assert_eq!(syn(80).verdict, DROP, "its socket lacks the mark");
+}
+
+#[test]
+fn a_pods_syn_leaves_a_half_closed_connection_of_the_proxy_alone() {
+    let datapath = policed(POLICED_EGRESS | POLICED_PROXIED);
+    datapath.allow(&port(
+        DIRECTION_EGRESS | DIRECTION_PROXIED,
+        IDENTITY_ANY,
+        TCP,
+        80,
+    ));
+    datapath.set_proxy(PROXY_IFINDEX);
+    let syn = ethernet(&segment((V4, 2_000), (CLIENT, 80), SYN));
+    assert_eq!(datapath.run("from_pod", &syn).verdict, REDIRECT);
+    let of_pod = ConnectionKey {
+        source: addr(V4),
+        destination: addr(CLIENT),
+        source_port_be: 2_000_u16.to_be_bytes(),
+        destination_port_be: 80_u16.to_be_bytes(),
+        protocol: TCP,
+        kind: CONNECTION_OF_POD,
+        reserved: [0; 2],
+    };
+    let of_proxy = ConnectionKey {
+        reserved: [1, 0],
+        ..of_pod
+    };
+    let mut entry = datapath.connection("CONNECTIONS", &of_pod).unwrap();
+    entry.flags = CONNECTION_FROM_POD | CONNECTION_ENDED;
+    datapath.set_connection("CONNECTIONS", &of_proxy, &entry);
+    assert_eq!(datapath.run("from_pod", &syn).verdict, REDIRECT);
+    assert!(datapath.has_connection("CONNECTIONS", &of_proxy));
 }
 
 /// Other features use the same bits of the mark.

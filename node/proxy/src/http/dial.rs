@@ -81,6 +81,8 @@ fn socket(upstream: &Upstream) -> io::Result<Socket> {
     if let Some(source) = upstream.source {
         // The kernel has one flag for both families.
         socket.set_ip_transparent_v4(true)?;
+        // Listeners take their port on all addresses, and a rule may name the one that this socket gets.
+        socket.set_reuse_address(true)?;
         // The port is then chosen for the whole 4-tuple, so each backend has the full range.
         setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
         socket.bind(&SocketAddr::new(source, 0).into())?;
@@ -116,5 +118,41 @@ async fn until_given_up(upstream: &Upstream) {
         let deadline = began + upstream.connect_within.unwrap_or(PAUSED_CONNECT_WITHIN);
         let is_replaced = health::until(|losses| losses.is_dead(backend) && !is_bound(losses));
         let _ = timeout_at(deadline, is_replaced).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, TcpListener};
+
+    use super::*;
+    use crate::http::upstream::Protocol;
+    use crate::link;
+    use crate::namespace::Namespace;
+
+    #[tokio::test]
+    async fn a_source_port_blocks_no_new_listener() {
+        let namespace = Namespace::create().unwrap();
+        let loopback = || {
+            std::process::Command::new("ip")
+                .args(["link", "set", "lo", "up"])
+                .status()
+        };
+        assert!(namespace.enter(loopback).unwrap().success());
+        let server = namespace
+            .enter(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
+            .unwrap();
+        let upstream = Upstream {
+            address: server.local_addr().unwrap(),
+            source: Some(Ipv4Addr::new(127, 0, 0, 2).into()),
+            mark: 0,
+            namespace: Some(namespace.clone()),
+            protocol: Protocol::Http1,
+            tls: None,
+            dedicated: None,
+            connect_within: None,
+        };
+        let stream = dial(&upstream).await.unwrap();
+        link::listen(&namespace, stream.local_addr().unwrap().port()).unwrap();
     }
 }

@@ -122,10 +122,16 @@ extern "C" fn proxy_observe_egress(skb: *mut __sk_buff, own: u32) -> u32 {
 
 /// Deletes the entry of an ended connection of the proxy that had the ports of the pod's SYN. If the server is on this node and has L7
 /// rules too, the proxy's SYN-ACK counts as the server's, and that entry would send it back to the proxy.
+///
+/// A half-closed connection counts as ended, and still needs its entry. So those to other nodes keep theirs.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn proxy_forget_ended() -> u32 {
-    if let Some(Scratch { connection, .. }) = Scratch::here() {
+    if let Some(Scratch {
+        seen, connection, ..
+    }) = Scratch::here()
+        && workload_at(&seen.packet.destination) != 0
+    {
         connection.set_upstream();
         if connection.known(true).flags & CONNECTION_ENDED != 0 {
             connection.forget();
