@@ -237,7 +237,7 @@ area-encryption area-network: layout-next
 area-policy: http-clients
 area-egress: older-0.1.1
 # Only its demo rows use releases.
-area-kube: $(if $(IN_TURN),,older-0.1.2 older-0.2.0)
+area-kube: $(if $(IN_TURN),,older-0.3.0)
 area-package: older-0.1.2 older-0.2.0
 area-store area-upgrade: older
 area-package: setup-package
@@ -319,8 +319,8 @@ fuzz: setup-demo ## Random inputs for everything that reads bytes of others (TAR
 SHIPPED := --locked $(addprefix -p clustermesh-,bgp cli cni encryption kubernetes multicall node proxy runtime server vm-agent)
 BENCHMARKS := -p clustermesh-bench -p clustermesh-integration
 RELEASE := env RUSTC_WORKSPACE_WRAPPER=$(abspath $(CARGO_TARGET_DIR))/sources/deploy/static-cni.sh $(CARGO) build --release $(SHIPPED)
-# Builds the shipped programs and the named benchmarks.
-optimised = $(STEP) "building optimised programs" $(RELEASE) $(BENCHMARKS) $(addprefix --bin ,$(PRODUCT) $(LAB) $(1))
+# Builds the shipped programs, the benchmarks, and further programs by name.
+optimised = $(STEP) "building optimised programs" $(RELEASE) $(BENCHMARKS) $(addprefix --bin ,$(PRODUCT) $(LAB) clustermesh-bench $(1))
 dist: setup-demo ## Pack programs, units and sample configurations for machines without sources into dist/, with checksums and an SBOM
 	$(STEP) "building optimised programs" $(RELEASE) $(addprefix --bin ,$(PRODUCT))
 	@deploy/dist.sh $(CARGO_TARGET_DIR)/release dist
@@ -399,8 +399,8 @@ count-policies: setup ## Which TracingPolicies of a directory load (POLICIES=DIR
 	@$(SYNCED) integration/kernels/count-policies "$(abspath $(POLICIES))" $(KERNEL)
 
 bench: setup ## Figures beside other products, as ratios (ROUNDS=60, ONLY=policy,tunnel-tcp)
-	$(call optimised,clustermesh-bench clustermesh-bench-connect)
-	@$(CARGO_TARGET_DIR)/release/clustermesh-bench $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
+	$(call optimised)
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench network $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 bench-figures: older-0.2.0 ## Measure all rows of docs/benchmarks.md; nothing else may run
 	@$(MAKE) bench-encryption bench bench-fabric bench-proxy
@@ -419,68 +419,68 @@ REPLICAS ?= 3
 ROUNDS ?= 3
 bench-store: setup ## The store against etcd, as ratios (REPLICAS=1 or 3, ROUNDS=3, ONLY=put-64,get-lin)
 	@integration/references/debian.sh
-	$(call optimised,clustermesh-bench-store)
-	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-store --replicas $(REPLICAS) --rounds $(ROUNDS) $(if $(ONLY),--only $(ONLY))
+	$(call optimised)
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench store --replicas $(REPLICAS) --rounds $(ROUNDS) $(if $(ONLY),--only $(ONLY))
 
 bench-mesh: setup-demo ## One server in a mesh of many clusters: lag, memory, processor time; ten idle clusters against 0.2.0; joining 30 clusters (SIZE=small or full, SECONDS=600, CLUSTERS=30; ONLY=load, idle or roster)
-	$(call optimised,clustermesh-bench-mesh clustermesh-bench-agent)
+	$(call optimised)
 ifeq ($(or $(ONLY),load),load)
-	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-mesh --size $(or $(SIZE),small) $(if $(SECONDS),--seconds $(SECONDS))
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench mesh --size $(or $(SIZE),small) $(if $(SECONDS),--seconds $(SECONDS))
 endif
 ifeq ($(or $(ONLY),idle),idle)
 	@released=$$(integration/older/build.sh --optimised 0.2.0 clustermesh $(addprefix clustermesh-,server node cni wireguard)) && \
-		$(CARGO_TARGET_DIR)/release/clustermesh-bench-mesh --idle-against "$$released"
+		$(CARGO_TARGET_DIR)/release/clustermesh-bench mesh --idle-against "$$released"
 endif
 ifeq ($(or $(ONLY),roster),roster)
-	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-mesh --roster $(or $(CLUSTERS),30)
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench mesh --roster $(or $(CLUSTERS),30)
 endif
 
 bench-scale: setup-demo ## Large meshes of synthetic nodes (ONLY=agent,server,controller; NODES=330,3300,33000; CLEAR=1: no WireGuard; FULL=1: more features)
-	$(call optimised,clustermesh-bench-scale clustermesh-kubernetes)
-	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-scale $(if $(NODES),--nodes $(NODES)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(ONLY),--only $(ONLY)) $(if $(CLEAR),--clear) $(if $(FULL),--full)
+	$(call optimised,clustermesh-kubernetes)
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench scale $(if $(NODES),--nodes $(NODES)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(ONLY),--only $(ONLY)) $(if $(CLEAR),--clear) $(if $(FULL),--full)
 
 soak: setup ## Disk and memory of the store over many puts on the same keys (PUTS=10000000)
-	$(call optimised,clustermesh-soak)
-	@$(CARGO_TARGET_DIR)/release/clustermesh-soak --puts $(or $(PUTS),10000000)
+	$(call optimised)
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench soak --puts $(or $(PUTS),10000000)
 
 bench-kube: setup ## Kubernetes: networks of new pods, Services beside kube-proxy, and its API server on our store against etcd (ROUNDS=3, ONLY=cni-add,api-list)
 	$(STEP) "getting Kubernetes" integration/kube/build.sh prebuilt
-	$(call optimised,clustermesh-bench-kube $(IMAGE) $(KUBE_CLIENTS))
+	$(call optimised,$(IMAGE) $(KUBE_CLIENTS))
 	@deploy/setup.sh kube
 	@traefik=$$(deploy/conda.sh traefik=3.7.1) || echo "the row of Traefik is left out: it needs micromamba" >&2; \
-		$(CARGO_TARGET_DIR)/release/clustermesh-bench-kube --kubernetes "$$(integration/kube/build.sh prebuilt)" \
+		$(CARGO_TARGET_DIR)/release/clustermesh-bench kube --kubernetes "$$(integration/kube/build.sh prebuilt)" \
 		$${traefik:+--traefik "$$traefik/traefik"} --rounds $(ROUNDS) $(if $(ONLY),--only $(ONLY))
 
 bench-encryption: setup ## Our WireGuard device against wireguard-go and boringtun, as ratios (ROUNDS=60, ONLY=wg-go,wg-rotate)
 	@deploy/setup.sh nebula
-	$(call optimised,clustermesh-bench-encryption)
-	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-encryption $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
+	$(call optimised)
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench encryption $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 bench-vm: setup ## Machines outside Kubernetes: joining, at rest, dying, moving (ROUNDS=3, ONLY=vm-serves,vm-moved)
 	@deploy/setup.sh nebula
-	$(call optimised,clustermesh-bench-vm)
+	$(call optimised)
 	@ulimit -n $$(ulimit -H -n); \
-		$(CARGO_TARGET_DIR)/release/clustermesh-bench-vm $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
+		$(CARGO_TARGET_DIR)/release/clustermesh-bench vm $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 bench-runtime: setup-demo ## Runtime security on against off (ROUNDS=5, EXECS=1000000)
-	$(call optimised,clustermesh-bench-runtime)
-	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-runtime --runtime $(CARGO_TARGET_DIR)/release/clustermesh-runtime \
+	$(call optimised)
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench runtime --runtime $(CARGO_TARGET_DIR)/release/clustermesh-runtime \
 		$(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(EXECS),--execs $(EXECS))
 
 bench-proxy: setup-demo ## The node's proxy against HAProxy, Traefik and an installed Envoy (ROUNDS=60, ONLY=http1-haproxy,routes-cpu; RELEASED=PROXY-OF-0.1.2)
 	@deploy/setup.sh proxies
-	$(call optimised,clustermesh-bench-proxy)
+	$(call optimised)
 	@traefik=$$(deploy/conda.sh traefik=3.7.1) || echo "the rows of Traefik are left out: it needs micromamba" >&2; \
 		envoy=$$(command -v envoy || true); \
-		$(CARGO_TARGET_DIR)/release/clustermesh-bench-proxy \
+		$(CARGO_TARGET_DIR)/release/clustermesh-bench proxy \
 		--proxy $(CARGO_TARGET_DIR)/release/clustermesh-proxy --agent $(CARGO_TARGET_DIR)/release/clustermesh-node \
 		--nginx $(TOOLS)/nginx/usr/sbin/nginx --haproxy $(TOOLS)/haproxy/usr/sbin/haproxy \
 		$${traefik:+--traefik "$$traefik/traefik"} $${envoy:+--envoy "$$envoy"} $(RELEASED:%=--released %) \
 		$(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 bench-fabric: setup-demo setup-fabric ## The balancer, BGP, L2 failover and NAT64 against nftables, GoBGP, keepalived and tayga (ROUNDS=60, ONLY=bgp-time,l2-failover)
-	$(call optimised,clustermesh-bench-fabric $(KUBE_CLIENTS))
-	@$(CARGO_TARGET_DIR)/release/clustermesh-bench-fabric $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
+	$(call optimised,$(KUBE_CLIENTS))
+	@$(CARGO_TARGET_DIR)/release/clustermesh-bench fabric $(if $(filter-out file,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 clean: ## Remove build output and whatever a killed lab left behind
 	@if [ -x $(CARGO_TARGET_DIR)/debug/clustermesh-lab ]; then $(CARGO_TARGET_DIR)/debug/clustermesh-lab clean; fi

@@ -116,7 +116,9 @@ impl Pair {
     fn start_client(&self, port: u16) -> Result<Child> {
         let mut command = command_in(&self.client, self.cgroup.as_deref(), Path::new("taskset"));
         command.args(["--cpu-list", &CLIENT_CPU.to_string()]);
-        command.arg(binaries_folder()?.join("clustermesh-bench-connect"));
+        command
+            .arg(binaries_folder()?.join("clustermesh-bench"))
+            .arg("connect");
         command.arg(netns_path(&self.server));
         command.arg(at(self.address.parse()?, port));
         Ok(command

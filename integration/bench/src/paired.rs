@@ -14,8 +14,7 @@ use crate::busy::Watch;
 /// Rounds of a paired row, unless the caller asks for another number.
 pub const ROUNDS: u16 = 60;
 /// The programs of the build that can be on a measured path, beside the benchmark itself.
-const MEASURED_PROGRAMS: [&str; 9] = [
-    "clustermesh-bench-connect",
+const MEASURED_PROGRAMS: [&str; 8] = [
     "clustermesh-bgp",
     "clustermesh-cni",
     "clustermesh-kubernetes",

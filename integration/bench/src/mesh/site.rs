@@ -26,8 +26,8 @@ const REMOTE: &str = "remote";
 const SERVER: &str = "server";
 /// Name of the operator's certificate.
 const OPERATOR: &str = "admin";
-/// Program that holds the records like an agent.
-const AGENT_PROGRAM: &str = "clustermesh-bench-agent";
+/// Its command `agent` holds the records like an agent.
+const AGENT_PROGRAM: &str = "clustermesh-bench";
 /// Replicas of the group.
 pub(super) const REPLICAS: usize = 3;
 
@@ -155,7 +155,12 @@ impl Site {
         let [server, ..] = self.addresses;
         let mut command = Command::new(self.programs.join(AGENT_PROGRAM));
         command
-            .args(["--endpoint", &endpoint(server), "--remote-pods-max"])
+            .args([
+                "agent",
+                "--endpoint",
+                &endpoint(server),
+                "--remote-pods-max",
+            ])
             .arg(remote_pods_max.to_string())
             .args([Path::new("--ca"), &tls.ca, Path::new("--cert"), &tls.cert])
             .args([Path::new("--key"), &tls.key]);

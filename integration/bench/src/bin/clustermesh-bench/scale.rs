@@ -21,7 +21,7 @@ enum Part {
 #[command(
     about = "Real programs among synthetic nodes; a missed goal is printed and is no failure"
 )]
-struct Arguments {
+pub struct Arguments {
     /// Nodes of each mesh; ratios compare with the first
     #[arg(long, value_delimiter = ',', default_value = "330,3300,33000", value_parser = clap::value_parser!(u32).range(165..=33_000))]
     nodes: Vec<u32>,
@@ -43,8 +43,7 @@ struct Arguments {
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() -> Result<ExitCode> {
-    let arguments = Arguments::parse();
+pub async fn run(arguments: Arguments) -> Result<ExitCode> {
     if let Some(code) = requirements::refusal("Nothing can be measured", &requirements::missing()) {
         return Ok(code);
     }

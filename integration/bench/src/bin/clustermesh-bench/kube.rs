@@ -12,9 +12,9 @@ use clustermesh_integration::lab::requirements;
 #[derive(Parser)]
 #[command(
     about = "Kubernetes on Clustermesh against its goals; a missed goal is printed and is no failure",
-    after_help = "Example:\n  clustermesh-bench-kube --kubernetes $(integration/kube/build.sh) --only cni-add,pod-reached"
+    after_help = "Example:\n  clustermesh-bench kube --kubernetes $(integration/kube/build.sh) --only cni-add,pod-reached"
 )]
-struct Arguments {
+pub struct Arguments {
     /// Rounds of every row
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -39,8 +39,7 @@ struct Arguments {
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() -> Result<ExitCode> {
-    let arguments = Arguments::parse();
+pub async fn run(arguments: Arguments) -> Result<ExitCode> {
     let mut missing = requirements::missing();
     missing.extend(requirements::program("curl", "curl"));
     if let Some(code) = requirements::refusal("Nothing can be measured", &missing) {

@@ -15,7 +15,7 @@ const OPEN_FILES_MIN: u64 = 4_096;
 #[command(
     about = "Machines outside Kubernetes against their goals; a missed goal is printed and is no failure"
 )]
-struct Arguments {
+pub struct Arguments {
     /// Rounds of the rows that can be repeated; each machine joins and leaves once a round
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -37,8 +37,7 @@ fn open_files_max() -> Option<u64> {
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() -> Result<ExitCode> {
-    let arguments = Arguments::parse();
+pub async fn run(arguments: Arguments) -> Result<ExitCode> {
     let mut missing = requirements::missing();
     missing.extend(requirements::program("curl", "curl"));
     missing.extend(requirements::program("nft", "nftables"));

@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Parser)]
 #[command(about = "Figures against other products; a missed target is printed and is no failure")]
-struct Arguments {
+pub struct Arguments {
     /// Rounds of every row; rows whose turns take seconds get a twelfth of them
     #[arg(long, default_value_t = paired::ROUNDS, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -25,8 +25,7 @@ struct Arguments {
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() -> Result<ExitCode> {
-    let arguments = Arguments::parse();
+pub async fn run(arguments: Arguments) -> Result<ExitCode> {
     let wanted = Wanted::of(&arguments.only)?;
     let suites: Vec<Suite> = Suite::ALL
         .into_iter()
@@ -47,7 +46,7 @@ async fn main() -> Result<ExitCode> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let code = tokio::select! {
-        code = run(&arguments, &wanted, &suites) => code,
+        code = run_suites(&arguments, &wanted, &suites) => code,
         _ = interrupt.recv() => Ok(ExitCode::from(130)),
         _ = terminate.recv() => Ok(ExitCode::from(143)),
     };
@@ -58,7 +57,7 @@ async fn main() -> Result<ExitCode> {
     code
 }
 
-async fn run(arguments: &Arguments, wanted: &Wanted, suites: &[Suite]) -> Result<ExitCode> {
+async fn run_suites(arguments: &Arguments, wanted: &Wanted, suites: &[Suite]) -> Result<ExitCode> {
     let progress = |what: &str| eprintln!("bench: {what}");
     let mut all = Vec::new();
     let mut failed = Vec::new();

@@ -11,7 +11,7 @@ use clustermesh_client::{ClientConfig, TlsPaths};
 #[command(
     about = "Holds the records of a mesh like an agent and prints the memory that this takes, in bytes"
 )]
-struct Arguments {
+pub struct Arguments {
     /// URL of a server
     #[arg(long)]
     endpoint: String,
@@ -30,14 +30,14 @@ struct Arguments {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<()> {
+pub async fn run(arguments: Arguments) -> Result<()> {
     let Arguments {
         endpoint,
         ca,
         cert,
         key,
         remote_pods_max,
-    } = Arguments::parse();
+    } = arguments;
     let config = ClientConfig {
         endpoints: vec![endpoint],
         tls: Some(TlsPaths { ca, cert, key }),

@@ -16,7 +16,7 @@ const IN_MEMORY: &str = "/dev/shm";
 
 #[derive(Parser)]
 #[command(about = "The store against etcd; a missed target is printed and is no failure")]
-struct Arguments {
+pub struct Arguments {
     /// Rounds of every row
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -41,8 +41,7 @@ struct Arguments {
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub async fn run(arguments: Arguments) -> Result<()> {
     let programs = match arguments.ours_alone {
         true => Programs::without_etcd(&binaries_folder()?)?,
         false => Programs::find(&binaries_folder()?)?,

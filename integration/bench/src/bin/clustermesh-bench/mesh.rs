@@ -13,7 +13,7 @@ use clustermesh_integration::lab::binaries_folder;
 #[command(
     about = "One server in a mesh of many clusters; a missed goal is printed and is no failure"
 )]
-struct Arguments {
+pub struct Arguments {
     /// Size of the mesh
     #[arg(long, value_enum, default_value_t = Named::Small)]
     size: Named,
@@ -49,8 +49,7 @@ enum Named {
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub async fn run(arguments: Arguments) -> Result<()> {
     let progress = |what: &str| eprintln!("bench: {what}");
     if let Some(released) = &arguments.idle_against {
         let figures = idle::run_all(released, &progress);

@@ -10,7 +10,7 @@ use clustermesh_integration::lab::requirements;
 
 #[derive(Parser)]
 #[command(about = "Runtime security on against off; a missed goal is printed and is no failure")]
-struct Arguments {
+pub struct Arguments {
     /// The clustermesh-runtime to measure
     #[arg(long)]
     runtime: PathBuf,
@@ -26,8 +26,7 @@ struct Arguments {
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() -> Result<ExitCode> {
-    let arguments = Arguments::parse();
+pub async fn run(arguments: Arguments) -> Result<ExitCode> {
     let mut missing = requirements::missing();
     missing.extend(requirements::program("cc", "gcc"));
     if let Some(code) = requirements::refusal("Nothing can be measured", &missing) {

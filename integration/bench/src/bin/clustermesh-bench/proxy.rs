@@ -10,7 +10,7 @@ use clustermesh_integration::lab::requirements;
 
 #[derive(Parser)]
 #[command(about = "The node's proxy against others; a missed goal is printed and is no failure")]
-struct Arguments {
+pub struct Arguments {
     #[command(flatten)]
     programs: proxy::Programs,
     /// Rounds of the rows that can be repeated
@@ -25,8 +25,7 @@ struct Arguments {
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() -> Result<ExitCode> {
-    let arguments = Arguments::parse();
+pub async fn run(arguments: Arguments) -> Result<ExitCode> {
     let mut missing = requirements::missing();
     for (program, package) in [
         ("curl", "curl"),

@@ -22,15 +22,15 @@ const RESET: linger = linger {
 #[command(
     about = "Reads microseconds from each line, connects for so long, and prints the connections per second"
 )]
-struct Arguments {
+pub struct Arguments {
     /// The path of the server's network namespace
     server: PathBuf,
     /// The address that leads there
     to: SocketAddrV4,
 }
 
-fn main() -> Result<()> {
-    let Arguments { server, to } = Arguments::parse();
+pub fn run(arguments: Arguments) -> Result<()> {
+    let Arguments { server, to } = arguments;
     let listen = move || Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, to.port()))?);
     let listener = in_netns(&server, listen)?;
     for line in std::io::stdin().lines() {

@@ -10,7 +10,7 @@ use clustermesh_integration::lab::binaries_folder;
 
 #[derive(Parser)]
 #[command(about = "Disk and memory of a group while the same keys are put over and over")]
-struct Arguments {
+pub struct Arguments {
     /// Puts
     #[arg(long, default_value_t = 10_000_000)]
     puts: u64,
@@ -34,8 +34,7 @@ const PARTS: u64 = 10;
 const KEPT_REVISIONS: i64 = 1_000;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() -> Result<()> {
-    let arguments = Arguments::parse();
+pub async fn run(arguments: Arguments) -> Result<()> {
     let programs = Programs::find(&binaries_folder()?)?;
     let folder = cache_folder()?.join(format!("soak-{}", std::process::id()));
     let options = Options {
