@@ -29,6 +29,7 @@ pub mod connector;
 mod denial;
 pub mod document;
 pub mod encryption;
+pub mod exclusions;
 pub mod hubble_json;
 pub mod identity_split;
 pub mod keys;

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clustermesh_api::v1::MeshStatusResponse;
-use clustermesh_client::trust::expiry_condition;
+use clustermesh_client::trust::near_expiry;
 use clustermesh_client::{Client, ClientError};
+use clustermesh_conditions::catalogue::certificates;
 use clustermesh_conditions::catalogue::commands::{SERVER_POD_UNREADY, STATUS};
 use clustermesh_conditions::list::{LIST_BYTES_MAX, bounded};
 use clustermesh_conditions::{Condition, Conditions, mesh, servers};
@@ -73,7 +74,11 @@ impl Overview {
         } else if let Some(files) = &way.config.tls {
             // A kubeconfig's certificate is short-lived on purpose.
             let remedy = "issue a new one, because the servers do not extend a user's certificate: docs/operations/certificates.md";
-            seen.expiry = expiry_condition("client", files).map(|entry| entry.with_remedy(remedy));
+            seen.expiry = near_expiry(files).map(|(is_past, cause)| {
+                certificates::of_expiry(is_past)
+                    .raise("client", cause)
+                    .with_remedy(remedy)
+            });
         }
         Ok(seen)
     }

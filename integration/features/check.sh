@@ -47,4 +47,5 @@ for crate in server kubernetes cni; do
     independent "clustermesh-$crate" clustermesh-node-core "each edit of the agent's model would rebuild it"
 done
 independent clustermesh-cli clustermesh-kubernetes "each edit of the controller would rebuild it"
+independent clustermesh-integration 'clustermesh-(conditions|mesh|node-core)' "each edit there would rebuild the lab and all scenarios"
 exit "$status"

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use clustermesh_api::v1::Condition;
-use clustermesh_client::trust::{Follower, LOOK_INTERVAL, expiry_condition};
+use clustermesh_client::trust::{Follower, LOOK_INTERVAL, near_expiry};
 use clustermesh_client::{Client, TlsPaths};
+use clustermesh_conditions::catalogue::certificates::of_expiry;
 use clustermesh_process::Drain;
 use clustermesh_process::tick::coming_tick;
 use tokio::sync::watch;
@@ -62,7 +63,8 @@ impl CertificateFeature {
             follower
                 .look(&self.client, is_connected.then_some(&version))
                 .await;
-            let expiry = expiry_condition("", &files);
+            let expiry =
+                near_expiry(&files).map(|(is_past, cause)| of_expiry(is_past).raise("", cause));
             if self.expiry.send_replace(expiry.clone()) != expiry {
                 self.node.inputs.report_again();
             }

@@ -1,11 +1,11 @@
-//! Finds the [excluded pairs](clustermesh_node_core::exclusions) among this node's features.
+//! Finds the [excluded pairs](clustermesh_api::exclusions) among this node's features.
 
 use std::sync::Arc;
 
 use anyhow::bail;
+use clustermesh_api::exclusions::{Part, among};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::in_force::EXCLUDED_FEATURES;
-use clustermesh_node_core::exclusions::{Part, among};
 use clustermesh_process::Drain;
 
 use crate::base::config::{Config, Masquerade, Routing};

@@ -15,8 +15,6 @@ use clustermesh_api::v1::{
     RotateCaRequest, TrustVersion, TrustVersionRequest,
 };
 use clustermesh_ca::{Bundle, CaError, Certificate};
-use clustermesh_conditions::Condition;
-use clustermesh_conditions::catalogue::certificates::{EXPIRED, EXPIRING};
 use clustermesh_process::clock::unix_seconds;
 use clustermesh_process::files::{PRIVATE, sync_directory_of};
 use clustermesh_process::tls::{Expiry, check_loadable};
@@ -58,9 +56,9 @@ pub fn read(path: &Path) -> Result<String, FollowError> {
     fs::read_to_string(path).map_err(|error| FollowError::File(path.to_owned(), error))
 }
 
-/// Returns the condition of `object` if the certificate of `files`, or a CA above it, is near its end.
+/// If the certificate of `files`, or a CA above it, is near its end: whether it has expired, and a text that says when.
 #[must_use]
-pub fn expiry_condition(object: &str, files: &TlsPaths) -> Option<Condition> {
+pub fn near_expiry(files: &TlsPaths) -> Option<(bool, String)> {
     let now = SystemTime::now();
     let expiry = Expiry::of(files, now)
         .ok()
@@ -70,9 +68,9 @@ pub fn expiry_condition(object: &str, files: &TlsPaths) -> Option<Condition> {
         None => format!("the certificate {}", files.cert.display()),
     };
     Some(if expiry.unix_seconds < unix_seconds(now) {
-        EXPIRED.raise(object, format!("{which} expired on {}", expiry.date))
+        (true, format!("{which} expired on {}", expiry.date))
     } else {
-        EXPIRING.raise(object, format!("{which} expires on {}", expiry.date))
+        (false, format!("{which} expires on {}", expiry.date))
     })
 }
 

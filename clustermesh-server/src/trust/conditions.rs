@@ -1,9 +1,9 @@
 //! Coming expiries, unusable CA files, locked-out peers and stalled rotations.
 
-use clustermesh_client::trust::expiry_condition;
+use clustermesh_client::trust::near_expiry;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::certificates::{
-    CA_UNUSABLE, PEER_LOCKED_OUT, ROTATION_STALLED,
+    CA_UNUSABLE, PEER_LOCKED_OUT, ROTATION_STALLED, of_expiry,
 };
 use clustermesh_conditions::catalogue::settings::PEER_ENTRY_IGNORED;
 use clustermesh_mesh::trust::orders;
@@ -27,8 +27,13 @@ impl Trust {
             .listed_peers()
             .map(|peer| (format!("peer {}", peer.name), config.peer_tls_paths(peer)));
         let others = replica.chain(peers).filter(|(_, paths)| *paths != own);
-        let mut found = Vec::from_iter(expiry_condition("server", &own));
-        found.extend(others.filter_map(|(object, paths)| expiry_condition(&object, &paths)));
+        let all = [("server".to_owned(), own.clone())]
+            .into_iter()
+            .chain(others);
+        let mut found = Vec::from_iter(all.filter_map(|(object, paths)| {
+            let (is_past, cause) = near_expiry(&paths)?;
+            Some(of_expiry(is_past).raise(object, cause))
+        }));
         let workload_ca = config
             .spiffe
             .as_ref()

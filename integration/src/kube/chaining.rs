@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use clustermesh_node_core::endpoints::chain::{CONFLIST, Running};
+use clustermesh_cni_core::chain::{CONFLIST, Running};
 use serde_json::json;
 use tokio::process::Command;
 

@@ -17,7 +17,6 @@ pub mod dns;
 pub mod egress;
 pub mod encryption;
 pub mod endpoints;
-pub mod exclusions;
 pub mod exported_hosts;
 mod fair;
 mod hashes;

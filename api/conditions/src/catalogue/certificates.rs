@@ -37,3 +37,9 @@ kinds! {
     CA_UNUSABLE = "ca-unusable", Warning, check "certificate", grace 30,
     remedy "correct the file, and let the server's user write to its directory";
 }
+
+/// The kind for a certificate or CA whose end is near, or past.
+#[must_use]
+pub const fn of_expiry(is_past: bool) -> &'static crate::Kind {
+    if is_past { &EXPIRED } else { &EXPIRING }
+}

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use clustermesh_node_core::exclusions::{Part, among};
+use clustermesh_api::exclusions::{Part, among};
 
 use super::LABS;
 use super::cells::Feature::{self, *};

@@ -2,8 +2,8 @@
 //!
 //! Each rule names its guide. Of the product's code, this reads only the table of exclusions.
 
+use clustermesh_api::exclusions::{Exclusion, Part, among};
 use clustermesh_integration::traffic::requests::Message;
-use clustermesh_node_core::exclusions::{Exclusion, Part, among};
 
 use super::cells::Feature::*;
 use super::cells::Place::{Far, Near, Outside, Remote};

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_cni_core::chain::CONFLIST;
 use clustermesh_integration::lab::host::{command_in, ip_batch, run};
 use clustermesh_integration::lab::machine::{Machine, TOOLS};
 use clustermesh_integration::lab::nat::{Nat, Ports};
@@ -17,7 +18,6 @@ use clustermesh_integration::scenario::behind_nat::nft;
 use clustermesh_integration::scenario::mtls::issue_svids;
 use clustermesh_integration::scenario::{NAMESPACE, roster, until};
 use clustermesh_integration::traffic::requests::{DNS_PORT, Outcome, Request};
-use clustermesh_node_core::endpoints::chain::CONFLIST;
 use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio::process::Command;

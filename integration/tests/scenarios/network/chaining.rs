@@ -11,6 +11,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use clustermesh_cni_core::chain::CONFLIST;
+use clustermesh_cni_core::cni::code;
 use clustermesh_integration::lab::host::{ip_batch, netns_path, run};
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
@@ -22,8 +24,6 @@ use clustermesh_integration::scenario::encrypted::{
     PORT, Streams, all_backends_answer, all_reach_all, serve, until_traffic,
 };
 use clustermesh_integration::scenario::{NAMESPACE, WAIT_SECONDS, until, workload};
-use clustermesh_node_core::endpoints::chain::CONFLIST;
-use clustermesh_node_core::endpoints::cni::code;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use clustermesh_ebpf_abi::alias_candidate;
 use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::{command_in, ip_batch, run, run_unchecked, sh};
 use clustermesh_integration::lab::node::UPSTREAM_DNS_PORT;
@@ -10,7 +11,6 @@ use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig, RoutingMode};
 use clustermesh_integration::scenario::outside::{self, ADDRESSES, NETWORKS, PORT};
 use clustermesh_integration::scenario::{NAMESPACE, until, workload};
-use clustermesh_node_core::nat64::alias_candidates;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tokio::process::Command;
@@ -132,8 +132,14 @@ fn service(app: &str, node_port: u16, more: &str) -> String {
 }
 
 fn alias_of(pod: &Pod) -> String {
-    let mut all = alias_candidates(pod.address(true).unwrap().parse().unwrap());
-    all.next().unwrap().to_string()
+    let bytes = pod
+        .address(true)
+        .unwrap()
+        .parse::<std::net::Ipv6Addr>()
+        .unwrap()
+        .octets();
+    let words = std::array::from_fn(|place| u32::from_ne_bytes(bytes.as_chunks().0[place]));
+    std::net::Ipv4Addr::from(alias_candidate(words, 0)).to_string()
 }
 
 /// The pod has no IPv4, and the second node is its gateway.

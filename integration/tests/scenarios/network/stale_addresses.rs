@@ -6,6 +6,7 @@ use std::net::{TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use clustermesh_cni_core::cni::code;
 use clustermesh_ebpf::Maps;
 use clustermesh_integration::lab::host::netns_path;
 use clustermesh_integration::lab::pod::Pod;
@@ -13,7 +14,6 @@ use clustermesh_integration::lab::tap::in_netns;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::{PORT, serve};
 use clustermesh_integration::scenario::{NAMESPACE, WAIT_SECONDS, until, workload};
-use clustermesh_node_core::endpoints::cni::code;
 use nix::sys::signal::Signal;
 use serde_json::json;
 

@@ -1,10 +1,10 @@
 //! The features that records turn on for this node.
 
+use clustermesh_api::exclusions::Part;
 use clustermesh_api::manifest::{GATEWAY_IDENTITY_LABEL, StoredManifest};
 
 use super::Model;
 use super::sources::OWN;
-use crate::exclusions::Part;
 
 impl Model {
     /// False for a feature that a setting or a network policy turns on.

@@ -219,7 +219,7 @@ mod tests {
     fn the_reference_pages_list_all_exclusions() {
         let path = concat!(
             env!("CARGO_MANIFEST_DIR"),
-            "/../../docs/reference/exclusions.md"
+            "/../docs/reference/exclusions.md"
         );
         let page = std::fs::read_to_string(path).unwrap();
         let mut expected = page.split_inclusive("---|\n").next().unwrap().to_owned();
