@@ -83,8 +83,14 @@ changes! {
         "add the label `io.cilium.k8s.policy.cluster` to the rule's selector, to deny only this cluster";
     EncryptionByDefault = "encryption_by_default",
         "an agent without `encryption.mode` encrypts to other clusters, and the MTU of its pods falls",
-        "open UDP 51871 and 51872 between the clusters' nodes, or set `mode = \"off\"` in `[encryption]` of its node.toml";
+        "open UDP 51871 and 51872 between the clusters' nodes, or set `mode = \"off\"` in `[encryption]` of its node.toml and of the VMs' shared settings";
     OnlyListedPeers = "only_listed_peers",
         "only peers of this cluster may read its records",
         "add each cluster that reads this one to `[[peers]]`";
+    ClearTextRefused = "clear_text_refused",
+        "a node that must encrypt to another cuts it off if that one does not encrypt",
+        "turn encryption on there first, or set that cluster to \"off\" in your `[encryption.clusters]`";
+    MetricsPorts = "metrics_ports",
+        "the chart's ports for metrics and health move from 9962, 9964 and 9966 to 19962, 19964 and 19966",
+        "change the ports in these policies, and in your own firewalls and scrape targets";
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use clustermesh_api::changes::Change;
+use clustermesh_api::encryption::{EncryptionMode, EncryptionSettings};
 use clustermesh_api::etcd::rpc::RangeRequest;
 use clustermesh_api::keys::{CACHE_PREFIX, prefix_end};
 use clustermesh_api::manifest::{EXPORT_ANNOTATION, ManifestKind, StoredService};
@@ -29,6 +30,8 @@ pub struct Cluster<'a> {
     status: MeshStatusResponse,
     split: IdentitySplit,
     config: ClusterConfig,
+    /// Those of this cluster and of its peers.
+    nodes: Vec<Node>,
 }
 
 impl<'a> Cluster<'a> {
@@ -39,8 +42,22 @@ impl<'a> Cluster<'a> {
         };
         let stored = client.get(key.to_bytes()).await?;
         let stored = stored.context("the store has no record of its cluster yet")?;
+        let mut nodes = Vec::new();
+        for prefix in [
+            Kind::Nodes.state_prefix(&status.cluster),
+            format!("{CACHE_PREFIX}{}/v1/", Kind::Nodes),
+        ] {
+            let listed = client.list_prefix(&prefix).collect(RECORDS_MAX).await?;
+            nodes.extend(
+                listed
+                    .kvs
+                    .iter()
+                    .filter_map(|kv| Node::decode(&kv.value).ok()),
+            );
+        }
         Ok(Self {
             client,
+            nodes,
             chart,
             split: explain::split(client, &status.cluster).await?,
             config: ClusterConfig::decode(&stored.value)?,
@@ -49,36 +66,18 @@ impl<'a> Cluster<'a> {
     }
 
     /// The servers, nodes, VMs and peers with which this release does not work.
-    pub async fn old_members(&self) -> Result<Vec<String>> {
+    pub fn old_members(&self) -> Vec<String> {
         let (own, mut found) = (&self.status.cluster, BTreeSet::new());
         if is_too_old(&self.status.server_version) {
             found.insert(format!("the servers ({})", self.status.server_version));
         }
-        let of_peers = format!("{CACHE_PREFIX}{}/v1/", Kind::Nodes);
-        for prefix in [Kind::Nodes.state_prefix(own), of_peers] {
-            let listed = self
-                .client
-                .list_prefix(&prefix)
-                .collect(RECORDS_MAX)
-                .await?;
-            for node in listed
-                .kvs
-                .iter()
-                .filter_map(|kv| Node::decode(&kv.value).ok())
-            {
-                let version = node
-                    .extension
-                    .map(|of| of.agent_version)
-                    .unwrap_or_default();
-                if is_too_old(&version) {
-                    found.insert(match node.cluster == *own {
-                        true => format!("node {} ({version})", node.name),
-                        false => format!("peer {} ({version})", node.cluster),
-                    });
-                }
+        for node in &self.nodes {
+            let version = node.extension.as_ref().map_or("", |of| &of.agent_version);
+            if is_too_old(version) {
+                found.insert(format!("{} ({version})", member(node, own)));
             }
         }
-        Ok(Vec::from_iter(found))
+        Vec::from_iter(found)
     }
 
     /// The objects that a change may affect; none if the cluster has the new behaviour already.
@@ -130,6 +129,12 @@ impl<'a> Cluster<'a> {
             },
             Change::EncryptionByDefault if self.chart.is_some() => Vec::new(),
             Change::EncryptionByDefault => self.nodes_in_clear(),
+            Change::ClearTextRefused => {
+                let has_mode = self.chart.map(has_encryption_mode).transpose()?;
+                sending_clear_text(&self.nodes, own, has_mode == Some(true))
+            }
+            Change::MetricsPorts if self.chart.is_none() => Vec::new(),
+            Change::MetricsPorts => named(self.policies().await?.closing_hosts()),
             // The store has no trace of these three.
             Change::StrictWait => vec!["scripts that call it".to_owned()],
             Change::ServiceFields => if_any(
@@ -138,7 +143,7 @@ impl<'a> Cluster<'a> {
             ),
             Change::OnlyListedPeers => if_any(
                 self.chart.is_none(),
-                "clusters that have this one in their [[peers]], but not the other way round",
+                "any cluster that reads this one without an entry in its [[peers]]; the servers cannot tell whether there is one",
             ),
         })
     }
@@ -200,6 +205,60 @@ impl<'a> Cluster<'a> {
     }
 }
 
+/// A node of the cluster `own`, or the peer that has it.
+fn member(node: &Node, own: &str) -> String {
+    match node.cluster == own {
+        true => format!("node {}", node.name),
+        false => format!("peer {}", node.cluster),
+    }
+}
+
+/// The members that send clear text to a node of `own` that encrypts to them, and the VMs that encrypt to nodes without a key.
+///
+/// Without `has_mode`, a node whose mode is off may only lack the setting, and then encrypts after the upgrade.
+fn sending_clear_text(nodes: &[Node], own: &str, has_mode: bool) -> Vec<String> {
+    fn settings(node: &Node) -> Option<&EncryptionSettings> {
+        Some(&node.extension.as_ref()?.sending.as_ref()?.encryption)
+    }
+    let mut ours = Vec::new();
+    // A VM's settings say nothing about what nodes demand of each other.
+    for node in nodes
+        .iter()
+        .filter(|of| of.cluster == own && of.machine().is_none())
+    {
+        let mut next = settings(node).cloned().unwrap_or_default();
+        if next.mode == EncryptionMode::Off && !has_mode {
+            next.mode = EncryptionMode::InterCluster;
+        }
+        if !ours.contains(&next) {
+            ours.push(next);
+        }
+    }
+    let is_cut_off = |node: &&Node| {
+        let is_own = node.cluster == own;
+        let exempts_us = !is_own && settings(node).is_some_and(|of| !of.covers(own, false));
+        (node.wireguard_keys().next().is_none() || exempts_us)
+            && ours.iter().any(|of| of.covers(&node.cluster, is_own))
+    };
+    let at_home = |is_vm: bool| {
+        nodes
+            .iter()
+            .filter(move |of| of.cluster == own && of.machine().is_some() == is_vm)
+    };
+    let has_keyless_node = at_home(false).any(|node| node.wireguard_keys().next().is_none());
+    let loses_nodes =
+        |vm: &&Node| has_keyless_node && settings(vm).is_some_and(|of| of.covers(own, true));
+    let vms = at_home(true)
+        .filter(loses_nodes)
+        .map(|vm| format!("VM {}", vm.name));
+    let found = nodes
+        .iter()
+        .filter(is_cut_off)
+        .map(|node| member(node, own))
+        .chain(vms);
+    Vec::from_iter(BTreeSet::from_iter(found))
+}
+
 /// Whether the operator has chosen the agents' mode, by `encryption.interCluster` or in `node.config`.
 fn has_encryption_mode(chart: &Installation) -> Result<bool> {
     const FILE: &str = "node.toml";
@@ -207,4 +266,59 @@ fn has_encryption_mode(chart: &Installation) -> Result<bool> {
     Ok(table
         .get("encryption")
         .is_some_and(|of| of.get("mode").is_some()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=";
+
+    fn node(cluster: &str, encryption: &Value) -> Node {
+        let key = if encryption["mode"] == "off" { "" } else { KEY };
+        let record = json!({"Name": "n1", "Cluster": cluster, "WireguardPubKey": key,
+            "clustermesh.io": {"sending": {"encryption": encryption}}});
+        Node::decode(record.to_string().as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn a_peer_that_would_be_cut_off_for_its_clear_text_is_listed() {
+        let (on, off) = (json!({"mode": "inter-cluster"}), json!({"mode": "off"}));
+        let exempting =
+            |cluster: &str| json!({"mode": "inter-cluster", "clusters": {cluster: false}});
+        for (ours, has_mode, theirs, is_listed) in [
+            (&on, true, &on, false),
+            (&on, true, &off, true),
+            (&on, true, &exempting("east"), true),
+            (&exempting("west"), true, &off, false),
+            (&off, true, &off, false),
+            (&off, false, &off, true),
+        ] {
+            let found = sending_clear_text(
+                &[node("east", ours), node("west", theirs)],
+                "east",
+                has_mode,
+            );
+            assert_eq!(
+                found,
+                Vec::from_iter(is_listed.then_some("peer west")),
+                "{ours} {has_mode} {theirs}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_vm_that_encrypts_to_nodes_without_a_key_is_listed() {
+        let mut vm = node(
+            "east",
+            &json!({"mode": "inter-cluster", "clusters": {"east": true}}),
+        );
+        vm.extension.as_mut().unwrap().machine = Some(Box::default());
+        for (mode, expected) in [("off", &["VM n1"][..]), ("inter-cluster", &[])] {
+            let nodes = [node("east", &json!({"mode": mode})), vm.clone()];
+            assert_eq!(sending_clear_text(&nodes, "east", true), expected);
+        }
+    }
 }

@@ -56,7 +56,7 @@ pub async fn find(global: &GlobalArgs) -> Result<Vec<Finding>> {
         name: OLD_MEMBERS,
         effect: format!("this release works only with members of {OLDEST_MEMBER} or later"),
         edit: format!("upgrade them to {OLDEST_MEMBER} first"),
-        objects: cluster.old_members().await?,
+        objects: cluster.old_members(),
         accepted: false,
     }];
     for &change in Change::ALL {
