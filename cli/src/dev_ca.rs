@@ -184,7 +184,9 @@ fn load_ca(dir: &Path) -> Result<(Authority, String)> {
     };
     let (certificate, key) = files::read(dir, CA_NAME).with_context(hint)?;
     let ca = Pair { certificate, key };
-    Ok((Authority::load(&ca).with_context(hint)?, ca.certificate))
+    let authority =
+        Authority::load(&ca).with_context(|| format!("no usable CA in {}", dir.display()))?;
+    Ok((authority, ca.certificate))
 }
 
 #[cfg(test)]
