@@ -151,7 +151,7 @@ pub const EXCLUSIONS: &[Exclusion] = &[
     ),
     warned(
         [ChainingWithoutProxy, L7Rules],
-        "Those ports are closed. Provide both, or remove the L7 rules",
+        "Those ports are closed. Upgrade the kernel, or remove the L7 rules",
     ),
     warned(
         [ChainingWithoutProxy, Mtls],
