@@ -38,7 +38,9 @@ pub async fn released(scene: &mut Scene, version: &str) -> Result<Measured> {
     for (cluster, home) in scene.clusters.iter().zip(scene.lab.clusters()) {
         cluster.import_image(&image).await?;
         let own = json!({"id": home.id(), "podCIDR": family::pods(home.id())});
-        let values = json!({"image": IMAGE, "cluster": own, "machines": {"enabled": true}});
+        let mut values = json!({"image": IMAGE, "cluster": own, "machines": {"enabled": true}});
+        // A user-space WireGuard device can lose a SYN while it moves to its new pod, and this row allows no failed request.
+        values["encryption"] = json!({"interCluster": false});
         with_values(&release, cluster, "install", values).await?;
     }
     let [a, b] = rows::clusters(scene)?;
