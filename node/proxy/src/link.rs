@@ -29,18 +29,21 @@ pub const SYN_QUEUE: u16 = 0;
 /// A SYN that leaves the queue with this mark gets a reset. No mark of the eBPF programs has this bit.
 pub const REFUSED_MARK: u32 = 1 << 9;
 
-const SETTINGS: [(&str, &str); 3] = [
+const SETTINGS: [(&str, &str); 5] = [
     // An accepted socket gets the mark of its SYN, which has the client's identity.
     ("net/ipv4/tcp_fwmark_accept", "1"),
     ("net/ipv4/tcp_tw_reuse", "1"),
+    // That reuse needs TCP timestamps. Without them, sockets in TIME_WAIT must leave most source ports free.
+    ("net/ipv4/tcp_max_tw_buckets", "4096"),
+    // That limit would also end a socket in FIN_WAIT2, and reset a client that still reads. It applies only to the last 60 seconds.
+    ("net/ipv4/tcp_fin_timeout", "120"),
     // The host's own ICMP errors go to the pod, not here.
     ("net/ipv4/tcp_mtu_probing", "1"),
 ];
 
 /// Writes the settings of the namespace that this thread is in.
-fn configure() -> io::Result<()> {
-    // Below the ports of a client's own connections, and below those of its moved SYNs. With the port of a moved connection, the
-    // proxy's own would get that one's reverse NAT.
+pub(crate) fn configure() -> io::Result<()> {
+    // The eBPF programs give moved SYNs the ports above this range. They also move a client's own port out of it where both could collide.
     let ports = format!("1024\t{}", BALANCED_PORT_FIRST - 1);
     let range = ("net/ipv4/ip_local_port_range", ports.as_str());
     for (name, value) in SETTINGS.into_iter().chain([range]) {

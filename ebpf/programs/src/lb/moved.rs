@@ -57,14 +57,16 @@ const SECOND: u32 = 2;
 const LATER: u32 = 3;
 
 /// Applies NAT to a pod's or VM's packet and to `seen`, if its connection is moved now or has been. The source must have been checked.
+///
+/// A new connection for which `is_port_barred` is not 0 keeps its destination, and gets another source port.
 #[inline(always)]
-pub fn request(frame: Frame, seen: &mut Seen) {
+pub fn request(frame: Frame, seen: &mut Seen, is_port_barred: impl FnOnce() -> u32) {
     if seen.packet.protocol != PROTOCOL_TCP {
         return;
     }
     let skb = frame.skb;
     if seen.packet.length_bytes <= SYN_BYTES_MAX && seen.packet.begins() {
-        let outcome = moved_syn(skb);
+        let outcome = moved_syn(skb, is_port_barred());
         let needs_port =
             outcome == NEEDS_PORT || (outcome == IS_RETRANSMITTED && select::another(skb));
         if needs_port
@@ -100,7 +102,7 @@ pub fn may_have_port(port: u16) -> bool {
 /// Classifies a SYN. A new connection deletes the session of an earlier one with its ports.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn moved_syn(skb: *mut __sk_buff) -> u32 {
+extern "C" fn moved_syn(skb: *mut __sk_buff, is_port_barred: u32) -> u32 {
     let Some(scratch) = NatScratch::here() else {
         return STAYS;
     };
@@ -108,7 +110,7 @@ extern "C" fn moved_syn(skb: *mut __sk_buff) -> u32 {
         return STAYS;
     }
     let is_retransmitted = moved_transmission(skb) >= SECOND;
-    if !is_retransmitted && !is_marked(MOVED_ANY_SLOT) {
+    if !is_retransmitted && is_port_barred == 0 && !is_marked(MOVED_ANY_SLOT) {
         return STAYS;
     }
     let now = seconds();
@@ -131,7 +133,7 @@ extern "C" fn moved_syn(skb: *mut __sk_buff) -> u32 {
     scratch.to.destination = scratch.packet.destination.0;
     scratch.to.ports = scratch.packet.ports;
     scratch.make_reply_key();
-    if lookup(&scratch.reply_key, &mut scratch.back) && is_alive(&scratch.back, now) {
+    if is_port_barred != 0 || (lookup(&scratch.reply_key, &mut scratch.back) && is_alive(&scratch.back, now)) {
         return NEEDS_PORT;
     }
     STAYS

@@ -99,7 +99,7 @@ fn balance(frame: Frame, origin: Origin) -> Action {
                     return Ok(taken);
                 }
             }
-            moved::request(frame, seen);
+            moved::request(frame, seen, || proxy::proxy_owns_port(frame.skb));
             follow_datagram(frame, config, &seen.packet, false);
             Ok(Action::PASS)
         },

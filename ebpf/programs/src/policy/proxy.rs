@@ -34,7 +34,7 @@ use crate::packet::parse::{PROTOCOL_TCP, Words};
 use crate::scratch::{Scratch, Seen};
 use crate::verdict::{Action, config};
 
-pub use outgoing::leave;
+pub use outgoing::{leave, proxy_owns_port};
 pub use routed::route;
 
 /// The bits of a conntrack entry that tell on which side of the proxy its pod is.

@@ -130,18 +130,18 @@ mod tests {
     use crate::link;
     use crate::namespace::Namespace;
 
-    #[tokio::test]
-    async fn a_source_port_blocks_no_new_listener() {
+    /// A server in a namespace like the proxy's, and the way to it from a client's address.
+    fn server(has_timestamps: bool) -> (Namespace, TcpListener, Upstream) {
         let namespace = Namespace::create().unwrap();
-        let loopback = || {
-            std::process::Command::new("ip")
-                .args(["link", "set", "lo", "up"])
-                .status()
+        let set_up = || {
+            link::configure()?;
+            let timestamps = u8::from(has_timestamps).to_string();
+            std::fs::write("/proc/sys/net/ipv4/tcp_timestamps", timestamps)?;
+            let mut ip = std::process::Command::new("ip");
+            assert!(ip.args(["link", "set", "lo", "up"]).status()?.success());
+            TcpListener::bind((Ipv4Addr::LOCALHOST, 20_000))
         };
-        assert!(namespace.enter(loopback).unwrap().success());
-        let server = namespace
-            .enter(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
-            .unwrap();
+        let server = namespace.enter(set_up).unwrap();
         let upstream = Upstream {
             address: server.local_addr().unwrap(),
             source: Some(Ipv4Addr::new(127, 0, 0, 2).into()),
@@ -152,7 +152,24 @@ mod tests {
             dedicated: None,
             connect_within: None,
         };
+        (namespace, server, upstream)
+    }
+
+    #[tokio::test]
+    async fn a_source_port_blocks_no_new_listener() {
+        let (namespace, _server, upstream) = server(true);
         let stream = dial(&upstream).await.unwrap();
         link::listen(&namespace, stream.local_addr().unwrap().port()).unwrap();
+    }
+
+    #[tokio::test]
+    async fn closed_connections_do_not_use_up_the_source_ports_without_tcp_timestamps() {
+        let (_namespace, server, upstream) = server(false);
+        for _ in 0..=clustermesh_ebpf_abi::BALANCED_PORT_FIRST {
+            let stream = dial(&upstream).await.unwrap();
+            let accepted = server.accept().unwrap();
+            // The side that closes first enters TIME_WAIT.
+            drop((stream, accepted));
+        }
     }
 }

@@ -11,7 +11,7 @@
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::helpers::generated::bpf_sk_fullsock;
 use clustermesh_ebpf_abi::{
-    CONNECTION_ENDED, CONNECTION_FROM_POD, CONNECTION_PROXIED, DIRECTION_DENIES, DIRECTION_EGRESS,
+    BALANCED_PORT_FIRST, CONNECTION_FROM_POD, CONNECTION_PROXIED, DIRECTION_DENIES, DIRECTION_EGRESS,
     DIRECTION_PROXIED, DropReason, POLICED_DENIES, POLICED_OBSERVED, POLICED_PROXIED,
     PROXY_EGRESS_MARK_BIT, PROXY_OBSERVED_MARK_BIT, proxy_mark,
 };
@@ -85,9 +85,6 @@ extern "C" fn proxy_leave(skb: *mut __sk_buff, how: u32) -> u32 {
         let known = under_rules(connection, place).ok_or(DropReason::PolicyDenied)?;
         connection.note_with(place, true, Standing::Request, known, CONNECTION_PROXIED);
         frame.set_mark(proxy_mark(receiver_identity()) | PROXY_EGRESS_MARK_BIT);
-        if place.is_first {
-            proxy_forget_ended();
-        }
         to_proxy(frame, ifindex);
         // Counters and flows get the proxy's connection.
         Ok(Action::REDIRECTED)
@@ -113,31 +110,29 @@ extern "C" fn proxy_observe_egress(skb: *mut __sk_buff, own: u32) -> u32 {
         return 0;
     }
     frame.set_mark(proxy_mark(other) | PROXY_EGRESS_MARK_BIT | PROXY_OBSERVED_MARK_BIT);
-    if is_first {
-        proxy_forget_ended();
-    }
     to_proxy(frame, device());
     1
 }
 
-/// Deletes the entry of an ended connection of the proxy that had the ports of the pod's SYN. If the server is on this node and has L7
-/// rules too, the proxy's SYN-ACK counts as the server's, and that entry would send it back to the proxy.
+/// Not 0: a pod's SYN needs another source port, because the proxy may use this one towards the same server.
 ///
-/// A half-closed connection counts as ended, and still needs its entry. So those to other nodes keep theirs.
+/// If the server is on this node and has L7 rules too, the proxy accepts its own connections beside those of the pod. Both have the
+/// pod's address, so only their ports keep them apart.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn proxy_forget_ended() -> u32 {
-    if let Some(Scratch {
-        seen, connection, ..
-    }) = Scratch::here()
-        && workload_at(&seen.packet.destination) != 0
+pub extern "C" fn proxy_owns_port(skb: *mut __sk_buff) -> u32 {
+    let (Some(Scratch { seen, .. }), Ok(config)) = (Scratch::here(), config()) else {
+        return 0;
+    };
+    let (frame, mut port) = (Frame { skb }, 0_u16);
+    if policed(config, seen.identity) & POLICED_PROXIED == 0
+        || frame.load(seen.packet.transport_offset, &mut port).is_err()
+        || u16::from_be(port) >= BALANCED_PORT_FIRST
     {
-        connection.set_upstream();
-        if connection.known(true).flags & CONNECTION_ENDED != 0 {
-            connection.forget();
-        }
+        return 0;
     }
-    0
+    let server = workload_at(&seen.packet.destination);
+    (server != 0 && policed(config, server) & POLICED_PROXIED != 0).into()
 }
 
 /// Lets the proxy send for a pod. [`Action::TO_STACK`] stands for all its other packets.

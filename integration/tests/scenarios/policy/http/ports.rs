@@ -15,16 +15,28 @@ with ThreadPoolExecutor(4) as pool:
 with ThreadPoolExecutor(200) as pool:
     list(pool.map(connect, [(vip, 80)] * 200))";
 
-/// Sends requests from the proxy's own range of ports. More than one in a hundred gets a port that the proxy has had.
-const LOW_PORTS: &str = r"import socket, sys
+/// Sends requests from the proxy's own range of ports. First it keeps its connections, so that dozens get the port of an open one of the
+/// proxy. Then more than one in a hundred gets a port that the proxy has had.
+const LOW_PORTS: &str = r"import http.client, sys
 server, seconds = sys.argv[1:]
 with open('/proc/sys/net/ipv4/ip_local_port_range', 'w') as ports:
     ports.write('1024 16383')
+def ask(connection, **headers):
+    connection.request('GET', '/orders/1', headers=headers)
+    response = connection.getresponse()
+    assert response.status == 200, response.status
+    response.read()
+def new():
+    connection = http.client.HTTPConnection(server, 8000, int(seconds))
+    connection.connect()
+    connection.auto_open = False
+    return connection
+kept = [new() for _ in range(600)]
+for connection in kept:
+    ask(connection)
+    ask(connection, Connection='close')
 for _ in range(1500):
-    with socket.create_connection((server, 8000), int(seconds)) as stream:
-        stream.sendall(b'GET /orders/1 HTTP/1.1\r\nHost: api\r\nConnection: close\r\n\r\n')
-        response = stream.makefile('rb').read()
-        assert response.startswith(b'HTTP/1.1 200'), response";
+    ask(new(), Connection='close')";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_moved_syn_gets_no_port_of_the_proxys_earlier_connections() {
@@ -63,7 +75,7 @@ async fn a_moved_syn_gets_no_port_of_the_proxys_earlier_connections() {
 
 /// The NAT of a pod with a sidecar takes such ports, too.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_may_take_the_port_of_an_earlier_connection_of_the_proxy() {
+async fn a_client_may_take_the_port_of_a_connection_of_the_proxy() {
     let lab = lab(RoutingMode::Tunnel).await;
     let cluster = lab.cluster(0);
     let _proxy = cluster.node(0).start_proxy().await.unwrap();
