@@ -2,7 +2,7 @@
 
 mod api_server;
 mod chart;
-mod chart_servers;
+pub(crate) mod chart_servers;
 pub(crate) mod generations;
 mod git;
 mod store_copy;

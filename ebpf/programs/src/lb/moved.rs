@@ -133,7 +133,9 @@ extern "C" fn moved_syn(skb: *mut __sk_buff, is_port_barred: u32) -> u32 {
     scratch.to.destination = scratch.packet.destination.0;
     scratch.to.ports = scratch.packet.ports;
     scratch.make_reply_key();
-    if is_port_barred != 0 || (lookup(&scratch.reply_key, &mut scratch.back) && is_alive(&scratch.back, now)) {
+    if is_port_barred != 0
+        || (lookup(&scratch.reply_key, &mut scratch.back) && is_alive(&scratch.back, now))
+    {
         return NEEDS_PORT;
     }
     STAYS

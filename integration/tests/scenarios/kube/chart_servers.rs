@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::Result;
 use clustermesh_integration::kube::fake::{ApiServer, failure, kubeconfig, serve};
+use clustermesh_integration::lab::cluster::Cluster;
 use clustermesh_integration::lab::host::{command_in, run};
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::process::Process;
@@ -21,7 +22,7 @@ use tokio::process::Command;
 /// Label of nodes with the server's data.
 const LABEL: &str = "clustermesh.io/server";
 pub(super) const NODES: &str = "/api/v1/nodes";
-pub(super) const MESH: &str = "/api/v1/namespaces/mesh";
+pub(crate) const MESH: &str = "/api/v1/namespaces/mesh";
 /// An object that the store must keep.
 pub(super) const POLICY: &str = "\
 apiVersion: networking.k8s.io/v1
@@ -31,7 +32,7 @@ spec: {podSelector: {}}
 ";
 
 /// Objects by their paths.
-pub(super) struct Objects(Mutex<BTreeMap<String, Value>>);
+pub(crate) struct Objects(Mutex<BTreeMap<String, Value>>);
 
 impl Objects {
     pub fn of(nodes: &[Node]) -> Self {
@@ -48,6 +49,10 @@ impl Objects {
 
     pub fn put(&self, path: &str, object: Value) {
         self.0.lock().unwrap().insert(path.to_owned(), object);
+    }
+
+    pub fn all(&self) -> BTreeMap<String, Value> {
+        self.0.lock().unwrap().clone()
     }
 
     pub fn below(&self, prefix: &str) -> Vec<Value> {
@@ -154,11 +159,11 @@ fn merge(into: &mut Value, new: Value) {
 }
 
 /// A machine with a pod of the server.
-pub(super) struct Machine<'a> {
+pub(crate) struct Machine<'a> {
     pub node: &'a Node,
     pub folder: PathBuf,
     pub programs: PathBuf,
-    kubeconfig: PathBuf,
+    pub kubeconfig: PathBuf,
     /// Those of `setup server` that describe the cluster.
     flags: String,
 }
@@ -295,12 +300,20 @@ async fn three_servers_start_at_once_and_another_machine_replaces_a_lost_one() {
 
 /// Plays the API server of the lab's cluster, and returns its machines.
 pub(super) fn kubernetes(lab: &Lab, replicas: usize) -> (Arc<Objects>, Vec<Machine<'_>>) {
-    let cluster = lab.cluster(0);
-    let address: SocketAddr = "172.30.1.1:8001".parse().unwrap();
+    kubernetes_of(lab.cluster(0), &format!("--replicas {replicas}"))
+}
+
+/// The same for any cluster, with further flags of `setup server`.
+pub(crate) fn kubernetes_of<'a>(
+    cluster: &'a Cluster,
+    flags: &str,
+) -> (Arc<Objects>, Vec<Machine<'a>>) {
+    let (name, id) = (cluster.name(), cluster.id());
+    let address = SocketAddr::from(([172, 30, id, 1], 8001));
     let objects = Arc::new(Objects::of(cluster.nodes()));
     serve(cluster.router_netns(), address, Arc::clone(&objects)).unwrap();
     let machines = cluster.nodes().iter();
-    let flags = format!("--cluster a --cluster-id 1 --pod-cidr 10.1.0.0/16 --replicas {replicas}");
+    let flags = format!("--cluster {name} --cluster-id {id} --pod-cidr 10.{id}.0.0/16 {flags}");
     let machines: Vec<_> = machines
         .map(|node| Machine::new(node, address, &flags))
         .collect();

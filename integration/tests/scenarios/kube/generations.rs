@@ -22,7 +22,11 @@ const RESTART_PAUSE: Duration = Duration::from_millis(300);
 const MAP: &str = "/api/v1/namespaces/mesh/configmaps/clustermesh-ca";
 
 /// Runs a pod until the result is dropped. Its containers restart when they end, and a deleted pod returns to the same node.
-fn kubelet(objects: &Arc<Objects>, replica: usize, machine: &Machine<'_>) -> JoinSet<Result<()>> {
+pub(crate) fn kubelet(
+    objects: &Arc<Objects>,
+    replica: usize,
+    machine: &Machine<'_>,
+) -> JoinSet<Result<()>> {
     objects.schedule(replica, machine.node);
     let name = format!("clustermesh-server-{replica}");
     let path = format!("{MESH}/pods/{name}");
@@ -95,7 +99,7 @@ async fn until_said(machine: &Machine<'_>, text: &str) -> Result<()> {
 }
 
 /// Waits until exactly these machines vote and have the policy. Returns their generation.
-async fn until_healed(objects: &Objects, homes: &[Machine<'_>]) -> Result<u64> {
+pub(crate) async fn until_healed(objects: &Objects, homes: &[Machine<'_>]) -> Result<u64> {
     until("the record has the voters", || async {
         let record = record(objects)?;
         for home in homes {
@@ -118,7 +122,7 @@ async fn until_healed(objects: &Objects, homes: &[Machine<'_>]) -> Result<u64> {
     Ok(record(objects)?["generation"].as_u64().unwrap())
 }
 
-async fn apply(machine: &Machine<'_>, name: &str) -> Result<()> {
+pub(crate) async fn apply(machine: &Machine<'_>, name: &str) -> Result<()> {
     let manifest = machine.folder.join("policy.yaml");
     std::fs::write(&manifest, POLICY.replace("kept", name))?;
     until("the policy is applied", || async {

@@ -4,7 +4,10 @@
 //! The data is recorded in `integration/older/VERSION/data.tar.gz`, so this builds no old program. The records in it are
 //! also what servers send to agents and peers. Whether the old programs accept ours, only the live tests show.
 
-use std::path::Path;
+mod chart;
+mod vm;
+
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use clustermesh_api::ledger::RESERVED_PREFIX;
@@ -83,6 +86,15 @@ async fn kept(cluster: &Cluster, revision: i64) -> Value {
 
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
+}
+
+/// Archives paths below `root`.
+async fn pack(archive: &Path, root: &Path, paths: &[PathBuf]) -> Result<()> {
+    let mut arguments = vec!["--sparse", "-czf", text(archive), "-C", text(root)];
+    for path in paths {
+        arguments.push(text(path.strip_prefix(root)?));
+    }
+    sh("tar", &arguments).await.map(drop)
 }
 
 /// The change history, with one line for each entry.
@@ -246,6 +258,12 @@ async fn history_record_cache_and_ledger_open(version: &str) -> Result<()> {
 async fn record() {
     for version in older::RELEASES {
         let recorded = older::recorded(version);
+        if version != older::V0_1_0 && !recorded.join("vm.json").exists() {
+            vm::record(version).await.unwrap();
+        }
+        if version != older::V0_1_0 && !recorded.join("chart.tar.gz").exists() {
+            chart::record(version).await.unwrap();
+        }
         if recorded.join("data.json").exists() {
             continue;
         }
@@ -302,11 +320,7 @@ async fn record() {
         let archive = recorded.join("data.tar.gz");
         std::fs::create_dir_all(&recorded).unwrap();
         let paths = [a.server_data(), a.node(0).state_folder(), backup];
-        let paths = paths
-            .each_ref()
-            .map(|path| text(path.strip_prefix(lab.folder()).unwrap()));
-        let pack = ["--sparse", "-czf", text(&archive), "-C", text(lab.folder())];
-        sh("tar", &[&pack[..], &paths].concat()).await.unwrap();
+        pack(&archive, lab.folder(), &paths).await.unwrap();
         std::fs::write(recorded.join("data.json"), format!("{expected:#}\n")).unwrap();
         assert_eq!(lab.remove().await, Vec::<String>::new());
     }
