@@ -17,7 +17,8 @@ STEP := @deploy/step.sh
 SYNCED := deploy/synced.sh
 # OPTIMISED=1 optimises the busiest crates of servers and agents. Assertions stay on, and the libraries below them are not built again.
 BUSIEST := $(if $(filter 1,$(OPTIMISED)),node raft relay server)
-CARGO := $(SYNCED) cargo $(BUSIEST:%=--config profile.dev.package.clustermesh-%.opt-level=1)
+CARGO_IN_COPY := cargo $(BUSIEST:%=--config profile.dev.package.clustermesh-%.opt-level=1)
+CARGO := $(SYNCED) $(CARGO_IN_COPY)
 
 .PHONY: help setup setup-demo setup-test setup-apps setup-fabric setup-kafka setup-kernels setup-machines setup-package references http-clients peers older build layout-next check scenario demo-programs test-programs reference lint advisories test test-changed test-loaded test-all \
 	promises year differential fuzz sim faults power judges judged-1 judged-3 truth demo demo-all demo-kube kube-conformance gateway-conformance kube-mcs dist hubble cilium moto ui site image release try-release cli-from-git \
@@ -164,7 +165,7 @@ TYPED := deploy/sbom.py ebpf/stack.py integration/clouds/moto_vpc.py integration
 	integration/book.py integration/figures.py integration/ui/meshes.py integration/websockets/echo.py $(wildcard integration/tests/scenarios/kube/chart/*.py)
 # These run in the lab's VMs, or with Debian's python3-* packages. So they stay on Debian 12's Python, 3.11.
 TYPED_FOR_DEBIAN := integration/kernels/remote.py integration/spiffe/client.py $(wildcard integration/tests/scenarios/apps/*.py)
-SCRIPTS := .ci/run clustermesh-server/src/enrolment/join.sh deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/image/notices.sh deploy/image/root.sh deploy/setup.sh deploy/start.sh deploy/start-test.sh deploy/release.sh deploy/rpm.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/busy.sh integration/kafka/run.sh integration/promises.sh \
+SCRIPTS := .ci/run clustermesh-server/src/enrolment/join.sh deploy/conda.sh deploy/container.sh deploy/image/build.sh deploy/image/notices.sh deploy/image/root.sh deploy/setup.sh deploy/start.sh deploy/start-test.sh deploy/release.sh deploy/rpm.sh deploy/static-cni.sh deploy/synced.sh integration/clippy.sh integration/areas.sh integration/snapshot.sh integration/busy.sh integration/kafka/run.sh integration/promises.sh \
 	integration/kube/gateway-api/build.sh integration/lint/new.sh integration/features/check.sh integration/references/frr.sh integration/kernels/check integration/kernels/count-policies integration/kernels/node integration/kernels/run integration/tests/scenarios/diagnosis/tables/tools.sh integration/tests/scenarios/machines/groups/provision.sh
 ACTIONLINT := $(TOOLS)/bin/actionlint
 MYPY := $(TOOLS)/lint/bin/mypy --strict --cache-dir=/dev/null
@@ -195,7 +196,8 @@ advisories: ## Check the dependencies against RustSec's database, which it downl
 	$(STEP) "advisories" cargo deny check advisories
 
 # integration/nextest.toml says which tests are in the gate, which in each area, and how many run at a time.
-NEXTEST := $(CARGO) nextest run --config-file integration/nextest.toml $(TEST_JOBS:%=--test-threads %)
+NEXTEST_FLAGS := --config-file integration/nextest.toml $(TEST_JOBS:%=--test-threads %)
+NEXTEST := $(CARGO) nextest run $(NEXTEST_FLAGS)
 AREAS := apps diagnosis egress encryption fabric kafka kube machines matrix network package policy store upgrade
 # No test of the gate needs the benchmarks.
 GATE := $(WORKSPACE) --exclude clustermesh-bench
@@ -235,28 +237,30 @@ $(AREAS:%=test-%): test-%:
 area-encryption area-machines area-network area-policy area-store: references
 area-encryption area-network: layout-next
 area-policy: http-clients
-area-egress: older-0.1.1
-# Only its demo rows use releases.
-area-kube: $(if $(IN_TURN),,older-0.3.0)
-area-package: older-0.1.2 older-0.2.0
-area-store area-upgrade: older
+area-machines area-package area-store area-upgrade: older
+# Only its demo rows use the release.
+area-kube: $(if $(IN_TURN),,older)
 area-package: setup-package
-area-package: MORE = $(MAKE) --no-print-directory cli-from-git demo
 area-apps: setup-apps
 area-encryption: setup-kernels
 area-fabric: setup-fabric
 area-kafka: setup-kafka
 area-machines: setup-machines
-area-kube: MORE = $(MAKE) --no-print-directory demo-kube CONFORMANCE=1 && \
-	$(if $(GATEWAY_API_CRDS),$(MAKE) --no-print-directory gateway-conformance,echo "Gateway API's suite is left out: it needs GATEWAY_API_CRDS") && \
-	$(foreach row,cloud connectors connectors-invited git guides nat ports released roster srv6 via,$(MAKE) --no-print-directory demo-kube ONLY=$(row) &&) $(MAKE) --no-print-directory demo-kube ONLY=nat64 IPV6=b && \
-	$(MAKE) --no-print-directory demo-kube ONLY=upgrade,reinstall,nodes-replaced && \
-	$(MAKE) --no-print-directory demo-kube ONLY=lifecycle OPTIMISED=1
-area-store: MORE = $(MAKE) --no-print-directory -j2 judged-1 judged-3 WHOSE=ours && \
-	$(CARGO) test --quiet $(WORKSPACE) --features clustermesh-sim/mutants --test mutants
+# An area's further steps. One that has passed is not repeated when the area resumes.
+ONCE := integration/areas.sh step
+MAKE_ONCE = $(ONCE) $(MAKE) --no-print-directory
+area-package: MORE = $(MAKE_ONCE) cli-from-git demo
+area-kube: MORE = $(MAKE_ONCE) demo-kube CONFORMANCE=1 && \
+	$(if $(GATEWAY_API_CRDS),$(MAKE_ONCE) gateway-conformance,echo "Gateway API's suite is left out: it needs GATEWAY_API_CRDS") && \
+	$(foreach row,cloud connectors connectors-invited git guides nat ports released roster srv6 via,$(MAKE_ONCE) demo-kube ONLY=$(row) &&) $(MAKE_ONCE) demo-kube ONLY=nat64 IPV6=b && \
+	$(MAKE_ONCE) demo-kube ONLY=upgrade,reinstall,nodes-replaced && \
+	$(MAKE_ONCE) demo-kube ONLY=lifecycle OPTIMISED=1
+area-store: MORE = $(MAKE_ONCE) -j2 judged-1 judged-3 WHOSE=ours && \
+	$(ONCE) $(CARGO) test --quiet $(WORKSPACE) --features clustermesh-sim/mutants --test mutants
+RUN_AREA := integration/areas.sh tests integration/snapshot.sh '$(CARGO_IN_COPY) nextest list $(WORKSPACE)' $(NEXTEST_FLAGS)
 # With IN_TURN=1, as in CI, only those scenarios run that the gate leaves out, untimed.
 $(AREAS:%=area-%): area-%: setup-test build
-	$(STEP) "tests of $*" $(if $(IN_TURN),$(RUN_GATE) --ignore-default-filter -E 'binary(scenarios) & test(/^$*::/) - default()',$(NEXTEST) $(WORKSPACE) --profile $*)
+	$(STEP) "tests of $*" $(if $(IN_TURN),$(RUN_GATE) --ignore-default-filter -E 'binary(scenarios) & test(/^$*::/) - default()',$(RUN_AREA) --profile $*)
 	@$(if $(IN_TURN),,$(MORE))
 
 test-changed: ## The areas whose inputs have changed since their last pass

@@ -7,6 +7,7 @@ use std::process::{Command, Output};
 use tempfile::TempDir;
 
 const AREAS: &str = "integration/areas.sh";
+const TABLE: &str = "integration/areas.table";
 
 struct Repository(TempDir);
 
@@ -54,16 +55,13 @@ impl Repository {
 }
 
 #[test]
-fn an_area_is_stale_after_a_change_of_anything_that_its_scenarios_use() {
-    let repository = Repository::with(&[AREAS]);
+fn an_area_is_stale_after_a_change_of_its_scenarios_or_of_a_path_that_concerns_it() {
+    let repository = Repository::with(&[AREAS, TABLE, ".gitignore"]);
     // `~` keeps the script from taking these lines for imports of this file.
     for (file, text) in [
         ("upgrade/a.rs", "use crate~network~a;"),
         ("network.rs", "use crate~{verdict, fabric~b};"),
-        (
-            "policy/c.rs",
-            "Machine~boot(include_str!(\"docs/tutorial.md\"))",
-        ),
+        ("policy/c.rs", "include_str!(\"docs/tutorial.md\")"),
     ] {
         let file = format!("integration/tests/scenarios/{file}");
         repository.write(&file, &text.replace('~', "::"));
@@ -73,7 +71,9 @@ fn an_area_is_stale_after_a_change_of_anything_that_its_scenarios_use() {
             "integration/tests/scenarios/fabric/b.rs",
             "fabric network upgrade",
         ),
-        ("vm-agent/d.rs", "kube package policy"),
+        ("node/bgp/src/d.rs", "fabric upgrade"),
+        ("cli/src/egress.rs", "egress"),
+        ("cli/src/egress/e.rs", "egress"),
         ("docs/tutorial.md", "policy"),
         ("README.md", ""),
     ] {
@@ -81,11 +81,60 @@ fn an_area_is_stale_after_a_change_of_anything_that_its_scenarios_use() {
         repository.write(file, "changed");
         assert_eq!(repository.stale(), stale, "{file}");
     }
+    repository.write("cli/src/egress_log.rs", "unlisted");
+    assert_eq!(repository.stale().split(' ').count(), 14);
+}
+
+#[test]
+fn the_table_of_areas_names_only_paths_and_areas_that_exist() {
+    let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let table = std::fs::read_to_string(checkout.join(TABLE)).unwrap();
+    for line in table
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+    {
+        let mut words = line.split_whitespace();
+        let path = checkout.join(words.next().unwrap());
+        assert!(
+            path.exists() || path.with_extension("rs").exists(),
+            "{line}"
+        );
+        let scenarios = checkout.join("integration/tests/scenarios");
+        assert!(
+            words.all(|area| scenarios.join(format!("{area}.rs")).exists()),
+            "{line}"
+        );
+    }
+}
+
+#[test]
+fn an_unfinished_area_resumes_unless_its_inputs_have_changed() {
+    let repository = Repository::with(&[AREAS, TABLE, ".gitignore"]);
+    let nextest = "#!/bin/sh\necho \"tests $*\"\necho '  PASS [ 1.2s] (1/2) lab::all a::b' >&2\necho '  FAIL [ 1.2s] (2/2) lab::all a::c' >&2\n";
+    repository.write("nextest", nextest);
+    let area = format!(
+        "#!/bin/sh -e\n{AREAS} tests ./nextest\n{AREAS} step echo first step\n{AREAS} step \"$1\"\n"
+    );
+    repository.write("area", &area);
+    let skips = |last_step: &str| {
+        let said = repository.run(&format!("{AREAS} run store ./area {last_step} || true"));
+        let filter = "-E not (none() | binary_id(=lab::all) & test(=a::b)";
+        assert!(!said.contains("test(=a::c)"), "{said}");
+        (said.contains(filter), !said.contains("first step"))
+    };
+    assert_eq!(skips("false"), (false, false));
+    assert_eq!(skips("false"), (true, true));
+    repository.write("Makefile", "changed");
+    assert_eq!(skips("false"), (false, false));
+    assert!(repository.stale().contains("store"));
+    assert_eq!(skips("true"), (true, true));
+    assert!(!repository.stale().contains("store"));
+    assert_eq!(skips("true"), (false, false));
 }
 
 #[test]
 fn areas_that_have_passed_take_turns_by_the_date_also_when_they_are_stale() {
-    let repository = Repository::with(&[AREAS]);
+    let repository = Repository::with(&[AREAS, TABLE, ".gitignore"]);
     let turns = format!("for day in 1 2 3; do {AREAS} turn 2030-01-0$day; done | xargs echo -n");
     assert_eq!(repository.run(&turns), "");
     repository.run(&format!("{AREAS} run store true; {AREAS} run egress true"));
@@ -154,7 +203,7 @@ fn setup_asks_for_the_packages_of_its_system_and_installs_none_if_apt_lacks_one(
 #[test]
 fn a_release_refuses_changes_stale_areas_and_wrong_settings() {
     let chart = "deploy/kubernetes/chart/Chart.yaml";
-    let repository = Repository::with(&[AREAS, chart, "deploy/release.sh"]);
+    let repository = Repository::with(&[AREAS, TABLE, ".gitignore", chart, "deploy/release.sh"]);
     let commit = "git add . && git -c user.name=test -c user.email=test@example.com \
                   -c commit.gpgSign=false commit --quiet --message=test";
     let refuses = |before: &str, reason: &str| {
