@@ -17,7 +17,7 @@ use clustermesh_process::clock::since_epoch;
 use crate::process::ANSWER_SECONDS_MAX;
 use crate::socket_client::{ask_on, connect_now, replace_socket};
 
-/// Devices of 0.2.0 and earlier refuse this request.
+/// The device only answers, which shows that it lives.
 pub(super) const PREPARE: &str = "takeover=prepare\n\n";
 /// The device describes itself, and its process ends.
 pub(super) const COMMIT: &str = "takeover=commit\n\n";
@@ -37,7 +37,7 @@ impl Predecessor {
     /// Asks the process at this control socket. That changes nothing yet.
     ///
     /// # Errors
-    /// It does not answer, or is too old.
+    /// It does not answer.
     pub fn ask(socket: &Path) -> io::Result<Self> {
         let stream = connect_now(socket)?;
         read_result(ask_on(&stream, PREPARE.as_bytes(), deadline())?.as_str())

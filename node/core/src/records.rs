@@ -201,7 +201,7 @@ pub struct NodeKey {
     pub key: WireguardKey,
     /// UDP port.
     pub port: u16,
-    /// Changes when the key gets a new device; 0 if the node's agent or server is of release 0.2.0 or earlier.
+    /// Changes when the key gets a new device; 0 if the record names no device, as those of Cilium.
     pub device_id: u32,
 }
 

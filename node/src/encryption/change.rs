@@ -366,7 +366,6 @@ impl KeyChange {
                     has_spoken: heard.is_some_and(|heard| heard.has_spoken),
                     asked_ms: asked.map_or(0, millis),
                     has_session: keys.iter().any(|key| talking.contains(&PublicKey(key.key))),
-                    needs_equal_epochs: keys.iter().any(|key| key.device_id == 0),
                 };
                 Some((format!("{cluster}/{node}"), keys))
             })

@@ -286,7 +286,7 @@ impl Encryption {
             public_key: device.key.private.public().to_string(),
             port: device.port.into(),
             epoch: device.key.epoch,
-            // The kernel reuses no index within one boot.
+            // The kernel reuses no index within one boot. Zero means that a record names no device.
             device_id: (boot.unwrap_or(0) ^ device.ifindex).max(1),
         });
         WireguardKeys {

@@ -208,7 +208,7 @@ fn problem(node: &ProvableNode, asked: Option<Asked>, grown: Option<Counted>) ->
     }
     let Some((address, answer)) = asked else {
         return Some(format!(
-            "the record of {name} has no address for echo requests: upgrade its agent"
+            "the record of {name} has no address for echo requests, so the path to it cannot be checked"
         ));
     };
     match answer {
@@ -321,7 +321,7 @@ mod tests {
             (&node(), true, None, "no device of this node"),
             (&withheld, true, all, "session"),
             (&clear, true, all, "map failures"),
-            (&nameless, false, all, "upgrade"),
+            (&nameless, false, all, "no address"),
             (&node(), false, Some(silent), "UDP 51871"),
             (
                 &node(),

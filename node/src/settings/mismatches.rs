@@ -60,11 +60,6 @@ fn raise(mismatch: Mismatch, object: String) -> Condition {
             &VM_UNENCRYPTED,
             "encryption is off there, so a VM exchanges clear text with it, or from behind NAT cannot reach it",
         ),
-        Mismatch::AnswersInClear => {
-            let cause = "the agent there is of 0.2.0 or earlier, so it sends clear text to a VM that encrypts";
-            let remedy = "upgrade that agent, or give it `encryption.mode = \"all\"`";
-            return VM_UNENCRYPTED.raise(object, cause).with_remedy(remedy);
-        }
         Mismatch::DemandsKey => (
             &STRICT_CUTS_OFF,
             "encryption is on there and off here, so the traffic is dropped",

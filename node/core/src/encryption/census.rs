@@ -118,7 +118,6 @@ impl Census {
                 has_spoken: false,
                 asked_ms: 0,
                 has_session: false,
-                needs_equal_epochs: false,
             };
             talking.extend(std::iter::repeat_n(idle, *count as usize));
         }
@@ -164,7 +163,6 @@ mod tests {
                 has_spoken: true,
                 asked_ms,
                 has_session: true,
-                needs_equal_epochs: false,
             };
             decide(
                 own,

@@ -6,7 +6,7 @@
 //!
 //! | this node | the other | pairs | why |
 //! |---|---|---|---|
-//! | 1, 2 | 1, 2 | 1–1, 2–2 | equal epochs; releases up to 0.2.0 know only these pairs |
+//! | 1, 2 | 1, 2 | 1–1, 2–2 | equal epochs always pair |
 //! | 1, 2 | 7 | 2–7 | this node can retire key 1 without breaking the pair |
 //! | 2, 8 | 7 | 2–7 | the pair stays when either node begins a rotation |
 //! | 2, 8 | 7, 8 | 2–7, 8–8 | the old pair stays until the new one works |

@@ -13,8 +13,6 @@ use crate::records::NodeKey;
 pub const EPOCH_ANY: u32 = u32::MAX;
 /// A peer that is silent for so long after a change began is not waited for.
 pub const SILENCE_MS_MAX: u64 = 10 * 60 * 1_000;
-/// Agents up to release 0.2.0 wait so long for a node of another cluster.
-const RELEASED_WAIT_MS: u64 = 24 * 60 * 60 * 1_000;
 /// A rotation that takes longer is reported. Silent nodes and the young keys of other clusters delay it for less.
 pub const OVERDUE_MS: u64 = 15 * 60 * 1_000;
 /// Least time from the beginning of a change to its end, and to the beginning of the next.
@@ -92,8 +90,6 @@ pub struct PeerKeys {
     pub asked_ms: u64,
     /// It has a session under any key, so its device lives.
     pub has_session: bool,
-    /// It may run release 0.2.0 or earlier, which answers only under keys of equal epochs.
-    pub needs_equal_epochs: bool,
 }
 
 impl PeerKeys {
@@ -138,33 +134,23 @@ pub fn decide(own: OwnKeys, peers: &[PeerKeys], every_ms: u64, is_asked: bool) -
         let is_through = |peer: &PeerKeys| {
             let has_switched = peer.has_answered && peer.silent_ms >= UNUSED_MS_MIN;
             if own.has_rival(peer) && peer.newest != next {
-                let is_stuck = peer.needs_equal_epochs
-                    && peer.asked_ms >= ANSWER_MS_MAX
-                    && own.since_ms >= SILENCE_MS_MAX;
                 // The higher rotation ends first, because only then the pair of the two new keys stays.
-                return is_stuck || (has_switched && peer.newest < next);
+                return has_switched && peer.newest < next;
             }
             // It will never have a key of this epoch, so a wait would not end.
             let has_skipped = peer.newest > next && peer.oldest != next;
             has_skipped || has_switched
         };
         let missing = peers.iter().filter(|peer| !is_through(peer));
-        // Up to release 0.2.0, an agent goes on after a day, and talks only to keys of its own epochs. Then a wait for a
-        // third cluster would cut this node off from a healthy one.
-        let is_refused = own.since_ms >= RELEASED_WAIT_MS
-            && peers.iter().any(|peer| {
-                peer.needs_equal_epochs && own.is_behind(peer) && peer.asked_ms >= ANSWER_MS_MAX
-            });
         let may_yield = !may_wait_in_circle(own, peers);
         // A peer that still sends is not silent, only cut off from the records: traffic goes on without them.
         let is_lost = |peer: &PeerKeys| {
             (own.since_ms.min(peer.silent_ms) >= SILENCE_MS_MAX
                 && !(may_yield && own.yields_to(peer)))
-                || (is_refused && !peer.is_own)
                 || (is_over && !peer.has_spoken && own.since_ms >= ANSWER_MS_MAX)
         };
         // Their silent nodes may only be idle, and without their server.
-        let awaits_laggards = own.awaits_laggards && !is_refused && !is_over;
+        let awaits_laggards = own.awaits_laggards && !is_over;
         return if own.is_settled && !awaits_laggards && missing.clone().all(is_lost) {
             Decision::Finish {
                 left_behind: missing.count(),

@@ -38,8 +38,6 @@ pub enum Mismatch {
     DemandsKey,
     /// The same as [`Self::AwaitsKey`], on a VM.
     KeylessAtHome,
-    /// This VM encrypts to that node of its own cluster, whose agent is too old to do the same.
-    AnswersInClear,
 }
 
 /// Encryption settings that this node might take.
@@ -222,9 +220,6 @@ impl Model {
         let flags = self.wanted.nodes.get(&node.index)?.flags;
         if flags & (NODE_ENCRYPTED | NODE_WITHHELD) == 0 {
             return Some(Mismatch::AwaitsHandshake);
-        }
-        if !is_strict && self.is_answered_in_clear(source, record) {
-            return Some(Mismatch::AnswersInClear);
         }
         let exempts_us = source != OWN
             && record.sending.is_some()

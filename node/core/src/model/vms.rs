@@ -45,19 +45,6 @@ impl Model {
             && !self.exempts_own_cluster(&self.settings.encryption)
     }
 
-    /// Whether a node of this VM's cluster lacks [`Self::is_encrypting_vm`], and has no other reason to encrypt.
-    pub(super) fn is_answered_in_clear(&self, source: SourceId, record: &NodeRecord) -> bool {
-        // Servers up to 0.2.0 publish no settings, so only an agent can be the reason for a key without a device.
-        let is_released = record.keys.iter().any(|key| key.device_id == 0);
-        let theirs = record.sending.as_ref().map(|sending| &sending.encryption);
-        source == OWN
-            && self.is_vm()
-            && is_released
-            && !self.needs_wireguard(record)
-            && self.covering_settings(source, record).is_none()
-            && theirs.is_some_and(|settings| !self.exempts_own_cluster(settings))
-    }
-
     /// Whether a VM of this cluster talks in clear although nobody has asked for that.
     pub(super) fn leaves_vm_in_clear(&self, source: SourceId, record: &NodeRecord) -> bool {
         let theirs = record.sending.as_ref().map(|sending| &sending.encryption);

@@ -28,7 +28,6 @@ fn peer(newest: u32) -> PeerKeys {
         has_spoken: true,
         asked_ms: 0,
         has_session: false,
-        needs_equal_epochs: true,
     }
 }
 
@@ -377,8 +376,8 @@ fn no_time_retires_a_key_that_another_cluster_uses_or_may_use() {
         ..changing
     };
     assert_eq!(decide(unheard, &[idle], DAY_MS, false), Decision::Wait);
-    // A peer that has gone on ends the wait only if it refuses our key, as those of release 0.2.0 do.
-    let refusing = PeerKeys {
+    // A peer that has gone on does not end the wait, even if it gives no answer.
+    let unanswering = PeerKeys {
         asked_ms: ANSWER_MS_MAX,
         ..foreign(6)
     };
@@ -387,13 +386,16 @@ fn no_time_retires_a_key_that_another_cluster_uses_or_may_use() {
             decide(unheard, &[awaited, foreign(6)], 0, false),
             Decision::Wait
         );
-        assert_eq!(decide(unheard, &[awaited, refusing], 0, false), over);
+        assert_eq!(
+            decide(unheard, &[awaited, unanswering], 0, false),
+            Decision::Wait
+        );
     }
 }
 
 #[test]
-fn a_released_agents_rotation_is_joined_and_a_rival_one_ends() {
-    let released = PeerKeys {
+fn a_begun_rotation_is_joined_and_a_lower_rival_is_awaited_until_it_has_switched() {
+    let begun = PeerKeys {
         oldest: 3,
         asked_ms: ANSWER_MS_MAX,
         silent_ms: 0,
@@ -404,21 +406,22 @@ fn a_released_agents_rotation_is_joined_and_a_rival_one_ends() {
         ..own(3, DAY_MS)
     };
     assert_eq!(decide(behind, &[foreign(40)], 0, false), begin(41));
-    assert_eq!(
-        decide(behind, &[foreign(40), released], 0, false),
-        begin(40)
-    );
+    assert_eq!(decide(behind, &[foreign(40), begun], 0, false), begin(40));
     let rival = |since_ms| OwnKeys {
         next: Some(41),
         since_ms,
         ..behind
     };
-    assert_eq!(
-        decide(rival(CHANGE_MS_MIN), &[released], 0, false),
-        Decision::Wait
-    );
+    for since_ms in [CHANGE_MS_MIN, 400 * DAY_MS] {
+        assert_eq!(decide(rival(since_ms), &[begun], 0, false), Decision::Wait);
+    }
+    let switched = PeerKeys {
+        has_answered: true,
+        silent_ms: UNUSED_MS_MIN,
+        ..begun
+    };
     let done = Decision::Finish { left_behind: 0 };
-    assert_eq!(decide(rival(SILENCE_MS_MAX), &[released], 0, false), done);
+    assert_eq!(decide(rival(CHANGE_MS_MIN), &[switched], 0, false), done);
 }
 
 #[test]

@@ -87,11 +87,7 @@ fn start(last: Option<&Model>, own: File, has_answered: bool) -> Model {
 }
 
 fn hear(model: Model, other: File) -> Model {
-    hear_device(model, other, 0)
-}
-
-fn hear_device(model: Model, other: File, device_id: u32) -> Model {
-    hear_in("east", model, other, device_id)
+    hear_in("east", model, other, 0)
 }
 
 fn hear_in(of: &str, model: Model, other: File, device_id: u32) -> Model {
@@ -344,28 +340,6 @@ fn a_node_that_cannot_follow_is_named_and_strict_mode_sends_it_no_clear_text() {
     );
     assert!(run(Some(&clear), ALL, ALL, false).wireguard_peers()[0].is_held_open);
     assert_eq!(run(Some(&clear), ALL, ALL, true).mismatches().count(), 0);
-}
-
-#[test]
-fn a_vm_names_a_released_node_that_answers_in_clear() {
-    let between = File {
-        mode: EncryptionMode::InterCluster,
-        ..ALL
-    };
-    for (is_vm, other, device_id, is_named) in [
-        (true, between, 0, true),
-        (true, between, 7, false),
-        (true, ALL, 0, false),
-        (false, between, 0, false),
-    ] {
-        let mut own = start(None, ALL, true);
-        if is_vm {
-            own.set_machine();
-        }
-        let own = hear_device(own, other, device_id);
-        let expected = is_named.then_some((Mismatch::AnswersInClear, "east", "e2"));
-        assert_eq!(own.mismatches().next(), expected, "{other:?} {device_id}");
-    }
 }
 
 #[test]

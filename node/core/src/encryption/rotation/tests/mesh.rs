@@ -107,7 +107,6 @@ impl Mesh {
                     year_ms
                 },
                 has_session: true,
-                needs_equal_epochs: false,
             }
         });
         match decide(own, &Vec::from_iter(peers), 0, is_asked) {
