@@ -5,7 +5,7 @@ use std::time::Duration;
 use clustermesh_api::v1::{RelayDatagram, RelayMessage};
 use clustermesh_relay_core::channels::Channels;
 use clustermesh_relay_core::frame::{FRAME_BYTES_MAX, Frame};
-use clustermesh_relay_core::probe::{Keys, Probe, knows_shapes, sender_of};
+use clustermesh_relay_core::probe::{Keys, Probe, sender_of};
 use clustermesh_relay_core::shape::Shape;
 use clustermesh_relay_core::switch::{OWN_LINK, Party, Switch};
 use clustermesh_relay_core::wire::{
@@ -116,7 +116,7 @@ pub(crate) fn datagram(bytes: &[u8]) -> bool {
     let response = binding_response(bytes, ([192, 0, 2, 1], 9).into());
     assert!(response.as_ref().is_none_or(|of| of.len() <= bytes.len()));
     let (_, content) = Shape::of(bytes);
-    assert!(bytes.ends_with(content) && (content.len() > 74 || !knows_shapes(content)));
+    assert!(bytes.ends_with(content));
     // No seed has these keys.
     assert!(sender_of(bytes).is_none() || Keys::agree(&[3; 32], &[9; 32]).open(bytes).is_none());
     Greeter::new([1; 3], b"key", false).accept(bytes)

@@ -18,7 +18,6 @@ mod table;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::Ipv4Addr;
-use std::os::unix::process::parent_id;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,9 +76,6 @@ pub struct Arguments {
     /// The agent has started this process, so it ends by itself.
     #[arg(long, hide = true)]
     pub detached: bool,
-    /// Something else should run the forwarder. This one ends once that runs, or with the agent.
-    #[arg(long, hide = true)]
-    stand_in: bool,
 }
 
 /// Runs the process.
@@ -92,12 +88,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     let socket = arguments.run_dir.join(SOCKET);
     let path = arguments.run_dir.join(LOCK);
     let lock = File::create(&path).with_context(|| path.display().to_string())?;
-    let agent = parent_id();
-    let must_yield = || arguments.stand_in && (parent_id() != agent || is_held(&lock));
-    if must_yield() {
-        return Ok(());
-    }
-    let mut has_predecessor = !arguments.stand_in && !acquire(&lock).await;
+    let mut has_predecessor = lock.try_lock().is_err();
     ensure!(
         !has_predecessor || arguments.ready_socket.is_some(),
         "another forwarder is running"
@@ -151,10 +142,6 @@ pub async fn run(arguments: Arguments) -> Result<()> {
                 drop(unconfigured.take());
             }
             _ = seconds.tick(), if arguments.detached || has_predecessor => {
-                if must_yield() {
-                    info!("this forwarder has stood in, and ends: another one runs, or the agent has ended");
-                    return Ok(());
-                }
                 if let Some(drained) = &mut drained_seconds {
                     *drained += 1;
                     let quiet = Duration::from_secs(QUIET_SECONDS.into());
@@ -182,20 +169,6 @@ pub async fn run(arguments: Arguments) -> Result<()> {
             }
         }
     }
-}
-
-/// A stand-in only looks at the lock, so that the other forwarder can start at any time.
-fn is_held(lock: &File) -> bool {
-    lock.try_lock().is_err() || lock.unlock().is_err()
-}
-
-async fn acquire(lock: &File) -> bool {
-    if lock.try_lock().is_ok() {
-        return true;
-    }
-    // A stand-in may have looked at that moment.
-    sleep(TICK).await;
-    lock.try_lock().is_ok()
 }
 
 fn apply(

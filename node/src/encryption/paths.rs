@@ -48,8 +48,6 @@ use crate::contract::node::Node;
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// A running forwarder finds a new agent within this time.
 const RECONNECTS_WITHIN: Duration = Duration::from_secs(1);
-/// Pause between two starts of a fallback forwarder. One ends at once if a hung forwarder holds the lock.
-const STAND_IN_PAUSE: Duration = Duration::from_secs(10);
 /// A new agent waits so long for a server before it uses `relay.servers` without one.
 const SERVER_WAIT_MS: u64 = 3_000;
 /// After so many polls without a report, the forwarder counts as hung.
@@ -484,9 +482,8 @@ impl Task {
 
     /// A later pass starts the next one. The kubelet replaces a forwarder that has a pod of its own.
     fn end_hung_forwarder(&mut self) -> anyhow::Result<()> {
-        let has_child = self.has_child();
         let config = &self.feature.node.config;
-        if !(config.encryption.start_forwarder || has_child)
+        if !config.encryption.start_forwarder
             || self.silent_polls.load(Ordering::Relaxed) <= HUNG_POLLS_MAX
         {
             return Ok(());
@@ -494,11 +491,7 @@ impl Task {
         // The successor gets time to start, and counts as missing until it reports.
         self.silent_polls
             .store(SILENT_POLLS_MAX + 1, Ordering::Relaxed);
-        let killed = if config.encryption.start_forwarder {
-            hung::kill_forwarder(&config.run_dir)
-        } else {
-            Ok(())
-        };
+        let killed = hung::kill_forwarder(&config.run_dir);
         if let Some(child) = &mut self.child {
             // It may hang before it has a socket. An error means that it has ended.
             let _ = child.start_kill();
@@ -509,19 +502,13 @@ impl Task {
     fn start_forwarder(&mut self) -> anyhow::Result<()> {
         let is_due = !self.has_child() && Instant::now() >= self.start_at;
         let config = &self.feature.node.config;
-        let is_own = config.encryption.start_forwarder;
-        // Up to 0.2.0, `relay.servers` needed no forwarder, so whoever should run one may not do so.
-        if is_due && (is_own || !config.relay.servers.is_empty()) {
+        if is_due && config.encryption.start_forwarder {
             let mut command = Command::new(own_file());
             command
                 .args(["forwarder", "--detached", "--run-dir"])
-                .arg(&config.run_dir)
-                .args((!is_own).then_some("--stand-in"));
+                .arg(&config.run_dir);
             let started = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
             self.child = Some(started.context("cannot start the forwarder")?);
-            if !is_own {
-                self.start_at = Instant::now() + STAND_IN_PAUSE;
-            }
         }
         Ok(())
     }

@@ -9,7 +9,8 @@
 //! A firewall may pass other UDP and drop WireGuard. So probes between the nodes take each [`Shape`] in turn, and only answers of the
 //! last one count. If WireGuard still gets no answer, the path is banned.
 //!
-//! Within a cluster, agents up to 0.2.0 answer no probes. WireGuard then chooses: it gets each datagram on all paths, and answers on the first.
+//! Within a cluster, a direct path must work while the other node runs no forwarder, and so answers no probes. Until one is answered,
+//! WireGuard chooses: it gets each datagram on all paths, and answers on the first.
 
 mod ban;
 
@@ -405,7 +406,7 @@ impl Chooser {
         self.ban.note_answered(now);
     }
 
-    /// Whether probes on this path must get no answer. The other node then leaves it too, whatever its release.
+    /// Whether probes on this path must get no answer. The other node then leaves it too.
     #[must_use]
     pub fn is_banned(&self, path: Path, now: Duration) -> bool {
         self.ban.covers(path, now)

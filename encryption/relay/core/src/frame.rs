@@ -1,4 +1,4 @@
-//! Frames WireGuard's datagrams for a node that relays (`relay.listen`). Released agents use the same frames.
+//! Frames WireGuard's datagrams for a node that relays (`relay.listen`).
 //!
 //! A relay carries datagrams unchanged. It cannot read them, because only the two nodes have the keys.
 

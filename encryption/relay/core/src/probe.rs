@@ -20,9 +20,8 @@ use crate::wire::{MAC_BYTES, PING, PONG, decode_address, encode_address};
 /// The largest UDP payload on the internet.
 pub const PROBE_BYTES_MAX: usize = 1_472;
 
-/// Nodes up to 0.2.0 send no version, or pad with zeros in its place.
+/// A node of 0.3.0 probes with every [shape](crate::shape) only if the answers have this version.
 const VERSION: u8 = 1;
-const VERSION_OFFSET: usize = 42;
 
 /// Names the sender to the receiver, and to nobody else.
 pub type Sender = [u8; 8];
@@ -61,13 +60,6 @@ pub fn sender_of(datagram: &[u8]) -> Option<Sender> {
         [PING | PONG, 0, 0, 0, rest @ ..] => rest.first_chunk().copied(),
         _ => None,
     }
-}
-
-/// Whether the sender of an authentic probe answers those of every [shape](crate::shape).
-#[must_use]
-pub fn knows_shapes(datagram: &[u8]) -> bool {
-    let signed = datagram.split_last_chunk::<MAC_BYTES>();
-    signed.and_then(|(signed, _)| signed.get(VERSION_OFFSET)) >= Some(&VERSION)
 }
 
 impl Keys {
@@ -156,17 +148,8 @@ mod tests {
             let datagram = shape.wrap(is_pong, asked, |bytes| keys(1, 2).seal(probe, bytes));
             let (found, sealed) = Shape::of(&datagram);
             assert_eq!((found, datagram.len()), (shape, bytes));
-            assert!(keys(2, 1).open(sealed) == Some(probe) && knows_shapes(sealed));
-        }
-        for padding in [0, 9] {
-            assert!(!knows_shapes(
-                &[
-                    vec![1; VERSION_OFFSET],
-                    vec![0; padding],
-                    vec![1; MAC_BYTES]
-                ]
-                .concat()
-            ));
+            assert_eq!(keys(2, 1).open(sealed), Some(probe));
+            assert_eq!(sealed[42], VERSION);
         }
     }
 

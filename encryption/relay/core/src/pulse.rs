@@ -1,7 +1,7 @@
 //! Decides when one end of a relay stream sends a heartbeat, and when the stream counts as broken.
 //!
 //! An end answers traffic and heartbeats with a heartbeat, about once a second at most. It asks every second while it sends traffic
-//! or has no answer, and otherwise rarely. An end of 0.2.0 asks every second, and so gets all the heartbeats that it expects.
+//! or has no answer, and otherwise rarely.
 //!
 //! A few batches between two heartbeats are no traffic. Otherwise each slow probe of an idle pair would cause several heartbeats.
 

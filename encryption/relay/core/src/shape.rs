@@ -13,7 +13,7 @@ const HEADER_BYTES: usize = 8;
 /// The look of a probe on the wire. A path must pass them in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// No message of WireGuard. Relays and nodes up to 0.2.0 know only this one.
+    /// No message of WireGuard. Probes through a relay have only this one.
     Plain,
     /// An initiation, or as an answer a response.
     Handshake,

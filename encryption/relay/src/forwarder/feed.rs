@@ -103,7 +103,7 @@ pub struct Device {
     /// Its path is searched only when there is traffic. Until then, its endpoint is the forwarder.
     #[serde(default)]
     pub is_on_demand: bool,
-    /// Its relays are [`Settings::node_relays`], not the servers. It may run a release that answers no probes.
+    /// Its relays are [`Settings::node_relays`], not the servers. It may run no forwarder, and then answers no probes.
     #[serde(default)]
     pub uses_node_relays: bool,
 }

@@ -9,7 +9,7 @@ use clustermesh_api::v1::RelayDatagram;
 use clustermesh_process::clock::since_epoch;
 use clustermesh_relay_core::chooser::{Chooser, Link, NARROW_BYTES, Path, Size};
 use clustermesh_relay_core::frame::Frame;
-use clustermesh_relay_core::probe::{Probe, Sender, knows_shapes, sender_of};
+use clustermesh_relay_core::probe::{Probe, Sender, sender_of};
 use clustermesh_relay_core::shape::Shape;
 use clustermesh_relay_core::wire::runs;
 use tokio::sync::{Notify, mpsc};
@@ -106,11 +106,7 @@ impl Remote {
         if known != (self.claimed, self.observed) {
             self.renew_paths(network, now);
         }
-        if probe.is_pong
-            && path.address().is_some()
-            && shape != Shape::Transport
-            && knows_shapes(sealed)
-        {
+        if probe.is_pong && path.address().is_some() && shape != Shape::Transport {
             self.chooser.note_shape_passed(path, probe.sent, shape, now);
         } else if probe.is_pong {
             let size = match datagram.len() {

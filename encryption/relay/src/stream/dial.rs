@@ -10,7 +10,7 @@ use clustermesh_process::{Backoff, LastFault};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tonic::{Code, Request, Status};
 use tracing::{debug, info, warn};
 
@@ -34,7 +34,6 @@ const TRY_ANOTHER_AFTER: Duration = Duration::from_millis(20);
 /// Attempts for one lane, and the pause after the last. A load balancer leads only some to the stream's replica.
 const LANE_ATTEMPTS_MAX: usize = 8;
 const LANE_PAUSE: Duration = Duration::from_secs(30);
-const CONFIRM_WITHIN: Duration = Duration::from_secs(5);
 /// The kernel sends in order. So the rest of a backlog stays in HTTP/2, where the tunnels of a connection take turns.
 const TUNNELS_UNSENT_BYTES: u32 = 128 << 10;
 
@@ -201,9 +200,9 @@ async fn keep_lanes(dial: &Dial, endpoint: String, bundle: Bundle) -> ! {
             () = bundle.0.congested.notified() => {}
             Some(_) = lanes.join_next() => continue,
         }
-        // Servers up to 0.2.0 offer none.
+        // The offer is the first message of a stream, so it has come before any sign of a backlog.
         let stream = *bundle.0.offered.lock();
-        while stream != 0 && lanes.len() < LANES_MAX {
+        while lanes.len() < LANES_MAX {
             lanes.spawn(lane(dial.clone(), stream, bundle.clone()));
         }
     }
@@ -221,7 +220,7 @@ async fn lane(dial: Dial, stream: u64, bundle: Bundle) {
     sleep(LANE_PAUSE).await;
 }
 
-async fn carry_lane(dial: &Dial, stream: u64, bundle: &Bundle) -> anyhow::Result<()> {
+async fn carry_lane(dial: &Dial, stream: u64, bundle: &Bundle) -> Result<(), ClientError> {
     let (client, gate) = gated_client(&dial.config, dial.route.clone())?;
     let client = HangUp(client);
     let Some((lane, queued)) = bundle.add_lane(gate) else {
@@ -229,11 +228,7 @@ async fn carry_lane(dial: &Dial, stream: u64, bundle: &Bundle) -> anyhow::Result
     };
     let mut request = request(queued, dial.slot);
     request.metadata_mut().insert(LANE_METADATA, stream.into());
-    let mut messages = client.0.relay(request).await?;
-    // A replica of 0.2.0 behind the same address takes the lane for a new stream.
-    let first = timeout(CONFIRM_WITHIN, messages.message()).await??;
-    let is_confirmed = first.is_some_and(|first| first.stream == stream);
-    anyhow::ensure!(is_confirmed, "the replica does not know lanes");
+    let messages = client.0.relay(request).await?;
     lane.start();
     lane.carry(messages).await;
     Ok(())

@@ -243,7 +243,7 @@ pub struct Queued {
 }
 
 impl Queued {
-    /// Begins with the stream's number. That offers lanes, or confirms one.
+    /// Begins with the stream's number. That offers lanes. On a lane, an end of 0.3.0 waits for it.
     #[must_use]
     pub fn greeting(mut self, number: u64) -> Self {
         self.greeting = Some(number);
@@ -284,9 +284,7 @@ impl Queued {
         }
         outlet.waker = Some(waker.clone());
         state.idle.retain(|idle| *idle != id);
-        // An end of 0.2.0 sends no echoes, and has no lanes.
-        let has_echoes = id != MAIN || outlet.window.round_trip().is_some();
-        let is_full = state.is_indirect && has_echoes && outlet.window.is_full();
+        let is_full = state.is_indirect && outlet.window.is_full();
         if !outlet.is_ready || is_full || !self.gate.is_open(waker) {
             state.offer(now);
             return Poll::Pending;

@@ -9,11 +9,10 @@ use clustermesh_integration::lab::machine::{ENCRYPTED, Machine};
 use clustermesh_integration::lab::nat::{Nat, PRIVATE_ADDRESS, Ports};
 use clustermesh_integration::lab::node::Node;
 use clustermesh_integration::lab::pod::Pod;
-use clustermesh_integration::lab::process::Process;
 use clustermesh_integration::lab::{Lab, LabConfig};
 use clustermesh_integration::scenario::encrypted::until_epoch;
 use clustermesh_integration::scenario::{self, NAMESPACE, until, workload};
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 
 const DB_PORT: u16 = 5432;
 const WEB_PORT: u16 = 80;
@@ -202,11 +201,7 @@ async fn machines_without_a_direct_way_use_a_relay_until_there_is_one() {
     let node = lab.cluster_mut(0).node_mut(0);
     let (address, _) = node.underlay_addresses();
     let servers = format!("\n[relay.servers]\n{} = \"{address}:443\"\n", node.name());
-    // As with 0.2.0, the relay must work although nobody runs this node's forwarder.
-    node.edit_config(|text| {
-        let text = text.replace("[encryption]\n", "[encryption]\nstart_forwarder = false\n");
-        format!("{text}\n[relay]\nlisten = \"0.0.0.0:443\"\n{servers}")
-    });
+    node.edit_config(|text| format!("{text}\n[relay]\nlisten = \"0.0.0.0:443\"\n{servers}"));
     lab.start().await.unwrap();
     lab.cluster_mut(0).open_enrolment().await.unwrap();
     lab.cluster_mut(0).serve_machines_on_443().await.unwrap();
@@ -263,26 +258,10 @@ async fn machines_without_a_direct_way_use_a_relay_until_there_is_one() {
         "unknown",
         "full",
         "malformed",
-        "late",
     ] {
         let series = format!("clustermesh_node_relay_datagrams_total{{outcome=\"{outcome}\"}}");
         assert!(metrics.contains(&series), "{series} is missing");
     }
-
-    // The agent's stand-in yields to a forwarder that starts later.
-    let node = a.node(0);
-    let stand_in = node.forwarder_pid().unwrap();
-    let mut command = node.command(&node.binaries().join("clustermesh-node"));
-    command.args(["forwarder", "--run-dir"]);
-    command.arg(node.folder().join("run"));
-    let log = node.folder().join("forwarder.log");
-    let forwarder = Process::start("forwarder", &mut command, &log).unwrap();
-    until("the stand-in has ended", || async {
-        Ok(kill(stand_in, None).is_err().then_some(()))
-    })
-    .await
-    .unwrap();
-    until_both_reach(&web, &machines[1], addresses[1]).await;
 
     // The relay needs no server, also when its agent restarts.
     let a = lab.cluster_mut(0);
@@ -305,6 +284,5 @@ async fn machines_without_a_direct_way_use_a_relay_until_there_is_one() {
     })
     .await
     .unwrap();
-    drop(forwarder);
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }

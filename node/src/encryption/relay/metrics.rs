@@ -32,8 +32,6 @@ pub enum Outcome {
     Full,
     /// It is malformed or too long.
     Malformed,
-    /// Agents up to 0.2.0 dropped datagrams after a return to the direct path. The series stays at 0.
-    Late,
 }
 
 impl Outcome {
@@ -45,7 +43,6 @@ impl Outcome {
             Self::Unknown => "unknown",
             Self::Full => "full",
             Self::Malformed => "malformed",
-            Self::Late => "late",
         }
     }
 }
@@ -59,7 +56,6 @@ impl RelayMetrics {
             (Outcome::Unknown, counts.unknown),
             (Outcome::Full, counts.full),
             (Outcome::Malformed, counts.malformed),
-            (Outcome::Late, 0),
         ] {
             let labels = label("outcome", outcome.name());
             self.datagrams.get_or_create(&labels).inc_by(count);

@@ -34,8 +34,6 @@ struct World {
     is_idle: bool,
     loses_large: bool,
     is_narrow: bool,
-    /// The other node knows only plain probes.
-    is_old: bool,
     dropped_shape: Option<Shape>,
     /// WireGuard gets no answer on paths with a lower rank.
     wireguard_from_rank: u8,
@@ -57,7 +55,7 @@ impl World {
             for (Ping { path, shape, .. }, sent, _, size) in
                 self.flying.extract_if(.., |pong| pong.2 <= now)
             {
-                if self.is_old || path.address().is_none() || shape == Shape::Transport {
+                if path.address().is_none() || shape == Shape::Transport {
                     self.chooser.note_pong(path, sent, size, now);
                 } else {
                     self.chooser.note_shape_passed(path, sent, shape, now);
@@ -105,9 +103,8 @@ proptest! {
     fn after_any_history_traffic_settles_on_the_best_kind_and_stays(
         history in proptest::collection::vec((network(), 0..5_000_u64), 0..6),
         last in network(),
-        is_old: bool,
     ) {
-        let mut world = World { is_old, ..World::default() };
+        let mut world = World::default();
         for (network, ms) in history {
             world.run(network, ms);
         }
@@ -209,7 +206,6 @@ fn a_path_that_passes_only_probes_is_retried_ever_more_rarely() {
         [(2, "relay-udp", 16_000), (3, "relay-tcp", 41_000)]
     {
         let mut world = World {
-            is_old: true,
             wireguard_from_rank,
             ..World::default()
         };
@@ -304,7 +300,7 @@ proptest! {
         prop_assert_eq!((moves, world.kind()), (1, Some("direct")));
     }
 
-    /// Its agent is upgraded and rolled back.
+    /// The other node's forwarder starts and ends.
     #[test]
     fn probes_choose_while_they_are_answered_and_wireguard_otherwise(history in proptest::collection::vec(network(), 1..5)) {
         let mut world = World { chooser: Chooser::with_fallback(), ..World::default() };

@@ -118,10 +118,10 @@ async fn behind_a_proxy_the_backlog_waits_for_echoes_and_a_quiet_pair_overtakes_
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_end_without_echoes_gets_everything_also_behind_a_proxy() {
+async fn behind_a_proxy_the_limit_holds_before_the_first_echo() {
     let (mut queue, main) = Queue::new(&Budget::new(64 << 20));
     queue.declare_indirect();
     assert!((0..10).all(|_| queue.send(batch("n1", 60))));
     let all = std::iter::from_fn(|| take(&main));
-    assert_eq!(all.filter_map(|message| message.datagram).count(), 10);
+    assert_eq!(all.filter_map(|message| message.datagram).count(), 3);
 }
