@@ -12,7 +12,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::pin::pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -281,17 +281,15 @@ where
     follow_packing(socket, process, events, None, apply).await
 }
 
-/// A shorter form of events, which earlier agents cannot read.
+/// A shorter form of events.
 pub struct Packing<E> {
-    /// An agent that reads it publishes an entry with this key.
-    pub key: &'static str,
     /// Rewrites the events of one write.
     pub pack: fn(&mut Vec<E>),
     /// Packed events wait longer for their write. Notify this after queueing an event that must not wait.
     pub urgent: Arc<Notify>,
 }
 
-/// Like [`follow`]. Events wait in their plain form, because the next agent may be an earlier release.
+/// Like [`follow`]. Events wait in their plain form, and those of one write are packed together.
 pub async fn follow_packing<V, E, F>(
     socket: &Path,
     process: Option<&Tasks>,
@@ -312,18 +310,9 @@ where
         let Err(error) = async {
             let stream = UnixStream::connect(socket).await?;
             let (confirm, confirmed) = mpsc::channel(1);
-            let agreed = OnceLock::new();
-            let mut apply = |change: Change<V>| {
-                if let Some(packing) = &packing
-                    && change.entries.contains_key(packing.key)
-                {
-                    agreed.get_or_init(|| packing);
-                }
-                apply(change)
-            };
             tokio::select! {
                 ended = receive_changes(&stream, &mut entries, &mut apply, confirm) => ended,
-                ended = send_replies(&stream, process, &mut events, &agreed, confirmed) => ended,
+                ended = send_replies(&stream, process, &mut events, packing.as_ref(), confirmed) => ended,
             }
         }
         .await;
@@ -385,7 +374,7 @@ async fn send_replies<E: Serialize>(
     stream: &UnixStream,
     process: Option<&Tasks>,
     events: &mut mpsc::Receiver<E>,
-    packing: &OnceLock<&Packing<E>>,
+    packing: Option<&Packing<E>>,
     mut confirmed: mpsc::Receiver<()>,
 ) -> io::Result<!> {
     let mut writer = Writer::new(stream);
@@ -401,7 +390,7 @@ async fn send_replies<E: Serialize>(
     let mut gathered_at = connected_at;
     loop {
         let gathered = async {
-            if let Some(packing) = packing.get() {
+            if let Some(packing) = packing {
                 let _ = timeout_at(gathered_at, packing.urgent.notified()).await;
             } else {
                 sleep_until(gathered_at).await;
@@ -423,15 +412,13 @@ async fn send_replies<E: Serialize>(
         let room = EVENTS_AT_ONCE_MAX - batch.len();
         batch.extend(std::iter::from_fn(|| events.try_recv().ok()).take(room));
         if batch.len() < EVENTS_AT_ONCE_MAX {
-            let pause = packing
-                .get()
-                .map_or(EVENTS_GATHER_FOR, |_| PACKED_GATHER_FOR);
+            let pause = packing.map_or(EVENTS_GATHER_FOR, |_| PACKED_GATHER_FOR);
             gathered_at = Instant::now() + pause;
         } else {
             // The urgent event that has ended a pause may be further back.
             gathered_at = connected_at;
         }
-        if let Some(packing) = packing.get() {
+        if let Some(packing) = packing {
             (packing.pack)(&mut batch);
         }
         for reply in batch.drain(..).map(Reply::Event).chain(last) {

@@ -14,7 +14,7 @@ use crate::telemetry::Events;
 struct Shared {
     losses: Arc<Losses>,
     threads: Vec<watch::Sender<Arc<Losses>>>,
-    /// `None` for an agent of an earlier release, which cannot read the reports.
+    /// `None` until [`report_to`].
     events: Option<Events>,
 }
 
@@ -33,14 +33,18 @@ thread_local! {
     };
 }
 
+/// Sets the queue for [`report_refusal`].
+pub fn report_to(events: Events) {
+    shared().events = Some(events);
+}
+
 /// Applies a change of the feed.
-pub fn apply(change: &Change<Item>, events: &Events) {
+pub fn apply(change: &Change<Item>) {
     if change.changed.contains(HEALTH_KEY) {
         let health = match change.entries.get(HEALTH_KEY).map(|entry| &entry.value) {
             Some(Item::Telemetry(carrier)) => carrier.health.as_ref(),
             _ => None,
         };
-        shared().events = health.map(|_| events.clone());
         set(health.unwrap_or(&Health::default()));
     }
 }

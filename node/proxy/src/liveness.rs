@@ -26,7 +26,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(5);
 const ACCEPT_ERROR_PAUSE: Duration = Duration::from_millis(500);
 /// A busy loop is late by one turn of its tasks, and the main one by one change of the configuration. Both take far less.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
-/// The agent asks twice a second. After so long without a question it is down, hangs, or is of an earlier release.
+/// The agent asks twice a second. After so long without a question it is down, or hangs.
 const UNASKED_MAX: Duration = Duration::from_millis(1_250);
 
 static IS_AGENT_AWAY: LazyLock<watch::Sender<bool>> = LazyLock::new(|| watch::Sender::new(true));

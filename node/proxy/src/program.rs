@@ -16,7 +16,7 @@ use clustermesh_process::{
     raise_file_limit, shutdown_signal,
 };
 use clustermesh_proxy_core::feed::{
-    BATCHES_KEY, Batch, DIRECTORY_NAME, Item, LIVENESS_SOCKET_NAME, SOCKET_NAME,
+    Batch, DIRECTORY_NAME, Item, LIVENESS_SOCKET_NAME, SOCKET_NAME,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
@@ -142,7 +142,6 @@ async fn run(arguments: Arguments, main: Loop) -> anyhow::Result<()> {
             }
         };
         let packing = Packing {
-            key: BATCHES_KEY,
             pack: Batch::pack,
             urgent,
         };
@@ -251,6 +250,7 @@ async fn apply_changes(
     let sockets = context.sockets.clone();
     let mut sockets_changed = sockets.changes();
     let events = context.events.clone();
+    health::report_to(events.clone());
     let routes = ServiceRoutes::default();
     let mtls = Mtls::default();
     let mut enforcer = Enforcer::new(
@@ -277,7 +277,7 @@ async fn apply_changes(
         };
         if let Some((change, _)) = &change {
             events.apply(change);
-            health::apply(change, &events);
+            health::apply(change);
             gateways.apply(change);
             routes.apply(change);
             mtls.apply(change);

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use clustermesh_api::manifest::{
-    ListenerProtocol, Metadata, ProxyFeature, ProxyRouteManifest, Reference, RouteRule,
-    RouteService, StoredManifest,
+    ListenerProtocol, Metadata, ProxyRouteManifest, Reference, RouteRule, RouteService,
+    StoredManifest,
 };
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::records::{PROTOCOL_TCP, PROTOCOL_UDP, ServiceName};
@@ -27,8 +27,6 @@ pub(crate) struct Served {
     services: BTreeMap<String, Source>,
     /// The gateway and the name of each UDP listener.
     udp_listeners: BTreeSet<(String, String)>,
-    /// The gateways with trusted proxies.
-    behind_proxies: BTreeSet<String>,
 }
 
 /// The origin of one list of backends.
@@ -68,9 +66,6 @@ impl Served {
                     certificates
                         .extend(used.map(|of| certificate_key(of, &gateway.metadata.namespace)));
                     gateways.insert(name(&gateway.metadata));
-                    if !gateway.spec.settings.trusted_proxies.is_empty() {
-                        served.behind_proxies.insert(name(&gateway.metadata));
-                    }
                     let udp = gateway
                         .spec
                         .listeners
@@ -208,26 +203,6 @@ impl Served {
             .collect()
     }
 
-    /// A proxy of an earlier release would compare source ranges with the address of a load balancer.
-    fn for_any_proxy(&self, route: &ProxyRouteManifest) -> Box<ProxyRouteManifest> {
-        let mut copy = Box::new(route.clone());
-        let mut gateways = route
-            .spec
-            .parents
-            .iter()
-            .map(|of| of.gateway.resolve(&route.metadata.namespace));
-        if !self.behind_proxies.is_empty() && gateways.any(|of| self.behind_proxies.contains(&of)) {
-            for rule in &mut copy.spec.rules {
-                if rule.access.as_ref().is_some_and(|of| {
-                    !(of.allow.is_empty() && of.deny.is_empty() && of.trusted.is_empty())
-                }) {
-                    rule.require(ProxyFeature::TrustedProxies);
-                }
-            }
-        }
-        copy
-    }
-
     /// The routes, by `NAMESPACE/NAME`.
     pub(super) fn routes(&self) -> impl Iterator<Item = (&str, &Arc<StoredManifest>)> {
         self.records
@@ -245,7 +220,7 @@ impl Served {
                     settings: gateway.spec.settings.clone(),
                     has_nginx_routing: true,
                 },
-                StoredManifest::ProxyRoute(route) => Item::Route(self.for_any_proxy(route)),
+                StoredManifest::ProxyRoute(route) => Item::Route(Box::new(route.clone())),
                 StoredManifest::ProxyCertificate(certificate) => {
                     Item::Certificate(certificate.spec.clone())
                 }
@@ -261,39 +236,5 @@ impl Served {
             .chain(lists)
             .map(|(key, item)| (key.clone(), feed::Item::Gateway(item).into()))
             .collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use clustermesh_api::manifest::ManifestKind;
-    use serde_json::{Value, json};
-
-    use super::*;
-
-    #[test]
-    fn earlier_proxies_refuse_source_ranges_behind_trusted_proxies() {
-        let record = |kind: ManifestKind, spec: Value| {
-            let object = json!({"apiVersion": "", "kind": "", "metadata": {"namespace": "n", "name": "a"}, "spec": spec});
-            Arc::new(kind.decode(object.to_string().as_bytes()).unwrap())
-        };
-        for (trusted, status) in [(json!([]), None), (json!(["10.0.0.0/8"]), Some(503))] {
-            let records = [
-                record(
-                    ManifestKind::ProxyGateway,
-                    json!({"nodes": ["w1"], "listeners": [], "settings": {"trustedProxies": trusted}}),
-                ),
-                record(
-                    ManifestKind::ProxyRoute,
-                    json!({"parents": [{"gateway": {"name": "a"}}], "rules": [{}, {"access": {"allow": ["10.0.0.0/8"]}}]}),
-                ),
-            ];
-            let entries = Served::new("w1", records.iter()).entries(&Backends::new());
-            let feed::Item::Gateway(Item::Route(route)) = &entries["route/n/a"].value else {
-                panic!("no route")
-            };
-            let found = route.spec.rules.iter().map(|of| (of.status, of.refusal()));
-            assert_eq!(Vec::from_iter(found), [(None, None), (status, None)]);
-        }
     }
 }

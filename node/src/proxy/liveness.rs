@@ -43,7 +43,7 @@ pub(super) async fn run(proxy: Arc<ProxyFeature>) -> anyhow::Result<()> {
                 proxy.note_hang(is_needed(), &mut unready);
             }
         };
-        // Nobody listens without a proxy, or with one of an earlier release.
+        // Nobody listens without a proxy.
         let is_stuck = answer.is_ok_and(|stuck| !stuck.is_empty());
         proxy.note_hang(is_stuck, &mut unready);
         sleep(ASK_EVERY).await;

@@ -94,12 +94,11 @@ async fn a_part_keeps_its_entries_until_a_new_agent_publishes() {
 }
 
 #[tokio::test]
-async fn events_are_packed_only_for_the_agent_that_has_asked() {
+async fn events_arrive_packed() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("feed");
     let ((sender, queued), path) = (mpsc::channel(1), socket.clone());
     let packing = Packing::<u32> {
-        key: "packs",
         pack: |events| events.fill(2),
         urgent: Arc::default(),
     };
@@ -107,23 +106,9 @@ async fn events_are_packed_only_for_the_agent_that_has_asked() {
         let apply = |_: Change<String>| async {};
         follow_packing(&path, None, queued, Some(packing), apply).await
     });
-    let (feed, mut events, serving) = agent(&socket);
-    for (key, expected) in [("other", 1), ("packs", 2)] {
-        feed.publish(entries(&[(key, "")])).await;
-        feed.serving().wait_for(|serving| *serving).await.unwrap();
-        sender.send(1).await.unwrap();
-        assert_eq!(events.recv().await, Some(expected));
-    }
-    serving.abort();
-    serving.await.unwrap_err();
-
-    // The part still has the entry, but this agent has not published it.
     let (_feed, mut events, _) = agent(&socket);
-    let repeated = async { while sender.send(1).await.is_ok() {} };
-    tokio::select! {
-        event = events.recv() => assert_eq!(event, Some(1)),
-        () = repeated => panic!("the part has ended"),
-    }
+    sender.send(1).await.unwrap();
+    assert_eq!(events.recv().await, Some(2));
 }
 
 #[tokio::test(start_paused = true)]
@@ -133,14 +118,18 @@ async fn an_urgent_event_ends_the_pause_even_behind_a_backlog() {
     let mut agent = agent.into_std().unwrap();
     stream.writable().await.unwrap();
     let packing = Packing::<u32> {
-        key: "packs",
         pack: |_| {},
         urgent: Arc::default(),
     };
-    let agreed = OnceLock::from(&packing);
     let (sender, mut events) = mpsc::channel(BACKLOG + 1);
     let (_confirm, confirmed) = mpsc::channel(1);
-    let mut sending = pin!(send_replies(&stream, None, &mut events, &agreed, confirmed));
+    let mut sending = pin!(send_replies(
+        &stream,
+        None,
+        &mut events,
+        Some(&packing),
+        confirmed
+    ));
     // The first event goes at once, and begins the pause.
     for (queued, is_urgent, expected) in
         [(1, false, 1), (BACKLOG, false, 0), (1, true, BACKLOG + 1)]

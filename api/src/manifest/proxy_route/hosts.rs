@@ -1,4 +1,4 @@
-//! The TLS of single hosts, and the rules that proxies of earlier releases must not serve.
+//! The TLS of single hosts, and the features that a rule needs.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,7 @@ pub struct ClientAuth {
     pub error_page: Option<String>,
 }
 
-/// A feature that proxies and agents of earlier releases lack.
+/// A feature that a rule turns on. A proxy that lacks it must not serve the rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum ProxyFeature {
     /// The route's `hosts`.
@@ -50,7 +50,7 @@ pub enum ProxyFeature {
     HostTls,
     /// Variables such as `$host` in the values of `requestHeaders` and `responseHeaders`.
     HeaderVariables,
-    /// Client addresses from the gateway's trusted proxies.
+    /// Client addresses from the gateway's trusted proxies. It changes nothing, but stored routes and agents of 0.3.0 name it.
     TrustedProxies,
     /// One of a later release. The rule stays closed.
     #[serde(other)]
@@ -65,7 +65,7 @@ impl RouteRule {
             .filter(|_| self.requires.is_empty() || self.requires.contains(&ProxyFeature::Unknown))
     }
 
-    /// Closes the rule for proxies without a feature. They drop unknown fields, but all of them know `status`.
+    /// Turns a feature on. A server of 0.3.0 refuses such a rule without a `status`, which only a proxy without the feature uses.
     pub fn require(&mut self, feature: ProxyFeature) {
         if self.refusal().is_none() && !self.requires.contains(&feature) {
             self.status = Some(503);

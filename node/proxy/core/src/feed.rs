@@ -35,7 +35,7 @@ pub const TELEMETRY_KEY: &str = "telemetry";
 /// The key of the entry that has [`Telemetry::health`].
 pub const HEALTH_KEY: &str = "health/paths";
 
-/// An agent that reads [`Event::Requests`] publishes this key. Its value is an empty [`Item::Telemetry`], which earlier proxies ignore.
+/// A proxy of 0.3.0 sends [`Event::Requests`] only if an entry has this key, so the agent publishes an empty [`Item::Telemetry`] there.
 pub const BATCHES_KEY: &str = "batches";
 
 /// One entry of the proxy's configuration.
@@ -73,7 +73,7 @@ pub struct Telemetry {
     pub sampling: Option<Sampling>,
     /// Names of the request's headers that flows show, in lower case.
     pub headers: Vec<String>,
-    /// Only under [`HEALTH_KEY`]. Earlier proxies ignore that key, and would refuse a new kind of item.
+    /// Only under [`HEALTH_KEY`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<crate::health::Health>,
 }
@@ -83,7 +83,7 @@ pub struct Telemetry {
 pub enum Event {
     /// A request has been answered.
     Request(Box<Exchange>),
-    /// Several have. Only an agent that publishes [`BATCHES_KEY`] gets this.
+    /// Several have.
     Requests(Batch),
     /// No rule allows the server name of a TLS client.
     ServerName(Box<RefusedName>),
@@ -93,7 +93,7 @@ pub enum Event {
     Mtls(Box<crate::mtls::Report>),
     /// The network policies of a gateway have denied a connection or a datagram.
     Denied(DeniedConnection),
-    /// A backend has refused a connection. Only an agent that publishes [`HEALTH_KEY`] gets this.
+    /// A backend has refused a connection.
     Refused {
         /// Its address.
         backend: SocketAddr,

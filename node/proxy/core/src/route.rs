@@ -81,12 +81,12 @@ pub enum Item {
     Policy(GatewayPolicy),
 }
 
-/// Before a [`backends_key`], it names the list of that port's spares. Earlier proxies never use such a list.
+/// Before a [`backends_key`], it names the list of that port's spares.
 pub const SPARES_PREFIX: &str = "spares/";
 
 const SPILL_OVER_PREFIX: &str = "spill-over/";
 
-/// The key of the backends that are in a port's list only by spill-over. It carries `health`, because earlier proxies refuse new items.
+/// The key of the backends that are in a port's list only by spill-over. It carries `health`.
 ///
 /// `health` is the number of ready preferred backends, in thousandths of those that the Service demands.
 #[must_use]

@@ -74,7 +74,8 @@ pub(super) fn hosts(spec: &ProxyRouteSpec) -> Checked {
                 "must be exactly one of spec.hosts",
             );
         }
-        let text = "must have HostTLS, or proxies of earlier releases would serve the rule without spec.hosts";
+        let text =
+            "must have HostTLS, or the proxy would serve the rule without the checks of spec.hosts";
         ensure(
             !is_named || rule.refusal().is_some() || rule.is_acme_challenge(),
             "requires",
@@ -104,7 +105,7 @@ pub(super) fn rule(rule: &RouteRule) -> Checked {
     ensure(
         rule.requires.is_empty() || rule.status.is_some(),
         "status",
-        "is needed with `requires`, for proxies of earlier releases; use 503",
+        "is needed with `requires`, for a proxy that lacks one of those features; use 503",
     )?;
     if rule.requires.contains(&ProxyFeature::HeaderVariables) {
         for (field, of) in [
@@ -134,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_with_client_certificates_is_valid_only_if_earlier_releases_refuse_it() {
+    fn a_rule_with_client_certificates_is_valid_only_if_it_requires_host_tls() {
         let host =
             json!({"hostname": "a.example", "clientAuth": {"ca": "-----BEGIN CERTIFICATE-----"}});
         let spec = json!({"parents": [], "hosts": [host], "rules": [{"hostnames": ["a.example"]}]});

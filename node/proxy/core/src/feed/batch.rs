@@ -1,6 +1,6 @@
 //! Many requests in one event. JSON for each of them would cost proxy and agent microseconds.
 //!
-//! The format is fixed. Another field needs another format, and another key beside [`super::BATCHES_KEY`].
+//! The format is fixed. Another field needs another format, because agent and proxy are upgraded one after the other.
 
 use std::net::{IpAddr, SocketAddr};
 
