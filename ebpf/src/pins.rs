@@ -61,23 +61,13 @@ impl Pins {
 
     /// Path at which a map of that capacity belongs.
     ///
-    /// A VM's small maps have names of their own. Release 0.2.0 refuses a pinned map of another capacity, but creates a missing one.
+    /// A VM's small maps have names of their own. If both names have a pin, the map of full size counts.
     pub(crate) fn place(&self, spec: &Spec, entries: u32) -> PathBuf {
         let [full, small] = self.names(spec, LAYOUT_VERSION);
         if entries < spec.entries_max && spec.may_be_small() {
             small
         } else {
             full
-        }
-    }
-
-    /// Removes a small map that such a release has replaced.
-    pub(crate) fn remove_replaced(&self, spec: &Spec) -> Result<(), Error> {
-        let [full, small] = self.names(spec, LAYOUT_VERSION);
-        if full.exists() {
-            remove(&small)
-        } else {
-            Ok(())
         }
     }
 

@@ -25,7 +25,6 @@ const COPIED_TWICE: [Spec; 3] = [CONNECTIONS, BEGUN, AFFINITIES];
 pub(crate) fn set_aside(pins: &Pins, options: &Options) -> Result<Vec<(Spec, u32)>, Error> {
     let mut capacities = Vec::new();
     for spec in &SPECS {
-        pins.remove_replaced(spec)?;
         let (path, aside) = (pins.map(spec), pins.resized(spec));
         let (pinned, earlier) = (capacity_at(&path, spec)?, capacity_at(&aside, spec)?);
         let wanted = sizes::wanted(spec, options, pinned.max(earlier));

@@ -58,7 +58,7 @@ pub const EGRESS_FROM_OUTSIDE_IDLE_SECONDS: u32 = 30;
 const WAY_KNOWN: u32 = 1 << 17;
 /// It is [`EGRESS_FROM_OUTSIDE`].
 const WAY_OUTSIDE: u32 = 1 << 16;
-/// The gateway's index lies around these two flags, which have the same place in the connections of all releases.
+/// The gateway's index lies around these two flags, because pinned connections outlive an upgrade.
 const WAY_INDEX_LOW: u32 = 0xffff;
 const WAY_INDEX_HIGH: u32 = 0b11 << 18;
 /// Number of places by which the [`EGRESS_GROUP_MASK`] bits stand higher there than in [`EgressValue::flags`].

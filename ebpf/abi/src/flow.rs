@@ -69,7 +69,7 @@ pub struct FlowRecord {
     /// Of a packet that a policy dropped, or would drop, the pod's side on which it did: [`crate::DIRECTION_INGRESS`] or
     /// [`crate::DIRECTION_EGRESS`]; else 0 or [`FLOW_MOVED`].
     pub policy_direction: u8,
-    /// Identity of the receiver, by its address; 0 = written by programs of an earlier release.
+    /// Identity of the receiver, by its address; 0 if it was not looked up.
     pub destination_identity: u32,
 }
 

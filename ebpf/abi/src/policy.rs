@@ -129,9 +129,6 @@ pub struct PolicyKey {
 pub const POLICY_ALLOW: u16 = 1;
 
 /// The decision on a new connection. Without an entry that allows it, it is dropped.
-///
-/// Released programs compare both fields as one little-endian word with [`POLICY_ALLOW`], so they ignore an entry whose
-/// second field is not zero.
 #[repr(C, align(4))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PolicyValue {

@@ -81,7 +81,7 @@ pub const LINEAGE_BYTES: usize = 3_944;
 /// A record of [`EXEC`] or [`HOOK`] goes on with the state of its thread: [`PRIVILEGES`] numbers of 64 bits, the eight IDs of
 /// `struct cred`, login UID, thread ID, and the working directory as a [`Name`].
 ///
-/// Last come, for process and parent, the PID in its namespace, the login UID and an [`Image`]. Older builds lack those.
+/// Last come, for process and parent, the PID in its namespace, the login UID and an [`Image`].
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Header {

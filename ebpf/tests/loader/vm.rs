@@ -1,4 +1,4 @@
-//! The small maps of a VM: how they grow, and how they meet the maps of releases that know only a node's.
+//! The small maps of a VM: how they grow, and how they meet pinned maps of a node's size.
 
 use std::fs;
 use std::num::NonZero;
@@ -109,18 +109,16 @@ fn an_upgrade_keeps_the_maps_of_a_nodes_size() {
 }
 
 #[test]
-fn an_earlier_release_finds_no_small_map_and_its_own_maps_win() {
+fn a_small_map_that_is_left_beside_one_of_a_nodes_size_is_ignored() {
     in_node(|node| {
         let pin = |name: &str| node.pins().join(format!("{name}_v{LAYOUT_VERSION}"));
         drop(open(node, first()));
         assert!(!pin("connections").exists() && pin("kept_connections").exists());
-        // Such a release leaves the small pin alone, and creates a map of a node's size.
         fs::rename(pin("connections_small"), pin("unknown")).unwrap();
         let earlier = node.open().0;
         earlier.maps().connections.upsert(&[flow(1)]).unwrap();
         fs::rename(pin("unknown"), pin("connections_small")).unwrap();
         let upgraded = open(node, first());
         assert_eq!(upgraded.maps().connections.entries().unwrap(), [flow(1)]);
-        assert!(!pin("connections_small").exists());
     });
 }
