@@ -153,7 +153,7 @@ mod tests {
 
     use super::*;
 
-    /// The table with these SNAT rules, and with a greedy pod. Earlier releases gave the same text to `nft`.
+    /// The table with these SNAT rules, and with a greedy pod.
     fn text(snat: &str) -> String {
         format!(
             r#"table inet clustermesh_egress {{
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn each_mark_has_its_address_and_the_sets_of_an_earlier_release_stay() {
+    fn each_mark_has_its_address_and_the_sets_of_an_earlier_run_stay() {
         in_own_namespace(async {
             nft(&text("masquerade"));
             let addresses = ["198.51.100.7", "2001:db8::7"].map(|ip| ip.parse().unwrap());

@@ -72,6 +72,7 @@ impl Feature for ExportedHostsFeature {
     }
 
     fn hello(&self, hello: &mut Hello) {
+        // Servers and agents of 0.3.0 give exported hosts only to nodes that say this.
         hello.exports_hosts = true;
     }
 

@@ -58,7 +58,7 @@ struct Known {
 
 #[tonic::async_trait(?Send)]
 impl Lifecycle for IdentitiesFeature {
-    /// The checks of an earlier run go on. A release without them has left no map, so they wait for the first round.
+    /// The checks of an earlier run go on. Without such a run, they wait for the first round.
     async fn open(setup: &mut Setup<'_>) -> anyhow::Result<Self> {
         let node = setup.node.clone();
         let earlier = node.maps.config()?.map_or(0, |config| config.flags);

@@ -30,7 +30,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Names in a warning.
 const NAMED_MAX: usize = 5;
 const NOT_RECORDED: &str = "the server has not recorded this node's SRv6 locator, so other nodes send to it through the tunnel. \
-     Upgrade the server; without IPv4, the cluster's pod ranges must also fit into 2^32 pod CIDRs";
+     Without IPv4, the cluster's pod ranges must fit into 2^32 pod CIDRs";
 
 metrics! {
     /// Metrics of SRv6.

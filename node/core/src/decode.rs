@@ -205,7 +205,6 @@ fn node_record(node: &records::Node, is_own: bool) -> NodeRecord {
             .map(|cidr| cidr.0)
             .collect(),
         has_host_firewall: of_own.is_some_and(|own| own.host_firewall),
-        exports_hosts: node.exports_hosts(),
         health: present([node.ipv4_health_ip, node.ipv6_health_ip]),
         ingress: present([node.ipv4_ingress_ip, node.ipv6_ingress_ip]),
         pod_cidrs: node.pod_cidrs().map(|cidr| cidr.0).collect(),

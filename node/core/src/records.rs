@@ -70,8 +70,6 @@ pub struct NodeRecord {
     pub unlinked_networks: Vec<IpNetwork>,
     /// It is of this cluster, and enforces host policies.
     pub has_host_firewall: bool,
-    /// It checks exported hosts, and forwards to them.
-    pub exports_hosts: bool,
     /// Health addresses.
     pub health: Vec<IpAddr>,
     /// Ingress addresses.
@@ -104,7 +102,7 @@ pub struct NodeRecord {
     pub egress: Option<Box<NodeEgress>>,
     /// Packets to and from it are translated, so they take the tunnel.
     pub has_stand_ins: bool,
-    /// How they are translated; `None`: to the fixed ranges of earlier releases.
+    /// How they are translated; `None`: to the fixed ranges, in a stored copy that names none.
     pub mapping: Option<Box<clustermesh_api::stand_in::NodeMapping>>,
     /// Another CNI plugin attaches its pods.
     pub is_chained: bool,

@@ -258,7 +258,7 @@ impl Datapath {
 
     /// Attaches or detaches the program that holds new containers back. It adds a check to each system call.
     pub fn set_holding(&mut self, is_wanted: bool) -> Result<()> {
-        // After a rollback, an earlier release removes the links that it does not know only from this directory.
+        // The pin outlives this process, so an upgrade and a rollback must find it in the same directory.
         let pins = self.pins.join("points");
         let pin = pins.join(ON_RETURN);
         if is_wanted && !self.is_holding {

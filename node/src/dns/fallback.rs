@@ -145,7 +145,7 @@ struct Fallback {
     orders: Orders,
     /// Some pods would get no answers.
     leaves_some_out: bool,
-    /// The stand-by resolver can take redirected queries. One of an earlier release would send them to the wrong server.
+    /// The stand-by resolver can take redirected queries. One without `CAP_NET_ADMIN` would send them to the wrong server.
     takes_redirected: bool,
     /// The error of a kernel that lacks a module, such as `nft_socket`. The table then has only the counters.
     refusal: Option<(Instant, String)>,

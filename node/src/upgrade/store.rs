@@ -25,7 +25,7 @@ const DIRECTORY: &str = "/var/lib/clustermesh/vm/upgrades";
 const STATE_FILE: &str = "/var/lib/clustermesh/vm/upgrades/state.json";
 /// The watchdog holds its lock for as long as it lives, and writes to it once it watches.
 const WATCHDOG_FILE: &str = "/var/lib/clustermesh/vm/upgrades/watchdog.lock";
-/// Exists on a machine that has joined with a release that has upgrades. A key in the configuration would stop older agents.
+/// Exists on a machine that has joined with a release that has upgrades.
 const ALLOWED_FILE: &str = "/var/lib/clustermesh/vm/upgrades/allowed-by-default";
 
 /// Whether this process runs the download of an upgrade.

@@ -5,8 +5,7 @@
 //! the others, the slower probes of all nodes decide.
 //!
 //! Nodes rank lower if they have no link in the address's network, still lower outside that network, and last without a device for
-//! its `interfaces`. A winner that cannot answer reports that. Only the nodes' records count, so all nodes agree. Agents of earlier
-//! releases rank by the hash alone and never rank lower, so whatever they win by their own view they also win by ours.
+//! its `interfaces`. A winner that cannot answer reports that. Only the nodes' records count, so all nodes agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

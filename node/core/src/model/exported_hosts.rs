@@ -46,7 +46,7 @@ impl Model {
         let mut pod_networks = BTreeSet::<IpNetwork>::new();
         for (name, node) in self.nodes.of(OWN) {
             pod_networks.extend(&node.record.pod_networks);
-            if name != own && node.record.exports_hosts && !dead.contains(cluster, name) {
+            if name != own && !dead.contains(cluster, name) {
                 nodes.others.push((name, &node.record));
             }
         }

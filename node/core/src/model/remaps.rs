@@ -16,7 +16,7 @@ pub const WITHDRAWN_MAX: usize = 16_384;
 #[derive(Debug)]
 struct Addressing {
     cidrs: Vec<IpNetwork>,
-    /// This node's pod CIDR there; `None` if that is unknown, as with the servers of 0.1.2.
+    /// This node's pod CIDR there; `None` if this node has none, or a mapped record does not say it.
     own_alias: Option<IpNetwork>,
     has_mapping: bool,
 }

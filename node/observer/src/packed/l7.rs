@@ -15,7 +15,6 @@ const HAS_DNS: u64 = 1 << 6;
 const HAS_KAFKA: u64 = HAS_HTTP | HAS_DNS;
 const IS_EGRESS: u64 = 1 << 7;
 const HAS_SERVER_NAME: u64 = 1 << 10;
-/// Earlier releases read its text as a server name.
 const HAS_MTLS: u64 = HAS_SERVER_NAME | HAS_HTTP;
 const HAS_DETAILS: u64 = 1 << 13;
 pub(super) const HAS_L7: u64 = HAS_HTTP | HAS_DNS | HAS_SERVER_NAME;

@@ -61,8 +61,7 @@ pub fn tunnel_port(port: u16, offload: Result<Option<String>, String>) -> Option
 pub fn silent_nodes(port: u16, nodes: &[String]) -> Option<String> {
     let nodes = some_of(nodes)?;
     Some(format!(
-        "tunnel_port is {port}, and {nodes} do not say theirs: those of Cilium need the same (`tunnelPort`), those with \
-         an agent of an earlier release a newer one"
+        "tunnel_port is {port}, and {nodes} do not say theirs: those of Cilium need the same (`tunnelPort`)"
     ))
 }
 

@@ -102,7 +102,7 @@ pub fn device_with(ip: IpAddr) -> Option<String> {
     found.map(|interface| interface.interface_name)
 }
 
-/// Whether `seen`, which a server says of this machine, is none of its `own` addresses. Older servers say nothing.
+/// Whether `seen`, which a server says of this machine, is none of its `own` addresses.
 #[must_use]
 pub fn is_behind_nat(seen: &str, own: &[IpAddr]) -> bool {
     let seen = seen.parse::<IpAddr>();
@@ -122,7 +122,7 @@ mod tests {
         assert!(!is_behind_nat("127.0.0.1", &own));
         assert!(!is_behind_nat("::ffff:127.0.0.1", &own));
         assert!(is_behind_nat("203.0.113.77", &own));
-        // An older server, and a kernel that does not list addresses.
+        // A server that names no address, and a kernel that does not list addresses.
         assert!(!is_behind_nat("", &own) && !is_behind_nat("203.0.113.77", &[]));
     }
 }

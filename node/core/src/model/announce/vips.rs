@@ -42,7 +42,7 @@ fn ports(claim: &LoadBalancerIpSpec) -> Vec<(u8, u16)> {
 #[derive(Default)]
 struct Networks<'a> {
     members: BTreeMap<IpNetwork, BTreeSet<&'a str>>,
-    /// Nodes that report their networks. VMs and agents of earlier releases do not.
+    /// Nodes that report their networks. VMs do not.
     known: BTreeSet<&'a str>,
     /// The results so far, by the networks that contain an address.
     far: BTreeMap<Vec<IpNetwork>, Nodes>,

@@ -30,7 +30,7 @@ fn exporting(hosts: &[&str]) -> Change {
     change
 }
 
-fn in_vpc(home: &str, number: u8, network: &str, exports_hosts: bool) -> Change {
+fn in_vpc(home: &str, number: u8, network: &str) -> Change {
     Change::Node {
         cluster: cluster(home),
         name: format!("e{number}").into(),
@@ -39,7 +39,6 @@ fn in_vpc(home: &str, number: u8, network: &str, exports_hosts: bool) -> Change 
             routers: vec![[10, 1, number, 1].into()],
             pod_networks: vec![network.parse().unwrap()],
             is_chained: true,
-            exports_hosts,
             ..NodeRecord::default()
         })),
     }
@@ -54,9 +53,9 @@ fn a_host_in_the_own_pod_network_is_exported_while_no_pod_has_its_address() {
     let world = vec![
         config("east", 1),
         config("west", 2),
-        in_vpc("east", 1, "192.0.2.0/24", true),
-        in_vpc("east", 2, "192.0.2.0/24", true),
-        in_vpc("west", 21, "198.51.100.0/24", true),
+        in_vpc("east", 1, "192.0.2.0/24"),
+        in_vpc("east", 2, "192.0.2.0/24"),
+        in_vpc("west", 21, "198.51.100.0/24"),
         exporting(&[HOST, "192.0.2.2", "198.51.100.7"]),
     ];
     let mut model = listed(world, Tables::default());
@@ -86,21 +85,14 @@ fn a_host_in_the_own_pod_network_is_exported_while_no_pod_has_its_address() {
 }
 
 #[test]
-fn agents_of_an_earlier_release_are_never_chosen_to_check_a_host() {
+fn the_nodes_share_the_checks_of_hosts() {
     let hosts = Vec::from_iter((100..140).map(|last| format!("198.51.100.{last}")));
     let hosts = Vec::from_iter(hosts.iter().map(String::as_str));
-    for are_others_new in [false, true] {
+    for (nodes, is_shared) in [(1, false), (9, true)] {
         let mut world = vec![config("east", 1), exporting(&hosts)];
-        world.extend((1..=9).map(|number| {
-            in_vpc(
-                "east",
-                number,
-                "192.0.2.0/24",
-                are_others_new || number == 1,
-            )
-        }));
+        world.extend((1..=nodes).map(|number| in_vpc("east", number, "192.0.2.0/24")));
         let checked = decided(&listed(world, Tables::default())).checked;
-        assert_eq!(checked.len() < hosts.len(), are_others_new);
+        assert_eq!(checked.len() < hosts.len(), is_shared);
     }
 }
 

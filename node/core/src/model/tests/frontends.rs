@@ -109,7 +109,7 @@ fn a_frontend_has_one_owner_and_goes_to_the_next_when_it_is_free() {
 }
 
 #[test]
-fn older_peers_are_read_from_their_service_records() {
+fn peers_without_slices_are_read_from_their_service_records() {
     let mut changes = two_clusters();
     changes.push(Change::Cluster {
         evacuates: Box::default(),
