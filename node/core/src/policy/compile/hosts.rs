@@ -90,8 +90,7 @@ impl Rule {
             Role::Underlay => is_workload,
             Role::Health => is_workload && is_deny,
             Role::Other | Role::Overlay if node.is_local() => names(IDENTITY_HOST),
-            Role::Other => is_deny && !address.is_further() && names(IDENTITY_REMOTE_NODE),
-            Role::Router | Role::Overlay => false,
+            Role::Router | Role::Other | Role::Overlay => false,
         }
     }
 }
