@@ -28,21 +28,19 @@ FEATURE_LIST = "agent/features.rs"
 # The main loop creates the model, and hands it to the thread that owns it.
 MODEL_OWNERS = ("agent/main_loop.rs", "contract/reconciler.rs", "contract/reconciler/owner.rs")
 
-# The fields and gauges in which releases up to 0.2.0 report faults. api/conditions/src/released fills the fields.
+# Channels for faults beside the conditions. api/conditions/src/collected.rs fills those that exist.
 FAULT_FIELDS = "warnings|policy_faults|problems|proxy_fault|tracing_fault|exclusions|server_problem"
 FAULT_CHANNEL = re.compile(
     rf"\.(?:{FAULT_FIELDS})\b(?!\()|\b(?:{FAULT_FIELDS}):(?!:)|\b(?:Problem|Warnings)\b|\b(?:\w+_)?(?:faults?|warnings)(?: as )?: Gauges?\b"
     r"|\b(?:report|status|response)\s*\.(?:refused_records|fault)\b"
 )
-# The first sets the released gauges, and the second prints the released fields.
-FAULT_ADAPTERS = ("control/conditions/gauges.rs", "control/command.rs")
-# The views that give a verdict, by crate and top-level module. status.rs itself prints the released fields as JSON.
+# It prints the counts of refused records.
+FAULT_ADAPTERS = ("control/command.rs",)
+# The views that give a verdict, by crate and top-level module.
 VIEWS = {"cli/src": ("conditions", "overview", "service", "status", "troubleshoot", "ui"), "vm-agent/src": ("doctor",)}
 FAULT_READ = re.compile(rf"\.(?:{FAULT_FIELDS})\b(?!\()")
 SERVER = "clustermesh-server/src"
-# `failing` and `files_refused` were released, and each has its condition.
 FAULT_GAUGE = re.compile(r"\b(?:\w+_)?(?:faults?|warnings|problems|failing|refused)(?=(?: as )?: (?:Family<\w+, )?Gauges?\b)")
-RELEASED_GAUGES = ["failing", "files_refused"]
 
 # A lifetime has no closing quote, so it is no match.
 NOT_CODE = re.compile(r"""//[^\n]*|/\*.*?\*/|\b[bc]?r(\#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.[^']*|[^'\\])'""", re.S)
@@ -203,9 +201,9 @@ def faults(crate: str, files: Mapping[str, str]) -> Iterator[str]:
     for cycle in cycles(found):
         yield "\n  ".join([f"{crate} has an import cycle:", *map(shown, cycle)])
     for path, file, code in modules(files) if crate in (*VIEWS, SERVER) else ():
-        if path and path[0] in VIEWS.get(crate, ()) and file != "status.rs" and (channel := FAULT_READ.search(code)):
+        if path and path[0] in VIEWS.get(crate, ()) and (channel := FAULT_READ.search(code)):
             yield f"{crate}/{file} reads `{channel.group()}`; show the list of conditions"
-        if crate == SERVER and "metrics!" in code and (gauges := FAULT_GAUGE.findall(code)) not in ([], RELEASED_GAUGES):
+        if crate == SERVER and "metrics!" in code and (gauges := FAULT_GAUGE.findall(code)):
             yield f"{crate}/{file} has a new fault gauge among {', '.join(gauges)}; raise a condition in mesh/conditions.rs"
     if crate == AGENT:
         features = FEATURE.findall(product_code(files.get(FEATURE_LIST, "")))

@@ -7,7 +7,6 @@ mod admin_policy;
 mod annotations;
 mod bgp_neighbor;
 mod bgp_password;
-mod capability;
 mod check;
 mod checks;
 mod cidr_group;
@@ -61,7 +60,6 @@ pub use bgp_neighbor::{
     KIND_BGP_NEIGHBOR,
 };
 pub use bgp_password::{BgpPasswordManifest, BgpPasswordSpec, KIND_BGP_PASSWORD};
-pub use capability::{Capabilities, Capability};
 pub use check::{Fault, ManifestError};
 pub use checks::{CheckType, ServiceCheck};
 pub use cidr_group::{CidrGroupManifest, CidrGroupSpec};

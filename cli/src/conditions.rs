@@ -2,8 +2,8 @@
 
 use clustermesh_api::v1::MeshStatusResponse;
 use clustermesh_conditions::causes::{Group, grouped};
-use clustermesh_conditions::list::{LIST_BYTES_MAX, bounded, turns};
-use clustermesh_conditions::{Condition, Conditions, Severity, Verdict, mesh};
+use clustermesh_conditions::list::turns;
+use clustermesh_conditions::{Condition, Conditions, Severity, Verdict};
 use clustermesh_process::clock::unix_ms;
 
 use crate::output::printable;
@@ -13,10 +13,9 @@ const SHOWN_MAX: usize = 32;
 /// Limit of the consequences that one entry shows.
 const CONSEQUENCES_SHOWN_MAX: usize = 8;
 
-/// The server's list. Servers up to 0.2.0 have none, so the command applies the same rules to their status.
+/// The server's list.
 pub fn of_server(status: &MeshStatusResponse) -> Conditions {
-    let told = status.conditions.clone();
-    told.unwrap_or_else(|| bounded(mesh::find(status), LIST_BYTES_MAX))
+    status.conditions.clone().unwrap_or_default()
 }
 
 /// Such as `n1, n2: service shop/cart (map-full): no room`.

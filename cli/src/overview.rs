@@ -10,15 +10,13 @@ use clustermesh_conditions::catalogue::certificates;
 use clustermesh_conditions::catalogue::commands::{SERVER_POD_UNREADY, STATUS};
 use clustermesh_conditions::list::{LIST_BYTES_MAX, bounded};
 use clustermesh_conditions::{Condition, Conditions, mesh, servers};
-use clustermesh_process::release::numbers;
 use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::connect::Way;
 use crate::global::GlobalArgs;
 use crate::replicas::{self, Replica};
-use crate::unenforced::{self, Unenforced};
-use crate::{cloud, conditions};
+use crate::{cloud, conditions, unenforced};
 
 /// The commands must also answer while Kubernetes' API server is in trouble.
 const KUBERNETES_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,7 +30,6 @@ pub struct Overview {
     pub replicas: Vec<Replica>,
     /// False: nothing can be changed, and this is what one replica knew last.
     pub quorum: bool,
-    pub unenforced: Option<Vec<Unenforced>>,
     pub cloud_nodes: Option<Vec<Value>>,
     pub unready_servers: Option<Vec<String>>,
     /// The policies of the first CNI plugin, or why they cannot be listed.
@@ -50,7 +47,7 @@ impl Overview {
             Ok(status) => (Some(status), None),
             // A plain store is no cluster of a mesh.
             Err(error) if error.is_unimplemented() => (None, None),
-            // A server of an older release knows nothing of the cluster without a quorum.
+            // The replicas may still say why the server gives no status.
             Err(error) if error.is_transient() => (None, Some(error)),
             Err(error) => return Err(error.into()),
         };
@@ -62,7 +59,6 @@ impl Overview {
             ..Self::default()
         };
         if let Some(status) = seen.status.as_ref().filter(|_| seen.quorum) {
-            seen.unenforced = unenforced::ask(client, &status.cluster).await;
             seen.cloud_nodes = cloud::ask(client, status).await;
         }
         let way = Way::of(global).await?;
@@ -96,13 +92,7 @@ impl Overview {
                 .iter()
                 .map(|error| STATUS.raise("server", error.to_string())),
         );
-        found.extend(
-            status
-                .into_iter()
-                .flat_map(|status| servers::newer_agents(status, numbers)),
-        );
         found.extend(self.replicas.iter().flat_map(Replica::conditions));
-        found.extend(self.unenforced.iter().flatten().map(Unenforced::condition));
         found.extend(
             self.cloud_nodes
                 .iter()

@@ -16,9 +16,8 @@ use clustermesh_api::{
     records::{ClusterService, EndpointSlice, HOST_BY_NODES, Readiness},
 };
 use clustermesh_client::Client;
-use clustermesh_conditions::catalogue::mesh::ALLOCATED_TWICE;
 use clustermesh_conditions::mesh::Silence;
-use clustermesh_conditions::{Conditions, list, released};
+use clustermesh_conditions::{Conditions, list};
 use clustermesh_node_core::diagnosis::Backends;
 use serde_json::Value;
 
@@ -216,13 +215,6 @@ impl Found {
         let mut value = backends::to_json(&self.service, &self.rows, &self.usage);
         if let Some(value) = value.as_object_mut() {
             let entries = &self.conditions.entries;
-            let refusals = entries
-                .iter()
-                .filter(|entry| released::is_problem(entry) || ALLOCATED_TWICE.matches(entry));
-            value.insert(
-                "problems".to_owned(),
-                refusals.map(conditions::line).collect(),
-            );
             value.insert("conditions".to_owned(), list::to_json(entries));
             if !self.excluded.clusters.is_empty() {
                 value.insert("excluded".to_owned(), serde_json::json!(self.excluded));

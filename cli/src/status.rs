@@ -225,7 +225,6 @@ pub fn overview_json(seen: &Overview) -> Value {
         ("replicas", json!(replicas::to_json(&seen.replicas))),
         ("unreadyServerPods", json!(seen.unready_servers)),
         ("unreadPolicies", json!(unread)),
-        ("partlyEnforcedPolicies", json!(seen.unenforced)),
         ("cloudNodes", json!(seen.cloud_nodes)),
     ] {
         if !field.is_null() {
@@ -411,12 +410,11 @@ fn encryption(node: &NodeStatus) -> String {
         (report.clear, "clear"),
         (report.withheld, "withheld"),
     ];
-    let mut parts: Vec<String> = ways
+    let parts: Vec<String> = ways
         .into_iter()
         .filter(|(count, _)| *count > 0)
         .map(|(count, way)| format!("{count} {way}"))
         .collect();
-    parts.extend(report.fault.then(|| "fault".to_owned()));
     match (report.backend.as_str(), parts.join(", ")) {
         (backend, parts) if parts.is_empty() => backend.to_owned(),
         (backend, parts) => format!("{backend}: {parts}"),
@@ -504,11 +502,6 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
                 "lossyNodes": link.lossy_nodes,
             }))),
             "refusedRecords": node.refused_records,
-            "problems": Vec::from_iter(node.problems.iter().map(|problem| json!({
-                "reason": problem.reason,
-                "object": problem.object,
-                "detail": problem.detail,
-            }))),
             "encryption": node.encryption.as_ref().map(|report| json!({
                 "backend": report.backend,
                 "encrypted": report.encrypted,
@@ -517,19 +510,14 @@ pub fn to_json(status: &MeshStatusResponse) -> Value {
                 "paths": Vec::from_iter(report.paths.iter().map(|of| json!({
                     "cluster": of.cluster, "path": of.path, "nodes": of.nodes, "roundTripMicros": of.round_trip_micros,
                 }))),
-                "fault": report.fault,
             })),
             "policies": node.policies.as_ref().map(|report| json!({
                 "forNode": report.for_node,
                 "toNode": report.for_node || report.to_node,
                 "onTrial": report.on_trial,
                 "hostFirewall": report.host_firewall,
-                "tracingFault": report.tracing_fault,
                 "tracingPolicies": report.tracing_policies,
-                "proxyFault": report.proxy_fault,
-                "exclusions": report.exclusions,
             })),
-            "ignoredPolicyParts": node.ignored_policy_parts,
         })
     };
     json!({

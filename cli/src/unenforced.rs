@@ -1,53 +1,18 @@
-//! For `status`: the rules of policies that the mesh cannot enforce, and by which it therefore allows nothing.
+//! For `status`: the first CNI plugin's policies, which the mesh does not enforce, and the states of TracingPolicies.
 
 use std::time::Duration;
 
-use clustermesh_api::manifest::ManifestKind;
 use clustermesh_api::v1::NodeStatus;
-use clustermesh_client::Client;
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::commands::POLICIES_BYPASSED;
-use clustermesh_conditions::servers::rules_unsupported;
 use clustermesh_kubernetes_admin::access::Installation;
 use clustermesh_kubernetes_admin::install::{unread_policies, unread_warning};
-use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use crate::get::{self, GetKind};
 use crate::output;
 
 /// Time limit for reading the policies. `status` must also answer while the store is in trouble.
 const READ_WITHIN: Duration = Duration::from_secs(3);
-
-/// A policy with such rules. The JSON field names are an interface.
-#[derive(Debug, Deserialize, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Unenforced {
-    /// Empty: it is for all.
-    namespace: String,
-    name: String,
-    not_enforced: Vec<String>,
-}
-
-impl Unenforced {
-    pub fn condition(&self) -> Condition {
-        rules_unsupported(&self.namespace, &self.name, &self.not_enforced)
-    }
-}
-
-/// Reads those of the cluster `own`; `None` if the asker may not read policies, or the store does not answer.
-pub async fn ask(client: &Client, own: &str) -> Option<Vec<Unenforced>> {
-    timeout(READ_WITHIN, read(client, own)).await.ok()?.ok()
-}
-
-/// The same with the cause of a failure, and with the client's own time limits.
-pub async fn read(client: &Client, own: &str) -> anyhow::Result<Vec<Unenforced>> {
-    let (rows, _) =
-        get::records(client, GetKind::Manifest(ManifestKind::CiliumPolicy), own).await?;
-    let mut policies: Vec<Unenforced> = serde_json::from_value(rows)?;
-    policies.retain(|policy| !policy.not_enforced.is_empty());
-    Ok(policies)
-}
 
 /// Names the policies of a chained cluster's first CNI plugin. Only Kubernetes has them, so this needs a kubeconfig.
 pub async fn of_first_plugin(cluster: &Installation) -> Option<Result<Vec<String>, String>> {

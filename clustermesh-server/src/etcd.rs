@@ -78,7 +78,7 @@ pub fn add_services(
             MaintenanceServer::new(maintenance::MaintenanceService::new(
                 store.clone(),
                 budget.clone(),
-                metrics.history.clone(),
+                metrics.history_failing.clone(),
             ))
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .accept_compressed(CompressionEncoding::Gzip),

@@ -19,11 +19,11 @@ use tonic::service::RoutesBuilder;
 use tracing::warn;
 
 use crate::config::Config;
-use crate::metrics::HistoryMetrics;
+use crate::metrics::{Flag, HistoryMetrics, Metrics};
 use crate::store::Store;
 pub(crate) use events::Events;
 
-/// Below `data_dir`. Older releases ignore it.
+/// Below `data_dir`.
 const DIRECTORY: &str = "history";
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait of a call, or of the process's end, for the journal.
@@ -36,6 +36,7 @@ pub(crate) struct History {
     feed: Arc<parking_lot::Mutex<Feed>>,
     journal: Arc<tokio::sync::Mutex<Journal>>,
     metrics: HistoryMetrics,
+    failing: Flag,
 }
 
 impl std::fmt::Debug for History {
@@ -46,7 +47,7 @@ impl std::fmt::Debug for History {
 
 impl History {
     /// `None` if it is off, and for a plain store.
-    pub fn new(config: &Config, metrics: HistoryMetrics) -> Option<Self> {
+    pub fn new(config: &Config, metrics: &Metrics) -> Option<Self> {
         (config.history.enabled && config.cluster.is_some()).then(|| {
             #[cfg(target_env = "gnu")]
             crate::mallopt::map_large_allocations();
@@ -61,7 +62,8 @@ impl History {
             Self {
                 feed: Arc::new(Feed::after(journal.position()).into()),
                 journal: Arc::new(journal.into()),
-                metrics,
+                metrics: metrics.history.clone(),
+                failing: metrics.history_failing.clone(),
             }
         })
     }
@@ -92,7 +94,7 @@ impl History {
                 "the history pauses, so that the Raft log has the rest of the disk; free space in data_dir"
             );
         }
-        let (now, metrics) = (wall_clock(), self.metrics.clone());
+        let (now, metrics, failing) = (wall_clock(), self.metrics.clone(), self.failing.clone());
         let taken = store.read(|state| self.feed.lock().take(state, now));
         let done = tokio::task::spawn_blocking(move || {
             journal.write(taken, now);
@@ -102,7 +104,7 @@ impl History {
             metrics
                 .gaps
                 .set(journal.missing().len().try_into().unwrap_or(i64::MAX));
-            metrics.failing.set(journal.is_failing().into());
+            failing.set(journal.is_failing());
             then(&mut journal, now)
         });
         done.await

@@ -2,6 +2,9 @@
 
 mod data;
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use clustermesh_conditions::{Gauges, ObjectGauges};
 use clustermesh_process::metrics;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -44,6 +47,24 @@ pub struct Metrics {
     pub history: HistoryMetrics,
     /// The cluster's conditions.
     pub health: HealthMetrics,
+    /// The disk of the change history is full or fails.
+    pub history_failing: Flag,
+    /// The files of the CA for SVIDs or of the JWT key are missing or refused.
+    pub spiffe_files_refused: Flag,
+}
+
+/// A fault that a task has found; clones share it. The metrics show it as a condition.
+#[derive(Debug, Clone, Default)]
+pub struct Flag(Arc<AtomicBool>);
+
+impl Flag {
+    pub(crate) fn set(&self, holds: bool) {
+        self.0.store(holds, Ordering::Relaxed);
+    }
+
+    pub(crate) fn get(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 metrics! {
@@ -67,8 +88,6 @@ metrics! {
         bytes: Gauge,
         /// Gaps that no other replica has filled, counted once for each category; `clustermesh history` says why
         gaps: Gauge,
-        /// 1 while its disk is full or fails
-        failing: Gauge,
     }
 }
 
@@ -83,8 +102,6 @@ metrics! {
         ca_end_seconds: Gauge,
         /// 1 while a new root or JWT key waits until peers and nodes have it
         key_waiting: Gauge,
-        /// 1 while the files of the CA or the JWT key are missing or refused; the log says why
-        files_refused: Gauge,
         /// Requests that were refused, by reason
         refused: Family<ReasonLabels, Counter>,
     }
@@ -346,6 +363,8 @@ impl Metrics {
             spiffe: SpiffeMetrics::register(&mut registry),
             history: HistoryMetrics::register(&mut registry),
             health: HealthMetrics::register(&mut registry),
+            history_failing: Flag::default(),
+            spiffe_files_refused: Flag::default(),
         };
         (metrics, registry)
     }

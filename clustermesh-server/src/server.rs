@@ -104,12 +104,12 @@ impl Server {
             tasks.spawn("ca-files", Arc::clone(&ca_files).keep());
         }
         let gossip = Gossip {
-            replicas: ReplicaHealth::new(metrics.history.failing.clone()),
+            replicas: ReplicaHealth::new(metrics.history_failing.clone()),
             ..Gossip::default()
         };
         let statuses = gossip.peers.clone();
         let port_metrics = metrics.replica_port.clone();
-        let history = History::new(config, metrics.history.clone());
+        let history = History::new(config, &metrics);
         let opening = Box::pin(start_replica(
             config,
             history.as_ref(),
@@ -198,6 +198,7 @@ impl Server {
             }
             None => {
                 drop(records_token);
+                tasks.spawn("conditions", monitor.watch_plain_store(store.clone()));
                 (None, Strangers::default())
             }
         };

@@ -2,24 +2,16 @@
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
 tests:
-  # Who follows with a delay of less than two minutes is not behind; who stands still is.
+  # The server decides which nodes are behind, and the alert waits three more minutes.
   - interval: 1m
     input_series:
-      - {series: 'clustermesh_server_peer_revision{cluster="west"}', values: "0+10x20"}
-      - {series: 'clustermesh_server_revision', values: "100+10x20"}
-      - {series: 'clustermesh_node_applied_revision{instance="n1", source="west"}', values: "0+10x20"}
-      - {series: 'clustermesh_node_applied_revision{instance="n1", source="east"}', values: "90+10x20"}
-      - {series: 'clustermesh_node_applied_revision{instance="n2", source="west"}', values: "0+10x5 50x15"}
-      - {series: 'clustermesh_node_applied_revision{instance="n2", source="east"}', values: "100+10x5 150x15"}
+      - {series: 'clustermesh_server_condition_objects{instance="r1", code="node-behind", nodes="n2"}', values: "_x5 1x15"}
     alert_rule_test:
       - {alertname: ClustermeshNodeBehind, eval_time: 6m, exp_alerts: []}
     promql_expr_test:
       - expr: count by (nodes) (clustermesh:conditions:nodes and on (code) ALERTS{alertname="ClustermeshNodeBehind", alertstate="firing"})
         eval_time: 15m
         exp_samples: [{labels: '{nodes="n2"}', value: 1}]
-      - expr: count by (source) (clustermesh:conditions:released)
-        eval_time: 15m
-        exp_samples: [{labels: '{source="west"}', value: 1}, {labels: '{source="east"}', value: 1}]
 
   - interval: 1m
     input_series:
@@ -39,7 +31,7 @@ tests:
     input_series:
       - {series: 'clustermesh_node_map_usage_percent{instance="n1", map="backends"}', values: "100x20"}
       - {series: 'clustermesh_node_map_usage_percent{instance="n1", map="frontends"}', values: "3x20"}
-      - {series: 'clustermesh_node_problems{instance="n1", reason="map-full"}', values: "2x20"}
+      - {series: 'clustermesh_node_conditions{instance="n1", code="map-full"}', values: "2x20"}
     alert_rule_test:
       - alertname: ClustermeshMapFillsUp
         eval_time: 15m
@@ -101,8 +93,7 @@ tests:
       - {series: 'clustermesh_server_pod_cidrs_allocated{instance="r2"}', values: "0x60"}
       - {series: 'clustermesh_server_pod_cidrs_limit{instance="r1"}', values: "100x60"}
       - {series: 'clustermesh_server_pod_cidrs_limit{instance="r2"}', values: "0x60"}
-      - {series: 'clustermesh_server_alarms{instance="r1"}', values: "1x60"}
-      - {series: 'clustermesh_server_alarms{instance="r2"}', values: "0x60"}
+      - {series: 'clustermesh_server_condition_objects{instance="r1", code="store-alarm", object="replica r1"}', values: "1x60"}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 50m

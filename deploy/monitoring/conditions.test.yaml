@@ -18,7 +18,7 @@ tests:
     alert_rule_test:
       - {alertname: ClustermeshServiceUnusable, eval_time: 6m, exp_alerts: []}
 
-  # Server, agents and released gauges make one alert, also while the fault spreads.
+  # Server and agents make one alert, also while the fault spreads.
   - interval: 1m
     input_series:
       - {series: 'clustermesh_server_condition_objects{instance="r1", code="dns-not-listening", nodes="n1"}', values: "1x2 stale"}
@@ -26,9 +26,6 @@ tests:
       - {series: 'clustermesh_node_conditions{instance="n1", code="dns-not-listening"}', values: "1x9"}
       - {series: 'clustermesh_node_conditions{instance="n2", code="dns-not-listening"}', values: "1x9"}
       - {series: 'clustermesh_node_conditions{instance="n3", code="dns-not-listening"}', values: "1x9"}
-      - {series: 'clustermesh_node_dns_fault{instance="n1"}', values: "1x9"}
-      - {series: 'clustermesh_node_dns_fault{instance="n2"}', values: "1x9"}
-      - {series: 'clustermesh_node_dns_fault{instance="n3"}', values: "1x9"}
     promql_expr_test:
       - expr: count by (alertname, object) (max_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 8m
@@ -150,24 +147,6 @@ tests:
       - expr: count by (alertname, object) (max_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 8m
         exp_samples: []
-
-  # Programs of 0.2.0 have no conditions. A former leader keeps its 0 for peer c.
-  - interval: 1m
-    input_series:
-      - {series: 'clustermesh_node_encryption_fault{instance="n1"}', values: "1x9"}
-      - {series: 'clustermesh_node_encryption_fault{instance="n2"}', values: "1x9"}
-      - {series: 'clustermesh_node_encryption_fault{instance="n3"}', values: "1x9"}
-      - {series: 'clustermesh_node_dead_nodes{instance="n1", cluster="b", node="b1"}', values: "1x9"}
-      - {series: 'clustermesh_server_peer_synced{instance="r1", cluster="b"}', values: "0x9"}
-      - {series: 'clustermesh_server_peer_synced{instance="r1", cluster="c"}', values: "1x9"}
-      - {series: 'clustermesh_server_peer_synced{instance="r2", cluster="c"}', values: "0x9"}
-    promql_expr_test:
-      - expr: count by (alertname, object) (max_over_time(ALERTS{alertstate="firing"}[1h]))
-        eval_time: 8m
-        exp_samples:
-          - {labels: '{alertname="ClustermeshEncryptionFault"}', value: 1}
-          - {labels: '{alertname="ClustermeshNodeDead"}', value: 1}
-          - {labels: '{alertname="ClustermeshPeerNotSynced", object="peer b"}', value: 1}
 
   # A later release has more codes.
   - interval: 1m

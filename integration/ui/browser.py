@@ -85,7 +85,7 @@ class Answers:
         nodes = [{"name": f"node-{number}", "state": "connected" if number else "stale",
                   "applied": {"east": {"revision": revision, "behind": 0}, "west": {"revision": 70, "behind": number % 2}},
                   "lastReportAgeMs": 40, "agentVersion": "0.1.0", "podCIDRs": [f"10.1.{number}.0/24"],
-                  "encryption": {"backend": "kernel", "encrypted": 5, "clear": 0, "withheld": 0, "fault": False,
+                  "encryption": {"backend": "kernel", "encrypted": 5, "clear": 0, "withheld": 0,
                                  "paths": [{"cluster": "west", "path": "direct" if number else "relay-tcp", "nodes": 6,
                                             "roundTripMicros": 1500 * (number + 1)}]}}
                  for number in range(6 if self.clusters == 2 else 4006)]

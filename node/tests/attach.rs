@@ -444,7 +444,12 @@ fn a_changed_underlay_is_followed_and_one_that_cannot_be_used_is_reported() {
             .unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    assert!(metric("underlay_unusable 0"));
+    let unusable = |count: u8| {
+        metric(&format!(
+            "conditions{{code=\"underlay-unusable\",severity=\"critical\"}} {count}"
+        ))
+    };
+    assert!(!unusable(1));
     ip(&format!("-n {host} link set u0 mtu 1400"));
     until("routes do not follow the MTU", || {
         routes().contains("mtu 1350")
@@ -454,14 +459,12 @@ fn a_changed_underlay_is_followed_and_one_that_cannot_be_used_is_reported() {
     });
 
     ip(&format!("-n {host} link delete u0"));
-    until("nobody says that the device is gone", || {
-        metric("underlay_unusable 1")
-    });
+    until("nobody says that the device is gone", || unusable(1));
     ip(&format!("-n {host} link add u0 type veth peer name u2"));
     ip(&format!("-n {host} addr add 192.0.2.7/24 dev u0"));
     ip(&format!("-n {host} link set u0 up"));
     until("the new device is not followed", || {
-        metric("underlay_unusable 0") && metric("underlay_changes_total 2")
+        unusable(0) && metric("underlay_changes_total 2")
     });
     let status = machine.node(&["status", "-o", "json"]).output().unwrap();
     let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();

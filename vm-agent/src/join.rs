@@ -16,7 +16,9 @@ use clustermesh_api::v1::enrol_request::Proof;
 use clustermesh_api::v1::{AgentStatusResponse, EnrolResponse, Membership};
 use clustermesh_client::JoinToken;
 use clustermesh_client::enrolment::{EnrolError, Enrolling, enrol, key_sha256, validity};
+use clustermesh_conditions::catalogue::kind_of;
 use clustermesh_conditions::catalogue::settings::{STRICT_CUTS_OFF, VM_UNENCRYPTED};
+use clustermesh_conditions::node_state;
 use clustermesh_node::agent;
 use clustermesh_node::base::config::{Config, shared};
 use clustermesh_node::control::{command, servers};
@@ -352,24 +354,23 @@ async fn wait_until_member(
             );
         }
         if let Ok(status) = &seen
-            && !status.server_problem.is_empty()
+            && let Some(failure) = node_state::session_failure(status)
             && begun.elapsed() > QUIET_WAIT
         {
-            patience.tell(&status.server_problem);
+            patience.tell(failure);
         }
         if begun.elapsed() > limit {
             let seconds = limit.as_secs();
             let reason = match seen {
-                Ok(status) if status.server_connected && !status.policy_faults.is_empty() => {
-                    status.policy_faults.join("; ")
+                Ok(status) if status.server_connected && !not_in_force(&status).is_empty() => {
+                    not_in_force(&status).join("; ")
                 }
                 Ok(status) if status.server_connected => {
                     "it is connected, but has no registration or records yet".to_owned()
                 }
-                Ok(status) if status.server_problem.is_empty() => {
-                    "it has no connection to the server".to_owned()
-                }
-                Ok(status) => status.server_problem,
+                Ok(status) => node_state::session_failure(&status)
+                    .unwrap_or("it has no connection to the server")
+                    .to_owned(),
                 Err(error) => format!("{error:#}"),
             };
             bail!(
@@ -382,12 +383,20 @@ async fn wait_until_member(
     }
 }
 
+/// The causes for which this machine does not enforce its policies. Refused records are mostly those of other nodes.
+fn not_in_force(status: &AgentStatusResponse) -> Vec<&str> {
+    let conditions = node_state::of_agent(status).iter();
+    conditions
+        .filter(|entry| kind_of(entry).check == "in force" && !node_state::is_refusal(entry))
+        .map(|entry| entry.cause.as_str())
+        .collect()
+}
+
 /// Says what the machine lacks if its kernel takes no programs.
 fn reduced_mode(status: &AgentStatusResponse) -> Option<String> {
     let cause = Some(&status.reduced).filter(|cause| !cause.is_empty())?;
     let missing = status.missing.join("\n  - ");
-    let faults: String = status
-        .policy_faults
+    let faults: String = not_in_force(status)
         .iter()
         .map(|fault| format!("\nWarning: {fault}"))
         .collect();

@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use clustermesh_api::v1::AgentStatusResponse;
 use clustermesh_client::enrolment::validity;
-use clustermesh_conditions::{Kind, released};
+use clustermesh_conditions::{Kind, node_state};
 use clustermesh_node::base::config::Config;
 use clustermesh_node::control::command::{self, Output};
 use serde_json::json;
@@ -40,7 +40,7 @@ pub async fn run(config: &Config, output: Output) -> anyhow::Result<()> {
 
 /// Prints the agent's conditions of one kind, also pending ones. Returns whether there are any.
 pub fn warn_of(status: &AgentStatusResponse, kind: &Kind) -> bool {
-    let mut conditions = released::of_agent(status);
+    let mut conditions = node_state::of_agent(status).to_vec();
     conditions.retain(|found| kind.matches(found));
     for condition in &conditions {
         println!("Warning: {condition}\n  Remedy: {}", condition.remedy);

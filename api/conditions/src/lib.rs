@@ -12,6 +12,7 @@
 pub mod catalogue;
 pub mod causes;
 pub mod clock;
+mod collected;
 pub mod handshake;
 mod kind;
 pub mod list;
@@ -20,12 +21,12 @@ pub mod node_state;
 mod object_gauges;
 pub mod pairs;
 mod registry;
-pub mod released;
 pub mod servers;
 mod verdict;
 
 pub use clustermesh_api::v1::condition::Severity;
 pub use clustermesh_api::v1::{Condition, Conditions};
+pub use collected::Collected;
 pub use kind::{Kind, Wait};
 pub use object_gauges::{ObjectGauges, ObjectSeries};
 pub use registry::{Gauges, Now, Registry};

@@ -1,4 +1,4 @@
-//! Finds the conditions in a cluster's status. The server does that; a command does it for a server of an earlier release.
+//! Finds the conditions in a cluster's status.
 
 mod clocks;
 mod loss;
@@ -11,12 +11,11 @@ mod silence;
 use clustermesh_api::v1::{MeshStatusResponse, NodeStatus, node_status};
 
 use crate::catalogue::mesh::{
-    AGENT_DISCONNECTED, AGENT_OUTDATED, ALLOCATED_TWICE, DRILL, EVACUATED, NO_QUORUM, NODE_DEAD,
-    NODE_UNREACHABLE, SERVICE_STRANDED,
+    AGENT_DISCONNECTED, DRILL, EVACUATED, NO_QUORUM, NODE_DEAD, NODE_UNREACHABLE, SERVICE_STRANDED,
 };
 use crate::catalogue::paths::PACKET_LOSS;
 use crate::list::{NODES_NAMED_MAX, merged};
-use crate::{Condition, Conditions, handshake, released};
+use crate::{Condition, Conditions, handshake};
 pub use peer_path::{PathUse, PeerPath};
 pub use progress::{Progress, applied, targets};
 pub use silence::Silence;
@@ -35,7 +34,7 @@ pub fn find(status: &MeshStatusResponse) -> Conditions {
     })));
     clocks::judge(status, &mut entries);
     entries.extend(loss::find(status));
-    entries.extend(settings::find(status));
+    entries.extend(settings::encryption(status));
     for order in &status.evacuations {
         entries.push(Condition {
             since_unix_ms: order.since_unix_ms,
@@ -100,27 +99,17 @@ fn of_node(status: &MeshStatusResponse, silence: &Silence, node: &NodeStatus) ->
             found.push(NODE_DEAD.raise("", "the agent is not connected, and probes get no answer"));
         }
     }
-    for problem in &node.problems {
-        if problem.reason == ALLOCATED_TWICE.code {
-            found.push(ALLOCATED_TWICE.raise(&problem.object, &problem.detail));
-        }
-    }
     // The last report of a node that is gone proves nothing.
     if !is_connected {
         return found;
     }
-    found.extend(released::of_node(node));
+    found.extend(node.conditions.iter().flat_map(|list| list.entries.clone()));
     // `loss::find` sums these up.
     found.retain(|entry| !PACKET_LOSS.matches(entry));
     let probes = node.reachability.iter();
     for service in probes.flat_map(|report| &report.services_without_others) {
         let cause = "all its backends are on nodes that do not answer";
         found.push(SERVICE_STRANDED.raise(format!("service {service}"), cause));
-    }
-    if !node.ignored_policy_parts.is_empty() {
-        let parts = node.ignored_policy_parts.join(", ");
-        let cause = format!("agents of an earlier release ignore {parts}");
-        found.push(AGENT_OUTDATED.raise("", cause));
     }
     found
 }

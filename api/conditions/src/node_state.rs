@@ -1,15 +1,76 @@
-//! Conditions that follow from state which agents of all releases report.
+//! Conditions that follow from a node's state.
 
 use std::collections::BTreeMap;
 
-use clustermesh_api::v1::{BgpSession, LinkReport, PathStatus};
+use clustermesh_api::v1::{AgentStatusResponse, BgpSession, LinkReport, PathStatus, Problem};
 
-use crate::Condition;
-use crate::catalogue::agent::{MTU_BLACK_HOLE, SESSION_LOST};
+use crate::catalogue::agent::{MTU_BLACK_HOLE, SESSION_LOST, SESSION_MISMATCH, SESSION_REFUSED};
 use crate::catalogue::features::{BGP_SESSION_DEGRADED, BGP_SESSION_DOWN};
-use crate::catalogue::in_force::TRACING_POLICY_REFUSED;
+use crate::catalogue::in_force::{self, TRACING_POLICY_REFUSED};
 use crate::catalogue::paths::PACKET_LOSS;
 use crate::catalogue::wireguard::TRAFFIC_WITHHELD;
+use crate::{Condition, Kind};
+
+/// Their codes are the reasons for which the model refuses or retains a record.
+const REFUSALS: &[Kind] = &[
+    in_force::MALFORMED,
+    in_force::TOO_LARGE,
+    in_force::NOT_OWN_NAME,
+    in_force::FOREIGN_IDENTITY,
+    in_force::ADDRESS_CONFLICT,
+    in_force::CLUSTER_ID_CONFLICT,
+    in_force::FRONTEND_CONFLICT,
+    in_force::FOREIGN_BACKEND,
+    in_force::NO_UNDERLAY_FAMILY,
+    in_force::MAP_FULL,
+    in_force::TOO_MANY_BACKENDS,
+    in_force::DUPLICATE_KEY,
+    in_force::RETAINED,
+    in_force::REFUSED,
+];
+
+/// The conditions in an agent's own status.
+#[must_use]
+pub fn of_agent(status: &AgentStatusResponse) -> &[Condition] {
+    match &status.conditions {
+        Some(list) => &list.entries,
+        None => &[],
+    }
+}
+
+/// The condition for a record that the model refuses or retains.
+#[must_use]
+pub fn of_problem(problem: &Problem) -> Condition {
+    let Problem {
+        reason,
+        object,
+        detail,
+    } = problem;
+    match REFUSALS.iter().find(|kind| kind.code == reason) {
+        Some(kind) => kind.raise(object, detail),
+        None => in_force::REFUSED.raise(object, format!("{reason}: {detail}")),
+    }
+}
+
+/// Whether it comes from [`of_problem`].
+#[must_use]
+pub fn is_refusal(condition: &Condition) -> bool {
+    REFUSALS.iter().any(|kind| kind.matches(condition))
+}
+
+/// Whether it says why the agent has no session.
+#[must_use]
+pub fn is_about_session(condition: &Condition) -> bool {
+    let kinds = [SESSION_LOST, SESSION_REFUSED, SESSION_MISMATCH];
+    kinds.iter().any(|kind| kind.matches(condition))
+}
+
+/// Why the agent's last attempt at a session has failed. `None` while it has a session, and before its first attempt ends.
+#[must_use]
+pub fn session_failure(status: &AgentStatusResponse) -> Option<&str> {
+    let lost = of_agent(status).iter().find(|of| is_about_session(of))?;
+    (lost.cause != no_session_yet().cause).then_some(lost.cause.as_str())
+}
 
 /// The agent has no session, and no attempt has failed.
 #[must_use]

@@ -1,9 +1,11 @@
-//! Conditions that both the server and the commands raise. A plain store and a server up to 0.2.0 leave them to the commands.
+//! Conditions of the servers. The commands raise some of them too, because a plain store has no status of a mesh.
 
 use clustermesh_api::v1::MeshStatusResponse;
 
 use crate::Condition;
-use crate::catalogue::mesh::{AGENT_TOO_NEW, NO_STABLE_ADDRESS, RULES_UNSUPPORTED, STORE_ALARM};
+use crate::catalogue::mesh::{
+    AGENT_OUTDATED, AGENT_TOO_NEW, NO_STABLE_ADDRESS, RULES_UNSUPPORTED, STORE_ALARM,
+};
 use crate::list::merged;
 
 /// `alarm` is etcd's name, such as `NOSPACE`.
@@ -45,6 +47,23 @@ pub fn newer_agents(status: &MeshStatusResponse, numbers: fn(&str) -> Vec<u64>) 
     }))
 }
 
+/// The nodes whose last accepted agent is one that the server now refuses.
+#[must_use]
+pub fn outdated_agents(
+    status: &MeshStatusResponse,
+    is_too_old: fn(&str) -> bool,
+) -> Vec<Condition> {
+    let nodes = status.nodes.iter();
+    let outdated = nodes.filter(|node| is_too_old(&node.agent_version));
+    merged(outdated.map(|node| {
+        let cause = format!(
+            "the agent runs {}, so the server of {} refuses it",
+            node.agent_version, status.server_version
+        );
+        (node.node.as_str(), AGENT_OUTDATED.raise("", cause))
+    }))
+}
+
 /// Adds a command's findings to the server's list. The server's entry wins unless it is pending, because it has the start time.
 pub fn add_own(list: &mut Vec<Condition>, mut own: Vec<Condition>) {
     let has = |entries: &[Condition], wanted: &Condition| {
@@ -58,7 +77,25 @@ pub fn add_own(list: &mut Vec<Condition>, mut own: Vec<Condition>) {
 
 #[cfg(test)]
 mod tests {
+    use clustermesh_api::v1::NodeStatus;
+
     use super::*;
+
+    #[test]
+    fn only_the_agents_that_are_too_old_are_named() {
+        let node = |(name, version): (&str, &str)| NodeStatus {
+            node: name.to_owned(),
+            agent_version: version.to_owned(),
+            ..NodeStatus::default()
+        };
+        let status = MeshStatusResponse {
+            nodes: [("n1", "0.2.0"), ("n2", "0.3.0")].map(node).into(),
+            ..MeshStatusResponse::default()
+        };
+        let found = outdated_agents(&status, |version| version == "0.2.0");
+        assert_eq!(found.len(), 1);
+        assert_eq!(found[0].nodes, ["n1"]);
+    }
 
     #[test]
     fn a_fault_that_server_and_command_find_is_listed_once() {

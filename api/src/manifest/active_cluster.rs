@@ -101,7 +101,6 @@ impl Definition for ActiveClusterManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::Servers,
-        capabilities: &[],
         listing: None,
     };
     type Stored = StoredActiveCluster;

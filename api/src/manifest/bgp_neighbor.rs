@@ -12,8 +12,8 @@ use serde_json::json;
 use super::check::{at_most, egress::is_unusable, network_policy::check_selector};
 use super::descriptor::joined;
 use super::{
-    ApiKind, Capabilities, Capability, Crd, Definition, Descriptor, Fault, InKubernetes,
-    LabelSelector, Listing, Object, Receivers, Reference, Scope,
+    ApiKind, Crd, Definition, Descriptor, Fault, InKubernetes, LabelSelector, Listing, Object,
+    Receivers, Reference, Scope,
 };
 use crate::limits::MAX_POLICY_TERMS;
 pub use options::{BgpAdvertisement, BgpBfd, BgpLearn, BgpRouteKind};
@@ -21,11 +21,6 @@ pub use options::{BgpAdvertisement, BgpBfd, BgpLearn, BgpRouteKind};
 /// `kind` of a BGPNeighbor, which belongs to no namespace.
 pub const KIND_BGP_NEIGHBOR: &str = "BGPNeighbor";
 
-/// Other agents would announce every route, and connect without the password.
-const OPTIONS: Capability = Capability::new(
-    "bgp-options",
-    "advertisements and passwords of BGPNeighbors",
-);
 /// A route may get all communities of its neighbor, and an UPDATE has 4,096 bytes.
 const COMMUNITIES_MAX: usize = 128;
 const SHUTDOWN_SECONDS_DEFAULT: u16 = 30;
@@ -186,7 +181,6 @@ impl Definition for BgpNeighborManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[OPTIONS, Capability::ANNOUNCEMENT_FIELDS],
         listing: Some(Listing {
             summary: "Routers to which nodes of this cluster announce routes; `bgp status` shows the sessions",
             columns: &["NAME", "ADDRESS", "ASN", "LOCAL ASN", "NODES"],
@@ -285,17 +279,6 @@ impl Definition for BgpNeighborManifest {
             .err(),
         );
         faults
-    }
-
-    fn needs(&self) -> Capabilities {
-        let has_options = self.spec.advertisements.is_some() || self.spec.password_secret.is_some();
-        let mut advertised = self.spec.advertisements.iter().flatten();
-        let has_external = advertised.any(|of| of.kind == BgpRouteKind::ExternalIp);
-        let needs = [
-            has_options.then_some(OPTIONS),
-            has_external.then_some(Capability::ANNOUNCEMENT_FIELDS),
-        ];
-        needs.into_iter().flatten().collect()
     }
 
     fn cells(neighbor: &Self) -> Vec<String> {

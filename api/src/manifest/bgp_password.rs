@@ -41,7 +41,6 @@ impl Definition for BgpPasswordManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::ClusterNodes,
-        capabilities: &[],
         // With a listing, `get` and `sysdump` would read passwords.
         listing: None,
     };

@@ -42,7 +42,6 @@ impl Definition for CidrGroupManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[],
         listing: Some(Listing {
             summary: "Address ranges that policies of this cluster name together",
             columns: &["NAME", "LABELS", "RANGES"],

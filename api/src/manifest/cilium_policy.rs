@@ -16,9 +16,8 @@ use serde_json::Value;
 
 use super::descriptor::{joined, rules_cell};
 use super::{
-    ApiKind, Capabilities, Capability, Definition, Descriptor, Fault, InKubernetes,
-    KIND_CILIUM_CLUSTERWIDE_POLICY, KIND_CILIUM_POLICY, LabelSelector, Listing, Metadata,
-    PolicyType, Receivers, Scope, check,
+    ApiKind, Definition, Descriptor, Fault, InKubernetes, KIND_CILIUM_CLUSTERWIDE_POLICY,
+    KIND_CILIUM_POLICY, LabelSelector, Listing, Metadata, PolicyType, Receivers, Scope, check,
 };
 use crate::records::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX, json::null_is_default};
 
@@ -283,41 +282,6 @@ impl CiliumRule {
         switch.unwrap_or_else(|| self.has_rules(direction))
     }
 
-    /// Whether it is for nodes, or names nodes by their labels.
-    #[must_use]
-    pub fn names_nodes(&self) -> bool {
-        let mut ingress = self.ingress.iter().chain(&self.ingress_deny);
-        let mut egress = self.egress.iter().chain(&self.egress_deny);
-        self.node_selector.is_some()
-            || ingress.any(|rule| rule.from_nodes.is_some())
-            || egress.any(|rule| rule.to_nodes.is_some())
-    }
-
-    /// Whether a denial names nodes by their labels.
-    #[must_use]
-    pub fn denies_nodes(&self) -> bool {
-        let (mut ingress, mut egress) = (self.ingress_deny.iter(), self.egress_deny.iter());
-        ingress.any(|rule| rule.from_nodes.is_some()) || egress.any(|rule| rule.to_nodes.is_some())
-    }
-
-    /// Whether earlier agents cannot read it, or let more pass by it. `namespace` is that of its policy.
-    fn is_later(&self, namespace: &str) -> bool {
-        let is_later = |side: &CiliumSide<'_>| {
-            let entities = side.entities.unwrap_or_default();
-            let ports = || side.ports.iter().flat_map(|rule| &rule.ports);
-            let is_unreadable = entities.contains(&CiliumEntity::None)
-                || entities.contains(&CiliumEntity::ClusterMesh)
-                || ports().any(|port| port.protocol.portless().is_some());
-            let mut icmps = side.icmps.into_iter().flatten().flat_map(|of| &of.fields);
-            let is_ignored = entities.contains(&CiliumEntity::Ingress)
-                || (self.node_selector.is_some() && side.names_api_server())
-                || ports().any(CiliumPort::is_any)
-                || icmps.any(CiliumIcmp::has_later_name);
-            is_unreadable || (side.is_deny && is_ignored)
-        };
-        self.lowered("").in_namespace(namespace) != *self || self.sides().iter().any(is_later)
-    }
-
     /// Whether it has an effect in a direction.
     #[must_use]
     pub fn is_for(&self, direction: PolicyType) -> bool {
@@ -374,7 +338,7 @@ impl CiliumPolicyManifest {
         dropped
     }
 
-    /// Invalid HTTP rules, Kafka rules and SPIFFE IDs, each as `FIELD (REASON)`. They allow nothing. Earlier releases accepted them, and a refusal
+    /// Invalid HTTP rules, Kafka rules and SPIFFE IDs, each as `FIELD (REASON)`. They allow nothing. Stored policies may have them, and a refusal
     /// would leave the policy's pods without its default deny.
     #[must_use]
     pub fn invalid_rules(&self) -> Vec<String> {
@@ -440,15 +404,6 @@ impl Definition for CiliumPolicyManifest {
             },
         ],
         receivers: Receivers::AllNodes,
-        capabilities: &[
-            Capability::NODE_LABELS,
-            Capability::HOST_INGRESS,
-            Capability::HOST_EGRESS,
-            Capability::API_SERVER_DENIALS,
-            Capability::OWN_NODE_DENIALS,
-            Capability::RESERVED_PEERS,
-            Capability::MTLS,
-        ],
         listing: Some(Listing {
             summary: "CiliumNetworkPolicies and CiliumClusterwideNetworkPolicies of this cluster",
             columns: &[
@@ -467,38 +422,6 @@ impl Definition for CiliumPolicyManifest {
     fn faults(&self) -> Vec<(String, Fault)> {
         let checked = check::cilium_policy::check(self);
         Vec::from_iter(checked.and_then(|()| self.check_l7(&mut Vec::new())).err())
-    }
-
-    fn needs(&self) -> Capabilities {
-        let mut needs = Capabilities::new();
-        for (_, rule) in self.rules().filter(|_| !self.metadata.is_audited()) {
-            // A rule that only allows nodes needs nothing: older agents allow less by it.
-            needs.extend(rule.denies_nodes().then_some(Capability::NODE_LABELS));
-            let denies_server = |side: &CiliumSide<'_>| side.is_deny && side.names_api_server();
-            if rule.sides().iter().any(denies_server) {
-                needs.insert(Capability::API_SERVER_DENIALS);
-            }
-            let denies_host = |side: &CiliumSide<'_>| {
-                side.is_deny && side.direction == PolicyType::Egress && side.includes_own_node()
-            };
-            if rule.node_selector.is_none() && rule.sides().iter().any(denies_host) {
-                needs.insert(Capability::OWN_NODE_DENIALS);
-            }
-            if rule.names_spiffe_ids() || rule.authenticated().is_some() {
-                needs.insert(Capability::MTLS);
-            }
-            if rule.is_later(self.namespace()) {
-                needs.insert(Capability::RESERVED_PEERS);
-            }
-            if rule.node_selector.is_some() {
-                needs.insert(Capability::HOST_INGRESS);
-                needs.extend(
-                    rule.is_for(PolicyType::Egress)
-                        .then_some(Capability::HOST_EGRESS),
-                );
-            }
-        }
-        needs
     }
 
     fn cells(policy: &Self) -> Vec<String> {

@@ -136,7 +136,6 @@ impl Definition for CloudNodeManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::OwnNode,
-        capabilities: &[],
         listing: Some(Listing {
             summary: "Addresses that the cloud delivers to each node",
             columns: &[

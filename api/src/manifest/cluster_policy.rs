@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 use super::admin_policy::{self, AdminNetworkPolicy};
 use super::descriptor::rules_cell;
 use super::{
-    ApiKind, Capabilities, Capability, CiliumName, Definition, Descriptor, Fault, InKubernetes,
-    IpBlock, KIND_CLUSTER_NETWORK_POLICY, LabelSelector, Listing, ManifestError, Object,
-    PolicyPeer, PolicyPort, PolicyProtocol, PolicyType, PortNumberOrName, Receivers, Scope, check,
+    ApiKind, CiliumName, Definition, Descriptor, Fault, InKubernetes, IpBlock,
+    KIND_CLUSTER_NETWORK_POLICY, LabelSelector, Listing, ManifestError, Object, PolicyPeer,
+    PolicyPort, PolicyProtocol, PolicyType, PortNumberOrName, Receivers, Scope, check,
 };
 
 /// `apiVersion` of a ClusterNetworkPolicy.
@@ -292,21 +292,6 @@ impl ClusterNetworkPolicySpec {
         }))
     }
 
-    /// Whether a rule names nodes by their labels.
-    #[must_use]
-    pub fn names_nodes(&self) -> bool {
-        let mut peers = self.egress.iter().flat_map(|rule| &rule.to);
-        peers.any(|peer| peer.labels_of_nodes().is_some())
-    }
-
-    /// Whether a denial may include a pod's own node. Any network may have one of its addresses.
-    fn denies_own_node(&self) -> bool {
-        let rules = self.egress.iter();
-        let denials = rules.filter(|rule| rule.action == ClusterPolicyAction::Deny);
-        let mut peers = denials.flat_map(|rule| &rule.to);
-        peers.any(|peer| peer.nodes.is_some() || !peer.networks.is_empty())
-    }
-
     /// Whether it has rules for a direction.
     #[must_use]
     pub fn is_for(&self, direction: PolicyType) -> bool {
@@ -356,11 +341,6 @@ impl Definition for ClusterNetworkPolicyManifest {
             },
         ],
         receivers: Receivers::AllNodes,
-        capabilities: &[
-            Capability::POLICY_TIERS,
-            Capability::NODE_LABELS,
-            Capability::OWN_NODE_DENIALS,
-        ],
         listing: Some(Listing {
             summary: "ClusterNetworkPolicies of this cluster, the strongest first",
             columns: &[
@@ -385,18 +365,6 @@ impl Definition for ClusterNetworkPolicyManifest {
             fault,
         };
         policy.translated().map_err(invalid)
-    }
-
-    fn needs(&self) -> Capabilities {
-        let mut needs = Capabilities::new();
-        if !self.metadata.is_audited() {
-            needs.insert(Capability::POLICY_TIERS);
-            needs.extend(self.spec.names_nodes().then_some(Capability::NODE_LABELS));
-            if self.spec.denies_own_node() {
-                needs.insert(Capability::OWN_NODE_DENIALS);
-            }
-        }
-        needs
     }
 
     fn cells(Self { metadata, spec, .. }: &Self) -> Vec<String> {

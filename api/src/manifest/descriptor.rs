@@ -6,7 +6,7 @@ use std::borrow::Borrow;
 use schemars::{Schema, SchemaGenerator};
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{API_VERSION, Capabilities, Capability, Fault, ManifestError, check};
+use super::{API_VERSION, Fault, ManifestError, check};
 
 /// A type of manifest. It has the fields `kind` and `metadata`, as [`Object`](super::Object) has.
 pub trait Definition: Serialize + DeserializeOwned {
@@ -26,11 +26,6 @@ pub trait Definition: Serialize + DeserializeOwned {
     /// A field is unknown, missing or of the wrong type.
     fn read(json: &[u8], kind: &ApiKind, object: String) -> Result<Self, ManifestError> {
         check::read_strictly(json, kind, object)
-    }
-
-    /// Those of [`Descriptor::capabilities`] without which an agent would not enforce this object.
-    fn needs(&self) -> Capabilities {
-        Self::DESCRIPTOR.capabilities.iter().copied().collect()
     }
 
     /// One cell for each of [`Listing::columns`].
@@ -58,8 +53,6 @@ pub struct Descriptor {
     pub kinds: &'static [ApiKind],
     /// The readers of its records.
     pub receivers: Receivers,
-    /// All that its objects can need of agents.
-    pub capabilities: &'static [Capability],
     /// Its table in `get` and its file in `sysdump`; `None`: it has neither, or the CLI joins it with other records.
     pub listing: Option<Listing>,
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{ApiKind, Capability, Definition, Descriptor, Fault, Object, Receivers, Scope, Stored};
+use super::{ApiKind, Definition, Descriptor, Fault, Object, Receivers, Scope, Stored};
 use crate::limits::MAX_DRILL_SECONDS;
 
 /// `kind` of a Drill, which belongs to no namespace.
@@ -46,7 +46,6 @@ impl Definition for DrillManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[Capability::DRILLS],
         listing: None,
     };
     type Stored = StoredDrill;

@@ -205,7 +205,6 @@ impl Definition for EgressGatewayPolicyManifest {
             },
         ],
         receivers: Receivers::AllNodes,
-        capabilities: &[],
         listing: Some(Listing {
             summary: "Policies of this cluster for egress gateways",
             columns: &["NAMESPACE", "NAME", "PODS", "DESTINATIONS", "GATEWAYS"],

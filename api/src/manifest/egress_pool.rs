@@ -43,7 +43,6 @@ impl Definition for EgressIpPoolManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::Servers,
-        capabilities: &[],
         listing: Some(Listing {
             summary: "Addresses of this cluster for egress gateways",
             columns: &["NAME", "CIDRS"],

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::failover::drain_fault;
 use super::{
-    ApiKind, Capabilities, Capability, Crd, Definition, Descriptor, Fault, InKubernetes,
-    KIND_EVACUATION, Object, Receivers, Scope, Stored,
+    ApiKind, Crd, Definition, Descriptor, Fault, InKubernetes, KIND_EVACUATION, Object, Receivers,
+    Scope, Stored,
 };
 
 /// Sends new connections to other clusters than the one that the manifest is named after.
@@ -47,16 +47,11 @@ impl Definition for EvacuationManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[Capability::DRAINS],
         listing: None,
     };
     type Stored = StoredEvacuation;
 
     fn faults(&self) -> Vec<(String, Fault)> {
         Vec::from_iter(drain_fault("spec.drainSeconds", self.spec.drain_seconds))
-    }
-
-    fn needs(&self) -> Capabilities {
-        Capabilities::from_iter(self.spec.drain_seconds.and(Some(Capability::DRAINS)))
     }
 }

@@ -58,7 +58,6 @@ impl Definition for ServiceImportPolicyManifest {
         }],
         // A VM applies them to the records that it reads from peers while its servers are down.
         receivers: Receivers::AllNodes,
-        capabilities: &[],
         listing: Some(Listing {
             summary: "The peers that may back each namespace's Services",
             columns: &["NAMESPACE", "NAME", "PEERS", "SERVICES"],

@@ -61,12 +61,6 @@ macro_rules! kinds {
                 match self { $(Self::$variant(object) => json::encode(object),)* }
             }
 
-            /// See [`Definition::needs`].
-            #[must_use]
-            pub fn needs(&self) -> Capabilities {
-                match self { $(Self::$variant(object) => object.needs(),)* }
-            }
-
             fn type_and_kind(&self) -> (ManifestKind, &str) {
                 match self { $(Self::$variant(object) => (ManifestKind::$variant, &object.kind),)* }
             }
@@ -209,7 +203,7 @@ mod tests {
     use crate::keys::{OWN_PREFIX, SECRETS_PREFIX};
     use crate::manifest::{Descriptor, Receivers};
 
-    /// Released servers and agents look for the records there.
+    /// Stores have their records there.
     #[test]
     fn the_keys_of_released_kinds_stay_as_they_are() {
         for (kind, path) in [

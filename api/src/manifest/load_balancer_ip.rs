@@ -13,8 +13,8 @@ use super::check::at_most;
 use super::descriptor::joined;
 use super::load_balancer_pool::L2Announcement;
 use super::{
-    ApiKind, Capabilities, Capability, Definition, Descriptor, Fault, InKubernetes, IpFamily,
-    LabelSelector, Listing, Metadata, Object, Receivers, Stored, TrafficPolicy,
+    ApiKind, Definition, Descriptor, Fault, InKubernetes, IpFamily, LabelSelector, Listing,
+    Metadata, Object, Receivers, Stored, TrafficPolicy,
 };
 use crate::records::NAMESPACE_LABELS_PREFIX;
 
@@ -279,7 +279,6 @@ impl Definition for LoadBalancerIpManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[Capability::ANNOUNCEMENT_FIELDS],
         listing: Some(Listing {
             summary: "Services of type LoadBalancer in this cluster, with their addresses or the reason why they have none",
             columns: &["NAMESPACE", "NAME", "ADDRESSES", "POOLS", "PROBLEM"],
@@ -293,11 +292,6 @@ impl Definition for LoadBalancerIpManifest {
             L2Announcement::faults("spec.externalAnnouncements", &spec.external_announcements);
         faults.extend(at_most("spec.requested", spec.requested.len(), 2).err());
         faults
-    }
-
-    fn needs(&self) -> Capabilities {
-        let is_elected = !self.spec.external_announcements.is_empty();
-        Capabilities::from_iter(is_elected.then_some(Capability::ANNOUNCEMENT_FIELDS))
     }
 
     fn cells(stored: &StoredLoadBalancerIp) -> Vec<String> {

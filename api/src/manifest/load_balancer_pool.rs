@@ -12,15 +12,13 @@ use serde_json::json;
 use super::check::{at_most, egress::is_unusable, network_policy::check_selector};
 use super::descriptor::joined;
 use super::{
-    ApiKind, Capabilities, Capability, Crd, Definition, Descriptor, Fault, InKubernetes,
-    LabelSelector, Listing, Object, Receivers, Scope,
+    ApiKind, Crd, Definition, Descriptor, Fault, InKubernetes, LabelSelector, Listing, Object,
+    Receivers, Scope,
 };
 use crate::limits::MAX_POLICY_TERMS;
 
 /// `kind` of a LoadBalancerIPPool, which belongs to no namespace.
 pub const KIND_LOAD_BALANCER_POOL: &str = "LoadBalancerIPPool";
-/// Other nodes would elect one whose agent never answers for the address.
-const POOLS: Capability = Capability::new("load-balancer-pools", KIND_LOAD_BALANCER_POOL);
 /// Memory of one compiled pattern for the names of devices.
 const PATTERN_BYTES_MAX: usize = 64 * 1024;
 
@@ -253,7 +251,6 @@ impl Definition for LoadBalancerPoolManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[POOLS, Capability::ANNOUNCEMENT_FIELDS],
         listing: Some(Listing {
             summary: "Addresses of this cluster for Services of type LoadBalancer",
             columns: &["NAME", "ADDRESSES", "ANNOUNCED", "NODES"],
@@ -305,13 +302,6 @@ impl Definition for LoadBalancerPoolManifest {
         faults
     }
 
-    fn needs(&self) -> Capabilities {
-        let mut announcements = self.spec.l2_announcements.iter();
-        let has_interfaces = announcements.any(|one| !one.interfaces.is_empty());
-        let more = has_interfaces.then_some(Capability::ANNOUNCEMENT_FIELDS);
-        more.into_iter().chain([POOLS]).collect()
-    }
-
     fn cells(pool: &Self) -> Vec<String> {
         let spec = &pool.spec;
         let ways = [spec.is_l2().then_some("L2"), spec.is_bgp().then_some("BGP")];
@@ -333,15 +323,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interfaces_are_regular_expressions_that_need_newer_agents() {
+    fn interfaces_are_regular_expressions() {
         let read = |interfaces: &[&str]| {
             let spec = json!({"addresses": ["192.0.2.7"], "l2Announcements": [{"interfaces": interfaces}]});
             let pool = json!({"apiVersion": "clustermesh.io/v1", "kind": KIND_LOAD_BALANCER_POOL, "metadata": {"name": "lan"}, "spec": spec});
             crate::manifest::Manifest::from_json(pool.to_string().as_bytes())
         };
-        assert_eq!(read(&[]).unwrap().needs(), [POOLS].into());
-        let needs = read(&[r"^eth\d+", "(?i)en.*"]).unwrap().needs();
-        assert!(needs.contains(&Capability::ANNOUNCEMENT_FIELDS));
+        read(&[]).unwrap();
+        read(&[r"^eth\d+", "(?i)en.*"]).unwrap();
         let error = read(&["eth0", "eth["]).unwrap_err().to_string();
         assert!(error.contains("[0].interfaces[1]"), "{error}");
         let vlan = InterfacePattern::new(&InterfacePattern::exactly("eth0.7")).unwrap();

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::descriptor::rules_cell;
 use super::{
-    AnnotationError, ApiKind, Capability, Definition, Descriptor, Fault, InKubernetes,
-    KIND_NETWORK_POLICY, Listing, Metadata, Object, Receivers, check,
+    AnnotationError, ApiKind, Definition, Descriptor, Fault, InKubernetes, KIND_NETWORK_POLICY,
+    Listing, Metadata, Object, Receivers, check,
 };
 use crate::address::parse_prefix;
 use crate::records::json::null_is_default;
@@ -383,7 +383,6 @@ impl Definition for NetworkPolicyManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[Capability::LOCAL_CLUSTER],
         listing: Some(Listing {
             summary: "Network policies of this cluster",
             columns: &["NAMESPACE", "NAME", "PODS", "INGRESS", "EGRESS", "MODE"],

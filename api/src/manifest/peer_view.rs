@@ -83,7 +83,6 @@ impl Definition for PeerViewManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::Servers,
-        capabilities: &[],
         listing: Some(Listing {
             summary: "Limits on what peers may see of this cluster",
             columns: &["NAMESPACES", "KINDS", "LABELS"],

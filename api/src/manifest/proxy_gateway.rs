@@ -10,8 +10,8 @@ use serde_json::json;
 use super::descriptor::joined;
 use super::proxy_route::is_default;
 use super::{
-    ApiKind, Capabilities, Capability, Definition, Descriptor, Fault, GatewaySettings,
-    InKubernetes, Listing, Object, Protocol, Receivers, check,
+    ApiKind, Definition, Descriptor, Fault, GatewaySettings, InKubernetes, Listing, Object,
+    Protocol, Receivers, check,
 };
 
 /// `kind` of a ProxyGateway.
@@ -202,7 +202,6 @@ impl Definition for ProxyGatewayManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[Capability::GATEWAY_SETTINGS],
         listing: Some(Listing {
             summary: "Ports on which nodes accept traffic from outside: Gateways and Ingress classes",
             columns: &["NAMESPACE", "NAME", "LISTENERS", "NODES"],
@@ -212,12 +211,6 @@ impl Definition for ProxyGatewayManifest {
 
     fn faults(&self) -> Vec<(String, Fault)> {
         Vec::from_iter(check::routing::gateway(&self.spec).err())
-    }
-
-    fn needs(&self) -> Capabilities {
-        let settings = &self.spec.settings;
-        let restricts = !settings.trusted_proxies.is_empty() || settings.tls_version.is_some();
-        Capabilities::from_iter(restricts.then_some(Capability::GATEWAY_SETTINGS))
     }
 
     fn cells(gateway: &Self) -> Vec<String> {
@@ -249,7 +242,6 @@ impl Definition for ProxyCertificateManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::GatewayNodes,
-        capabilities: &[],
         // With a listing, `get` and `sysdump` would read private keys.
         listing: None,
     };

@@ -104,7 +104,6 @@ impl Definition for ProxyPasswordFileManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::GatewayNodes,
-        capabilities: &[],
         // With a listing, `get` and `sysdump` would read the hashes.
         listing: None,
     };

@@ -12,8 +12,8 @@ use serde_json::json;
 
 use super::descriptor::joined;
 use super::{
-    ApiKind, Capabilities, Capability, Definition, Descriptor, Fault, InKubernetes, Listing,
-    Object, Receivers, Reference, RouteAccess, ServiceParent, check,
+    ApiKind, Definition, Descriptor, Fault, InKubernetes, Listing, Object, Receivers, Reference,
+    RouteAccess, ServiceParent, check,
 };
 pub use backends::{
     BackendProtocol, BackendTls, RouteBackend, RouteRetry, RouteService, RouteSession, SessionKind,
@@ -271,7 +271,6 @@ impl Definition for ProxyRouteManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::RoutingNodes,
-        capabilities: &[Capability::SERVICE_ROUTES],
         listing: Some(Listing {
             summary: "Routes of those gateways, and between Services",
             columns: &["NAMESPACE", "NAME", "PARENTS", "HOSTNAMES", "RULES"],
@@ -281,11 +280,6 @@ impl Definition for ProxyRouteManifest {
 
     fn faults(&self) -> Vec<(String, Fault)> {
         Vec::from_iter(check::routing::route(&self.spec).err())
-    }
-
-    fn needs(&self) -> Capabilities {
-        let services = self.spec.parents.iter().flat_map(|of| &of.service);
-        services.map(|_| Capability::SERVICE_ROUTES).collect()
     }
 
     fn cells(route: &Self) -> Vec<String> {

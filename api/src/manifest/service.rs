@@ -8,11 +8,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ApiKind, CLUSTERS_ANNOTATION, Capabilities, Capability, ClusterPreference, Decision,
-    Definition, Descriptor, ExportedHost, FAILOVER_ANNOTATION, Failover, Fault, Import,
-    InKubernetes, KIND_SERVICE, ManifestError, Object, Receivers, ServiceAnnotations, ServiceCheck,
-    ServiceEndpoints, SessionAffinity, SessionAffinityConfig, Stored, TrafficDistribution,
-    TrafficPolicy, check,
+    ApiKind, CLUSTERS_ANNOTATION, ClusterPreference, Decision, Definition, Descriptor,
+    ExportedHost, FAILOVER_ANNOTATION, Failover, Fault, Import, InKubernetes, KIND_SERVICE,
+    ManifestError, Object, Receivers, ServiceAnnotations, ServiceCheck, ServiceEndpoints,
+    SessionAffinity, SessionAffinityConfig, Stored, TrafficDistribution, TrafficPolicy, check,
 };
 
 /// A Service manifest.
@@ -284,15 +283,6 @@ impl Definition for ServiceManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::AllNodes,
-        capabilities: &[
-            Capability::PODS_ONLY,
-            Capability::MIN_READY,
-            Capability::SAME_NODE,
-            Capability::SOURCE_RANGES,
-            Capability::RESET_DELAY,
-            Capability::DRAINS,
-            Capability::ACTIVE_CLUSTER,
-        ],
         listing: None,
     };
     type Stored = StoredService;
@@ -323,27 +313,5 @@ impl Definition for ServiceManifest {
                 .map_err(|reason| refusal(FAILOVER_ANNOTATION, reason))?;
         }
         Ok(service)
-    }
-
-    fn needs(&self) -> Capabilities {
-        let spec = &self.spec;
-        let prefers_node = spec.traffic_distribution == Some(TrafficDistribution::PreferSameNode);
-        // Older agents do not serve `loadBalancerIngress` at all, so only addresses from the pools would be open.
-        let restricts = spec.service_type.is_some() && !spec.load_balancer_source_ranges.is_empty();
-        let needs = [
-            spec.pods_only.then_some(Capability::PODS_ONLY),
-            (spec.clusters.min_ready > 0).then_some(Capability::MIN_READY),
-            spec.clusters
-                .active
-                .as_ref()
-                .and(Some(Capability::ACTIVE_CLUSTER)),
-            spec.failover.drain_seconds.and(Some(Capability::DRAINS)),
-            prefers_node.then_some(Capability::SAME_NODE),
-            restricts.then_some(Capability::SOURCE_RANGES),
-            spec.failover
-                .reset_after_seconds
-                .and(Some(Capability::RESET_DELAY)),
-        ];
-        needs.into_iter().flatten().collect()
     }
 }

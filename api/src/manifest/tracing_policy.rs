@@ -23,8 +23,8 @@ use serde_json::{Value, json};
 
 use super::descriptor::joined;
 use super::{
-    ApiKind, Capability, Definition, Descriptor, Fault, InKubernetes, LabelSelector, Listing,
-    Object, Receivers, Scope,
+    ApiKind, Definition, Descriptor, Fault, InKubernetes, LabelSelector, Listing, Object,
+    Receivers, Scope,
 };
 use crate::records::identity::NAMESPACE_LABEL;
 use crate::records::json::null_is_default;
@@ -228,7 +228,6 @@ impl Definition for TracingPolicyManifest {
             },
         ],
         receivers: Receivers::AllNodes,
-        capabilities: &[Capability::new("tracing-policies", KIND_TRACING_POLICY)],
         listing: Some(Listing {
             summary: "Tetragon's policies of this cluster, which report or stop processes in pods",
             columns: &["NAMESPACE", "NAME", "PODS", "MODE", "HOOKS"],

@@ -5,9 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::check::{Checked, at};
 use super::{
-    AnnotationError, ApiKind, Capabilities, Capability, Definition, Descriptor, Fault,
-    InKubernetes, KIND_WORKLOAD, MtlsMode, Object, Receivers, Stored, VISIBILITY_ANNOTATION,
-    Visibility,
+    AnnotationError, ApiKind, Definition, Descriptor, Fault, InKubernetes, KIND_WORKLOAD, Object,
+    Receivers, Stored, VISIBILITY_ANNOTATION, Visibility,
 };
 use crate::{
     names::check_dns_subdomain,
@@ -60,18 +59,12 @@ impl Definition for WorkloadManifest {
             ..ApiKind::BASE
         }],
         receivers: Receivers::OwnNode,
-        capabilities: &[Capability::MTLS],
         listing: None,
     };
     type Stored = StoredWorkload;
 
     fn faults(&self) -> Vec<(String, Fault)> {
         Vec::from_iter(check(self).err())
-    }
-
-    fn needs(&self) -> Capabilities {
-        let mode = MtlsMode::of_labels(&self.metadata.labels);
-        mode.map(|_| Capability::MTLS).into_iter().collect()
     }
 }
 

@@ -6,7 +6,6 @@ use anyhow::{Result, bail, ensure};
 use clap::Args;
 use clustermesh_api::{
     keys::Kind,
-    manifest::Capability,
     records::Node,
     v1::{MeshStatusResponse, NodeStatus, node_status},
 };
@@ -95,10 +94,7 @@ fn obstacle(record: &Node, status: Option<&NodeStatus>) -> Option<&'static str> 
     let Some(status) = status.filter(has_reported) else {
         return Some("the agent is not connected, or is still starting; see `clustermesh status`");
     };
-    let policies = status.policies.as_ref();
-    if policies.is_none_or(|of| Capability::missing(of).contains(&Capability::DRILLS)) {
-        Some("the agent is of an earlier release; upgrade it")
-    } else if record.extension.as_ref().is_some_and(|of| of.reduced) {
+    if record.extension.as_ref().is_some_and(|of| of.reduced) {
         Some("a VM in reduced mode has no eBPF maps")
     } else if status.reachability.is_none() {
         Some("node_probe_interval_ms is 0, so the agent would not notice a dead cluster")
@@ -109,7 +105,7 @@ fn obstacle(record: &Node, status: Option<&NodeStatus>) -> Option<&'static str> 
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{PolicyReport, ReachabilityReport, SourceRevision};
+    use clustermesh_api::v1::{ReachabilityReport, SourceRevision};
 
     use super::*;
 
@@ -120,14 +116,6 @@ mod tests {
         let mut status = NodeStatus::default();
         assert!(why(&status).contains("not connected"));
         status.applied.push(SourceRevision::default());
-        status.policies = Some(PolicyReport::default());
-        assert!(why(&status).contains("earlier release"));
-        status
-            .policies
-            .as_mut()
-            .unwrap()
-            .capabilities
-            .push("drills".to_owned());
         assert!(why(&status).contains("node_probe_interval_ms"));
         status.reachability = Some(ReachabilityReport::default());
         assert_eq!(why(&status), "");

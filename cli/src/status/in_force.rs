@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
-use clustermesh_client::{Client, ClientError};
+use clustermesh_client::Client;
 use clustermesh_conditions::catalogue::kind_of;
 use clustermesh_conditions::{Condition, Wait};
 use tokio::time::{Instant, sleep};
 
 use crate::conditions;
-use crate::unenforced::{self, Unenforced};
 
 const SHOWN_MAX: usize = 10;
 const ASK_EVERY: Duration = Duration::from_millis(500);
@@ -27,13 +26,6 @@ pub async fn wait(
     loop {
         let status = client.mesh_status().await?;
         let mut left = conditions::of_server(&status).entries;
-        // Servers up to 0.2.0 do not judge their policies.
-        if status.conditions.is_none() {
-            match unenforced::read(client, &status.cluster).await {
-                Err(error) if error.downcast_ref().is_some_and(ClientError::is_denied) => {}
-                read => left.extend(read?.iter().map(Unenforced::condition)),
-            }
-        }
         left.retain(|entry| kind_of(entry).wait != Wait::No);
         left.retain(|entry| !(ignore_peers && entry.object.starts_with("peer ")));
         // An evacuated peer may be down for maintenance, which must not stop deployments here.

@@ -28,7 +28,6 @@ fn status() -> MeshStatusResponse {
     first.encryption = Some(EncryptionReport {
         backend: "userspace".to_owned(),
         encrypted: 3,
-        fault: true,
         ..EncryptionReport::default()
     });
     MeshStatusResponse {
@@ -60,18 +59,13 @@ fn status() -> MeshStatusResponse {
 }
 
 #[test]
-fn nodes_that_ignore_policies_are_named() {
+fn a_node_with_host_policies_says_so() {
     let mut status = status();
-    status.nodes[1].ignored_policy_parts = vec!["ClusterNetworkPolicy".to_owned()];
     status.nodes[1].policies = Some(PolicyReport {
         host_firewall: true,
         ..PolicyReport::default()
     });
     let json = to_json(&status);
-    assert_eq!(
-        json["nodes"][1]["ignoredPolicyParts"][0],
-        "ClusterNetworkPolicy"
-    );
     assert_eq!(json["nodes"][1]["policies"]["hostFirewall"], true);
 }
 
@@ -87,9 +81,9 @@ Peers
   c2       2   synced  77        2      0          0           0         cluster-id:3  -
 
 Nodes: everything applied on 1 of 2
-  NAME  STATE      APPLIED                  REPORT     POD CIDRS    ENCRYPTION                     REFUSED  VERSION
-  w1    connected  c1=120 c2=77             40 ms ago  10.1.0.0/24  userspace: 3 encrypted, fault  -        0.1.0
-  w2    stale      c1=110 (10 behind) c2=-  40 ms ago  10.1.0.0/24  -                              -        0.1.0
+  NAME  STATE      APPLIED                  REPORT     POD CIDRS    ENCRYPTION              REFUSED  VERSION
+  w1    connected  c1=120 c2=77             40 ms ago  10.1.0.0/24  userspace: 3 encrypted  -        0.1.0
+  w2    stale      c1=110 (10 behind) c2=-  40 ms ago  10.1.0.0/24  -                       -        0.1.0
 "
     );
 }

@@ -10,7 +10,7 @@ use clustermesh_conditions::catalogue::mesh::{
 use clustermesh_conditions::catalogue::{commands, kind_of};
 use clustermesh_conditions::causes::{Group, similar};
 use clustermesh_conditions::mesh::PeerPath;
-use clustermesh_conditions::{Condition, released};
+use clustermesh_conditions::{Condition, node_state};
 
 use super::judge::Check;
 
@@ -159,7 +159,7 @@ pub fn paths(status: &AgentStatusResponse, peer: Option<&str>) -> Vec<Check> {
     with_conditions(
         Vec::from_iter(passed),
         &place,
-        &released::of_agent(status),
+        node_state::of_agent(status),
         peer,
     )
 }
@@ -167,17 +167,17 @@ pub fn paths(status: &AgentStatusResponse, peer: Option<&str>) -> Vec<Check> {
 #[cfg(test)]
 mod tests {
     use clustermesh_api::v1::{NodeStatus, PathStatus, PeerStatus, node_status, peer_status};
+    use clustermesh_conditions::catalogue::in_force::{MAP_FULL, TRACING_FAILS};
+    use clustermesh_conditions::catalogue::wireguard::WIREGUARD_FAILS;
+    use clustermesh_conditions::{mesh, servers};
+    use clustermesh_process::release::numbers;
 
     use super::*;
-    use crate::overview::Overview;
 
     fn judge(status: &MeshStatusResponse, peer: Option<&str>) -> Vec<Check> {
-        let seen = Overview {
-            status: Some(status.clone()),
-            quorum: true,
-            ..Overview::default()
-        };
-        super::judge(status, &seen.conditions().entries, peer)
+        let mut found = mesh::find(status).entries;
+        found.extend(servers::newer_agents(status, numbers));
+        super::judge(status, &found, peer)
     }
 
     fn passes(status: &MeshStatusResponse, name: &str) -> bool {
@@ -207,7 +207,8 @@ mod tests {
                 state: state.into(),
                 ..NodeStatus::default()
             };
-            node.encryption.get_or_insert_default().fault = fault;
+            let found = fault.then(|| WIREGUARD_FAILS.raise("", "no device"));
+            node.conditions = Some(Vec::from_iter(found).into());
             let status = MeshStatusResponse {
                 nodes: vec![node],
                 ..status()
@@ -225,11 +226,10 @@ mod tests {
             ("exact", "not running", true),
         ] {
             let mut node = NodeStatus::default();
-            let report = node.policies.get_or_insert_default();
-            report
-                .tracing_policies
-                .insert("guard".to_owned(), state.to_owned());
-            report.tracing_fault = fault.to_owned();
+            let states = [("guard".to_owned(), state.to_owned())].into();
+            let mut found = Vec::from_iter(node_state::tracing_policies(&states));
+            found.extend((!fault.is_empty()).then(|| TRACING_FAILS.raise("", fault)));
+            node.conditions = Some(found.into());
             let checks = judge(
                 &MeshStatusResponse {
                     nodes: vec![node],
@@ -244,7 +244,7 @@ mod tests {
     fn status() -> MeshStatusResponse {
         MeshStatusResponse {
             cluster: "east".to_owned(),
-            server_version: "0.2.0".to_owned(),
+            server_version: "0.4.0".to_owned(),
             peers: vec![
                 peer("west", peer_status::State::Synced, ""),
                 peer(
@@ -255,7 +255,7 @@ mod tests {
             ],
             nodes: vec![NodeStatus {
                 node: "w1".to_owned(),
-                agent_version: "0.1.9".to_owned(),
+                agent_version: "0.3.9".to_owned(),
                 map_layout_version: 5,
                 ..NodeStatus::default()
             }],
@@ -266,11 +266,7 @@ mod tests {
     #[test]
     fn an_object_that_a_node_refuses_is_wrong() {
         let mut status = status();
-        status.nodes[0].problems = vec![clustermesh_api::v1::Problem::new(
-            "map-full",
-            "service shop/web",
-            "",
-        )];
+        status.nodes[0].conditions = Some(vec![MAP_FULL.raise("service shop/web", "")].into());
         let is_named = |check: &Check| !check.ok && check.found.contains("w1: service shop/web");
         assert!(judge(&status, None).iter().any(is_named));
     }
@@ -340,7 +336,7 @@ mod tests {
     #[test]
     fn agents_may_be_older_than_the_server_and_not_newer() {
         let mut status = status();
-        for (version, is_ok) in [("0.1.9", true), ("0.10.0", false), ("", true)] {
+        for (version, is_ok) in [("0.3.9", true), ("0.10.0", false), ("", true)] {
             status.nodes[0].agent_version = version.to_owned();
             assert_eq!(passes(&status, "versions"), is_ok);
         }
@@ -369,12 +365,13 @@ mod tests {
             black_hole,
             ..PathStatus::default()
         };
-        let status = AgentStatusResponse {
+        let mut status = AgentStatusResponse {
             node: "w1".to_owned(),
             server_connected: true,
             paths: vec![path("west", true), path("north", false)],
             ..AgentStatusResponse::default()
         };
+        status.conditions = Some(node_state::black_holes(&status.cluster, &status.paths).into());
         let all = paths(&status, None);
         assert!(all.len() == 1 && all[0].found.contains("to west/n1 vanish"));
         assert!(all[0].remedy.as_ref().unwrap().contains("1300 bytes"));

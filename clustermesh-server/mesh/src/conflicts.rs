@@ -13,7 +13,8 @@ use clustermesh_api::keys::STORED_SERVICES_PREFIX;
 use clustermesh_api::manifest::{
     ManifestKind, StoredEgressGatewayPolicy, StoredLoadBalancerIp, StoredService, StoredWorkload,
 };
-use clustermesh_api::v1::Problem;
+use clustermesh_conditions::Condition;
+use clustermesh_conditions::catalogue::mesh::ALLOCATED_TWICE;
 
 use crate::allocate::reserved::{
     NOBODY, Reservations, owner_of, retire, scan_allocated, sole_witness,
@@ -73,7 +74,7 @@ pub struct Conflict {
 impl Conflict {
     /// Its line in `status`.
     #[must_use]
-    pub fn problem(&self) -> Problem {
+    pub fn condition(&self) -> Condition {
         let object = match &self.holder {
             Holder::Labels(labels) => format!("workloads with {labels}"),
             Holder::Node(name) => format!("node {name}"),
@@ -89,7 +90,7 @@ impl Conflict {
             "{source} that {} had another owner before the store lost changes; if so, delete this object and create it again",
             self.number
         );
-        Problem::new("allocated-twice", object, detail)
+        ALLOCATED_TWICE.raise(object, detail)
     }
 }
 

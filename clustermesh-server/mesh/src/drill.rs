@@ -93,15 +93,11 @@ fn key(drill: &StoredDrill) -> bytes::Bytes {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use bytes::Bytes;
-    use clustermesh_api::manifest::Capability;
     use serde_json::json;
 
     use super::*;
     use crate::manifests::plan_apply;
-    use crate::policy_agents::{check_agents, needed};
     use crate::test_support::{Lab, commit};
 
     fn lab() -> Lab {
@@ -151,17 +147,5 @@ mod tests {
         lab.now_unix_ms += 1;
         lab.apply(&drill("c2", &["w1"], 30));
         assert!(plan_end(&lab.reader, &first).txn.is_empty());
-    }
-
-    #[test]
-    fn only_the_agents_in_a_drill_must_know_drills() {
-        let (mut lab, manifest) = (lab(), drill("c2", &["w1"], 30));
-        for (old, passes) in [("w1", false), ("w2", true)] {
-            let behind = BTreeMap::from([(old.to_owned(), [Capability::DRILLS].into())]);
-            let checked = check_agents(&lab.reader, &lab.settings, &manifest, &behind);
-            assert_eq!(checked.is_ok(), passes);
-        }
-        lab.apply(&manifest);
-        assert!(needed(&lab.reader, &lab.settings).is_empty());
     }
 }

@@ -9,6 +9,7 @@
 
 pub mod active_cluster;
 pub mod address;
+pub mod agent_versions;
 pub mod allocate;
 pub mod claims;
 pub mod cloud;
@@ -23,7 +24,6 @@ pub mod exported_hosts;
 pub mod load_balancer;
 pub mod manifests;
 pub mod peering;
-pub mod policy_agents;
 pub mod rollout;
 pub mod roster;
 pub mod services;

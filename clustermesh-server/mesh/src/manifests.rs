@@ -7,8 +7,8 @@ use bytes::Bytes;
 use clustermesh_api::limits::MAX_MANIFESTS_PER_APPLY;
 use clustermesh_api::manifest::{
     AddressRange, KIND_EVACUATION, KIND_NODE, KIND_SERVICE, KIND_WORKLOAD, Manifest, ManifestError,
-    ManifestKind, POLICY_MODE_ANNOTATION, ServiceManifest, ServiceStatus, StoredService,
-    StoredWorkload, WorkloadManifest, WorkloadStatus,
+    ManifestKind, ServiceManifest, ServiceStatus, StoredService, StoredWorkload, WorkloadManifest,
+    WorkloadStatus,
 };
 use clustermesh_api::records::{IdentityError, IpIdentityPair};
 use clustermesh_api::v1::object_outcome::Action;
@@ -116,25 +116,19 @@ pub enum ApplyError {
         /// The other owner of the addresses.
         other: String,
     },
-    /// Agents of an earlier release would ignore the policy.
+    /// Connected agents are too old for the object.
     #[error(
-        "{object}: the agents of {nodes} are of an earlier release and would ignore it, or a part of it: upgrade them first. A network policy can meanwhile be in audit mode, by the annotation {POLICY_MODE_ANNOTATION}: audit"
+        "{object}: {feature} needs agents of {version} or later, and those of {nodes} would ignore it: upgrade them first"
     )]
     OldAgents {
         /// Kind, namespace and name.
         object: String,
+        /// The part of the object that they would ignore.
+        feature: &'static str,
+        /// The first release that has it.
+        version: &'static str,
         /// Names of their nodes.
         nodes: String,
-    },
-    /// It is not known yet whether an agent would ignore a part of it.
-    #[error(
-        "{object}: the agent of {node} has not reported yet that it knows podsOnly; try again in a minute"
-    )]
-    Unreported {
-        /// Kind, namespace and name.
-        object: String,
-        /// Name of one such node.
-        node: String,
     },
     /// A machine has joined under the Workload's name.
     #[error(

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::auth::Caller;
-use crate::metrics::HistoryMetrics;
+use crate::metrics::Flag;
 use crate::response_budget::ResponseBudget;
 use crate::store::Store;
 
@@ -24,16 +24,16 @@ use crate::store::Store;
 pub struct MaintenanceService {
     store: Store,
     budget: ResponseBudget,
-    history: HistoryMetrics,
+    history_failing: Flag,
 }
 
 impl MaintenanceService {
     /// Uses `store`. Snapshots in progress count against `budget`.
-    pub fn new(store: Store, budget: ResponseBudget, history: HistoryMetrics) -> Self {
+    pub fn new(store: Store, budget: ResponseBudget, history_failing: Flag) -> Self {
         Self {
             store,
             budget,
-            history,
+            history_failing,
         }
     }
 }
@@ -65,7 +65,7 @@ impl Maintenance for MaintenanceService {
         Caller::of(&request)?.check_known()?;
         self.store.asked_by(&request)?.permit_named()?;
         let mut status = self.store.maintenance_status();
-        if self.history.failing.get() != 0 {
+        if self.history_failing.get() {
             status.errors.push(clustermesh_history::FAILING.to_owned());
         }
         Ok(Response::new(status))

@@ -19,12 +19,12 @@ use clustermesh_api::v1::{
     TrafficRequest, TrafficResponse, WaitProgress, WaitRequest,
 };
 use clustermesh_core::auth::Access;
+use clustermesh_mesh::agent_versions::{REQUIREMENTS, check_agents};
 use clustermesh_mesh::allocate::Plan;
 use clustermesh_mesh::manifests::{ApplyError, plan_apply_parsed, plan_delete_step};
-use clustermesh_mesh::policy_agents::{check_agents, check_reports};
 use clustermesh_mesh::{ClusterSettings, Reader, Txn};
-use clustermesh_process::Drain;
 use clustermesh_process::tick::tick;
+use clustermesh_process::{Drain, release};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -195,18 +195,13 @@ impl Mesh for MeshService {
             .await
             .map_err(|error| Status::internal(format!("cannot validate the manifests: {error}")))?;
         let settings = Arc::clone(&self.shared.settings);
-        let behind = self.shared.registry.behind();
-        let registry = self.shared.registry.clone();
         let done = self
             .shared
             .planner
             .by(author)
             .commit(move |reader: &dyn Reader, now| {
-                check_agents(reader, &settings, &manifests, &behind)?;
-                check_reports(reader, &manifests, |node| {
-                    let report = registry.report(node)?;
-                    report.reported.map(|_| report.missing())
-                })?;
+                let objects = valid.iter().flatten();
+                check_agents(reader, &settings, REQUIREMENTS, objects, release::numbers)?;
                 // A plan may be repeated, and errors cannot be cloned.
                 let parsed = valid.iter().zip(&manifests).map(|(valid, json)| {
                     valid.clone().map_or_else(|| Manifest::from_json(json), Ok)

@@ -61,8 +61,7 @@ impl Gossip {
                 .take_from_leader(std::mem::take(&mut told.leader_faults));
         }
         self.peers.take_told_hints(std::mem::take(&mut told.hints));
-        // A replica of 0.2.0 does not say whether its clients wait.
-        if told.awaits_peers || told.sent_unix_ms == 0 {
+        if told.awaits_peers {
             self.peers.hurry_links();
         }
         if let Some(traffic) = told.traffic.take() {
@@ -101,11 +100,6 @@ impl Gossip {
         loop {
             changes.mark_unchanged();
             loop {
-                let takes_progress = self.sessions.takes_progress(to);
-                if !takes_progress && complete != 0 {
-                    // It was rolled back to an earlier release, and may have ignored some.
-                    (taken, complete) = (0, 0);
-                }
                 let (mut message, more) = self.sessions.since(taken, complete);
                 if message.from_version == 0 {
                     complete = 0;
@@ -147,7 +141,7 @@ impl Gossip {
                     }
                 }
                 if !more {
-                    complete = if takes_progress { taken } else { 0 };
+                    complete = taken;
                     break;
                 }
             }

@@ -10,14 +10,14 @@ use clustermesh_conditions::catalogue::mesh::{
 use clustermesh_conditions::servers::store_alarm;
 use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
-use prometheus_client::metrics::gauge::Gauge;
 
+use crate::metrics::Flag;
 use crate::store::Store;
 
 /// The gossip between the replicas keeps it current; clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaHealth {
-    own_history_failing: Gauge,
+    own_history_failing: Flag,
     faults: Arc<Mutex<BTreeSet<(ReplicaId, Fault)>>>,
 }
 
@@ -28,9 +28,9 @@ pub(super) enum Fault {
 }
 
 impl ReplicaHealth {
-    /// The history's task sets the gauge.
+    /// The history's task sets the flag.
     #[must_use]
-    pub fn new(own_history_failing: Gauge) -> Self {
+    pub fn new(own_history_failing: Flag) -> Self {
         Self {
             own_history_failing,
             faults: Arc::default(),
@@ -38,7 +38,7 @@ impl ReplicaHealth {
     }
 
     pub(super) fn is_own_history_failing(&self) -> bool {
-        self.own_history_failing.get() != 0
+        self.own_history_failing.get()
     }
 
     pub(super) fn set(&self, replica: ReplicaId, fault: Fault, holds: bool) {

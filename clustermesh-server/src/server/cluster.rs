@@ -466,7 +466,14 @@ fn start_controllers(
     );
     if let Some(issuer) = parts.spiffe.clone() {
         let (config, planner) = (parts.current.clone(), parts.planner.clone());
-        let rotate = issuer.rotate(config, store.clone(), planner, metrics.spiffe.clone());
+        let refused = metrics.spiffe_files_refused.clone();
+        let rotate = issuer.rotate(
+            config,
+            store.clone(),
+            planner,
+            metrics.spiffe.clone(),
+            refused,
+        );
         tasks.spawn("spiffe-rotation", rotate);
     }
     let gossip = parts.gossip.clone();

@@ -21,7 +21,7 @@ use super::files::{self, Ca, Contents, Jwt};
 use crate::config::{Config, SpiffeSection};
 use crate::mesh::planner::Planner;
 use crate::mesh::reader::StateReader;
-use crate::metrics::SpiffeMetrics;
+use crate::metrics::{Flag, SpiffeMetrics};
 use crate::store::Store;
 
 /// Interval at which the files and the bundles are read.
@@ -227,6 +227,7 @@ impl Issuer {
         store: Store,
         planner: Planner,
         metrics: SpiffeMetrics,
+        files_refused: Flag,
     ) {
         let mut last_of_files = LastFault::default();
         let step = Step::new(Purpose::Task, "cannot update the cluster's SPIFFE bundle");
@@ -238,7 +239,7 @@ impl Issuer {
             let reloaded =
                 spawn_blocking(move || this.reload(&config, Some(SystemTime::now()))).await;
             let reloaded = reloaded.map_err(|error| error.to_string()).flatten();
-            metrics.files_refused.set(reloaded.is_err().into());
+            files_refused.set(reloaded.is_err());
             match reloaded {
                 Ok(()) => _ = last_of_files.clear(),
                 Err(error) if last_of_files.raise(&error) => {

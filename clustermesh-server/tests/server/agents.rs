@@ -14,6 +14,7 @@ use clustermesh_api::v1::{
     Welcome, node_status,
 };
 use clustermesh_client::{AgentWatch, Client, NodeSession};
+use clustermesh_process::release::OLDEST_MEMBER;
 
 use crate::support::{Cluster, Pki, put, soon, until};
 
@@ -168,7 +169,7 @@ pub fn hello(node: &str, instance: &str, address: &str) -> Hello {
     Hello {
         node: node.to_owned(),
         underlay_addresses: vec![address.to_owned()],
-        agent_version: "0.1.0".to_owned(),
+        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         session_ttl_seconds: 5,
         instance_id: instance.to_owned(),
         ..Hello::default()
@@ -189,6 +190,30 @@ pub async fn welcome(client: &Client, hello: Hello) -> (NodeSession, Welcome) {
         Answer::Welcome(welcome) => (session, welcome),
         other => panic!("{other:?}"),
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_that_is_too_old_is_refused_with_the_remedy() {
+    let pki = Pki::new();
+    let cluster = Cluster::start(&pki, 1, &[]).await;
+    let node = cluster.node(&pki, "w1");
+    let of = |version: &str| Hello {
+        agent_version: version.to_owned(),
+        ..hello("w1", "one", "192.0.2.11")
+    };
+    let mut session = node.node_session(of("0.2.0")).await.unwrap();
+    let Answer::Refused(refused) = answer(&mut session).await else {
+        panic!("the agent was not refused");
+    };
+    assert_eq!(
+        refused.message,
+        format!(
+            "node w1 runs 0.2.0, and this server needs {OLDEST_MEMBER} or later. Replace its agent: docs/install/upgrade.md"
+        )
+    );
+    let status = cluster.operator(&pki).mesh_status().await.unwrap();
+    assert!(status.nodes.is_empty(), "{status:?}");
+    welcome(&node, of(OLDEST_MEMBER)).await;
 }
 
 fn workload(name: &str) -> bytes::Bytes {

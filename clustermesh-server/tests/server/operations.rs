@@ -7,12 +7,14 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use clustermesh_api::etcd::rpc::RangeRequest;
+use clustermesh_api::etcd::rpc::alarm_request::AlarmAction;
+use clustermesh_api::etcd::rpc::maintenance_client::MaintenanceClient;
+use clustermesh_api::etcd::rpc::{AlarmRequest, AlarmType, RangeRequest};
 use clustermesh_client::{Client, ClientConfig};
 use clustermesh_process::{CertificateSubject, ClientTls, Organisation, TlsPaths};
 use serde_json::Value;
 
-use crate::support::{Pki, binary, client, put, soon};
+use crate::support::{Pki, binary, client, http_get, put, soon};
 
 /// A plain store as a process, with its log.
 struct Store {
@@ -111,6 +113,35 @@ async fn connect(address: SocketAddr, tls: &TlsPaths) -> Result<Client, String> 
     // With TLS 1.3, a client learns only now that it was refused.
     client.get("a").await.map_err(|error| error.to_string())?;
     Ok(client)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_alarm_of_a_plain_store_is_a_condition_in_its_metrics() {
+    let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
+    let config = configure(dir.path(), &pki.issue("server", "", "server"), "");
+    let server = Store::start(&config);
+    let tls = pki.issue("operator", "", "admin");
+    let operator = connect(server.address, &tls).await.unwrap();
+    let mut maintenance = MaintenanceClient::new(operator.channel());
+    for action in [AlarmAction::Activate, AlarmAction::Deactivate] {
+        let request = AlarmRequest {
+            action: action.into(),
+            member_id: 7,
+            alarm: AlarmType::Nospace.into(),
+        };
+        maintenance.alarm(request).await.unwrap();
+        soon("the condition follows the alarm", async {
+            loop {
+                let page = http_get(server.address, &tls, "/metrics").await;
+                let is_shown = page.contains("_condition_objects{code=\"store-alarm\"");
+                if is_shown == (action == AlarmAction::Activate) {
+                    return;
+                }
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -193,76 +193,6 @@ groups:
             clustermesh_node_conditions > 0 and on (instance) clustermesh_node_conditions{code=~"session-lost|session-refused|session-mismatch"} > 0
             or clustermesh_node_conditions > 0 unless on () clustermesh_server_conditions)
 
-      # Programs up to 0.2.0, and plain stores, have only these metrics.
-      - record: clustermesh:conditions:released
-        expr: label_replace(clustermesh_node_problems > 0 unless on (instance) clustermesh_node_conditions, "code", "$1", "reason", "(.+)")
-      - record: clustermesh:conditions:released
-        expr: max(clustermesh_server_alarms) > 0
-        labels: {code: store-alarm}
-      - record: clustermesh:conditions:released
-        expr: clustermesh_server_spiffe_files_refused == 1
-        labels: {code: spiffe-files-refused}
-      - record: clustermesh:conditions:released
-        expr: label_replace(max by (cluster) (clustermesh_server_peer_synced) == 0, "object", "peer $1", "cluster", "(.+)")
-        labels: {code: peer-disconnected}
-      - record: clustermesh:conditions:released
-        expr: label_replace(max by (cluster) (increase(clustermesh_server_peer_records_refused_total[15m])) > 0, "object", "peer $1", "cluster", "(.+)")
-        labels: {code: peer-records-refused}
-      - record: clustermesh:conditions:released
-        # Changes that are two minutes old; the second part is the node's own cluster, which is no peer.
-        expr: |
-          clustermesh_node_applied_revision
-            < on (source) group_left () max by (source) (
-              label_replace(clustermesh_server_peer_revision offset 2m, "source", "$1", "cluster", "(.+)"))
-          or
-          (clustermesh_node_applied_revision
-            unless on (source) label_replace(clustermesh_server_peer_revision, "source", "$1", "cluster", "(.+)"))
-            < on () group_left () max(clustermesh_server_revision offset 2m)
-        labels: {code: node-behind}
-      - record: clustermesh:conditions:released
-        expr: |
-          label_join(max by (cluster, node) (clustermesh_node_dead_nodes == 1), "instance", "/", "cluster", "node")
-            unless on () clustermesh_server_conditions
-        labels: {code: node-dead}
-      - record: clustermesh:conditions:released
-        expr: increase(clustermesh_node_map_failures_total[10m]) > 0
-        labels: {code: kernel-write-fails}
-      - record: clustermesh:conditions:released
-        expr: clustermesh_node_policies_too_large > 0
-        labels: {code: policy-too-large}
-      - record: clustermesh:conditions:released
-        expr: egress_too_large > 0
-        labels: {code: egress-policy-too-large}
-      - record: clustermesh:conditions:released
-        expr: clustermesh_node_masquerade_fault == 1
-        labels: {code: masquerade-fails}
-      - record: clustermesh:conditions:released
-        expr: clustermesh_node_runtime_fault == 1
-        labels: {code: tracing-fails}
-      - record: clustermesh:conditions:released
-        expr: clustermesh_node_dns_fault == 1
-        labels: {code: dns-not-listening}
-      - record: clustermesh:conditions:released
-        expr: clustermesh_node_encryption_fault == 1
-        labels: {code: wireguard-fails}
-      - record: clustermesh:conditions:released
-        expr: clustermesh_node_underlay_unusable == 1
-        labels: {code: underlay-unusable}
-      - record: clustermesh:conditions:released
-        expr: max by (instance) (clustermesh_node_path_black_hole == 1)
-        labels: {code: mtu-black-hole}
-      - record: clustermesh:conditions:released
-        expr: egress_gateway_fault == 1
-        labels: {code: egress-gateway-fails}
-      - record: clustermesh:conditions:released
-        expr: egress_policies_without_gateway > 0
-        labels: {code: egress-without-gateway}
-      - record: clustermesh:conditions:released
-        expr: |
-          (clustermesh_node_warnings > 0 or clustermesh_node_chaining_faults > 0 or clustermesh_node_encryption_warnings > 0)
-            unless on (instance) clustermesh_node_conditions
-        labels: {code: other}
-
       # The servers' list comes first. A replica that alone has lost the quorum knows nothing of the cluster.
       - record: clustermesh:conditions:all
         expr: |
@@ -271,7 +201,7 @@ groups:
               clustermesh_server_condition_objects{code="no-quorum"}
                 and on () (clustermesh_server_revision unless on (instance) clustermesh_server_condition_objects{code="no-quorum"})))
           or on (code) max by (code, object, nodes) (
-            label_replace(clustermesh:conditions:local or clustermesh:conditions:released, "nodes", "$1", "instance", "(.+)"))
+            label_replace(clustermesh:conditions:local, "nodes", "$1", "instance", "(.+)"))
       - record: clustermesh:conditions:nodes
         expr: clustermesh:conditions:all{nodes!=""}
 

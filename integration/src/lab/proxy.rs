@@ -50,17 +50,17 @@ impl Node {
         Ok(proxy)
     }
 
-    /// The agent's status line about a proxy that is missing or failing.
+    /// Cause and remedy of the agent's condition about a proxy that is missing or failing.
     ///
     /// # Errors
     /// When the agent does not answer.
     pub async fn proxy_fault(&self) -> Result<Option<String>> {
         let status = self.agent_status().await?;
-        let faults = status["policy_faults"].as_array().into_iter().flatten();
-        let mut faults = faults.filter_map(|fault| fault.as_str());
-        Ok(faults
-            .find(|fault| fault.contains("proxy"))
-            .map(str::to_owned))
+        let mut conditions = status["conditions"].as_array().into_iter().flatten();
+        Ok(conditions.find(|of| of["code"] == "proxy-fails").map(|of| {
+            let text = |key: &str| of[key].as_str().unwrap_or_default().to_owned();
+            format!("{}; {}", text("cause"), text("remedy"))
+        }))
     }
 }
 

@@ -265,7 +265,7 @@ pub async fn until_whole(node: &Node) -> Result<()> {
             .metrics()
             .await?
             .contains("clustermesh_node_cloud_addresses 128\n");
-        ensure!(is_whole, "{}", node.agent_status().await?["warnings"]);
+        ensure!(is_whole, "{}", node.agent_status().await?["conditions"]);
         Ok(Some(()))
     })
     .await

@@ -9,7 +9,7 @@ use clustermesh_api::v1::{
     AgentStatusRequest, AgentStatusResponse, EgressDrainRequest, FlowsRequest,
 };
 use clustermesh_client::local::{answer, connect};
-use clustermesh_conditions::{Severity, list, released};
+use clustermesh_conditions::{Severity, list, node_state};
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
@@ -73,10 +73,10 @@ pub fn status_text(status: &AgentStatusResponse) -> String {
     use std::fmt::Write as _;
 
     let mut text = String::new();
-    let connected = match status.server_problem.as_str() {
+    let connected = match node_state::session_failure(status) {
         _ if status.server_connected => "connected".to_owned(),
-        "" => "not connected, the kernel keeps what it has".to_owned(),
-        problem => format!("not connected, the kernel keeps what it has: {problem}"),
+        None => "not connected, the kernel keeps what it has".to_owned(),
+        Some(failure) => format!("not connected, the kernel keeps what it has: {failure}"),
     };
     let mut line = |name: &str, value: String| {
         // Writing to a string cannot fail.
@@ -168,7 +168,7 @@ pub fn status_text(status: &AgentStatusResponse) -> String {
     for missing in &status.missing {
         line("Missing:", missing.clone());
     }
-    for condition in released::of_agent(status) {
+    for condition in node_state::of_agent(status) {
         let label = match condition.severity() {
             _ if condition.pending => "Pending:",
             Severity::Warning => "Warning:",
@@ -176,7 +176,7 @@ pub fn status_text(status: &AgentStatusResponse) -> String {
             Severity::Critical => "Critical:",
         };
         line(label, format!("{condition} ({})", condition.code));
-        line("  Remedy:", condition.remedy);
+        line("  Remedy:", condition.remedy.clone());
     }
     for path in status.paths.iter().filter(|path| path.black_hole) {
         line(
@@ -265,7 +265,6 @@ pub fn status_json(status: &AgentStatusResponse) -> Value {
         "node": status.node,
         "cluster": status.cluster,
         "server_connected": status.server_connected,
-        "server_problem": status.server_problem,
         "applied": applied,
         "lagging_features": status.lagging_features,
         "l2_addresses": status.l2_addresses,
@@ -282,9 +281,7 @@ pub fn status_json(status: &AgentStatusResponse) -> Value {
         "pod_cidrs": status.pod_cidrs,
         "underlay_addresses": status.underlay_addresses,
         "paths": paths,
-        "conditions": list::to_json(&released::of_agent(status)),
-        "warnings": status.warnings,
-        "policy_faults": status.policy_faults,
+        "conditions": list::to_json(node_state::of_agent(status)),
         "reduced": status.reduced,
         "missing": status.missing,
     })

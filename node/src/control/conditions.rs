@@ -1,7 +1,5 @@
 //! The task that owns the agent's registry of conditions. It only reads snapshots and results, so no failover waits for it.
 
-mod gauges;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +9,7 @@ use clustermesh_conditions::catalogue::in_force::{
     POD_ISOLATED, POD_NOT_RECORDED, POD_OUTSIDE_CIDR,
 };
 use clustermesh_conditions::catalogue::steps;
-use clustermesh_conditions::released::fill::Collected;
-use clustermesh_conditions::{Condition, Conditions, Now, Registry, node_state, released};
+use clustermesh_conditions::{Collected, Condition, Conditions, Gauges, Now, Registry, node_state};
 use clustermesh_node_core::policy::IDENTITY_ORPHAN;
 use clustermesh_process::clock::unix_ms;
 use clustermesh_process::step::{self, Purpose};
@@ -20,10 +17,10 @@ use clustermesh_process::tick::coming_tick;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
+use crate::base::metrics::metrics;
 use crate::base::state::StoredEndpoint;
 use crate::contract::node::Node;
 use crate::endpoints::Endpoints;
-pub use gauges::ConditionMetrics;
 
 /// Changes within this time are collected together.
 const GATHER: Duration = Duration::from_millis(250);
@@ -33,6 +30,14 @@ const PENDING_EVERY: Duration = Duration::from_secs(1);
 const BACKSTOP_EVERY: Duration = Duration::from_secs(5);
 /// Further callers wait.
 const REQUESTS_MAX: usize = 16;
+
+metrics! {
+    /// Metrics of conditions.
+    pub struct ConditionMetrics in "clustermesh_node" {
+        /// Conditions of this node that have outlasted their grace period, by `code` and `severity`; `clustermesh-node status` names them
+        conditions: Gauges,
+    }
+}
 
 /// Asks the task. Clones share it.
 #[derive(Clone)]
@@ -64,7 +69,7 @@ async fn run(
     metrics: ConditionMetrics,
     mut requests: mpsc::Receiver<oneshot::Sender<Collected>>,
 ) {
-    let mut registry = Registry::new(metrics.conditions.clone());
+    let mut registry = Registry::new(metrics.conditions);
     let (mut changes, started) = (node.inputs.applied(), Instant::now());
     let (mut due, mut is_gathering, mut last) = (started, false, Conditions::default());
     loop {
@@ -83,7 +88,7 @@ async fn run(
             .read(|now| now.problems())
             .unwrap_or_default()
         {
-            found.push(released::of_problem(&problem));
+            found.push(node_state::of_problem(&problem));
             unnamed
                 .entry(problem.reason)
                 .and_modify(|count| *count = count.saturating_sub(1));
@@ -113,9 +118,7 @@ async fn run(
             found,
             list,
             refused,
-            unnamed,
         };
-        metrics.set_released(&collected);
         if let Some(caller) = caller {
             // It may have given up.
             let _ = caller.send(collected);

@@ -3,14 +3,12 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clustermesh_api::manifest::Capability;
 use clustermesh_api::v1::{Hello, PolicyReport, ReportApplied};
 use clustermesh_conditions::Condition;
 use clustermesh_conditions::catalogue::agent::KERNEL_WRITE_FAILS;
 use clustermesh_conditions::catalogue::in_force::{
     NOT_ENFORCED, POLICY_NOT_IN_STORE, POLICY_TOO_LARGE, TOO_MANY_ADDRESSES,
 };
-use clustermesh_conditions::released::ALL_POLICIES;
 use clustermesh_node_core::Snapshot;
 use clustermesh_node_core::endpoints::cni::{CniError, code};
 use clustermesh_node_core::policy::Subject;
@@ -28,6 +26,34 @@ use crate::netlink;
 const SELECTED: &str = "network policies select this machine, and its kernel refuses the eBPF programs that enforce them: it \
      exchanges nothing with pods. Give the agent CAP_SYS_ADMIN, or let the machine's own firewall filter connections and \
      set policy_mode = \"audit\" in the agent's configuration";
+/// The object of a condition that concerns all network policies of this node.
+const ALL_POLICIES: &str = "network policies";
+/// A server of 0.3.0 refuses the objects of each name that a connected agent does not report.
+const CAPABILITIES: [&str; 23] = [
+    "announcement-fields",
+    "bgp-options",
+    "connection-drains",
+    "drills",
+    "gateway-settings",
+    "host-policy-egress",
+    "host-policy-ingress",
+    "load-balancer-pools",
+    "mtls",
+    "policy-api-server-denials",
+    "policy-default-local-cluster",
+    "policy-node-labels",
+    "policy-own-node-denials",
+    "policy-reserved-peers",
+    "policy-tiers",
+    "service-active-cluster",
+    "service-min-ready",
+    "service-pods-only",
+    "service-reset-delay",
+    "service-routes",
+    "service-same-node",
+    "service-source-ranges",
+    "tracing-policies",
+];
 
 impl PolicyFeature {
     /// The policies that this node does not enforce as the store has them.
@@ -194,11 +220,7 @@ impl Feature for PolicyFeature {
             for_node: config.policies_for_node,
             to_node: config.egress_policies_for_node,
             on_trial: self.is_audit(),
-            level: Capability::LAST_LEVEL,
-            capabilities: Capability::all()
-                .iter()
-                .map(|one| one.name.to_owned())
-                .collect(),
+            capabilities: CAPABILITIES.map(str::to_owned).into(),
             host_firewall: config.host_firewall,
             denials: self.denials.lock().clone(),
             ..PolicyReport::default()

@@ -7,7 +7,7 @@ use clustermesh_api::v1::AgentStatusResponse;
 use clustermesh_conditions::catalogue::agent::MTU_BLACK_HOLE;
 use clustermesh_conditions::catalogue::doctor::{self as kinds, JOIN_AGAIN};
 use clustermesh_conditions::catalogue::kind_of;
-use clustermesh_conditions::{Condition, Kind, list, released};
+use clustermesh_conditions::{Condition, Kind, list, node_state};
 use serde::Serialize;
 
 use crate::resolver::effect::Names;
@@ -92,24 +92,14 @@ fn wrong_with(kind: &Kind, cause: impl Into<String>, remedy: impl Into<String>) 
     shown(kind.raise("", cause).with_remedy(remedy))
 }
 
-/// The line of a condition. Those that failed `doctor` in 0.2.0 keep their names, and fail it at once.
+/// The line of a condition.
 fn shown(condition: Condition) -> Check {
-    let (check, fails) = if released::is_policy_fault(&condition) {
-        ("policy", true)
-    } else if released::is_warning(&condition) {
-        ("warning", true)
-    } else {
-        let counts = !condition.pending || released::is_server_problem(&condition);
-        // Refused records are mostly those of other nodes, and the agent works around a black hole.
-        let is_tolerated = released::is_problem(&condition) || MTU_BLACK_HOLE.matches(&condition);
-        (
-            kind_of(&condition).check,
-            counts && !is_tolerated && condition.is_fault(),
-        )
-    };
+    let counts = !condition.pending || node_state::is_about_session(&condition);
+    // Refused records are mostly those of other nodes, and the agent works around a black hole.
+    let is_tolerated = node_state::is_refusal(&condition) || MTU_BLACK_HOLE.matches(&condition);
     Check {
-        check,
-        ok: !fails,
+        check: kind_of(&condition).check,
+        ok: !counts || is_tolerated || !condition.is_fault(),
         found: condition.to_string(),
         remedy: Some(condition.remedy.clone()),
         conditions: list::to_json(&[condition]),
@@ -276,9 +266,10 @@ fn certificate(found: &Result<(i64, i64), String>, now_unix_s: i64) -> Check {
 
 /// Checks the status of the running agent.
 fn mesh(status: &AgentStatusResponse) -> Vec<Check> {
-    let (lost, others): (Vec<_>, Vec<_>) = released::of_agent(status)
-        .into_iter()
-        .partition(released::is_server_problem);
+    let (lost, others): (Vec<_>, Vec<_>) = node_state::of_agent(status)
+        .iter()
+        .cloned()
+        .partition(node_state::is_about_session);
     let mut checks = vec![good("agent", "it runs")];
     checks.extend(lost.into_iter().map(shown));
     let own = status.endpoints.first();
@@ -418,10 +409,11 @@ mod tests {
     }
 
     #[test]
-    fn every_condition_has_a_line_and_the_released_ones_keep_name_and_result() {
+    fn every_condition_has_a_line_and_only_raised_faults_of_this_machine_fail() {
         for (kind, pending, name, ok) in [
-            (agent::FOREIGN_PROGRAM, false, "warning", false),
-            (in_force::PROXY_FAILS, true, "policy", false),
+            (agent::FOREIGN_PROGRAM, false, "host", true),
+            (in_force::PROXY_FAILS, false, "in force", false),
+            (in_force::NOT_ENFORCED, false, "in force", false),
             (features::VM_EGRESS_FAILS, false, "egress", false),
             (features::VM_EGRESS_FAILS, true, "egress", true),
             (in_force::MALFORMED, false, "in force", true),

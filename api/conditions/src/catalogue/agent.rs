@@ -29,8 +29,8 @@ kinds! {
 
     /// A VM gets no records from its own servers, nor from a peer. It loses that peer's pods when they move.
     PEER_UNREADABLE = "peer-unreadable", Warning, check "records",
-    remedy "bring the VM's own servers back, or let it reach the peer's. A peer closes the connection if it runs 0.2.0, \
-        if the VM is revoked, or if too many VMs read there";
+    remedy "bring the VM's own servers back, or let it reach the peer's. A peer closes the connection if \
+        the VM is revoked, or if too many VMs read there";
 
     /// The agent cannot store the records on disk. After a reboot, the node would have no Services until it reaches a server.
     RECORD_CACHE_FAILS = "record-cache-fails", Warning, check "records",

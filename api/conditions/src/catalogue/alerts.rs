@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use super::{SECTIONS, agent, features, in_force, mesh, wireguard};
-use crate::released::{ENCRYPTION_WARNINGS, HOST_WARNINGS, reason};
 use crate::{Kind, Severity};
 
 const RULES: &str = "../../deploy/kubernetes/chart/alerts.yaml";
@@ -16,7 +15,6 @@ const EXCEPTIONS: &[(&str, &str, u32, &[Kind])] = &[
     // These wait until a possible cause has fired; see `clustermesh:conditions:explained`.
     ("PeerCutOff", "critical", 2, &[mesh::PEER_CUT_OFF]),
     ("ServiceStranded", "critical", 3, &[mesh::SERVICE_STRANDED]),
-    // These are as in 0.2.0.
     (
         "NodeDead",
         "warning",
@@ -93,16 +91,6 @@ const EXCEPTIONS: &[(&str, &str, u32, &[Kind])] = &[
         ],
     ),
 ];
-/// The kinds that `ClustermeshWarnings` has covered since 0.2.0. Faults among them now fire sooner.
-const WARNINGS: &[&[Kind]] = &[
-    HOST_WARNINGS,
-    ENCRYPTION_WARNINGS,
-    &[
-        agent::OTHER,
-        agent::CHAINING_INCOMPLETE,
-        agent::CHAINING_UNPROVEN,
-    ],
-];
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Alert {
@@ -117,15 +105,12 @@ impl Alert {
         if heading.starts_with("Findings of") {
             return None;
         }
-        let is_problem = reason(&kind.raise("", "")).is_some();
-        let is_warning = WARNINGS.iter().any(|kinds| kinds.contains(kind));
         let exception = EXCEPTIONS.iter().find(|(.., kinds)| kinds.contains(kind));
         let (name, severity, minutes) = match (exception, kind.severity) {
             (Some(&(name, severity, minutes, _)), _) => (name, severity, minutes),
             (None, Severity::Critical) => ("CriticalCondition", "critical", 1),
-            (None, Severity::Error) if is_problem => ("NotInForce", "warning", 5),
+            (None, Severity::Error) if kind.check == "in force" => ("NotInForce", "warning", 5),
             (None, Severity::Error) => ("ErrorCondition", "warning", 5),
-            (None, Severity::Warning) if is_warning => ("Warnings", "warning", 60),
             (None, Severity::Warning) => ("WarningCondition", "warning", 60),
         };
         Some(Self {

@@ -126,10 +126,6 @@ kinds! {
     MTLS_FAILS = "mtls-fails", Error, check "in force", grace 5, wait UntilTimeout,
     remedy "change the setting that the cause names, and check that the servers issue SVIDs";
 
-    /// An agent up to 0.2.0 does not enforce a policy as it is written.
-    POLICY_FAULT = "policy-fault", Error, check "in force",
-    remedy "do what the cause says, and read the agent's log";
-
     /// The node has more addresses than it can report. Network policies would treat the rest as external.
     TOO_MANY_ADDRESSES = "too-many-addresses", Warning, check "policy",
     remedy "remove addresses from the node, or name them by CIDR in policies";

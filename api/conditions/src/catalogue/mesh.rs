@@ -30,7 +30,7 @@ kinds! {
 
     /// An exported host fails its health checks from the nodes, or no node has checked it. Other clusters do not use it at those ports.
     HOST_DOWN = "host-down", Warning, check "services", grace 5,
-    remedy "check that the host runs, and that firewalls and host policies let the nodes reach it; upgrade the agents that the cause names";
+    remedy "check that the host runs, and that firewalls and host policies let the nodes reach it";
 
     /// Network policies or strict mTLS, here or in a peer, drop calls to a global Service. That may be intended.
     CALLS_DENIED = "calls-denied", Warning, check "policies", grace 5,
@@ -54,7 +54,7 @@ kinds! {
 
     /// A peer has another active cluster for a Service, or only one of the two clusters has any.
     ACTIVE_CLUSTER_DIFFERS = "active-cluster-differs", Warning, check "services", grace 10,
-    remedy "if the peer is cut off, stop the old primary; otherwise upgrade the peer, and give the Service the same `clusters` everywhere";
+    remedy "if the peer is cut off, stop the old primary; otherwise give the Service the same `clusters` everywhere";
 
     /// A Service's manifest names another active cluster than the decision in force.
     ACTIVE_CLUSTER_OUTDATED = "active-cluster-outdated", Warning, check "services",
@@ -78,7 +78,7 @@ kinds! {
 
     /// No node has a result of probes to a peer, so it is unknown whether packets pass.
     PEER_UNVERIFIED = "peer-unverified", Warning, check "packets", grace 30,
-    remedy "turn probes on (`node_probe_interval_ms`), upgrade old agents, or give both clusters' nodes a common address family";
+    remedy "turn probes on (`node_probe_interval_ms`), or give both clusters' nodes a common address family";
 
     /// The server cannot copy a peer's records. Nodes keep using the last copy, and learn of no new pods there.
     PEER_DISCONNECTED = "peer-disconnected", Error, check "connection", grace 10,
@@ -120,13 +120,13 @@ kinds! {
     NODE_BEHIND = "node-behind", Warning, check "agents", grace 10,
     remedy "`clustermesh status` names the feature for which each node waits, and the agent's log says why";
 
-    /// Agents of an earlier release ignore some kinds of objects. The server accepts no new object that they would ignore.
-    AGENT_OUTDATED = "agent-outdated", Warning, check "versions",
-    remedy "upgrade these agents";
+    /// Agents run a release that is too old for the server, which refuses their sessions. Their nodes forward by outdated records.
+    AGENT_OUTDATED = "agent-outdated", Error, check "versions", grace 10,
+    remedy "replace these agents with the server's release: docs/install/upgrade.md";
 
-    /// Two agents of 0.2.0 or earlier have different `routing`, so they do not reach each other.
-    ROUTING_MIXED = "routing-mixed", Error, check "routing", grace 5,
-    remedy "upgrade servers and agents, or give all nodes the same `routing`";
+    /// A peer has agents of a release that is too old for this one. Its records are still copied, but traffic with those nodes may fail.
+    PEER_OUTDATED = "peer-outdated", Error, check "versions", grace 10,
+    remedy "upgrade the peer's servers and agents, or run `clustermesh delete node NAME` there for nodes that are gone";
 
     /// Some nodes send clear text within the cluster, although others encrypt everything.
     ENCRYPTION_MIXED = "encryption-mixed", Error, check "encryption", grace 10,

@@ -7,7 +7,7 @@ kinds! {
 
     /// The encryption settings are new, and another node's still allow clear text. Nodes accept that from it until their agents restart.
     STRICT_PENDING = "strict-pending", Error, check "encryption", grace 30,
-    remedy "give that node the same `mode` and `nodes` in [encryption]. On a VM, undo the edit of vm.toml, or upgrade an agent of 0.2.0 or earlier";
+    remedy "give that node the same `mode` and `nodes` in [encryption]. On a VM, undo the edit of vm.toml";
 
     /// One node must encrypt and the other does not, so no traffic passes between them.
     STRICT_CUTS_OFF = "strict-cuts-off", Critical, check "encryption", grace 10, wait Always,

@@ -310,7 +310,6 @@ mod tests {
         let plain = path("north", 2, "off");
         assert!(plain.finding().contains("n1 (192.0.2.1)"), "{plain:?}");
         assert!(plain.remedy().contains("8472") && !plain.remedy().contains("51871"));
-        assert!(plain.remedy().contains("same `routing`"));
         assert!(path("north", 2, "inter-cluster").remedy().contains("51871"));
     }
 

@@ -1,21 +1,15 @@
 //! Finds nodes of one cluster whose settings do not fit together. Pure.
 
-use std::collections::BTreeSet;
-
 use clustermesh_api::v1::{
     EncryptionReport, MeshStatusResponse, NodeStatus, SendingReport, node_status,
 };
 
 use crate::Condition;
-use crate::catalogue::mesh::{ENCRYPTION_MIXED, ROUTING_MIXED};
+use crate::catalogue::mesh::ENCRYPTION_MIXED;
 
-/// Released agents follow no shared settings, so their VMs are the usual cause.
+/// An edited VM is the usual cause.
 const ON_VMS: &str = "VMs follow the chart's `node.config` or `enrolment.agent_settings`, unless /etc/clustermesh/vm.toml \
-                      is edited or their agent is of 0.2.0 or earlier";
-
-pub(super) fn find(status: &MeshStatusResponse) -> impl Iterator<Item = Condition> {
-    [routing(status), encryption(status)].into_iter().flatten()
-}
+                      is edited";
 
 fn nodes(
     status: &MeshStatusResponse,
@@ -27,27 +21,8 @@ fn nodes(
     })
 }
 
-/// A mixture fails only between two agents up to 0.2.0, which report no conditions. Even then only failed probes make it a fault.
-fn routing(status: &MeshStatusResponse) -> Option<Condition> {
-    let released = |routing: &'static str| {
-        nodes(status, move |sending| sending.routing == routing)
-            .filter(|node| node.conditions.is_none())
-    };
-    let direct = BTreeSet::from_iter(released("direct").map(|node| &node.node));
-    let (tunnel, direct) = released("tunnel").find_map(|node| {
-        let dead = node.reachability.iter().flat_map(|of| &of.dead);
-        let own = dead.filter(|of| of.cluster == status.cluster);
-        let silent = own.flat_map(|of| &of.nodes).find(|of| direct.contains(of));
-        Some((&node.node, silent?))
-    })?;
-    let found = format!(
-        "{tunnel} has `routing = \"tunnel\"`, and gets no answers from {direct}, which has \"direct\""
-    );
-    Some(ROUTING_MIXED.raise("nodes", found))
-}
-
 /// The sender decides, so the nodes that encrypt report nothing wrong.
-fn encryption(status: &MeshStatusResponse) -> Option<Condition> {
+pub(super) fn encryption(status: &MeshStatusResponse) -> Option<Condition> {
     let all = nodes(status, |of| of.encryption == "all").next()?;
     let others = nodes(status, |_| true).count() - 1;
     // Behind a NAT, a VM encrypts in any mode. `clear` alone does not tell, since it counts the nodes of peers too.
@@ -74,15 +49,14 @@ fn encryption(status: &MeshStatusResponse) -> Option<Condition> {
 
 #[cfg(test)]
 mod tests {
-    use clustermesh_api::v1::{DeadNodes, PathReport};
+    use clustermesh_api::v1::PathReport;
 
     use super::*;
 
-    fn cluster(nodes: [(&str, &str); 2]) -> MeshStatusResponse {
-        let node = |(name, (routing, encryption)): (&str, (&str, &str))| NodeStatus {
+    fn cluster(nodes: [&str; 2]) -> MeshStatusResponse {
+        let node = |(name, encryption): (&str, &str)| NodeStatus {
             node: name.to_owned(),
             sending: Some(SendingReport {
-                routing: routing.to_owned(),
                 encryption: encryption.to_owned(),
                 ..SendingReport::default()
             }),
@@ -96,38 +70,15 @@ mod tests {
     }
 
     fn found(status: &MeshStatusResponse) -> String {
-        find(status).map(|entry| entry.cause).collect()
-    }
-
-    #[test]
-    fn mixed_routing_is_named_once_probes_fail_in_the_cluster() {
-        for (routing, dead_in, dead, is_named) in [
-            ("direct", "east", "w1", true),
-            ("direct", "east", "switched-off", false),
-            ("direct", "west", "w1", false),
-            ("tunnel", "east", "w1", false),
-            ("srv6", "east", "w1", false),
-        ] {
-            let mut status = cluster([(routing, "off"), ("tunnel", "off")]);
-            assert_eq!(found(&status), "");
-            let report = status.nodes[1].reachability.get_or_insert_default();
-            report.dead.push(DeadNodes {
-                cluster: dead_in.to_owned(),
-                nodes: vec![dead.to_owned()],
-                ..DeadNodes::default()
-            });
-            assert_eq!(found(&status).contains("db-1 has"), is_named, "{routing}");
-            status.nodes[0].conditions = Some(Vec::new().into());
-            assert_eq!(found(&status), "");
-        }
+        encryption(status).map_or_else(String::new, |entry| entry.cause)
     }
 
     #[test]
     fn a_node_that_sends_clear_text_is_named_if_others_encrypt_all() {
         for mode in ["off", "inter-cluster", "all"] {
-            assert_eq!(found(&cluster([("tunnel", mode); 2])), "");
+            assert_eq!(found(&cluster([mode; 2])), "");
         }
-        let mut status = cluster([("tunnel", "all"), ("tunnel", "inter-cluster")]);
+        let mut status = cluster(["all", "inter-cluster"]);
         assert!(found(&status).ends_with("such as db-1"));
         // Two nodes of peers are encrypted to, and one is not. The third encrypted node is w1.
         for (encrypted, is_named) in [(3, false), (2, true)] {

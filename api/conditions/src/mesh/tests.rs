@@ -1,11 +1,12 @@
 use std::time::Duration;
 
 use clustermesh_api::v1::{
-    ConnectionFailure, DeadNodes, PeerStatus, Problem, ReachabilityReport, SendingReport,
-    SourceRevision, peer_status,
+    ConnectionFailure, DeadNodes, PeerStatus, ReachabilityReport, SendingReport, SourceRevision,
+    peer_status,
 };
 
 use super::*;
+use crate::catalogue::in_force::MAP_FULL;
 use crate::{Gauges, Now, Registry};
 
 /// Cluster `a` with the nodes n1 and n2, and its peer `b` with two nodes.
@@ -110,18 +111,9 @@ fn one_cause_makes_one_entry() {
         status.nodes[1].set_state(node_status::State::Stale);
         lose(status, "a", &["n2"]);
     });
-    assert_found(
-        "agent-outdated",
-        "n2: agents of an earlier release ignore Drill",
-        |status| {
-            status.nodes[1].ignored_policy_parts = vec!["Drill".to_owned()];
-        },
-    );
     assert_found("map-full", "n1, n2: service shop/web: no room", |status| {
         for node in &mut status.nodes {
-            node.problems = vec![Problem::new("map-full", "service shop/web", "no room")];
-            // Released agents count past refusals too.
-            node.refused_records = [("foreign-backend".to_owned(), 35)].into();
+            node.conditions = Some(vec![MAP_FULL.raise("service shop/web", "no room")].into());
         }
     });
 }

@@ -72,12 +72,6 @@ impl CiliumRule {
         (is_enforced && self.endpoint_selector.is_some()).then_some(rule)
     }
 
-    pub(super) fn names_spiffe_ids(&self) -> bool {
-        let sides = self.sides();
-        let mut selectors = sides.iter().filter_map(|side| side.endpoints).flatten();
-        selectors.any(|selector| selector.has_key(SPIFFE_ID_LABEL))
-    }
-
     /// Returns the IDs whose trust domain has a dot. No cluster's name has one, so they select nobody.
     pub(super) fn ids_of_no_cluster(&self) -> Vec<String> {
         let sides = self.sides();
@@ -167,7 +161,7 @@ fn by_labels(selector: &LabelSelector) -> Option<Vec<LabelSelector>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::manifest::{Capability, Manifest};
+    use crate::manifest::Manifest;
 
     fn read(field: &str, rule: &Value) -> Result<Manifest, String> {
         let json = json!({"apiVersion": "cilium.io/v2", "kind": "CiliumNetworkPolicy", "metadata": {"name": "a"},
@@ -181,34 +175,13 @@ mod tests {
     }
 
     #[test]
-    fn labels_rules_and_ids_need_agents_with_mtls() {
+    fn ids_and_modes_of_authentication_are_read() {
         let id = named("In", "spiffe://west/ns/shop/sa/web");
-        let required = json!({"fromEndpoints": [{}], "authentication": {"mode": "required"}});
-        let disabled = json!({"fromEndpoints": [{}], "authentication": {"mode": "disabled"}});
-        for (field, rule, is_needed) in [
-            ("ingress", &id, true),
-            ("ingressDeny", &id, true),
-            ("ingress", &required, true),
-            ("ingress", &disabled, false),
-        ] {
-            let needs = read(field, rule).unwrap().needs();
-            assert_eq!(needs.contains(&Capability::MTLS), is_needed, "{rule}");
-        }
-        let of_namespace = "io.cilium.k8s.namespace.labels.clustermesh.io/mtls";
-        for (labels, is_needed) in [
-            (json!({of_namespace: "permissive"}), true),
-            (
-                json!({of_namespace: "strict", "clustermesh.io/mtls": "disabled"}),
-                false,
-            ),
-            (json!({"app": "a"}), false),
-        ] {
-            let json = json!({"apiVersion": "clustermesh.io/v1", "kind": "Workload",
-                "metadata": {"name": "a", "labels": labels}, "spec": {}});
-            let needs = Manifest::from_json(json.to_string().as_bytes())
-                .unwrap()
-                .needs();
-            assert_eq!(needs.contains(&Capability::MTLS), is_needed, "{labels}");
+        read("ingress", &id).unwrap();
+        read("ingressDeny", &id).unwrap();
+        for mode in ["required", "disabled"] {
+            let rule = json!({"fromEndpoints": [{}], "authentication": {"mode": mode}});
+            read("ingress", &rule).unwrap();
         }
     }
 

@@ -229,8 +229,8 @@ pub struct CiliumIcmp {
     pub kind: PortNumberOrName,
 }
 
-/// Names of types that the released agents do not know, by IP protocol number.
-const LATER_NAMES: [(u8, &str, u8); 26] = [
+/// Names of the rarer types, by IP protocol number.
+const RARE_NAMES: [(u8, &str, u8); 26] = [
     (1, "RouterAdvertisement", 9),
     (1, "RouterSelection", 10),
     (1, "Photuris", 40),
@@ -260,11 +260,6 @@ const LATER_NAMES: [(u8, &str, u8); 26] = [
 ];
 
 impl CiliumIcmp {
-    pub(super) fn has_later_name(&self) -> bool {
-        let mut later = LATER_NAMES.iter();
-        matches!(&self.kind, PortNumberOrName::Name(name) if later.any(|of| of.1 == name))
-    }
-
     const fn family_default() -> IpFamily {
         IpFamily::IPv4
     }
@@ -300,8 +295,8 @@ impl CiliumIcmp {
             PortNumberOrName::Name(name) => match name.parse() {
                 Ok(number) => number,
                 Err(_) => {
-                    let later = LATER_NAMES.iter().filter(|of| of.0 == protocol);
-                    let mut all = names.iter().copied().chain(later.map(|of| (of.1, of.2)));
+                    let rare = RARE_NAMES.iter().filter(|of| of.0 == protocol);
+                    let mut all = names.iter().copied().chain(rare.map(|of| (of.1, of.2)));
                     all.find(|(known, _)| known == name)?.1
                 }
             },

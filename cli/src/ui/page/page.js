@@ -140,7 +140,7 @@ function encryption(report) {
   }
   const ways = ['encrypted', 'clear', 'withheld'].filter((way) => report[way] > 0);
   const parts = ways.map((way) => `${report[way]} ${way}`);
-  return [...parts, ...(report.fault ? ['fault'] : [])].join(', ') || report.backend;
+  return parts.join(', ') || report.backend;
 }
 
 // Pairs

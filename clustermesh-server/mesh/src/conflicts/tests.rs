@@ -57,7 +57,7 @@ fn report(lab: &mut Lab, node: &str, ledger: &BTreeMap<String, u64>, running: &s
     }
     let left = conflicts(&lab.reader)
         .into_iter()
-        .map(|of| of.problem().object);
+        .map(|of| of.condition().object);
     Vec::from_iter(BTreeSet::from_iter(left))
 }
 

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clustermesh_api::limits::MAX_SESSIONS;
-use clustermesh_api::manifest::Capabilities;
 use clustermesh_api::v1::ReachabilityReport;
 use clustermesh_conditions::clock::ahead_seconds;
 use clustermesh_raft::ReplicaId;
@@ -25,7 +24,6 @@ struct Replica {
     epoch: u64,
     version: u64,
     heard: Instant,
-    takes_progress: bool,
     /// How far its clock seemed ahead in its last two messages, seconds.
     clock_ahead: [i64; 2],
     sessions: BTreeMap<String, Session>,
@@ -65,7 +63,6 @@ impl Elsewhere {
                 epoch: told.epoch,
                 version: 0,
                 heard: Instant::now(),
-                takes_progress: told.takes_progress,
                 clock_ahead: [0; 2],
                 sessions: BTreeMap::new(),
             };
@@ -97,17 +94,9 @@ impl Elsewhere {
         }
         replica.version = told.to_version;
         replica.heard = Instant::now();
-        if told.sent_unix_ms != 0 {
-            let ahead = ahead_seconds(told.sent_unix_ms, [clustermesh_raft::wall_clock(); 2]);
-            replica.clock_ahead = [ahead, replica.clock_ahead[0]];
-        }
+        let ahead = ahead_seconds(told.sent_unix_ms, [clustermesh_raft::wall_clock(); 2]);
+        replica.clock_ahead = [ahead, replica.clock_ahead[0]];
         Ok(changed)
-    }
-
-    /// Whether that replica understands [`wire::Progress`]. Earlier releases ignore it.
-    pub(super) fn takes_progress(&self, replica: ReplicaId) -> bool {
-        let replicas = self.replicas.lock();
-        replicas.get(&replica).is_some_and(|of| of.takes_progress)
     }
 
     /// The smaller of two readings counts, because one message may have waited while a host was paused.
@@ -157,18 +146,6 @@ impl Elsewhere {
         sessions
             .map(|(node, session)| (node.clone(), session.report.observed()))
             .collect()
-    }
-
-    /// Nodes that are connected to another replica and whose agents lack capabilities, with those.
-    pub(super) fn behind(&self) -> BTreeMap<String, Capabilities> {
-        let replicas = self.replicas.lock();
-        let heard = replicas.values().filter(|replica| replica.is_heard());
-        let sessions = heard.flat_map(|replica| &replica.sessions);
-        let behind = sessions.filter_map(|(node, session)| {
-            let missing = session.report.missing();
-            (!missing.is_empty()).then(|| (node.clone(), missing))
-        });
-        behind.collect()
     }
 
     /// Another instance than `instance_id` that holds a session of `node`.
@@ -241,12 +218,10 @@ fn session_from_wire(open: wire::OpenSession) -> (String, Session) {
         sending: open.sending,
         policies: open.policies,
         lagging_features: open.lagging_features,
-        problems: open.problems,
         conditions: open.conditions,
         bgp_sessions: open.bgp_sessions,
         won_addresses: open.won_addresses,
         is_overdue: open.is_overdue,
-        ..Report::default()
     };
     let session = Session {
         instance_id: open.instance_id,
@@ -270,7 +245,6 @@ pub(super) fn session_to_wire(node: &str, instance_id: &str, report: &Report) ->
         sending: report.sending.clone(),
         policies: report.policies.clone(),
         lagging_features: report.lagging_features.clone(),
-        problems: report.problems.clone(),
         conditions: report.conditions.clone(),
         bgp_sessions: report.bgp_sessions.clone(),
         won_addresses: report.won_addresses.clone(),

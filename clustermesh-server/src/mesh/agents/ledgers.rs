@@ -140,7 +140,7 @@ impl Ledgers {
         let all = self.store.read(|state| conflicts(&StateReader(state)));
         let due = repairable(all, node, |name| self.sessions.is_open(name));
         for conflict in due {
-            let (object, settings) = (conflict.problem().object, Arc::clone(&self.settings));
+            let (object, settings) = (conflict.condition().object, Arc::clone(&self.settings));
             warn!(node, %object, "nodes know another owner of this object's identity or address; taking it from the object");
             let plan = move |reader: &dyn Reader, now: i64, _: &()| {
                 Ok::<_, !>(plan_repair(reader, &settings, &conflict, now))

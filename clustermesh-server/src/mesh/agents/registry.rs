@@ -8,8 +8,7 @@ use clustermesh_api::limits::{
     MAX_DEAD_NODES_NAMED, MAX_DENIALS_PER_REPORT, MAX_DRILL_SERVICES_NAMED, MAX_PEERS,
     MAX_SERVICES_NAMED, MAX_SESSIONS,
 };
-use clustermesh_api::manifest::Capabilities;
-use clustermesh_api::v1::{Denial, Problem, ReachabilityReport, ReportApplied, SendingReport};
+use clustermesh_api::v1::{Denial, ReachabilityReport, ReportApplied, SendingReport};
 use clustermesh_conditions::list::NODES_NAMED_MAX;
 use clustermesh_raft::ReplicaId;
 use parking_lot::Mutex;
@@ -254,11 +253,6 @@ impl Registry {
         self.inner.nodes.lock().open.len()
     }
 
-    /// Whether that replica takes the progress of a session in place of its whole report.
-    pub(crate) fn takes_progress(&self, replica: ReplicaId) -> bool {
-        self.inner.elsewhere.takes_progress(replica)
-    }
-
     /// How far the clock of another replica is ahead, if that is heard.
     pub(crate) fn clock_ahead_seconds(&self, replica: ReplicaId) -> Option<i64> {
         self.inner.elsewhere.clock_ahead_seconds(replica)
@@ -278,24 +272,6 @@ impl Registry {
         told.extend(here.map(|(node, entry)| (node.clone(), entry.report.observed())));
         drop(nodes);
         told
-    }
-
-    /// Connected nodes whose agents lack capabilities, with those.
-    #[must_use]
-    pub fn behind(&self) -> BTreeMap<String, Capabilities> {
-        let mut behind = self.inner.elsewhere.behind();
-        let nodes = self.inner.nodes.lock();
-        // Another replica may still have an earlier session of such a node.
-        behind.retain(|node, _| !nodes.open.contains_key(node));
-        let here = nodes
-            .open
-            .iter()
-            .map(|(node, entry)| (node, entry.report.missing()));
-        behind.extend(
-            here.filter(|(_, missing)| !missing.is_empty())
-                .map(|(node, missing)| (node.clone(), missing)),
-        );
-        behind
     }
 
     /// Takes what replica `from` tells of its sessions.
@@ -335,6 +311,7 @@ impl Registry {
                 Some((last, _)) if more => *last,
                 _ => nodes.version,
             },
+            // Without this marker, a replica of 0.3.0 sends whole reports.
             takes_progress: true,
             ..Gossip::default()
         };
@@ -408,7 +385,6 @@ impl OpenSession {
             sending,
             policies,
             mut lagging_features,
-            problems,
             bgp_sessions,
             mut won_addresses,
             conditions,
@@ -420,7 +396,6 @@ impl OpenSession {
             .filter(|(reason, _)| reason.len() <= MAX_REASON_BYTES)
             .take(MAX_REASONS)
             .collect();
-        let problems = Problem::bounded(&problems);
         let conditions = conditions.map(clustermesh_conditions::list::accepted);
         // People read these names in a terminal.
         let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_graphic());
@@ -470,7 +445,6 @@ impl OpenSession {
                 applied: sources,
                 reported: Some(Instant::now()),
                 refused_records,
-                problems,
                 conditions,
                 encryption,
                 reachability,
@@ -479,13 +453,10 @@ impl OpenSession {
                 lagging_features,
                 bgp_sessions,
                 won_addresses,
-                ..Report::default()
+                is_overdue: false,
             };
-            let mut old = std::mem::replace(&mut entry.report, new);
-            let (is_first, lacking) = (old.reported.is_none(), std::mem::take(&mut old.lacking));
-            if !is_first && is_progress(old, &entry.report) {
-                entry.report.lacking = lacking;
-            } else {
+            let old = std::mem::replace(&mut entry.report, new);
+            if old.reported.is_none() || !is_progress(old, &entry.report) {
                 entry.whole_version = version;
             }
         }

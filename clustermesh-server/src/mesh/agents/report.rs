@@ -1,17 +1,12 @@
 //! Reports of connected nodes about themselves and their kernels.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use clustermesh_api::manifest::{Capabilities, Capability};
 use clustermesh_api::v1::{
-    BgpSession, Conditions, EncryptionReport, PolicyReport, Problem, ReachabilityReport,
-    SendingReport, SourceRevision,
+    BgpSession, Conditions, EncryptionReport, PolicyReport, ReachabilityReport, SendingReport,
+    SourceRevision,
 };
-
-/// Layout of the kernel maps since which agents ask each other whether they are there.
-const LAYOUT_WITH_PROBES: u32 = 5;
 
 /// Data about one connected node.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -28,17 +23,15 @@ pub struct Report {
     pub reported: Option<Instant>,
     /// Records that the agent could not take, by reason.
     pub refused_records: BTreeMap<String, u64>,
-    /// The first of them by name.
-    pub problems: Vec<Problem>,
-    /// `None`: an agent up to 0.2.0.
+    /// `None` until it has reported.
     pub conditions: Option<Conditions>,
     /// How its packets to others travel; `None`: it does not encrypt.
     pub encryption: Option<EncryptionReport>,
-    /// Other nodes that do not answer it; `None`: it knows of none.
+    /// Other nodes that do not answer it; `None`: it asks no other node.
     pub reachability: Option<ReachabilityReport>,
-    /// How it is configured to send to others; `None`: it does not say.
+    /// How it is configured to send to others; `None` until it has reported.
     pub sending: Option<SendingReport>,
-    /// How it enforces network policies; `None`: it does not say.
+    /// How it enforces network policies; `None` until it has reported.
     pub policies: Option<PolicyReport>,
     /// Features of the agent that hold `applied` back.
     pub lagging_features: Vec<String>,
@@ -48,8 +41,6 @@ pub struct Report {
     pub won_addresses: Vec<String>,
     /// Its agent has missed a heartbeat.
     pub is_overdue: bool,
-    /// The result of [`Self::missing`], which each Apply asks of every node.
-    pub lacking: OnceLock<Capabilities>,
 }
 
 impl Report {
@@ -63,33 +54,13 @@ impl Report {
         })
     }
 
-    /// Nodes that do not answer it; `None` until it has said whom it hears. Layout 5 agents that say nothing of `sending` are of an
-    /// older release, which reports only what is wrong. Still older ones ask no other nodes.
+    /// Nodes that do not answer it; `None` until it has said whom it hears.
     #[must_use]
     pub fn observed(&self) -> Option<ReachabilityReport> {
-        let is_silent = self.sending.is_none() && self.map_layout_version >= LAYOUT_WITH_PROBES;
-        let nothing = || is_silent.then(ReachabilityReport::default);
-        let dead = |of: &ReachabilityReport| ReachabilityReport {
+        self.reachability.as_ref().map(|of| ReachabilityReport {
             dead: of.dead.clone(),
             ..ReachabilityReport::default()
-        };
-        self.reachability.as_ref().map(dead).or_else(nothing)
-    }
-
-    /// The capabilities that its agent lacks; none until it has reported. Agents that only say how they send are of level 1.
-    #[must_use]
-    pub fn missing(&self) -> Capabilities {
-        let lacking = self
-            .lacking
-            .get_or_init(|| match (self.reported, &self.policies) {
-                (None, _) => Capabilities::new(),
-                (Some(_), Some(policies)) => Capability::missing(policies),
-                (Some(_), None) => Capability::missing(&PolicyReport {
-                    level: self.sending.is_some().into(),
-                    ..PolicyReport::default()
-                }),
-            });
-        lacking.clone()
+        })
     }
 
     /// Time since the last report.

@@ -7,7 +7,6 @@ use clustermesh_api::v1::{
     DrillStatus, EvacuationStatus, MeshStatusResponse, NodeStatus, PeerStatus, node_status,
 };
 use clustermesh_core::State;
-use clustermesh_mesh::conflicts::conflicts;
 use clustermesh_mesh::evacuation::evacuations;
 use clustermesh_mesh::{Reader, drill, prefix_end};
 
@@ -17,7 +16,6 @@ use crate::version::VERSION;
 
 /// Services that keep an evacuated cluster's backends are named up to this number.
 const KEPT_SERVICES_NAMED_MAX: usize = 1_000;
-const CONFLICTS_NAMED_MAX: usize = 32;
 
 /// A node that this cluster has on record.
 struct RecordedNode {
@@ -56,7 +54,6 @@ pub(super) fn status(shared: &Shared) -> MeshStatusResponse {
         .into_iter()
         .map(|recorded| node(shared, recorded))
         .collect();
-    add_conflicts(shared, &mut nodes);
     shared
         .monitor
         .failed_handshakes
@@ -80,24 +77,6 @@ pub(super) fn status(shared: &Shared) -> MeshStatusResponse {
         drill: running_drill(shared),
         replica_clocks_ahead_seconds: clocks.collect(),
         ..MeshStatusResponse::default()
-    }
-}
-
-/// Names each number with two owners at the node that has reported it, or else at the first one.
-fn add_conflicts(shared: &Shared, nodes: &mut [NodeStatus]) {
-    let all = shared.store.read(|state| conflicts(&StateReader(state)));
-    for conflict in all.iter().take(CONFLICTS_NAMED_MAX) {
-        let witness = nodes
-            .iter()
-            .position(|of| Some(&of.node) == conflict.witness.as_ref());
-        if let Some(node) = nodes.get_mut(witness.unwrap_or(0)) {
-            let problem = conflict.problem();
-            *node
-                .refused_records
-                .entry(problem.reason.clone())
-                .or_default() += 1;
-            node.problems.push(problem);
-        }
     }
 }
 
@@ -182,7 +161,6 @@ fn node(shared: &Shared, recorded: RecordedNode) -> NodeStatus {
     let age = report
         .age()
         .and_then(|age| i64::try_from(age.as_millis()).ok());
-    let ignored = report.missing().into_iter();
     NodeStatus {
         state: state.into(),
         applied: report.applied,
@@ -205,7 +183,6 @@ fn node(shared: &Shared, recorded: RecordedNode) -> NodeStatus {
         sending: report.sending,
         policies: report.policies,
         lagging_features: report.lagging_features,
-        problems: report.problems,
         conditions: report.conditions,
         handshake_failure: 0,
         is_overdue: report.is_overdue,
@@ -215,7 +192,6 @@ fn node(shared: &Shared, recorded: RecordedNode) -> NodeStatus {
             .extension
             .as_ref()
             .is_some_and(|own| own.cloud_addresses),
-        ignored_policy_parts: ignored.map(|part| part.description.to_owned()).collect(),
         node: record.name,
     }
 }

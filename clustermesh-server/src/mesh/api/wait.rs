@@ -6,11 +6,9 @@ use std::time::Duration;
 
 use clustermesh_api::keys::{Kind, RecordKey};
 use clustermesh_api::limits::WAIT_MAX_MS;
-use clustermesh_api::manifest::Capabilities;
 use clustermesh_api::records::{Node, Session, SessionState};
 use clustermesh_api::v1::{Laggard, SourceRevision, WaitProgress, WaitRequest};
 use clustermesh_core::auth::Access;
-use clustermesh_mesh::policy_agents::needed;
 use clustermesh_mesh::{Kv, Reader as _};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
@@ -31,10 +29,6 @@ const SILENT_INTERVAL: Duration = Duration::from_secs(1);
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
 /// Laggards named in one message.
 const MAX_NAMED_LAGGARDS: usize = 1_000;
-
-/// Reason why a node counts as a laggard although it has all records.
-const IGNORES: &str =
-    "its agent is of an earlier release and ignores a network policy that is in force: upgrade it";
 
 type Progress = mpsc::Sender<Result<WaitProgress, Status>>;
 
@@ -152,27 +146,16 @@ fn look(
             reason: reason.clone(),
         })
         .collect();
-    let behind = shared.registry.behind();
-    let needed = if behind.is_empty() {
-        Capabilities::new()
-    } else {
-        shared
-            .store
-            .read(|state| needed(&StateReader(state), &shared.settings))
-    };
     for node in nodes {
-        let ignores = behind
-            .get(&node)
-            .is_some_and(|missing| !missing.is_disjoint(&needed));
         let has_all = |report: &Report| targets.iter().all(|target| report.has_applied(target));
-        if !ignores && shared.registry.read(&node, has_all) == Some(true) {
+        if shared.registry.read(&node, has_all) == Some(true) {
             continue;
         }
         if laggards.len() < MAX_NAMED_LAGGARDS {
             let reason = shared.registry.read(&node, |report| lag(targets, report));
             let reason = reason.unwrap_or_else(|| Some(absence(shared, &node)));
             // It may have reported meanwhile.
-            let Some(reason) = reason.or_else(|| ignores.then(|| IGNORES.to_owned())) else {
+            let Some(reason) = reason else {
                 continue;
             };
             laggards.push(Laggard { node, reason });

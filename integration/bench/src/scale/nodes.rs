@@ -82,7 +82,8 @@ impl Synthetic {
         node["Labels"] = json!({"kubernetes.io/hostname": name, "kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64",
             "topology.kubernetes.io/zone": format!("zone-{}", self.1 % 3)});
         node["IPAddresses"] = json!([{"Type": "InternalIP", "IP": self.underlay()}, {"Type": "CiliumInternalIP", "IP": self.inside(1)}]);
-        node["clustermesh.io"] = json!({"agentVersion": "0.1.0", "tunnelPort": TUNNEL_PORT});
+        node["clustermesh.io"] =
+            json!({"agentVersion": env!("CARGO_PKG_VERSION"), "tunnelPort": TUNNEL_PORT});
         if has_key {
             node["WireguardPubKey"] =
                 json!(BASE64_STANDARD.encode(PublicKey::from(&secret(self.underlay())).as_bytes()));

@@ -184,7 +184,7 @@ async fn shows_its_peers(node: &Node, others: usize) {
             1,
         ),
         ("clustermesh_node_wire_bytes_total{way=\"encrypted-in\"}", 1),
-        ("clustermesh_node_encryption_fault", 0),
+        ("clustermesh_node_conditions{code=\"wireguard-fails\"", 0),
     ] {
         assert_eq!(above_zero(start), count, "{start} in {text}");
     }

@@ -106,7 +106,7 @@ async fn each_workload_gets_its_own_svid_and_nobody_else_gets_any() {
     cluster.apply(&workload("loose", "loose")).await.unwrap();
     let loose = node.add_pod(NAMESPACE, "loose").await.unwrap();
     assert_denied(Workload::Pod(node, &loose), "spec.node").await;
-    let warnings = node.agent_status().await.unwrap()["warnings"].to_string();
+    let warnings = node.agent_status().await.unwrap()["conditions"].to_string();
     assert!(warnings.contains("shop/loose"), "{warnings}");
 
     // The pod ends without a DEL. Another namespace takes its path and its address.

@@ -52,11 +52,6 @@ async fn a_fault_of_the_host_begins_and_ends_in_every_view_also_without_a_server
 
         on(node, "ip", &rule("add")).await;
         until_shown(node, "pods-misrouted", true).await?;
-        ensure!(
-            node.metrics()
-                .await?
-                .contains("clustermesh_node_warnings 1")
-        );
         until("the server has the condition", || async {
             let conditions = cluster.status().await?["conditions"].to_string();
             Ok(conditions.contains("pods-misrouted").then_some(()))

@@ -165,7 +165,7 @@ pub async fn new_pods_are_chained(lab: &Lab, server: &Pod) -> Result<()> {
     std::fs::write(&hidden, cached.to_string())?;
     std::fs::write(dir.join(FIRST_FILE), "{\"cniVer")?;
     until_status(node, "a warning names the file", |status| {
-        status["warnings"].to_string().contains(FIRST_FILE)
+        status["conditions"].to_string().contains(FIRST_FILE)
     })
     .await?;
     ensure!(dir.join(CONFLIST).exists());
@@ -178,7 +178,7 @@ pub async fn new_pods_are_chained(lab: &Lab, server: &Pod) -> Result<()> {
 
     a.apply(&workload("hidden", "other")).await?;
     until_status(node, "a warning names the hidden pod", |status| {
-        status["warnings"].to_string().contains("/hidden runs")
+        status["conditions"].to_string().contains("/hidden runs")
     })
     .await?;
     std::fs::remove_file(hidden)?;

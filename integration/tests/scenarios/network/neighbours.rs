@@ -145,8 +145,8 @@ async fn overlay_works(node: &Node) {
         .unwrap();
 }
 
-async fn warnings(node: &Node) -> String {
-    node.agent_status().await.unwrap()["warnings"].to_string()
+async fn conditions(node: &Node) -> String {
+    node.agent_status().await.unwrap()["conditions"].to_string()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,7 +174,10 @@ async fn another_overlay_has_the_tunnels_port_and_both_work() {
     reaches(&pods[0], &pods[1]).await;
     let first = || lab.cluster(0).node(0);
     until("the device is named", || async {
-        Ok(warnings(first()).await.contains("flannel.1").then_some(()))
+        Ok(conditions(first())
+            .await
+            .contains("flannel.1")
+            .then_some(()))
     })
     .await
     .unwrap();
@@ -188,7 +191,7 @@ async fn another_overlay_has_the_tunnels_port_and_both_work() {
     reaches(&pods[1], &pods[0]).await;
     let first = || lab.cluster(0).node(0);
     until("nothing is left to say", || async {
-        Ok((warnings(first()).await == "[]").then_some(()))
+        Ok((conditions(first()).await == "[]").then_some(()))
     })
     .await
     .unwrap();
@@ -263,7 +266,7 @@ async fn what_a_pod_sends_and_receives_is_limited_as_the_runtime_says() {
         let echo_ms = longest_echo(&pod, &to).await;
         assert!(echo_ms > ECHO_MS_MIN, "{name}: {echo_ms}");
     }
-    assert_eq!(warnings(lab.cluster(0).node(0)).await, "[]");
+    assert_eq!(conditions(lab.cluster(0).node(0)).await, "[]");
     drop(servers);
     assert_eq!(lab.remove().await, Vec::<String>::new());
 }

@@ -67,7 +67,7 @@ pub(super) async fn until_readyz_says(node: &Node, text: &str) {
 
 pub(super) async fn until_warned(node: &Node, text: &str) {
     until(&format!("the status warns: {text}"), || async {
-        let warnings = node.agent_status().await?["warnings"].to_string();
+        let warnings = node.agent_status().await?["conditions"].to_string();
         Ok(warnings.contains(text).then_some(()))
     })
     .await

@@ -68,7 +68,7 @@ async fn diagnosis(lab: &Lab) -> String {
                 .lines()
                 .filter(|line| line.starts_with("clustermesh_node_mtls"));
             let lines: Vec<&str> = lines.collect();
-            let (drops, faults) = (&status["drops"], &status["policy_faults"]);
+            let (drops, faults) = (&status["drops"], &status["conditions"]);
             text += &format!("\n{}: {drops} {faults} {lines:?}", node.name());
         }
     }

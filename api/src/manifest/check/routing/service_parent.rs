@@ -26,19 +26,18 @@ pub(super) fn check(parent: &RouteParent, service: &ServiceParent) -> Checked {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::manifest::{API_VERSION, Capability, Manifest};
+    use crate::manifest::{API_VERSION, Manifest};
 
     #[test]
-    fn a_parent_is_a_gateway_or_a_service_and_only_a_service_needs_newer_agents() {
+    fn a_parent_is_a_gateway_or_a_service() {
         let read = |parent: &Value| {
             let spec = json!({"parents": [parent], "rules": [{}]});
             let json = json!({"apiVersion": API_VERSION, "kind": "ProxyRoute", "metadata": {"name": "a"}, "spec": spec});
             Manifest::from_json(json.to_string().as_bytes()).map_err(|error| error.to_string())
         };
         let (web, edge) = (json!({"name": "web"}), json!({"name": "edge"}));
-        let needs = |parent| Vec::from_iter(read(&parent).unwrap().needs());
-        assert_eq!(needs(json!({"service": web})), [Capability::SERVICE_ROUTES]);
-        assert_eq!(needs(json!({"gateway": edge})), []);
+        read(&json!({"service": web})).unwrap();
+        read(&json!({"gateway": edge})).unwrap();
         for (field, parent) in [
             ("gateway", json!({})),
             ("service", json!({"service": web, "gateway": edge})),

@@ -1,6 +1,5 @@
 use super::super::registry::Registry;
 use super::*;
-use clustermesh_api::manifest::Capability;
 use clustermesh_api::v1::{
     EncryptionReport, PathReport, ReachabilityReport, ReportApplied, SendingReport, SourceRevision,
 };
@@ -51,7 +50,6 @@ fn another_replica_knows_sessions_reports_and_ends() {
             ..Default::default()
         }),
         policies: None,
-        problems: vec![Default::default(); 1_000],
         lagging_features: vec!["lb".into(), "\x1b[2J".into()],
         bgp_sessions: Vec::new(),
         won_addresses: Vec::new(),
@@ -62,17 +60,12 @@ fn another_replica_knows_sessions_reports_and_ends() {
     let report = there.report("w1").unwrap();
     assert!(report.has_applied(&revision(5)) && report.age().is_some());
     assert_eq!(report.refused_records["too_long"], 2);
-    assert_eq!(report.problems.len(), 32);
     assert_eq!(report.conditions.unwrap().omitted, 936);
     assert_eq!(report.lagging_features, ["lb"]);
     assert_eq!(report.encryption, Some(encryption));
     let reachability = report.reachability.unwrap();
     assert_eq!(reachability.services_without_others, ["shop/web"]);
     assert_eq!(report.sending.unwrap().routing, "direct");
-    // Its agent is of the release before.
-    let missing = &Capability::all() - &[Capability::POLICY_TIERS].into();
-    assert_eq!(there.behind(), BTreeMap::from([("w1".to_owned(), missing)]));
-    assert_eq!(here.behind(), there.behind());
     assert!(there.is_open("w2"));
     drop(session);
     let taken = pass(&here, &there, taken).unwrap();
@@ -168,7 +161,6 @@ fn a_report_with_only_other_numbers_travels_as_progress() {
     let (here, there) = (Registry::new(), Registry::new());
     let session = here.open("w1", "a", Report::default()).unwrap();
     let mut taken = pass(&here, &there, 0).unwrap();
-    assert!(there.takes_progress(1) && !there.takes_progress(2));
     for (reports, is_whole) in [
         (vec![at(1, "direct")], true),
         (vec![at(2, "direct")], false),
@@ -176,7 +168,11 @@ fn a_report_with_only_other_numbers_travels_as_progress() {
         (vec![at(5, "public"), at(6, "public")], false),
     ] {
         reports.into_iter().for_each(|of| session.applied(of));
-        assert_eq!(here.since(taken, 0).0.open.len(), 1, "an earlier release");
+        assert_eq!(
+            here.since(taken, 0).0.open.len(),
+            1,
+            "before a complete message"
+        );
         assert_eq!(here.since(0, taken).0.open.len(), 1, "a new beginning");
         let (message, _) = here.since(taken, taken);
         let counts = [message.open.len(), message.progressed.len()];

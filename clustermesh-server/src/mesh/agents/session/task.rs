@@ -22,6 +22,7 @@ use clustermesh_mesh::claims::{
     plan_readiness, plan_sending, plan_session, plan_sync, plan_upsert, sending_in_force,
 };
 use clustermesh_mesh::enrolment::{check_certificate, plan_await_address, plan_take_name};
+use clustermesh_process::release::{OLDEST_MEMBER, is_too_old};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use parking_lot::Mutex;
@@ -45,6 +46,8 @@ const LAST_WORD_TIMEOUT: Duration = Duration::from_secs(5);
 /// A server that has not heard its leader for so long leaves heartbeats without an answer. Gateways give their addresses up then,
 /// and must have done so when the leader gives them to others.
 const LEADER_SILENCE_MAX: Duration = Duration::from_secs(1);
+/// The length of a version is checked only later, and the refusal goes into the log.
+const VERSION_CHARACTERS_MAX: usize = 64;
 
 type Responses = mpsc::Sender<Result<SessionResponse, Status>>;
 type Pending = Pin<Box<dyn Future<Output = Result<Vec<Answer>, Status>> + Send>>;
@@ -227,6 +230,14 @@ impl SessionTask {
                 "Hello needs an instance_id".to_owned(),
             )));
         }
+        if is_too_old(&hello.agent_version) {
+            let message = format!(
+                "node {} runs {:.VERSION_CHARACTERS_MAX$}, and this server needs {OLDEST_MEMBER} or later. Replace its agent: docs/install/upgrade.md",
+                self.node,
+                hello.agent_version.escape_debug().to_string()
+            );
+            return Ok(Err((Reason::Invalid, message)));
+        }
         self.take_name(&hello).await?;
         let report = Report {
             agent_version: hello.agent_version.clone(),
@@ -386,7 +397,7 @@ impl SessionTask {
                 biased;
                 // First: what an agent said before its newer session must not undo what it says there.
                 ending = &mut open.session.replaced => break match ending {
-                    // Agents of all releases answer this code by going to their next endpoint.
+                    // Agents answer this code by going to their next endpoint.
                     Ok(Ending::Shed) => End::Failed(Status::unavailable("this replica has more agents than the others; moving to the next one")),
                     _ => End::Replaced,
                 },

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use clustermesh_api::manifest::Capability;
 use clustermesh_api::v1::agent_watch_response::Message;
 use clustermesh_api::v1::session_request::Message as Request;
 use clustermesh_api::v1::session_response::Message as Response;
@@ -40,7 +39,7 @@ pub(super) struct Agent {
     report: ReportApplied,
 }
 
-/// A report of an agent with encryption and all capabilities.
+/// A report of an agent with encryption.
 fn report(shared: &Shared) -> ReportApplied {
     let clusters = || {
         shared
@@ -76,14 +75,7 @@ fn report(shared: &Shared) -> ReportApplied {
             encryption: "all".to_owned(),
             ..SendingReport::default()
         }),
-        policies: Some(PolicyReport {
-            level: Capability::LAST_LEVEL,
-            capabilities: Capability::all()
-                .iter()
-                .map(|of| of.name.to_owned())
-                .collect(),
-            ..PolicyReport::default()
-        }),
+        policies: Some(PolicyReport::default()),
         ..ReportApplied::default()
     }
 }

@@ -125,7 +125,7 @@ async fn pods_are_adopted(
         let is_copied = |node: &Node| node.folder().join(CONF_DIR).join(CONFLIST).exists();
         if model.kind == "unknown" {
             until_status(cluster.node(0), "the agent waits for a pod", |status| {
-                status["warnings"].to_string().contains("until a pod of")
+                status["conditions"].to_string().contains("until a pod of")
             })
             .await?;
             ensure!(!is_copied(cluster.node(0)));

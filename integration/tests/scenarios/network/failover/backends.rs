@@ -79,9 +79,10 @@ async fn a_program_that_ends_while_its_agent_or_its_server_is_away_costs_seconds
     client.judge(event_ms, REFUSED_MS_MAX, &left).await;
     let status = world.lab.cluster(0).node(0).agent_status().await.unwrap();
     let (_, pod) = world.server("web-b1");
-    let refusing = format!("{}:{PORT} refuses", pod.address(false).unwrap());
+    let backend = format!("backend {}:{PORT}", pod.address(false).unwrap());
+    let mut conditions = status["conditions"].as_array().unwrap().iter();
     assert!(
-        status["warnings"].to_string().contains(&refusing),
+        conditions.any(|of| of["code"] == "backend-refuses" && of["object"] == backend),
         "{status}"
     );
     // Now a whole server, and a program on the client's own node.

@@ -139,7 +139,7 @@ async fn pods_and_a_vm_of_two_clusters_keep_talking_while_svids_and_roots_change
         .unwrap();
     until("the agent reports the expiry", || async {
         let status = lab.cluster(0).node(0).agent_status().await?;
-        let faults = status["policy_faults"].to_string();
+        let faults = status["conditions"].to_string();
         Ok(faults
             .contains("without an SVID: 1, such as shop/web")
             .then_some(()))

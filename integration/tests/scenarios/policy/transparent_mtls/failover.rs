@@ -106,7 +106,7 @@ async fn clients_and_gateways_of_strict_pods_pass_a_dead_backend_that_nobody_rep
     until("the client's node gives the backend up", || async {
         reaches(&lab, &web, &vip).await;
         assert_eq!(ask(node, 8080).await.unwrap().0, 200);
-        let warnings = node.agent_status().await?["warnings"].to_string();
+        let warnings = node.agent_status().await?["conditions"].to_string();
         Ok(warnings.contains("refuses connections").then_some(()))
     })
     .await
