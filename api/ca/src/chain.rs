@@ -177,7 +177,7 @@ impl WorkloadAuthority {
         let trial = self.certify(&key, &id, &[], SystemTime::UNIX_EPOCH + DAY, DAY)?;
         let is_same = parse_x509_certificate(&trial)
             .is_ok_and(|(_, trial)| trial.issuer().as_raw() == signing.subject().as_raw());
-        let fault = "has a subject that repeats an attribute, such as OU or DC; issue it with a simpler one";
+        let fault = "has a subject that repeats an attribute, such as OU or DC. Use an intermediate CA below it whose subject has each attribute once, such as only a CN";
         is_same.ok_or_else(|| ChainError::Unfit(signing.subject().to_string(), fault))
     }
 

@@ -92,7 +92,7 @@ impl Authority {
         let own = bundle.authorities.iter().find(|ca| ca.key_id == key_id);
         let certificate = own.ok_or(CaError::OtherKey)?.clone();
         if !is_copied_exactly(certificate.parsed()?.subject()) {
-            let fault = "has a subject that repeats an attribute, such as OU or DC, or joins two; issue it with a simpler one";
+            let fault = "has a subject that repeats an attribute, such as OU or DC, or joins two. Use an intermediate CA below it whose subject has each attribute once, such as only a CN";
             return Err(CaError::Unfit(certificate.subject.clone(), fault));
         }
         let issuer = Issuer::from_ca_cert_der(&certificate.der.as_slice().into(), key);
