@@ -52,7 +52,7 @@ run() {
     esac
     # Root needs no user namespace, and a container may forbid one.
     [ "$(id -u)" = 0 ] || enter+=(--map-root-user)
-    # The CNI plugin of 0.1.2 has no options, and reads its command from this variable.
+    # A CNI plugin reads its command from this variable.
     said=$(timeout 60 env -i CNI_COMMAND=VERSION "${enter[@]}" "$program" "$option" </dev/null 2>&1) ||
         fail "exit status $?: $said"
 }

@@ -210,9 +210,7 @@ Examples:
   clustermesh runtime learn shop/web")]
     Runtime(RuntimeArgs),
     /// Find out why a connection fails, with real packets; without FROM and TO, check the servers and their peers
-    #[command(
-        alias = "diagnose",
-        after_help = "\
+    #[command(after_help = "\
 With FROM and TO, that pod or VM resolves the name and connects. The command names the step
 that fails and the remedy, and exits with 1 unless the packets pass. It needs the operator's role.
 
@@ -225,8 +223,7 @@ Examples:
   clustermesh troubleshoot shop/orders
   clustermesh troubleshoot
   clustermesh troubleshoot west -o json | jq '.checks[] | select(.ok | not)'
-  clustermesh troubleshoot west --server-config /etc/clustermesh/server.toml"
-    )]
+  clustermesh troubleshoot west --server-config /etc/clustermesh/server.toml")]
     Troubleshoot(TroubleshootArgs),
     /// Test Kubernetes clusters with real traffic between probe pods: pod to pod, Services, DNS, MTU, encryption, policy
     #[command(after_help = "\

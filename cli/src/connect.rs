@@ -165,8 +165,7 @@ fn remedy(global: &GlobalArgs, error: &ClientError) -> Option<String> {
     }
     if error.is_unimplemented() {
         return Some(
-            "the server has no such call. It may be of an earlier release, which `clustermesh version` shows: upgrade it. \
-             Or it is a plain store, without [cluster] in its configuration, which has no nodes, services and manifests"
+            "the server has no such call. It may be a plain store, without [cluster] in its configuration, which has no nodes, services and manifests"
                 .to_owned(),
         );
     }
@@ -213,11 +212,6 @@ fn remedy_on_kubernetes(access: &Access, error: &ClientError) -> Option<String> 
     if error.is_denied() {
         let missing = access.missing_permission()?;
         return Some(format!("you may only read, because {missing}"));
-    }
-    if error.is_unimplemented() {
-        return Some(
-            "the server is of an older release than this command: upgrade the chart".to_owned(),
-        );
     }
     let flags = access.installation().flags();
     error

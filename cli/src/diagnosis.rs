@@ -106,9 +106,6 @@ impl Agents {
             };
             match (error.code(), error) {
                 (Some(Code::NotFound), _) => {}
-                (Some(Code::Unimplemented), _) => {
-                    reason = anyhow!("the server is of an older release; upgrade it and the agents")
-                }
                 (
                     Some(Code::FailedPrecondition | Code::DeadlineExceeded),
                     ClientError::Status { status, .. },

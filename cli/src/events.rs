@@ -148,8 +148,7 @@ impl Question for QueryRequest {
     }
 
     async fn send(self, to: Channel) -> Result<Response<Streaming<GetEventsResponse>>, Status> {
-        let answer = ProcessEventsClient::new(to).query(self).await;
-        answer.map_err(name_old_agent)
+        ProcessEventsClient::new(to).query(self).await
     }
 }
 
@@ -170,14 +169,6 @@ pub async fn run(global: &GlobalArgs, args: &EventsArgs) -> Result<()> {
         );
     }
     Ok(())
-}
-
-/// Explains a method that an agent lacks.
-pub fn name_old_agent(status: Status) -> Status {
-    match status.code() {
-        tonic::Code::Unimplemented => Status::unimplemented("its agent is of an earlier release"),
-        _ => status,
-    }
 }
 
 /// `TIME NODE NAMESPACE/POD WHAT BINARY ARGUMENTS (DETAILS)`. If several clusters are asked, NODE is `CLUSTER/NODE`.

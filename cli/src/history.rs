@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use clap::Args;
 use clustermesh_api::hubble::Timestamp;
 use clustermesh_api::manifest::{DEFAULT_NAMESPACE, ManifestKind, Scope};
@@ -190,13 +190,7 @@ pub async fn fetch(client: &Client, args: &HistoryArgs) -> Result<HistoryRespons
     }
     let mut all = HistoryResponse::default();
     loop {
-        let page = match client.history(request.clone()).await {
-            Err(error) if error.is_unimplemented() => bail!(
-                "{} keeps no history, because it is of an older release; upgrade it",
-                client.endpoint()
-            ),
-            page => page?,
-        };
+        let page = client.history(request.clone()).await?;
         request.limit = request.limit.saturating_sub(page.entries.len().try_into()?);
         all.entries.extend(page.entries);
         all.stale |= page.stale;

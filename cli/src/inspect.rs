@@ -194,18 +194,12 @@ pub async fn of_servers(global: &GlobalArgs, name: &str, request: &Request) -> R
                 log_filter,
                 seconds,
             } = request.clone();
-            match replica
-                .inspect(InspectionRequest {
-                    log_filter,
-                    seconds,
-                })
-                .await
-            {
-                Err(error) if error.is_unimplemented() => {
-                    bail!("it is of an older release; upgrade it")
-                }
-                answer => anyhow::Ok(serde_json::from_slice::<Report>(&answer?.report_json)?),
-            }
+            let request = InspectionRequest {
+                log_filter,
+                seconds,
+            };
+            let answer = replica.inspect(request).await?;
+            anyhow::Ok(serde_json::from_slice::<Report>(&answer.report_json)?)
         };
         let answer = timeout(REPLICA_TIMEOUT, asking).await;
         match answer.unwrap_or_else(|_| Err(anyhow!("it does not answer"))) {
@@ -354,15 +348,11 @@ async fn of_agent(
     let mut client = InspectionClient::new(agent.channel());
     let answer = timeout(NODE_TIMEOUT, client.inspect(request)).await;
     let answer = answer.unwrap_or_else(|_| Err(tonic::Status::unavailable("no answer"))).map_err(|status| match status.code() {
-        tonic::Code::Unimplemented => anyhow!("it is of an older release; upgrade it"),
         tonic::Code::PermissionDenied => anyhow!("{}", status.message()),
         _ => anyhow!("{}; its port needs hubble.enabled. Otherwise run this command as root on the node, without --node; on a VM, with clustermesh-vm", status.message()),
     })?;
     let reports: BTreeMap<_, _> = serde_json::from_slice(&answer.get_ref().report_json)?;
-    ensure!(
-        !reports.is_empty(),
-        "no such daemon of this release runs beside it"
-    );
+    ensure!(!reports.is_empty(), "no such daemon runs beside it");
     Ok(reports)
 }
 

@@ -148,9 +148,9 @@ fn parse_ttl(text: &str) -> Result<u32, String> {
 pub async fn run(global: &GlobalArgs, args: MeshArgs) -> Result<()> {
     let outcome = run_command(global, args.command).await;
     outcome.map_err(|error| match error.downcast_ref::<ClientError>() {
-        Some(cause) if cause.is_unimplemented() => anyhow!(
-            "this server has no roster: it needs a release after 0.2.0, and [cluster] in its configuration"
-        ),
+        Some(cause) if cause.is_unimplemented() => {
+            anyhow!("this server has no roster: it needs [cluster] in its configuration")
+        }
         _ => error,
     })
 }
@@ -261,11 +261,7 @@ async fn invite(global: &GlobalArgs, args: InviteArgs) -> Result<()> {
 
 /// The roster of a Kubernetes cluster. It is empty if the server has none, or cannot be asked.
 pub async fn known_to(cluster: &Installation) -> Roster {
-    let asked = async {
-        // The server of a chart without this key is too old to be asked.
-        cluster.setting("version")?;
-        client_of(cluster).await.ok()?.roster().await.ok()
-    };
+    let asked = async { client_of(cluster).await.ok()?.roster().await.ok() };
     let status = timeout(ASK_WITHIN, asked).await.ok().flatten();
     status.as_ref().map(Roster::from).unwrap_or_default()
 }

@@ -17,9 +17,8 @@ use clustermesh_api::v1::peer_status::State;
 use clustermesh_kubernetes_admin::access::{Installation, NotReady, Target, wait_until_ready};
 use clustermesh_kubernetes_admin::connect::{
     Connected, Declaration, Options, PodRanges, check_not_in_values, check_started, connect,
-    declare, forget, restart_if_earlier,
+    declare, forget,
 };
-use clustermesh_kubernetes_admin::install::check_rollout;
 use ipnetwork::IpNetwork;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
@@ -50,7 +49,7 @@ pub struct ConnectArgs {
     /// Do not wait until the clusters have synced and packets pass
     #[arg(long)]
     pub no_wait: bool,
-    /// Map IPv4 pod CIDRs with earlier releases too, and always through an entry point. Other overlaps need no flag
+    /// Accept no IPv4 pod CIDR of a new peer, so that they are always mapped through an entry point. Overlaps need no flag
     #[arg(long)]
     pub allow_overlap: bool,
     /// How each cluster sees the other's IPv4 pods. A change breaks open connections [default: real; connected clusters keep theirs]
@@ -137,13 +136,6 @@ async fn wait_for_peer(
     wanted: Option<&PodRanges>,
     limit: Duration,
 ) -> Result<BTreeMap<String, String>> {
-    if cluster.setting("version").is_none() {
-        output::note(&format!(
-            "{cluster} has an earlier release, whose server restarts when its peers change"
-        ));
-        wait_until_ready(limit, output::note, || check_rollout(cluster)).await?;
-        return Ok(BTreeMap::new());
-    }
     let client = match wait_until_ready(limit, output::note, || client_of(cluster)).await {
         // A user who may write the Secrets need not be allowed to ask the server.
         Err(error) if !error.is::<NotReady>() => {
@@ -290,7 +282,6 @@ pub async fn disconnect(global: &GlobalArgs, args: &DisconnectArgs) -> Result<()
         let forgotten = forget(cluster, peer).await?;
         if forgotten.was_connected {
             action = "disconnected";
-            restart_if_earlier(cluster).await?;
         }
         if forgotten.was_declared {
             output::note(&format!(
@@ -412,7 +403,6 @@ pub async fn run(global: &GlobalArgs, args: &ConnectArgs) -> Result<()> {
     let mut packets = Value::Null;
     if !args.dry_run {
         connected = connect(&one, &other, options, false).await?;
-        tokio::try_join!(restart_if_earlier(&one), restart_if_earlier(&other))?;
         if !args.no_wait {
             wait_for_records([&one, &other], &connected, args.timeout).await?;
             packets = packets::check([&one, &other], &connected, args.timeout).await?;

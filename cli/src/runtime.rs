@@ -12,7 +12,6 @@ use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 use crate::connect::connect;
-use crate::events::name_old_agent;
 use crate::flows::{self, AGENT_PORT, Others, Question};
 use crate::global::{GlobalArgs, Output};
 use crate::output;
@@ -79,10 +78,7 @@ impl Question for InspectRequest {
     }
 
     async fn send(self, to: Channel) -> Result<Response<Streaming<Observed>>, Status> {
-        ProcessEventsClient::new(to)
-            .inspect(self)
-            .await
-            .map_err(name_old_agent)
+        ProcessEventsClient::new(to).inspect(self).await
     }
 }
 

@@ -13,7 +13,7 @@ use crate::global::{GlobalArgs, Output};
 use crate::output::{self, Table};
 
 /// Stands for a part that does not say its version.
-const EARLIER: &str = "an earlier release";
+const UNKNOWN: &str = "unknown";
 
 #[derive(Debug, Args)]
 pub struct VersionArgs {
@@ -46,13 +46,13 @@ impl Versions {
                 }
                 found => found?,
             };
-            self.chart = Some(cluster.setting("version").unwrap_or(EARLIER).to_owned());
+            self.chart = Some(cluster.setting("version").unwrap_or(UNKNOWN).to_owned());
             self.image = cluster.setting("image").map(str::to_owned);
         }
         let status = connect(global).await?.known_mesh_status().await?;
         let known = |version: String| {
             if version.is_empty() {
-                EARLIER.to_owned()
+                UNKNOWN.to_owned()
             } else {
                 version
             }

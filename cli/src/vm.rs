@@ -220,21 +220,7 @@ async fn run_command(global: &GlobalArgs, args: &VmArgs) -> Result<()> {
                 let mut request = request(args)?;
                 // The printed line fetches the program. A server without one refuses, so that no unseen token is made.
                 request.with_program = global.output == Output::Table;
-                let (account, group) = (request.service_account.clone(), request.group.clone());
                 let made = client.create_token(request).await?;
-                if let Some(info) = made
-                    .info
-                    .as_ref()
-                    .filter(|info| info.service_account != account || info.group != group)
-                {
-                    client.revoke_token(info.id.clone()).await?;
-                    let flag = if info.group == group {
-                        "--service-account"
-                    } else {
-                        "--group"
-                    };
-                    bail!("{flag}: the server is too old to know it; upgrade the server");
-                }
                 print_token(&made, global.output)
             }
             TokenCommand::List => print_tokens(&client.tokens().await?, global.output),
@@ -333,7 +319,7 @@ fn command(made: &CreateTokenResponse) -> Result<String> {
     let parsed = token.parse::<JoinToken>().ok();
     Ok(match parsed.and_then(|token| token.pin()) {
         Some(pin) => lasting(url, &pin, token),
-        None => fetching(url, sha256, programs, &format!("join {url} {token}")),
+        None => fetching(url, programs, &format!("join {url} {token}")),
     })
 }
 
@@ -352,27 +338,22 @@ fn lasting(url: &str, pin: &str, token: &str) -> String {
 }
 
 /// A line that fetches the program for the machine's processor, checks its hash and runs it with these arguments.
-/// Servers up to 0.2.0 name no `programs`, only the hash of their `own`.
 /// The line has no `$` and no double quote, because people run it as `ssh HOST "LINE"`.
-fn fetching(url: &str, own: &str, programs: &BTreeMap<String, String>, arguments: &str) -> String {
+fn fetching(url: &str, programs: &BTreeMap<String, String>, arguments: &str) -> String {
     let download = |file: &str, sha256: &str| {
         let curl = format!("curl -fsSko {PROGRAM}.new {url}/{file}");
         format!(
             "({curl} || no_proxy=* {curl} --connect-timeout 5) && echo '{sha256}  {PROGRAM}.new' | sha256sum -c --quiet"
         )
     };
-    let fetch = if programs.is_empty() {
-        download(PROGRAM, own)
-    } else {
-        let branches = programs.iter().map(|(architecture, sha256)| {
-            let fetch = download(&format!("{PROGRAM}-{architecture}"), sha256);
-            format!("if uname -m | grep -qx {architecture}; then {fetch}; ")
-        });
-        format!(
-            "{}else uname -m | sed 's/.*/the server has no agent for &: see its enrolment.program/' >&2; false; fi",
-            Vec::from_iter(branches).join("el")
-        )
-    };
+    let branches = programs.iter().map(|(architecture, sha256)| {
+        let fetch = download(&format!("{PROGRAM}-{architecture}"), sha256);
+        format!("if uname -m | grep -qx {architecture}; then {fetch}; ")
+    });
+    let fetch = format!(
+        "{}else uname -m | sed 's/.*/the server has no agent for &: see its enrolment.program/' >&2; false; fi",
+        Vec::from_iter(branches).join("el")
+    );
     format!(
         "(cd /usr/local/bin && {fetch} && chmod 755 {PROGRAM}.new && mv {PROGRAM}.new {PROGRAM} && ./{PROGRAM} {arguments})"
     )

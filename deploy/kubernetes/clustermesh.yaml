@@ -439,6 +439,7 @@ data:
   podCIDRs: "10.244.0.0/16"
   port: "12379"
   enrolmentPort: "12381"
+  # Without this key, `clustermesh connect` of 0.3.0 accepts no pod CIDR of a peer.
   acceptsPodCIDRs: "true"
   entryPointType: ""
   entryPointAddress: ""

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context as _, Error, Result, anyhow, bail};
+use anyhow::{Context as _, Error, Result, bail};
 use clustermesh_api::hubble::flow::{FlowFilter, Verdict};
 use clustermesh_api::limits::MAX_TRAFFIC_MINUTES;
 use clustermesh_api::v1::{ClusterTraffic, FlowEnd, FlowPair, Requests};
-use clustermesh_client::{Client, ClientError};
+use clustermesh_client::Client;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use tonic::Code;
 
 use super::FlowsArgs;
 use super::others::Others;
@@ -50,13 +49,13 @@ pub async fn ask(
         asking.spawn(async move {
             let answer = async {
                 let server = connect(&other).await?;
-                server.traffic(minutes, false).await.map_err(fault)
+                server.traffic(minutes, false).await.map_err(Error::from)
             };
             let answer = answer.await.map_err(|error| explain(&other, &error));
             (file, answer)
         });
     }
-    let told = server.traffic(minutes, true).await.map_err(fault)?;
+    let told = server.traffic(minutes, true).await?;
     let mut clusters = told.clusters;
     let mut silent = Vec::new();
     for (file, answer) in asking.join_all().await {
@@ -69,15 +68,6 @@ pub async fn ask(
     let mut summary = join(clusters);
     summary.silent.extend(silent);
     Ok(summary)
-}
-
-fn fault(error: ClientError) -> Error {
-    let is_old = matches!(&error, ClientError::Status { status, .. } if status.code() == Code::Unimplemented);
-    if is_old {
-        anyhow!("the server is of an earlier release and does not aggregate flows; upgrade it")
-    } else {
-        error.into()
-    }
 }
 
 /// Joins the answers of clusters. Of several by one cluster the last one counts.

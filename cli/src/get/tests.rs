@@ -138,7 +138,7 @@ fn rows_are_filtered_by_cluster_and_namespace() {
     assert_eq!(kept(None, Some("other")), 2, "nodes have no namespace");
 }
 
-/// The tables and JSON are those of the released command.
+/// The tables and JSON are an interface.
 #[test]
 fn manifests_are_listed_as_their_kinds_describe() {
     let stored = |path: &str, kind: &str, rest: &str| {

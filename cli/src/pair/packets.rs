@@ -14,7 +14,7 @@ use crate::output;
 
 /// Nodes try the direct path first, so they may be cut off for a while before they use the relay.
 const CUT_OFF_WAIT: Duration = Duration::from_secs(60);
-/// Older agents never have a result, nor have nodes without an address family in common.
+/// Nodes without an address family in common never have a result.
 const UNDECIDED_WAIT: Duration = Duration::from_secs(20);
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 

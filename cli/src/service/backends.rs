@@ -155,7 +155,7 @@ impl Candidate for Choice {
     }
 }
 
-/// Predicts the choice of agents that cannot be asked, such as those up to 0.2.0. It knows no ejections, drills or round trips.
+/// Predicts the choice of agents that cannot be asked. It knows no ejections, drills or round trips.
 fn predicted(service: &StoredService, backends: &[Backend], facts: &Facts) -> BTreeSet<IpAddr> {
     let annotations = service.object.service_annotations();
     let affinity = match annotations.affinity {

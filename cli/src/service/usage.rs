@@ -27,7 +27,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Leaves out agents that are silent, or of a release up to 0.2.0.
+    /// Leaves out agents that are silent.
     pub async fn ask(
         global: &GlobalArgs,
         server: &Client,
@@ -114,8 +114,11 @@ impl Usage {
     /// Says where the column USED comes from.
     pub fn source(&self) -> String {
         match self.by_node.len() {
-            0 => "USED is predicted from the records, because no agent has answered. Agents up to 0.2.0 cannot.".to_owned(),
-            count => format!("USED is as the agents of {count} of {} nodes report it.", self.nodes_total),
+            0 => "USED is predicted from the records, because no agent has answered.".to_owned(),
+            count => format!(
+                "USED is as the agents of {count} of {} nodes report it.",
+                self.nodes_total
+            ),
         }
     }
 }

@@ -27,9 +27,6 @@ pub async fn ask_if_many(client: &Client, seen: &Overview) -> Option<Told> {
 pub async fn ask(client: &Client) -> Told {
     match client.pairs().await {
         Ok(answer) => Ok(answer.clusters),
-        Err(error) if error.is_unimplemented() => {
-            Err("this cluster's server does not report pairs: upgrade it".to_owned())
-        }
         Err(error) => Err(error.to_string()),
     }
 }
@@ -135,7 +132,7 @@ mod tests {
 
     use super::*;
 
-    /// All are peers of each other. The cluster c7 is down, and c8 runs an earlier release.
+    /// All are peers of each other. The cluster c7 is down, and c8 gives no answer.
     fn mesh(size: usize) -> Vec<ClusterPairs> {
         let end = |to: usize| match to {
             7 => PairEnd {

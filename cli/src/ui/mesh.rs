@@ -215,7 +215,7 @@ impl Mesh {
         Ok(json!({ "processes": rows, "incomplete": incomplete, "silent": Vec::from_iter(silent) }))
     }
 
-    /// Returns the servers' map, which has the flows of all nodes. Servers of an earlier release have none.
+    /// Returns the servers' map, which has the flows of all nodes.
     async fn map(&self) -> Vec<Value> {
         let mut map = self.map.lock().await;
         if let Some((at, edges)) = &*map

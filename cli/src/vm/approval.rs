@@ -101,7 +101,7 @@ fn how_to_ask(known: &ListRequestsResponse) -> Option<String> {
     Some(if known.program_sha256.is_empty() {
         format!("{PROGRAM} {arguments}")
     } else {
-        fetching(url, &known.program_sha256, &known.programs, &arguments)
+        fetching(url, &known.programs, &arguments)
     })
 }
 
@@ -171,6 +171,7 @@ mod tests {
         );
         assert_eq!(how_to_ask(&known).unwrap(), asks);
         known.program_sha256 = "1b".repeat(32);
+        known.programs = [("x86_64".to_owned(), "1b".repeat(32))].into();
         let line = how_to_ask(&known).unwrap();
         assert!(line.ends_with(&format!("./{asks})")) && line.contains(&known.program_sha256));
         known.url.clear();

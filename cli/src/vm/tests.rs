@@ -75,8 +75,6 @@ fn the_line_carries_the_hash_of_the_program() {
         program_sha256: "ab12".to_owned(),
         ..CreateTokenResponse::default()
     };
-    let line = command(&made).unwrap();
-    assert!(!line.contains('\n') && line.contains("ab12"), "{line}");
     made.programs = [("aarch64", "cd34"), ("x86_64", "ab12")]
         .map(|(architecture, sha256)| (architecture.to_owned(), sha256.to_owned()))
         .into();
@@ -87,7 +85,7 @@ fn the_line_carries_the_hash_of_the_program() {
     ] {
         assert!(line.contains(part), "{line}");
     }
-    assert!(!line.contains(['$', '"']), "{line}");
+    assert!(!line.contains(['$', '"', '\n']), "{line}");
     made.program_sha256.clear();
     assert!(command(&made).is_err());
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use clap::Args;
 use clustermesh_api::v1::{Machine, UpgradeMachinesRequest, UpgradeMachinesResponse};
 use clustermesh_client::Client;
@@ -45,11 +45,6 @@ pub async fn run(client: &Client, args: &UpgradeArgs, form: Output) -> Result<()
                     ));
                     shown = step.batch;
                 }
-            }
-            Err(error) if error.is_unimplemented() => {
-                // A server that lets no machines join fails here, too.
-                client.tokens().await?;
-                bail!("the server is too old to upgrade machines; upgrade the server");
             }
             Err(error)
                 if error.is_transient()

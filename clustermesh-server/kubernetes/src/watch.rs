@@ -215,7 +215,7 @@ pub(crate) async fn run<K: Object, P: Pages<K>>(
                 if matches!(code, Some(GONE | NOT_FOUND | UNREADABLE)) {
                     events = start(version);
                 }
-                // The RBAC of an older chart lacks the kind.
+                // The chart's RBAC may lack the kind.
                 (may_lack && code == Some(FORBIDDEN)).then(|| P::update(Seen::Hidden))
             }
         };

@@ -66,7 +66,7 @@ pub fn findings(evidence: &Evidence) -> Vec<Finding> {
         findings.push(
             Step::Connection
                 .unknown("the agent has sent no request")
-                .remedy("upgrade it"),
+                .remedy("read the log of the client's agent, and try again"),
         );
     }
     findings

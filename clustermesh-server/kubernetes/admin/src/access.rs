@@ -86,14 +86,14 @@ impl Access {
     /// Gets a certificate with the highest role that the user may have.
     ///
     /// # Errors
-    /// The user lacks a permission, the release is older, or the server is [`NotReady`].
+    /// The user lacks a permission, the chart's ConfigMap is incomplete, or the server is [`NotReady`].
     pub async fn open(installation: Installation) -> Result<Self> {
         let (Some(port), Some(enrolment_port)) = (
             installation.port("port"),
             installation.port("enrolmentPort"),
         ) else {
             bail!(
-                "{installation} has an older release, which cannot be reached with a kubeconfig. Upgrade its chart, or run \
+                "{installation} names no ports in its ConfigMap, so it cannot be reached with a kubeconfig. Apply its chart again, or run \
                  `kubectl {} exec {SERVER}-0 -- clustermesh COMMAND`",
                 installation.flags()
             );

@@ -41,7 +41,7 @@ pub fn issue_for_pod(ca: &Pair, key: Option<&str>, subject: Subject<'_>) -> Resu
 }
 
 /// Makes the certificate of the cluster `peer`, for `key` or a new one. It allows only reading. It lives
-/// long, because a peer of an earlier release cannot renew it. Others exchange it for a short-lived one.
+/// long, because a ClusterConnection may be applied much later. The peer exchanges it for a short-lived one.
 ///
 /// # Errors
 /// The CA cannot be read.

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, bail, ensure};
 use clustermesh_api::names::check_cluster_name;
 use clustermesh_api::reach::Via;
-use clustermesh_api::stand_in::StandIns;
 use clustermesh_kubernetes_core::peers::{Clash, Facts, Peer, accepted, clashes, earlier_names};
 use ipnetwork::IpNetwork;
 use k8s_openapi::api::apps::v1::StatefulSet;
@@ -28,7 +27,7 @@ pub use entry_point::advertised;
 /// How two clusters are connected.
 #[derive(Clone, Copy, Debug)]
 pub struct Options<'a> {
-    /// Their pod CIDRs are mapped if need be. Only earlier releases need to be told so.
+    /// A new peer has no accepted pod CIDR, so the servers decide what they map.
     pub allow_overlap: bool,
     /// `None`: real ones for a new connection, and no change for an existing one.
     pub pod_addresses: Option<PodAddresses>,
@@ -61,7 +60,7 @@ pub struct Connected {
     pub replaces: [bool; 2],
 }
 
-/// A peer's IPv4 pod ranges. Both lists are empty if the connection leaves the choice to the server, as those of 0.2.0 do.
+/// A peer's IPv4 pod ranges. Both lists are empty if the connection leaves the choice to the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodRanges {
     /// They keep their real addresses, unless the server finds them in use.
@@ -77,12 +76,8 @@ struct Side {
     facts: Facts,
     ca: Pair,
     peers: BTreeMap<String, Peer>,
-    /// Its release can map any id and range.
-    has_aliases: bool,
     /// Its accepted ranges of the other cluster.
     accepted: Option<Vec<IpNetwork>>,
-    /// The part of `facts.pod_cidrs` that earlier releases cannot map.
-    pod_networks: Vec<IpNetwork>,
     /// The clusters meet at an entry point, and `facts.endpoints` has only that.
     relay: bool,
     via: Option<String>,
@@ -106,16 +101,12 @@ pub async fn connect(
         || options.pod_addresses == Some(PodAddresses::Mapped)
         || a.needs_aliases(&b, options.has_roster)
         || b.needs_aliases(&a, options.has_roster);
-    if allow_overlap && !(a.has_aliases && b.has_aliases) {
-        a.check_fixed(&b)?;
-    }
     let mut found = a.clashes(&b, allow_overlap);
     if found.is_empty() {
         found = b.clashes(&a, allow_overlap);
     }
     if !found.is_empty() {
-        let networks = [&a.pod_networks[..], &b.pod_networks].concat();
-        let line = |clash: &Clash| format!("\n  {}", clash.explain(&networks));
+        let line = |clash: &Clash| format!("\n  {clash}");
         let lines: Vec<_> = found.iter().map(line).collect();
         bail!(
             "the clusters cannot be connected; nothing was changed:{}",
@@ -239,14 +230,14 @@ impl Side {
         let (mut one, mut other) = (Self::open(a).await?, Self::open(b).await?);
         check_not_in_values(a, &other.facts.name)?;
         check_not_in_values(b, &one.facts.name)?;
-        one.accept(a, &other, options).await?;
-        other.accept(b, &one, options).await?;
+        one.accept(a, &other, options).await;
+        other.accept(b, &one, options).await;
         if options.is_direct {
             return Ok((one, other));
         }
         let found = if let Some(via) = options.via {
-            one.meet_at(a, &via.into())?;
-            other.meet_at(b, &via.into())?;
+            one.meet_at(&via.into())?;
+            other.meet_at(&via.into())?;
             [Vec::new(), Vec::new()]
         } else {
             [
@@ -263,20 +254,7 @@ impl Side {
         Ok((one, other))
     }
 
-    async fn accept(
-        &mut self,
-        cluster: &Installation,
-        new: &Self,
-        options: Options<'_>,
-    ) -> Result<()> {
-        // An earlier release would ignore the ranges now, and change the addresses when it is upgraded.
-        if cluster.setting("acceptsPodCIDRs").is_none() {
-            ensure!(
-                options.pod_addresses.is_none(),
-                "--pod-addresses needs a release after 0.2.0: upgrade {cluster}. Nothing was changed"
-            );
-            return Ok(());
-        }
+    async fn accept(&mut self, cluster: &Installation, new: &Self, options: Options<'_>) {
         // We do not know the real pod range of a cluster with connectors, and its pods reach no peer's by address.
         let is_wanted = options.pod_addresses.is_some() || cluster.setting("connectors").is_none();
         let mut others = self.peers.clone();
@@ -285,8 +263,8 @@ impl Side {
             let renamed = others.remove(earlier);
             known = known.or(renamed);
         }
-        // `--allow-overlap` accepts nothing for a new peer, and before 0.2.0 a peer is always mapped.
-        if known.is_some() || (is_wanted && new.has_aliases && !options.allow_overlap) {
+        // `--allow-overlap` accepts nothing for a new peer.
+        if known.is_some() || (is_wanted && !options.allow_overlap) {
             let services = service_cidrs(&self.client).await;
             self.accepted = accepted::choose(
                 &self.facts,
@@ -297,7 +275,6 @@ impl Side {
                 options.pod_addresses,
             );
         }
-        Ok(())
     }
 
     /// Without `allow_overlap` nothing is mapped, so the peer's `pod_cidrs` are the accepted ones.
@@ -320,12 +297,8 @@ impl Side {
         PodRanges { accepted, mapped }
     }
 
-    fn meet_at(&mut self, cluster: &Installation, via: &Via) -> Result<()> {
+    fn meet_at(&mut self, via: &Via) -> Result<()> {
         ensure!(!via.is_empty(), "--via names no cluster");
-        ensure!(
-            via.names().count() == 1 || cluster.setting("acceptsPodCIDRs").is_some(),
-            "several meeting points need a release after 0.2.0: upgrade {cluster}, or name one. Nothing was changed"
-        );
         via.check(|name| self.peers.get(name).is_some_and(Peer::has_entry_point))
             .with_context(|| format!("cluster {}", self.facts.name))?;
         self.via = Some(via.to_string());
@@ -347,17 +320,12 @@ impl Side {
             return Err(target.not_started().await.into());
         };
         let peers = cluster::peers(&client, &namespace).await?;
-        let networks = target.setting("podNetworks").unwrap_or_default().split(',');
         Ok(Self {
             client,
             namespace,
             facts,
             ca,
             peers,
-            has_aliases: entry_point::is_known_to(target),
-            pod_networks: networks
-                .filter_map(|cidr| cidr.trim().parse().ok())
-                .collect(),
             accepted: None,
             relay: false,
             via: None,
@@ -369,21 +337,7 @@ impl Side {
         let earlier = earlier_names(&self.peers, &new.facts, &new.ca.certificate);
         let mut others = self.peers.clone();
         others.retain(|name, _| !earlier.contains(&name));
-        let mut found = clashes(&self.facts, &others, &new.facts, allow_overlap, self.relay);
-        if allow_overlap && !(self.has_aliases && new.has_aliases) {
-            let unmapped = clashes(&self.facts, &others, &new.facts, false, self.relay);
-            found.extend(unmapped.into_iter().filter(|clash| {
-                match clash {
-                    Clash::Id { .. } => true,
-                    Clash::PodCidrs { a_cidr, b_cidr, .. } => new
-                        .pod_networks
-                        .iter()
-                        .any(|of| of == a_cidr || of == b_cidr),
-                    Clash::Name(_) | Clash::Node { .. } => false,
-                }
-            }));
-        }
-        found
+        clashes(&self.facts, &others, &new.facts, allow_overlap, self.relay)
     }
 
     fn needs_aliases(&self, new: &Self, has_roster: bool) -> bool {
@@ -393,16 +347,7 @@ impl Side {
             // It also knows more of our ranges, with which those of another network may collide.
             None => self.relay || has_roster || self.peers.values().any(|peer| peer.allow_overlap),
         };
-        self.has_aliases && new.has_aliases && (is_mapped || !self.clashes(new, false).is_empty())
-    }
-
-    /// Checks the conditions under which earlier releases map.
-    fn check_fixed(&self, other: &Self) -> Result<()> {
-        for (one, other) in [(&self.facts, &other.facts), (&other.facts, &self.facts)] {
-            StandIns::fixed(one.pod_cidrs.iter().copied(), one.id, other.id)
-                .with_context(|| format!("--allow-overlap is not possible for {}", one.name))?;
-        }
-        Ok(())
+        is_mapped || !self.clashes(new, false).is_empty()
     }
 
     fn knows_namesake(&self, other: &Self) -> bool {
@@ -455,33 +400,6 @@ impl Side {
         }
         Ok(())
     }
-}
-
-/// Restarts the server of an earlier release, which reads its peers only at its start. It restarts once for each change of them.
-///
-/// # Errors
-/// The API server does not answer or refuses.
-pub async fn restart_if_earlier(cluster: &Installation) -> Result<()> {
-    if cluster.setting("version").is_some() {
-        return Ok(());
-    }
-    let (secrets, sets) = (cluster.api::<Secret>(), cluster.api::<StatefulSet>());
-    let peers = cluster
-        .call("get secrets", PEERS, None, secrets.get_opt(PEERS))
-        .await?;
-    let annotations = json!({"clustermesh.io/peers-version": peers.and_then(|peers| peers.metadata.resource_version)});
-    let patch =
-        Patch::Merge(json!({"spec": {"template": {"metadata": {"annotations": annotations}}}}));
-    let params = PatchParams::default();
-    cluster
-        .call(
-            "patch statefulsets",
-            SERVER,
-            None,
-            sets.patch(SERVER, &params, &patch),
-        )
-        .await?;
-    Ok(())
 }
 
 /// Outcome of [`forget`].

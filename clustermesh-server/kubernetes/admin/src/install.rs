@@ -34,7 +34,7 @@ use footprint::Footprint;
 pub use foreign::{unread_policies, unread_warning};
 use helm::Helm;
 pub use remove::Removal;
-pub use rollout::{agents_wanted, check_rollout};
+pub use rollout::agents_wanted;
 
 /// Name of the Helm release that `install` makes.
 const RELEASE: &str = "clustermesh";

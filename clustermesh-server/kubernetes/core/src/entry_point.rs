@@ -104,7 +104,7 @@ mod tests {
                 assert_eq!(patch(&metadata, &found), expected, "{found}");
                 assert_eq!(patch(&metadata, &wanted), None);
             }
-            // As after a rollback to 0.2.0.
+            // A Service without the annotation stays as it is.
             assert_eq!(patch(&json!({"annotations": {}}), &found), None);
         }
     }

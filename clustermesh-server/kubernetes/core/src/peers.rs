@@ -106,7 +106,7 @@ pub enum Clash {
     Name(String),
     /// One number.
     #[error(
-        "{a} and {b} both have the id {id}; allow overlap with this release in both, or give one of them another (docs/install/kubernetes.md, \"Rename a cluster\")"
+        "{a} and {b} both have the id {id}; allow overlap in both, or give one of them another (docs/install/kubernetes.md, \"Rename a cluster\")"
     )]
     Id {
         /// One cluster.
@@ -118,8 +118,8 @@ pub enum Clash {
     },
     /// Pods could have one address.
     #[error(
-        "pods of {a} ({a_cidr}) and of {b} ({b_cidr}) could have the same addresses; one of them needs another range, or use \
-         --allow-overlap, which maps IPv4 ranges (docs/guides/cluster-mesh.md)"
+        "pods of {a} ({a_cidr}) and of {b} ({b_cidr}) could have the same addresses; one of them needs another range, or both need \
+         allowOverlap, which maps IPv4 ranges (docs/guides/cluster-mesh.md)"
     )]
     PodCidrs {
         /// One cluster.
@@ -146,22 +146,6 @@ pub enum Clash {
 }
 
 impl Clash {
-    /// The message. For overlapping `pod_networks`, `--allow-overlap` is no remedy in earlier releases.
-    pub fn explain(&self, pod_networks: &[IpNetwork]) -> String {
-        match self {
-            Self::PodCidrs {
-                a,
-                a_cidr,
-                b,
-                b_cidr,
-            } if pod_networks.iter().any(|of| of == a_cidr || of == b_cidr) => format!(
-                "pods of {a} ({a_cidr}) and of {b} ({b_cidr}) could have the same addresses, and earlier releases cannot map cluster.podNetworks. \
-                 Upgrade both clusters, and connect them again"
-            ),
-            _ => self.to_string(),
-        }
-    }
-
     /// Whether a mapped range or another id solves it.
     #[must_use]
     pub fn is_solved_by_stand_ins(&self) -> bool {
@@ -277,18 +261,6 @@ mod tests {
             nodes: vec![node.parse().unwrap()],
             endpoints: Vec::new(),
         }
-    }
-
-    #[test]
-    fn equal_pod_networks_get_no_advice_to_allow_overlap() {
-        let east = facts("east", 1, "192.168.0.0/16", "192.0.2.1");
-        let found = clashes_with(&east, "west", 2, &east.pod_cidrs);
-        let said = found[0].explain(&east.pod_cidrs);
-        assert!(
-            said.contains("west (192.168.0.0/16)") && !said.contains("--allow-overlap"),
-            "{said}"
-        );
-        assert!(found[0].explain(&[]).contains("--allow-overlap"));
     }
 
     #[test]

@@ -24,6 +24,7 @@ data:
   {{- end }}
   port: {{ .Values.server.port | quote }}
   enrolmentPort: {{ .Values.machines.port | quote }}
+  # Without this key, `clustermesh connect` of 0.3.0 accepts no pod CIDR of a peer.
   acceptsPodCIDRs: "true"
   entryPointType: {{ .Values.entryPoint.type | quote }}
   entryPointAddress: {{ .Values.entryPoint.address | quote }}

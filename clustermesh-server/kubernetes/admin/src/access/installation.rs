@@ -110,7 +110,7 @@ impl Installation {
         &self.context
     }
 
-    /// An entry of the chart's ConfigMap, such as `name`, `version` or `image`. Earlier releases lack the last two.
+    /// An entry of the chart's ConfigMap, such as `name`, `version` or `image`.
     #[must_use]
     pub fn setting(&self, key: &str) -> Option<&str> {
         self.settings.get(key).map(String::as_str)

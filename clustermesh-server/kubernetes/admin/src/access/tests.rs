@@ -139,8 +139,8 @@ async fn a_chart_that_is_not_found_comes_with_the_remedy() {
 }
 
 #[tokio::test]
-async fn a_missing_permission_or_an_older_release_ends_a_wait_and_a_starting_server_does_not() {
-    let older = json!({"metadata": {"namespace": "clustermesh"}, "data": {"port": "12379"}});
+async fn a_missing_permission_or_a_missing_port_ends_a_wait_and_a_starting_server_does_not() {
+    let incomplete = json!({"metadata": {"namespace": "clustermesh"}, "data": {"port": "12379"}});
     let pulling = pod(
         0,
         &json!({"waiting": {"reason": "ImagePullBackOff"}}),
@@ -148,9 +148,9 @@ async fn a_missing_permission_or_an_older_release_ends_a_wait_and_a_starting_ser
     );
     for (change, may_come, said) in [
         (
-            ("clustermesh-config", 200, older),
+            ("clustermesh-config", 200, incomplete),
             false,
-            &["older release", "-n clustermesh exec"][..],
+            &["names no ports", "-n clustermesh exec"][..],
         ),
         (
             refused("/token", 403),

@@ -46,7 +46,7 @@ fn connectors_replace_every_daemon_set_and_have_nothing_of_their_node() {
 /// Helm 3 and kubectl take two ports with one number for the same, so an upgrade could change only one of them.
 /// The modes may differ, because only a new installation changes the mode.
 #[test]
-fn the_ports_of_the_dns_service_stay_those_of_0_2_0() {
+fn the_ports_of_the_dns_service_never_change() {
     for (values, target) in [("", None), (ON, Some(10_053))] {
         let text = render("mesh", values, &[]).unwrap();
         let parse = |one: &str| serde_saphyr::from_str::<Value>(one).unwrap();

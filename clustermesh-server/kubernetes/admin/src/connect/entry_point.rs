@@ -14,7 +14,7 @@ use crate::access::Installation;
 use crate::cluster::{SERVER_LABEL, Said as _, public_addresses};
 use crate::settings::{apply_defaults, parse};
 
-/// Keys of the chart's ConfigMap. Earlier releases lack them.
+/// Keys of the chart's ConfigMap.
 const TYPE: &str = "entryPointType";
 const ADDRESS: &str = "entryPointAddress";
 /// A server tries them in turn, each for three seconds.
@@ -203,18 +203,9 @@ fn url(host: &str, port: i32) -> String {
     }
 }
 
-/// False for the releases that have neither entry points nor aliases.
-pub(super) fn is_known_to(cluster: &Installation) -> bool {
-    cluster.setting(TYPE).is_some()
-}
-
 /// Checks that `cluster` can meet `peer` at an entry point.
 pub(super) async fn check_usable(cluster: &Installation, peer: &str) -> Result<()> {
     const OR: &str = "If the nodes of both clusters reach each other, use --direct";
-    ensure!(
-        is_known_to(cluster),
-        "{cluster} has an earlier release, which cannot use an entry point: upgrade it. {OR}"
-    );
     ensure!(
         encrypts(cluster.setting("node.toml").unwrap_or_default(), peer)?,
         "an entry point carries only encrypted traffic, and {cluster} does not encrypt to {peer}. Run `clustermesh upgrade {} --set \

@@ -25,7 +25,7 @@ const PODS_LOOKED_AT: u32 = 100;
 ///
 /// # Errors
 /// [`NotReady`] if they are not, or the API server refuses.
-pub async fn check_rollout(cluster: &Installation) -> Result<()> {
+async fn check_rollout(cluster: &Installation) -> Result<()> {
     pending(cluster, "the rollout", unfinished(cluster).await)
 }
 
@@ -70,7 +70,6 @@ pub async fn agents_wanted(cluster: &Installation) -> Result<usize, NotReady> {
         Ok(agents) => Ok(agents
             .and_then(|set| set.status?.desired_number_scheduled.try_into().ok())
             .unwrap_or(0)),
-        // The roles of earlier charts lack the permission.
         Err(error) if error.is_refusal() => Ok(0),
         Err(error) => Err(cluster.pending("the API server", &error.to_string())),
     }

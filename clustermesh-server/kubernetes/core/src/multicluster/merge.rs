@@ -13,7 +13,7 @@ use crate::translate::multicluster::EXPORTED_LABEL;
 /// Reason of a conflict, the property that differs, and whether two exports differ in it.
 type Rule = (&'static str, &'static str, fn(&Exported, &Exported) -> bool);
 
-/// Records of earlier releases have these properties, too.
+/// Every record shows these properties.
 const BASIC_RULES: [Rule; 2] = [
     ("TypeConflict", "type", |a, b| {
         a.spec().kind != b.spec().kind
@@ -57,7 +57,7 @@ pub struct Exported {
     pub created_unix_s: i64,
     /// Its contribution to the import.
     pub properties: Properties,
-    /// The cluster runs an earlier release. Its properties are only those that the record itself shows.
+    /// An earlier release has stored the record. Its properties are only those that the record itself shows.
     pub is_basic: bool,
     /// Ports of the pods.
     pub pod_ports: Vec<ImportPort>,

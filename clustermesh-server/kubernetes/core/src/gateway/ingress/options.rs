@@ -117,7 +117,7 @@ impl<'a> Options<'a> {
         // The proxy has one timeout for sending the request and awaiting the response.
         let seconds = read.unwrap_or(READ_TIMEOUT_SECONDS).max(send.unwrap_or(0));
         self.common.idle_timeout_ms = read.or(send).map(|_| u64::from(seconds) * 1000);
-        // Proxies of earlier releases ignore that field, and would end a longer wait after five minutes.
+        // A limit for the whole request would end a longer wait.
         self.common.timeout_ms = self.common.idle_timeout_ms.and(Some(0));
     }
 
