@@ -73,7 +73,7 @@ pub fn check_accepted(
 /// Why a cluster has no [fixed range](StandIns::fixed).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "earlier releases map only ids up to {FIXED_ID_MAX}, and one IPv4 pod range within a /{FIXED_BITS} outside 100.64.0.0/10: upgrade both clusters"
+    "it publishes no pod ranges yet. The fixed mapping takes only ids up to {FIXED_ID_MAX}, and one IPv4 pod range within a /{FIXED_BITS} outside 100.64.0.0/10: start its servers with this release"
 )]
 pub struct StandInError;
 
@@ -134,7 +134,7 @@ pub struct NodeMapping {
 }
 
 impl StandIns {
-    /// Maps the /16 around `pod_cidrs` to 100.(64 + `peer_id`).0.0/16. Earlier releases know no other mapping.
+    /// Maps the /16 around `pod_cidrs` to 100.(64 + `peer_id`).0.0/16. Connections that were stored before 0.2.0 keep this mapping.
     ///
     /// # Errors
     /// An id or the ranges do not fit that scheme.

@@ -8,6 +8,7 @@ use clustermesh_api::v1::session_request::Message as Asked;
 use clustermesh_api::v1::{
     AgentWatchResponse, DeleteEndpoint, EndpointReadiness, Events, Hello, Listing, PortReadiness,
     ReportReadiness, SessionRequest, StreamStart, SyncEndpoints, UpsertEndpoint, Watermark,
+    Watermarks,
 };
 use clustermesh_api::{IdentitySplit, Record, RecordKey};
 use clustermesh_mesh::allocate::Plan;
@@ -112,7 +113,6 @@ fn take(model: &mut Model, decoder: &Decoder, message: AgentWatchResponse) -> bo
             }
         }
         Some(Sent::Progress(_)) => {}
-        Some(Sent::Watermark(watermark)) => progress(model, watermark),
         Some(Sent::Watermarks(all)) => {
             for watermark in all.watermarks {
                 progress(model, watermark);
@@ -206,10 +206,12 @@ pub(crate) fn stream_seeds() -> Vec<Vec<u8>> {
             })
             .collect(),
     }));
-    let watermark = message(Sent::Watermark(Watermark {
-        cluster: "c2".to_owned(),
-        store_id: 3,
-        revision: 4,
+    let watermark = message(Sent::Watermarks(Watermarks {
+        watermarks: vec![Watermark {
+            cluster: "c2".to_owned(),
+            store_id: 3,
+            revision: 4,
+        }],
     }));
     vec![
         encoded(&[start.clone(), listing(&own, true), events.clone()]),

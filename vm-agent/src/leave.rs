@@ -61,7 +61,7 @@ pub async fn remove_records(config: &Config) {
 /// Returns false if another machine holds the name.
 async fn revoke(config: &Config) -> Result<bool, ClientError> {
     let client = Client::new(&servers::find(config).await.client)?;
-    // Since a reboot, the agent may have had no session. Without any id, which older agents do not leave, every session that is open
+    // Since a reboot, the agent may have had no session. Without any id, every session that is open
     // now counts as another machine's.
     let instance_id = last_session(&config.last_session_file())
         .or_else(|| std::fs::read_to_string(config.instance_file()).ok())

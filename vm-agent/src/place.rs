@@ -39,7 +39,6 @@ fn way(seen: &str, own: &[IpAddr], found: &[IpAddr], is_named: bool) -> Way {
         // The agent names the lasting address beside today's.
         Ok(seen) if found.iter().any(|found| is_same_network(*found, seen)) => Way::Plain,
         Ok(seen) if own.contains(&seen) && !found.contains(&seen) => Way::DeviceWith(seen),
-        // That one, or an older server, which does not say what it sees.
         _ => Way::Plain,
     }
 }

@@ -25,7 +25,7 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
-    /// Begins the id of a group's token. Releases up to 0.2.0 refuse such an id, so they never take the token for an ordinary one.
+    /// Begins the id of a group's token.
     pub const GROUP_PREFIX: &str = "group-";
 
     /// Whether it is the grant of a group.

@@ -85,7 +85,7 @@ impl Client {
         .await
     }
 
-    /// The conditions that the server found last. Servers up to 0.2.0 have none.
+    /// The conditions that the server found last.
     ///
     /// # Errors
     /// The call failed.
@@ -158,7 +158,7 @@ impl Client {
     /// How this cluster and each of its peers judge their peers.
     ///
     /// # Errors
-    /// The call fails; `Unimplemented` for a server up to 0.2.0.
+    /// The call fails.
     pub async fn pairs(&self) -> Result<PairsResponse, ClientError> {
         let answer = self.mesh().pairs(timed(PairsRequest::default())).await;
         answer
@@ -181,7 +181,7 @@ impl Client {
     /// The calls that nodes deny now. With `peers`, the server asks its peers too.
     ///
     /// # Errors
-    /// The call fails; `Unimplemented` for a server up to 0.2.0.
+    /// The call fails.
     pub async fn denials(&self, peers: bool) -> Result<DenialsResponse, ClientError> {
         self.ask_denials(timed(DenialsRequest {
             peers,

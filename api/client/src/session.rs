@@ -48,6 +48,7 @@ impl Client {
         let request = AgentWatchRequest {
             store_id,
             resume_after_revision,
+            takes_watermarks: true,
             ..AgentWatchRequest::default()
         };
         self.watch_records(request).await

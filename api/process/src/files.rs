@@ -13,7 +13,7 @@ pub const PRIVATE: u32 = 0o600;
 /// # Errors
 /// Returns the file system's error.
 pub fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // Released versions use this name, so a file that their crash has left is replaced.
+    // The name is fixed, so a file that a crash has left is replaced.
     let temporary = path.with_extension("new");
     replace(path, &temporary, bytes, PRIVATE, File::sync_all)?;
     sync_directory_of(path)

@@ -47,7 +47,7 @@ pub struct ClusterConfigExtension {
     /// Other clusters whose pods may have the addresses of this cluster's.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub overlaps: BTreeSet<String>,
-    /// Present if the cluster has peers; in 0.2.0 only with `allow_overlap` or `relay`. Earlier releases publish none.
+    /// Present if the cluster has peers. Stored records of releases up to 0.2.0 may lack it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub addressing: Option<Box<Addressing>>,
     /// In a copy: how its records were rewritten.
@@ -80,9 +80,8 @@ pub struct Addressing {
     pub pod_networks: Vec<IpNetwork>,
     /// Its choices for its peers with `allow_overlap`.
     pub aliases: BTreeMap<String, Aliases>,
-    /// Its peers with `relay`. Release 0.2.0 does not say.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub relays: Option<BTreeMap<String, Relayed>>,
+    /// Its peers with `relay`. It is written even if it is empty, or a peer of 0.3.0 would take this cluster for one of 0.2.0.
+    pub relays: BTreeMap<String, Relayed>,
     /// Its choices for former peers.
     #[serde(skip_serializing_if = "is_default")]
     pub retired: Retired,
@@ -245,9 +244,7 @@ impl ClusterConfig {
             extension.overlaps.retain(|peer| peer == reader);
             if let Some(facts) = &mut extension.addressing {
                 facts.aliases.retain(|peer, _| peer == reader);
-                if let Some(relays) = &mut facts.relays {
-                    relays.retain(|peer, _| peer == reader);
-                }
+                facts.relays.retain(|peer, _| peer == reader);
                 facts.retired = Retired::default();
             }
         });

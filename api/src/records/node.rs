@@ -128,7 +128,7 @@ pub struct NodeExtension {
     /// UDP port on which the node takes tunnel packets; 0 = the same as the sender's.
     #[serde(skip_serializing_if = "is_default")]
     pub tunnel_port: u16,
-    /// How it sends to other nodes; `None` = unknown, as with Cilium and servers up to 0.2.0.
+    /// How it sends to other nodes; `None` = unknown, as with Cilium.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sending: Option<NodeSending>,
     /// Other networks cannot reach its addresses, so it opens the connections itself.
@@ -176,10 +176,10 @@ pub struct NodeExtension {
     /// It enforces host policies, so other nodes apply them to the pods that they masquerade.
     #[serde(skip_serializing_if = "is_default")]
     pub host_firewall: bool,
-    /// It checks exported hosts and forwards to them, unlike VMs and agents up to 0.2.0.
+    /// Set for all nodes except VMs. Programs of 0.3.0 lead no exported host through a node without it.
     #[serde(skip_serializing_if = "is_default")]
     pub exports_hosts: bool,
-    /// It takes the [spare tunnel address](crate::stand_in::Spares) that a peer gives it, unlike agents up to 0.2.0.
+    /// Always set. A peer of 0.3.0 gives no [spare tunnel address](crate::stand_in::Spares) to a node without it.
     #[serde(skip_serializing_if = "is_default")]
     pub takes_spare: bool,
     /// Port and epoch of `WireguardPubKey`, and the next key; `None` = Cilium's defaults.
@@ -281,7 +281,7 @@ pub struct NodeWireguard {
     pub port: u16,
     /// Number of the key. Two nodes pair their keys by these numbers.
     pub epoch: u32,
-    /// Changes when the key gets a new device, as after a reboot; 0 up to release 0.2.0.
+    /// Changes when the key gets a new device, as after a reboot; 0 in records that releases up to 0.2.0 have stored.
     #[serde(skip_serializing_if = "is_default")]
     pub device_id: u32,
     /// The next key, while keys are being changed.

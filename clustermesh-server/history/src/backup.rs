@@ -1,4 +1,4 @@
-//! The history in a backup. It follows the snapshot's last frame, where older releases stop reading.
+//! The history in a backup. It follows the snapshot's last frame.
 //!
 //! ```text
 //! snapshot | HistoryResponse | zeros | its length (8 bytes, big-endian) | MAGIC | SHA-256 of all that

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::diff::clean;
 
-/// `KIND/NAME` follows. Older releases and agents ignore this part of the keyspace.
+/// `KIND/NAME` follows. Agents ignore this part of the keyspace.
 pub(crate) const PREFIX: &str = "clustermesh.io/alloc/history/";
 /// Dead nodes of one cluster that are named.
 const NODES_MAX: usize = 64;

@@ -423,7 +423,7 @@ pub fn plan_gateways(
     }
 }
 
-/// All policies with their keys. One that cannot be read is an older replica's business to keep.
+/// All policies with their keys. One that cannot be read stays as it is.
 fn stored_policies(reader: &dyn Reader) -> Vec<(Bytes, StoredEgressGatewayPolicy)> {
     let records = reader.list(EGRESS_POLICIES_PREFIX.as_bytes()).into_iter();
     let policies = records.filter_map(|kv| {

@@ -178,19 +178,15 @@ pub fn ignored_drains<'a>(
     if drains.is_empty() {
         return Vec::new();
     }
-    // Each release that drains also publishes `relays`, even if it has none.
-    let is_old = |theirs: ClusterConfig| {
-        theirs
-            .addressing()
-            .is_none_or(|facts| facts.relays.is_none())
-    };
-    let old = Vec::from_iter(peers.filter(|peer| config(peer).is_some_and(is_old)));
-    if old.is_empty() {
+    // Every cluster of ours that has a peer publishes its addressing.
+    let is_foreign = |theirs: ClusterConfig| theirs.addressing().is_none();
+    let foreign = Vec::from_iter(peers.filter(|peer| config(peer).is_some_and(is_foreign)));
+    if foreign.is_empty() {
         return Vec::new();
     }
     let cause = format!(
-        "connections to it are not reset for the clients in {}, where 0.2.0 or earlier runs, or another product",
-        some_of(old.into_iter())
+        "connections to it are not reset for the clients in {}, where another product runs",
+        some_of(foreign.into_iter())
     );
     let found = drains
         .keys()
@@ -501,8 +497,7 @@ mod tests {
             .peer_ranges
             .insert("c1".to_owned(), Default::default());
         let current = crate::peering::aliases::published(&lab.reader, &settings);
-        // Release 0.2.0 publishes its addressing only with `allow_overlap` or `relay`.
-        for (addressing, count) in [(None, 1), (Some(Default::default()), 1), (current, 0)] {
+        for (addressing, count) in [(None, 1), (current, 0)] {
             let mut theirs = config(&lab, "c2");
             theirs.set_addressing(addressing);
             lab.reader.put(config_key("c2"), theirs.encode());

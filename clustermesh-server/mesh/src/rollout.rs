@@ -101,7 +101,7 @@ impl Standing {
 
 fn standing(program: Option<&Program>, offer: &Offer) -> Standing {
     let Some(program) = program else {
-        let reason = "it has not connected yet, or its agent is of 0.2.0 or earlier: replace that by hand once";
+        let reason = "its agent has not connected yet";
         return Standing::Refused(reason.to_owned());
     };
     match offer.get(&program.architecture) {

@@ -11,7 +11,7 @@ attempts=120
 # cron leaves this directory out.
 PATH=${program%/*}:$PATH
 
-# A machine that has joined keeps its program, unless that is too old for groups.
+# A machine that has joined keeps its program, unless that cannot run this line.
 if [ -e /etc/clustermesh/vm.toml ] && clustermesh-vm is-member --help >/dev/null 2>&1; then
     exec clustermesh-vm "$@"
 fi

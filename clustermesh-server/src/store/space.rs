@@ -2,8 +2,6 @@
 //!
 //! History may take half of the space that live data leaves. Past that, the leader compacts before the retention has ended.
 //! Writers that outrun it must help: copies of peers first, this cluster's own records last. That is backpressure on the cause.
-//!
-//! All this uses ordinary log entries, so replicas of earlier releases follow it.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use clustermesh_api::v1::{
     PortReadiness, ReportApplied, ReportReadiness, SourceRevision, SyncEndpoints, UpsertEndpoint,
     Welcome, node_status,
 };
-use clustermesh_client::{AgentWatch, Client, NodeSession};
+use clustermesh_client::{AgentWatch, Client, ClientError, NodeSession};
 use clustermesh_process::release::OLDEST_MEMBER;
 
 use crate::support::{Cluster, Pki, put, soon, until};
@@ -37,7 +37,8 @@ impl Reader {
                     self.map.clear();
                 }
             }
-            Message::Listing(listing) => {
+            Message::Listing(mut listing) => {
+                listing.unpack().unwrap();
                 self.revision = listing.revision;
                 for kv in listing.kvs {
                     self.map.insert(kv.key.into(), kv.value.into());
@@ -58,7 +59,7 @@ impl Reader {
                 self.revision = events.revision;
             }
             Message::Progress(progress) => self.revision = progress.revision,
-            Message::Watermark(_) | Message::Watermarks(_) => {}
+            Message::Watermarks(_) => {}
         }
     }
 
@@ -176,12 +177,19 @@ pub fn hello(node: &str, instance: &str, address: &str) -> Hello {
     }
 }
 
+/// The next message except a Membership, which comes unasked.
+pub async fn next_answer(session: &mut NodeSession) -> Result<Answer, ClientError> {
+    loop {
+        let response = soon("an answer", session.responses.next()).await?;
+        match response.unwrap().message.unwrap() {
+            Answer::Membership(_) => {}
+            other => return Ok(other),
+        }
+    }
+}
+
 async fn answer(session: &mut NodeSession) -> Answer {
-    let response = soon("an answer", session.responses.next())
-        .await
-        .unwrap()
-        .unwrap();
-    response.message.unwrap()
+    next_answer(session).await.unwrap()
 }
 
 pub async fn welcome(client: &Client, hello: Hello) -> (NodeSession, Welcome) {

@@ -311,7 +311,7 @@ async fn a_machine_whose_block_a_node_takes_loses_its_session_and_gets_another_b
 
     let beat = Asked::Heartbeat(Heartbeat::default());
     session.sender.send(beat).await.unwrap();
-    let error = soon("the end", session.responses.next()).await.unwrap_err();
+    let error = crate::agents::next_answer(&mut session).await.unwrap_err();
     assert!(error.to_string().contains("a node has taken"), "{error}");
     assert_ne!(block(hello(&machine, "db").await), of_machine);
 }

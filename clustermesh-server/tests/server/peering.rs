@@ -385,7 +385,8 @@ async fn agents_hear_the_watermark_and_a_former_peer_leaves_nothing_behind() {
         .revision;
     loop {
         let response = soon("the watermark", watch.next()).await.unwrap().unwrap();
-        if let Some(Message::Watermark(mark)) = response.message
+        if let Some(Message::Watermarks(all)) = response.message
+            && let [mark] = &all.watermarks[..]
             && mark.revision >= wanted
         {
             assert_eq!(
@@ -428,8 +429,8 @@ async fn two_clusters_that_copy_each_other_come_to_rest() {
     let mut told = 0;
     while told < written {
         let response = soon("the watermark", watch.next()).await.unwrap().unwrap();
-        if let Some(Message::Watermark(mark)) = response.message {
-            told = mark.revision;
+        if let Some(Message::Watermarks(all)) = response.message {
+            told = all.watermarks[0].revision;
         }
     }
     // Timers write now and then: heartbeats, and the history's first conditions 15 s after a start. So no fixed period is sure to be
@@ -443,7 +444,7 @@ async fn two_clusters_that_copy_each_other_come_to_rest() {
                 messages.push(response.unwrap().unwrap().message);
             }
             let after = revisions();
-            if after == before && matches!(messages[..], [] | [Some(Message::Watermark(_))]) {
+            if after == before && matches!(messages[..], [] | [Some(Message::Watermarks(_))]) {
                 return;
             }
             eprintln!("revisions {before:?} to {after:?}, and the agent got {messages:?}");

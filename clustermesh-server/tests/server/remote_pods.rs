@@ -26,7 +26,6 @@ async fn a_stream_outgrows_all_pods_and_then_changes_its_selection_without_a_lis
     let of = |identities| Some(RemoteIdentities { identities });
     let mut request = AgentWatchRequest {
         remote_pods_max: 1,
-        takes_packed: true,
         remote_identities: of(vec![4]),
         ..AgentWatchRequest::default()
     };

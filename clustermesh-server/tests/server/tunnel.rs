@@ -65,18 +65,17 @@ async fn a_reader_reaches_the_agents_on_record_and_other_roles_do_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_named_agent_can_answer_a_call_back_and_an_old_one_is_named() {
+async fn only_the_named_agent_can_answer_a_call_back() {
     let pki = Pki::new();
     let cluster = Cluster::start(&pki, 1, &[]).await;
-    let [new, old] = ["w1", "w2"].map(|name| cluster.client(pki.issue("node", "c1", name)));
+    let [named, other] = ["w1", "w2"].map(|name| cluster.client(pki.issue("node", "c1", name)));
     let reader = cluster.client(pki.issue("reader", "c1", "reader-c1"));
-    let introduction = |name, address, calls_back| Hello {
-        calls_back,
+    let introduction = |name, address| Hello {
         session_ttl_seconds: 60,
         ..hello(name, "one", address)
     };
-    let (mut session, _) = welcome(&new, introduction("w1", "192.0.2.1", true)).await;
-    let _old_session = welcome(&old, introduction("w2", "192.0.2.2", false)).await;
+    let (mut session, _) = welcome(&named, introduction("w1", "192.0.2.1")).await;
+    let _other_session = welcome(&other, introduction("w2", "192.0.2.2")).await;
     // The server notes a session a moment after its Welcome.
     let call = async |node| loop {
         match reader.call_back(node).await {
@@ -84,17 +83,15 @@ async fn only_the_named_agent_can_answer_a_call_back_and_an_old_one_is_named() {
             opened => break opened,
         }
     };
-    let error = soon("the refusal", call("w2")).await.unwrap_err();
-    assert!(error.to_string().contains("older release"), "{error}");
-    assert!(old.call_back("w1").await.unwrap_err().is_denied());
+    assert!(other.call_back("w1").await.unwrap_err().is_denied());
     assert!(reader.answer_call_back().await.unwrap_err().is_denied());
 
     let agent = async {
-        let asked = session.responses.next().await.unwrap().unwrap();
-        assert!(matches!(asked.message, Some(Message::CallBack(_))));
-        let stolen = old.answer_call_back().await;
+        let asked = crate::agents::next_answer(&mut session).await.unwrap();
+        assert!(matches!(asked, Message::CallBack(_)));
+        let stolen = other.answer_call_back().await;
         assert_eq!(stolen.unwrap_err().code(), Some(Code::NotFound));
-        new.answer_call_back().await.unwrap()
+        named.answer_call_back().await.unwrap()
     };
     let (near, mut far) = soon("both ends", async { tokio::join!(call("w1"), agent) }).await;
     let mut near = near.unwrap();

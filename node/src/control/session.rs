@@ -212,13 +212,12 @@ async fn serve(sessions: &Sessions) -> anyhow::Result<()> {
         remember_session(&path, &sessions.instance_id, &devices);
     }
     let beat = Duration::from_secs(u64::from(ttl)) / 3;
-    let beats = Beats::new(welcome.answers_heartbeats);
     let hello_inputs = HelloInputs {
         underlay,
         hello_changes,
         of_features,
     };
-    talk(sessions, session, (beat, beats), hello_inputs).await
+    talk(sessions, session, beat, hello_inputs).await
 }
 
 /// Changes that require another Hello.
@@ -249,9 +248,6 @@ fn facts(node: &Node, welcome: &Welcome) -> anyhow::Result<NodeFacts> {
             welcome.cluster,
             node.config.cluster
         );
-    }
-    if node.config.chaining.enabled && !welcome.chained {
-        bail!("the server is too old for chaining: upgrade it");
     }
     if welcome.chained && node.config.pod_cidrs.is_empty() && welcome.pod_networks.is_empty() {
         bail!(
@@ -286,7 +282,7 @@ fn facts(node: &Node, welcome: &Welcome) -> anyhow::Result<NodeFacts> {
 async fn talk(
     sessions: &Sessions,
     session: NodeSession,
-    (beat, mut sent): (Duration, Beats),
+    beat: Duration,
     mut hello_inputs: HelloInputs,
 ) -> anyhow::Result<()> {
     let NodeSession {
@@ -310,7 +306,7 @@ async fn talk(
     applied.mark_changed();
     let mut applied_waits = false;
     let (mut pacer, mut next_report) = (ReportPacer::default(), Instant::now());
-    let mut beats = ticks::every(beat);
+    let (mut beats, mut sent) = (ticks::every(beat), Beats::default());
     let mut clock = ClockCheck::new(&node.findings);
     let mut retries = ticks::after_changes(CLAIMS_RETRIED_EVERY);
     let mut statistics_due = ticks::every(STATISTICS_EVERY);
@@ -356,13 +352,7 @@ async fn talk(
             () = leases.tick() => {
                 if node.features.all().iter().any(|of| of.needs_lease()) {
                     leases.stay_awake_if(true);
-                    let now = Instant::now().into_std();
-                    match sent.send(now) {
-                        Some(beat) => sender.send(Request::Heartbeat(beat)).await?,
-                        None => {
-                            node.signals.answered.send_replace(Some(now));
-                        }
-                    }
+                    sender.send(Request::Heartbeat(sent.send(Instant::now().into_std()))).await?;
                 }
             }
             changed = endpoints.changed() => {

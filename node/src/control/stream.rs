@@ -526,7 +526,6 @@ impl Follower {
                 self.revision = events.revision;
             }
             Some(Message::Progress(progress)) => self.revision = progress.revision,
-            Some(Message::Watermark(watermark)) => pending.push(progress(watermark)),
             Some(Message::Watermarks(all)) => {
                 for watermark in all.watermarks {
                     pending.push(progress(watermark));

@@ -407,7 +407,6 @@ impl Report {
             clear: self.census.clear,
             withheld: self.census.withheld,
             paths: self.path_reports(own_cluster),
-            ..EncryptionReport::default()
         }
     }
 

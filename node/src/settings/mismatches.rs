@@ -52,7 +52,7 @@ fn raise(mismatch: Mismatch, object: String) -> Condition {
         ),
         Mismatch::ExemptsUs => {
             let cause = "it does not answer, and its settings exempt this cluster from encryption. Its clear text is dropped here";
-            let remedy = "have the peer encrypt to this cluster, or upgrade its agents. To accept clear text, set the peer to \"off\" in \
+            let remedy = "have the peer encrypt to this cluster. To accept clear text, set the peer to \"off\" in \
                 [encryption.clusters] here";
             return STRICT_CUTS_OFF.raise(object, cause).with_remedy(remedy);
         }

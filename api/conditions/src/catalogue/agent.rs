@@ -81,7 +81,7 @@ kinds! {
     BANDWIDTH_BYPASSED = "bandwidth-bypassed", Warning, check "host",
     remedy "take the plugin `bandwidth` out of the CNI configuration and give clustermesh-cni the capability `bandwidth`";
 
-    /// The tunnel is slower than it could be, or nodes of Cilium or of an earlier release may not take its packets.
+    /// The tunnel is slower than it could be, or nodes of Cilium may not take its packets.
     TUNNEL_SETTINGS = "tunnel-settings", Warning, check "host",
     remedy "use a tunnel_port that no other overlay has. Nodes of Cilium need the same port, and IPv4 on the underlay";
 

@@ -176,9 +176,9 @@ kinds! {
     EVACUATED = "evacuated", Warning, check "evacuation",
     remedy "to end it, run `clustermesh evacuate CLUSTER --undo` where the order was given";
 
-    /// An evacuation asks for resets, but a peer's release makes none. Its clients keep their connections to the evacuated cluster.
+    /// An evacuation asks for resets, but a peer is another product, which makes none. Its clients keep their connections to the evacuated cluster.
     DRAIN_IGNORED = "drain-ignored", Warning, check "evacuation",
-    remedy "restart the clients in that peer, or upgrade its servers and agents";
+    remedy "restart the clients in that peer";
 
     /// Some nodes treat a peer as dead, to rehearse a failover.
     DRILL = "drill", Warning, check "drill",

@@ -14,7 +14,7 @@ kinds! {
     remedy "turn encryption on where `encryption.mode` is `off`. To accept clear text instead, set that node's cluster to \"off\" in \
         [encryption.clusters] of the nodes that encrypt";
 
-    /// A VM should encrypt to its own cluster, but a node there has no WireGuard key, or is too old to answer in kind. It sends clear text.
+    /// A VM should encrypt to its own cluster, but a node there has no WireGuard key. It sends clear text.
     VM_UNENCRYPTED = "vm-unencrypted", Warning, check "encryption", grace 30,
     remedy "set `encryption.mode = \"inter-cluster\"` on that node. To do without encryption, set `encryption.mode = \"off\"` in the \
         servers' `enrolment.agent_settings`";

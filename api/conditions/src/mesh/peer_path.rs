@@ -28,7 +28,7 @@ pub struct PeerPath {
     pub passing: usize,
     /// Nodes to which all nodes of the peer are dead, with their addresses.
     pub cut_off: Vec<String>,
-    /// Nodes that probe, but have neither result. Older agents report only dead nodes.
+    /// Nodes that probe, but have neither result.
     pub undecided: usize,
     /// All nodes that have reported encrypt to the peer, if that has keys. `None`: no node has reported yet.
     pub encrypts: Option<bool>,
@@ -201,8 +201,7 @@ impl PeerPath {
             plain.to_owned()
         };
         format!(
-            "between the nodes of both clusters, {step}. Up to 0.2.0, they also need the same `routing`. \
-             Or use an entry point: docs/guides/entry-point.md"
+            "between the nodes of both clusters, {step}. Or use an entry point: docs/guides/entry-point.md"
         )
     }
 }

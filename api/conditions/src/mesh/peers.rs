@@ -83,17 +83,13 @@ pub(super) fn find(
 fn refused(object: &str, reason: &str, count: u64) -> Condition {
     let cause = format!("the server refuses {count} of its records ({reason})");
     let (finding, remedy) = match reason {
-        "tunnel-address-fixed" => (
-            "the tunnel addresses of these nodes are in use here, and release 0.2.0 can take no others",
-            "upgrade the peer's servers and agents, or give those nodes other addresses. The server's log names them",
-        ),
         "tunnel-address-taken" => (
             "the tunnel addresses of these nodes are in use here, and they got no spare ones",
             "set `relay` in both clusters, or give those nodes other addresses. The server's log names them",
         ),
         "unmapped" => (
             "no mapped addresses are left for the pods of these nodes",
-            "remove a peer, or set a larger `cluster.mapped_pool` around the present one. Upgrade a peer of 0.2.0, which takes only 64 blocks",
+            "remove a peer, or set a larger `cluster.mapped_pool` around the present one",
         ),
         "address-not-accepted" => {
             let cause =

@@ -96,8 +96,8 @@ fn one_cause_makes_one_entry() {
             status.peers[0].refused_records = [("overlap".to_owned(), 2)].into();
         },
     );
-    assert_found("peer-records-refused", "0.2.0 can take no", |status| {
-        status.peers[0].refused_records = [("tunnel-address-fixed".to_owned(), 1)].into();
+    assert_found("peer-records-refused", "no spare ones", |status| {
+        status.peers[0].refused_records = [("tunnel-address-taken".to_owned(), 1)].into();
     });
     assert_found(
         "node-unreachable",

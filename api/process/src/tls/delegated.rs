@@ -16,7 +16,7 @@ use super::{
     ClientTls, Reloading, ServerTls, TlsConnection, TlsError, TlsPaths, client_verifier, key_only,
 };
 
-/// A delegate offers this ALPN protocol beside `h2`. Earlier servers ignore it, and refuse the VM's certificate.
+/// A delegate offers this ALPN protocol beside `h2`.
 pub const DELEGATE_ALPN: &[u8] = b"clustermesh-delegate";
 
 /// The server's side. Clones share the cache.

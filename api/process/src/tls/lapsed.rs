@@ -9,7 +9,7 @@ use rustls::{ClientConfig, ServerConfig};
 
 use super::{ClientTls, Reloading, ServerTls, TlsError, TlsPaths, key_only};
 
-/// Such a client offers this ALPN protocol beside `h2`. It is never selected, so earlier servers ignore it.
+/// Such a client offers this ALPN protocol beside `h2`. It is never selected.
 pub const LAPSED_ALPN: &[u8] = b"clustermesh-lapsed";
 
 impl ServerTls {

@@ -129,7 +129,7 @@ impl Settling {
             self.returned_ms.get_or_insert(now_ms);
         }
         let end_ms = match self.returned_ms {
-            // Agents of earlier releases have no ledger. Each must claim its own pod CIDR.
+            // No agent has brought a ledger, so each must claim its own pod CIDR.
             _ if self.has_lost && !self.has_ledger => self.settle_ms,
             Some(returned_ms) => returned_ms + OTHERS_RETURN_MS,
             None if known == 0 => FIRST_RETURN_MS,

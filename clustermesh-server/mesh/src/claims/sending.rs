@@ -1,7 +1,7 @@
 //! A node's routing and encryption settings in its record.
 //!
 //! Other nodes act on them at once, for example by refusing clear text. So a change is published when the node reports it in
-//! force, and not with its `Hello`. Released agents send that report too, which lets newer nodes adapt to them.
+//! force, and not with its `Hello`.
 
 use clustermesh_api::encryption::EncryptionSettings;
 use clustermesh_api::names::check_cluster_name;

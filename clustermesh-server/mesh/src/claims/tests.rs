@@ -160,7 +160,7 @@ fn a_machine_is_behind_a_nat_if_it_does_not_have_the_address_that_the_server_see
         (&[own], Some("::ffff:192.168.7.2"), false),
         (&["nonsense"], Some(nat), false),
         (&[own], None, false),
-        // An agent that names no local addresses, such as an older one.
+        // An agent that names no local addresses.
         (&[], Some(nat), false),
     ];
     for (local, seen, expected) in cases {

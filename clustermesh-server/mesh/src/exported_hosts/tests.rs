@@ -18,14 +18,12 @@ pub(crate) fn of_hosts(name: &str, addresses: &[impl serde::Serialize]) -> Bytes
 pub(crate) fn lab(ranges: &[&str]) -> Lab {
     let mut lab = Lab::new();
     lab.settings.exportable_ranges = ranges.iter().map(|range| range.parse().unwrap()).collect();
-    introduce(&mut lab, "n1", "192.0.2.1", true);
+    introduce(&mut lab, "n1", "192.0.2.1");
     lab
 }
 
-/// Agents up to 0.2.0 do not say that they export hosts.
-pub(crate) fn introduce(lab: &mut Lab, node: &str, underlay: &str, exports_hosts: bool) {
-    let mut hello = hello(node, underlay);
-    hello.exports_hosts = exports_hosts;
+pub(crate) fn introduce(lab: &mut Lab, node: &str, underlay: &str) {
+    let hello = hello(node, underlay);
     let plan = plan_hello(&lab.reader, &lab.settings, &hello).unwrap();
     commit(&mut lab.reader, plan);
 }

@@ -10,7 +10,7 @@ use super::usage::CopyQuota;
 use crate::reader::Reader;
 use crate::settings::ClusterSettings;
 
-/// Prefix of the records. Agents cache them with all others, and earlier releases ignore them.
+/// Prefix of the records. Agents cache them with all others.
 pub const PREFIX: &str = "clustermesh.io/peer-access/v1/";
 
 /// All that a server knows of one peer, except the key of its certificate.

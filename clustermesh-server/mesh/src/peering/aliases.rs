@@ -69,7 +69,7 @@ pub fn published(reader: &dyn Reader, settings: &ClusterSettings) -> Option<Addr
         return None;
     }
     let entry = |peer: &String| {
-        let stored = relays.as_ref().and_then(|relays| relays.get(peer).copied());
+        let stored = relays.get(peer).copied();
         let entry = stored.unwrap_or_else(|| relay::by_copy(reader, settings, peer));
         (peer.clone(), entry)
     };
@@ -77,7 +77,7 @@ pub fn published(reader: &dyn Reader, settings: &ClusterSettings) -> Option<Addr
         pod_cidrs: settings.pod_cidrs.clone(),
         pod_networks: settings.pod_networks.clone(),
         aliases,
-        relays: Some(settings.relayed_peers.iter().map(entry).collect()),
+        relays: settings.relayed_peers.iter().map(entry).collect(),
         retired,
     })
 }
@@ -177,7 +177,7 @@ struct Chooser<'a> {
 
 impl Chooser<'_> {
     fn relayed(&self, peer: &str) -> Option<Relayed> {
-        self.ours.relays.as_ref()?.get(peer).copied()
+        self.ours.relays.get(peer).copied()
     }
 
     fn id(&self, ids: &BTreeMap<u32, String>) -> Result<u32, ConfigRefused> {
@@ -255,11 +255,6 @@ impl Chooser<'_> {
         let space = Space {
             ranges: &real,
             pod_networks: &facts.pod_networks,
-            // Release 0.2.0 publishes no `relays`, and passes no more ranges on to its agents.
-            ranges_max: match facts.relays {
-                Some(_) => RANGES_MAX,
-                None => MAX_CIDRS_PER_CLUSTER,
-            },
             pool: settings.mapped_pool,
             is_separate: relayed == Some(Relayed::Separate),
             terms,

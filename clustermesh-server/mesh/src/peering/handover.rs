@@ -91,7 +91,6 @@ impl Handover {
                 let is_put = event.r#type() == EventType::Put;
                 event.kv.as_ref().is_none_or(|kv| self.passes(kv, is_put))
             }),
-            Message::Watermark(one) => watermarks = std::slice::from_ref(one),
             Message::Watermarks(all) => watermarks = &all.watermarks,
             Message::Progress(_) => {}
         }

@@ -46,16 +46,6 @@ pub enum Refusal {
         /// The other node's cluster.
         owner: String,
     },
-    /// The same for a node that can take no spare one.
-    #[error(
-        "{object}: the tunnel address for {real} is in use here, and its release can take no other: upgrade that node's agent and its servers"
-    )]
-    TunnelAddressFixed {
-        /// The record's key.
-        object: String,
-        /// The node's address in its own cluster.
-        real: Ipv4Addr,
-    },
     /// A node of another peer has the WireGuard key.
     #[error("{object}: its WireGuard key belongs to node {cluster}/{holder}")]
     KeyTaken {
@@ -162,7 +152,6 @@ impl Refusal {
             Self::Conflict { .. } => "overlap",
             Self::Unmapped { .. } => "unmapped",
             Self::TunnelAddressTaken { .. } => "tunnel-address-taken",
-            Self::TunnelAddressFixed { .. } => "tunnel-address-fixed",
             Self::KeyTaken { .. } => "duplicate-key",
             Self::UnusableRange { .. } => "unusable-range",
             Self::NotAgreed { .. } => "not-agreed",

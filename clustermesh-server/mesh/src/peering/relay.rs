@@ -46,14 +46,7 @@ fn networks_of(
 
 /// The entry that a cluster publishes for `peer`.
 pub(super) fn published(config: &ClusterConfig, peer: &str) -> Option<Relayed> {
-    config.addressing()?.relays.as_ref()?.get(peer).copied()
-}
-
-/// Release 0.2.0 does not name its peers with `relay`. It publishes its addressing if it has any.
-fn may_relay_unannounced(config: &ClusterConfig) -> bool {
-    config
-        .addressing()
-        .is_some_and(|facts| facts.relays.is_none())
+    config.addressing()?.relays.get(peer).copied()
 }
 
 /// This cluster's entry for a peer; `None` without `relay`. The copy decides it once, and it stays as long as the setting.
@@ -111,15 +104,14 @@ pub(super) fn has_tunnel_addresses(
 ) -> bool {
     match (ours, published(theirs, cluster)) {
         (Some(Relayed::Separate), _) | (_, Some(Relayed::Separate)) => true,
-        (Some(Relayed::Routed), Some(Relayed::Routed)) | (None, _) => false,
+        (Some(Relayed::Routed), Some(Relayed::Routed)) | (None, _) | (_, None) => false,
         (Some(_), Some(_)) => true,
-        (Some(_), None) => may_relay_unannounced(theirs),
     }
 }
 
 /// Whether only one of the two clusters has `relay` for the other.
 pub(super) fn is_one_sided(cluster: &str, ours: Option<Relayed>, theirs: &ClusterConfig) -> bool {
-    !may_relay_unannounced(theirs) && ours.is_some() != published(theirs, cluster).is_some()
+    ours.is_some() != published(theirs, cluster).is_some()
 }
 
 /// Names the clusters for which a change of `relay` waits.
@@ -149,6 +141,8 @@ pub fn conditions<'a>(
 #[cfg(test)]
 mod tests {
     use clustermesh_api::address::Cidr;
+    use std::collections::BTreeMap;
+
     use clustermesh_api::records::Addressing;
 
     use super::Relayed::{Overlapping, Routed, Separate};
@@ -159,12 +153,7 @@ mod tests {
     fn publishing(peer: &str, entry: Option<Relayed>) -> ClusterConfig {
         let mut config = ClusterConfig::default();
         config.set_addressing(Some(Addressing {
-            relays: Some(
-                entry
-                    .map(|entry| (peer.to_owned(), entry))
-                    .into_iter()
-                    .collect(),
-            ),
+            relays: BTreeMap::from_iter(entry.map(|entry| (peer.to_owned(), entry))),
             ..Addressing::default()
         }));
         config
@@ -183,10 +172,8 @@ mod tests {
         }
         assert!(!decide(Some(Routed), Some(Routed)));
 
-        let mut released = ClusterConfig::default();
-        assert!(!has_tunnel_addresses("c1", Some(Routed), &released));
-        released.set_addressing(Some(Addressing::default()));
-        assert!(has_tunnel_addresses("c1", Some(Routed), &released));
+        let foreign = ClusterConfig::default();
+        assert!(!has_tunnel_addresses("c1", Some(Routed), &foreign));
     }
 
     #[test]

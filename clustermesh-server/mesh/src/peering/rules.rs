@@ -383,16 +383,9 @@ impl Rules {
             Some(conflict) => Some(conflict.owner),
             None => self.nodes.hides_another(end, real).then(|| cluster.clone()),
         };
-        let takes_spare = node.extension.as_ref().is_some_and(|own| own.takes_spare);
-        // Its agent may have been rolled back since it got one.
-        let has_spare = address != tunnel_address(cluster, real);
-        let object = object.to_owned();
-        if !takes_spare && (has_spare || owner.is_some()) {
-            return Err(Refusal::TunnelAddressFixed { object, real });
-        }
         match owner {
             Some(owner) => Err(Refusal::TunnelAddressTaken {
-                object,
+                object: object.to_owned(),
                 real,
                 owner,
             }),

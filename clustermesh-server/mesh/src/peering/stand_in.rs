@@ -102,7 +102,7 @@ impl<'a> Rewriter<'a> {
             cidr.0 = pods.network(cidr.0);
             is_mapped |= pods.real(cidr.0) != cidr.0;
         }
-        // Earlier releases have no `nodes`, and their agents translate only the pod CIDR.
+        // The fixed mapping has no `nodes`, and covers only the pod CIDR.
         if self.how.nodes.is_some() {
             for network in &mut extension.pod_networks {
                 network.0 = pods.network(network.0);

@@ -41,7 +41,6 @@ pub fn check_fit(
     }
     let nodes = reader.list(Kind::Nodes.state_prefix(own).as_bytes());
     let nodes = nodes.iter().filter_map(|kv| Node::decode(&kv.value).ok());
-    // Agents up to 0.2.0 publish no settings.
     let settings = nodes.filter_map(|node| Some(node.extension?.sending?.encryption));
     let settings = Vec::from_iter(settings);
     let is_clear = |peer: &String| {

@@ -12,7 +12,6 @@ use clustermesh_api::records::{
     AddressType, EndpointPort, EndpointSlice, HOST_BY_NODES, HOST_DIRECT, HOST_LABEL,
     NOT_READY_ANNOTATION, Node, PortMap, Readiness, SERVICE_NAME_LABEL, ServicePortNumber,
 };
-use clustermesh_conditions::mesh::some_of;
 
 use super::reasons;
 use super::render::{self, Backend, ClosedPorts};
@@ -30,8 +29,6 @@ pub(super) struct Carriers {
     reports: BTreeMap<String, BTreeMap<IpAddr, Readiness>>,
     /// Nodes without a session, whose reports may be old.
     stale: BTreeSet<String>,
-    /// Nodes with agents of an earlier release. After a rollback, nobody replaces their reports.
-    outdated: BTreeSet<String>,
 }
 
 /// One backend, and the ports of the host that it serves.
@@ -44,19 +41,14 @@ struct Way {
 /// Each of these returns whether exported hosts must be rendered again.
 impl Carriers {
     pub(super) fn set_node(&mut self, name: &str, node: Option<&Node>) -> bool {
-        let node = node.filter(|node| node.machine().is_none());
-        let has_changed = match node.is_some_and(|node| !node.exports_hosts()) {
-            true => self.outdated.insert(name.to_owned()),
-            false => self.outdated.remove(name),
-        };
-        match node.filter(|node| node.exports_hosts()) {
+        match node.filter(|node| node.machine().is_none()) {
             Some(node) => {
                 let routers = node.addresses_of(&AddressType::CiliumInternalIP);
                 self.routers.insert(name.to_owned(), routers.collect())
             }
             None => self.routers.remove(name),
         };
-        has_changed || self.reports.contains_key(name)
+        self.reports.contains_key(name)
     }
 
     pub(super) fn set_stale(&mut self, node: &str, is_stale: bool) -> bool {
@@ -96,15 +88,6 @@ impl Carriers {
             .is_some_and(|all| all.contains(&address))
     }
 
-    /// The reason of a host that no report names. Only this cluster sees it.
-    fn unchecked(&self) -> String {
-        if self.outdated.is_empty() {
-            return UNCHECKED.to_owned();
-        }
-        let nodes = some_of(self.outdated.iter().map(String::as_str));
-        format!("{UNCHECKED}, and the agents of {nodes} are too old for that")
-    }
-
     /// Node, router address and report of those that check this host.
     fn checking(&self, host: &ExportedHost) -> Vec<(&str, IpAddr, &Readiness)> {
         let mut found = Vec::new();
@@ -138,7 +121,7 @@ impl Carriers {
         };
         let why = |report: &Readiness| reasons::of_host(&host.ports, report);
         let down = match counted.is_empty() {
-            true => Some(self.unchecked()),
+            true => Some(UNCHECKED.to_owned()),
             false if host.ports.iter().all(is_up) => None,
             false => counted.iter().copied().find_map(why),
         };
@@ -352,7 +335,7 @@ mod tests {
     #[test]
     fn peers_get_the_nodes_that_reach_a_host_and_an_old_report_keeps_no_dead_host_in_use() {
         let mut lab = lab(&["198.51.100.0/24"]);
-        introduce(&mut lab, "n2", "192.0.2.2", true);
+        introduce(&mut lab, "n2", "192.0.2.2");
         lab.apply(&[of_hosts("db", &["198.51.100.7"])]);
         let port = status(&lab, "db").exported_hosts[0].ports[0].router_port;
         let tell = |lab: &mut Lab, node, router, ready| {
@@ -410,20 +393,5 @@ mod tests {
         commit(&mut lab.reader, plan.unwrap());
         let (ready, down) = published(&mut lab);
         assert_eq!((ready, down.is_some()), (vec![host], true));
-    }
-
-    #[test]
-    fn a_node_that_is_rolled_back_leads_to_no_host_and_the_condition_names_it() {
-        let mut lab = lab(&["198.51.100.0/24"]);
-        lab.apply(&[of_hosts("db", &["198.51.100.7"])]);
-        let port = status(&lab, "db").exported_hosts[0].ports[0].router_port;
-        let is_ready = report("10.1.0.1", port, true);
-        let plan = plan_readiness(&lab.reader, &lab.settings, "n1", &is_ready);
-        commit(&mut lab.reader, plan.unwrap());
-        assert_eq!(published(&mut lab).0.len(), 2);
-        introduce(&mut lab, "n1", "192.0.2.1", false);
-        let (ready, down) = published(&mut lab);
-        assert_eq!(ready, ["198.51.100.7:5432"]);
-        assert!(down.unwrap().contains("the agents of n1 are too old"));
     }
 }

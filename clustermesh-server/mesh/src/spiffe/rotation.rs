@@ -83,10 +83,8 @@ pub fn peers(reader: &dyn Reader, own: &str) -> BTreeMap<String, SpiffeTrust> {
 pub fn advanced(draft: &mut Draft<'_>, cluster: &str, held: &Holdings, now_ms: i64) -> SpiffeTrust {
     draft.guard(config_key(cluster));
     let mut own = trust(draft, cluster);
-    let roots = own.roots.clone();
     advance(&mut own, cluster, held, &peers(draft, cluster), now_ms);
-    // A replica of 0.2.0 erases the cutoff, and the two must not rewrite the record in turns.
-    if own.expiry_cutoff_unix_ms.is_some() || own.roots != roots {
+    if !own.roots.is_empty() {
         let cutoff_ms = expiry_cutoff(draft, own.expiry_cutoff_unix_ms, held.x509_life_ms, now_ms);
         own.expiry_cutoff_unix_ms = Some(cutoff_ms);
     }

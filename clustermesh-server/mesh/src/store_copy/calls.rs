@@ -122,7 +122,7 @@ impl Entry {
                 "with `encryption.nodes`, it accepts nothing from a node that it does not know"
             }
             Some(Outcome::Silent) => {
-                "it does not answer the servers at TCP port 4247, which needs an open firewall and an agent newer than 0.2.0"
+                "it does not answer the servers at TCP port 4247, which needs an open firewall"
             }
             Some(Outcome::Answered {
                 can_verify: false, ..

@@ -26,7 +26,7 @@ use crate::enrolment::EntryEnrolment;
 use crate::mesh::relay::LANES_OF_ONE_MAX;
 use crate::mesh::roster::Door;
 
-/// Five replicas need about 30, and up to 160 more for tunnels under load. Up to 0.2.0, they need 11 more for each cluster that they meet here.
+/// Five replicas need about 30, and up to 160 more for tunnels under load.
 /// Lanes must not displace those.
 const CONNECTIONS_OF_ONE_PEER_MAX: usize = 256 + LANES_OF_ONE_MAX;
 /// Session, relay and renewal have one each, besides lanes. The rest is for lost ones that have not timed out yet.
@@ -154,7 +154,7 @@ impl Entry {
             Full::OfOne(limit) => warn!(
                 client,
                 limit,
-                "the entry port refuses further connections of this client; upgrade it, or add replicas here"
+                "the entry port refuses further connections of this client; add replicas here"
             ),
         }
     }

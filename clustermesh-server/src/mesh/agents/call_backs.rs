@@ -18,7 +18,6 @@ type Responses = mpsc::Sender<Result<SessionResponse, Status>>;
 #[derive(Debug)]
 struct Agent {
     session: Responses,
-    calls_back: bool,
     /// Any call of the agent suits any of them, because TLS begins afterwards.
     waiting: VecDeque<oneshot::Sender<DuplexStream>>,
 }
@@ -28,10 +27,9 @@ struct Agent {
 pub struct CallBacks(Arc<Mutex<BTreeMap<String, Agent>>>);
 
 impl CallBacks {
-    pub(crate) fn add(&self, node: &str, session: &Responses, calls_back: bool) {
+    pub(crate) fn add(&self, node: &str, session: &Responses) {
         let agent = Agent {
             session: session.clone(),
-            calls_back,
             waiting: VecDeque::new(),
         };
         self.0.lock().insert(node.to_owned(), agent);
@@ -54,11 +52,6 @@ impl CallBacks {
         let agent = agents
             .get_mut(node)
             .ok_or_else(|| Status::not_found("the agent has no session with this replica"))?;
-        if !agent.calls_back {
-            return Err(Status::failed_precondition(
-                "the agent is of an older release; upgrade it",
-            ));
-        }
         agent.waiting.retain(|client| !client.is_closed());
         let message = Some(Message::CallBack(CallBack {}));
         if agent.waiting.len() >= WAITING_MAX

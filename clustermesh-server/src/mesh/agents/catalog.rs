@@ -112,7 +112,6 @@ impl Catalog {
 pub(super) fn parts(
     pages: Vec<Arc<Page>>,
     revision: i64,
-    is_packed: bool,
     redaction: Option<Redaction>,
 ) -> impl Iterator<Item = Listing> + Send {
     let mut rest = Some(pages.into_iter());
@@ -131,11 +130,11 @@ pub(super) fn parts(
                 |of: &Version| redaction.map_or_else(|| of.to_key_value(), |how| how.apply(of));
             let kvs = || page.records.iter().map(kv);
             let pack = || Listing::pack(kvs().collect()).ok();
-            let packed = || match redaction {
+            let packed = match redaction {
                 Some(_) => pack(),
                 None => page.packed.get_or_init(pack).clone(),
             };
-            match is_packed.then(packed).flatten() {
+            match packed {
                 Some(frame) => part.packed.push(frame),
                 None => part.kvs.extend(kvs()),
             }

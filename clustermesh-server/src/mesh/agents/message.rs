@@ -156,17 +156,6 @@ impl Marks {
     pub(super) const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
-
-    /// Agents of earlier releases take one watermark in each message.
-    pub(super) fn into_messages(self, takes_several: bool) -> Vec<AgentMessage> {
-        if takes_several && !self.is_empty() {
-            return vec![AgentMessage::Marks(self)];
-        }
-        let each = Watermarks::decode(&self.0[..])
-            .into_iter()
-            .flat_map(|all| all.watermarks);
-        each.map(|one| Message::Watermark(one).into()).collect()
-    }
 }
 
 /// One message of a stream.
@@ -250,34 +239,19 @@ mod tests {
     use crate::mesh::agents::fixture;
 
     #[test]
-    fn several_watermarks_are_one_message_for_agents_that_take_it() {
+    fn several_watermarks_are_one_message() {
         let watermarks = Vec::from(["c2", "c3"].map(|cluster| Watermark {
             cluster: cluster.to_owned(),
             store_id: 5,
             revision: 9,
         }));
         let each = Vec::from_iter(watermarks.iter().cloned().map(Marks::of));
-        let sent = |takes_several| {
-            let messages = Marks::joined(each.iter()).into_messages(takes_several);
-            Vec::from_iter(messages.into_iter().map(|message| match message {
-                AgentMessage::Marks(Marks(marks)) => {
-                    let mut encoded = Vec::new();
-                    prost::encoding::bytes::encode(WATERMARKS_TAG, &marks, &mut encoded);
-                    AgentWatchResponse::decode(&encoded[..])
-                        .unwrap()
-                        .message
-                        .unwrap()
-                }
-                AgentMessage::Other(message) => message,
-                AgentMessage::Changes(changes) => panic!("{changes:?}"),
-            }))
-        };
+        let (Marks(marks), mut encoded) = (Marks::joined(each.iter()), Vec::new());
+        prost::encoding::bytes::encode(WATERMARKS_TAG, &marks, &mut encoded);
         assert_eq!(
-            sent(false),
-            Vec::from_iter(watermarks.iter().cloned().map(Message::Watermark))
+            AgentWatchResponse::decode(&encoded[..]).unwrap().message,
+            Some(Message::Watermarks(Watermarks { watermarks }))
         );
-        assert_eq!(sent(true), [Message::Watermarks(Watermarks { watermarks })]);
-        assert!(Marks::default().into_messages(true).is_empty());
     }
 
     #[test]

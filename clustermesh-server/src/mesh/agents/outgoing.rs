@@ -71,8 +71,6 @@ pub(super) struct Outgoing {
     /// Those of all streams.
     pub permits: Permits,
     pub throttle: Throttle,
-    pub takes_watermarks: bool,
-    pub takes_packed: bool,
 }
 
 impl Outgoing {
@@ -134,7 +132,7 @@ impl Outgoing {
 
     async fn list(&self, pages: Vec<Arc<Page>>) -> Result<(), Status> {
         let redaction = self.view.redaction.clone();
-        for part in parts(pages, self.view.revision, self.takes_packed, redaction) {
+        for part in parts(pages, self.view.revision, redaction) {
             self.send(Message::Listing(part)).await?;
         }
         Ok(())
@@ -169,8 +167,8 @@ impl Outgoing {
         } else if revision > sent_revision {
             self.send(Message::Progress(Progress { revision })).await?;
         }
-        for message in batch.watermarks.into_messages(self.takes_watermarks) {
-            self.send(message).await?;
+        if !batch.watermarks.is_empty() {
+            self.send(AgentMessage::Marks(batch.watermarks)).await?;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Decides which nodes get the private keys and password hashes of gateways, and which get routes. Pure over [`State`].
 //!
-//! The keys lie outside the trees that nodes, peers and older servers read. Only the agent stream adds their range, for a
+//! The keys lie outside the trees that nodes and peers read. Only the agent stream adds their range, for a
 //! node that an operator's ProxyGateway names. Nothing that a node says about itself counts.
 //!
 //! BGP passwords go to all nodes of the cluster, because a neighbor selects nodes by labels that they choose themselves.

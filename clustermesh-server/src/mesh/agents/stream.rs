@@ -207,8 +207,6 @@ impl AgentStreamService {
             metrics: self.metrics.clone(),
             permits: self.permits.clone(),
             throttle: self.throttle.clone(),
-            takes_packed: request.takes_packed,
-            takes_watermarks: request.takes_watermarks,
         };
         let (metrics, drain) = (self.metrics.clone(), self.drain.clone());
         tokio::spawn(async move {

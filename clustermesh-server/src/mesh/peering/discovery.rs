@@ -53,7 +53,7 @@ impl DiscoveryService {
         let (mut dials_ephemeral, mut nodes_due) = (false, Instant::now());
         loop {
             if !seeds.is_empty() {
-                // Cilium and 0.2.0 answer only the second call, and the latter not at an entry port.
+                // Cilium answers only the second call.
                 let (answer, members) =
                     tokio::join!(self.ask(client, dials_ephemeral), client.known_members());
                 let mut told = answer.clone().unwrap_or_default();

@@ -28,9 +28,8 @@ fn has_traces(shared: &Shared, peer: &str) -> bool {
     let own = LiveReader(&shared.store).get(&config_key(&shared.settings.name));
     let own = own.and_then(|kv| ClusterConfig::decode(&kv.value).ok());
     let addressing = own.as_ref().and_then(ClusterConfig::addressing);
-    let relays = addressing.and_then(|facts| facts.relays.as_ref());
-    addressing.is_some_and(|facts| facts.aliases.contains_key(peer))
-        || relays.is_some_and(|relays| relays.contains_key(peer))
+    addressing
+        .is_some_and(|facts| facts.aliases.contains_key(peer) || facts.relays.contains_key(peer))
         || shared.store.read(|state| state.peer_cursor(peer).is_some())
 }
 

@@ -57,7 +57,7 @@ impl Search {
         let mut hosts = Vec::from_iter(hint.source.parse::<IpAddr>());
         if known.is_direct() || self.tries_nodes {
             named.push(told.replicas);
-            // Earlier releases send no hint, nor can a peer whose certificate has lapsed.
+            // A peer whose certificate has lapsed can send no hint.
             hosts.extend(statuses.caller(peer));
         }
         if self.tries_nodes {

@@ -245,7 +245,7 @@ impl Pool {
         let number = number.and_then(|number| number.to_str().ok()?.parse::<u64>().ok());
         let incoming = response.into_inner();
         let (tunnel, carried) = legs::carry(stream, Leg { incoming, outgoing }, |data| data);
-        // Meeting points up to 0.2.0 cannot move a tunnel.
+        // The other end numbers only the tunnels that it can move.
         let Some(number) = number else {
             return carried.await;
         };
@@ -328,8 +328,7 @@ async fn move_to(
     let (outgoing, request) = request(Some((NUMBER_METADATA, &number.to_string())));
     let incoming = match timeout(MOVE_TIMEOUT, next.service().take(request)).await {
         Ok(Ok(response)) => response.into_inner(),
-        // A replica of 0.2.0 misses the name of a peer, and denies the call.
-        Ok(Err(status)) if matches!(status.code(), Code::NotFound | Code::PermissionDenied) => {
+        Ok(Err(status)) if status.code() == Code::NotFound => {
             return Move::Refused;
         }
         _ => {

@@ -71,7 +71,8 @@ impl Agent {
                     self.is_listing = true;
                 }
             }
-            Message::Listing(listing) => {
+            Message::Listing(mut listing) => {
+                listing.unpack().unwrap();
                 let records = listing.kvs.into_iter();
                 self.records
                     .extend(records.map(|kv| (kv.key.into(), kv.value.into())));
@@ -94,7 +95,7 @@ impl Agent {
                 self.revision = events.revision;
             }
             Message::Progress(progress) => self.revision = progress.revision,
-            Message::Watermark(_) | Message::Watermarks(_) => {}
+            Message::Watermarks(_) => {}
         }
     }
 

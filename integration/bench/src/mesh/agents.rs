@@ -278,7 +278,6 @@ impl Agent {
                 }
             }
             Some(Message::Progress(progress)) => held.revision = progress.revision,
-            Some(Message::Watermark(mark)) => held.take(mark),
             Some(Message::Watermarks(all)) => {
                 all.watermarks.into_iter().for_each(|mark| held.take(mark));
             }

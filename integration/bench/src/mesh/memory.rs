@@ -51,6 +51,7 @@ pub async fn of_agent(config: &ClientConfig, remote_pods_max: u32) -> Result<u64
     let client = Client::new(config)?;
     let request = AgentWatchRequest {
         remote_pods_max,
+        takes_watermarks: true,
         ..AgentWatchRequest::default()
     };
     let mut stream = client.watch_records(request).await?;
@@ -70,7 +71,8 @@ pub async fn of_agent(config: &ClientConfig, remote_pods_max: u32) -> Result<u64
                 }
                 missing.extend(start.peers);
             }
-            Some(Message::Listing(listing)) => {
+            Some(Message::Listing(mut listing)) => {
+                listing.unpack()?;
                 for kv in &listing.kvs {
                     match decoder.decode(&kv.key, Some(&kv.value)) {
                         Ok(change) => model.apply(change),
@@ -82,16 +84,16 @@ pub async fn of_agent(config: &ClientConfig, remote_pods_max: u32) -> Result<u64
                     is_listed = true;
                 }
             }
-            Some(Message::Watermark(mark)) => {
-                missing.remove(&mark.cluster);
-                let position = Position {
-                    store_id: mark.store_id,
-                    revision: mark.revision,
-                };
-                model.progress(&ClusterName::from(mark.cluster.as_str()), position);
+            Some(Message::Watermarks(all)) => {
+                for mark in all.watermarks {
+                    missing.remove(&mark.cluster);
+                    let position = Position {
+                        store_id: mark.store_id,
+                        revision: mark.revision,
+                    };
+                    model.progress(&ClusterName::from(mark.cluster.as_str()), position);
+                }
             }
-            // These are for agents that ask for them.
-            Some(Message::Watermarks(_)) => bail!("several watermarks in one message"),
             Some(Message::Events(_) | Message::Progress(_)) | None => {}
         }
     }

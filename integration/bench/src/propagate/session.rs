@@ -158,6 +158,7 @@ async fn talk(
                 Some(Response::Ack(ack)) => {
                     acknowledge.send_replace((ack.request_id, Instant::now()));
                 }
+                Some(Response::Membership(_)) => {}
                 other => bail!("a claim was not taken: {other:?}"),
             }
         }

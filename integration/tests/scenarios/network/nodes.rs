@@ -46,8 +46,12 @@ async fn claim(
             addresses,
         }))
         .await?;
-    let second = session.responses.next().await?.and_then(|r| r.message);
-    Ok((first, second))
+    loop {
+        match session.responses.next().await?.and_then(|r| r.message) {
+            Some(Answer::Membership(_)) => {}
+            second => return Ok((first, second)),
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -172,8 +172,22 @@ fn every_call_and_stored_field_is_still_there() {
         ] {
             assert!(before.contains(known), "{version}: {known}");
         }
-        assert_eq!(missing(&before, &today), Vec::<String>::new(), "{version}");
+        let mut gone = missing(&before, &today);
+        gone.retain(|field| !is_reserved(field, &today));
+        assert_eq!(gone, Vec::<String>::new(), "{version}");
     }
+}
+
+/// Whether a field's message reserves its number, so that no later field can be mistaken for it.
+fn is_reserved(field: &str, today: &BTreeSet<String>) -> bool {
+    let Some(((place, _), (_, number))) = field.split_once(": ").zip(field.rsplit_once(" = "))
+    else {
+        return false;
+    };
+    let message = place.split(" / oneof ").next().unwrap_or(place);
+    let start = format!("{message}: reserved ");
+    let mut lists = today.iter().filter_map(|line| line.strip_prefix(&start));
+    lists.any(|list| list.split(", ").any(|reserved| reserved == number))
 }
 
 /// Splits a configuration into the lines above the first section, and the rest.

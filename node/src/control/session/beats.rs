@@ -9,38 +9,25 @@ use clustermesh_api::v1::Heartbeat;
 const WAITING_MAX: usize = 64;
 
 /// The heartbeats of one session that wait for an answer.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Beats {
-    are_answered: bool,
     last: u64,
     /// Time of each by its number.
     waiting: BTreeMap<u64, Instant>,
 }
 
 impl Beats {
-    /// `are_answered` is false for an older server, which answers none.
-    pub const fn new(are_answered: bool) -> Self {
-        Self {
-            are_answered,
-            last: 0,
-            waiting: BTreeMap::new(),
-        }
-    }
-
-    /// Returns the next heartbeat, which is sent `now`; `None` if it would never be answered. The open session must do then.
-    pub fn send(&mut self, now: Instant) -> Option<Heartbeat> {
-        if !self.are_answered {
-            return None;
-        }
+    /// Returns the next heartbeat, which is sent `now`.
+    pub fn send(&mut self, now: Instant) -> Heartbeat {
         self.last += 1;
         self.waiting.insert(self.last, now);
         while self.waiting.len() > WAITING_MAX {
             self.waiting.pop_first();
         }
-        Some(Heartbeat {
+        Heartbeat {
             number: self.last,
             ..Heartbeat::default()
-        })
+        }
     }
 
     /// Takes an answer. Returns the time at which its heartbeat was sent.
@@ -61,10 +48,10 @@ mod tests {
     #[test]
     fn an_answer_counts_from_the_time_of_its_heartbeat() {
         let begin = Instant::now();
-        let mut beats = Beats::new(true);
+        let mut beats = Beats::default();
         let numbers = [0, 1, 2].map(|seconds| {
             let now = begin + Duration::from_secs(seconds);
-            beats.send(now).unwrap().number
+            beats.send(now).number
         });
         assert_eq!(
             beats.answered(numbers[1]),
@@ -77,6 +64,5 @@ mod tests {
             beats.send(begin);
         }
         assert_eq!(beats.waiting.len(), WAITING_MAX);
-        assert_eq!(Beats::new(false).send(begin), None);
     }
 }

@@ -84,7 +84,7 @@ fn new_numbers_wait_only_until_the_nodes_are_back() {
     assert_eq!(end_ms(4, 2, false, false), Some(2_500), "a restart");
     assert_eq!(end_ms(0, 0, true, true), Some(2_500), "a wipe");
     assert_eq!(end_ms(4, 3, true, true), Some(30_000), "too few are back");
-    assert_eq!(end_ms(4, 0, true, false), Some(30_000), "old agents");
+    assert_eq!(end_ms(4, 0, true, false), Some(30_000), "no ledger");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::ops::Deref;
 use clustermesh_api::stand_in::{Aliases, POOL_DEFAULT, StandIns};
 use ipnetwork::{IpNetwork, Ipv4Network};
 
-use super::Need;
+use super::{Need, RANGES_MAX};
 use crate::address::{bounds, overlaps};
 use crate::settings::AgreedRanges;
 
@@ -23,7 +23,6 @@ pub(super) struct Space<'a> {
     pub(super) ranges: &'a [Ipv4Network],
     /// Its agents translate these only as a whole.
     pub(super) pod_networks: &'a [IpNetwork],
-    pub(super) ranges_max: usize,
     pub(super) pool: Option<Ipv4Network>,
     /// The peer is in another network, so any host of ours may have an address of its pods.
     pub(super) is_separate: bool,
@@ -156,7 +155,7 @@ impl Space<'_> {
     fn map(&self, range: Ipv4Network, chosen: &mut StandIns) -> Option<()> {
         let ranges = chosen.changed().0.into_keys().chain([range]);
         let addresses: u64 = ranges.map(|part| 1_u64 << (32 - part.prefix())).sum();
-        if addresses > MAPPED_ADDRESSES_MAX || chosen.0.len() >= self.ranges_max {
+        if addresses > MAPPED_ADDRESSES_MAX || chosen.0.len() >= RANGES_MAX {
             return None;
         }
         let mut taken = self.taken(chosen);

@@ -187,10 +187,12 @@ fn start(full_listing: bool, peers: &[&str]) -> Message {
 }
 
 fn watermark(store_id: u64, revision: i64) -> Message {
-    Message::Watermark(Watermark {
-        cluster: "c2".to_owned(),
-        store_id,
-        revision,
+    Message::Watermarks(clustermesh_api::v1::Watermarks {
+        watermarks: vec![Watermark {
+            cluster: "c2".to_owned(),
+            store_id,
+            revision,
+        }],
     })
 }
 

@@ -70,12 +70,8 @@ fn visible(state: &State) -> BTreeMap<Bytes, Bytes> {
 fn list(state: &mut State, mut between: impl FnMut(&mut State)) -> (BTreeMap<Bytes, Bytes>, usize) {
     let records = Records::new(&fed_versions(state), state.revision(), 0);
     let (mut map, mut parts, mut last) = (BTreeMap::new(), 0, false);
-    for part in catalog::parts(
-        records.catalog.select(|_| true),
-        records.revision,
-        false,
-        None,
-    ) {
+    for mut part in catalog::parts(records.catalog.select(|_| true), records.revision, None) {
+        part.unpack().unwrap();
         assert!(!last, "a part after the last one");
         assert_eq!(part.revision, records.revision);
         last = part.last;

@@ -94,8 +94,12 @@ fn a_vm_gets_no_annotations_of_other_tools_and_only_the_checks_that_it_runs() {
     assert!(vm.find_workloads(&catalog));
 
     let listed = |redaction| {
-        let parts = parts(catalog.select(|_| true), 1, false, redaction);
-        format!("{:?}", Vec::from_iter(parts.flat_map(|part| part.kvs)))
+        let parts = parts(catalog.select(|_| true), 1, redaction);
+        let records = parts.flat_map(|mut part| {
+            part.unpack().unwrap();
+            part.kvs
+        });
+        format!("{:?}", Vec::from_iter(records))
     };
     assert!(listed(None).contains("FOREIGN") && listed(None).contains("pay-cart"));
     let listing = listed(vm.redaction.clone());
@@ -223,7 +227,7 @@ fn a_listing_compresses_only_the_pages_that_have_changed() {
             ));
         }
         Vec::from_iter(
-            parts(records.catalog.select(|_| true), 1, true, None).flat_map(|part| part.packed),
+            parts(records.catalog.select(|_| true), 1, None).flat_map(|part| part.packed),
         )
     };
     let (first, second) = (write(0..50), write(7..8));
@@ -265,7 +269,6 @@ proptest! {
     #[test]
     fn streams_and_listings_hold_exactly_the_selected_records(
         rounds in prop::collection::vec((prop::collection::vec((0..16_u8, 0..5_u32), 0..12), prop::collection::btree_set(1..4_u32, 0..3)), 8),
-        is_packed: bool,
     ) {
         let (mut store, mut records) = (Store::new(), Records::default());
         let (mut all, mut agent, mut held) = (BTreeMap::new(), Held::new(), BTreeSet::new());
@@ -293,7 +296,7 @@ proptest! {
             let expected: Held = selected.map(|(key, (_, value))| (key.into(), value.into())).collect();
             prop_assert!(agent == expected);
             let mut listed = Held::new();
-            for mut part in parts(records.catalog.select(|of| node.wants(of)), 1, is_packed, None) {
+            for mut part in parts(records.catalog.select(|of| node.wants(of)), 1, None) {
                 part.unpack().unwrap();
                 for kv in part.kvs {
                     prop_assert!(listed.insert(kv.key, kv.value).is_none());

@@ -67,7 +67,6 @@ struct Open {
     session: OpenSession,
     /// An agent changes its settings only with a restart, so each session publishes them once.
     has_published: bool,
-    follows_membership: bool,
     /// The node's record as its claims are judged by it.
     memo: Arc<Mutex<NodeMemo>>,
 }
@@ -176,12 +175,11 @@ impl SessionTask {
         let mut open = Open {
             ttl,
             session,
-            follows_membership: hello.follows_membership,
             memo: Arc::default(),
             has_published: false,
         };
         let call_backs = &self.shared.call_backs;
-        call_backs.add(node, &self.responses, hello.calls_back);
+        call_backs.add(node, &self.responses);
         let (end, last_message) = self.converse(&mut open, requests).await;
         call_backs.remove(node, &self.responses);
         drop(open);
@@ -403,7 +401,7 @@ impl SessionTask {
                 },
                 () = self.shared.drain.draining() => break End::Stopping,
                 // It goes ahead of claims, which a removed replica never answers.
-                Ok(()) = membership.changed(), if open.follows_membership => {
+                Ok(()) = membership.changed() => {
                     let record = membership.borrow_and_update().for_caller(&self.caller);
                     // A rollout's next batch is news to few members.
                     if told.replace(record.clone()).as_ref() != Some(&record)

@@ -116,7 +116,7 @@ async fn open(client: &Client, shared: &Shared, number: u32) -> Result<NodeSessi
     session.sender.send(Request::SyncEndpoints(sync)).await?;
     loop {
         match session.responses.next().await?.and_then(|of| of.message) {
-            Some(Response::Welcome(_)) => {}
+            Some(Response::Welcome(_) | Response::Membership(_)) => {}
             Some(Response::Ack(_)) => return Ok(session),
             other => bail!("node w{number} cannot join: {other:?}"),
         }
@@ -197,7 +197,7 @@ impl Agent {
                     has_news = self.report.sources[PEERS as usize].revision > 0;
                 }
                 answer = self.session.responses.next() => match answer?.and_then(|of| of.message) {
-                    Some(Response::Ack(_)) => {}
+                    Some(Response::Ack(_) | Response::Membership(_)) => {}
                     other => bail!("a session has got {other:?}"),
                 },
                 Some(pod) = ending.recv() => {
@@ -242,7 +242,6 @@ impl Agent {
                 }
             }
             Message::Progress(progress) => own.revision = progress.revision,
-            Message::Watermark(one) => self.reach(&one, now_us)?,
             Message::Watermarks(all) => all
                 .watermarks
                 .iter()

@@ -12,8 +12,6 @@ use crate::peering::{CidrOwners, PeerChange, PeerCopyState, accept_config, copie
 struct Member {
     name: String,
     range: &'static str,
-    /// It runs 0.2.0.
-    is_old: bool,
     /// Their addresses, and the first ones of their pod CIDRs.
     nodes: Vec<(Ipv4Addr, Ipv4Addr)>,
 }
@@ -23,7 +21,6 @@ fn member(name: &str, blocks: &[u8]) -> Member {
     Member {
         name: name.to_owned(),
         range: "10.0.0.0/8",
-        is_old: false,
         nodes: blocks.iter().map(node).collect(),
     }
 }
@@ -82,14 +79,13 @@ impl Mesh {
         theirs.set_overlaps(["c1".to_owned()].into());
         theirs.set_addressing(Some(Addressing {
             pod_cidrs: vec![member.range.parse().unwrap()],
-            relays: (!member.is_old).then(BTreeMap::new),
             ..Addressing::default()
         }));
         let record = |(address, pods): &(Ipv4Addr, Ipv4Addr)| {
             let node = format!("n{}", address.to_bits());
             let value = json!({"Name": node, "Cluster": name, "ClusterID": 2,
                 "IPAddresses": [{"Type": "InternalIP", "IP": address}],
-                "IPv4AllocCIDR": {"IP": pods, "Mask": "////AA=="}, "clustermesh.io": {"takesSpare": !member.is_old}});
+                "IPv4AllocCIDR": {"IP": pods, "Mask": "////AA=="}, "clustermesh.io": {"takesSpare": true}});
             let key = Kind::Nodes.state_prefix(name) + &node;
             (Bytes::from(key), Bytes::from(value.to_string()))
         };
@@ -168,12 +164,9 @@ fn twins() -> [Member; 2] {
 }
 
 #[test]
-fn the_later_node_gets_a_spare_tunnel_address_once_its_release_can_take_one() {
-    let (mut mesh, [mut first, mut second]) = (Mesh::new(), twins());
-    (first.is_old, second.is_old) = (true, true);
+fn the_later_node_gets_a_spare_tunnel_address_and_keeps_it() {
+    let (mut mesh, [first, second]) = (Mesh::new(), twins());
     mesh.add(&first);
-    assert_eq!(mesh.read(&second), Ok(vec!["tunnel-address-fixed"]));
-    second.is_old = false;
     mesh.add(&second);
     mesh.add(&first);
     let derived = tunnel_address("first", first.nodes[0].0);
@@ -183,8 +176,6 @@ fn the_later_node_gets_a_spare_tunnel_address_once_its_release_can_take_one() {
     mesh.remove("first");
     mesh.add(&second);
     assert_eq!(mesh.addresses("second")[0].to_string(), "254.252.0.0/32");
-    second.is_old = true;
-    assert_eq!(mesh.read(&second), Ok(vec!["tunnel-address-fixed"]));
 }
 
 #[test]
@@ -218,7 +209,7 @@ fn a_range_that_was_mapped_whole_stays_and_grows_by_blocks_when_it_is_widened() 
     let (mut mesh, mut peer) = (Mesh::new(), member("old", &[0, 9]));
     let stored = json!({"clustermesh.io": {"addressing": {"aliases": {"old": {"realId": 2, "id": 2, "ranges": {"10.0.0.0/12": "244.16.0.0/12"}}}}}});
     mesh.hub.0.put(config_key("c1"), stored.to_string());
-    (peer.range, peer.is_old) = ("10.0.0.0/12", true);
+    peer.range = "10.0.0.0/12";
     mesh.add(&peer);
     assert_eq!(mesh.shown("old"), "2 10.0.0.0/12=244.16.0.0/12");
     mesh.add(&member("old", &[0, 9, 255]));
@@ -242,12 +233,8 @@ fn in_a_full_pool_a_peer_keeps_its_nodes_and_reuses_its_empty_blocks() {
 }
 
 #[test]
-fn a_peer_of_0_2_0_gets_no_more_blocks_than_it_passes_on() {
-    let (mut mesh, mut peer) = (Mesh::new(), member("p", &Vec::from_iter(0..=64)));
-    peer.is_old = true;
-    assert_eq!(mesh.read(&peer), Ok(vec!["unmapped"]));
-    peer.is_old = false;
-    mesh.add(&peer);
+fn a_peer_gets_more_blocks_than_it_can_have_ranges() {
+    Mesh::new().add(&member("p", &Vec::from_iter(0..=64)));
 }
 
 #[test]
